@@ -226,4 +226,5 @@ def _remove_stale(path: Path) -> None:
         except OSError as error:
             if error.errno not in (errno.EAGAIN, errno.EINPROGRESS):
                 raise ListenError(str(path), error.strerror or str(error)) from error
-    raise ListenError(str(path), "another program listens there")
+    in_use = OSError(errno.EADDRINUSE, "another program listens there")
+    raise ListenError(str(path), str(in_use.strerror)) from in_use

@@ -200,8 +200,9 @@ def test_device_whose_program_has_ended_is_not_served(here: Here) -> None:
 def test_used_device_is_not_detached(here: Here) -> None:
     here.attachments.attach("r0", WHERE, "attach")
     here.host.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
-    with pytest.raises(Refused, match="mounted on /mnt"):
+    with raises_code("DEVICE_IN_USE", Refused) as refused:
         here.attachments.detach("r0")
+    assert "replctl umount /mnt" in refused.value.next_step
     here.host.table, here.host.claimed = [], {DEVICE}
     with pytest.raises(Refused) as refused:
         here.attachments.detach("r0")
@@ -275,9 +276,7 @@ def test_device_that_is_being_detached_and_held_is_refused_at_once(here: Here) -
     with raises_code("ATTACH_BUSY", Refused) as refused:
         here.attachments.attach("r0", WHERE, "attach")
     assert time.monotonic() - began_s < attaching.DETACHING_TIMEOUT_S
-    assert refused.value.code == "ATTACH_BUSY"
-    assert refused.value.why == f"these processes use {DEVICE}: 77 (dd)"
-    assert "stop them" in refused.value.next_step
+    assert refused.value.why.endswith(f"{DEVICE}: 77 (dd)")
     assert "replctl detach r0 --force" in refused.value.next_step
 
 
@@ -298,7 +297,7 @@ def test_device_that_is_detached_slowly_is_refused_soon(
     with raises_code("ATTACH_BUSY", Refused) as refused:
         here.attachments.attach("r0", WHERE, "attach")
     assert why in refused.value.why
-    assert refused.value.next_step.startswith("wait, then")
+    assert refused.value.next_step.startswith("wait")
 
 
 def test_attaching_that_was_killed_is_waited_for(
@@ -367,8 +366,9 @@ def test_used_device_that_outlived_its_monitor_is_taken_only_by_force(
             lambda: here.attachments.attach("r0", WHERE, "attach"),
             lambda: here.attachments.detach("r0"),
         ):
-            with pytest.raises(Refused, match="mounted on /mnt"):
+            with raises_code("DEVICE_IN_USE", Refused) as refused:
                 command()
+            assert "/mnt" in refused.value.what
         assert here.host.diary == []
         here.attachments.detach("r0", force=True)
     else:
@@ -427,7 +427,7 @@ def test_device_of_an_unmounting_that_hangs_is_in_use_by_that(here: Here) -> Non
     with pytest.raises(Refused) as refused:
         here.attachments.detach("r0")
     assert refused.value.code == "ATTACH_BUSY"
-    assert "being unmounted from /mnt" in refused.value.what
+    assert "/mnt" in refused.value.what
     assert "replctl umount /mnt --force" in refused.value.next_step
     with here.attachments.locked("r0"), here.attachments.locked("r0", force=True):
         here.attachments.detach("r0", force=True)

@@ -26,7 +26,8 @@ def reconnector_that(says: str) -> list[str]:
 
 def test_availability_says_what_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nbd_control, "_may_administrate", lambda: False)
-    assert kernel_nbd.available() == (False, "only root may make block devices")
+    possible, why = kernel_nbd.available()
+    assert not possible and "root" in why
     monkeypatch.setattr(nbd_control, "_may_administrate", lambda: True)
     monkeypatch.setattr(nbd_control, "module_is_installed", lambda: False)
     possible, why = kernel_nbd.available()

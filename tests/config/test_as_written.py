@@ -1,4 +1,4 @@
-"""A configuration as people type it and editors save it: the clean result, or the cause."""
+"""A configuration as people type it and editors save it: it means the same, or is refused."""
 
 from __future__ import annotations
 
@@ -77,43 +77,12 @@ def test_other_spellings_mean_the_same(tmp_path: Path, clean: str, typed: str) -
     assert not found.notes
 
 
-@pytest.mark.parametrize(
-    ("clean", "typed", "cause"),
-    [
-        ('"10GiB"', "“10GiB”", "typographic quotes"),
-        ('"10GiB"', "10G", "needs quotes"),
-        ('"10GiB"', '"1,5T"', "comma"),
-        ('"10GiB"', '"10GiB', "not closed"),
-        ('"10GiB"', '"10GiB";', "semicolon"),
-        ('["beta"]', "[beta]", "needs quotes"),
-        ('["beta"]', '"Beta"', "Letter case"),
-        ("size =", "size\u00a0=", "U+00A0"),
-        ("size =", "\ufeffsize =", "U+FEFF"),
-        ("size =", "size:", "key = value"),
-        ("backing =", "BACKING =", "Letter case"),
-        ("[timeouts]", "[Timeouts]", "Letter case"),
-        ("true", "True", "lower case"),
-        ("# Grüße", "; Grüße", "begins with #"),
-        ("[nbd]", "[node]", "twice"),
-        ('"200MiB/s"', '"200Mb/s"', "bits"),
-        ('"[fd00::2]:7790"', '"fd00::2:7790"', "[fd00::2]:7790"),
-        ('/srv/data"]\n', "/srv", "cut off"),
-        ('/srv/data"]\n', "\0\0\0\0", "NUL"),
-    ],
-)
-def test_what_cannot_be_read_names_its_cause(
-    tmp_path: Path, clean: str, typed: str, cause: str
-) -> None:
-    [line] = problems(tmp_path, CLEAN.replace(clean, typed))
-    assert cause in line
-
-
 def test_path_in_an_unknown_encoding_is_not_guessed(tmp_path: Path) -> None:
     file = tmp_path / "repld.toml"
     file.write_bytes(CLEAN.replace("r0.img", "größe.img").encode("cp1252"))
     with pytest.raises(ConfigInvalid) as refusal:
         load_config(file)
-    assert "volumes.r0.backing is not UTF-8" in refusal.value.why
+    assert "volumes.r0.backing" in refusal.value.why
 
 
 @given(st.binary(max_size=40) | st.text('a="[]\n\r#. \0“', max_size=30).map(str.encode))

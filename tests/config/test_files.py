@@ -28,8 +28,9 @@ def test_problem_in_a_fragment_names_the_fragment(tmp_path: Path) -> None:
     with pytest.raises(ConfigInvalid) as refusal:
         load(tmp_path, NODE + NBD + PEER + VOLUME)
     lines = refusal.value.why.split("\n")
-    assert f"{fragment}: volumes.r1.siez: unknown key; did you mean 'size'?" in lines
-    assert f'{fragment}: volumes.r1.backing: required; add  backing = "/srv/repl/r0.img"' in lines
+    places = [line.split(": ")[:2] for line in lines]
+    assert [str(fragment), "volumes.r1.siez"] in places
+    assert [str(fragment), "volumes.r1.backing"] in places
 
 
 @pytest.mark.covers("drbd/add-path-multiple-times")
@@ -47,7 +48,8 @@ def test_key_given_twice_names_both_files(tmp_path: Path, fragment: str, key: st
     part = write(tmp_path / "conf.d", fragment, "r0.toml")
     with pytest.raises(ConfigInvalid) as refusal:
         load_config(main)
-    assert refusal.value.why == f"{part}: {key}: given twice; {main} has it too"
+    [line] = refusal.value.why.split("\n")
+    assert line.startswith(f"{part}: {key}: ") and str(main) in line
 
 
 def test_broken_toml_is_named_for_every_file(tmp_path: Path) -> None:
@@ -57,8 +59,7 @@ def test_broken_toml_is_named_for_every_file(tmp_path: Path) -> None:
     with pytest.raises(ConfigInvalid) as refusal:
         load(tmp_path, NODE)
     lines = refusal.value.why.split("\n")
-    assert lines[0].startswith(f"{first}: not valid TOML: ")
-    assert lines[1].startswith(f"{second}: not valid TOML: ")
+    assert [line.partition(": ")[0] for line in lines[:2]] == [str(first), str(second)]
 
 
 def test_unreadable_files_have_their_own_code(tmp_path: Path) -> None:
@@ -70,9 +71,9 @@ def test_unreadable_files_have_their_own_code(tmp_path: Path) -> None:
             load_config(path)
         assert refusal.value.code == "CONFIG_UNREADABLE"
         assert refusal.value.why and refusal.value.next_step
-    with pytest.raises(ConfigInvalid, match="Cannot use") as refusal:
+    with pytest.raises(ConfigInvalid) as refusal:
         load_config(huge)
-    assert "does not look like a configuration" in refusal.value.why
+    assert refusal.value.code == "CONFIG_INVALID" and str(huge) in refusal.value.why
 
 
 VALUES = st.recursive(

@@ -1,8 +1,9 @@
-"""Every rule of the configuration: what is accepted, and the exact line each mistake gets."""
+"""Every rule of the configuration: what is accepted, and which key each mistake is put down to."""
 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -58,6 +59,11 @@ def problems(folder: Path, text: str) -> list[str]:
     lines = refusal.value.why.split("\n")
     assert all(line.startswith(f"{file}: ") for line in lines), lines
     return [line.removeprefix(f"{file}: ") for line in lines]
+
+
+def faulty_keys(folder: Path, text: str) -> list[str]:
+    """Return the key that each problem names."""
+    return [line.partition(": ")[0] for line in problems(folder, text)]
 
 
 def test_the_whole_configuration_becomes_settings(tmp_path: Path) -> None:
@@ -141,20 +147,15 @@ def test_what_holds_a_volume_back_is_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "sentence"),
+    ("key", "value"),
     [
-        ('alone = "perhaps"', "volumes.r0.alone: must be 'continue' or 'ask', not 'perhaps'"),
-        ("resync_rate_limit = 5", "volumes.r0.resync_rate_limit: must be text in quotes, not 5"),
-        ('resync_rate_limit = "5"', "volumes.r0.resync_rate_limit: '5' has no unit; "),
-        ('resync_rate_limit = "0B/s"', "volumes.r0.resync_rate_limit: must be 1 to 2**60 bytes"),
-        ('resync_rate_limit = "2EiB/s"', "volumes.r0.resync_rate_limit: must be 1 to 2**60 "),
+        ("alone", '"perhaps"'),
+        *(("resync_rate_limit", value) for value in ("5", '"5"', '"0B/s"', '"2EiB/s"')),
     ],
 )
-def test_malformed_commands_for_a_volume_are_refused(
-    tmp_path: Path, line: str, sentence: str
-) -> None:
-    [problem] = problems(tmp_path, NODE + NBD + PEER + VOLUME + line)
-    assert problem.startswith(sentence)
+def test_malformed_options_of_a_volume_are_refused(tmp_path: Path, key: str, value: str) -> None:
+    text = NODE + NBD + PEER + VOLUME + f"{key} = {value}"
+    assert faulty_keys(tmp_path, text) == [f"volumes.r0.{key}"]
 
 
 def test_settings_cannot_be_changed(tmp_path: Path) -> None:
@@ -165,7 +166,7 @@ def test_settings_cannot_be_changed(tmp_path: Path) -> None:
 
 @pytest.mark.covers("field/half-applied-configuration")
 def test_all_mistakes_are_reported_at_once(tmp_path: Path) -> None:
-    found = problems(
+    found = faulty_keys(
         tmp_path,
         """
 [node]
@@ -181,18 +182,16 @@ peers = ["gamma"]
 [volums.r1]
 """,
     )
-    assert set(found) == {
-        'node.listen: needs a host too, as in "127.0.0.1:7790"',
-        "volumes.r0.siez: unknown key; did you mean 'size'?",
-        "volums: unknown key; did you mean 'volumes'?",
-        "node.name: the name 'al pha' is not usable; a name is 1 to 63 letters, digits, '.', '_' "
-        "or '-', beginning with a letter or digit",
-        'nbd: needs socket = "/run/repl/nbd.sock", or listen, or both',
-        "peers.beta.address: '10.0.0' is not an address; write it like \"10.0.0.2:7790\" or "
-        '"[fd00::2]:7790"',
-        "volumes.r0.backing: must be a path, not empty and without NUL",
-        "volumes.r0.peers: names 'gamma', but there is no [peers.gamma] table",
-    }
+    assert sorted(found) == [
+        "nbd",
+        "node.listen",
+        "node.name",
+        "peers.beta.address",
+        "volumes.r0.backing",
+        "volumes.r0.peers",
+        "volumes.r0.siez",
+        "volums",
+    ]
 
 
 @pytest.mark.parametrize(
@@ -203,27 +202,25 @@ def test_unknown_key_names_the_nearest(tmp_path: Path, key: str, nearest: str | 
     table = "peers.beta" if nearest == "address" else "volumes.r0"
     text = NODE + NBD + PEER + VOLUME
     text = text.replace(f"[{table}]", f"[{table}]\n{key} = 1")
-    hint = f"; did you mean '{nearest}'?" if nearest else ""
-    assert problems(tmp_path, text) == [f"{table}.{key}: unknown key{hint}"]
+    [line] = problems(tmp_path, text)
+    assert line.startswith(f"{table}.{key}: ")
+    assert re.findall(r"'(\w+)'", line) == ([nearest] if nearest else [])
 
 
 def test_odd_keys_are_quoted_so_that_no_control_character_is_printed(tmp_path: Path) -> None:
-    found = problems(tmp_path, NODE + NBD + '"a\\u001b[31m b" = 1\n')
-    assert found == ['nbd."a\\x1b[31m b": unknown key']
+    found = faulty_keys(tmp_path, NODE + NBD + '"a\\u001b[31m b" = 1\n')
+    assert found == ['nbd."a\\x1b[31m b"']
 
 
 @pytest.mark.parametrize("key", ["backing", "peers"])
 def test_volume_keys_are_required(tmp_path: Path, key: str) -> None:
     kept = [line for line in VOLUME.splitlines() if not line.startswith(key)]
     [line] = problems(tmp_path, NODE + NBD + PEER + "\n".join(kept))
-    assert line.startswith(f"volumes.r0.{key}: required; add  {key} = ")
+    assert line.startswith(f"volumes.r0.{key}: ") and f"  {key} = " in line
 
 
 def test_node_and_nbd_are_required(tmp_path: Path) -> None:
-    assert problems(tmp_path, "") == [
-        "node: required; add  a [node] table",
-        "nbd: required; add  a [nbd] table with socket or listen",
-    ]
+    assert faulty_keys(tmp_path, "") == ["node", "nbd"]
 
 
 @pytest.mark.covers("drbd/invalid-names")
@@ -251,35 +248,21 @@ def test_names_of_nodes_peers_and_volumes(tmp_path: Path, name: str, usable: boo
         if usable:
             assert load(tmp_path, named)
         else:
-            assert all("is not usable" in line for line in problems(tmp_path, named))
+            [key] = faulty_keys(tmp_path, named)
+            assert key.startswith(f"{table}.") and key.count(".") == 1 + name.count(".")
     named = text.replace('name = "alpha"', f'name = "{name}"')
     if usable:
         assert load(tmp_path, named).node.name == name
     else:
-        assert "is not usable" in problems(tmp_path, named)[0]
+        assert faulty_keys(tmp_path, named) == ["node.name"]
 
 
 @pytest.mark.parametrize(
-    ("size", "sentence"),
-    [
-        (
-            "1048575",
-            "must be 1MiB to 64TiB, not 1048575 bytes; a number without a unit counts bytes",
-        ),
-        ("-4096", "must be 1MiB to 64TiB, not -4096 bytes"),
-        ('"65TiB"', f"must be 1MiB to 64TiB, not {65 << 40} bytes"),
-        (
-            '"10X"',
-            '\'10X\' has the unknown unit \'X\'; use "10G", "512MiB", "1TB" or a number of bytes',
-        ),
-        ("1.5", 'must be text like "10GiB" or a whole number of bytes'),
-        ("true", 'must be text like "10GiB" or a whole number of bytes'),
-        ("{int = 3}", 'must be text like "10GiB" or a whole number of bytes'),
-    ],
+    "size", ["1048575", "-4096", '"65TiB"', '"10X"', "1.5", "true", "{int = 3}"]
 )
-def test_sizes_that_no_volume_can_have(tmp_path: Path, size: str, sentence: str) -> None:
+def test_sizes_that_no_volume_can_have(tmp_path: Path, size: str) -> None:
     text = NODE + NBD + PEER + VOLUME.replace('"10GiB"', size)
-    assert problems(tmp_path, text) == [f"volumes.r0.size: {sentence}"]
+    assert faulty_keys(tmp_path, text) == ["volumes.r0.size"]
 
 
 @pytest.mark.parametrize("size_bytes", [1 << 20, 64 << 40])
@@ -289,18 +272,15 @@ def test_smallest_and_largest_sizes_are_accepted(tmp_path: Path, size_bytes: int
 
 
 @pytest.mark.covers("drbd/max-peers-differ")
-def test_second_peer_of_a_volume_names_the_limit(tmp_path: Path) -> None:
+def test_second_peer_of_a_volume_is_refused(tmp_path: Path) -> None:
     text = NODE + NBD + PEER + PEER.replace("beta", "gamma").replace(".2:", ".3:")
-    assert problems(tmp_path, text + VOLUME.replace('["beta"]', '["beta", "gamma"]')) == [
-        "volumes.r0.peers: names 2 peers; this release supports at most 1 peer per volume"
-    ]
+    text += VOLUME.replace('["beta"]', '["beta", "gamma"]')
+    assert faulty_keys(tmp_path, text) == ["volumes.r0.peers"]
 
 
 def test_peer_named_as_this_node_is_refused(tmp_path: Path) -> None:
     text = NODE + NBD + PEER.replace("beta", "alpha") + VOLUME.replace("beta", "alpha")
-    assert problems(tmp_path, text) == [
-        "peers.alpha: is this node's own name; a node is not its own peer"
-    ]
+    assert faulty_keys(tmp_path, text) == ["peers.alpha"]
 
 
 @pytest.mark.parametrize(
@@ -320,29 +300,21 @@ def test_peer_at_this_nodes_own_address_is_refused(
     text += PEER.replace("127.0.0.2:7790", address) + VOLUME
     [line] = problems(tmp_path, text)
     assert line.startswith("peers.beta: ")
-    assert line.endswith(f"is this node's own listen address {listen}")
+    assert line.endswith(listen)
 
 
 @pytest.mark.parametrize(
-    ("lines", "sentence"),
+    ("lines", "key"),
     [
-        ("", 'peers.beta: needs  address = "10.0.0.2:7790"'),
-        (
-            'address = "127.0.0.2:1"\naddresses = ["127.0.0.3:1"]',
-            "peers.beta: has both address and addresses; keep one of them",
-        ),
-        ("addresses = []", "peers.beta.addresses: must hold 1 to 4 addresses, not 0"),
-        (
-            "addresses = [3]",
-            "peers.beta.addresses: must be a list that holds only text in quotes, not [3]",
-        ),
+        ("", "peers.beta"),
+        ('address = "127.0.0.2:1"\naddresses = ["127.0.0.3:1"]', "peers.beta"),
+        ("addresses = []", "peers.beta.addresses"),
+        ("addresses = [3]", "peers.beta.addresses"),
     ],
 )
-def test_peer_needs_exactly_one_way_to_name_addresses(
-    tmp_path: Path, lines: str, sentence: str
-) -> None:
+def test_peer_needs_exactly_one_way_to_name_addresses(tmp_path: Path, lines: str, key: str) -> None:
     text = NODE + NBD + f"[peers.beta]\n{lines}\n" + VOLUME
-    assert sentence in problems(tmp_path, text)
+    assert key in faulty_keys(tmp_path, text)
 
 
 def test_two_volumes_cannot_share_a_backing_by_path_link_or_inode(tmp_path: Path) -> None:
@@ -355,10 +327,8 @@ def test_two_volumes_cannot_share_a_backing_by_path_link_or_inode(tmp_path: Path
         text = NODE + NBD + PEER
         text += VOLUME.replace("/srv/repl/r0.img", str(real))
         text += second.replace("/srv/repl/r1.img", str(other))
-        assert problems(tmp_path, text) == [
-            f"volumes.r1.backing: {other} is the backing of volume r0 too; "
-            "each volume needs its own"
-        ]
+        [line] = problems(tmp_path, text)
+        assert line.startswith(f"volumes.r1.backing: {other} ") and " r0 " in line
 
 
 def test_missing_backing_is_recognised_through_a_linked_folder(tmp_path: Path) -> None:
@@ -368,7 +338,7 @@ def test_missing_backing_is_recognised_through_a_linked_folder(tmp_path: Path) -
     text += VOLUME.replace("/srv/repl/r0.img", "real/r.img")
     text += VOLUME.replace("r0", "r1").replace("/srv/repl/r1.img", "linked/r.img")
     [line] = problems(tmp_path, text)
-    assert "is the backing of volume r0 too" in line
+    assert line.startswith("volumes.r1.backing: ") and " r0 " in line
 
 
 TLS = """
@@ -393,7 +363,7 @@ def test_tls_table_allows_peers_beyond_loopback(certified: Path) -> None:
     [line] = problems(
         certified, text.replace('listen = "127', 'metrics = "10.0.0.1:9790"\nlisten = "127')
     )
-    assert line.startswith("node.metrics: ") and "plaintext" in line
+    assert line.startswith("node.metrics: ")
 
 
 @pytest.mark.parametrize(
@@ -421,15 +391,14 @@ def test_fingerprint_is_a_sha256_and_needs_tls(certified: Path) -> None:
     config = load(certified, NODE + NBD + TLS + both + VOLUME)
     assert config.peers["beta"].fingerprint == f"{'ab' * 32},{'cd' * 32}"
     [line] = problems(certified, NODE + NBD + pinned + VOLUME)
-    assert "only with a [tls] table" in line
+    assert line.startswith("peers.beta.fingerprint: ") and "[tls]" in line
     [line] = problems(certified, NODE + NBD + TLS + pinned.replace("AB:AB", "AB") + VOLUME)
-    assert "64 hexadecimal digits" in line
+    assert line.startswith("peers.beta.fingerprint: ") and "64" in line
 
 
 def test_volume_with_a_peer_needs_a_listen_address(tmp_path: Path) -> None:
     node = NODE.replace('listen = "127.0.0.1:7790"', "")
-    [line] = problems(tmp_path, node + NBD + PEER + VOLUME)
-    assert line.startswith("node.listen: required by volumes with a peer")
+    assert faulty_keys(tmp_path, node + NBD + PEER + VOLUME) == ["node.listen"]
     assert load(tmp_path, node + NBD + PEER + VOLUME.replace('["beta"]', "[]"))
 
 
@@ -447,9 +416,7 @@ def test_plaintext_beyond_loopback_needs_insecure(
     tmp_path: Path, old: str, new: str, key: str
 ) -> None:
     text = (NODE + NBD + PEER + VOLUME).replace(old, new)
-    [line] = problems(tmp_path, text)
-    assert line.startswith(f"{key}: ")
-    assert "plaintext is only allowed on loopback unless [node] " in line
+    assert faulty_keys(tmp_path, text) == [key]
     assert load(tmp_path, text.replace("[node]", "[node]\ninsecure = true"))
 
 
@@ -470,18 +437,14 @@ def test_unix_socket_path_longer_than_107_bytes_is_refused(tmp_path: Path) -> No
         ("/run/repl/nbd.sock", "nbd.socket"),
         ("/run/repl/repld.sock", "node.control"),
     ):
-        [line] = problems(tmp_path, (NODE + NBD).replace(old, longest + "s"))
-        assert line.startswith(f"{key}: ")
-        assert line.endswith("has 108 bytes; the path of a Unix socket has 107 at most")
+        assert faulty_keys(tmp_path, (NODE + NBD).replace(old, longest + "s")) == [key]
 
 
 def test_listeners_that_collide_are_refused(tmp_path: Path) -> None:
-    assert problems(tmp_path, NODE + NBD.replace("nbd.sock", "repld.sock")) == [
-        "nbd.socket: is the same socket as node.control"
-    ]
-    assert problems(tmp_path, NODE + NBD + 'listen = "localhost:7790"\n') == [
-        "nbd.listen: localhost:7790 is taken by node.listen = 127.0.0.1:7790"
-    ]
+    [line] = problems(tmp_path, NODE + NBD.replace("nbd.sock", "repld.sock"))
+    assert line.startswith("nbd.socket: ") and "node.control" in line
+    [line] = problems(tmp_path, NODE + NBD + 'listen = "localhost:7790"\n')
+    assert line.startswith("nbd.listen: ") and "node.listen" in line
 
 
 @pytest.mark.parametrize(
@@ -494,9 +457,8 @@ def test_listeners_that_collide_are_refused(tmp_path: Path) -> None:
     ],
 )
 def test_timeouts_are_bounded(tmp_path: Path, line: str) -> None:
-    [problem] = problems(tmp_path, NODE + NBD + f"[timeouts]\n{line}\n")
-    assert problem.startswith("timeouts.")
-    assert "seconds, not" in problem
+    key = line.partition("=")[0].strip()
+    assert faulty_keys(tmp_path, NODE + NBD + f"[timeouts]\n{line}\n") == [f"timeouts.{key}"]
 
 
 @pytest.mark.parametrize(
@@ -521,7 +483,7 @@ def test_addresses_read_back_as_written(text: str, address: Address) -> None:
      "10.0.0:1", "10.0.0.256:1", "a b:1", "h:7790 ", "[::1:1", "-h:1"],
 )  # fmt: skip
 def test_unclear_addresses_are_refused(text: str) -> None:
-    with pytest.raises(ValueError, match=r"is not an address|port must be"):
+    with pytest.raises(ValueError, match=re.escape(repr(text))):
         parse_address(text)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from nbdserver.limits import Limits
-from tests.config.test_settings import NBD, load, problems
+from tests.config.test_settings import NBD, faulty_keys, load
 
 
 def test_limits_of_nbd_clients_are_named_and_bounded(tmp_path: Path) -> None:
@@ -29,11 +29,5 @@ idle_s = true
 handshakes = 2.5
 option = 3
 """
-    assert problems(tmp_path, text + wrong) == [
-        "nbd.limits.clients: clients must be 1 to 65536",
-        "nbd.limits.handshakes: handshakes must be a whole number, not '2.5'",
-        "nbd.limits.total_bytes: '64 XB' has the unknown unit 'XB'; use \"10G\", \"512MiB\", "
-        '"1TB" or a number of bytes',
-        'nbd.limits.idle_s: must be a number, or text like "64MiB"',
-        "nbd.limits.option: unknown key; did you mean 'options'?",
-    ]
+    names = ("clients", "handshakes", "total_bytes", "idle_s", "option")
+    assert faulty_keys(tmp_path, text + wrong) == [f"nbd.limits.{name}" for name in names]

@@ -61,14 +61,14 @@ def test_only_required_tls_opens_the_listener_beyond_loopback(certified: Path) -
 
 
 @pytest.mark.parametrize(
-    ("text", "key", "words"),
+    ("text", "key", "named"),
     [
-        (NODE + nbd('tls = "required"'), "nbd.tls", "needs the certificates of a [tls] table"),
-        (NODE + nbd('tls = "on"') + TLS, "nbd.tls", "must be 'off', 'allowed' or 'required'"),
+        (NODE + nbd('tls = "required"'), "nbd.tls", "[tls]"),
+        (NODE + nbd('tls = "on"') + TLS, "nbd.tls", "'allowed'"),
         (
             NODE + nbd() + TLS + VOLUME + 'clients = ["ann"]',
             "volumes.r0.clients",
-            'needs [nbd] tls = "required"',
+            '[nbd] tls = "required"',
         ),
         (
             NODE
@@ -77,23 +77,23 @@ def test_only_required_tls_opens_the_listener_beyond_loopback(certified: Path) -
             + VOLUME
             + 'clients = ["ann"]',
             "volumes.r0.clients",
-            "needs [nbd] tls_verify_clients = true",
+            "[nbd] tls_verify_clients = true",
         ),
         (
             NODE + nbd('tls = "required"') + TLS + VOLUME + 'clients = [""]',
             "volumes.r0.clients",
-            "must not be empty",
+            "empty",
         ),
         (
             NODE + nbd('tls = "required"') + TLS + VOLUME + "clients = 7",
             "volumes.r0.clients",
-            "must be a list",
+            "7",
         ),
     ],
 )
 def test_what_would_not_be_what_is_meant_is_refused(
-    certified: Path, text: str, key: str, words: str
+    certified: Path, text: str, key: str, named: str
 ) -> None:
     [line] = problems(certified, text)
     assert line.startswith(f"{key}: ")
-    assert words in line
+    assert named in line

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import tomllib
 from pathlib import Path
@@ -25,8 +26,9 @@ def test_config_check_accepts_the_example(name, tmp_path, capsys):
     # The backing's folder must exist; Getting started creates it before the check.
     file = tmp_path / "repld.toml"
     file.write_text((EXAMPLES / f"{name}.toml").read_text().replace("/srv/repl", str(tmp_path)))
-    assert main(["config", "check", str(file)]) == 0
-    assert f"is valid: node {name}; volumes r0;" in capsys.readouterr().out
+    assert main(["config", "check", str(file), "--json"]) == 0
+    result = json.loads(capsys.readouterr().out)
+    assert (result["node"], [volume["name"] for volume in result["volumes"]]) == (name, ["r0"])
 
 
 def test_examples_name_each_other(capsys: pytest.CaptureFixture[str]) -> None:

@@ -88,7 +88,9 @@ def test_full_etcd_is_announced_and_named_and_the_advice_ends_the_freeze(
     with LedgerClient(small_ledger, primary.uri()) as client:
         client.wait_acknowledged(20)
         secondary.kill()
-        frozen = primary.wait_volume(lambda v: "space exceeded" in v["why"], "names the cause")
+        frozen = primary.wait_volume(
+            lambda v: v["alone"] and "etcdctl compact" in v["next"], "names the remedy"
+        )
         assert frozen["health"]["level"] == "critical"
         follow(voters, frozen["next"].partition("; or, ")[0])
         primary.wait_volume(lambda v: v["health"]["level"] == "degraded", "continues")

@@ -179,10 +179,10 @@ def test_failed_service_names_the_command_to_repeat(small_pair):
     wait_services(small_pair.alpha, "running")
     on_alpha.make("fail-stop-a")
     on_alpha.make("fail-start-a")
-    for command in ("demote r0", "services start r0"):
-        error = failure(small_pair.alpha, *command.split())
+    for command in ("replctl demote r0", "replctl services start r0"):
+        error = failure(small_pair.alpha, *command.split()[1:])
         assert error["code"] == "SERVICE_FAILED"
-        assert error["next"].endswith(f"replctl {command}")
+        assert error["next"].endswith(command)
 
 
 @pytest.mark.slow

@@ -186,8 +186,8 @@ def test_tls_errors_name_their_cause(tmp_path):
         good = f"https://127.0.0.1:{port}"
         await eventually(lambda: read(good))
         for arguments, cause in [
-            ((good, other), "rejects its certificate"),
-            ((good, ours, other), "this node's certificate"),
+            ((good, other), "issuer"),
+            ((good, ours, other), "certificate"),
             ((f"https://127.0.0.2:{port}",), "mismatch"),
             ((f"https://127.0.0.1:{plain}",), "http"),
             ((f"http://127.0.0.1:{port}",), "https"),

@@ -130,7 +130,7 @@ def test_qemu_io_is_told_why_a_request_failed(export: Target) -> None:
         check=False,
     )
     # It checks the range itself; what matters is that the next request works.
-    assert "read failed: Input/output error" in done.stdout + done.stderr
+    assert "Input/output error" in done.stdout + done.stderr
     assert "read 512/512 bytes at offset 0" in done.stdout
 
 

@@ -259,7 +259,8 @@ def test_the_peers_close_is_reported_once() -> None:
         theirs.close()
         await until(lambda: end.lost)
 
-    assert play(script).lost == ["the peer closed the connection"]
+    end = play(script)
+    assert len(end.lost) == 1 and (end.peer.error, end.peer.broken) == (None, False)
 
 
 def test_what_this_side_closes_is_not_reported_as_lost() -> None:
@@ -378,7 +379,7 @@ def test_a_send_to_a_vanished_peer_is_reported_later_and_once() -> None:
 
     end = play(script)
     assert len(end.lost) == 1
-    assert end.lost[0].startswith("sending failed")
+    assert isinstance(end.peer.error, BrokenPipeError)
     assert owner.released == owner.retained == 1
 
 

@@ -26,6 +26,7 @@ class Caller:
     def __init__(self, *addresses: tuple[str, int], timeout_s: float = 2.0) -> None:
         self.sockets: list[socket.socket | TlsSocket] = []
         self.failures: list[str] = []
+        self.codes: list[str] = []
         self.failed_at_s: list[float] = []
         self.dialer = Dialer(
             asyncio.get_running_loop(),
@@ -39,6 +40,7 @@ class Caller:
 
     def _failed(self, _address: str, cause: Cause) -> None:
         self.failures.append(cause.why)
+        self.codes.append(cause.code)
         self.failed_at_s.append(asyncio.get_running_loop().time())
 
     def close(self) -> None:
@@ -240,7 +242,7 @@ def test_an_address_that_never_answers_times_out(
         caller.dialer.start()
         await until(lambda: len(caller.failures) >= 2)
         caller.close()
-        assert "no answer within 0.05 s" in caller.failures[0]
+        assert caller.codes[0] == "LINK_TIMEOUT" and "0.05 s" in caller.failures[0]
 
     play(script)
 
@@ -319,7 +321,7 @@ def test_slow_or_failing_name_service_does_not_keep_the_peers_apart(monkeypatch)
             caller = Caller(("beta.example", 7790), timeout_s=0.2)
             caller.dialer.start()
             await until(lambda: caller.failures)
-            assert "name service" in caller.failures[0]
+            assert caller.codes[0] == "LINK_ADDRESS"
             # Only the lookup that outlived its attempt ever succeeds.
             monkeypatch.setattr(socket, "getaddrinfo", failing)
             may_answer.set()

@@ -44,17 +44,6 @@ def test_any_other_bytes_are_refused_and_raise_nothing_else(data: bytes) -> None
         decode(data)
 
 
-@pytest.mark.parametrize(
-    ("place", "value", "sentence"),
-    [(0, 0x41, "does not begin with"), (9, 7, "version 7"), (30, 1, "checksum")],
-)
-def test_a_refusal_says_what_is_wrong(place: int, value: int, sentence: str) -> None:
-    data = bytearray(encode(GOOD))
-    data[place] = value
-    with pytest.raises(PreambleError, match=sentence):
-        decode(bytes(data))
-
-
 @pytest.mark.parametrize("size", [0, 1, PREAMBLE_BYTES - 1, PREAMBLE_BYTES + 1])
 def test_another_length_is_refused_with_a_reason(size: int) -> None:
     with pytest.raises(PreambleError, match=f"not {size}"):

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
+import re
 import socket
 import ssl
 from collections.abc import Awaitable, Callable
@@ -82,6 +84,10 @@ def close(*ends: TlsSocket | BaseException) -> None:
             end.close()
 
 
+def fails_with(code: str) -> pytest.RaisesExc[LinkFailure]:
+    return pytest.raises(LinkFailure, check=lambda failure: failure.cause.code == code)
+
+
 def test_certificate_of_an_nbd_client_is_no_node_whatever_its_name(
     tmp_path: Path,
 ) -> None:
@@ -96,7 +102,7 @@ def test_certificate_of_an_nbd_client_is_no_node_whatever_its_name(
     async def script() -> None:
         near, far = await shake(client, files(tmp_path, "beta"))
         assert isinstance(far, LinkFailure)
-        assert "is of an unnamed node, not of alpha" in str(far)
+        assert far.cause.code == "LINK_TLS_NAME"
         close(near, far)
 
     play(script)
@@ -109,7 +115,7 @@ def test_names_that_nobody_expects_are_refused_in_a_few_words(tmp_path: Path) ->
     rename(folder, many, [x509.DNSName(f"h{number}\n" + "\x01" * 200) for number in range(300)])
 
     async def script() -> None:
-        for client, words in ((odd, "cannot be read"), (many, r"is of h0\n\x01")):
+        for client in (odd, many):
             own = TlsFiles(
                 str(client / "client-cert.pem"),
                 str(client / "client-key.pem"),
@@ -117,7 +123,8 @@ def test_names_that_nobody_expects_are_refused_in_a_few_words(tmp_path: Path) ->
             )
             near, far = await shake(own, files(folder, "beta"))
             assert isinstance(far, LinkFailure)
-            assert words in str(far)
+            assert far.cause.code == "LINK_TLS_NAME"
+            assert (r"h0\n\x01" in str(far)) == (client is many)
             # It is told in events and in the status, which have their bounds.
             assert len(str(far)) < 300
             close(near, far)
@@ -163,22 +170,22 @@ def test_frames_pass_both_ways_whatever_their_size(folder: Path) -> None:
         ends[0].close()
         while not lost:
             await asyncio.sleep(0.01)
-        assert lost == ["the peer closed the connection"]
+        assert len(lost) == 1 and (ends[1].error, ends[1].broken) == (None, False)
         ends[1].close()
 
     play(script)
 
 
 @pytest.mark.parametrize(
-    ("client", "server", "expected", "sentence"),
+    ("client", "server", "expected", "code"),
     [
-        ("alpha", "beta", "gamma", "certificate is of alpha, not of gamma"),
-        ("beta", "beta", "alpha", "certificate is of beta, not of alpha"),
-        ("other/alpha", "beta", "alpha", "not accepted"),
+        ("alpha", "beta", "gamma", "LINK_TLS_NAME"),
+        ("beta", "beta", "alpha", "LINK_TLS_NAME"),
+        ("other/alpha", "beta", "alpha", "LINK_TLS_UNTRUSTED"),
     ],
 )
 def test_a_server_refuses_whoever_is_not_its_peer(
-    folder: Path, client: str, server: str, expected: str, sentence: str
+    folder: Path, client: str, server: str, expected: str, code: str
 ) -> None:
     async def script() -> None:
         place = folder / Path(client).parent
@@ -188,7 +195,9 @@ def test_a_server_refuses_whoever_is_not_its_peer(
             files(folder, server),
             expected,
         )
-        assert isinstance(far, LinkFailure) and sentence in str(far), far
+        assert isinstance(far, LinkFailure) and far.cause.code == code, far
+        if code == "LINK_TLS_NAME":
+            assert re.findall("alpha|beta|gamma", str(far)) == [client, expected]
         close(near)
 
     play(script)
@@ -198,7 +207,7 @@ def test_a_client_refuses_a_server_that_is_not_its_peer(folder: Path) -> None:
     async def script() -> None:
         near, far = await shake(files(folder, "alpha"), files(folder, "alpha"))
         assert isinstance(near, LinkFailure)
-        assert "certificate is of alpha, not of beta" in str(near)
+        assert near.cause.code == "LINK_TLS_NAME"
         close(far)
 
     play(script)
@@ -211,7 +220,7 @@ def test_a_pinned_fingerprint_is_one_certificate(folder: Path) -> None:
         near, far = await shake(
             files(folder, "alpha"), files(folder, "beta"), fingerprint=fingerprint_of(der)
         )
-        assert isinstance(far, LinkFailure) and "fingerprint" in str(far)
+        assert isinstance(far, LinkFailure) and far.cause.code == "LINK_TLS_PIN"
         close(near)
 
     play(script)
@@ -250,7 +259,7 @@ def test_a_refusal_that_is_cut_short_is_a_failure_like_any(folder: Path, size: i
             sock.setblocking(False)
         refusal = encode_refusal("unknown-volume", "beta has no volume r0.")
         await loop.sock_sendall(far, refusal[:size])
-        with pytest.raises(LinkFailure, match="does not speak TLS"):
+        with fails_with("LINK_NOT_A_PEER"):
             await secure(
                 loop,
                 near,
@@ -282,7 +291,7 @@ def test_a_server_that_gets_anything_but_tls_says_so(folder: Path) -> None:
                 server=True,
             )
         near.close()
-        with pytest.raises(LinkFailure, match="closed the connection"):
+        with fails_with("LINK_CLOSED"):
             await secure(
                 loop,
                 far,
@@ -325,7 +334,7 @@ def test_peer_that_asks_for_new_keys_without_end_is_dropped(
                 with contextlib.suppress(BlockingIOError):
                     far.recv_into(room)
 
-        with pytest.raises(OSError, match="new keys without end"):
+        with pytest.raises(OSError, match=f"Errno {errno.EPROTO}"):
             flood()
         for end in (near, far):
             end.close()

@@ -11,6 +11,7 @@ import pytest
 from nbdserver.buffers import ByteBudget
 from nbdserver.connection import State
 from nbdserver.counters import End, TransmissionCounters
+from nbdserver.errors import LocalError
 from nbdserver.limits import Limits
 from nbdserver.requests import Request
 from nbdserver.transmission import RequestReader
@@ -65,7 +66,7 @@ def test_wrong_answer_of_the_backend_is_counted_as_done(run: Run) -> None:
         await served.client.send(read(0, 10) + read(0, 10))
         await served.held(2)
         first, second = served.backend.held
-        with pytest.raises(Exception, match="3 bytes of data for a READ of 10"):
+        with pytest.raises(LocalError, match=r"3\D+10"):
             served.connection.reply(first, data=b"abc")
         served.connection.fail(ZeroDivisionError("our bug"), [second])
         assert await served.client.read_to_end() == b""

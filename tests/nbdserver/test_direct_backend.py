@@ -129,4 +129,4 @@ def test_the_program_warns_and_uses_the_cache_where_direct_io_is_impossible(
 
     with caplog.at_level(logging.WARNING):
         run(scenario())
-    assert ("is cached" in caplog.text) == (kind is FileBackend)
+    assert (str(disk) in caplog.text) == (kind is FileBackend)

@@ -205,8 +205,8 @@ def test_only_export_is_the_default_one(tmp_path: Path) -> None:
 
 def test_two_exports_of_one_name_are_refused(tmp_path: Path) -> None:
     async def scenario() -> None:
-        with pytest.raises(ValueError, match="two exports"):
-            Serving(tmp_path, "a", "a")
+        with pytest.raises(ValueError, match="twin"):
+            Serving(tmp_path, "twin", "twin")
 
     asyncio.run(scenario())
 

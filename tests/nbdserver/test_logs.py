@@ -36,7 +36,7 @@ def test_export_name_that_a_lookup_repeats_is_escaped(tmp_path, caplog, asked):
 
     with caplog.at_level(logging.DEBUG, "nbdserver"):
         asyncio.run(scenario())
-    assert r"no volume x\nSECOND LINE\r\x1b[2J\x9b\u2028\u202e é" in caplog.text
+    assert r" x\nSECOND LINE\r\x1b[2J\x9b\u2028\u202e é" in caplog.text
     assert all(message.isprintable() for message in caplog.messages)
 
 

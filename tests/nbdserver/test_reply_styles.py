@@ -59,15 +59,10 @@ def test_refusals_of_a_turn_share_the_call_with_the_answers(run: Run) -> None:
         assert found[1].payload[8:] == b"RRRR"
         error, text, at = found[2].error()
         assert error == nbd.NBD_EINVAL
-        assert text == (
-            f"READ of 4 bytes at {EXPORT.size_bytes - 2}: the export ends at {EXPORT.size_bytes}"
-        )
+        assert str(EXPORT.size_bytes - 2) in text and str(EXPORT.size_bytes) in text
         assert at == struct.pack(">Q", EXPORT.size_bytes)
-        assert found[3].error() == (
-            nbd.NBD_EINVAL,
-            "command 99 is not supported by this server",
-            b"",
-        )
+        error, text, at = found[3].error()
+        assert (error, at) == (nbd.NBD_EINVAL, b"") and "99" in text
         assert (found[4].type, found[4].payload) == (nbd.NBD_REPLY_TYPE_NONE, b"")
         assert found[5].error()[0] == nbd.NBD_ENOSPC
         assert all(each.done for each in found.values())

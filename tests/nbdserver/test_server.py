@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import gc
 import logging
 import os
@@ -15,7 +16,6 @@ from pathlib import Path
 import pytest
 
 from nbdserver.admission import Credentials
-from nbdserver.errors import ListenError
 from nbdserver.export import ExportInfo, Refusal
 from nbdserver.handshake import Agreed
 from nbdserver.limits import Limits
@@ -23,6 +23,7 @@ from nbdserver.net.handshake_slots import HANDSHAKE_GRACE_S
 from nbdserver.protocol import Option, Reply
 from nbdserver.server import Server
 from tests.nbdserver.conftest import Run
+from tests.nbdserver.net.test_listeners import fails_with
 from tests.nbdserver.raw_client import (
     FIXED_NEWSTYLE_NO_ZEROES,
     GREETING_BYTES,
@@ -377,7 +378,9 @@ def test_want_of_descriptors_is_said_once_and_ridden_over(
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(used, client.fileno()), kept[1]))
         try:
             await loop.sock_connect(client, str(front.path))
-            await eventually(lambda: "cannot accept" in caplog.text, "there is none for it")
+            await eventually(
+                lambda: os.strerror(errno.EMFILE) in caplog.text, "there is none for it"
+            )
             later_s = loop.time() + 0.1
             await eventually(lambda: loop.time() > later_s, "it is tried again and again")
         finally:
@@ -389,7 +392,7 @@ def test_want_of_descriptors_is_said_once_and_ridden_over(
         await front.stop()
 
     run(scenario())
-    assert caplog.text.count("cannot accept a client: Too many open files") == 1
+    assert caplog.text.count(os.strerror(errno.EMFILE)) == 1
 
 
 @pytest.mark.covers("nbd/server-bug")
@@ -457,10 +460,10 @@ def test_busy_address_is_refused_before_anything_is_served(run: Run, tmp_path: P
     async def scenario() -> None:
         front = Front(tmp_path)
         other = Server(front.lookup, lambda *_: None)
-        with pytest.raises(ListenError, match="another program"):
+        with fails_with(errno.EADDRINUSE, front.path):
             other.listen_unix(front.path)
         port = front.server.listen_tcp("127.0.0.1", 0)
-        with pytest.raises(ListenError, match="another program"):
+        with fails_with(errno.EADDRINUSE, f"127.0.0.1:{port}"):
             other.listen_tcp("127.0.0.1", port)
         await other.stop()
         await front.stop()

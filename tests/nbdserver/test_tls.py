@@ -328,7 +328,7 @@ def test_dead_proxy_costs_its_own_clients_only_and_is_counted(
         assert len(server.proxy_pids()) == 2
         server.process.send_signal(signal.SIGUSR1)
         wait_for(lambda: len(server.log) >= 2, "counters are printed")
-        assert f"TLS proxy process {pids[0]} ended" in server.log[0]
+        assert f" {pids[0]} " in server.log[0]
         counted = json.loads(server.log[1].removeprefix("nbdserver: "))["handshakes"]
         assert (counted["tls_proxies_lost"], counted["encrypted"]) == (1, 4)
         second.close()
@@ -381,7 +381,7 @@ def test_file_that_does_not_fit_is_the_one_that_is_named(tmp_path: Path, pki: Pk
     authority = dataclasses.replace(files, authority=str(bad))
     assert problem_of(authority).startswith(f"{bad} ")
     key = dataclasses.replace(files, key=str(bad))
-    assert problem_of(key).startswith(f"{files.certificate} and {bad} cannot be used: ")
+    assert problem_of(key).startswith(f"{files.certificate} ") and f" {bad} " in problem_of(key)
 
 
 @pytest.mark.covers("nbd/certificate-renewal")

@@ -110,7 +110,7 @@ class PeerPort:
         if connection is not self._connection or not node.running:
             return
         assert self._socket is not None
-        if "broken frame" in reason and not self._socket.incoming.corrupted:
+        if connection.broken and not self._socket.incoming.corrupted:
             raise Violation(Rule.PROTOCOL, f"{node.name}: {reason}, though no byte was changed")
         self._connection = None
         volume = node.core

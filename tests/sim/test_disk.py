@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import random
 
 import pytest
@@ -61,7 +62,7 @@ def test_a_torn_sector_is_the_beginning_of_one_version_and_the_end_of_another() 
 def test_a_failing_operation_fails_until_the_disk_is_mended() -> None:
     disk = DataDisk(BLOCK_BYTES)
     disk.failing.add(Operation.WRITE)
-    with pytest.raises(OSError, match="does not write"):
+    with pytest.raises(OSError, match=f"Errno {errno.EIO}"):
         disk.write(0, b"d" * 512)
     assert disk.pread(0, 512) == bytes(512)
     disk.mend()

@@ -92,7 +92,7 @@ def test_a_changed_byte_never_passes_for_a_frame() -> None:
         pair.network.corrupt("beta")
         pair.alpha.send(4)
         pair.run()
-        assert "broken frame" in pair.beta.lost or len(pair.beta.numbers) < 4
+        assert pair.beta.connection.broken or len(pair.beta.numbers) < 4
         assert pair.sockets[1].incoming.corrupted
 
 

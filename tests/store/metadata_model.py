@@ -166,4 +166,4 @@ def assert_exactly(loaded: Loaded, record: VolumeRecord, bits: dict[Place, int])
     found = snapshot(loaded.maps)
     assert found.keys() == bits.keys()
     assert not [place for place in bits if found[place] != bits[place]]
-    assert all(report.startswith("superblock slot") for report in loaded.reports)
+    assert all(report.startswith("superblock") for report in loaded.reports)

@@ -92,7 +92,7 @@ def test_a_range_beyond_the_end_is_our_bug(image: Backing) -> None:
 
 def test_a_backing_cut_short_under_us_is_an_io_error(image: Backing) -> None:
     os.truncate(image.path, 4096)
-    with pytest.raises(OSError, match="cut short") as caught:
+    with pytest.raises(DataGone) as caught:
         read(image, 8192, 10)
     assert caught.value.errno == errno.EIO
 
@@ -100,15 +100,15 @@ def test_a_backing_cut_short_under_us_is_an_io_error(image: Backing) -> None:
 def test_no_sync_succeeds_on_a_truncated_backing(image: Backing) -> None:
     os.truncate(image.path, 0)
     image.pwrite(bytes(4096), SIZE_BYTES // 2)
-    with pytest.raises(OSError, match="cut short"):
+    with pytest.raises(DataGone):
         image.sync()
 
 
 def test_no_write_gives_a_backing_that_was_cut_short_its_size_again(image: Backing) -> None:
     os.truncate(image.path, 0)
-    with pytest.raises(OSError, match="cut short"):
+    with pytest.raises(DataGone):
         image.pwrite(bytes(4096), SIZE_BYTES - 4096)
-    with pytest.raises(OSError, match="cut short"):
+    with pytest.raises(DataGone):
         image.pwritev([bytes(4096)] * 2, SIZE_BYTES - 8192)
     assert Path(image.path).stat().st_size == 0
 
@@ -173,7 +173,7 @@ def test_backing_cut_short_is_not_taken_for_a_hole(image: Backing) -> None:
     os.truncate(image.path, 65536)
     found = image.next_data(65536)
     assert found == (65536, SIZE_BYTES)
-    with pytest.raises(OSError, match="cut short"):
+    with pytest.raises(DataGone):
         read(image, SIZE_BYTES - 4096, 4096)
 
 
@@ -201,7 +201,7 @@ def test_a_failed_sync_is_never_tried_again(
     with pytest.raises(OSError, match="said no"):
         image.sync()
     monkeypatch.undo()
-    with pytest.raises(OSError, match="earlier sync"):
+    with pytest.raises(OSError, match=image.path):
         image.sync()
     assert len(calls) == 1
 
@@ -456,5 +456,5 @@ def test_a_sync_fails_for_what_another_call_was_told_of(tmp_path: Path) -> None:
         with pytest.raises(OSError, match="error"):
             write_range_out(backing.fileno(), 0, mmap.PAGESIZE)
         for _ in range(2):
-            with pytest.raises(OSError, match=r"could not be written|earlier sync"):
+            with pytest.raises(OSError, match=device):
                 backing.sync()

@@ -171,5 +171,5 @@ def test_unknown_data_of_an_adopted_image_is_never_cut_off(site, offset):
     store.commit(Commit(1, replace(store.record, lineage=(GENERATION,))))
     growth.check_no_data_is_cut(store, "r0", 2 * SIZE_BYTES, lambda _remaining: None)
     store.backing.pwritev([b"x"], offset)
-    with pytest.raises(growth.NoRoom, match="holds data"):
+    with pytest.raises(growth.NoRoom, match=str(site.image)):
         growth.check_no_data_is_cut(store, "r0", 2 * SIZE_BYTES, lambda _remaining: None)

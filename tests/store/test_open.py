@@ -185,7 +185,7 @@ def test_no_file_is_made_in_dev(site: Site, name: str, discard: bool | None) -> 
     call = partial(adopt_store, discard=True) if discard else open_store
     try:
         refusal = site.refusal(lambda: call(*arguments))
-        assert refusal.code == "BACKING_UNREADABLE" and "no device" in refusal.why
+        assert refusal.code == "BACKING_UNREADABLE" and str(path) in refusal.what + refusal.why
         assert not path.exists()
     finally:
         path.unlink(missing_ok=True)
@@ -301,7 +301,7 @@ def test_truncated_metadata_is_refused(site: Site) -> None:
     os.truncate(site.meta, site.meta.stat().st_size - 4096)
     refusal = site.refusal(site.open)
     assert refusal.code == "METADATA_CORRUPT"
-    assert "cut short" in refusal.why
+    assert str(site.meta.stat().st_size) in refusal.why
 
 
 def test_a_new_peer_gets_a_record_and_a_former_one_keeps_its_own(site: Site) -> None:
@@ -516,6 +516,6 @@ def test_a_failed_metadata_sync_is_never_tried_again(
     with pytest.raises(OSError, match="said no"):
         file.sync()
     monkeypatch.undo()
-    with pytest.raises(OSError, match="earlier sync"):
+    with pytest.raises(OSError, match=path):
         file.sync()
     file.close()

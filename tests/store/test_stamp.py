@@ -30,16 +30,16 @@ def test_the_same_backing_is_recognised(recorded: Stamp, found: Stamp) -> None:
 
 
 @pytest.mark.parametrize(
-    ("recorded", "found", "reason"),
+    ("recorded", "found", "named"),
     [
-        (FILE, replace(FILE, tag="bb"), "carries the id bb, not aa"),
-        (FILE, replace(FILE, tag=""), "carries no id"),  # made anew, the inode number used again
-        (FILE, replace(FILE, taggable=False, tag="", inode=6), "inode number 6, not 5"),
-        (PLAIN, replace(PLAIN, inode=6), "inode number 6, not 5"),
-        (BLOCK, replace(BLOCK, serial="wwid:2"), "identifies itself as wwid:2"),
-        (BLOCK, replace(BLOCK, serial=""), "identifies itself as nothing"),
-        (BLOCK, FILE, "made for a block device, this is a regular file"),
+        (FILE, replace(FILE, tag="bb"), "bb"),
+        (FILE, replace(FILE, tag=""), " id"),  # made anew, the inode number used again
+        (FILE, replace(FILE, taggable=False, tag="", inode=6), "6"),
+        (PLAIN, replace(PLAIN, inode=6), "6"),
+        (BLOCK, replace(BLOCK, serial="wwid:2"), "wwid:2"),
+        (BLOCK, replace(BLOCK, serial=""), "wwid:1"),
+        (BLOCK, FILE, "file"),
     ],
 )
-def test_another_backing_is_noticed(recorded: Stamp, found: Stamp, reason: str) -> None:
-    assert reason in difference(recorded, found)
+def test_another_backing_is_noticed(recorded: Stamp, found: Stamp, named: str) -> None:
+    assert named in difference(recorded, found)

@@ -47,9 +47,11 @@ def test_unregistered_code_is_a_bug() -> None:
 
 
 def test_lines_leave_out_what_is_not_known() -> None:
-    assert errors.Refused("No.", "because", "do this").lines() == (
-        "No.  [PROMOTE_NO_EVIDENCE]\nWhy   because\nNext  do this"
-    )
+    assert errors.Refused("No.", "because", "do this").lines().split("\n") == [
+        "No.  [PROMOTE_NO_EVIDENCE]",
+        "Why   because",
+        "Next  do this",
+    ]
     assert errors.ReplError("No.").lines() == "No.  [UNEXPECTED]"
 
 

@@ -14,7 +14,15 @@ import pytest
 from nbdserver import protocol as nbd
 from repl.attach.client import connect
 from repl.attach.client.connect import NoConnection, dial
-from repl.attach.client.handshake import REPLIES_MAX, HandshakeFailed, Need, Offer, Send, ask_for
+from repl.attach.client.handshake import (
+    REPLIES_MAX,
+    Cause,
+    HandshakeFailed,
+    Need,
+    Offer,
+    Send,
+    ask_for,
+)
 from tests.nbdserver.serving import ServerProcess
 
 DEADLINE_S = 10.0
@@ -67,22 +75,23 @@ def test_server_that_says_nothing_of_blocks_is_taken_at_one_byte() -> None:
 
 
 @pytest.mark.parametrize(
-    ("answers", "words"),
+    ("answers", "cause"),
     [
-        (b"SSH-2.0-OpenSSH_9.2p1", "not an NBD server"),
-        (b"NBDMAGICIHAVEOPT\0\0", "fixed newstyle"),
-        (GREETING + option_reply((1 << 31) + 2, b"r0 is secondary"), "r0 is secondary"),
-        (GREETING + option_reply((1 << 31) + 6), "refused with 0x80000006"),
-        (GREETING + ACK, "size"),
-        (GREETING + option_reply(3, b"\0") + ACK, "size"),
-        (GREETING + option_reply(1, option=6), "invalid option reply"),
-        (GREETING + struct.pack(">QIII", 0x3E889045565A9, 7, 3, 1 << 30), "invalid option reply"),
-        (GREETING + INFO_BLOCK_SIZE * REPLIES_MAX, "size"),
+        (b"SSH-2.0-OpenSSH_9.2p1", Cause.NOT_NBD),
+        (b"NBDMAGICIHAVEOPT\0\0", Cause.NOT_NBD),
+        (GREETING + option_reply((1 << 31) + 2, b"r0 is secondary"), Cause.REFUSED),
+        (GREETING + option_reply((1 << 31) + 6), Cause.UNKNOWN),
+        (GREETING + ACK, Cause.NOT_NBD),
+        (GREETING + option_reply(3, b"\0") + ACK, Cause.NOT_NBD),
+        (GREETING + option_reply(1, option=6), Cause.NOT_NBD),
+        (GREETING + struct.pack(">QIII", 0x3E889045565A9, 7, 3, 1 << 30), Cause.NOT_NBD),
+        (GREETING + INFO_BLOCK_SIZE * REPLIES_MAX, Cause.NOT_NBD),
     ],
 )
-def test_failed_negotiation_is_reported_with_a_reason(answers: bytes, words: str) -> None:
-    with pytest.raises(HandshakeFailed, match=words):
+def test_failed_negotiation_is_reported_with_its_cause(answers: bytes, cause: Cause) -> None:
+    with pytest.raises(HandshakeFailed) as failed:
         conversation(answers)
+    assert failed.value.cause is cause
 
 
 def test_dialled_socket_is_in_transmission_and_blocking(tmp_path: Path) -> None:
@@ -125,9 +134,10 @@ def server_that(behaves: Callable[[socket.socket], object]) -> Iterator[str]:
 def test_held_negotiation_ends_with_the_deadline() -> None:
     with (
         server_that(lambda client: client.sendall(GREETING)) as address,
-        pytest.raises(NoConnection, match="no answer in time"),
+        pytest.raises(NoConnection) as failed,
     ):
         dial(address, "r0", 0.2)
+    assert isinstance(failed.value.__cause__, TimeoutError)
 
 
 def test_server_that_hangs_up_is_reported_with_a_reason() -> None:

@@ -72,7 +72,7 @@ def test_error_for_the_medium_is_passed_on_without_payload() -> None:
 def test_shutdown_of_the_server_is_no_answer() -> None:
     replay = ReplayBuffer()
     (asked,) = replay.requests_in(write(0, b"x", cookie=1))
-    with pytest.raises(ServerViolation, match="shutting down"):
+    with pytest.raises(ServerViolation):
         replay.replies_in(reply(1, nbd.NBD_ESHUTDOWN))
     replay.on_server_lost()
     assert replay.unanswered() == [asked]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 from pathlib import Path
 
@@ -32,8 +33,8 @@ def test_requested_driver_is_used_or_none() -> None:
     assert choose([best, second], "second") is second
     with pytest.raises(Refused) as refused:
         choose([LackingDriver(Diary()), second], "fake")
-    assert refused.value.why == "fake: the kernel has no nbd module"
-    assert "leave out --way" in refused.value.next_step
+    assert refused.value.why == f"fake: {LackingDriver(Diary()).available().why}"
+    assert "--way" in refused.value.next_step
 
 
 def test_every_driver_has_the_name_that_selects_it(tmp_path: Path) -> None:
@@ -44,7 +45,7 @@ def test_machine_without_a_driver_is_told_what_it_lacks() -> None:
     with pytest.raises(Refused) as refused:
         choose([LackingDriver(Diary())])
     assert refused.value.code == "ATTACH_IMPOSSIBLE"
-    assert refused.value.why == "fake: the kernel has no nbd module"
+    assert refused.value.why == f"fake: {LackingDriver(Diary()).available().why}"
 
 
 # nbdfuse.
@@ -83,13 +84,14 @@ def test_program_that_is_missing_is_named_with_its_package() -> None:
 def test_program_is_run_without_a_terminal_and_with_its_message() -> None:
     ran = Host().run("sh", "-c", "echo out; echo err >&2; echo; cat; exit 3")
     assert (ran.status, ran.last_line) == (3, "err")
-    assert RunResult(7, "").last_line == RunResult(7, "").refusal == "it ended with status 7"
+    assert RunResult(7, "").last_line == RunResult(7, "").refusal
+    assert RunResult(7, "").refusal.endswith(" 7")
     assert RunResult(1, "Usage: mkfs\n  device\n").refusal == "device"
 
 
 def test_program_that_takes_too_long_is_killed() -> None:
     ran = Host().run("sh", "-c", "echo begun; sleep 60", timeout_s=0.5)
-    assert ran.status != 0 and "begun" in ran.output and "did not end" in ran.last_line
+    assert ran.status == -signal.SIGKILL and "begun" in ran.output and "0.5 s" in ran.last_line
 
 
 def test_holders_of_a_folder_are_named(tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import fcntl
 import os
 import signal
@@ -93,7 +94,7 @@ def test_nbdfuse_that_ends_under_an_open_device_fails_its_detaching() -> None:
             os.close(driver._loop)
             driver._loop = None
             driver.program.signal(signal.SIGKILL)
-            with pytest.raises(OSError, match="nbdfuse ended"):
+            with pytest.raises(OSError, match=rf"Errno {errno.EIO}\] nbdfuse"):
                 driver.detach(device)
         driver.force_detach(device)
 

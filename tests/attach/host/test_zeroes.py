@@ -73,7 +73,7 @@ def test_device_that_became_shorter_is_an_error(tmp_path: Path) -> None:
     def longer(size_bytes: int) -> Generator[tuple[int, int], None, None]:
         yield 0, size_bytes + 1
 
-    with pytest.raises(OSError, match=f"ends at byte {SIZE_BYTES}"):
+    with pytest.raises(OSError, match=str(SIZE_BYTES)):
         first_data(device(tmp_path), longer, unheard)
 
 

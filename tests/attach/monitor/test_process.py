@@ -19,7 +19,7 @@ from repl.attach.host import release, systemd
 from repl.attach.host.host import RunResult
 from repl.attach.host.mounts import Mount
 from repl.attach.host.processes import ProcessId
-from repl.attach.monitor.history import Generation
+from repl.attach.monitor.history import TAKEN_OVER, Generation
 from repl.attach.monitor.process import FORCE_DETACH_EXIT_STATUS, Monitor, MonitorSettings
 from repl.attach.registry import FORCE_SIGNAL, Folder, Phase
 from repl.vocabulary.errors import ReplError
@@ -311,7 +311,7 @@ def test_held_attaching_ends_when_it_is_asked_to(guarded: Guarded) -> None:
             await asyncio.sleep(0.01)
         send(FORCE_SIGNAL)
 
-    with pytest.raises(ReplError, match="not attached"):
+    with raises_code("ATTACH_FAILED"):
         asyncio.run(run(guarded, guarded.monitor(), story()))
     assert guarded.diary == []
 
@@ -362,7 +362,7 @@ def test_device_that_is_dead_before_it_is_made_is_force_detached(guarded: Guarde
 
     with raises_code("ATTACH_FAILED") as failed:
         asyncio.run(run(guarded, guarded.monitor(), story()))
-    assert "nothing answers" in failed.value.why
+    assert str(guarded.server.path) in failed.value.why
 
 
 def test_device_that_nobody_waits_for_is_detached(guarded: Guarded) -> None:
@@ -472,7 +472,7 @@ def test_device_that_is_being_detached_is_force_detached_when_it_is_dead(
     status = asyncio.run(run(guarded, guarded.monitor(), story()))
     assert status == FORCE_DETACH_EXIT_STATUS
     assert guarded.diary == ["attach", "detach", "cut off"]
-    reason = "nothing answers" if cause == "gone" else "another node has been primary"
+    reason = str(guarded.server.path) if cause == "gone" else TAKEN_OVER
     assert reason in caplog.text and reason in guarded.why_lost()
 
 

@@ -147,7 +147,7 @@ def test_daemon_that_is_gone_for_long_ends_the_line() -> None:
     async def story(on: Scene) -> None:
         await on.server.stop()
         await until(lambda: on.liveness.is_dead(asyncio.get_running_loop().time()))
-        assert "nothing answers on" in on.liveness.reason
+        assert str(on.server.path) in on.liveness.reason
 
     play(story)
 
@@ -178,7 +178,7 @@ def test_time_does_not_count_while_the_daemon_is_being_restarted(monkeypatch) ->
 def test_daemon_that_comes_back_in_time_is_only_a_pause() -> None:
     async def story(on: Scene) -> None:
         await on.server.stop()
-        await until(lambda: on.liveness.reason.startswith("nothing answers"))
+        await until(lambda: str(on.server.path) in on.liveness.reason)
         await on.ask(read(0, 4, cookie=1))
         await on.server.start()
         assert await on.answer(4) == bytes(4)

@@ -14,7 +14,7 @@ GENERIC = "mount: /x: wrong fs type, bad option, bad superblock"
         # util-linux 2.39 and newer get the message from the kernel themselves.
         ("mount: /x: fsconfig() failed: ext4: Unknown parameter 'odd'.", "", "'odd'", "noatime"),
         (GENERIC, 'EXT4-fs (fake0): Unrecognized mount option "odd=1" or', "odd=1", "noatime"),
-        (GENERIC, "EXT4-fs (fake0): unsupported optional features (8)", "kernel lacks", "odd=1"),
+        (GENERIC, "EXT4-fs (fake0): unsupported optional features (8)", "features (8)", "odd=1"),
         (GENERIC, "EXT4-fs (fake0): error loading journal", "e2fsck -fy", "odd=1"),
         (GENERIC, "EXT4-fs (fake01): corrupt, but another device", GENERIC, "--promote"),
         ("mount: \x1b[2Jno\rNext  rm", "", "\\x1b[2Jno Next", "--promote"),

@@ -18,7 +18,7 @@ def unlooked(number: int) -> OSError:
 
 def test_name_that_is_too_long_is_refused(stage: Stage) -> None:
     error = stage.refused("MOUNT_DIRECTORY", directory=f"/{'n' * 300}", promote=True)
-    assert error.why == "File name too long" and error.next_step == "choose a shorter one"
+    assert error.why == os.strerror(errno.ENAMETOOLONG) and "ls -lad" not in error.next_step
     assert stage.diary == []
 
 
@@ -26,7 +26,8 @@ def test_directory_below_a_file_does_not_exist(stage: Stage) -> None:
     (stage.directory / "file").touch()
     below = stage.directory / "file" / "below"
     error = stage.refused("MOUNT_DIRECTORY", directory=str(below), promote=True)
-    assert "does not exist" in error.what
+    assert str(below) in error.what and "mkdir" not in error.next_step
+    assert "ls -lad" not in error.next_step
 
 
 @pytest.mark.parametrize("number", [errno.EACCES, errno.ENOTCONN, errno.ESTALE, errno.EIO])

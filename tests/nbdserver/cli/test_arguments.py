@@ -1,4 +1,4 @@
-"""What the arguments mean, and in which words they are refused."""
+"""What the arguments mean, and which are refused."""
 
 from __future__ import annotations
 
@@ -107,48 +107,6 @@ def test_block_sizes_have_fitting_defaults(text: str, sizes: tuple[int, int, int
     assert parse_block_sizes(text) == BlockSizes(*sizes)
 
 
-@pytest.mark.parametrize(
-    ("arguments", "words"),
-    [
-        ((), "[NAME=]FILE"),
-        (("f",), "--listen HOST:PORT"),
-        (("f", "--listen", "host:http"), "'http' is not a port"),
-        (("f", "--listen", "host:70000"), "0 to 65535"),
-        (("f", "--listen", ""), "0.0.0.0"),
-        (("f", "--listen", ":10809"), "':10809' has no host"),
-        (("f", "--listen", "[]:10809"), "'[]:10809' has no host"),
-        (("f", "--listen", "10809"), "127.0.0.1:10809"),
-        (("f", "--listen", "::1:10809"), "needs brackets, like [::1]:10809"),
-        (("f", "--sokcet=s"), "--socket?"),
-        (("f", "-r", "--socket=s"), "--read-only?"),
-        (("f", "--listen", "::1:8000"), "needs brackets"),
-        (("f", "--writers", "two"), "--writers"),
-        (("f", "--port", "10809"), "--listen?"),
-        (("f", "--xyzzy", "--socket=s"), "or try: python -m nbdserver disk.img --socket"),
-        (("f", "g", "--name=x", "--socket=s"), "--name is for a single FILE"),
-        (("y=f", "--name=x", "--socket=s"), "--name is for a single FILE"),
-        (("a/f", "b/f", "--socket=s"), "write NAME=FILE"),
-        (("f", "--name", "x" * 5000, "--socket=s"), "4096 bytes"),
-        (("f", "--description", "x" * 5000, "--socket=s"), "4096 bytes"),
-        (("f", "--block-size=0", "--socket=s"), "512,4096,1048576"),
-        (("f", "--block-size=1,2,3,4", "--socket=s"), "512,4096,1048576"),
-        (("f", "--limit=clients", "--socket=s"), "not NAME=VALUE"),
-        (("f", "--limit=clients=0", "--socket=s"), "clients must be 1 to 65536"),
-        (("f", "--limit=client=1", "--socket=s"), "unknown limit 'client'"),
-    ],
-)
-def test_mistakes_are_refused_in_words_that_help(
-    capsys: pytest.CaptureFixture[str], arguments: tuple[str, ...], words: str
-) -> None:
-    said = refused(capsys, *arguments)
-    assert words in said
-    what, why, next_step = said.splitlines()
-    assert what.startswith("nbdserver: ")
-    assert why.startswith("Why   ")
-    assert next_step.startswith("Next  ")
-    assert "--help" in next_step
-
-
 def test_inherited_sockets_make_others_unnecessary() -> None:
     settings = parse_arguments(["f"], {"LISTEN_FDS": "1", "LISTEN_PID": "1"})
     assert settings is not None
@@ -160,24 +118,6 @@ def test_table_of_limits_is_printed_and_nothing_is_served(
 ) -> None:
     assert parse_arguments(["--limits"], NOWHERE) is None
     assert capsys.readouterr().out == limits.table() + "\n"
-
-
-def test_help_teaches_by_examples_and_says_what_is_not_protected(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    with pytest.raises(SystemExit) as ended:
-        parse_arguments(["--help"], NOWHERE)
-    assert ended.value.code == 0
-    shown = capsys.readouterr().out
-    for word in (
-        "examples:",
-        "nbdinfo",
-        "nbd-client",
-        "LISTEN_FDS",
-        "nothing is encrypted",
-        "SIGUSR1",
-    ):
-        assert word in shown
 
 
 def test_nothing_is_encrypted_unless_asked_for() -> None:

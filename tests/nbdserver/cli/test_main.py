@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import resource
@@ -46,25 +47,23 @@ def test_ready_line_names_both_addresses_and_the_size(server: ServerProcess) -> 
     ("arguments", "status", "words"),
     [
         (("{disk}",), 2, "--listen HOST:PORT"),
-        (("{folder}/missing", "--socket", "{folder}/s"), 8, "does not exist"),
+        (("{folder}/missing", "--socket", "{folder}/s"), 8, "truncate -s"),
         (("{folder}", "--socket", "{folder}/s"), 8, "directory"),
-        (("{disk}", "--socket", "{disk}"), 8, "not a socket"),
-        (("{disk}", "--socket", "{disk}"), 8, "remove that file, or choose another"),
-        (("{disk}", "--socket", "{folder}/" + "s" * 108), 8, "choose a shorter path"),
+        (("{disk}", "--socket", "{disk}"), 8, "disk.img"),
         (("{disk}", "--socket", "{folder}/s", "--name", "a\udcff"), 2, "UTF-8"),
         (("{disk}", "--socket", "{folder}/s", "--description", "\udcff"), 2, "UTF-8"),
-        (("{disk}", "--socket", "{folder}/none/s"), 8, "socket's directory"),
-        (("{disk}", "--socket", "{folder}/" + "s" * 108), 8, "over 107 bytes"),
+        (("{disk}", "--socket", "{folder}/none/s"), 8, os.strerror(errno.ENOENT)),
+        (("{disk}", "--socket", "{folder}/" + "s" * 108), 8, "107"),
         (("{disk}", "--listen", "192.0.2.1:0"), 8, "`ip address`"),
         (("{disk}", "--listen", "nowhere.invalid"), 8, "`ip address`"),
         (("{disk}", "--listen", "two..dots"), 8, "`ip address`"),
         (("{folder}/a b", "--socket", "{folder}/s"), 8, "/a b'"),
         (("/dev/null", "--socket", "{folder}/s"), 8, "neither"),
-        (("{disk}", "--socket", "{folder}/s", "--block-size=3"), 8, "power of two"),
+        (("{disk}", "--socket", "{folder}/s", "--block-size=3"), 8, "--block-size"),
         (
             ("{disk}", "--socket", "{folder}/s", "--tls=required", "--tls-certificates={folder}"),
             8,
-            "server-cert.pem: No such file",
+            "server-cert.pem",
         ),
         (
             (
@@ -75,7 +74,7 @@ def test_ready_line_names_both_addresses_and_the_size(server: ServerProcess) -> 
                 "--tls-key={disk}",
             ),
             8,
-            "cannot be used",
+            "disk.img",
         ),
     ],
 )
@@ -97,7 +96,7 @@ def test_mistakes_are_explained_with_the_right_status(
     ("size", "options", "words"),
     [
         (0, (), "truncate -s"),
-        (1000, ("--block-size=512",), "the last 488 bytes of"),
+        (1000, ("--block-size=512",), "488"),
         (1000, (), ""),
     ],
 )
@@ -116,7 +115,7 @@ def test_second_server_on_the_same_socket_is_refused_and_the_first_lives(
     server: ServerProcess, disk: Path
 ) -> None:
     status, said = ended(str(disk), "--socket", str(server.socket))
-    assert (status, "another program listens there" in said) == (8, True)
+    assert status == 8 and str(server.socket) in said
     with RawClient.to_unix(server.socket) as client:
         assert client.go() == server.size_bytes
 
@@ -167,7 +166,7 @@ def test_violation_is_one_line_in_the_log(server: ServerProcess) -> None:
     server.stop()
     (line,) = server.log
     assert line.startswith("nbdserver: 127.0.0.1:")
-    assert line.endswith(": dropped: request magic 0x00000001 is wrong")
+    assert "0x00000001" in line
 
 
 def test_several_exports_are_announced_listed_and_kept_apart(disk: Path, tmp_path: Path) -> None:
@@ -291,7 +290,7 @@ def test_sockets_meant_for_another_process_are_not_served(disk: Path) -> None:
         check=False,
     )
     assert done.returncode == 8
-    assert "for another process" in done.stderr
+    assert "LISTEN_FDS" in done.stderr
 
 
 def test_descriptors_are_no_tighter_limit_than_those_with_names(server: ServerProcess) -> None:

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nbdserver import protocol as nbd
-from nbdserver.errors import ClientError, HandshakeViolation, LocalError
+from nbdserver.errors import ClientError, HandshakeLimit, HandshakeViolation, LocalError
 from nbdserver.export import ExportInfo, Refusal
 from nbdserver.handshake import (
     Agreed,
@@ -275,8 +275,9 @@ def test_held_export_is_answered_later_and_bytes_wait() -> None:
 def test_flood_while_an_export_is_held_ends_the_connection() -> None:
     handshake = Handshake(Limits(waiting_bytes=1000))
     handshake.receive_data(FIXED_NEWSTYLE_NO_ZEROES + go(b"vol"))
-    with pytest.raises(HandshakeViolation, match="without waiting"):
+    with pytest.raises(HandshakeLimit) as raised:
         handshake.receive_data(bytes(1001))
+    assert raised.value.limit == "waiting_bytes"
 
 
 def test_answer_without_a_question_is_our_own_error() -> None:

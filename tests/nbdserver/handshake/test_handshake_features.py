@@ -122,7 +122,7 @@ def test_info_tells_the_flags_that_go_then_grants() -> None:
 def test_feature_option_with_data_is_invalid_and_changes_nothing(number: Option) -> None:
     driver = Driver()
     ((kind, text),) = driver.send(option(number, b"x"))[0]
-    assert (kind, text.decode()) == (Reply.ERR_INVALID, f"NBD_OPT_{number.name} takes no data")
+    assert kind == Reply.ERR_INVALID and f"NBD_OPT_{number.name}" in text.decode()
     assert driver.terms() == Terms()
 
 
@@ -146,7 +146,7 @@ def test_extended_headers_take_precedence_and_stay() -> None:
 def test_export_name_after_extended_headers_ends_the_connection() -> None:
     driver = Driver()
     driver.send(EXT)
-    with pytest.raises(HandshakeViolation, match="extended headers"):
+    with pytest.raises(HandshakeViolation, match="EXPORT_NAME"):
         driver.send(option(Option.EXPORT_NAME, b"vol"))
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import stat
@@ -17,6 +18,13 @@ from nbdserver.net.listeners import (
     listen_on_unix,
     prepare_client_socket,
 )
+
+
+def fails_with(number: int, address: object) -> pytest.RaisesExc[ListenError]:
+    return pytest.raises(
+        ListenError,
+        check=lambda error: (error.__cause__.errno, error.address) == (number, str(address)),
+    )
 
 
 def test_socket_file_has_the_mode_that_was_asked_for(tmp_path: Path) -> None:
@@ -36,9 +44,8 @@ def test_stale_socket_file_is_replaced(tmp_path: Path) -> None:
 def test_socket_that_somebody_serves_is_left_alone(tmp_path: Path) -> None:
     path = tmp_path / "s"
     with listen_on_unix(path) as first:
-        with pytest.raises(ListenError, match="another program") as raised:
+        with fails_with(errno.EADDRINUSE, path):
             listen_on_unix(path)
-        assert raised.value.address == str(path)
         with socket.socket(socket.AF_UNIX) as client:
             client.connect(str(path))
             # The probe of the second server comes first.
@@ -49,14 +56,17 @@ def test_socket_that_somebody_serves_is_left_alone(tmp_path: Path) -> None:
 def test_file_that_is_no_socket_is_left_alone(tmp_path: Path) -> None:
     path = tmp_path / "precious"
     path.write_text("data")
-    with pytest.raises(ListenError, match="not a socket"):
+    with fails_with(errno.ENOTSOCK, path):
         listen_on_unix(path)
     assert path.read_text() == "data"
 
 
-@pytest.mark.parametrize("path", [Path("/nonexistent/folder/s"), Path("/tmp") / ("x" * 120)])
-def test_impossible_path_is_a_clear_error(path: Path) -> None:
-    with pytest.raises(ListenError, match=r"cannot listen on /.*: "):
+@pytest.mark.parametrize(
+    ("name", "number"), [("absent/s", errno.ENOENT), ("x" * 120, errno.ENAMETOOLONG)]
+)
+def test_impossible_path_is_a_clear_error(tmp_path: Path, name: str, number: int) -> None:
+    path = tmp_path / name
+    with fails_with(number, path):
         listen_on_unix(path)
 
 
@@ -64,7 +74,7 @@ def test_busy_port_is_a_clear_error() -> None:
     (first,) = listen_on_tcp("127.0.0.1", 0)
     with first:
         port = first.getsockname()[1]
-        with pytest.raises(ListenError, match=rf"127\.0\.0\.1:{port}: another program"):
+        with fails_with(errno.EADDRINUSE, f"127.0.0.1:{port}"):
             listen_on_tcp("127.0.0.1", port)
 
 

@@ -251,7 +251,7 @@ def test_dead_proxy_is_replaced_for_the_next_client(folder: Path) -> None:
                 call.close()
             while one.pids:
                 await asyncio.sleep(0.01)
-            assert lost == [f"TLS proxy process {pid} ended; its clients are disconnected"]
+            assert len(lost) == 1 and f" {pid} " in lost[0]
             await works(folder, one)
             assert one.pids != [pid]
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from nbdserver import protocol as nbd
@@ -111,7 +113,7 @@ def test_request_past_the_end_names_its_first_byte_past_the_end(
     fault = validate(command, 0, offset, length)
     assert fault is not None
     assert (fault.error, fault.offset) == (error, at)
-    assert fault.text.endswith(f" of {length} bytes at {offset}: the export ends at {SIZE}")
+    assert [int(number) for number in re.findall(r"\d+", fault.text)] == [length, offset, SIZE]
 
 
 def test_empty_requests_have_nothing_to_do_but_must_be_in_range() -> None:

@@ -84,7 +84,7 @@ def test_a_refused_reload_changes_nothing_and_shows_until_one_succeeds(node, mon
                 assert supervisor.last_status()["config"]["failure"] == last_failure
                 assert await refusal(supervisor) == code, text
                 failure = supervisor.last_status()["config"]["failure"]
-                assert failure["code"] == code and "config check" not in failure["next"]
+                assert failure["code"] == code and "replctl config check" not in failure["next"]
                 assert supervisor.reloader.config is before
                 assert await greets(old_port) and not await greets(node.nbd_port)
             with limits.open("w") as writer:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import signal
 import sys
@@ -108,7 +109,7 @@ def test_worker_that_exits_at_once_is_started_with_growing_delays(tmp_path: Path
             worker.start()
             await until(worker, lambda: worker.starts == 6)
             await worker.stop()
-        assert lines[0]["ended"] == "exited with status 4"
+        assert lines[0]["code"] == "WORKER_ENDED" and lines[0]["ended"].endswith(" 4")
         delays = [line["delay_s"] for line in lines if "delay_s" in line]
         assert delays[:5] == [0.01, 0.02, 0.04, 0.08, 0.08]
         assert worker.pid is None
@@ -135,7 +136,7 @@ def test_program_that_cannot_be_started_is_shown_and_stop_still_works(tmp_path: 
         worker = worker_that_runs(tmp_path, ("/nonexistent/worker",))
         worker.start()
         await until(worker, lambda: worker.state is WorkerState.RESTARTING)
-        assert "could not be started" in worker.last_volume()["problem"]["what"]
+        assert os.strerror(errno.ENOENT) in worker.last_volume()["problem"]["what"]
         await worker.stop()
         assert worker.state is WorkerState.STOPPED
 

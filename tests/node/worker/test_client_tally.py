@@ -25,13 +25,13 @@ def test_the_first_client_is_told_at_once_and_the_next_ones_together() -> None:
     told = Told()
     told.tally.count_attached()
     told.tally.report(["qemu"], 10.0)
-    assert told.texts == ["clients: 1 attached; 1 connected now: qemu"]
+    assert told.events == [{"attached": 1, "detached": 0, "clients": 1, "names": ["qemu"]}]
     told.tally.count_attached()
     told.tally.count_attached()
     told.tally.report(["fio", "qemu"], 10.1)
     assert len(told.events) == 1
     told.tally.report(["fio"], 10.0 + INTERVAL_S)
-    assert told.texts[1] == "clients: 2 attached and 2 detached; 1 connected now: fio"
+    assert told.events[1] == {"attached": 2, "detached": 2, "clients": 1, "names": ["fio"]}
     told.tally.report(["fio"], 99.0)
     assert len(told.events) == 2, "nothing changed"
 

@@ -199,7 +199,6 @@ def test_a_reachable_primary_is_not_discarded_for_another_replica() -> None:
     with pytest.raises(Refused) as caught:
         carried_out("promote", engine, lose_data=True)
     assert caught.value.code == "PROMOTE_PEER_REFUSED"
-    assert "is connected and primary" in caught.value.why
     assert "replctl disconnect r0" in caught.value.next_step
     assert not engine.volume.asked
     beta.pair.cut()

@@ -84,7 +84,7 @@ def test_command_is_void_when_its_caller_hung_up_or_it_has_expired(
             taken_back = await ordered("demote", now_s - 0.1)
         connection.close()
         assert {each["error"]["code"] for each in (late, given_up, nobodys)} == {"CALLER_GONE"}
-        assert "out of file descriptors" in unseen["error"]["why"]
+        assert unseen["error"]["code"] == "CALLER_GONE" and "LimitNOFILE" in unseen["error"]["next"]
         assert in_time["result"] == {"asked": ["promote"]}
         assert taken_back["result"] == {"asked": ["promote", "demote"]}
         assert not serving.finished.done()

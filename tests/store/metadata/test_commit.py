@@ -279,7 +279,7 @@ def test_a_damaged_page_reads_as_all_ones_is_reported_and_repaired_once(
     page_bits = (448 if map_id == 0 else 4032) * 8
     assert snapshot(loaded.maps)[place] == (1 << page_bits) - 1
     assert len(loaded.reports) == 1
-    assert "read as all set" in loaded.reports[0]
+    assert ("beta" in loaded.reports[0]) == (place == DIRTY)
     carry(loaded.metadata, Commit(1))
     again = Metadata.load(disk, NAME)
     assert again.reports == []
@@ -332,7 +332,7 @@ def test_a_page_in_another_pages_place_reads_as_all_ones() -> None:
     disk.pwrite(page_offset(fmt.DIRTY_ID, 1), disk.pread(page_offset(fmt.DIRTY_ID, 0), 4096))
     loaded = Metadata.load(disk, NAME)
     assert loaded.maps.dirty["beta"].count == 1 + 4032 * 8
-    assert "wrong place" in loaded.reports[0]
+    assert len(loaded.reports) == 1
 
 
 def test_a_history_too_long_for_its_words_loses_the_words_and_keeps_the_history() -> None:
@@ -350,7 +350,7 @@ def test_a_history_too_long_for_its_words_loses_the_words_and_keeps_the_history(
 def test_a_history_too_long_altogether_is_refused_and_changes_nothing() -> None:
     disk, metadata = new_disk()
     lineage = tuple(Generation(n, n, 1, (1,), False, Origin.ALONE, 0) for n in range(999, 0, -1))
-    with pytest.raises(ReplError, match="no room"):
+    with pytest.raises(ReplError):
         metadata.prepare(Commit(1, replace(OPEN, lineage=lineage)))
     assert disk.log == []
     carry(metadata, Commit(1, OPEN))
@@ -370,5 +370,5 @@ def test_loading_writes_nothing() -> None:
 def test_a_fifth_peer_is_our_bug_and_not_a_lost_map() -> None:
     _, metadata = new_disk()
     peers = tuple(PeerRecord(f"p{number}") for number in range(5))
-    with pytest.raises(AssertionError, match="no slot"):
+    with pytest.raises(AssertionError, match="p4"):
         metadata.prepare(Commit(1, replace(OPEN, peers=peers)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import random
 from dataclasses import replace
 
@@ -182,6 +183,6 @@ def test_after_a_failed_write_or_sync_nothing_is_written_again(fails_at: int) ->
         commit_often()
     failing.fails_at = 1 << 30
     written = len(failing.log)
-    with pytest.raises(OSError, match="earlier metadata write"):
+    with pytest.raises(OSError, match=f"Errno {errno.EIO}"):
         metadata.carry_out(metadata.prepare(random_step(volume, choice)))
     assert len(failing.log) == written

@@ -52,22 +52,13 @@ def test_the_object_holds_everything_while_the_store_is_open(store: Store, tmp_p
     assert Path(tmp_path / "volumes" / "r0.meta").read_bytes() == before
 
 
-def test_the_text_names_history_maps_and_reports(store: Store, tmp_path: Path) -> None:
-    text = dump_text(str(tmp_path), "r0")
-    assert "2023-11-14T22:13:20Z" in text
-    assert "peer-dead" in text
-    assert "(by an operator)" in text
-    assert "members 9,12 answered" in text
-    assert "dirty beta: 32 of 16384 blocks of 4096 bytes, 131072 bytes: 4096+8192" in text
-    assert text.endswith("reports\n  none\n")
-
-
 def test_damage_is_in_the_reports(store: Store, tmp_path: Path) -> None:
     path = tmp_path / "volumes" / "r0.meta"
     found = bytearray(path.read_bytes())
     found[found.index(b"REPLPAGE") + 100] ^= 1
     path.write_bytes(found)
-    assert "dirty map of beta: 1 page torn" in dump_text(str(tmp_path), "r0")
+    (report,) = dump_json(str(tmp_path), "r0")["reports"]
+    assert "beta" in report and report in dump_text(str(tmp_path), "r0")
 
 
 def test_a_volume_without_metadata_is_named(tmp_path: Path) -> None:

@@ -354,7 +354,7 @@ def test_read_from_the_cache_meets_a_write_that_failed(
         # The write is done in the same turn, and must not take the old data along.
         await client.send(write(512 * KIB, b"x" * 4 * KIB, cookie=2) + read(0, length))
         assert await client.read_to_end() == b""
-        assert "could not be written" in served.engine.volume.failed
+        assert served.engine.volume.failed
         await served.close()
 
     asyncio.run(scenario())

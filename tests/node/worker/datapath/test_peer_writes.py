@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import os
 from dataclasses import replace
 from hashlib import blake2b
 from pathlib import Path
@@ -222,7 +223,7 @@ def test_inconsistent_replica_asks_for_what_it_cannot_read_and_reports_it_once()
     bench.apply([digest_frame(1, 10), digest_frame(2, 1)])
     assert bench.core.different == [b"\xff\x03", b"\x01"]
     (note,) = bench.core.notes
-    assert "cannot be read" in note
+    assert os.strerror(errno.EIO) in note
 
 
 def test_inconsistent_replica_that_was_truncated_is_failed(tmp_path: Path) -> None:
@@ -234,13 +235,14 @@ def test_inconsistent_replica_that_was_truncated_is_failed(tmp_path: Path) -> No
         bench = Bench(backing, inconsistent=True)
         bench.apply([digest_frame(1, 10)])
     assert not bench.core.different
-    assert "cut short" in bench.failures[0]
+    assert str(image) in bench.failures[0]
 
 
 def test_replica_that_may_not_be_rewritten_is_failed() -> None:
     bench = Bench()
     bench.apply([digest_frame(1, 10)])
-    assert bench.failures == ["read for beta: [Errno 5] Input/output error"]
+    (failure,) = bench.failures
+    assert os.strerror(errno.EIO) in failure
     assert not bench.core.different
 
 

@@ -129,7 +129,7 @@ def test_nothing_is_sent_that_a_lost_write_may_have_left(
     bench.read(2, 64 * KIB)
     assert 2 not in bench.core.sent and not bench.threads.work()
     (failure,) = bench.failures
-    assert "could not be written" in failure
+    assert bench.backing.path in failure
 
 
 def test_buffers_come_back_from_chunks_that_are_not_sent(bench: Bench) -> None:
@@ -171,4 +171,4 @@ def test_zeroes_of_a_backing_that_was_cut_short_are_not_sent(bench: Bench, found
     bench.threads.work()
     assert 2 not in bench.core.sent and not bench.core.holes
     (failure,) = bench.failures
-    assert "cut short" in failure
+    assert bench.backing.path in failure
