@@ -100,8 +100,8 @@ class Node:
         self.drops: list[str] = []
         #: The causes of the undo versions that it was told to keep.
         self.versions: list[object] = []
-        #: How often an outbox has said `closed`, and `cut_device_off`.
-        self.closings = self.cut_offs = 0
+        #: How often an outbox has said `closed`.
+        self.closings = 0
         #: Sentences of PeerErrors that this node raised.
         self.broken: list[str] = []
         #: Everything that left the core, in order: ("commit", n), ("sync", n), ("reply", op)…
@@ -250,7 +250,6 @@ class Node:
     def _carry_out(self, box: Outbox) -> None:
         self.versions += [box.keep] if box.keep else []
         self.closings += box.closed
-        self.cut_offs += box.cut_device_off
         if box.commit is not None:
             assert self.commit is None, "one commit at a time"
             self.commit = box.commit

@@ -8,6 +8,9 @@ from pathlib import Path
 import pytest
 
 from repl.core.model.outbox import Outbox
+from tests.sim.geometry import Geometry, applied
+from tests.sim.node import Node
+from tests.sim.script import Script
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -48,3 +51,23 @@ def test_no_effect_waits_for_another_field() -> None:
     for step in CARRY_OUT.body:
         if isinstance(step, ast.If):
             assert set(attributes_of("box", step)) == set(attributes_of("box", step.test))
+
+
+@pytest.mark.parametrize(
+    ("fault", "cut_off"), [("sick alpha supervisor", ["alpha"]), ("hold alpha syncs", [])]
+)
+def test_only_a_primary_that_gives_way_without_its_supervisor_cuts_its_device_off(
+    fault: str, cut_off: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seen, carry_out = [], Node._carry_out
+
+    def watch(node: Node, box: Outbox) -> None:
+        seen.extend([node.name] * box.cut_device_off)
+        carry_out(node, box)
+
+    monkeypatch.setattr(Node, "_carry_out", watch)
+    with applied(Geometry()):
+        script = Script(Path("inline"))
+        script.play("watch 3s", "engine alpha beta", "start alpha beta", "expect ready")
+        script.play(fault, "require beta role primary")
+    assert seen == cut_off
