@@ -100,8 +100,7 @@ def _bare(parts: Parts, session: Session, kind: Type, seq: int) -> None:
     if kind is Type.PING:
         peer.send(Type.PONG)
     elif kind is Type.PONG:
-        peer.live.on_pong(parts.state.now)
-        parts.process_pause.on_pong(peer, peer.live.ponged())
+        parts.process_pause.on_pong(peer, peer.live.on_pong(parts.state.now))
         parts.lease.update()
         if parts.failover is not None:
             parts.failover.arbiter.on_pong(peer)

@@ -36,7 +36,6 @@ class Generations:
         self._permits = permits
         self._volume = volume
         self._step: Step | None = None
-        self._joining: Peer | None = None
         #: The value of `Syncs.ended` when this change requested its sync.
         self._syncs_before = 0
 
@@ -175,14 +174,12 @@ class Generations:
         if volume.full:
             return  # disk full: writes cannot drain, and a freeze would block all other requests
         self._begin(ChangeKind.JOIN)
-        self._joining = peer
         peer.move(Phase.JOINING)
         self._writes.freeze("joining")
-        self._step = self._join_drained
+        self._step = lambda: self._join_drained(peer)
 
-    def _join_drained(self) -> None:
-        peer, volume = self._joining, self._volume
-        assert peer is not None
+    def _join_drained(self, peer: Peer) -> None:
+        volume = self._volume
         if peer.phase is not Phase.JOINING:
             self._join_aborted()
         elif volume.full:
@@ -404,6 +401,5 @@ class Generations:
         """
         self._volume.generation_change = None
         self._step = None
-        self._joining = None
         then()
         self._volume.hooks.on_handshakes_unblocked()

@@ -53,7 +53,6 @@ class Liveness:
         self.unconfirmed_since_s: float | None = None
         #: When the peer was asked to agree to our promotion, or to discard its diverged writes.
         self.unagreed_since_s: float | None = None
-        self._pings = 0
         self._pongs = 0
         #: Send times of the unanswered pings, as (volume clock, wall clock). The first is None if
         #: this process was paused since, which makes the round-trip time meaningless.
@@ -76,29 +75,21 @@ class Liveness:
         """End the timeout of `await_agreement`."""
         self.unagreed_since_s = None
 
-    def pinged(self) -> int:
-        """Count an outgoing ping and return its number."""
-        self._pings += 1
-        return self._pings
-
-    def ponged(self) -> int:
-        """Count a PONG and return the number of its ping. Raises `PeerError` if none is due."""
-        if self._pongs == self._pings:
-            raise PeerError("PONG: no PING is outstanding")
-        self._pongs += 1
-        return self._pongs
-
-    def ping_sent(self, now_s: float, wall_s: int = 0) -> None:
-        """Record the send time of a ping."""
+    def ping_sent(self, now_s: float, wall_s: int = 0) -> int:
+        """Record the send time of a ping, and return its number."""
         self.pinged_s = now_s
         self._asked_s.append((now_s, wall_s))
+        return self._pongs + len(self._asked_s)
 
-    def on_pong(self, now_s: float) -> None:
-        """Update the round-trip time and `answered_wall_s` from the oldest unanswered ping."""
-        if self._asked_s:
-            sent_s, self.answered_wall_s = self._asked_s.popleft()
-            if sent_s is not None:
-                self.round_trip_s = now_s - sent_s
+    def on_pong(self, now_s: float) -> int:
+        """Take the reply to the oldest unanswered ping; return its number. Raises `PeerError`."""
+        if not self._asked_s:
+            raise PeerError("PONG: no PING is outstanding")
+        sent_s, self.answered_wall_s = self._asked_s.popleft()
+        if sent_s is not None:
+            self.round_trip_s = now_s - sent_s
+        self._pongs += 1
+        return self._pongs
 
     @property
     def answers(self) -> bool:
@@ -133,11 +124,6 @@ class Liveness:
         """
         waited_s = max(_since(self.unapplied_since_s, now_s), _since(self.unsynced_since_s, now_s))
         return now_s - min(waited_s, timeouts.peer_timeout_s)
-
-    def used_up(self, now_s: float, timeouts: Timeouts) -> tuple[float, float]:
-        """Return the `worst` request's age in seconds and the fraction of its timeout used."""
-        outstanding = self.worst(now_s, timeouts)
-        return outstanding.for_s, outstanding.part
 
     def worst(self, now_s: float, timeouts: Timeouts) -> Outstanding:
         """Return the outstanding request that has used the largest fraction of its timeout."""
@@ -175,8 +161,8 @@ class Liveness:
 
     def slow_s(self, now_s: float, timeouts: Timeouts) -> float | None:
         """Return the age of the `worst` request if it makes the peer slow, else None."""
-        debt_s, used_up = self.used_up(now_s, timeouts)
-        return debt_s if used_up >= SLOW_PART else None
+        worst = self.worst(now_s, timeouts)
+        return worst.for_s if worst.part >= SLOW_PART else None
 
 
 def _silence_part(silent_s: float, timeouts: Timeouts) -> float:

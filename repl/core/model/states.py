@@ -120,20 +120,3 @@ AGREED = MIRRORING | RECEIVING | {Phase.SOURCE_STARTING, Phase.TARGET_STARTING}
 def check_transition(old: Phase, new: Phase) -> None:
     """Assert that `PHASE_TRANSITIONS` allows the transition. A violation is a bug in this node."""
     assert new in PHASE_TRANSITIONS[old], f"illegal transition {old.value} → {new.value}"
-
-
-def diagram() -> str:
-    """Return the table as a Mermaid state diagram, as `docs/internals/replication.md` shows it."""
-    lines = ["stateDiagram-v2", "    [*] --> down"]
-    for old, news in PHASE_TRANSITIONS.items():
-        lines += [
-            f"    {_identifier(old)} --> {_identifier(new)}"
-            for new in Phase
-            if new in news and new is not Phase.DOWN
-        ]
-    lines.append("    note right of down: every phase returns to down when its connection ends")
-    return "\n".join(lines)
-
-
-def _identifier(phase: Phase) -> str:
-    return phase.value.replace("-", "_")

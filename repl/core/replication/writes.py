@@ -726,7 +726,7 @@ class ClientWrites:
         if not record.generation.answered:
             self._volume.change_record(self._volume.record.set_answered(True))
             self.marked_ahead = record.generation.id
-        self._volume.commits.request(self._answer)
+        self._volume.commits.request(self.reply_to_waiting)
 
     def on_created_with_mark(self) -> None:
         """Record that the current generation was created `answered`, ahead of its first reply."""
@@ -757,10 +757,7 @@ class ClientWrites:
         self._judged = (None, None, False)
 
     def reply_to_waiting(self) -> None:
-        """Send the replies that waited for revalidation, unless something else still holds them."""
-        self._answer()
-
-    def _answer(self) -> None:
+        """Send the replies that waited for the mark or a revalidation, if they may leave now."""
         if not self._unacknowledged or self._volume.unconfirmed_peers:
             return
         if not self._may_acknowledge():

@@ -816,9 +816,8 @@ class Peer:
 
     def ping(self) -> int:
         """Send a PING and return its number."""
-        self.live.ping_sent(self.volume.now, self.volume.wall_clock_s)
         self.send(Type.PING)
-        return self.live.pinged()
+        return self.live.ping_sent(self.volume.now, self.volume.wall_clock_s)
 
     def begin_checkpoint(self) -> Callable[[], None]:
         """Mark a checkpoint, and return a callback that sends CLEAR_INTENTS to the peer.

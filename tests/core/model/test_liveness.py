@@ -18,15 +18,15 @@ def test_silence_of_an_idle_peer_is_nothing_to_show() -> None:
     live = Liveness(100.0)
     assert live.slow_s(101.3, TIMEOUTS) is None
     assert live.slow_s(104.0, TIMEOUTS) == 4.0
-    assert live.used_up(105.1, TIMEOUTS)[1] > 1
+    assert live.worst(105.1, TIMEOUTS).part > 1
 
 
 def test_syncs_and_generations_get_more_time_than_an_ordinary_answer() -> None:
     live = Liveness(100.0)
     live.unsynced_since_s = live.unconfirmed_since_s = 100.0
     live.received_s = 110.0
-    debt_s, used_up = live.used_up(110.0, TIMEOUTS)
-    assert (debt_s, used_up) == (10.0, 10.0 / (SYNC_TIMEOUT_FACTOR * 5.0))
+    worst = live.worst(110.0, TIMEOUTS)
+    assert (worst.for_s, worst.part) == (10.0, 10.0 / (SYNC_TIMEOUT_FACTOR * 5.0))
 
 
 def test_time_in_which_this_node_was_away_is_not_the_peers() -> None:
@@ -38,10 +38,11 @@ def test_time_in_which_this_node_was_away_is_not_the_peers() -> None:
 
 def test_pongs_are_counted_in_the_order_of_the_pings() -> None:
     live = Liveness(0.0)
-    assert (live.pinged(), live.pinged()) == (1, 2)
-    assert (live.ponged(), live.ponged()) == (1, 2)
+    assert (live.ping_sent(0.0), live.ping_sent(0.0)) == (1, 2)
+    assert (live.on_pong(0.0), live.ping_sent(0.0)) == (1, 3)
+    assert (live.on_pong(0.0), live.on_pong(0.0)) == (2, 3)
     with pytest.raises(PeerError):
-        live.ponged()
+        live.on_pong(0.0)
 
 
 def test_slow_peer_is_shown_and_said_once_before_it_is_dropped() -> None:
@@ -90,7 +91,8 @@ def test_a_slow_peer_is_prompt_only_after_a_while() -> None:
 
 def test_a_round_trip_is_from_ping_to_pong_and_none_over_an_absence() -> None:
     live = Liveness(0.0)
-    live.on_pong(1.0)
+    with pytest.raises(PeerError):
+        live.on_pong(1.0)
     assert live.round_trip_s is None, "nothing was asked"
     live.ping_sent(1.0)
     live.ping_sent(2.0)

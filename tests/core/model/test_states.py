@@ -18,10 +18,26 @@ from repl.core.model.states import (
     ReplicationState,
     Role,
     check_transition,
-    diagram,
 )
 
 PAGE = Path(__file__).parents[3] / "docs" / "internals" / "replication.md"
+
+
+def diagram() -> str:
+    """Return the table as a Mermaid state diagram, as `docs/internals/replication.md` shows it."""
+    lines = ["stateDiagram-v2", "    [*] --> down"]
+    for old, news in PHASE_TRANSITIONS.items():
+        lines += [
+            f"    {_identifier(old)} --> {_identifier(new)}"
+            for new in Phase
+            if new in news and new is not Phase.DOWN
+        ]
+    lines.append("    note right of down: every phase returns to down when its connection ends")
+    return "\n".join(lines)
+
+
+def _identifier(phase: Phase) -> str:
+    return phase.value.replace("-", "_")
 
 
 def test_the_table_names_every_phase() -> None:
