@@ -5,10 +5,15 @@ from __future__ import annotations
 import functools
 import importlib
 import pkgutil
+import re
 from dataclasses import dataclass
 
-from repl.api import blockers, remedies
+from repl import wording
+from repl.api import blockers
 from repl.vocabulary import errors, events
+from repl.wording.reasons import Reason, fill
+
+_COMMAND = re.compile(r"(?:^|(?<=: ))(?:replctl|dmesg|iostat|systemctl|ping|ip|getent) [^;,()]*\w")
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +32,8 @@ class Use:
 @functools.cache
 def all_uses() -> tuple[Use, ...]:
     """Return the errors, then the events, the failover blockers and the problems of the status."""
-    remedy = _collected("REMEDIES")
+    remedy = {code: wording.NOTHING for code in events.EVENTS if _severity(code) == events.INFO}
+    remedy |= {code: _as_remedy(text) for code, text in _collected("REMEDIES").items()}
     meanings = {
         "error": dict(sorted(errors.CODES.items())),
         "event": {code: meaning for code, (_, meaning) in events.EVENTS.items()},
@@ -41,13 +47,25 @@ def all_uses() -> tuple[Use, ...]:
     )
 
 
+def _as_remedy(text: str) -> str:
+    """Turn a template's next step into a sentence with placeholders. Leave any other text alone."""
+    if "→ " not in text:
+        return text
+    names: dict[str, object] = {"volume": "VOL", "node": "NODE", "peer": "PEER"}
+    names |= {"host": "ADDRESS", "ping_bytes": "BYTES"}
+    names |= {"resort": Reason("lose-data", names), "peer_dead": Reason("peer-dead", names)}
+    step = " ".join(fill(text.partition("→ ")[2], names).split())
+    step = _COMMAND.sub(r"`\g<0>`", step)
+    return f"Run {step}." if step.startswith("`") else f"{step[0].upper()}{step[1:]}."
+
+
 def _severity(code: str) -> str:
     return events.EVENTS[code][0]
 
 
 def _collected(table_name: str) -> dict[str, str]:
     found: dict[str, str] = {}
-    for topic in pkgutil.iter_modules(remedies.__path__, f"{remedies.__name__}."):
+    for topic in pkgutil.iter_modules(wording.__path__, f"{wording.__name__}."):
         table = getattr(importlib.import_module(topic.name), table_name, {})
         assert not table.keys() & found.keys(), f"given twice: {table.keys() & found.keys()}"
         found |= table

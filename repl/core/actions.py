@@ -94,8 +94,7 @@ class PauseFailover:
         if parts.failover is not None:
             parts.failover.arbiter.set_paused(number, self.paused, self.by)
         else:
-            why = 'its [failover] engine is "manual", so it never fails over by itself'
-            parts.state.answer(number, refused("FAILOVER_MANUAL", why, "nothing to do"))
+            parts.state.answer(number, refused("FAILOVER_MANUAL", parts.state.reason("manual")))
 
 
 @dataclass
@@ -107,17 +106,15 @@ class SendNotice:
 
     def apply(self, parts: Parts, number: int) -> None:
         assert len(self.text) <= NOTICE_CHARACTERS_MAX
-        volume, peer = parts.state, self.peer
-        to, status = volume.peers[peer], f"replctl status {volume.name}"
+        to = parts.state.peers[self.peer]
         if to.phase not in AGREED or to.their_hello is None:
-            verdict = refused("PEER_NOT_IN_SYNC", f"{peer} is not connected", status)
-        elif to.their_hello.protocol < _NOTICES_SINCE:
-            why = f"{peer} speaks version {to.their_hello.protocol} of the peer protocol"
-            verdict = refused("PEER_TOO_OLD", why, f"upgrade {peer}, or use demote and promote")
+            verdict = refused("PEER_NOT_IN_SYNC", to.reason("not-connected"))
+        elif (protocol := to.their_hello.protocol) < _NOTICES_SINCE:
+            verdict = refused("PEER_TOO_OLD", to.reason("takes-no-notices", protocol=protocol))
         else:
             to.send_status({"notice": self.text})
-            verdict = granted("the notice is sent")
-        volume.answer(number, verdict)
+            verdict = granted()
+        parts.state.answer(number, verdict)
 
 
 # The replica's content.

@@ -1,42 +1,36 @@
-"""The reason for a stalled resync, as a clause for the status output.
+"""The reason for a stalled resync.
 
-An example: "waiting for beta to apply what was sent for 14 s". The causes are checked in order, so
-that a root cause is reported before its effects. This module only reads state and decides nothing.
+The causes are checked in order, so that a root cause is reported before its effects. This module
+only reads state and decides nothing.
 """
 
 from __future__ import annotations
 
 from repl.core.membership import identity, promotion
 from repl.core.model.states import Phase
-from repl.core.model.verdict import operator
 from repl.core.state.volume_state import Peer
-from repl.vocabulary.units import format_rate
+from repl.wording.reasons import Reason, reason
 
 
-def why_stalled(peer: Peer) -> str:
-    """Return why the peer's resync is stalled, or "" if it progresses or there is none."""
-    if peer.phase not in (Phase.SOURCE, Phase.TARGET):
-        return ""
-    held = pause_reason(peer)
-    if held:
-        return held
+def why_stalled(peer: Peer) -> Reason | None:
+    """Return why the peer's resync is stalled; None if it moves, is paused, or there is none."""
     now = peer.volume.now
+    if peer.phase not in (Phase.SOURCE, Phase.TARGET) or paused_on(peer):
+        return None
     if not peer.progress.is_stalled(now):
-        return ""
-    for_s = f"for {peer.progress.still_s(now):.0f} s"
-    if peer.phase is Phase.TARGET:
-        return f"{peer.name}, the source, has sent no resync data {for_s}"
-    return f"{_missing(peer)} {for_s}"
+        return None
+    cause = peer.reason("source-silent") if peer.phase is Phase.TARGET else _missing(peer)
+    return reason("stalled", cause=cause, for_s=peer.progress.still_s(now))
 
 
-def pause_reason(peer: Peer) -> str:
-    """Return a clause that says who paused the peer's resync, or "" if it is not paused."""
-    node = paused_on(peer)
-    if not node:
-        return ""
-    own = node == peer.volume.node
-    throttle_settings = peer.volume.throttle.own if own else peer.their_throttle
-    return f"paused by {operator(throttle_settings.by)} on {node}"
+def pause_reason(peer: Peer) -> Reason | None:
+    """Return who paused the peer's resync, or None if it is not paused."""
+    if not (node := paused_on(peer)):
+        return None
+    throttle_settings = (
+        peer.volume.throttle.own if node == peer.volume.node else peer.their_throttle
+    )
+    return reason("paused-by", by=throttle_settings.by, where=node)
 
 
 def paused_on(peer: Peer) -> str:
@@ -53,32 +47,30 @@ def paused_on(peer: Peer) -> str:
     return peer.name if peer.their_throttle.paused else ""
 
 
-def _missing(peer: Peer) -> str:
+def _missing(peer: Peer) -> Reason:
     volume, source = peer.volume, peer.source
     assert source is not None
     if peer.live.unsynced_since_s is not None:
-        return f"waiting for {peer.name}'s disk: a sync there has not ended"
+        return peer.reason("awaits-peer-sync")
     if peer.live.unapplied_since_s is not None:
-        return f"waiting for {peer.name} to apply what was sent"
+        return peer.reason("awaits-peer-apply")
     if source.reading:
-        return "waiting for this node's disk: a read has not ended"
+        return reason("awaits-read")
     if source.waits_for_writes:
-        return "waiting for writes to the same blocks to end"
+        return reason("awaits-writes")
     if source.waits_for_own_sync:
-        return "waiting for this node's disk: a sync has not ended"
+        return reason("awaits-sync")
     if not volume.is_primary and (removed := identity.removed_members(volume)):
-        return f"{removed[0].name}, which is no peer any more, may be primary: promote this node"
+        return reason("awaits-promotion", peer=removed[0].name)
     if not volume.is_primary and not peer.is_member and promotion.join_refusal(volume) is not None:
-        return (
-            f"the replica on {volume.node} is known to lack writes, which an operator has to accept"
-        )
+        return volume.reason("awaits-acceptance")
     if volume.full:
-        return "waiting for room on this node's disk: a write has not ended"
+        return reason("awaits-room")
     if not peer.rejoin_backoff.over(volume.now):
-        return f"{peer.name} was lost right after it joined, and waits before it joins again"
+        return peer.reason("awaits-rejoin")
     if volume.is_changing_generation and volume.generation_change is not None:
-        return f"waiting for another change to end: {volume.generation_change.value}"
+        return reason("awaits-change", change=volume.generation_change.value)
     limit = volume.throttle.limit(peer.their_throttle)
     if limit:
-        return f"held back by the rate limit of {format_rate(limit)}; nothing moved"
-    return "nothing moved, and this node does not know why,"
+        return reason("rate-limited", limit=limit)
+    return reason("stall-unknown")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from repl.core.membership.connect import Session
 from repl.core.model.states import Phase
 from repl.core.parts import Parts
-from repl.core.stalls import pause_reason, why_stalled
+from repl.core.stalls import paused_on, why_stalled
 from repl.core.state import events
 
 #: A receiver syncs the frames it has applied at least this often, even without a SYNC request.
@@ -62,7 +62,7 @@ class Timers:
             events.slowness_changed(peer, outstanding)
         if now - peer.live.pinged_s >= timeouts.ping_interval_s:
             peer.ping()
-        if pause_reason(peer):
+        if paused_on(peer):
             peer.progress.begin(now)
         else:
             peer.progress.measure(now)

@@ -315,7 +315,7 @@ class Volume:
         state = self.state
         if state.failed:
             return
-        state.emit("DISK_FAILED", f"the local replica failed: {reason}", reason=reason)
+        state.emit("DISK_FAILED", reason=reason)
         state.change_record(state.record.mark_failed())
         self.parts.roles.disk_failed()
         state.outbox.abandon_clients = state.is_primary
@@ -382,7 +382,7 @@ class Volume:
         if state.full or state.failed:
             return
         state.mark_full(reason)
-        state.emit("DISK_FULL", f"no space is left for the local replica: {reason}", reason=reason)
+        state.emit("DISK_FULL", reason=reason)
         if not state.is_primary:
             for peer in state.peers.values():
                 if peer.connected:
@@ -394,7 +394,7 @@ class Volume:
         state = self.state
         if state.full:
             state.clear_full()
-            state.emit("DISK_HAS_ROOM", "the local replica has free space again")
+            state.emit("DISK_HAS_ROOM")
             state.outbox.changed = True
 
     def chunk_read(self, peer: str, number: int, hole_end: int, digests: bytes | None) -> None:

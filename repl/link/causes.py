@@ -1,4 +1,4 @@
-"""Why a peer is not connected, as a code of `repl.api.link_codes` and a clause.
+"""Why a peer is not connected, as a code of `repl.wording.link` and a clause.
 
 The functions classify what the dialer, the listener, TLS and the core report. They do no I/O.
 """
@@ -11,7 +11,7 @@ import ssl
 from dataclasses import dataclass
 from typing import Final
 
-from repl.api.link_codes import KINDS
+from repl.wording.link import KINDS
 
 _RANKS: Final = {code: rank for rank, code in enumerate(KINDS)}
 

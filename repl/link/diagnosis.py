@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from repl.api.link_codes import KINDS
 from repl.link.causes import Cause
+from repl.wording.link import KINDS
 
 #: The sources of failures, besides the addresses that are dialled.
 INCOMING: Final = "incoming"

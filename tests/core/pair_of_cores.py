@@ -17,6 +17,7 @@ from typing import Any
 from repl.core import actions, wire
 from repl.core.membership.connect import Session
 from repl.core.membership.promotion import PromoteRequest
+from repl.core.model.liveness import LinkAdvice
 from repl.core.model.outbox import (
     ApplyJob,
     Commit,
@@ -30,10 +31,12 @@ from repl.core.model.outbox import (
 from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict
+from repl.core.situation import situation
 from repl.core.state.volume_state import Peer
 from repl.core.volume import Volume
 from repl.core.wire import DIGEST_BYTES, HEADER_BYTES, Header, PeerError, Type
 from repl.vocabulary.events import Note
+from repl.wording.reasons import Reason
 
 BLOCK = 4096
 EXTENT = 1 << 20
@@ -141,6 +144,11 @@ class Node:
     def codes(self) -> list[str]:
         """Codes of the events told so far."""
         return [note.code for note in self.told if note.code]
+
+    def situation(self, cut_by: str = "", link: LinkAdvice | None = None) -> dict[str, Reason]:
+        """Return the reasons behind the status's `why` and `next` by name, in their order."""
+        found = situation(self.volume.parts, cut_by, link or LinkAdvice())
+        return {each.name: each for each in found}
 
     def event(self, code: str) -> Note:
         """The newest event of this code."""

@@ -11,12 +11,15 @@ import pytest
 
 from repl.core import queries
 from repl.core.membership.promotion import PromoteRequest
+from repl.core.model.liveness import LinkAdvice
 from repl.core.model.outbox import Outbox
 from repl.core.model.states import ConnectionState, DiskState, ReplicationState, Role
 from repl.vocabulary.errors import CODES
 from tests.core.asking import left, promote
 from tests.core.every_phase import STAGES, at, behind_pair
+from tests.core.lacking_copies import cache_lost, half_copied, outdated
 from tests.core.pair_of_cores import EXTENT, SIZE, Node, Pair, data, established_pair
+from tests.meta.test_advice import faults_of
 
 EXPECTED = {
     "down": ("disconnected", "off"),
@@ -131,8 +134,7 @@ def test_a_failed_copy_is_shown_as_failed_with_its_reason() -> None:
     pair.run()
     shown = snapshot(pair.alpha)
     assert (shown["disk_state"], shown["serving"]) == ("failed", False)
-    assert "No space left" in shown["why"]
-    assert "adopt r0 --discard" in shown["next"]
+    assert pair.alpha.situation()["failed"].fields["reason"] == "write: No space left on device"
 
 
 def test_peers_show_each_others_role_and_disk_state() -> None:
@@ -182,7 +184,7 @@ def test_promotable_is_what_a_plain_promotion_would_be_told() -> None:
     pair.run()
     assert snapshot(pair.alpha)["promotable"]["ok"], "it is primary already"
     beside = snapshot(pair.beta)["promotable"]
-    assert (beside["ok"], beside["reason"]) == (False, "alpha is primary")
+    assert (beside["ok"], beside["code"]) == (False, "PROMOTE_PEER_REFUSED")
     assert beside["next"] == "on alpha: replctl demote r0"
 
 
@@ -195,13 +197,9 @@ def cut_off_pair() -> Pair:
 
 
 def test_a_cut_off_secondary_is_told_how_it_may_serve() -> None:
-    shown = snapshot(cut_off_pair().beta)
-    assert "start repld on alpha" in shown["next"]
-    assert shown["next"].endswith(
-        "if alpha is stopped and acknowledged nothing after contact was lost "
-        "(this gives up any later write): "
-        "replctl promote r0 --peer-dead alpha"
-    )
+    found = cut_off_pair().beta.situation()
+    assert list(found) == ["away", "start-peer", "peer-dead"]
+    assert found["peer-dead"].fields["peer"] == "alpha"
 
 
 def test_who_vouches_for_a_peer_with_the_right_to_be_promoted_is_told_for_how_long() -> None:
@@ -209,15 +207,11 @@ def test_who_vouches_for_a_peer_with_the_right_to_be_promoted_is_told_for_how_lo
     left(pair, pair.alpha)
     pair.restart(pair.alpha)
     pair.run()
-    assert snapshot(pair.alpha)["next"].endswith(
-        "if beta is stopped and acknowledged nothing after contact was lost, and will not be "
-        "promoted before the two have met again (this gives up any later write): "
-        "replctl promote r0 --peer-dead beta"
-    )
+    assert list(pair.alpha.situation())[-1] == "peer-dead-after-release"
     # The peer keeps that right, whatever becomes of this node.
     assert promote(pair.alpha, PromoteRequest(peer_dead="beta")) == ""
     shown = snapshot(pair.alpha)
-    assert shown["released"] and "look at the network, then start repld on beta" in shown["next"]
+    assert shown["released"] and "start-grant-holder" in pair.alpha.situation()
     pair.connect()
     pair.run()
     assert not snapshot(pair.alpha)["released"]
@@ -229,9 +223,11 @@ def test_a_failed_copy_that_had_served_alone_is_not_to_be_replaced_by_an_older_o
     pair.advance(10.0)
     pair.alpha.begin_turn().disk_failed("it is old")
     pair.run()
-    next_step = snapshot(pair.alpha)["next"]
-    assert next_step.startswith("beta lacks what was acknowledged here since: save what can be")
-    assert next_step.endswith("replctl promote r0 --lose-data r0 --accept-half-copied")
+    fields = pair.alpha.situation()["failed-alone"].fields
+    assert (fields["lack"].name, fields["resort"].name) == (
+        "peer-lacks-writes",
+        "lose-data-half-copied",
+    )
 
 
 def test_a_node_that_accepts_connections_and_hangs_is_no_slow_peer() -> None:
@@ -244,9 +240,7 @@ def test_a_node_that_accepts_connections_and_hangs_is_no_slow_peer() -> None:
     shown = snapshot(pair.beta)
     [peer] = shown["peers"]
     assert (peer["phase"], peer["slow_s"]) == ("greeting", None)
-    assert shown["why"] == "alpha has not answered on a new connection yet"
-    assert "hangs" in shown["next"]
-    assert "promote r0 --peer-dead alpha" in shown["next"]
+    assert list(pair.beta.situation()) == ["unanswered", "check-hang", "peer-dead"]
 
 
 def test_a_released_secondary_is_told_that_a_plain_promotion_will_do() -> None:
@@ -257,7 +251,7 @@ def test_a_released_secondary_is_told_that_a_plain_promotion_will_do() -> None:
     pair.run()
     shown = snapshot(pair.beta)
     assert shown["promotable"]["ok"]
-    assert shown["next"].endswith("to serve here meanwhile: replctl promote r0")
+    assert list(pair.beta.situation())[-1] == "serve-here"
 
 
 def test_a_copy_that_vouching_does_not_help_is_not_offered_it() -> None:
@@ -279,12 +273,7 @@ def test_a_volume_that_an_operator_disconnected_says_so_and_how_to_connect_it() 
     pair = cut_off_pair()
     shown = snapshot(pair.beta, "an operator (uid 0)")
     assert shown["cut_by"] == "an operator (uid 0)"
-    assert shown["why"] == "an operator (uid 0) disconnected r0 from alpha"
-    assert shown["next"].startswith(
-        "replctl connect r0; if alpha is stopped and acknowledged nothing after contact was lost "
-        "(this gives up any later write): "
-        "replctl promote "
-    )
+    assert list(pair.beta.situation("an operator (uid 0)")) == ["cut", "peer-dead"]
     shown = snapshot(pair.alpha, "an operator (uid 0)")
     assert shown["next"] == "replctl connect r0"
 
@@ -294,9 +283,7 @@ def test_a_split_brain_is_not_forgotten_with_its_connection() -> None:
     node.pair.cut()
     node.pair.run()
     shown = snapshot(node)
-    assert "at the last contact this replica and that on " in shown["why"]
-    assert shown["why"].endswith("were in a split-brain") or "; alpha continues" in shown["why"]
-    assert "to keep one of the two: replctl splitbrain show r0" in shown["next"]
+    assert "was-split" in node.situation()
     assert "--peer-dead" not in shown["next"]
     assert shown["peers"][0]["split_brain"]
     known = node.volume.query(queries.split_brain)
@@ -310,4 +297,29 @@ def test_a_copy_that_agreed_to_be_given_up_is_in_no_split_brain_any_more() -> No
     node.pair.cut()
     node.pair.run()
     assert not snapshot(node)["peers"][0]["split_brain"]
-    assert "split-brain" not in snapshot(node)["why"]
+    assert "was-split" not in node.situation()
+
+
+@pytest.mark.parametrize("stage", [*STAGES, outdated, cache_lost, half_copied])
+def test_risky_steps_come_after_a_harmless_one_and_name_their_loss(stage) -> None:
+    node = at(stage) if isinstance(stage, str) else stage()
+    advice = [each.volume.status()["next"] for each in node.pair.nodes]
+    node.pair.cut()
+    advice += [each.volume.status()["next"] for each in node.pair.nodes]
+    advice += [each.volume.status("an operator")["next"] for each in node.pair.nodes]
+    assert [text for text in advice if faults_of(text)] == []
+
+
+@pytest.mark.parametrize(
+    ("stage", "may_be_down", "names"),
+    [
+        ("down", True, ["away", "start-peer", "told"]),
+        ("down", False, ["away", "link-check", "told"]),
+        ("target", True, ["ancestor", "wait-for-resync", "told"]),
+        ("target", False, ["link-check", "ancestor", "told"]),
+        ("split-brain", False, ["link-check", "otherwise", "split-brain", "told"]),
+    ],
+)
+def test_trouble_with_the_link_is_told_once_and_replaces_a_wait(stage, may_be_down, names) -> None:
+    found = at(stage).situation(link=LinkAdvice("a check", may_be_down, "a cause"))
+    assert [name for name in found if name not in ("degraded", "both-primary")] == names

@@ -58,10 +58,10 @@ def test_what_an_operator_disconnected_stays_so_without_its_worker_and_says_so(p
         lambda v: v["problem"] is None and v["worker_pid"] not in (None, before),
         "has a worker again",
     )
-    assert shown["cut_by"] and shown["cut_by"] in shown["why"]
+    assert shown["cut_by"] and shown["cut_by"] in shown["why"].lower()
     assert beta.link_code() == "LINK_DISABLED"
     assert shown["next"].startswith("replctl connect r0")
-    told = pair.alpha.wait_volume(lambda v: shown["cut_by"] in v["why"], "knows who did it")
+    told = pair.alpha.wait_volume(lambda v: shown["cut_by"] in v["why"].lower(), "knows who did it")
     assert told["next"].startswith("on beta: replctl connect r0")
     shown_there = pair.alpha.ctl_ok("splitbrain", "show", "r0")
     assert shown["cut_by"] in shown_there and "on beta: replctl connect r0" in shown_there
@@ -78,6 +78,7 @@ def test_what_an_operator_disconnected_stays_so_without_its_worker_and_says_so(p
     wait_for(lambda: pair.alpha.link_code() == "LINK_DISABLED", what="alpha knows the cause")
     beta.kill()
     gone = pair.alpha.wait_volume(
-        lambda v: shown["cut_by"] not in v["why"], "says no more what a node that is gone said"
+        lambda v: shown["cut_by"] not in v["why"].lower(),
+        "says no more what a node that is gone said",
     )
     assert "beta" in gone["next"] and "replctl connect" not in gone["next"]

@@ -8,8 +8,8 @@ import threading
 
 import pytest
 
-from repl.api.link_codes import KINDS
 from repl.link import preamble
+from repl.wording.link import KINDS
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.e2e.machines import ADDRESSES, two_machines
 from tests.support.certificates import issue, make_certificates
@@ -36,7 +36,7 @@ def problem_of(node, code):
     problem = peer["link_problem"]
     assert problem["why"] and problem["next"]
     if not peer["in_sync"]:
-        assert problem["why"].rstrip(".") in volume["why"]
+        assert problem["why"].rstrip(".").lower() in volume["why"].lower()
         assert problem["next"] in volume["next"]
     return problem
 

@@ -4,10 +4,10 @@ import errno
 
 import pytest
 
-from repl.api.link_codes import KINDS
 from repl.link import causes
 from repl.link.causes import Cause
 from repl.link.diagnosis import ENDED, INCOMING, Diagnosis
+from repl.wording.link import KINDS
 from tests.support.daemon import ROOT
 
 SILENT, CLOSED, PORT = "LINK_SILENT", "LINK_CLOSED", "LINK_PORT_CLOSED"

@@ -1,7 +1,8 @@
 """Advice that drops clients, forces or deletes names the loss, and offers the harmless way first.
 
-The test reads every string of the sources, except docstrings and the help of options. It can check
-that the words are there. Whether they are true is left to the tests that follow the advice.
+The test reads every string of the sources, except docstrings and the help of options, and each
+half of every template. It can check that the words are there. Whether they are true is left to the
+tests that follow the advice.
 """
 
 from __future__ import annotations
@@ -14,18 +15,20 @@ from pathlib import Path
 import pytest
 
 from repl.api.codes import all_uses
+from repl.wording.reasons import TEMPLATES
 
 ROOT = Path(__file__).parents[2]
 AGENTS = ("deploy/pacemaker/repl", "deploy/pacemaker/mount")
 
 _OTHER_REPLICA = r"start|bring|connect|mount|put .* back|save|copy|wait|let the|free"
 #: A step that can lose data → the words for its harmless way, one of which must come before it.
-#: A function of `CLAUSES` or `BUILDERS` counts as its command, where a string calls it.
+#: A function of `CLAUSES` or `BUILDERS` counts as its command, where a string calls it. The
+#: fields `resort` and `peer_dead` of a template are such commands too.
 RISKY = {
     r"--drop-clients|\{dropping\(": r"stop|unmount|umount|detach|free|demoting",
     r"(?:detach|umount|again\}).{0,45}? --force|`--force`|\{force\}": r"wait|stop|bring|status",
-    r"replctl .{0,60}?--lose-data|\{(?:last_resort\(|resort\})": _OTHER_REPLICA,
-    r"replctl .{0,60}?--peer-dead|\{peer_dead_advice\(|stonith_admin --confirm": (
+    r"replctl .{0,60}?--lose-data|\{resort:next\}": _OTHER_REPLICA,
+    r"replctl .{0,60}?--peer-dead|\{peer_dead:next\}|stonith_admin --confirm": (
         rf"{_OTHER_REPLICA}|power|switch"
     ),
     r"replctl .{0,60}?--discard|`--discard`|\{_discard\(|\{_replace_small\(": (
@@ -45,19 +48,23 @@ LOSS = re.compile(
 )
 
 #: These name the loss themselves. Their callers give the harmless way.
-CLAUSES = {"repl/api/usage.py:dropping", "repl/core/membership/promotion.py:peer_dead_advice"}
-#: These name the loss, and are appended to the harmless way.
+CLAUSES = {"repl/api/usage.py:dropping", "peer-dead", "peer-dead-after-release"}
+#: These name the loss, and are appended to the harmless way. `tests/core/test_status.py` checks the
+#: advice that a status makes of such templates.
 ENDINGS = {
-    "repl/core/status.py:_away_why_and_next",
-    "repl/core/status.py:_claim_why_and_next",
-    "repl/core/status.py:_serve_on_peer",
+    "awaits-grant",
+    "give-up-peer",
+    "serve-instead",
+    "serve-on-peer",
     "repl/node/supervisor/waiting_clients.py:with_waiting_clients",
 }
-#: Functions that return a bare command. The strings that call them are checked.
+#: Functions and templates that are a bare command. The strings that use them are checked.
 BUILDERS = {
     "repl/attach/mount/request.py:clearing",
     "repl/config/backing_content.py:_erase_command",
-    "repl/core/membership/promotion.py:last_resort",
+    "adopt-anew",
+    "lose-data",
+    "lose-data-half-copied",
     "repl/store/errors.py:_discard",
     "repl/store/errors.py:_replace_small",
 }
@@ -76,11 +83,7 @@ EXCUSED = {
         "It completes the operator's own command, and `confirm_by_name` names the loss.",
     ),
     **dict.fromkeys(
-        (
-            "repl/core/membership/splitbrain.py:_refusal_to_discard",
-            "repl/core/membership/splitbrain.py:on_discard",
-            "repl/core/membership/splitbrain.py:why_and_next",
-        ),
+        ("agreement-forgotten", "choice-unstored", "kept-already"),
         "It repeats a choice that an operator has confirmed.",
     ),
     **dict.fromkeys(
@@ -90,7 +93,6 @@ EXCUSED = {
             "repl/attach/mount/mount.py:_check_no_other_clients",
             "repl/attach/mount/mount.py:_check_not_mounted",
             "repl/cli/commands/splitbrain.py:_picture",
-            "repl/core/handshake/decision.py:_comparison",
         ),
         "The bare command goes into a message that has the loss and the harmless way.",
     ),
@@ -112,7 +114,7 @@ def faults_of(text: str) -> list[str]:
             before = re.sub(r"replctl [^:;`(&]*$", "", text[: found.start()])
             if not re.search(harmless, before, re.IGNORECASE):
                 faults.append(NO_HARMLESS_WAY)
-            is_explained = any(f"{{{name.partition(':')[2]}(" == found[0] for name in CLAUSES)
+            is_explained = found[0] in ("{dropping(", "{peer_dead:next}")
             # An option's own name, such as --lose-data, does not explain it.
             if not is_explained and not LOSS.search(re.sub(r"--[\w-]+|\{.*?\}", "", text)):
                 faults.append(NO_LOSS)
@@ -150,10 +152,11 @@ def _strings(node: ast.AST, function: str = "") -> Iterator[tuple[str, str]]:
 
 @pytest.fixture(scope="module")
 def faults() -> list[tuple[str, str, str]]:
-    """Each fault as its place, what is lacking, and the text. A remedy's place is its code."""
+    """Each fault as its place, what is lacking, and the text. A place may be a code or a reason."""
     texts = [(use.code, use.remedy) for use in all_uses()]
+    texts += [(name, half) for name, text in TEMPLATES.items() for half in text.split("→")]
     for path in (*(ROOT / "repl").rglob("*.py"), *(ROOT / agent for agent in AGENTS)):
-        if path.parent.name != "remedies":
+        if path.parent != ROOT / "repl/wording":
             tree, name = ast.parse(path.read_text()), path.relative_to(ROOT)
             texts += [(f"{name}:{function}", text) for function, text in _strings(tree)]
     return [(place, fault, text) for place, text in texts for fault in faults_of(text)]

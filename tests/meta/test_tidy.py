@@ -43,6 +43,7 @@ CORE_MAY_IMPORT_OF_REPL = (
     "repl.vocabulary.errors",
     "repl.vocabulary.events",
     "repl.vocabulary.units",
+    "repl.wording.reasons",
 )
 
 

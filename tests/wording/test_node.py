@@ -10,10 +10,10 @@ import aiohttp
 import pytest
 
 from nbdserver.admission import Credentials
-from repl.api.link_codes import KINDS
 from repl.etcd import client as etcd_client
 from repl.link.preamble import PreambleError, decode, encode
 from repl.node.supervisor.nbd_listener import NbdListener
+from repl.wording.link import KINDS
 from tests.link.test_preamble import GOOD
 from tests.node.worker.test_client_tally import Told
 

@@ -13,15 +13,16 @@ from typing import Protocol
 from repl.core.model.failover import Blocker
 from repl.core.state.volume_state import Peer
 from repl.core.wire import Fields
+from repl.wording.reasons import Reason
 
 
 class Claim(enum.Enum):
     """The purpose for which a node asks to leave a member behind."""
 
-    CONTINUE = "continues without"
-    TAKE_OVER = "takes over from"
+    CONTINUE = enum.auto()
+    TAKE_OVER = enum.auto()
     #: A takeover without proof, which the operator has allowed with `serve_after_outage_s`.
-    AFTER_OUTAGE = "serves without"
+    AFTER_OUTAGE = enum.auto()
 
 
 class Claimant(Protocol):
@@ -33,7 +34,7 @@ class Claimant(Protocol):
     def on_claim_started(self) -> None:
         """Close the connections to the members. The arbiter sends the claim only after that."""
 
-    def on_claim_granted(self, claim: Claim, grant: str) -> None:
+    def on_claim_granted(self, claim: Claim, grant: Reason) -> None:
         """Use the grant within this call. `grant` says where it comes from."""
 
     def on_peer_claimed(self, *, has_moved_on: bool) -> None:
@@ -54,7 +55,7 @@ class Arbiter(Protocol):
     checked_s: float
 
     @property
-    def advice(self) -> str:
+    def advice(self) -> Reason:
         """What an operator can do so that a waiting primary gets its grant."""
 
     def tick(self) -> None:

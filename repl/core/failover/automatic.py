@@ -14,6 +14,7 @@ from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import Arming, Blocker
 from repl.core.model.states import Task
 from repl.core.model.verdict import Verdict
+from repl.wording.reasons import Reason
 
 #: How long a pair in sync has no primary before the chosen node is promoted, and before the other
 #: one is. The first wait lets a restarted primary resume. It is also the pause between attempts.
@@ -91,19 +92,18 @@ class AutomaticFailover(Failover):
             return Claim.AFTER_OUTAGE
         return claim
 
-    def on_claim_granted(self, claim: Claim, grant: str, number: int = 0) -> None:
+    def on_claim_granted(self, claim: Claim, grant: Reason, number: int = 0) -> None:
         if claim is not Claim.AFTER_OUTAGE:
             super().on_claim_granted(claim, grant, number)
             return
         volume, request = self._volume, self._outage.request(self.policy)
-        record, peers = volume.record, ", ".join(volume.peers)
+        record = volume.record
         assert not volume.disk_trouble, "unfit-disk rule: this node cannot use a claim"
         assert not (record.inconsistent or record.outdated), "outage rule: the replica is stale"
         assert not (self.arbiter.shows_peer_ahead or self.arbiter.is_paused), "outage rule: barred"
         for peer in volume.peers.values():
             assert volume.now > peer.promise_ends_s, "lease rule: the old primary may serve reads"
-        text = f"{grant}, so {volume.node} {claim.value} {peers}, which may have more: {request.by}"
-        volume.emit("SERVES_AFTER_OUTAGE", text, delay_s=self.policy.serve_after_outage_s)
+        volume.emit("SERVES_AFTER_OUTAGE", delay_s=self.policy.serve_after_outage_s)
         self._roles.promote(0, request)
 
     def outage_blocker(self) -> Blocker | None:

@@ -21,8 +21,9 @@ from repl.core.membership.promotion import PromoteRequest
 from repl.core.membership.roles import Roles
 from repl.core.model.failover import Arming, Blocker, FailoverPolicy
 from repl.core.model.states import Phase
-from repl.core.model.verdict import Verdict, granted, operator, refused
+from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
+from repl.wording.reasons import Reason
 
 #: A member waits this much longer than the lease, so that a living primary claims first. With a
 #: shorter lease, it waits twice the lease.
@@ -219,14 +220,15 @@ class Failover:
 
     def on_claim_started(self) -> None:
         for peer in self._volume.peers.values():
-            peer.drop("it does not answer, and this node claims the volume")
+            peer.drop("it does not answer, and this node asks to serve without it")
 
-    def on_claim_granted(self, claim: Claim, grant: str, number: int = 0) -> None:
+    def on_claim_granted(self, claim: Claim, grant: Reason, number: int = 0) -> None:
         volume = self._volume
         assert not volume.disk_trouble, "unfit-disk rule: this node cannot use a claim"
-        peers = ", ".join(volume.peers)
-        permit = f"{grant}, so {volume.node} {claim.value} {peers}"
-        volume.emit("CLAIM_GRANTED", permit, takeover=claim is Claim.TAKE_OVER)
+        is_takeover = claim is Claim.TAKE_OVER
+        permit = volume.reason("takes-over" if is_takeover else "continues", grant=grant)
+        told = volume.reason("may-take-over" if is_takeover else "may-continue")
+        volume.emit("CLAIM_GRANTED", told, takeover=is_takeover, permit=permit.why)
         if claim is Claim.CONTINUE:
             self._continue_without(self._lost_members(), permit)
             return
@@ -235,12 +237,12 @@ class Failover:
             peer.drop("this node takes over")
         self._roles.take_over(number, permit)
 
-    def _continue_without(self, lost: list[Peer], permit: str) -> None:
+    def _continue_without(self, lost: list[Peer], permit: Reason) -> None:
         for peer in lost:
             peer.rejoin_backoff.dropped(self._volume.now)
         # The generation is `answered` from the start. The peer can no longer take over, so this
         # node must be able to resume alone after a restart, whether or not it was written to.
-        self._generations.lose(lost, permit, agreed=True)
+        self._generations.lose(lost, permit.why, agreed=True)
         self._process_pause.end_revalidation()
 
     def on_peer_claimed(self, *, has_moved_on: bool) -> None:
@@ -249,7 +251,7 @@ class Failover:
         if volume.is_primary:
             if volume.is_changing_generation or not self._lost_members():
                 return  # the peer is back, and the rewrite rule clears its claim
-            self._roles.step_down(f"{', '.join(volume.peers)} has claimed the volume")
+            self._roles.step_down(f"{', '.join(volume.peers)} was allowed to serve without it")
         record = volume.record
         is_cut_off = all(peer.their_hello is None for peer in volume.peers.values())
         is_steady = not (volume.is_changing_role or volume.is_changing_generation)
@@ -277,17 +279,11 @@ class Failover:
             self.frozen_s_total += waited_s
             volume.outbox.changed = True
             if wait.is_reported:
-                text = f"{volume.name} was frozen for {waited_s:.1f} s"
-                volume.emit("THAWED", text, frozen_s=round(waited_s, 1))
+                volume.emit("THAWED", frozen_s=round(waited_s, 1))
         elif waited_s >= SLOW_CLAIM_S and not wait.is_reported:
             wait.is_reported = volume.outbox.changed = True
-            volume.emit(
-                "FROZEN",
-                f"{volume.name} is frozen: {wait.peer} did not answer, and {self.policy.engine} "
-                f"has not granted {volume.node} the claim to continue without it",
-                peer=wait.peer,
-                generation=volume.record.generation.counter,
-            )
+            told = volume.reason("frozen-for-grant", peer=wait.peer, engine=self.policy.engine)
+            volume.emit("FROZEN", told, peer=wait.peer, generation=volume.record.generation.counter)
 
     def _confirm_dead(self, number: int, request: PromoteRequest) -> None:
         """Let a primary that waits for a claim continue, on an operator's `--peer-dead`."""
@@ -296,7 +292,7 @@ class Failover:
         if (refusal := self._why_not_dead(request)) is not None:
             volume.answer(number, refusal)
         else:
-            permit = f"{operator(request.by)} confirmed that {request.peer_dead} is stopped"
+            permit = volume.reason("called-dead", by=request.by, peer=request.peer_dead)
             volume.emit(
                 "ALONE_PERMITTED",
                 permit,
@@ -310,11 +306,9 @@ class Failover:
     def _why_not_dead(self, request: PromoteRequest) -> Verdict | None:
         volume, lost = self._volume, self._lost_members()
         if [peer.name for peer in lost] != [request.peer_dead]:
-            why = f"{volume.name} does not wait for {request.peer_dead}"
-            return refused("NO_SUCH_PEER", why, f"replctl status {volume.name}")
+            return refused("NO_SUCH_PEER", volume.reason("not-awaited", peer=request.peer_dead))
         if lost[0].their_hello is not None and self._was_heard_lately(lost[0]):
-            why = f"{request.peer_dead} is connected: it is not dead"
-            return refused("PEER_IS_CONNECTED", why, "try again in a moment")
+            return refused("PEER_IS_CONNECTED", lost[0].reason("heard-lately"))
         return None
 
     def _was_heard_lately(self, peer: Peer) -> bool:

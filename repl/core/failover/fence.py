@@ -23,6 +23,7 @@ from repl.core.model.states import AGREED
 from repl.core.model.verdict import refused
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields
+from repl.wording.reasons import Reason
 
 #: The time between two reads: in a pair that is in sync and armed; while the peer is away; while a
 #: node may be waiting for the result. Each read runs programs of Pacemaker.
@@ -36,8 +37,6 @@ REQUEST_TIMEOUT_S: Final = 10.0
 
 #: A note is one of these words, a colon, and the primary's token.
 ASK, YES, NO = "ask", "yes", "no"
-#: The start of a permit that rests on `FenceArbiter.is_peer_stopped`.
-GRANT_BY_STOP: Final = "Pacemaker has fenced or stopped the peer"
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,14 +175,14 @@ class FenceArbiter:
             self._token = ""
         elif self.is_peer_stopped:
             self._token = ""
-            claimant.on_claim_granted(Claim.CONTINUE, GRANT_BY_STOP)
+            claimant.on_claim_granted(Claim.CONTINUE, peer.reason("peer-stopped"))
         elif not self._token:
             self._token, self._asked_s = f"{volume.random_id():x}", volume.now
             if peer.is_established:
                 claimant.on_claim_started()  # the peer ignores a question while it is in sync
         elif answer == YES:
             self._token = ""
-            claimant.on_claim_granted(Claim.CONTINUE, f"{peer.name} has consented")
+            claimant.on_claim_granted(Claim.CONTINUE, peer.reason("peer-consented"))
         elif answer == NO:
             self._token = ""
             self.disarm(f"{peer.name} has continued without it")
@@ -262,15 +261,13 @@ class FenceArbiter:
             return  # the peer got a LEAVE, or is about to get one
         self.is_armed = True
         self._remember()
-        text = f"{volume.node} may continue {volume.name} alone if {peer.name} is fenced"
-        volume.emit("FAILOVER_ARMED", text)
+        volume.emit("FAILOVER_ARMED")
 
     def disarm(self, reason: str) -> None:
         if self.is_armed:
             self.is_armed, self._unarmed_why = False, reason
             self._remember()
-            text = f"{self._volume.node} may not claim {self._volume.name}: {reason}"
-            self._volume.emit("FAILOVER_DISARMED", text, reason=reason)
+            self._volume.emit("FAILOVER_DISARMED", reason=reason)
 
     def _remember(self) -> None:
         arming = Arming(self._volume.record.node_id, self.is_armed, self._outlived_stops)
@@ -279,28 +276,21 @@ class FenceArbiter:
     # Operators.
 
     def set_paused(self, number: int, paused: bool, by: str) -> None:
-        why = "Pacemaker decides when it fails over"
-        mode = "true" if paused else "false"
-        next_step = f"crm_attribute --name maintenance-mode --update {mode}"
-        self._volume.answer(number, refused("FAILOVER_MANAGED", why, next_step))
+        cause = self._volume.reason("managed", mode="true" if paused else "false")
+        self._volume.answer(number, refused("FAILOVER_MANAGED", cause))
 
     @property
-    def advice(self) -> str:
-        """What an operator can do to get a grant."""
-        peer = ", ".join(self._volume.peers)
-        return (
-            f"bring {peer} back; or fence it:  stonith_admin --reboot {peer}   (or switch it "
-            f"off, because writes are lost if it still runs; then:  stonith_admin --confirm {peer})"
-        )
+    def advice(self) -> Reason:
+        return self._volume.reason("fence-peer")
 
     def blockers(self) -> list[Blocker]:
-        node, found = self._volume.node, []
+        volume, found = self._volume, []
         if self._error:
-            why = f"{node} cannot ask Pacemaker: {self._error}"
-            found.append(Blocker("ARBITER_UNREACHABLE", why, f"on {node}: crm_mon --one-shot"))
+            cause = volume.reason("pacemaker-error", error=self._error)
+            found.append(Blocker("ARBITER_UNREACHABLE", *cause.words))
         if not self.is_armed:
-            why = f"{node} is not armed: {self._unarmed_why}"
-            found.append(Blocker("NOT_ARMED", why, "nothing to do once both nodes are in sync"))
+            cause = volume.reason("not-armed-to-fence", cause=self._unarmed_why)
+            found.append(Blocker("NOT_ARMED", *cause.words))
         return found
 
 

@@ -48,15 +48,14 @@ class Forcing:
 
         is_allowed: no other rule refuses it. Otherwise only the time counts, and None is returned.
         """
-        volume, peers = self._volume, ", ".join(self._volume.peers)
+        volume = self._volume
         if not self.is_under_way:
             self._end()
             self._since_s, self._handshakes = volume.now, volume.handshakes_decided
         self._asked_s = volume.now
         if volume.handshakes_decided != self._handshakes:
             self._end()
-            why = f"{peers} has connected while the command waited"
-            return refused("PEER_IS_CONNECTED", why, f"replctl status {volume.name}")
+            return refused("PEER_IS_CONNECTED", volume.reason("connected-meanwhile"))
         if not is_allowed:
             return None
         has_outlasted = volume.now - self._since_s >= FORCED_WAIT_S
@@ -64,11 +63,10 @@ class Forcing:
             self._end()
             return None
         self._arbiter.force_claim()
-        why = (
-            f"{self._engine} has not recorded the promotion, and {peers} would take over if its "
-            f"daemon started within {AWAY_MAX_S:g} s of its end"
+        cause = volume.reason(
+            "unrecorded", engine=self._engine, away_s=AWAY_MAX_S, wait_s=FORCED_WAIT_S
         )
-        return refused(UNRECORDED, why, f"run the command again, and give it {FORCED_WAIT_S:g} s")
+        return refused(UNRECORDED, cause)
 
     def _may_peer_be_armed(self) -> bool:
         volume = self._volume

@@ -11,13 +11,14 @@ from typing import Final
 
 from repl.core.failover.arbiter import Claim
 from repl.core.failover.controller import Failover
-from repl.core.failover.fence import GRANT_BY_STOP, FenceArbiter
+from repl.core.failover.fence import FenceArbiter
 from repl.core.membership import promotion
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import Arming
 from repl.core.model.states import Phase, Task
 from repl.core.model.verdict import Verdict, refused
 from repl.core.state.volume_state import Peer
+from repl.wording.reasons import reason, several
 
 #: The score of a node that needs no grant. It is the same on a primary and its in-sync peer, so
 #: that Pacemaker's stickiness and an operator's constraints decide between them.
@@ -74,9 +75,11 @@ class ManagedFailover(Failover):
         if peer.phase not in (Phase.DOWN, Phase.HANDSHAKE) and not self._is_silent(peer):
             super().promote(number, request)
         elif volume.disk_trouble:
-            volume.answer(number, refused("VOLUME_BUSY", volume.disk_trouble, "try again later"))
+            volume.answer(
+                number, refused("VOLUME_BUSY", reason("disk-trouble", cause=volume.disk_trouble))
+            )
         elif self._is_silent(peer) and self.arbiter.is_peer_stopped:
-            self.on_claim_granted(Claim.TAKE_OVER, GRANT_BY_STOP, number)
+            self.on_claim_granted(Claim.TAKE_OVER, reason("peer-stopped"), number)
         else:
             volume.answer(number, self._refusal(peer))
 
@@ -88,18 +91,13 @@ class ManagedFailover(Failover):
             arbiter.refresh()
         self._last_attempt_s = volume.now
         if not self._is_silent(peer) or arbiter.checked_s < self._first_attempt_s:
-            why = f"{peer.name} does not answer, and it is not yet known whether it has stopped"
-            return refused("PROMOTE_HANDSHAKE", why, "try again in a moment")
+            return refused("PROMOTE_HANDSHAKE", peer.reason("stop-unknown"))
         if not arbiter.is_armed:
-            why = (
-                f"{volume.node} has not been in sync with {peer.name} since {volume.name} was "
-                f"started here, so {peer.name} may hold newer writes"
-            )
-            advice = promotion.peer_dead_advice(volume, peer.name)
-            return refused("PROMOTE_NO_EVIDENCE", why, f"start {peer.name}; or {advice}")
-        why = f"{peer.name} may still serve {volume.name}: Pacemaker has not fenced or stopped it"
-        why += "".join(f"; {blocker.why}" for blocker in arbiter.blockers())
-        return refused("PROMOTE_NOT_FENCED", why, arbiter.advice)
+            cause = peer.reason("never-in-sync", peer_dead=promotion.peer_dead(volume))
+            return refused("PROMOTE_NO_EVIDENCE", cause)
+        blockers = [peer.reason("told", cause=blocker.why) for blocker in arbiter.blockers()]
+        cause = several(peer.reason("not-fenced"), *blockers, arbiter.advice)
+        return refused("PROMOTE_NOT_FENCED", cause)
 
     def score(self) -> int | None:
         volume, record = self._volume, self._volume.record

@@ -12,6 +12,7 @@ from repl.core.membership import identity, promotion
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import Blocker, FailoverPolicy
 from repl.core.state.volume_state import Peer, VolumeState
+from repl.wording.reasons import Reason, reason
 
 
 class Outage:
@@ -68,15 +69,15 @@ class Outage:
     def _has_lost_cache(self) -> bool:
         return self._volume.record.cache_lost and not self._volume.record.alone
 
-    def _obstacle(self) -> str:
-        """Return what keeps `serve_after_outage_s` from applying, or ""."""
+    def _obstacle(self) -> Reason | None:
+        """Return what keeps `serve_after_outage_s` from applying, or None."""
         volume = self._volume
         if volume.record.released:
-            return "this node has handed the volume over, so its peer serves without a claim"
+            return reason("handed-over")
         if identity.removed_members(volume):
-            return "a member is missing from the configuration"
+            return reason("member-missing")
         if any(peer.shares_arbiter is False for peer in volume.peers.values()):
-            return "the peer does not use the same arbiter"
+            return reason("arbiter-differs")
         return self._arbiter.why_no_outage_claim()
 
     def blocker(self, policy: FailoverPolicy) -> Blocker | None:
@@ -84,25 +85,25 @@ class Outage:
         volume, arbiter = self._volume, self._arbiter
         if not self._lacks_proof() or volume.record.released:
             return None
-        engine, peers, unknown = policy.engine, ", ".join(volume.peers), []
+        engine, unknown, outlook = policy.engine, [], self._outlook(policy)
         if not arbiter.is_record_trusted:
-            unknown.append(f"{peers} has claimed the volume, because {engine} cannot tell")
+            unknown.append(volume.reason("maybe-claimed", engine=engine))
         if not arbiter.is_armed:
-            unknown.append(f"an operator has forced {peers} to serve while it had no {engine}")
+            unknown.append(volume.reason("maybe-forced", engine=engine))
         if self._has_lost_cache():
-            unknown.append("its power loss took writes that were acknowledged but not flushed")
-        why = f"{volume.node} does not know whether {', or whether '.join(unknown)}"
+            unknown.append(reason("maybe-lost"))
+        cause = volume.reason("unproven", unknown=unknown, outlook=outlook)
         if arbiter.is_record_trusted:
-            why += f"; {engine} shows no claim and no newer generation of {peers}"
-        return Blocker("OUTAGE_UNPROVEN", why, self._outlook(policy))
+            cause = volume.reason("unproven-by-record", cause=cause, engine=engine)
+        return Blocker("OUTAGE_UNPROVEN", *cause.words)
 
-    def _outlook(self, policy: FailoverPolicy) -> str:
+    def _outlook(self, policy: FailoverPolicy) -> Reason:
         if not policy.serve_after_outage_s:
-            return "without its peer, this node serves by itself only with serve_after_outage_s"
+            return reason("never-serves")
         if obstacle := self._obstacle():
-            return f"serve_after_outage_s does not apply, because {obstacle}"
+            return reason("cannot-serve", cause=obstacle)
         left_s = min(max(0.0, self._left_s(policy)), policy.serve_after_outage_s)
-        return f"unless its peer returns, this node serves in {left_s:.0f} s (serve_after_outage_s)"
+        return reason("serves-soon", left_s=left_s)
 
 
 def _is_in_contact(peer: Peer) -> bool:

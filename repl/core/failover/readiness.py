@@ -15,6 +15,7 @@ from repl.core.model.failover import Blocker
 from repl.core.model.states import AGREED, Phase
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields
+from repl.wording.reasons import Reason
 
 BLOCKERS_MAX: Final = 16
 TEXT_CHARACTERS_MAX: Final = 500
@@ -108,21 +109,17 @@ class Readiness:
     def _of_the_pair(self) -> list[Blocker]:
         """Return the reasons that both nodes see for themselves."""
         volume, failover = self._volume, self._failover
-        name, engine, found = volume.name, failover.policy.engine, []
+        found = []
         if failover.arbiter.is_paused:
-            why = f"an operator has paused the failover of {name}"
-            found.append(Blocker("PAUSED", why, f"replctl failover resume {name}"))
+            found.append(Blocker("PAUSED", *volume.reason("failover-paused").words))
         if not volume.peers:
-            why = f"{name} has no peer"
-            found.append(Blocker("NO_PEER", why, f"add one to [volumes.{name}] peers"))
+            found.append(Blocker("NO_PEER", *volume.reason("no-peer").words))
         for peer in volume.peers.values():
             if not peer.is_established:
-                why = _why_not_in_sync(peer)
-                found.append(Blocker("PEER_NOT_IN_SYNC", why, f"replctl status {name}"))
+                found.append(Blocker("PEER_NOT_IN_SYNC", *_why_not_in_sync(peer).words))
             if peer.shares_arbiter is False:
-                why = f"{peer.name} does not use the same {engine}, so failover is manual"
-                fix = f"give both nodes the same [failover] table, and restart repld on {peer.name}"
-                found.append(Blocker("PEER_WITHOUT_ARBITER", why, fix))
+                cause = peer.reason("other-arbiter", engine=failover.policy.engine)
+                found.append(Blocker("PEER_WITHOUT_ARBITER", *cause.words))
         return found
 
     def _own(self) -> list[Blocker]:
@@ -131,21 +128,22 @@ class Readiness:
         outage = failover.outage_blocker()
         found = [*([outage] if outage else []), *failover.arbiter.blockers()]
         if not volume.is_primary and (bar := promotion.takeover_refusal(volume)) is not None:
-            why = f"{volume.node} may not be promoted: {bar.reason}"
-            found.append(Blocker("NOT_PROMOTABLE", why, bar.next_step))
+            cause = volume.reason("not-promotable", cause=bar.cause)
+            found.append(Blocker("NOT_PROMOTABLE", *cause.words))
         if failover.stands_back and not volume.is_primary:
-            why = f"an operator demoted {volume.node}, and no other node has been primary since"
-            found.append(Blocker("DEMOTED", why, f"replctl promote {volume.name}"))
+            found.append(Blocker("DEMOTED", *volume.reason("stands-back").words))
         return found
 
 
-def _why_not_in_sync(peer: Peer) -> str:
+def _why_not_in_sync(peer: Peer) -> Reason:
     """Name the node that lacks writes. On a resync target, that is not the peer."""
     if peer.phase in (Phase.TARGET_STARTING, Phase.TARGET):
-        return f"{peer.volume.node} is not in sync"
+        return peer.reason("lacks-writes", lacking=peer.volume.node)
     if peer.phase is Phase.SPLIT_BRAIN:
-        return "the replicas have diverged"
-    return f"{peer.name} is not {'in sync' if peer.phase in AGREED else 'connected'}"
+        return peer.reason("diverged")
+    return peer.reason(
+        "lacks-writes" if peer.phase in AGREED else "not-connected", lacking=peer.name
+    )
 
 
 def _to_json(blocker: Blocker) -> dict[str, str]:

@@ -22,9 +22,10 @@ from repl.core.failover.arbiter import Claim, Claimant
 from repl.core.failover.arbiter_record import ArbiterRecord, decode, encode
 from repl.core.model.failover import Arming, Blocker, LogPosition, RegisterRequest, RegisterResult
 from repl.core.model.lineage import Origin, sole_and_answered
-from repl.core.model.verdict import Verdict, granted, operator, refused
+from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields
+from repl.wording.reasons import Reason, quoted
 
 READ_INTERVAL_S: Final = 2.0
 #: The interval while the pair is in sync but the record or the arming is not yet as it should be.
@@ -218,10 +219,10 @@ class RegisterArbiter:
 
     def _note_error(self, error: str) -> None:
         if error and not self._error:
-            text = f"{self._name} cannot be used: {error}"
-            self._volume.emit("ARBITER_UNREACHABLE", text, error=error)
+            told = self._reason("arbiter-lost", error=error)
+            self._volume.emit("ARBITER_UNREACHABLE", told, error=error)
         elif self._error and not error:
-            self._volume.emit("ARBITER_REACHABLE", f"{self._name} answers again")
+            self._volume.emit("ARBITER_REACHABLE", self._reason("arbiter-back"))
         self._error = error
 
     def _swap(self, record: ArbiterRecord, then: Callable[[RegisterResult], None]) -> None:
@@ -282,10 +283,10 @@ class RegisterArbiter:
         self._position = None
         self._writer = 0  # a backup names an earlier writer, which is no other cluster
         self._probe = None  # the peer may have claimed between its pong and the restore
-        reason = f"{self._name} was restored from a backup, or rebuilt: {sign}"
+        told = self._reason("restore-seen", sign=sign)
         if is_news:
-            self._volume.emit("ARBITER_RESTORED", reason, sign=sign)
-        self.disarm(reason)
+            self._volume.emit("ARBITER_RESTORED", told, sign=sign)
+        self.disarm(told.why)
         self._remember()
 
     def _has_other_writer(self, record: ArbiterRecord) -> bool:
@@ -363,7 +364,7 @@ class RegisterArbiter:
         is_allowed = self.is_armed or claim is Claim.AFTER_OUTAGE
         if not is_void and is_allowed and self._claimant.wanted_claim() is claim:
             assert not sign_of_restore(seen, result.position), "restore rule: another log"
-            self._claimant.on_claim_granted(claim, f"{self._name} granted the claim")
+            self._claimant.on_claim_granted(claim, self._reason("claim-granted"))
 
     def _look_for_peers_claim(self) -> None:
         record, mine = self._record, self._volume.record
@@ -441,13 +442,13 @@ class RegisterArbiter:
         is_claimed = record.claimed_by not in (0, self._volume.record.node_id)
         return is_claimed or not self._is_in_lineage(record)
 
-    def why_no_outage_claim(self) -> str:
-        """Return why the record rules out a `Claim.AFTER_OUTAGE`, or ""."""
+    def why_no_outage_claim(self) -> Reason | None:
+        """Return why the record rules out a `Claim.AFTER_OUTAGE`, or None."""
         if not self.is_record_trusted:
-            return f"{self._name} does not answer, has no record of the volume, or was restored"
+            return self._reason("record-untrusted")
         if self.shows_peer_ahead:
-            return f"{self._name} shows that the peer has moved on"
-        return "failover is paused" if self.is_paused else ""
+            return self._reason("peer-moved-on")
+        return self._reason("is-paused") if self.is_paused else None
 
     # The restart rule.
 
@@ -514,15 +515,14 @@ class RegisterArbiter:
             return
         self.is_armed, self._has_seen_restore, self._rearms_from_s = True, False, None
         self._remember()
-        volume.emit("FAILOVER_ARMED", f"{volume.node} may claim {volume.name} from {self._name}")
+        volume.emit("FAILOVER_ARMED")
 
     def disarm(self, reason: str) -> None:
         if self.is_armed or self._rearms_from_s is not None:
             self.is_armed, self._unarmed_why, self._probe = False, reason, None
             self._rearms_from_s = None
             self._remember()
-            text = f"{self._volume.node} may not claim {self._volume.name}: {reason}"
-            self._volume.emit("FAILOVER_DISARMED", text, reason=reason)
+            self._volume.emit("FAILOVER_DISARMED", reason=reason)
 
     def _remember(self) -> None:
         volume = self._volume
@@ -610,8 +610,7 @@ class RegisterArbiter:
     def set_paused(self, number: int, paused: bool, by: str) -> None:
         volume = self._volume
         if self._pause is not None:
-            busy = refused("VOLUME_BUSY", "another pause or resume is in progress", "try again")
-            volume.answer(number, busy)
+            volume.answer(number, refused("VOLUME_BUSY", volume.reason("pause-pending")))
             return
         self._pause = _PauseCommand(number, paused, by, volume.now + PAUSE_TIMEOUT_S)
         self.refresh()
@@ -639,58 +638,46 @@ class RegisterArbiter:
             return
         self._pause = None
         volume = self._volume
-        code, did = (
-            ("FAILOVER_PAUSED", "paused") if pause.paused else ("FAILOVER_RESUMED", "resumed")
-        )
-        text = f"{operator(pause.by)} {did} the failover of {volume.name}"
-        volume.emit(code, text, by=pause.by)
-        volume.answer(pause.number, granted(text))
+        told = volume.reason("FAILOVER_PAUSED" if pause.paused else "FAILOVER_RESUMED", by=pause.by)
+        volume.emit(told.name, told, by=pause.by)
+        volume.answer(pause.number, granted(told))
 
     def _pause_refusal(self) -> Verdict:
-        status = "replctl failover status"
         if self._error:
-            return refused("ARBITER_UNREACHABLE", f"{self._name}: {self._error}", status)
-        why = (
-            f"{self._name} has no record of this node's generation, and this node cannot write one"
-        )
-        return refused("FAILOVER_NO_RECORD", why, f"run it on the primary, or see:  {status}")
+            return refused("ARBITER_UNREACHABLE", self._reason("pause-failed", error=self._error))
+        return refused("FAILOVER_NO_RECORD", self._reason("pause-unrecorded"))
 
     # Status.
 
+    def _reason(self, name: str, **fields: object) -> Reason:
+        return self._volume.reason(name, engine=self._name, **fields)
+
     @property
-    def advice(self) -> str:
-        peers = ", ".join(self._volume.peers)
-        if self._remedy:
-            return f"bring {peers} back, or {self._remedy}"
-        return f"bring {peers} or {self._name} back"
+    def advice(self) -> Reason:
+        return self._reason(
+            "repair-arbiter" if self._remedy else "bring-arbiter", remedy=self._remedy
+        )
 
     def blockers(self) -> list[Blocker]:
-        volume, record, name = self._volume, self._record, self._name
-        node, found = volume.node, []
-        meets = "nothing to do once both nodes are in sync and one is primary"
+        record, found = self._record, []
         if self._error:
-            why = f"{node} cannot use {name}: {self._error}"
-            hangs = self._error == _NO_RESULT
-            fix = f"kill repld on {node}" if hangs else f"bring up a majority of {name}"
-            found.append(Blocker("ARBITER_UNREACHABLE", why, self._remedy or fix))
+            fix = self._reason("kill-daemon" if self._error == _NO_RESULT else "start-majority")
+            fix = quoted(next_step=self._remedy) if self._remedy else fix
+            cause = self._reason("arbiter-error", error=self._error, remedy=fix)
+            found.append(Blocker("ARBITER_UNREACHABLE", *cause.words))
         elif self._is_shared:
-            why = f"another cluster writes the record of {volume.name} in {name}"
-            fix = "give the clone its own [failover] prefix; then restart this pair's secondary"
-            found.append(Blocker("RECORD_SHARED", why, fix))
+            found.append(Blocker("RECORD_SHARED", *self._reason("record-shared").words))
         elif record is None and self._has_read:
-            holds = "no record" if self._value is None else "something that is not a record"
-            found.append(Blocker("RECORD_MISSING", f"{name} has {holds} of {volume.name}", meets))
+            cause = self._reason("record-missing" if self._value is None else "record-garbled")
+            found.append(Blocker("RECORD_MISSING", *cause.words))
         elif record is not None and not self._is_in_lineage(record):
-            why = f"{name} names generation {record.counter}, which {node} does not have"
-            found.append(Blocker("RECORD_FOREIGN", why, meets))
-        elif record is not None and record.claimed_by not in (0, volume.record.node_id):
-            why = f"the peer of {node} has claimed {volume.name}, and may serve it"
-            found.append(Blocker("PEER_HAS_CLAIM", why, meets))
+            cause = self._reason("record-foreign", counter=record.counter)
+            found.append(Blocker("RECORD_FOREIGN", *cause.words))
+        elif record is not None and record.claimed_by not in (0, self._volume.record.node_id):
+            found.append(Blocker("PEER_HAS_CLAIM", *self._reason("peer-has-claim").words))
         if self._has_seen_restore:
-            why = f"{name} was restored from a backup, or rebuilt, and may have lost a claim"
-            peers = ", ".join(volume.peers)
-            fix = f"if {peers} is away, bring it back: it may have acknowledged writes alone"
-            found.append(Blocker("ARBITER_RESTORED", why, f"{fix}; {meets}"))
+            found.append(Blocker("ARBITER_RESTORED", *self._reason("arbiter-restored").words))
         if not self.is_armed:
-            found.append(Blocker("NOT_ARMED", f"{node} is not armed: {self._unarmed_why}", meets))
+            cause = self._reason("not-armed", cause=self._unarmed_why)
+            found.append(Blocker("NOT_ARMED", *cause.words))
         return found

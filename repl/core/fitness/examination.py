@@ -15,6 +15,7 @@ from repl.core.model.fitness import Ailment, Probe, Report
 from repl.core.model.states import AGREED
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields
+from repl.wording.reasons import quoted
 
 PROBE_INTERVAL_S: Final = 5.0
 #: The time after a failed probe until the next.
@@ -112,43 +113,40 @@ class Examination:
 
     def _disk_trouble(self) -> Ailment | None:
         volume, disk = self._volume, self._disk
-        node, timeout_s = volume.node, volume.timeouts.disk_timeout_s
+        timeout_s = volume.timeouts.disk_timeout_s
         if not volume.is_watched or volume.failed:
             return None
-        look = f"look at the disks under the backing and state_dir, on {node}:  dmesg | tail"
         if disk.wait_s > timeout_s:
-            why = f"a disk of {node} has not finished {disk.what} within {timeout_s:g} s"
-            return Ailment(fitness.DISK_STUCK, why, f"{look}; thaw a frozen filesystem")
+            cause = volume.reason("disk-stuck", what=disk.what, limit_s=timeout_s)
+            return Ailment(fitness.DISK_STUCK, *cause.words)
         if self._probe_error:
-            why = f"a disk of {node} has failed its probe: {self._probe_error}"
-            return Ailment(fitness.DISK_ERRORS, why, look)
+            cause = volume.reason("disk-errors", error=self._probe_error)
+            return Ailment(fitness.DISK_ERRORS, *cause.words)
         return None
 
     def _lesser_trouble(self) -> Ailment | None:
         """Return the worst of the ailments under which the disks still answer."""
-        volume, disk, node = self._volume, self._disk, self._volume.node
+        volume, disk = self._volume, self._disk
         if not volume.is_watched:
             return None
         if volume.full:
-            why = f"no space is left for the replica on {node}"
-            return Ailment(fitness.DISK_FULL, why, f"free space under the backing on {node}")
+            return Ailment(fitness.DISK_FULL, *volume.reason("disk-full").words)
         limit_s = max(volume.timeouts.disk_timeout_s, SUPERVISOR_S_MIN)
         if self._told_s is not None and disk.clock_s - self._told_s > limit_s:
-            why = f"the main process of repld on {node} has not responded for {limit_s:g} s"
-            return Ailment(fitness.SUPERVISOR_SILENT, why, f"on {node}:  systemctl restart repld")
+            cause = volume.reason("supervisor-silent", limit_s=limit_s)
+            return Ailment(fitness.SUPERVISOR_SILENT, *cause.words)
         is_stuck = disk.wait_s > volume.timeouts.disk_timeout_s
         if disk.slow_s is not None and disk.slow_s >= SLOW_S and not is_stuck:
-            why = f"a disk of {node} keeps taking over a second for an operation"
-            return Ailment(fitness.DISK_SLOW, why, f"look at the disks of {node}:  iostat -x 1")
+            return Ailment(fitness.DISK_SLOW, *volume.reason("disk-slow").words)
         return None
 
     def _emit_changes(self, before: Report, now: Report) -> None:
         volume = self._volume
         for ailment in now.ailments:
             if not before.has(ailment.code):
-                volume.emit("NODE_UNFIT", ailment.why, ailment=ailment.code)
+                volume.emit("NODE_UNFIT", quoted(ailment.why), ailment=ailment.code)
         if before.ailments and not now.ailments:
-            volume.emit("NODE_FIT", f"{volume.node} is fit to serve {volume.name} again")
+            volume.emit("NODE_FIT")
 
     # Probes.
 

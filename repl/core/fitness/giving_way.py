@@ -133,9 +133,9 @@ class GivingWay:
     def _announce(self, heir: Peer) -> None:
         volume = self._volume
         ailments = volume.fitness.ailments
-        why = ailments[0].why if ailments else "no space is left for its replica"
-        text = f"{volume.node} gives {volume.name} up to {heir.name}: {why}"
-        volume.emit("GAVE_WAY", text, peer=heir.name, ailments=[each.code for each in ailments])
+        why = ailments[0].why if ailments else volume.reason("disk-full")
+        told = heir.reason("gives-way", cause=why)
+        volume.emit("GAVE_WAY", told, peer=heir.name, ailments=[each.code for each in ailments])
         volume.outbox.cut_device_off |= volume.fitness.has(SUPERVISOR_SILENT)
 
     # The withdrawal rule.
@@ -175,7 +175,7 @@ class GivingWay:
         if heir is not None and not volume.is_changing_role:
             self._withdraw(heir, hand_over_by)
         if volume.withdrawal is not None and not volume.is_changing_role:
-            volume.answer(number, granted("it has stepped down without its disk"))
+            volume.answer(number, granted(volume.reason("withdrawn")))
             return
         if not volume.is_changing_role:
             self._hand_over_by = hand_over_by
@@ -189,8 +189,7 @@ class GivingWay:
         if not peer.is_established or peer.peer_status.get("role") != "primary":
             return False
         peer.send_status({"withdraw": True})
-        why = f"{peer.name} is connected, but its disk is stuck: it is asked to step down"
-        self._volume.answer(number, refused("PROMOTE_HANDSHAKE", why, "try again in a moment"))
+        self._volume.answer(number, refused("PROMOTE_HANDSHAKE", peer.reason("asked-to-withdraw")))
         return True
 
     # The peer.

@@ -62,8 +62,7 @@ class SlowPeers:
         volume = self._volume
         assert not volume.listed, "slow-peer rule: the peer may have the only good copy"
         if peer.name not in self._left:
-            text = f"{volume.node} continues without {peer.name} until its disk has recovered"
-            volume.emit("PEER_LEFT_BEHIND", text, peer=peer.name)
+            volume.emit("PEER_LEFT_BEHIND", peer=peer.name)
         self._left.add(peer.name)
         peer.shunned_until_s = volume.now + SHUN_S
         dismissal.dismiss(peer)

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from repl.core.handshake.hello import Hello
 from repl.core.model import lineage
 from repl.core.model.lineage import Generation, Origin, Relation
+from repl.wording.reasons import Reason, reason
 
 
 class Action(enum.Enum):
@@ -79,12 +80,15 @@ TARGET_ACTIONS = frozenset(MIRROR[action] for action in SOURCE_ACTIONS)
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """The action to take, the stable name of its rule, and the text for the log and status."""
+    """The action to take, and its cause."""
 
     action: Action
-    rule: str
-    sentence: str
-    next_step: str = ""
+    cause: Reason
+
+    @property
+    def rule(self) -> str:
+        """The stable name of the rule that has decided."""
+        return self.cause.name
 
 
 def decide(mine: Hello, theirs: Hello) -> Decision:
@@ -98,29 +102,21 @@ def decide(mine: Hello, theirs: Hello) -> Decision:
     )
 
 
-def _refuse(rule: str, sentence: str, next_step: str = "") -> Decision:
-    return Decision(Action.REFUSE, rule, sentence, next_step)
+def _refuse(cause: Reason) -> Decision:
+    return Decision(Action.REFUSE, cause)
 
 
-def _comparison(mine: Hello, theirs: Hello) -> str:
+def _comparison(mine: Hello, theirs: Hello) -> Reason:
     """Return advice for replicas that need a full comparison from a source an operator picks."""
-    command = f"replctl resync {mine.volume} --full --from"
     relation = lineage.relate(mine.lineage, theirs.lineage)
     older, newer = (mine, theirs) if relation is Relation.ANCESTOR else (theirs, mine)
     plain = not (older.is_primary or newer.inconsistent)
     if relation in (Relation.ANCESTOR, Relation.DESCENDANT) and plain:
-        return (
-            f"{older.node}'s replica is the older one; copy what you need of it, then overwrite "
-            f"it, on {older.node}: {command} {newer.node}"
-        )
+        return reason("overwrite-older", volume=mine.volume, older=older.node, newer=newer.node)
     # Suggest keeping the other replica first if one lost power or was restored from an image taken
     # while in use. That one may lack writes.
     first, second = (mine, theirs) if theirs.cache_lost and not mine.cache_lost else (theirs, mine)
-    return (
-        "one replica is overwritten, so copy what you need of it; "
-        f"to keep {first.node}'s replica, on {second.node}: {command} {first.node}; "
-        f"to keep {second.node}'s, on {first.node}: {command} {second.node}"
-    )
+    return reason("overwrite-either", volume=mine.volume, first=first.node, second=second.node)
 
 
 def common_size(mine: Hello, theirs: Hello) -> int:
@@ -139,81 +135,45 @@ def common_size(mine: Hello, theirs: Hello) -> int:
     return large.size_bytes if small.size_is_open or not large.fresh else 0
 
 
-def _size_advice(mine: Hello, theirs: Hello) -> str:
+def _size_advice(mine: Hello, theirs: Hello) -> Reason:
     small, large = sorted((mine, theirs), key=lambda side: side.size_bytes)
     if not (small.can_grow or large.fresh):
-        return f"upgrade {small.node}; its replica then grows by itself"
-    volume = mine.volume
-    advice = (
-        "give the volume one size in both configurations; then, on the node whose size changes, "
-        f"copy what you need and overwrite its replica: replctl volume adopt {volume} --discard"
-    )
+        return reason("upgrade-smaller", node=small.node)
     if small.fresh or not large.can_grow:
-        return advice
-    return (
-        f"on {small.node}, as primary: replctl volume grow {volume} {large.size_bytes}; or {advice}"
-    )
+        return reason("one-size", volume=mine.volume)
+    return reason("grow-smaller", volume=mine.volume, node=small.node, size_bytes=large.size_bytes)
 
 
 def _identity(mine: Hello, theirs: Hello) -> Decision | None:
     if abs(mine.protocol - theirs.protocol) > 1:
-        return _refuse(
-            "protocol-version",
-            f"The peers speak the protocol versions {mine.protocol} and {theirs.protocol}.",
-            "upgrade one node at a time, by one version",
-        )
+        return _refuse(reason("protocol-version", mine=mine.protocol, theirs=theirs.protocol))
     if mine.node_id == theirs.node_id:
-        return _refuse(
-            "cloned-node",
-            "The peer shows this node's own id: one of the two is a clone of the other machine.",
-            "on the clone, copy what you need, then overwrite its replica: "
-            f"replctl volume adopt {mine.volume} --discard",
-        )
+        return _refuse(reason("cloned-node", volume=mine.volume))
     if not common_size(mine, theirs):
-        return _refuse(
-            "size",
-            f"The replicas have different sizes: {mine.size_bytes} bytes on {mine.node}, "
-            f"{theirs.size_bytes} on {theirs.node}.",
-            _size_advice(mine, theirs),
-        )
+        sizes, advice = (mine.size_bytes, theirs.size_bytes), _size_advice(mine, theirs)
+        return _refuse(reason("size", node=mine.node, peer=theirs.node, sizes=sizes, advice=advice))
     if mine.volume_id and theirs.volume_id and mine.volume_id != theirs.volume_id:
-        return _refuse(
-            "other-volume",
-            f"The volume called {mine.volume} on {theirs.node} is another volume.",
-            "to keep both, rename one; or, on the node whose replica may be overwritten: "
-            f"replctl volume adopt {mine.volume} --discard",
-        )
+        return _refuse(reason("other-volume", volume=mine.volume, peer=theirs.node))
     return None
 
 
 def _freshness(mine: Hello, theirs: Hello) -> Decision | None:
     if mine.fresh and theirs.fresh:
         if not (mine.known_zeroes and theirs.known_zeroes):
-            return Decision(
-                Action.WAIT,
-                "both-fresh",
-                "Neither replica is known to be the right one.",
-                f"on the node with the good replica: replctl volume adopt {mine.volume}",
-            )
+            return Decision(Action.WAIT, reason("both-fresh", volume=mine.volume))
         action = (
             Action.FIRST_CONTACT_SOURCE
             if mine.node_id < theirs.node_id
             else Action.FIRST_CONTACT_TARGET
         )
-        return Decision(action, "both-zero", "Both replicas are new and all zeroes.")
+        return Decision(action, reason("both-zero"))
     if not (mine.fresh or theirs.fresh):
         return None
     holder = theirs if mine.fresh else mine
     if holder.inconsistent:
-        return _refuse(
-            "fresh-meets-inconsistent",
-            f"The only replica that holds data, on {holder.node}, is inconsistent.",
-            "bring a consistent replica back; if none is left, accept the loss of writes and "
-            f"damaged files, on {holder.node}: replctl "
-            f"promote {mine.volume} --lose-data {mine.volume} --accept-half-copied",
-        )
+        return _refuse(reason("fresh-meets-inconsistent", volume=mine.volume, node=holder.node))
     action = Action.FULL_TARGET if mine.fresh else Action.FULL_SOURCE
-    return Decision(action, "one-fresh", f"One replica is new; {holder.node} has the data.")
+    return Decision(action, reason("one-fresh", node=holder.node))
 
 
 def _contact(mine: Hello, theirs: Hello) -> Decision | None:
@@ -226,25 +186,14 @@ def _contact(mine: Hello, theirs: Hello) -> Decision | None:
     maker, taker = sorted((mine, theirs), key=lambda side: side.node_id)
     if met_mine and met_theirs and taker.tokens[0] in maker.tokens:
         return None
-    return _refuse(
-        "no-common-contact",
-        "The two nodes do not remember the same last contact: one of them was restored from a "
-        "backup, a snapshot or a clone.",
-        _comparison(mine, theirs),
-    )
+    return _refuse(reason("no-common-contact", advice=_comparison(mine, theirs)))
 
 
 def _inconsistency(mine: Hello, theirs: Hello) -> Decision | None:
     if not (mine.inconsistent or theirs.inconsistent):
         return None
     if mine.inconsistent and theirs.inconsistent:
-        return _refuse(
-            "both-inconsistent",
-            "Both replicas are inconsistent.",
-            "bring a consistent replica back; if none is left, choose one, and accept the loss of "
-            f"writes and damaged files: replctl promote {mine.volume} "
-            f"--lose-data {mine.volume} --accept-half-copied",
-        )
+        return _refuse(reason("both-inconsistent", volume=mine.volume))
     broken, whole_copy = (mine, theirs) if mine.inconsistent else (theirs, mine)
     relation = lineage.relate(broken.lineage, whole_copy.lineage)
     if relation in (Relation.DESCENDANT, Relation.FORKED):
@@ -254,28 +203,14 @@ def _inconsistency(mine: Hello, theirs: Hello) -> Decision | None:
             # No client was promised any data in the newer generations, so they can be discarded.
             return Decision(
                 Action.YIELD if mine is broken else Action.AWAIT_YIELD,
-                "newer-answered-nothing",
-                f"The replica on {broken.node} is inconsistent and acknowledged no write under its "
-                "own generation, which it rolls back.",
+                reason("newer-answered-nothing", node=broken.node),
             )
-        return _refuse(
-            "newer-is-inconsistent",
-            f"The replica on {broken.node} has newer writes but is inconsistent.",
-            f"copy both backings first; then on {broken.node}, to keep the newer one with its "
-            f"damage: replctl promote {mine.volume} --lose-data {mine.volume} "
-            "--accept-half-copied; to go back to the older one and lose the newer writes: "
-            f"replctl volume adopt {mine.volume} --discard",
-        )
+        return _refuse(reason("newer-is-inconsistent", volume=mine.volume, node=broken.node))
     if relation is Relation.UNRELATED:
         return None
     if relation is Relation.EQUAL or broken.everything_suspect:
         whole = broken.everything_suspect
-        return _copy(
-            mine is broken,
-            whole,
-            "inconsistent-equal",
-            f"The replica on {broken.node} is inconsistent; the other one is consistent.",
-        )
+        return _copy(mine is broken, whole, reason("inconsistent-equal", node=broken.node))
     return None
 
 
@@ -290,25 +225,18 @@ def _history(mine: Hello, theirs: Hello) -> Decision:
             # acknowledged, so it must not become a resync target.
             return Decision(
                 Action.PART if mine is primary else Action.AWAIT_PART,
-                "forced-beside-a-primary",
-                f"{other.node} was promoted as it was while {primary.node} was primary, which "
-                "continues without it.",
+                reason("forced-beside-a-primary", node=primary.node, peer=other.node),
             )
     if relation in (Relation.ANCESTOR, Relation.DESCENDANT):
         behind, ahead = (mine, theirs) if relation is Relation.ANCESTOR else (theirs, mine)
         if base_is_valid(ahead, behind):
-            sentence = f"{behind.node} missed writes; {ahead.node} knows which blocks they changed."
-            return _copy(mine is behind, False, "ancestor", sentence)
-        sentence = f"{behind.node} missed writes at unknown offsets: every block is compared."
-        return _copy(mine is behind, True, "ancestor-without-base", sentence)
+            return _copy(
+                mine is behind, False, reason("ancestor", node=behind.node, peer=ahead.node)
+            )
+        return _copy(mine is behind, True, reason("ancestor-without-base", node=behind.node))
     if relation is Relation.FORKED:
         return _fork(mine, theirs)
-    return _refuse(
-        "unrelated",
-        "The two replicas of the volume have no common history, as after the promotion of one "
-        "whose disk had failed.",
-        _comparison(mine, theirs),
-    )
+    return _refuse(reason("unrelated", advice=_comparison(mine, theirs)))
 
 
 def _forced_beside(primary: Hello, other: Hello) -> bool:
@@ -334,36 +262,24 @@ def base_covers(mine: Hello, theirs: Hello, generation_id: int) -> bool:
     )
 
 
-def _copy(i_am_target: bool, whole: bool, rule: str, sentence: str) -> Decision:
+def _copy(i_am_target: bool, whole: bool, cause: Reason) -> Decision:
     if whole:
         action = Action.FULL_TARGET if i_am_target else Action.FULL_SOURCE
     else:
         action = Action.RESYNC_TARGET if i_am_target else Action.RESYNC_SOURCE
-    return Decision(action, rule, sentence)
+    return Decision(action, cause)
 
 
 def _settle(mine: Hello, theirs: Hello) -> Decision:
     members = mine.lineage[0].members
     if mine.node_id not in members or theirs.node_id not in members:
-        return _refuse(
-            "not-a-member",
-            "Both replicas show the same generation, but one of them was never in its in-sync set.",
-            _comparison(mine, theirs),
-        )
+        return _refuse(reason("not-a-member", advice=_comparison(mine, theirs)))
     if mine.is_primary and theirs.is_primary:
-        return _refuse(
-            "two-primaries",
-            "Both nodes claim to be primary of one generation.",
-            f"on the node whose clients can be stopped: replctl demote {mine.volume}",
-        )
+        return _refuse(reason("two-primaries", volume=mine.volume))
     action = Action.SETTLE_SOURCE if _is_recovery_source(mine, theirs) else Action.SETTLE_TARGET
     if mine.has_dirt or theirs.has_dirt or mine.cache_lost or theirs.cache_lost:
-        return Decision(
-            action,
-            "equal-unsettled",
-            "Both replicas have the same writes but for some in flight: those blocks are compared.",
-        )
-    return Decision(action, "equal", "Both replicas have the same writes.")
+        return Decision(action, reason("equal-unsettled"))
+    return Decision(action, reason("equal"))
 
 
 def _is_recovery_source(mine: Hello, theirs: Hello) -> bool:
@@ -407,11 +323,7 @@ def _fork(mine: Hello, theirs: Hello) -> Decision:
     they_answered = _answered_since(theirs, mine, ancestor)
     if i_answered and they_answered:
         return Decision(
-            Action.SPLIT_BRAIN,
-            "split-brain",
-            f"Both replicas acknowledged writes that the other lacks, since generation "
-            f"{ancestor.counter}.",
-            f"replctl splitbrain show {mine.volume}",
+            Action.SPLIT_BRAIN, reason("split-brain", volume=mine.volume, counter=ancestor.counter)
         )
     if i_answered != they_answered:
         i_yield = they_answered
@@ -421,7 +333,5 @@ def _fork(mine: Hello, theirs: Hello) -> Decision:
         i_yield = mine.node_id > theirs.node_id
     loser = mine if i_yield else theirs
     return Decision(
-        Action.YIELD if i_yield else Action.AWAIT_YIELD,
-        "unanswered-fork",
-        f"{loser.node} acknowledged no write under its own generation and gives it up.",
+        Action.YIELD if i_yield else Action.AWAIT_YIELD, reason("unanswered-fork", node=loser.node)
     )

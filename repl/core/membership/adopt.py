@@ -1,4 +1,4 @@
-"""`replctl volume adopt`: declare a replica to be the volume's data, or discard it.
+"""Adoption: declare a replica to be the volume's data, or discard it.
 
 Only a fresh replica (one without a generation) can be adopted, and only if no peer is known to hold
 the data. Otherwise two replicas would each claim to be authoritative.
@@ -18,61 +18,40 @@ from repl.core.membership.splitbrain import SplitBrain
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
+from repl.wording.reasons import reason, several
 
 
 def adopt(volume: VolumeState, generations: Generations, number: int) -> None:
     """Create the first generation with this node as its only member, or refuse the command."""
-    if not volume.record.fresh:
-        verdict = refused(
-            "ADOPT_NOT_NEEDED",
-            "this replica belongs to the volume already",
-            f"replctl status {volume.name}",
-        )
-        volume.answer(number, verdict)
-        return
-    for peer in volume.peers.values():
-        if peer.refusal_code == replacement.REFUSAL_CODE:
-            volume.answer(number, refused("ADOPT_NOT_NEEDED", *identity.refusal_and_fix(peer)))
-            return
-    holder = next((s.name for s in volume.peers.values() if s.shows_data), "")
-    if volume.record.inconsistent or holder:
-        wait = f"replctl wait {volume.name} --for in-sync"
-        either = (
-            f"{wait}   (if no other replica is left, accept the loss of what this one lacks:  "
-            f"{last_resort(volume)})"
-        )
-        verdict = refused(
-            "ADOPT_NOT_NEEDED",
-            f"{holder or 'a peer'} holds the volume's data and this replica is new or inconsistent",
-            wait if holder else either,
-        )
-        volume.answer(number, verdict)
-        return
-    if volume.is_changing_generation:
-        volume.answer(number, refused("VOLUME_BUSY", "another change is in progress"))
+    if (refusal := _refusal(volume)) is not None:
+        volume.answer(number, refusal)
         return
     for peer in volume.peers.values():
         peer.drop("this replica was adopted as the data source")
-    generations.adopt(
-        lambda: volume.answer(number, granted("this replica is adopted as the data source"))
-    )
+    generations.adopt(lambda: volume.answer(number, granted(reason("adopted"))))
+
+
+def _refusal(volume: VolumeState) -> Verdict | None:
+    if not volume.record.fresh:
+        return refused("ADOPT_NOT_NEEDED", volume.reason("has-history"))
+    for peer in volume.peers.values():
+        if peer.refusal_code == replacement.REFUSAL_CODE:
+            return refused("ADOPT_NOT_NEEDED", several(*identity.refusal(peer)))
+        if peer.shows_data:
+            return refused("ADOPT_NOT_NEEDED", peer.reason("peer-holds-data"))
+    if volume.record.inconsistent:
+        cause = volume.reason("partly-copied", resort=last_resort(volume))
+        return refused("ADOPT_NOT_NEEDED", cause)
+    return refused("VOLUME_BUSY", reason("changing")) if volume.is_changing_generation else None
 
 
 def judge_discard(volume: VolumeState, splits: Iterable[SplitBrain]) -> Verdict:
     """Decide whether the local replica may be discarded. `splits` are the open split-brains."""
     if volume.is_primary:
-        return refused(
-            "ADOPT_PRIMARY",
-            "a primary's replica is the one in use",
-            f"replctl demote {volume.name}",
-        )
+        return refused("ADOPT_PRIMARY", volume.reason("in-use"))
     if _may_be_last_replica(volume, splits):
-        return refused(
-            "ADOPT_LAST_COPY",
-            "it may be the only complete one: no connected peer has all of its data",
-            f"connect the peer and wait: replctl wait {volume.name} --for in-sync",
-        )
-    return granted("this replica is not the last complete one")
+        return refused("ADOPT_LAST_COPY", volume.reason("last-replica"))
+    return granted()
 
 
 def handover_peer(volume: VolumeState) -> str:

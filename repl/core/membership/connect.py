@@ -350,8 +350,7 @@ class Session:
         if not replaced or not volume.is_primary or decision.action is Action.REFUSE:
             return False
         if not volume.is_changing_generation:
-            permit = f"{peer.name} shows a new replica in place of the one that was a member"
-            self._generations.lose([peer], permit)
+            self._generations.lose([peer], peer.reason("peer-new").why)
         return True
 
     def _send_decision(self, mine: Hello, body: dict[str, Any]) -> None:

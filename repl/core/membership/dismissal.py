@@ -46,13 +46,13 @@ def dismiss(peer: Peer, *, may_grant: bool = True) -> None:
 def _why(peer: Peer) -> dict[str, Any]:
     volume = peer.volume
     if volume.failed:
-        return _said("DISK_FAILED", f"its replica failed: {volume.failed}")
+        return _said("DISK_FAILED", peer.reason("goodbye-failed", error=volume.failed).why)
     if volume.full:
-        return _said(DISK_FULL, f"its replica has no space left: {volume.full}")
+        return _said(DISK_FULL, peer.reason("goodbye-full", error=volume.full).why)
     if volume.is_primary and volume.now < peer.shunned_until_s:
-        return _said(LEFT_BEHIND, f"it continues without {peer.name}, whose disk is slow")
+        return _said(LEFT_BEHIND, peer.reason("goodbye-slow").why)
     # Release 0.2.0 knows no other code under which a living node gives up the volume.
-    why = volume.disk_trouble or "it has given up the volume because of its disk"
+    why = volume.disk_trouble or peer.reason("goodbye-withdrawn").why
     return _said("DISK_FAILED", why) | {"ailment": DISK_STUCK}
 
 

@@ -1,4 +1,4 @@
-"""`replctl resync --full --from PEER`: compare this whole replica with the peer's.
+"""A full resync on an operator's command: compare this whole replica with the peer's.
 
 The node durably invalidates its replica: the replica becomes inconsistent
 and no block of it is trusted. The next handshake makes it the target of a full comparison, which
@@ -29,6 +29,7 @@ from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.undo import Cause, keep_version
 from repl.core.state.volume_state import Peer, VolumeState
+from repl.wording.reasons import Reason, reason
 
 #: Handshake refusals between replicas of one volume that a reset and a full comparison resolve.
 RULES_NEEDING_RESET = frozenset({"no-common-contact", "unrelated", "not-a-member"})
@@ -50,8 +51,8 @@ def judge(volume: VolumeState, peer_name: str) -> FullResyncMethod | Verdict:
     """Return how the comparison can be started, or the refusal. Has no side effects."""
     peer = volume.peers.get(peer_name)
     if peer is None:
-        known = ", ".join(volume.peers) or "it has none"
-        return refused("NO_SUCH_PEER", f"the volume has no peer {peer_name}", f"its peers: {known}")
+        cause = reason("no-such-peer", peer=peer_name, known=[*volume.peers])
+        return refused("NO_SUCH_PEER", cause if volume.peers else volume.reason("no-peer"))
     refusal = _local_refusal(volume) or _source_refusal(volume, peer)
     if refusal is not None:
         return refusal
@@ -59,78 +60,42 @@ def judge(volume: VolumeState, peer_name: str) -> FullResyncMethod | Verdict:
     if peer.phase is Phase.REFUSED:
         assert decision is not None
         if decision.rule not in RULES_NEEDING_RESET:
-            return refused("RESYNC_SOURCE", decision.sentence, decision.next_step)
+            return refused("RESYNC_SOURCE", decision.cause)
         return FullResyncMethod.RESET
     return FullResyncMethod.INVALIDATE
 
 
 def _local_refusal(volume: VolumeState) -> Verdict | None:
-    record, name = volume.record, volume.name
+    record = volume.record
     if volume.failed:
-        return refused("DISK_FAILED", f"the local replica failed: {volume.failed}", "")
+        return refused("DISK_FAILED", volume.reason("failed-see-status", reason=volume.failed))
     if record.fresh:
-        return refused(
-            "ALREADY",
-            "this replica is new: it gets a full resync anyway",
-            f"replctl wait {name} --for in-sync",
-        )
-    peers = ", ".join(volume.peers)
+        return refused("ALREADY", volume.reason("new-anyway"))
     if record.is_primary and not volume.is_primary:
-        return refused(
-            "RESYNC_PRIMARY",
-            f"{volume.node} was primary when it stopped, and waits to resume",
-            f"copy what you need of this replica; to overwrite it: replctl demote {name}, then: "
-            f"replctl resync {name} --full --from {peers}",
-        )
+        return refused("RESYNC_PRIMARY", volume.reason("target-would-resume"))
     if volume.is_primary:
-        return refused(
-            "RESYNC_PRIMARY",
-            f"{volume.node} is primary: its replica is the one in use",
-            f"a verify shows what differs; to overwrite the replica on {peers} from this one, "
-            f"there: replctl resync {name} --full --from {volume.node}   "
-            f"(to overwrite this one, first: replctl demote {name})",
-        )
+        return refused("RESYNC_PRIMARY", volume.reason("target-is-primary"))
     if volume.is_changing_generation or volume.is_changing_role:
-        return refused(
-            "VOLUME_BUSY", "another change of this volume is in progress", "try again in a moment"
-        )
+        return refused("VOLUME_BUSY", reason("changing"))
     return None
 
 
 def _source_refusal(volume: VolumeState, peer: Peer) -> Verdict | None:
-    peer_name, name, theirs = peer.name, volume.name, peer.their_hello
+    theirs = peer.their_hello
     if not peer.connected:
-        return refused(
-            "RESYNC_SOURCE",
-            f"{peer_name} is not connected: its replica may not be up to date",
-            f"replctl wait {name} --for connected",
-        )
+        return refused("RESYNC_SOURCE", peer.reason("source-away"))
     if peer.phase is Phase.HANDSHAKE or theirs is None:
-        return refused(
-            "VOLUME_BUSY", f"the handshake with {peer_name} is in progress", "try again in a moment"
-        )
+        return refused("VOLUME_BUSY", peer.reason("handshaking"))
     if peer.phase is Phase.SPLIT_BRAIN:
-        return refused(
-            "SPLIT_BRAIN",
-            f"this replica and {peer_name}'s have diverged (split-brain)",
-            peer.decision.next_step if peer.decision is not None else "",
-        )
+        return refused("SPLIT_BRAIN", peer.reason("diverged"))
     state = peer.peer_status.get("disk_state", "")
     # The hello predates any resync. Once established, only the peer's current status counts.
     if peer.phase is not Phase.ESTABLISHED and (theirs.fresh or theirs.inconsistent):
         state = "inconsistent"
     if state in ("inconsistent", "failed", "outdated", "diskless"):
-        return refused(
-            "RESYNC_SOURCE",
-            f"the replica on {peer_name} is {state}: nothing can be compared with it",
-            "",
-        )
+        return refused("RESYNC_SOURCE", peer.reason("source-unfit", state=state))
     if peer.phase not in _COMPARABLE and peer.phase is not Phase.REFUSED:
-        return refused(
-            "RESYNC_SOURCE",
-            f"{peer_name} is being resynced from this replica",
-            f"replctl wait {name} --for in-sync",
-        )
+        return refused("RESYNC_SOURCE", peer.reason("source-is-target"))
     return _newer_refusal(volume, peer, theirs)
 
 
@@ -139,22 +104,9 @@ def _newer_refusal(volume: VolumeState, peer: Peer, theirs: Hello) -> Verdict | 
         return None
     relation = lineage.relate(volume.record.lineage, theirs.lineage)
     if relation in (Relation.DESCENDANT, Relation.FORKED):
-        return refused(
-            "RESYNC_NEWER",
-            f"this replica holds writes that {peer.name}'s lacks",
-            f"copy what you need of {peer.name}'s replica; to overwrite it, on {peer.name}:  "
-            f"replctl resync {volume.name} --full --from {volume.node}",
-        )
+        return refused("RESYNC_NEWER", peer.reason("source-older"))
     if peer.phase is Phase.REFUSED and theirs.cache_lost and not volume.record.cache_lost:
-        name = volume.name
-        return refused(
-            "RESYNC_NEWER",
-            f"{peer.name} lost power, or was restored as it was while in use: this replica may "
-            "hold writes that it lacks",
-            f"copy what you need of {peer.name}'s replica; to overwrite it, on {peer.name}:  "
-            f"replctl resync {name} --full --from {volume.node}   (or, to keep that replica and "
-            f"give up those writes, first there:  replctl promote {name} --lose-data {name})",
-        )
+        return refused("RESYNC_NEWER", peer.reason("source-lost-cache"))
     return None
 
 
@@ -171,8 +123,7 @@ def start(volume: VolumeState, roles: Roles, number: int, peer: str, by: str) ->
     elif isinstance(found, Verdict):
         volume.answer(number, found)
     else:
-        reason = "the replicas reconnected and did not recognize each other"
-        volume.answer(number, refused("VOLUME_BUSY", reason, "try again"))
+        volume.answer(number, refused("VOLUME_BUSY", reason("unrecognized")))
 
 
 class _Step(enum.Enum):
@@ -214,47 +165,43 @@ class FullResync:
         elif self._step is _Step.DISCONNECTED and peer.their_hello is not None:
             self._check_hello(peer.their_hello)
         elif self._volume.now >= self._until_s:
-            self._refuse(f"{peer.name} has not shown in time that it has everything")
+            self._refuse(peer.reason("handover-timed-out"))
 
     def _hand_over(self) -> None:
         peer = self._peer
         if not peer.connected:
-            self._refuse(f"the connection to {peer.name} ended before the replicas were equal")
+            self._refuse(peer.reason("handover-cut"))
         elif self._volume.record.holds_release:
             # If two promotion grants crossed, both nodes could be promoted.
-            self._refuse(f"{peer.name} is being stopped")
+            self._refuse(peer.reason("handover-to-leaver"))
         elif peer.phase is Phase.ESTABLISHED and self._volume.agreed_to is None:
             self._step = _Step.ASKED
             self._leave_connection = peer.connection_number
             self._roles.send_leave(peer, compares=True)
         elif self._volume.now >= self._until_s:
-            self._refuse("a crash-recovery resync of this replica is still running")
+            self._refuse(reason("handover-in-recovery"))
 
     def _check_hello(self, theirs: Hello) -> None:
         """Check the first hello after the disconnect for a generation that excludes this node."""
-        record, name = self._volume.record, self._peer.name
+        record = self._volume.record
         alone = bool(theirs.lineage) and record.node_id not in theirs.lineage[0].members
         behind = alone and lineage.relate(record.lineage, theirs.lineage) is Relation.ANCESTOR
         if behind and not theirs.inconsistent:
             self._invalidate()
         else:
-            self._refuse(f"{name} was lost before it had stored that it continues degraded")
+            self._refuse(self._peer.reason("handover-unstored"))
 
     def on_leave_stored(self, peer: Peer) -> None:
         """Handle LEAVE_STORED: the peer, a secondary, has synced everything that it applied."""
         assert peer is self._peer and self._step is _Step.ASKED
         self._invalidate()
 
-    def _refuse(self, reason: str) -> None:
+    def _refuse(self, cause: Reason) -> None:
         """Refuse the command. The replica stays valid; the next handshake undoes the handover."""
-        volume, name = self._volume, self._peer.name
         if self._step is _Step.ASKED:
             self._peer.drop("the full resync of this replica was not carried out")
-        next_step = (
-            f"replctl wait {volume.name} --for in-sync, then, to overwrite this replica: "
-            f"replctl resync {volume.name} --full --from {name}"
-        )
-        volume.answer(self._roles.end_full_resync(), refused("RESYNC_SOURCE", reason, next_step))
+        refusal = refused("RESYNC_SOURCE", self._peer.reason("handover-failed", cause=cause))
+        self._volume.answer(self._roles.end_full_resync(), refusal)
 
     def _invalidate(self) -> None:
         """Durably invalidate this replica, then complete the command.
@@ -269,9 +216,6 @@ class FullResync:
         volume.cancel_resume()
         keep_version(volume, Cause.FULL_RESYNC)
         volume.change_record(volume.record.invalidate())
-        text = (
-            f"a full resync compares the replica on {volume.node} with {peer_name}'s; "
-            "blocks that differ are overwritten"
-        )
-        volume.emit("FULL_COMPARISON_ORDERED", text, peer=peer_name, by=self._by)
-        volume.commits.request(lambda: volume.answer(number, granted(text)))
+        told = self._peer.reason("FULL_COMPARISON_ORDERED")
+        volume.emit("FULL_COMPARISON_ORDERED", told, peer=peer_name, by=self._by)
+        volume.commits.request(lambda: volume.answer(number, granted(told)))

@@ -96,7 +96,7 @@ class Generations:
         if self._volume.is_changing_generation:
             peer.drop("another change is under way: the handshake begins anew")
         else:
-            self.lose([peer], f"{peer.name} was promoted as it was", agreed=True)
+            self.lose([peer], peer.reason("peer-forced").why, agreed=True)
 
     def leave_peer_behind(self) -> None:
         """Start another generation of a primary that is alone, unless the volume is busy."""

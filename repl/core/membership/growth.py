@@ -13,8 +13,8 @@ has one. See docs/internals/growth.md.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Set
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Set
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
@@ -26,7 +26,7 @@ from repl.core.replication.writes import ClientWrites
 from repl.core.state.durability import Waiter
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, PeerError, Type
-from repl.vocabulary.units import format_size
+from repl.wording.reasons import Reason, reason, several
 
 #: A handshake waits this long for the replica to grow. It is refused from then on, until the
 #: replica has grown, because the peer cannot be promoted during a handshake.
@@ -105,31 +105,24 @@ class Growth:
     def stop(self, number: int) -> None:
         """Stop a command of either node that is still in its check."""
         volume, command, job = self._volume, self._command, self.local.running
-        status = f"replctl status {volume.name}"
-        verdict = granted(f"The grow of {volume.name} stops. Nothing has changed.")
+        verdict = granted(volume.reason("grow-stops"))
         if command is not None and command.step is Step.CHECK:
-            command.refusal = self._incomplete(
-                "an operator has stopped it, and nothing has changed"
-            )
+            command.refusal = self._incomplete(reason("grow-stopped"))
         elif self._asking and job is not None and job.step is Step.CHECK:
             self.local.stop_check()
         elif command is not None or job is not None:
-            why = "only the check of a command can be stopped, and the grow is past that"
-            verdict = refused("VOLUME_BUSY", why, f"wait until it has ended: {status}")
+            verdict = refused("VOLUME_BUSY", volume.reason("past-the-check"))
         else:
-            verdict = refused("ALREADY", f"{volume.node} is not working on a grow", status)
+            verdict = refused("ALREADY", volume.reason("not-growing"))
         volume.answer(number, verdict)
 
     def _refusal(self, size_bytes: int) -> Verdict | None:
         volume, record = self._volume, self._volume.record
-        status = f"replctl status {volume.name}"
         if size_bytes < record.size_bytes:
-            why = f"it has {record.size_bytes} bytes, and a volume never shrinks"
-            next_step = "give a larger size, or copy the data to a new, smaller volume"
-            return refused("GROW_SMALLER", why, next_step)
+            return refused("GROW_SMALLER", reason("never-shrinks", size_bytes=record.size_bytes))
         if self._command is not None:
-            why = f"it is growing to {self._command.size_bytes} bytes"
-            return refused("VOLUME_BUSY", why, f"wait until that has ended: {status}")
+            cause = volume.reason("growing", size_bytes=self._command.size_bytes)
+            return refused("VOLUME_BUSY", cause)
         if self._problem and self._problem[0] == size_bytes and self._problem[1].code == NOT_BLANK:
             return None  # the peer has this size, and this replica only waits for a confirmation
         for peer in volume.peers.values():
@@ -137,10 +130,8 @@ class Growth:
                 return refusal
         is_connected = any(peer.phase in AGREED for peer in volume.peers.values())
         if record.fresh or not (volume.is_primary or is_connected or not volume.peers):
-            lack = "has no data yet" if record.fresh else "is not connected to its peer"
-            why = f"{volume.node} is not primary, and {lack}"
-            next_step = f"run the command on the primary, or see what is missing: {status}"
-            return refused("PEER_NOT_IN_SYNC", why, next_step)
+            cause = volume.reason("grow-without-data" if record.fresh else "grow-apart")
+            return refused("PEER_NOT_IN_SYNC", cause)
         return None
 
     def _refusal_of_overwriting(self, order: GrowOrder) -> Verdict | None:
@@ -148,37 +139,29 @@ class Growth:
         volume, size_bytes = self._volume, order.size_bytes
         for name in sorted(order.overwrite - {volume.node}):
             if name not in volume.peers:
-                why = f"its nodes are {', '.join([volume.node, *volume.peers])}, not {name!r}"
-                return refused("NO_SUCH_PEER", why)
+                cause = reason("no-such-node", known=[volume.node, *volume.peers], peer=name)
+                return refused("NO_SUCH_PEER", cause)
             if volume.peers[name].phase not in AGREED and name not in self._unchecking:
-                why = f"{name} is not connected, and a confirmation is not kept for later"
-                next_step = (
-                    f"leave out --overwrite {name}. If {name} finds data behind the volume's end, "
-                    f"it keeps it; then see on {name}: replctl status {volume.name}"
-                )
-                return refused("PEER_NOT_IN_SYNC", why, next_step)
+                return refused("PEER_NOT_IN_SYNC", volume.reason("cannot-confirm", peer=name))
         if (order.strict or order.overwrite) and size_bytes > volume.size_bytes:
             for name in sorted(self._unchecking - order.overwrite):
-                why = f"{name} runs a version of repld that zeroes the new space without a check"
-                next_step = (
-                    f"upgrade {name}, then repeat the command; or, if its backing holds nothing of "
-                    f"value behind byte {volume.size_bytes}: "
-                    + self._confirming_command(size_bytes, order.overwrite | {name})
+                confirm = self._confirmation(size_bytes, order.overwrite | {name})
+                cause = reason(
+                    "zeroes-unchecked", peer=name, end=volume.size_bytes, confirm=confirm
                 )
-                return refused("PEER_TOO_OLD", why, next_step)
+                return refused("PEER_TOO_OLD", cause)
         return None
 
-    def _confirming_command(self, size_bytes: int, nodes: Iterable[str]) -> str:
-        name, options = self._volume.name, "".join(f" --overwrite {n}" for n in sorted(nodes))
-        return f"replctl volume grow {name} {size_bytes}{options} --confirm {name}"
+    def _confirmation(self, size_bytes: int, nodes: Set[str]) -> Reason:
+        return self._volume.reason("confirm-grow", size_bytes=size_bytes, nodes=sorted(nodes))
 
     def _offer_confirmation(self, verdict: Verdict, size_bytes: int, nodes: Set[str]) -> Verdict:
         """Add the confirming command to a refusal for data in the new space."""
         if verdict.code != NOT_BLANK:
             return verdict
-        command = self._confirming_command(size_bytes, nodes)
-        offer = f"to zero it for good, run on {self._volume.node}: {command}"
-        return replace(verdict, next_step=f"{verdict.next_step}; {offer}")
+        confirm = self._confirmation(size_bytes, nodes)
+        cause = self._volume.reason("not-blank", found=verdict.cause, confirm=confirm)
+        return refused(NOT_BLANK, cause)
 
     def _everywhere(self, command: _Command, step: Step, then: Callable[[], None]) -> None:
         """Run a step here and on the connected peers. End the command unless all succeed."""
@@ -211,8 +194,9 @@ class Growth:
         if lack := next((each for each in verdicts.values() if each.code == "GROW_NO_ROOM"), None):
             return lack
         found = {name: each for name, each in sorted(verdicts.items()) if each.code == NOT_BLANK}
-        why = "; ".join(each.reason for each in found.values())
-        verdict = refused(NOT_BLANK, why, "; ".join(each.next_step for each in found.values()))
+        verdict = refused(
+            NOT_BLANK, reason("clauses", parts=[each.cause for each in found.values()])
+        )
         return self._offer_confirmation(verdict, command.size_bytes, command.overwrite.union(found))
 
     def _on_stored(self, verdict: Verdict) -> None:
@@ -236,7 +220,7 @@ class Growth:
         elif command.peers and not command.peers[0].cannot_grow:
             self._ask(command.peers[0], Step.FINISH, command.size_bytes, self._on_finished)
         else:
-            self._on_finished(granted(""))
+            self._on_finished(granted())
 
     def _awaited(self, command: _Command) -> Peer | None:
         """Return a peer that must have the size before the command can finish."""
@@ -251,19 +235,16 @@ class Growth:
     def _on_finished(self, verdict: Verdict) -> None:
         volume, command = self._volume, self._command
         assert command is not None
-        sentences = [verdict.reason]
+        parts, size_bytes = [verdict.cause], command.size_bytes
         for peer in volume.peers.values():
-            if peer not in command.peers and peer.size_bytes < command.size_bytes:
-                state = "is not connected. Its replica grows when it returns"
-                if peer.phase is Phase.SPLIT_BRAIN:
-                    state = "is in a split-brain with this node. Its replica grows all the same"
-                sentences.append(
-                    f"{peer.name} {state}, if its backing can hold {command.size_bytes} bytes"
-                    + ("." if peer.name in self._unchecking else " and is blank in the new space.")
-                )
-            if peer.name in self._unchecking:
-                sentences.append(f"The release on {peer.name} zeroes new space without a check.")
-        self._end(granted(" ".join(filter(None, sentences))) if verdict.ok else verdict)
+            is_unchecking = peer.name in self._unchecking
+            if peer not in command.peers and peer.size_bytes < size_bytes:
+                need = reason("if-room" if is_unchecking else "if-blank", size_bytes=size_bytes)
+                is_split = peer.phase is Phase.SPLIT_BRAIN
+                parts.append(peer.reason("grows-apart" if is_split else "grows-later", need=need))
+            if is_unchecking:
+                parts.append(peer.reason("peer-zeroes"))
+        self._end(granted(several(*parts)) if verdict.ok else verdict)
 
     def _end(self, verdict: Verdict) -> None:
         command, self._command = self._command, None
@@ -273,16 +254,18 @@ class Growth:
         for number in command.numbers:
             self._volume.answer(number, verdict)
 
-    def _incomplete(self, why: str) -> Verdict:
+    def _incomplete(self, why: Reason) -> Verdict:
         assert self._command is not None
-        repeat = f"replctl volume grow {self._volume.name} {self._command.size_bytes}"
-        return refused("GROW_INCOMPLETE", why, f"see replctl status, then repeat: {repeat}")
+        cause = self._volume.reason(
+            "grow-incomplete", cause=why, size_bytes=self._command.size_bytes
+        )
+        return refused("GROW_INCOMPLETE", cause)
 
     # Steps on the peer.
 
     def _ask(self, peer: Peer, step: Step, size_bytes: int, then: Then) -> None:
         if peer.phase not in AGREED or peer.cannot_grow:
-            then(self._incomplete(f"the connection to {peer.name} was lost"))
+            then(self._incomplete(peer.reason("grow-cut")))
             return
         assert self._command is not None
         self._asked[peer.name] = then
@@ -305,10 +288,10 @@ class Growth:
             self._command.remaining_bytes[peer.name] = fields.number("remaining_bytes")
             return
         code = fields.text("code", 40)
-        reason, next_step = (fields.text(key, _TEXT_CHARACTERS_MAX) for key in ("reason", "next"))
+        why, next_step = (fields.text(key, _TEXT_CHARACTERS_MAX) for key in ("reason", "next"))
         self._command.remaining_bytes.pop(peer.name, None)
         known_code = code if code in _PEER_CODES else _PEER_CODES[0]
-        verdict = refused(known_code, reason, next_step) if code else granted(reason)
+        verdict = refused(known_code, why, next_step) if code else granted(why)
         self._asked.pop(peer.name)(verdict)
 
     def on_ask(self, peer: Peer, fields: Fields) -> None:
@@ -331,15 +314,14 @@ class Growth:
                 self.local.forget()
             else:
                 self._asking.discard(peer.name)
-                if peer.name in self._unchecking:  # its replctl cannot confirm
+                if peer.name in self._unchecking:  # its release cannot confirm
                     verdict = self._offer_confirmation(verdict, size_bytes, {volume.node})
-                reason = verdict.reason[:_TEXT_CHARACTERS_MAX]
-                next_step = verdict.next_step[:_TEXT_CHARACTERS_MAX]
-                body = {"code": verdict.code, "reason": reason, "next": next_step}
+                why, next_step = (text[:_TEXT_CHARACTERS_MAX] for text in verdict.cause.words)
+                body = {"code": verdict.code, "reason": why, "next": next_step}
                 peer.send_control(Type.GROW_ANSWER, body)
 
         if step is Step.FINISH and not (volume.is_primary and size_bytes <= volume.served_bytes):
-            answer(granted(""))
+            answer(granted())
         elif step is Step.CHECK and (refusal := _refusal_by_peer(peer, size_bytes)) is not None:
             answer(refusal)
         else:
@@ -352,7 +334,7 @@ class Growth:
             self._asking.remove(peer.name)
             self.local.stop_check()
         if (then := self._asked.pop(peer.name, None)) is not None:
-            then(self._incomplete(f"the connection to {peer.name} was lost"))
+            then(self._incomplete(peer.reason("grow-cut")))
 
     # Following the peer.
 
@@ -377,14 +359,14 @@ class Growth:
         size_bytes, self._following_bytes = self._following_bytes, 0
         verdict = self._offer_confirmation(verdict, size_bytes, {volume.node})
         if not verdict.ok and (self._problem is None or self._problem[1].code != verdict.code):
-            text = f"{volume.node} cannot take the size of {peer.name}'s replica: {verdict.reason}"
-            volume.emit("GROW_FAILED", text, peer=peer.name, size_bytes=size_bytes)
+            told = peer.reason("cannot-follow", cause=verdict.cause)
+            volume.emit("GROW_FAILED", told, peer=peer.name, size_bytes=size_bytes)
         self._problem = None if verdict.ok else (size_bytes, verdict)
         volume.outbox.changed = True
         if not verdict.ok and not volume.failed and self._wanted_by(peer):
             # GOODBYE would cut these commands short. The peer has advice of its own for the code.
-            advice = "" if verdict.code == NOT_BLANK else f"; {verdict.next_step}"
-            _refuse(peer, verdict.code, verdict.reason + advice)
+            advised = reason("goodbye-small", cause=verdict.cause)
+            _refuse(peer, verdict.code, verdict.cause if verdict.code == NOT_BLANK else advised)
 
     def _wanted_by(self, peer: Peer) -> int:
         """Return the size that this replica must take for the connected peer, or 0."""
@@ -400,9 +382,7 @@ class Growth:
         volume = self._volume
         if volume.served_bytes < volume.size_bytes and self._smaller_peer() is None:
             volume.serve_whole_replica()
-            size = format_size(volume.size_bytes)
-            text = f"{volume.name} has {size} for new clients of {volume.node}"
-            volume.emit("VOLUME_GROWN", text, size_bytes=volume.size_bytes)
+            volume.emit("VOLUME_GROWN", size_bytes=volume.size_bytes)
         self._finish_if_served()
 
     def _smaller_peer(self) -> Peer | None:
@@ -420,7 +400,7 @@ class Growth:
         """Report progress, and stop waiting for what takes too long."""
         volume = self._volume
         if volume.failed:
-            self._give_up(f"the replica on {volume.node} has failed")
+            self._give_up(volume.reason("grow-disk-failed"))
             return
         for peer in volume.peers.values():
             self._tick_peer(peer)
@@ -437,8 +417,7 @@ class Growth:
             awaited = self._awaited(command)
             limit_s = timeouts.meeting_s + 3 * timeouts.peer_timeout_s
             if awaited is not None and volume.now - command.waits_since_s > limit_s:
-                why = f"{volume.node} has stored the size, but {awaited.name} has not reported it"
-                self._give_up(why)
+                self._give_up(awaited.reason("size-unreported"))
 
     def _stop_checks(self, command: _Command) -> None:
         self.local.stop_check()
@@ -456,10 +435,9 @@ class Growth:
             self.follow(peer, wanted)
         is_slow = local.running and volume.now - self._following_since_s > FOLLOW_WAIT_S
         if is_slow and peer.phase is Phase.HANDSHAKE:
-            sentence = f"its replica is growing to {wanted} bytes, and it returns by itself"
-            _refuse(peer, "VOLUME_BUSY", sentence)
+            _refuse(peer, "VOLUME_BUSY", reason("goodbye-growing", size_bytes=wanted))
 
-    def _give_up(self, why: str) -> None:
+    def _give_up(self, why: Reason) -> None:
         if self._command is not None and self._command.waits_since_s is not None:
             self._end(self._incomplete(why))
 
@@ -495,18 +473,16 @@ def _refusal_by_peer(peer: Peer, size_bytes: int) -> Verdict | None:
     """Return why the state of this peer forbids growing to this size now, if it does."""
     volume = peer.volume
     if peer.cannot_grow and size_bytes > volume.size_bytes:
-        why = f"{peer.name} runs a version of repld that cannot grow a replica"
-        return refused("PEER_TOO_OLD", why, f"upgrade {peer.name}, then repeat the command")
+        return refused("PEER_TOO_OLD", peer.reason("cannot-grow"))
     # A resync to an inconsistent replica may take hours, and can be interrupted without harm.
     is_long = peer.source.target_is_inconsistent if peer.source else volume.record.inconsistent
     is_settling = peer.phase in AGREED and not (peer.is_established or is_long)
     if is_settling or (peer.phase is Phase.HANDSHAKE and peer.their_hello is not None):
-        why = f"{volume.node} and {peer.name} have just connected, and are not in sync yet"
-        return refused("VOLUME_BUSY", why, f"replctl wait {volume.name} --for in-sync")
+        return refused("VOLUME_BUSY", peer.reason("just-connected"))
     return None
 
 
-def _refuse(peer: Peer, code: str, sentence: str) -> None:
+def _refuse(peer: Peer, code: str, cause: Reason) -> None:
     """Close the connection to a peer of another size, and tell it why."""
-    peer.drop(sentence)
-    peer.send_control(Type.GOODBYE, {"code": code, "sentence": sentence[:500]})
+    peer.drop(cause.why)
+    peer.send_control(Type.GOODBYE, {"code": code, "sentence": cause.why[:500]})

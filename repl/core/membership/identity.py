@@ -16,6 +16,7 @@ from repl.core.model.liveness import SYNC_TIMEOUT_FACTOR
 from repl.core.model.record import TOKENS_KEPT, PeerRecord, VolumeRecord
 from repl.core.model.states import Phase
 from repl.core.state.volume_state import Peer, VolumeState
+from repl.wording.reasons import TEMPLATES, Reason
 
 #: Handshake outcomes for which `record_handshake` stores neither the peer's id nor a token.
 UNRECORDED = frozenset({Action.REFUSE, Action.WAIT, Action.SPLIT_BRAIN})
@@ -31,43 +32,16 @@ WAITS_AT = {
 #: Relations of our lineage to the peer's in which the peer has a generation that we lack.
 _PEER_IS_NEWER = frozenset({Relation.ANCESTOR, Relation.FORKED, Relation.UNRELATED})
 
-#: Advice for the operator when the peer refuses the connection, by refusal code.
-_FIXES = {
-    "DISK_FULL": "make room under {volume}'s backing on {peer}; it comes back by itself",
-    "REPLICA_REPLACED": (
-        "if the former disk of {node} is only not mounted, mount it and restart repld; if it is "
-        "gone for good, accept the loss of those writes on {peer}: replctl promote {volume} "
-        "--lose-data {volume}"
-    ),
-    "GROW_NO_ROOM": "see what the backing of {peer} needs, on {peer}: replctl status {volume}",
-    "GROW_NOT_BLANK": (
-        "save that data, or give {peer} another backing (see on {peer}: replctl status {volume}); "
-        "to zero it for good, run on {peer}: replctl volume grow {volume} {size} "
-        "--overwrite {peer} --confirm {volume}"
-    ),
-    "VOLUME_BUSY": "wait; to see the progress, on {peer}: replctl status {volume}",
-    "disconnected": "on {peer}: replctl connect {volume}",
-    "stopped": "see how to start it, on {peer}: replctl status {volume}",
-    "DISK_STUCK": "look at the disks of {peer}; it comes back by itself when they work again. "
-    "To move the volume off it, see on {peer}: replctl status {volume}",
-    "LEFT_BEHIND": "look at the disks of {node}; it rejoins by itself when they have recovered",
-    "DISK_FAILED": "see what to do about the disk of {peer}, on {peer}: replctl status {volume}",
-}
-_FIX_OTHERWISE = "compare the configurations of {node} and {peer}"
-
-
-def refusal_and_fix(peer: Peer) -> tuple[str, str]:
-    """Return a sentence that explains the peer's refusal to connect, and the suggested fix."""
-    volume, peer_name = peer.volume, peer.name
-    fix = _FIXES.get(peer.refusal_code, _FIX_OTHERWISE)
-    why = f"{peer_name} refuses the connection: {peer.refusal}"
-    return why, fix.format(
-        volume=volume.name, node=volume.node, peer=peer_name, size=volume.size_bytes
-    )
-
-
 #: Origins of single-member generations that an operator forced and is responsible for.
 _FORCED_ORIGINS = frozenset({Origin.PEER_DEAD, Origin.DATA_LOST})
+
+
+def refusal(peer: Peer, fix: Reason | None = None) -> list[Reason]:
+    """Return the peer's refusal to connect, and `fix` or else the one for the refusal's code."""
+    if fix is None and f"fix-{peer.refusal_code}" in TEMPLATES:
+        fix = peer.reason(f"fix-{peer.refusal_code}", size_bytes=peer.volume.size_bytes)
+    told = peer.reason("peer-refuses", refusal=peer.refusal)
+    return [told, fix or peer.reason("compare-configurations")]
 
 
 def possibly_newer(record: VolumeRecord) -> set[int]:

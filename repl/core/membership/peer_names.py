@@ -105,8 +105,7 @@ def on_hello(peer: Peer, node_id: int) -> None:
     if node_id == heir.heir_of:
         former = _former(volume.record, heir).name
         volume.change_record(as_expected(volume.record, peer.name))
-        text = f"{peer.name} has the replica that was known under the name {former}"
-        volume.emit("PEER_RENAMED", text, peer=peer.name, former=former)
+        volume.emit("PEER_RENAMED", peer=peer.name, former=former)
     elif node_id == heir.node_id:
         # The replica that had this name before is back. The inherited base is not its own.
         volume.update_peer(replace(heir, heir_of=0, base_from=0, base_to=0))

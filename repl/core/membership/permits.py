@@ -18,10 +18,11 @@ from typing import Any, Protocol
 
 from repl.core.model.lineage import Origin
 from repl.core.model.states import Task
-from repl.core.model.verdict import Verdict, granted, operator, refused
+from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.durability import Waiter
 from repl.core.state.volume_state import Peer, VolumeState
+from repl.wording.reasons import reason
 
 _FREEZE = "no permit"
 #: The most permits that `status` shows. A node that has run degraded for years can have many.
@@ -42,10 +43,6 @@ class PermitRequest:
 class Provider(Protocol):
     """A source of permits to continue degraded."""
 
-    #: The advice that `status` shows while the volume waits for a permit. A format string with the
-    #: fields `peer` and `volume`.
-    next_step: str
-
     def ask(self, question: PermitRequest) -> str:
         """Return the text of the permit, or "" if there is none yet."""
 
@@ -59,11 +56,9 @@ class Manual:
     This is safe because a disconnected secondary is not promoted without an operator.
     """
 
-    next_step = ""
-
     def ask(self, question: PermitRequest) -> str:
         """Grant the permit, since the configuration allows it in advance."""
-        return f"{question.peer} did not answer"
+        return reason("no-answer", peer=question.peer).why
 
     def withdraw(self) -> None:
         """Do nothing, since this provider keeps no state."""
@@ -71,8 +66,6 @@ class Manual:
 
 class AskOperator:
     """The provider for `alone = "ask"`: an operator must permit each generation separately."""
-
-    next_step = "bring {peer} back; or continue without it:  replctl continue {volume}"
 
     def __init__(self) -> None:
         self._given: tuple[PermitRequest, str] | None = None
@@ -89,8 +82,7 @@ class AskOperator:
 
     def give(self, question: PermitRequest, by: str) -> None:
         """Record an operator's permit for this request."""
-        words = f"{operator(by)} continued without {question.peer}, which did not answer"
-        self._given = (question, words)
+        self._given = (question, reason("no-answer-permitted", by=by, peer=question.peer).why)
 
 
 class Permits:
@@ -142,9 +134,9 @@ class Permits:
         # reply to any request must ask, because it needs neither lease nor ACK without the member.
         must_ask = bool(volume.lease_s) and not has_stopped_serving
         if not must_ask and not self._writes.has_client_waiting(peer, Waiter.WRITE, Waiter.FLUSH):
-            return f"{peer.name} did not answer, and no write is acknowledged by this"
+            return peer.reason("no-answer-needed").why
         if peer.source is not None and peer.source.target_is_inconsistent:
-            return f"{peer.name} has stored that its replica is inconsistent"
+            return peer.reason("peer-inconsistent").why
         return ""
 
     def _begin(self, question: PermitRequest) -> None:
@@ -152,13 +144,7 @@ class Permits:
         self.question = question
         self.since_s, self.since_wall_s = volume.now, volume.wall_clock_s
         self._writes.freeze(_FREEZE)
-        volume.emit(
-            "FROZEN",
-            f"{volume.name} is frozen: {question.peer} did not answer, and no operator has "
-            f"permitted {volume.node} to continue without it",
-            peer=question.peer,
-            generation=question.counter,
-        )
+        volume.emit("FROZEN", peer=question.peer, generation=question.counter)
         volume.outbox.changed = True
 
     def poll(self) -> None:
@@ -176,15 +162,12 @@ class Permits:
         self.provider.withdraw()
         passed_s = volume.now - self.since_s
         self._frozen_before_s += passed_s
-        back = volume.peers[question.peer].is_member
-        why = f"{question.peer} is back" if back else f"it continues without {question.peer}"
+        peer = volume.peers[question.peer]
+        why = peer.reason("peer-is-back" if peer.is_member else "goes-on-alone")
         if not waiting:
-            why = f"{volume.node} is not primary any more"
-        volume.emit(
-            "THAWED",
-            f"{volume.name} was frozen for {passed_s:.1f} s: {why}",
-            frozen_s=round(passed_s, 1),
-        )
+            why = volume.reason("no-longer-primary")
+        told = volume.reason("thawed-because", frozen_s=passed_s, cause=why)
+        volume.emit("THAWED", told, frozen_s=round(passed_s, 1))
         number, self._number = self._number, 0
         if number:
             verdict = granted(why) if waiting else refused("VOLUME_BUSY", why)
@@ -193,7 +176,7 @@ class Permits:
         volume.outbox.changed = True
 
     def give(self, number: int, by: str) -> bool:
-        """Handle `replctl continue`. Return True if the permit was given and can now be used.
+        """Take an operator's permit. Return True if the permit was given and can now be used.
 
         The command completes when the permit has taken effect.
         """
@@ -205,11 +188,7 @@ class Permits:
         assert self.question is not None and isinstance(provider, AskOperator)
         provider.give(self.question, by)
         volume.emit(
-            "ALONE_PERMITTED",
-            f"{operator(by)} lets {volume.node} continue without {self.question.peer}",
-            by=by,
-            peer=self.question.peer,
-            generation=self.question.counter,
+            "ALONE_PERMITTED", by=by, peer=self.question.peer, generation=self.question.counter
         )
         self._number = number
         return True
@@ -219,18 +198,11 @@ class Permits:
         if self.question is None:
             asks = isinstance(self.provider, AskOperator)
             if any(peer.shares_arbiter for peer in volume.peers.values()):
-                why = "its arbiter decides whether it continues without its peer"
-                return refused("CONTINUE_NOT_NEEDED", why, f"replctl status {volume.name}")
-            why = (
-                "it does not wait for a permit: nothing that was written waits for a peer"
-                if asks or not volume.is_primary
-                else 'it continues degraded automatically: its configuration has no alone = "ask"'
-            )
-            return refused("CONTINUE_NOT_NEEDED", why, f"replctl status {volume.name}")
+                return refused("CONTINUE_NOT_NEEDED", volume.reason("arbiter-decides"))
+            why = volume.reason("nothing-waits" if asks or not volume.is_primary else "never-asks")
+            return refused("CONTINUE_NOT_NEEDED", why)
         if self._number:
-            return refused(
-                "VOLUME_BUSY", "another permit is taking effect", "try again in a moment"
-            )
+            return refused("VOLUME_BUSY", reason("permit-pending"))
         return None
 
 

@@ -99,10 +99,8 @@ class ProcessPause:
         for peer in to_confirm:
             volume.unconfirmed_peers[peer.name] = peer.ping() if peer.connected else 0
         self._writes.freeze(_FREEZE)
-        names = ", ".join(volume.unconfirmed_peers)
         if pause_s > LONG_PAUSE_S:
-            text = f"this node did not run for {pause_s:.1f} s: clients wait to hear from {names}"
-            volume.emit("NODE_WAS_ABSENT", text, away_s=round(pause_s, 1))
+            volume.emit("NODE_WAS_ABSENT", away_s=round(pause_s, 1))
 
     def on_pong(self, peer: Peer, number: int) -> None:
         """Handle the peer's reply to ping `number` of the current connection."""

@@ -13,6 +13,7 @@ from repl.core.membership import identity, replacement, revalidation
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
+from repl.wording.reasons import Reason, quoted, reason, several
 
 #: Handshake rules which mean that both replicas hold data but have no common history.
 _NO_RELATION = frozenset({"other-volume", "unrelated"})
@@ -50,7 +51,7 @@ def judge(volume: VolumeState, request: PromoteRequest) -> Evidence:
     for peer in volume.peers.values():
         if code in _LIFTED_BY_PEER and replacement.awaits_confirmation(peer):
             # The usual advice is to start the peer, but this peer is already running.
-            return Evidence(refused(code, *replacement.why_and_next(peer)))
+            return Evidence(refused(code, peer.reason("peer-replaced")))
     return evidence
 
 
@@ -65,22 +66,15 @@ def judge_data_loss(volume: VolumeState) -> Verdict:
         status = peer.peer_status
         served = (status.get("role"), status.get("disk_state")) == ("primary", "up-to-date")
         if peer.connected and served:
-            return refused(
-                "PROMOTE_PEER_REFUSED",
-                f"{peer.name} is connected and primary, and its replica is up to date: there "
-                "would be two primaries, and the replicas would diverge",
-                f"on {peer.name}: replctl demote {volume.name}; to make two all the same, "
-                f"first: replctl disconnect {volume.name}",
-            )
-    return granted("no connected peer is an up-to-date primary")
+            return refused("PROMOTE_PEER_REFUSED", peer.reason("peer-serves"))
+    return granted()
 
 
 def takeover_refusal(volume: VolumeState) -> Verdict | None:
     """Return why this node may not be promoted even if the arbiter rules out its peer, or None."""
     refusal = _busy_or_unusable(volume) or join_refusal(volume)
     if refusal is None and volume.full:
-        why = f"no space is left for the local replica: {volume.full}"
-        return refused("VOLUME_BUSY", why, "free space under the backing")
+        return refused("VOLUME_BUSY", volume.reason("full", reason=volume.full))
     if refusal is None and volume.record.released:
         return _released_refusal(volume)
     return refusal
@@ -95,21 +89,20 @@ def _judge(volume: VolumeState, request: PromoteRequest) -> Evidence:
     if refusal is not None:
         return Evidence(refusal)
     if request.lose_data:
-        half = ", even of an inconsistent replica" if request.accept_half_copied else ""
-        accepted = f"an operator accepted the loss of data by name{half}"
-        return Evidence(granted(accepted + _caller(request)))
+        accepted = reason("damage-accepted" if request.accept_half_copied else "loss-accepted")
+        return Evidence(_signed(accepted, request))
     if request.peer_dead:
         return Evidence(_judge_peer_dead(volume, request))
     return _evidence(volume)
 
 
-def next_after_refusal(volume: VolumeState) -> str:
-    """Return the command to suggest after the peer did not agree to a promotion."""
+def after_objection(volume: VolumeState) -> Reason:
+    """Return the advice after the peer did not agree to a promotion."""
     for peer in volume.peers.values():
         if peer.peer_status.get("role") == "primary":
-            return f"on {peer.name}: replctl demote {volume.name}"
+            return peer.reason("peer-is-primary")
     verdict = judge(volume, PromoteRequest()).verdict
-    return verdict.next_step or f"replctl promote {volume.name}"
+    return volume.reason("promote") if verdict.ok else verdict.cause
 
 
 def awaits_handshake(volume: VolumeState, code: str) -> bool:
@@ -126,77 +119,46 @@ def awaits_handshake(volume: VolumeState, code: str) -> bool:
 
 
 def _busy_or_unusable(volume: VolumeState) -> Verdict | None:
-    name = volume.name
     if volume.failed:
-        return refused(
-            "DISK_FAILED",
-            f"the local replica failed: {volume.failed}",
-            after_failure(volume),
-        )
+        return refused("DISK_FAILED", failure(volume))
     if volume.record.fresh:
         for peer in volume.peers.values():
             if peer.refusal_code == replacement.REFUSAL_CODE:
-                return refused("PROMOTE_FRESH", *identity.refusal_and_fix(peer))
-        return refused(
-            "PROMOTE_FRESH",
-            "the volume is new on this node and holds no data yet",
-            f"wait for the peer:  replctl wait {name} --for in-sync   (or, if no other node has "
-            f"the data, promote this replica, which gives up any other:  {last_resort(volume)})",
-        )
+                return refused("PROMOTE_FRESH", several(*identity.refusal(peer)))
+        return refused("PROMOTE_FRESH", volume.reason("fresh", resort=last_resort(volume)))
     if volume.is_changing_generation or volume.is_changing_role:
-        return refused(
-            "VOLUME_BUSY", "another change of this volume is in progress", "try again in a moment"
-        )
+        return refused("VOLUME_BUSY", reason("changing"))
     if volume.abandoned_writes:
-        return refused(
-            "VOLUME_BUSY",
-            "the local disk still works on writes that were abandoned when this node was demoted",
-            "try again in a moment",
-        )
+        return refused("VOLUME_BUSY", reason("abandoned-writes"))
     return None
 
 
-def after_failure(volume: VolumeState) -> str:
-    """Return advice for the operator of a replica whose disk failed."""
-    name, peers = volume.name, ", ".join(volume.peers)
-    restart = f"replctl volume stop {name} && replctl volume start {name}"
+def failure(volume: VolumeState) -> Reason:
+    """Return the failure of the local replica, with the way out."""
     if not volume.record.alone:
-        return (
-            "let the peer serve; then remove that cause (repair the disk, free its space, or end "
-            f"its other use) and run: {restart}; to overwrite a disk that is new: "
-            f"replctl volume adopt {name} --discard"
-        )
-    why = (
-        f"{peers} lacks what was acknowledged here since" if peers else "there is no other replica"
-    )
-    return (
-        f"{why}: save what can be read of the backing, repair the disk (or free its space), "
-        f"run: {restart}; then accept the loss of damaged blocks: {last_resort(volume)}"
-    )
+        return volume.reason("failed", reason=volume.failed)
+    lack = volume.reason("peer-lacks-writes" if volume.peers else "no-other-replica")
+    resort = last_resort(volume) or quoted()
+    return volume.reason("failed-alone", reason=volume.failed, lack=lack, resort=resort)
 
 
-def last_resort(volume: VolumeState) -> str:
+def last_resort(volume: VolumeState) -> Reason | None:
     """Return the command that makes this replica authoritative if no better one is left.
 
-    Returns "" if the replica is not known to lack any data.
+    Returns None if the replica is not known to lack any data.
     """
-    record, name = volume.record, volume.name
-    adopt, promote = f"replctl volume adopt {name}", f"replctl promote {name} --lose-data {name}"
+    record = volume.record
     if record.fresh:
-        return f"{adopt} --discard, then: {adopt}" if record.inconsistent else adopt
+        return volume.reason("adopt-anew" if record.inconsistent else "adopt")
     if record.inconsistent:
-        return f"{promote} --accept-half-copied"
-    return promote if record.outdated or (record.cache_lost and not record.alone) else ""
+        return volume.reason("lose-data-half-copied")
+    lacks = record.outdated or (record.cache_lost and not record.alone)
+    return volume.reason("lose-data") if lacks else None
 
 
 def _lost_data_refusal(volume: VolumeState, request: PromoteRequest) -> Verdict | None:
     if volume.record.inconsistent and not request.accept_half_copied:
-        return refused(
-            "PROMOTE_INCONSISTENT",
-            "the replica is inconsistent: files on it may be damaged",
-            "connect a node with a consistent replica; if none is left, accept the loss of "
-            f"those files: {last_resort(volume)}",
-        )
+        return refused("PROMOTE_INCONSISTENT", reason("half-copied", resort=last_resort(volume)))
     return None
 
 
@@ -206,19 +168,14 @@ def peer_dead_would_help(volume: VolumeState) -> bool:
     return refusal is None and not _evidence(volume).verdict.ok
 
 
-def peer_dead_advice(volume: VolumeState, peers: str) -> str:
-    """Return advice that gives the `--peer-dead` command and the conditions for using it.
+def peer_dead(volume: VolumeState, peer: str = "") -> Reason:
+    """Return the `--peer-dead` command with its conditions, by default for the configured peer.
 
     A peer that holds our promotion grant can use it until the nodes reconnect. In that case the
     operator must also ensure that the peer is not promoted.
     """
-    lasting = ""
-    if volume.record.released:
-        lasting = ", and will not be promoted before the two have met again"
-    return (
-        f"if {peers} is stopped and acknowledged nothing after contact was lost{lasting} "
-        f"(this gives up any later write): replctl promote {volume.name} --peer-dead {peers}"
-    )
+    peer, is_released = peer or ", ".join(volume.peers), volume.record.released
+    return volume.reason("peer-dead-after-release" if is_released else "peer-dead", peer=peer)
 
 
 def _replica_refusal(volume: VolumeState) -> Verdict | None:
@@ -233,74 +190,42 @@ def _may_not_be(volume: VolumeState, decision: Decision) -> bool:
 
 def _connection_refusal(volume: VolumeState) -> Verdict | None:
     """Return a refusal if the state of any connection forbids a promotion."""
-    name = volume.name
-    wait = f"replctl wait {name} --for promotable"
     for peer in volume.peers.values():
         if peer.phase in (Phase.TARGET, Phase.TARGET_STARTING):
-            return refused(
-                "PROMOTE_SETTLING", f"this replica is being resynced from {peer.name}'s", wait
-            )
+            return refused("PROMOTE_SETTLING", peer.reason("being-resynced"))
         if peer.phase is Phase.HANDSHAKE or identity.is_about_to_yield(peer):
-            return refused(
-                "PROMOTE_HANDSHAKE", f"the handshake with {peer.name} is in progress", wait
-            )
+            return refused("PROMOTE_HANDSHAKE", peer.reason("handshake-first"))
         if peer.phase is Phase.SPLIT_BRAIN:
-            return refused(
-                "SPLIT_BRAIN",
-                f"this replica and {peer.name}'s have diverged (split-brain)",
-                f"choose the replica to keep:  replctl splitbrain show {name}",
-            )
+            return refused("SPLIT_BRAIN", peer.reason("diverged"))
         decision = peer.decision
         if peer.phase is Phase.REFUSED and decision and _may_not_be(volume, decision):
             # One replica was declared authoritative, perhaps by mistake. Only an operator knows
             # which one is right.
-            return refused(
-                "PROMOTE_PEER_REFUSED",
-                f"{peer.name} has data under this name, too, and may be serving it: "
-                f"{decision.sentence}",
-                f"{decision.next_step}   (or, to continue without {peer.name}:  "
-                f"replctl disconnect {name})",
-            )
+            cause = peer.reason("peer-has-other-data", decision=decision.cause)
+            return refused("PROMOTE_PEER_REFUSED", cause)
         # A peer that has stored that its replica is inconsistent does not block the promotion. It
         # is left out of the in-sync set, however long its resync takes.
         incomplete = peer.source is not None and peer.source.target_is_inconsistent
         settling = peer.phase in (Phase.SOURCE_STARTING, Phase.SOURCE) and not incomplete
         if (settling and peer.is_member) or peer.phase is Phase.JOINING:
-            return refused("PROMOTE_SETTLING", f"{peer.name} is in a crash-recovery resync", wait)
+            return refused("PROMOTE_SETTLING", peer.reason("peer-recovering"))
     return None
 
 
 def _record_refusal(volume: VolumeState) -> Verdict | None:
     """Return a refusal if the volume record shows that this replica may lack writes."""
-    record, name = volume.record, volume.name
-    wait = f"replctl wait {name} --for promotable"
+    record = volume.record
     for peer in volume.peers.values():
         if record.inconsistent and peer.phase is Phase.TARGET:
             # A better replica is connected, so do not suggest that this one could be forced.
-            why = f"this replica is inconsistent until the resync from {peer.name} has finished"
-            return refused("PROMOTE_INCONSISTENT", why, wait)
+            return refused("PROMOTE_INCONSISTENT", peer.reason("inconsistent-until-resynced"))
+    resort = last_resort(volume)
     if record.inconsistent:
-        return refused(
-            "PROMOTE_INCONSISTENT",
-            "this replica is inconsistent: a resync did not finish, or its disk failed or changed",
-            f"connect the node with the consistent replica, then: {wait}   (if none is left, "
-            f"accept the loss of writes and damaged files:  {last_resort(volume)})",
-        )
+        return refused("PROMOTE_INCONSISTENT", volume.reason("inconsistent", resort=resort))
     if record.outdated:
-        return refused(
-            "PROMOTE_OUTDATED",
-            "this replica is outdated: its peer has continued without it, it lost a split-brain, "
-            "or its disks were restored to an earlier time",
-            f"start the peer, then: {wait}   "
-            f"(or give up the writes that only the peer has:  {last_resort(volume)})",
-        )
+        return refused("PROMOTE_OUTDATED", volume.reason("outdated", resort=resort))
     if record.cache_lost and not record.alone:
-        return refused(
-            "PROMOTE_CACHE_LOST",
-            "this node lost power: writes that its peer still has may be missing here",
-            f"start the peer, then: {wait}   "
-            f"(or give up the writes that only the peer has:  {last_resort(volume)})",
-        )
+        return refused("PROMOTE_CACHE_LOST", volume.reason("cache-lost", resort=resort))
     return None
 
 
@@ -315,8 +240,8 @@ def join_refusal(volume: VolumeState) -> Verdict | None:
     return _record_refusal(volume)
 
 
-def _caller(request: PromoteRequest) -> str:
-    return f" ({request.by})" if request.by else ""
+def _signed(evidence: Reason, request: PromoteRequest) -> Verdict:
+    return granted(reason("signed", evidence=evidence, by=request.by) if request.by else evidence)
 
 
 def _judge_peer_dead(volume: VolumeState, request: PromoteRequest) -> Verdict:
@@ -324,42 +249,25 @@ def _judge_peer_dead(volume: VolumeState, request: PromoteRequest) -> Verdict:
     peer = volume.peers.get(peer_name)
     removed = [known.name for known in identity.removed_members(volume)]
     if peer is None and peer_name not in removed:
-        return refused(
-            "NO_SUCH_PEER",
-            f"the volume has no peer {peer_name}",
-            f"name one of: {', '.join([*volume.peers, *removed])}",
-        )
+        known = [*volume.peers, *removed]
+        return refused("NO_SUCH_PEER", reason("no-such-peer", peer=peer_name, known=known))
     if removed and peer_name not in removed:
         return _removed_refusal(volume, removed)
     if peer is not None and peer.connected:
-        return refused(
-            "PEER_IS_CONNECTED",
-            f"{peer_name} is connected: it is not dead",
-            f"replctl promote {volume.name}",
-        )
+        return refused("PEER_IS_CONNECTED", peer.reason("peer-not-dead"))
     if peer is not None and volume.now <= peer.promise_ends_s:
-        why = f"if {peer_name} is not dead, it may still serve reads under its lease"
-        return refused("PROMOTE_HANDSHAKE", why, "try again in a moment")
-    return granted(f"an operator confirmed that {peer_name} is stopped{_caller(request)}")
+        return refused("PROMOTE_HANDSHAKE", peer.reason("lease-runs"))
+    return _signed(reason("confirmed-dead", peer=peer_name), request)
 
 
 def _removed_refusal(volume: VolumeState, removed: list[str]) -> Verdict:
-    names = ", ".join(removed)
-    return refused(
-        "PROMOTE_NO_EVIDENCE",
-        f"{names} had every write when this node was last in contact with it, is no peer of "
-        f"{volume.name} in the configuration any more, and may be primary or hold newer writes",
-        f"put {names} back into the configuration; or {peer_dead_advice(volume, removed[0])}",
-    )
+    advice = peer_dead(volume, removed[0])
+    cause = volume.reason("member-removed", removed=removed, peer_dead=advice)
+    return refused("PROMOTE_NO_EVIDENCE", cause)
 
 
 def _released_refusal(volume: VolumeState) -> Verdict:
-    peers = ", ".join(volume.peers)
-    return refused(
-        "PROMOTE_RELEASED",
-        f"this node gave its right to be promoted to {peers} when it was stopped",
-        f"start {peers}, or promote there; {peer_dead_advice(volume, peers)}",
-    )
+    return refused("PROMOTE_RELEASED", volume.reason("released", peer_dead=peer_dead(volume)))
 
 
 def _refuses_alive(peer: Peer) -> bool:
@@ -380,39 +288,21 @@ def _evidence(volume: VolumeState) -> Evidence:
     for peer in volume.peers.values():
         if peer.phase in (Phase.ESTABLISHED, Phase.SOURCE, Phase.SOURCE_STARTING):
             # Provisional: `Roles.promote` still has to ask this peer.
-            return Evidence(granted(f"{peer.name} is connected and agreed"), peer)
-    peers = ", ".join(volume.peers)
+            return Evidence(granted(peer.reason("peer-agreed")), peer)
     survives = volume.is_sole_survivor and not volume.superseded
     if (survives or record.holds_release) and revalidation.has_to_wait(volume):
-        return Evidence(
-            refused(
-                "PROMOTE_HANDSHAKE",
-                f"this node has just started, or was paused, and {peers} may still report "
-                "a newer generation",
-                "try again in a moment",
-            )
-        )
+        return Evidence(refused("PROMOTE_HANDSHAKE", volume.reason("just-started")))
     if survives:
-        degraded = ", while degraded" if volume.peers else ""
-        return Evidence(granted(f"this node was the last one to acknowledge writes{degraded}"))
+        return Evidence(granted(reason("sole-survivor" if volume.peers else "only-replica")))
     alive = next((s for s in volume.peers.values() if _refuses_alive(s)), None)
     if record.holds_release and alive is not None:
-        return Evidence(
-            refused(
-                "PROMOTE_PEER_REFUSED",
-                f"{alive.name} runs, refuses the connection ({alive.refusal}), and may have gone "
-                "on since it released the volume",
-                f"let {alive.name} connect; or {peer_dead_advice(volume, alive.name)}",
-            )
-        )
+        advice = peer_dead(volume, alive.name)
+        cause = alive.reason("releaser-alive", refusal=alive.refusal, peer_dead=advice)
+        return Evidence(refused("PROMOTE_PEER_REFUSED", cause))
     if record.holds_release:
-        return Evidence(granted("the last primary released the volume to this node"))
+        return Evidence(granted(reason("holds-release")))
     if record.released:
         return Evidence(_released_refusal(volume))
     return Evidence(
-        refused(
-            "PROMOTE_NO_EVIDENCE",
-            f"{peers} is not connected and may be primary, or may hold newer writes",
-            f"connect {peers}; or {peer_dead_advice(volume, peers)}",
-        )
+        refused("PROMOTE_NO_EVIDENCE", volume.reason("no-evidence", peer_dead=peer_dead(volume)))
     )

@@ -49,14 +49,11 @@ def refuse(peer: Peer) -> None:
     volume = peer.volume
     if not peer.shows_replacement:
         peer.shows_replacement = True
-        text = why_and_next(peer)[0]
-        volume.emit("PEER_REFUSED", text, peer=peer.name, rule="replica-replaced")
+        volume.emit(
+            "PEER_REFUSED", peer.reason("peer-replaced"), peer=peer.name, rule="replica-replaced"
+        )
     peer.drop("its replica was replaced, and no operator has confirmed that")
-    # Releases that do not know the code show only this sentence.
-    sentence = (
-        f"{peer.name} has a new replica, and its former one may hold acknowledged writes that "
-        f"{volume.node} lacks"
-    )
+    sentence = peer.reason("goodbye-replaced").why
     peer.send_control(Type.GOODBYE, {"code": REFUSAL_CODE, "sentence": sentence})
 
 
@@ -64,18 +61,3 @@ def end_refusal(peer: Peer) -> bool:
     """Record that the peer's hello needs no confirmation. Return whether its last one did."""
     was_refused, peer.shows_replacement = peer.shows_replacement, False
     return was_refused
-
-
-def why_and_next(peer: Peer) -> tuple[str, str]:
-    """Return the reason and the advice for the status and for a refused promotion."""
-    volume, peer_name = peer.volume, peer.name
-    why = (
-        f"{peer_name} came back with a new replica; its former one may hold acknowledged writes "
-        f"that {volume.node} lacks"
-    )
-    next_step = (
-        f"if the former disk of {peer_name} is only not mounted, mount it and restart repld "
-        "there; if it is gone for good, accept the loss of those writes: "
-        f"replctl promote {volume.name} --lose-data {volume.name}"
-    )
-    return why, next_step

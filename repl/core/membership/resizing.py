@@ -17,7 +17,6 @@ from repl.core.model.growth import GrowthJob, Step
 from repl.core.model.states import Task
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.vocabulary.units import format_size
 
 Then = Callable[[Verdict], None]
 
@@ -106,7 +105,7 @@ class Resizing:
 
     def _grow_step(self, step: Step, size_bytes: int, is_confirmed: bool, then: Then) -> None:
         if size_bytes <= self._volume.size_bytes:
-            then(granted(""))
+            then(granted())
         elif (refusal := self._refusal()) is not None:
             then(refusal)
         elif step is Step.CHECK:
@@ -118,10 +117,9 @@ class Resizing:
     def _refusal(self) -> Verdict | None:
         volume = self._volume
         if volume.failed:
-            why = f"the replica on {volume.node} has failed: {volume.failed}"
-            return refused("DISK_FAILED", why, f"on {volume.node}: replctl status {volume.name}")
+            return refused("DISK_FAILED", volume.reason("failed-there", error=volume.failed))
         if volume.record.clean or volume.role_task is Task.LEAVING:
-            return refused("VOLUME_BUSY", f"{volume.node} is being stopped", "repeat the command")
+            return refused("VOLUME_BUSY", volume.reason("stopping"))
         return None
 
     def _may_take(self, size_bytes: int) -> bool:
@@ -169,7 +167,7 @@ class Resizing:
                 then(verdict)
 
         if size_bytes <= volume.size_bytes and not shrinks:
-            then(granted(""))
+            then(granted())
         elif (refusal := self._refusal()) is not None:
             then(refusal)
         elif not self._is_prepared(size_bytes):
@@ -186,10 +184,8 @@ class Resizing:
                 peer.drop("this replica's size changes: the handshake begins anew")
 
         def stored() -> None:
-            now, before = format_size(size_bytes), format_size(before_bytes)
-            text = f"the replica on {volume.node} has {now} now, not {before}"
-            volume.emit("REPLICA_RESIZED", text, size_bytes=size_bytes, before_bytes=before_bytes)
-            then(granted(""))
+            volume.emit("REPLICA_RESIZED", size_bytes=size_bytes, before_bytes=before_bytes)
+            then(granted())
 
         volume.change_record(volume.record.resize(size_bytes))
         volume.commits.request(stored)

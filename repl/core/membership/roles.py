@@ -16,12 +16,7 @@ from repl.core.membership import revalidation
 from repl.core.membership.generations import Generations
 from repl.core.membership.handover import Handover
 from repl.core.membership.process_pause import ProcessPause
-from repl.core.membership.promotion import (
-    PromoteRequest,
-    judge,
-    next_after_refusal,
-    takeover_refusal,
-)
+from repl.core.membership.promotion import PromoteRequest, after_objection, judge, takeover_refusal
 from repl.core.model.failover import PACEMAKER
 from repl.core.model.lineage import Origin
 from repl.core.model.states import Phase, Role, Task
@@ -32,6 +27,7 @@ from repl.core.resync import recovery
 from repl.core.state.durability import Waiter
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, PeerError, Type
+from repl.wording.reasons import Reason, quoted
 
 #: The request with which a former primary promotes itself, if resuming needs a new generation.
 _RESUMING = PromoteRequest(by="a restart")
@@ -60,7 +56,7 @@ class Roles:
         self._number = 0
         #: Counts finished procedures, so that `_during` can ignore their late callbacks.
         self._ended = 0
-        self._reason, self._request = "", PromoteRequest()
+        self._evidence, self._request = quoted(), PromoteRequest()
         #: The command number of a clean stop that waits for the current procedure, or 0.
         self._leave_number = 0
         self._resume_after_stop = False
@@ -93,7 +89,7 @@ class Roles:
         """Start a promotion. The result is a verdict under the command's `number`."""
         volume = self._volume
         if volume.is_primary and not volume.is_changing_role:
-            volume.answer(number, granted("this node is primary already"))
+            volume.answer(number, granted(volume.reason("already-primary")))
             return
         evidence = judge(volume, request)
         if not evidence.verdict.ok:
@@ -101,7 +97,7 @@ class Roles:
             return
         self._number = number
         origin, permit = _origin(request), evidence.verdict.reason
-        self._reason, self._request = permit, request
+        self._evidence, self._request = evidence.verdict.cause, request
         if request.lose_data:
             for peer in volume.peers.values():
                 peer.drop("an operator promotes this replica as it is")
@@ -111,15 +107,15 @@ class Roles:
         else:
             self._granted()
 
-    def take_over(self, number: int, permit: str) -> None:
+    def take_over(self, number: int, permit: Reason) -> None:
         """Become primary without the peer, which the arbiter has just ruled out.
 
         `number` is that of the command that asked for it, or 0.
         """
         volume = self._volume
         assert takeover_refusal(volume) is None, "bar rule: a claim lifts no bar"
-        self._number, self._reason, self._request = number, permit, PromoteRequest()
-        self._start_promotion(Origin.ALONE, permit, None)
+        self._number, self._evidence, self._request = number, permit, PromoteRequest()
+        self._start_promotion(Origin.ALONE, permit.why, None)
 
     def _ask(self, peer: Peer, *, resume: bool) -> None:
         self._begin(Task.ASKING)
@@ -139,39 +135,36 @@ class Roles:
         that it is not primary before it sends the agreement.
         """
         number = fields.number("number")
-        refusal = self._objection(peer, fields.number("generation"))
-        if refusal:
-            no = {"number": number, "agree": False, "reason": refusal}
+        if (objection := self._objection(peer, fields.number("generation"))) is not None:
+            no = {"number": number, "agree": False, "reason": objection.why}
             peer.send_control(Type.PROMOTE_ANSWER, no)
             return
         volume = self._volume
         if volume.role_task is Task.ASKING:
-            self._refuse_own(f"{peer.name} asked at the same time and has the lower node id")
+            self._refuse_own(peer.reason("lost-the-race"))
         volume.agree_to_promotion(None if fields.flag("resume") else peer)
         volume.give_up_stored_role()
         yes = {"number": number, "agree": True, "reason": ""}
         agree = peer.on_this_connection(lambda: peer.send_control(Type.PROMOTE_ANSWER, yes))
         volume.commits.when_stored(volume.record, agree)
 
-    def _objection(self, peer: Peer, generation_id: int) -> str:
+    def _objection(self, peer: Peer, generation_id: int) -> Reason | None:
         volume = self._volume
         if volume.is_primary:
-            node = volume.node
-            # Older releases advise nothing but waiting, so the remedy is part of the reason.
-            return f"{node} is primary; first, on {node}: replctl demote {volume.name}"
+            return volume.reason("objects-as-primary")
         if peer.phase not in (Phase.ESTABLISHED, Phase.TARGET):
-            return f"{volume.node} has not finished the handshake"
+            return volume.reason("objects-in-handshake")
         if volume.role_task is Task.ASKING and volume.record.node_id < peer.node_id:
-            return f"{volume.node} is being promoted itself"
+            return volume.reason("objects-as-candidate")
         if volume.is_handing_over or volume.role_task in (Task.PROMOTING, Task.DEMOTING):
             assert volume.role_task is not None
-            return f"{volume.node} is {volume.role_task.value}"
+            return volume.reason("objects-as-busy", task=volume.role_task.value)
         # Skip this check on a resync target. It cannot serve, whatever its generation, and a new
         # replica has no generation at all.
         stored_id = volume.commits.generation_id
         if peer.phase is Phase.ESTABLISHED and stored_id != generation_id:
-            return f"{volume.node} holds another generation"
-        return ""
+            return volume.reason("objects-to-generation")
+        return None
 
     def on_answer(self, peer: Peer, fields: Fields) -> None:
         """Handle PROMOTE_ANSWER: continue the promotion or resume, or report the peer's refusal."""
@@ -187,17 +180,17 @@ class Roles:
                 peer.drop("it agreed to a question that was withdrawn")
             return
         if not agree:
-            self._refuse_own(reason)
+            self._refuse_own(quoted(reason))
             return
         assert self._granted is not None
         self._granted()
 
-    def _refuse_own(self, reason: str) -> None:
-        number, self._number = self._number, 0
+    def _refuse_own(self, objection: Reason) -> None:
+        volume, number, self._number = self._volume, self._number, 0
         self._end()
         if number:
-            next_step = next_after_refusal(self._volume)
-            self._volume.answer(number, refused("PROMOTE_PEER_REFUSED", reason, next_step))
+            cause = volume.reason("not-agreed", objection=objection, advice=after_objection(volume))
+            volume.answer(number, refused("PROMOTE_PEER_REFUSED", cause))
 
     def _start_promotion(self, origin: Origin, permit: str, asked: Peer | None) -> None:
         volume = self._volume
@@ -213,13 +206,13 @@ class Roles:
         number, self._number = self._number, 0
         self._volume.cancel_resume()
         self._end()
-        _emit_promoted(self._volume, self._request, self._reason)
+        _emit_promoted(self._volume, self._request, self._evidence)
         # The write that found this disk full came from the former primary. No client of this node
         # waits for it.
         self._volume.clear_full()
         self._become_primary()
         if number:
-            self._volume.answer(number, granted(self._reason))
+            self._volume.answer(number, granted(self._evidence))
 
     # Resuming after a restart.
 
@@ -251,7 +244,7 @@ class Roles:
     def _resumed(self) -> None:
         self._volume.cancel_resume()
         self._end()
-        self._volume.emit("RESUMED", "resuming as primary after a restart")
+        self._volume.emit("RESUMED")
         self._volume.intents.connection_ended()
         self._become_primary()
 
@@ -266,10 +259,11 @@ class Roles:
         volume = self._volume
         if not volume.is_primary and volume.role_task is None:
             volume.give_up_stored_role()
-            volume.commits.request(lambda: volume.answer(number, granted("it was not primary")))
+            verdict = granted(volume.reason("was-not-primary"))
+            volume.commits.request(lambda: volume.answer(number, verdict))
             return
         if volume.is_changing_role or (volume.full and volume.is_changing_generation):
-            volume.answer(number, refused("VOLUME_BUSY", "another change is in progress"))
+            volume.answer(number, refused("VOLUME_BUSY", volume.reason("changing")))
             return
         if volume.full:
             self._demote_without_draining(number)
@@ -285,8 +279,8 @@ class Roles:
         """
         volume = self._volume
         self.step_down("it is demoted while writes wait for room on its disk")
-        reason = "writes that waited for room were not carried out"
-        volume.commits.request(lambda: volume.answer(number, granted(reason)))
+        verdict = granted(volume.reason("demoted-while-full"))
+        volume.commits.request(lambda: volume.answer(number, verdict))
 
     def _begin_demotion(self, task: Task, drop_clients: bool, then: Callable[[], None]) -> None:
         volume = self._volume
@@ -337,12 +331,12 @@ class Roles:
     def _demoted(self) -> None:
         number, self._number = self._number, 0
         self._end()
-        self._volume.answer(number, granted("all writes are on every replica that is in sync"))
+        self._volume.answer(number, granted(self._volume.reason("demoted")))
 
     def step_down(self, reason: str) -> None:
         """Become secondary at once and drop all peers. Writes in flight never get a reply."""
         volume = self._volume
-        volume.emit("STEPPED_DOWN", f"this node steps down: {reason}", reason=reason)
+        volume.emit("STEPPED_DOWN", reason=reason)
         self.fail_task(reason)
         volume.outbox.abandon_clients = True
         self._writes.abandon()
@@ -364,7 +358,7 @@ class Roles:
         self.step_down("its disk is unfit, and its peer is to serve")
         volume.change_record(volume.record.give_grant(outdated=False))
         send_grant()
-        volume.answer(number, granted("it has stepped down without its disk"))
+        volume.answer(number, granted(volume.reason("withdrawn")))
 
     # Handover at a clean stop.
 
@@ -384,9 +378,7 @@ class Roles:
         if volume.is_primary and volume.full:
             # Writes cannot drain to a full disk. The volume record still says primary, so this node
             # resumes at the next start.
-            volume.answer(
-                number, granted("stopped; writes waiting for intent slots were not acknowledged")
-            )
+            volume.answer(number, granted())
             self._number = 0
         elif volume.is_primary and not volume.failed:
             self._begin_demotion(Task.LEAVING, True, self._demoted_for_stop)
@@ -466,7 +458,7 @@ class Roles:
         number, self._number = self._number, 0
         self._step = None
         if number:
-            self._volume.answer(number, granted("left"))
+            self._volume.answer(number, granted())
 
     # Full comparison of this replica (see `FullResync`).
 
@@ -505,7 +497,7 @@ class Roles:
         assert volume.commits.stored.is_primary and not volume.is_primary
         assert volume.commits.stored.generation.primary == volume.record.node_id
         volume.set_role(Role.PRIMARY)
-        volume.emit("ROLE_PRIMARY", f"{volume.node} is primary of {volume.name}")
+        volume.emit("ROLE_PRIMARY")
         self._writes.release_held()
         volume.send_status()
         self._process_pause.became_primary()
@@ -517,14 +509,14 @@ class Roles:
         self._process_pause.end_revalidation()
         self._checkpoints.abort()
         volume.intents.connection_ended()
-        volume.emit("ROLE_SECONDARY", f"{volume.node} is secondary of {volume.name}")
+        volume.emit("ROLE_SECONDARY")
         volume.send_status()
 
     def connection_ended(self, peer: Peer) -> None:
         """Forget any agreement with this peer, and fail a promotion that waits for its reply."""
         self._volume.end_agreement(peer)
         if self._volume.role_task is Task.ASKING and self._asked is peer:
-            self._refuse_own(f"the connection to {peer.name} broke while it was asked")
+            self._refuse_own(peer.reason("broke-while-asked"))
 
     def disk_failed(self) -> None:
         """Abort the current procedure and cancel a pending resume after a local disk failure."""
@@ -538,7 +530,7 @@ class Roles:
         self._end()
         self._volume.agree_to_promotion(None)
         if number:
-            verdict = granted("stopped") if leaving else refused("VOLUME_BUSY", reason)
+            verdict = granted() if leaving else refused("VOLUME_BUSY", reason)
             self._volume.answer(number, verdict)
 
     def _during(self, act: Callable[[], None]) -> Callable[[], None]:
@@ -566,13 +558,13 @@ def _origin(request: PromoteRequest) -> Origin:
     return Origin.PEER_DEAD if request.peer_dead else Origin.PROMOTED
 
 
-def _emit_promoted(volume: VolumeState, request: PromoteRequest, evidence: str) -> None:
+def _emit_promoted(volume: VolumeState, request: PromoteRequest, evidence: Reason) -> None:
     """Emit PROMOTED for a stored promotion, with its evidence and the operator who ran it."""
     if request is _RESUMING:
-        volume.emit("RESUMED", "resuming as primary after a restart, in a new generation")
+        volume.emit("RESUMED")
         return
     fields: dict[str, Any] = {
-        "evidence": evidence,
+        "evidence": evidence.why,
         "generation": volume.record.generation.counter,
         "by": request.by,
     }
@@ -582,4 +574,6 @@ def _emit_promoted(volume: VolumeState, request: PromoteRequest, evidence: str) 
     if request.lose_data:
         fields["lose_data"] = True
         fields["accept_half_copied"] = request.accept_half_copied
-    volume.emit("PROMOTED", f"{volume.node} was promoted: {evidence}", **fields)
+    is_takeover = evidence.name == "takes-over"
+    told = volume.reason("took-over" if is_takeover else "PROMOTED", evidence=evidence)
+    volume.emit("PROMOTED", told, **fields)

@@ -26,9 +26,8 @@ def discard_unacknowledged(peer: Peer, roles: Roles) -> None:
         peer.drop("a write was answered during the handshake: it begins anew")
         return
     roll_back(peer)
-    reason = f"it acknowledged no write in it; the replica on {peer.name} is kept"
-    volume.emit("FORK_DISCARDED", f"{volume.node} rolls back a generation: {reason}")
-    roles.step_down(reason)
+    volume.emit("FORK_DISCARDED")
+    roles.step_down(f"it acknowledged no write by itself; the replica on {peer.name} is kept")
 
 
 def roll_back(peer: Peer) -> None:

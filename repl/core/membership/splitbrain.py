@@ -32,6 +32,7 @@ from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.undo import Cause, keep_version
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, PeerError, Type
+from repl.wording.reasons import Reason, reason, several
 
 #: How many discarded generations the kept node remembers. A replica that held an older one has long
 #: since been resynced from ours.
@@ -120,29 +121,19 @@ class SplitBrain:
         assert hello is not None
         return hello.lineage[0].id
 
-    def why_and_next(self) -> tuple[str, str]:
-        """Return the explanation and the next step for the volume's status."""
-        volume, peer_name = self._volume, self._peer.name
-        decision = self._peer.decision
-        assert decision is not None
-        show = f"replctl splitbrain show {volume.name}"
+    def situation(self) -> list[Reason]:
+        """Return the state of the resolution, for the volume's status."""
+        peer = self._peer
+        assert peer.decision is not None
         if self.discard_refusal is not None:
-            why = f"{volume.node} is kept, but {peer_name} does not discard its changes: "
-            return why + self.discard_refusal.reason, self.discard_refusal.next_step
+            return [peer.reason("peer-not-discarding", refusal=self.discard_refusal.cause)]
         if self.kept:
-            return (
-                f"{volume.node} is kept; {peer_name} is discarding its changes",
-                "nothing to do",
-            )
+            return [peer.reason("peer-discarding"), reason("nothing-to-do")]
         if self.agreed:
-            why = (
-                f"{volume.node} agreed to discard its changes in favor of {peer_name}, "
-                "which has not stored its choice"
-            )
-            return why, f"replctl splitbrain resolve {volume.name} --keep {peer_name}"
-        both = volume.is_primary and self._peer.peer_status.get("role") == "primary"
-        more = " Both are primary: their clients see different data." if both else ""
-        return decision.sentence + more, show
+            return [peer.reason("choice-unstored")]
+        if self._volume.is_primary and peer.peer_status.get("role") == "primary":
+            return [peer.decision.cause, reason("both-primary")]
+        return [peer.decision.cause]
 
     # Connection life cycle.
 
@@ -162,19 +153,12 @@ class SplitBrain:
 
     def ended(self) -> None:
         """Send a waiting command its result, because the connection has ended."""
-        volume, peer_name = self._volume, self._peer.name
-        again = f"replctl splitbrain show {volume.name}"
         if self.step is Step.TELLING:
-            self._answer(granted(self._kept_sentence("it is told at the next contact")))
+            self._answer(granted(self._peer.reason("kept-untold")))
         elif self.step in (Step.FORWARDED, Step.AGREED):
-            why = (
-                f"the connection to {peer_name} broke; if {peer_name} has stored the choice, "
-                "the resolution continues"
-            )
-            self._answer(refused("RESOLVE_INTERRUPTED", why, again))
+            self._answer(refused("RESOLVE_INTERRUPTED", self._peer.reason("cut-after-agreement")))
         elif self.step is Step.ASKING:
-            why = f"the connection to {peer_name} broke before the choice was stored"
-            self._answer(refused("RESOLVE_INTERRUPTED", why, again))
+            self._answer(refused("RESOLVE_INTERRUPTED", self._peer.reason("cut-before-choice")))
 
     def _go(self, step: Step) -> None:
         assert step in STEPS[self.step], f"illegal step {self.step.value} → {step.value}"
@@ -195,7 +179,7 @@ class SplitBrain:
 
     def resolve(self, number: int, keep_me: bool) -> None:
         """Start a resolution commanded on this node. `keep_me` chooses the local replica."""
-        volume, peer_name = self._volume, self._peer.name
+        volume = self._volume
         if not self._number and self.step in _SAME_CHOICE[keep_me]:
             # The same choice is already in progress, started on the peer or resumed after an
             # interruption. Wait for its result.
@@ -203,13 +187,9 @@ class SplitBrain:
             return
         refusal: Verdict | None = None
         if not self.peer_can_resolve:
-            refusal = refused(
-                "RESOLVE_PEER_REFUSED",
-                f"{peer_name} runs a version that cannot resolve a split-brain",
-                f"upgrade repld on {peer_name}",
-            )
+            refusal = refused("RESOLVE_PEER_REFUSED", self._peer.reason("cannot-resolve"))
         elif self.step is not Step.NONE or volume.is_changing_generation or volume.is_changing_role:
-            refusal = refused("VOLUME_BUSY", "another change of this volume is in progress")
+            refusal = refused("VOLUME_BUSY", reason("changing"))
         elif not keep_me:
             refusal = self._refusal_to_discard()
         if refusal is not None:
@@ -264,25 +244,16 @@ class SplitBrain:
 
     def _refusal_to_discard(self) -> Verdict | None:
         """Return why this replica cannot be discarded, or None if it can."""
-        volume, peer_name, name = self._volume, self._peer.name, self._volume.name
+        volume, peer = self._volume, self._peer
         if self.kept:
-            return refused(
-                "RESOLVE_DECIDED",
-                f"{volume.node} was chosen to be kept already, and {peer_name} to be discarded",
-                f"replctl splitbrain resolve {name} --keep {volume.node}",
-            )
+            return refused("RESOLVE_DECIDED", peer.reason("kept-already"))
         if volume.is_primary:
-            clients = len(volume.client_names)
-            held = f" and {clients} client{'s hold' if clients > 1 else ' holds'} it"
-            return refused(
-                "RESOLVE_PRIMARY",
-                f"{name} is primary on {volume.node}{held if clients else ''}; "
-                "a replica in use cannot be discarded",
-                f"on {volume.node}: replctl demote {name}   "
-                f"(then, to overwrite it: replctl splitbrain resolve {name} --keep {peer_name})",
-            )
+            count = len(volume.client_names)
+            held = reason("clients" if count > 1 else "one-client", count=count)
+            clients = held if count else ""
+            return refused("RESOLVE_PRIMARY", peer.reason("loser-is-primary", clients=clients))
         if volume.is_changing_generation or volume.is_changing_role or self.step is Step.DISCARDING:
-            return refused("VOLUME_BUSY", f"another change of {name} is in progress")
+            return refused("VOLUME_BUSY", volume.reason("loser-is-busy"))
         if self.step is Step.ASKING and volume.record.node_id < self._peer.node_id:
             return self._raced(volume.node)
         return None
@@ -290,17 +261,13 @@ class SplitBrain:
     def _refusal_to_keep(self) -> Verdict | None:
         """Return why a forwarded command to keep this replica must be refused, or None."""
         if self.step in (Step.AGREED, Step.DISCARDING):
-            return refused("VOLUME_BUSY", f"{self._volume.node} is already being discarded")
+            return refused("VOLUME_BUSY", self._volume.reason("being-discarded"))
         if self.step is Step.FORWARDED and self._volume.record.node_id < self._peer.node_id:
             return self._raced(self._volume.node)
         return None
 
     def _raced(self, winner: str) -> Verdict:
-        return refused(
-            "RESOLVE_RACED",
-            f"the opposite was ordered on {winner} at the same time, and that order is carried out",
-            f"replctl splitbrain show {self._volume.name}",
-        )
+        return refused("RESOLVE_RACED", self._volume.reason("raced", winner=winner))
 
     def _lose_race(self) -> None:
         """Fail the local command: the peer got the opposite one and has the lower node id."""
@@ -321,7 +288,7 @@ class SplitBrain:
         volume.change_record(volume.record.mark_outdated())
 
         def agree() -> None:
-            self._send_answer(number, granted(f"{volume.node} agrees to discard its changes"))
+            self._send_answer(number, granted(volume.reason("agrees-to-discard")))
             volume.send_status()
 
         volume.commits.when_stored(volume.record, peer.on_this_connection(agree))
@@ -331,14 +298,12 @@ class SplitBrain:
         volume, peer_name = self._volume, self._peer.name
         refusal: Verdict | None = None
         if generation_id != volume.record.generation.id or volume.is_changing_generation:
-            refusal = refused("VOLUME_BUSY", f"another change of {volume.name} is in progress")
+            refusal = refused("VOLUME_BUSY", volume.reason("loser-is-busy"))
         elif volume.is_primary or self.kept or not volume.commits.stored.outdated:
             # A replica discards its writes only if its own stored record shows that it agreed. A
             # replica restored from a backup may have no such record.
             refusal = self._refusal_to_discard() or refused(
-                "RESOLVE_PEER_REFUSED",
-                f"{volume.node} does not remember that it agreed to discard its changes",
-                f"replctl splitbrain resolve {volume.name} --keep {peer_name}",
+                "RESOLVE_PEER_REFUSED", self._peer.reason("agreement-forgotten")
             )
         if refusal is not None:
             self._send_answer(0, refusal)
@@ -346,20 +311,13 @@ class SplitBrain:
         if self.step is Step.ASKING:
             self._answer(self._raced(peer_name))
         self._go(Step.DISCARDING)
-        text = f"{peer_name} is kept: the changes on {volume.node} are discarded"
-        volume.emit("COPY_GIVEN_UP", text, peer=peer_name)
+        volume.emit("COPY_GIVEN_UP", peer=peer_name)
         keep_version(volume, Cause.SPLIT_BRAIN)
         roll_back(self._peer)
         volume.commits.request(lambda: self._rollback_stored(generation_id), with_maps=True)
 
     def _rollback_stored(self, generation_id: int) -> None:
-        peer_name = self._peer.name
-        self._answer(
-            granted(
-                f"{peer_name} is kept; the changes on {self._volume.node} are discarded, and the "
-                f"blocks that differ are copied from {peer_name}"
-            )
-        )
+        self._answer(granted(self._peer.reason("discarded-here")))
         if self._alive:
             # The kept node then disconnects. The next handshake finds this replica an ancestor.
             self._peer.send(Type.DISCARDED, generation_id)
@@ -370,23 +328,17 @@ class SplitBrain:
     def on_answer(self, fields: Fields) -> None:
         """Handle RESOLVE_ANSWER: the peer's agreement to be discarded, or its refusal."""
         number, agree = fields.number("number"), fields.flag("agree")
-        code, reason, next_step = (
-            fields.text("code", 40),
-            fields.text("reason"),
-            fields.text("next"),
-        )
+        code, why, next_step = fields.text("code", 40), fields.text("reason"), fields.text("next")
         if number > self._asks:
             raise PeerError("RESOLVE_ANSWER: nothing was asked")
         if number == self._asks:
             self._peer.live.on_answered()
-        refusal = refused(
-            code if code in _PEER_CODES else "RESOLVE_PEER_REFUSED", reason, next_step
-        )
+        refusal = refused(code if code in _PEER_CODES else "RESOLVE_PEER_REFUSED", why, next_step)
         if number == 0 and self.step is Step.TELLING and not agree:
             self._go(Step.NONE)
             self.discard_refusal = refusal
-            self._volume.note("warning", f"{self._peer.name} is not discarded: {reason}")
-            self._answer(granted(self._kept_sentence(f"it does not obey yet: {reason}")))
+            self._volume.note("warning", f"{self._peer.name} is not discarded: {why}")
+            self._answer(granted(self._peer.reason("kept-unobeyed", refusal=why)))
         elif number == self._asks and self.step in (Step.ASKING, Step.FORWARDED):
             if agree and self.step is Step.ASKING:
                 self._keep()
@@ -408,37 +360,26 @@ class SplitBrain:
 
     def _stored(self) -> None:
         volume, peer_name = self._volume, self._peer.name
-        text = f"{volume.node} is kept; {peer_name} is to discard its changes"
-        volume.emit("COPY_KEPT", text, peer=peer_name)
+        volume.emit("COPY_KEPT", peer=peer_name)
         if self._alive and not volume.failed:
             self._send_discard()
             volume.send_status()
         else:
-            self._answer(granted(self._kept_sentence("it is told at the next contact")))
+            self._answer(granted(self._peer.reason("kept-untold")))
 
     def _send_discard(self) -> None:
         assert self._their_generation in self._volume.commits.stored.discarded, "stored, then told"
         self._go(Step.TELLING)
         self._peer.send(Type.DISCARD, self._their_generation)
 
-    def _kept_sentence(self, more: str) -> str:
-        node, peer_name = self._volume.node, self._peer.name
-        return f"{node} is kept; {peer_name} is to discard its changes ({more})"
-
     def on_discarded(self, generation_id: int) -> None:
         """Handle DISCARDED: the peer has stored its rollback. Reconnect to start the resync."""
         if self.step is not Step.TELLING or generation_id != self._their_generation:
             raise PeerError("DISCARDED: nothing was told")
-        node, peer_name = self._volume.node, self._peer.name
-        self._answer(
-            granted(
-                f"{node} is kept; {peer_name} has discarded its changes, and the blocks "
-                f"that differ are copied to it"
-            )
-        )
+        self._answer(granted(self._peer.reason("discarded-there")))
         # The command has its result. Reset the step so that `ended` reports nothing more.
         self.step = Step.NONE
-        self._peer.drop(f"{peer_name} discarded its changes and repeats the handshake")
+        self._peer.drop(f"{self._peer.name} discarded its changes and repeats the handshake")
 
 
 def resolve(
@@ -449,13 +390,8 @@ def resolve(
     `splits` are the open split-brains, by peer name. `cut_by` is as for `not_split`.
     """
     if keep != volume.node and keep not in volume.peers:
-        known = ", ".join((volume.node, *volume.peers))
-        volume.answer(
-            number,
-            refused(
-                "NO_SUCH_PEER", f"the volume has no replica on {keep}", f"name one of: {known}"
-            ),
-        )
+        cause = reason("no-such-replica", keep=keep, known=[volume.node, *volume.peers])
+        volume.answer(number, refused("NO_SUCH_PEER", cause))
         return
     peers = [s for s in volume.peers.values() if keep in (volume.node, s.name)]
     for peer in peers:
@@ -470,44 +406,18 @@ def not_split(volume: VolumeState, peers: list[Peer], cut_by: str = "") -> Verdi
 
     `cut_by` describes the operator who disconnected this node, or is empty.
     """
-    name = volume.name
     if not peers:
-        return refused("NOT_SPLIT", f"{name} has no peer", f"replctl status {name}")
+        return refused("NOT_SPLIT", volume.reason("no-peer"))
     peer = peers[0]
-    peer_name, decision = peer.name, peer.decision
     if peer.phase is Phase.HANDSHAKE:
-        return refused(
-            "VOLUME_BUSY", f"the handshake with {peer_name} is in progress", "try again in a moment"
-        )
+        return refused("VOLUME_BUSY", peer.reason("handshaking"))
     if peer.phase is Phase.DOWN:
-        away = (
-            f"{cut_by} disconnected {name} from {peer_name}"
-            if cut_by
-            else f"{peer_name} is not connected"
-        )
-        fix = (
-            f"replctl connect {name}"
-            if cut_by
-            else f"start repld on {peer_name} or look at the network"
-        )
-        if peer.refusal and not cut_by:
-            away, fix = identity.refusal_and_fix(peer)
-        return refused(
-            "NOT_SPLIT",
-            f"{away.rstrip('.')}: only a handshake shows whether the replicas diverged, and "
-            "both sides take part in choosing",
-            f"{fix}, then: replctl status {name}",
-        )
+        away = [peer.reason("away"), peer.reason("start-peer", check=reason("check-network"))]
+        if cut_by or peer.refusal:
+            away = [peer.reason("cut", by=cut_by)] if cut_by else identity.refusal(peer)
+        return refused("NOT_SPLIT", several(*away, peer.reason("split-unknown")))
     if peer.phase is Phase.ESTABLISHED:
-        return refused(
-            "NOT_SPLIT",
-            f"both replicas hold the same writes ({peer_name})",
-            f"replctl status {name}",
-        )
-    if peer.phase in (Phase.IDLE, Phase.REFUSED) and decision is not None:
-        return refused("NOT_SPLIT", decision.sentence.rstrip("."), decision.next_step)
-    return refused(
-        "NOT_SPLIT",
-        f"the replicas here and on {peer_name} are already being resynced",
-        f"replctl wait {name} --for in-sync",
-    )
+        return refused("NOT_SPLIT", peer.reason("same-writes"))
+    if peer.phase in (Phase.IDLE, Phase.REFUSED) and peer.decision is not None:
+        return refused("NOT_SPLIT", peer.decision.cause)
+    return refused("NOT_SPLIT", peer.reason("resyncing-already"))

@@ -135,7 +135,10 @@ class Notice(NamedTuple):
 
 
 class Blocker(NamedTuple):
-    """A reason why a failover would not work now. `repl.api.blockers` lists the codes."""
+    """A reason why a failover would not work now. `repl.api.blockers` lists the codes.
+
+    It is worded, because that is how it travels to the peer and comes from there.
+    """
 
     code: str
     why: str

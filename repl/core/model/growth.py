@@ -12,7 +12,7 @@ NOT_BLANK: Final = "GROW_NOT_BLANK"
 
 @dataclass(frozen=True, slots=True)
 class GrowOrder:
-    """What `replctl volume grow` asks for."""
+    """What an operator asks for."""
 
     size_bytes: int
     #: The nodes on which the operator gives up whatever the new space holds.

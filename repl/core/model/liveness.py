@@ -35,6 +35,8 @@ class LinkAdvice(NamedTuple):
     check: str = ""
     #: False if the cause shows that the peer's daemon runs, or that starting it would not help.
     may_be_down: bool = True
+    #: The cause, if it says more than the core knows.
+    why: str = ""
 
 
 class Liveness:
@@ -135,7 +137,7 @@ class Liveness:
         unconfirmed_s = _since(self.unconfirmed_since_s, now_s)
         unagreed_s = _since(self.unagreed_since_s, now_s)
         writes, syncs = "a write waits to be applied there", "its disk has not finished a sync"
-        generations = "it has not stored a new generation"
+        generations = "it has not stored a change of the in-sync set"
         agreements = "it has not stored what it was asked to agree to"
         return max(
             Outstanding(writes, unapplied_s, timeout_s, unapplied_s / timeout_s),

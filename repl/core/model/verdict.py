@@ -1,34 +1,34 @@
-"""The result of a command or check: yes or no, the reason, and the next command to run.
-
-The reason is worded once, where the decision is made. The log, the status, the JSON output and the
-error message all show that same sentence.
-"""
+"""The result of a command or check: yes or no, with a code and a reason."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
+from repl.wording.reasons import Reason, quoted
+
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """A decision with its reason. `code` is an error code when the answer is no."""
+    """A decision and its cause. `code` is an error code when the answer is no."""
 
     ok: bool
-    reason: str
-    next_step: str = ""
+    cause: Reason
     code: str = ""
 
+    @property
+    def reason(self) -> str:
+        return self.cause.why
 
-def operator(by: str) -> str:
-    """Describe the operator who gave a command. `by` is e.g. "uid 0", or empty if unknown."""
-    return f"an operator ({by})" if by else "an operator"
-
-
-def granted(reason: str) -> Verdict:
-    """Return a positive verdict with its reason."""
-    return Verdict(True, reason)
+    @property
+    def next_step(self) -> str:
+        return self.cause.next_step
 
 
-def refused(code: str, reason: str, next_step: str = "") -> Verdict:
-    """Return a refusal with its stable error code, its reason and the next step."""
-    return Verdict(False, reason, next_step, code)
+def granted(cause: Reason | str = "") -> Verdict:
+    """Return a positive verdict. A text is in the words of the peer or the data path."""
+    return Verdict(True, quoted(cause) if isinstance(cause, str) else cause)
+
+
+def refused(code: str, cause: Reason | str, next_step: str = "") -> Verdict:
+    """Return a refusal. Texts are in the words of the peer or the data path."""
+    return Verdict(False, quoted(cause, next_step) if isinstance(cause, str) else cause, code)

@@ -7,9 +7,7 @@ errors is dying, and each costs a client seconds. The replica then fails, as for
 from __future__ import annotations
 
 from collections import deque
-from typing import Any, Final, Protocol
-
-from repl.vocabulary.units import format_size
+from typing import Final, Protocol
 
 SECTOR_BYTES: Final = 512
 #: The replica fails at the first read error beyond this many within `WINDOW_S`.
@@ -22,7 +20,7 @@ class Owner(Protocol):
 
     now: float
 
-    def emit(self, code: str, text: str, **fields: Any) -> None: ...
+    def emit(self, code: str, *, offset: int, length: int, peer: str) -> None: ...
 
 
 class Sectors:
@@ -53,8 +51,7 @@ class Sectors:
     def on_repaired(self, offset: int, length: int, peer: str) -> None:
         """Record that an unreadable range was rewritten with the peer's data."""
         self.repaired_bytes += length
-        text = f"{format_size(length)} at byte {offset} was unreadable; rewritten from {peer}"
-        self._volume.emit("SECTOR_REPAIRED", text, offset=offset, length=length, peer=peer)
+        self._volume.emit("SECTOR_REPAIRED", offset=offset, length=length, peer=peer)
 
     def status(self) -> dict[str, int]:
         """Return the `repaired_sectors` object of the volume's status."""

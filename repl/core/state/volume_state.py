@@ -52,6 +52,7 @@ from repl.core.state.durability import Barrier, Commits, Syncs, Waiter
 from repl.core.state.sectors import Sectors
 from repl.core.wire import Frame, PeerError, Type
 from repl.vocabulary.events import Note, event
+from repl.wording.reasons import Reason
 
 
 class Hooks(Protocol):
@@ -465,9 +466,14 @@ class VolumeState:
         """Queue a log message."""
         self.outbox.notes.append(Note(level, text))
 
-    def emit(self, code: str, text: str, **fields: Any) -> None:
-        """Emit an event (see `repl.vocabulary.events`) to subscribers and to the log."""
-        self.outbox.notes.append(event(code, text, fields))
+    def emit(self, code: str, cause: Reason | None = None, **fields: Any) -> None:
+        """Emit an event. Its message words `cause`, or else the code with the fields."""
+        self.outbox.notes.append(event(code, (cause or self.reason(code, **fields)).why, fields))
+
+    def reason(self, name: str, **fields: Any) -> Reason:
+        """Return a reason with the fields `volume`, `node` and `peer`, and the given ones."""
+        names = {"volume": self.name, "node": self.node, "peer": ", ".join(self.peers)}
+        return Reason(name, names | fields)
 
 
 @dataclass(slots=True)
@@ -747,6 +753,10 @@ class Peer:
         self.volume.outbox.send.pop(self.name, None)
         self.volume.outbox.drop.append((self.name, reason))
         self.volume.hooks.on_peer_dropped(self, reason, broken)
+
+    def reason(self, name: str, **fields: Any) -> Reason:
+        """Return a reason about this peer; see `VolumeState.reason`."""
+        return self.volume.reason(name, peer=self.name, **fields)
 
     def on_this_connection(self, act: Callable[[], None]) -> Callable[[], None]:
         """Wrap a callback so that it does nothing once the current connection has ended."""

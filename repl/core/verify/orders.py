@@ -10,6 +10,7 @@ from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify.pair import Pair
+from repl.wording.reasons import reason
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,38 +34,31 @@ class Order:
 
 def refusal(volume: VolumeState, pair: Pair | None, order: Order) -> Verdict | None:
     """Return why the replicas cannot be compared now, or None."""
-    name = volume.name
     if pair is None:
-        return refused("NO_SUCH_PEER", f"{name} has no second replica", "add a peer to the volume")
+        return refused("NO_SUCH_PEER", volume.reason("no-peer"))
     peer = pair.peer
     if order.source not in ("", volume.node, peer.name):
-        why = f"{name} has no replica on {order.source}"
-        return refused("NO_SUCH_PEER", why, f"name {volume.node} or {peer.name}")
+        cause = reason("no-such-replica", keep=order.source, known=[volume.node, peer.name])
+        return refused("NO_SUCH_PEER", cause)
     if volume.failed:
-        why = f"the local replica failed: {volume.failed}"
-        return refused("DISK_FAILED", why, f"replctl status {name}")
+        return refused("DISK_FAILED", volume.reason("failed-see-status", reason=volume.failed))
     if peer.their_hello is not None and not pair.peer_verifies:
-        why = f"{peer.name} runs a release that cannot verify"
-        return refused("PEER_TOO_OLD", why, f"upgrade {peer.name}, then: replctl verify {name}")
+        return refused("PEER_TOO_OLD", peer.reason("cannot-verify"))
     if not peer.connected:
-        why = f"{peer.name} is not connected"
-        return refused("PEER_NOT_IN_SYNC", why, f"replctl status {name}   (it shows why)")
+        return refused("PEER_NOT_IN_SYNC", peer.reason("not-connected"))
     if peer.phase is Phase.SPLIT_BRAIN:
-        why = f"this replica and that on {peer.name} are in a split-brain"
-        return refused("PEER_NOT_IN_SYNC", why, f"replctl splitbrain show {name}")
+        return refused("PEER_NOT_IN_SYNC", peer.reason("diverged"))
     if not peer.is_established:
-        why = f"{peer.name} is connected, but the replicas are not in sync"
-        return refused("PEER_NOT_IN_SYNC", why, f"replctl wait {name} --for in-sync")
+        return refused("PEER_NOT_IN_SYNC", peer.reason("not-in-sync"))
     return None
 
 
 def plan(volume: VolumeState, findings: Findings, order: Order) -> Run | Verdict:
     """Return the run that the order begins, or a verdict if it begins none."""
-    name, size_bytes = volume.name, volume.size_bytes
+    size_bytes = volume.size_bytes
     end = order.offset + order.length if order.length else size_bytes
     if order.offset >= size_bytes or end > size_bytes:
-        why = f"the range does not lie within the {size_bytes} bytes of {name}"
-        return refused("VERIFY_RANGE", why, f"replctl verify {name}")
+        return refused("VERIFY_RANGE", volume.reason("out-of-range", size_bytes=size_bytes))
     start, end = (
         order.offset - order.offset % BLOCK_BYTES,
         min(end + -end % BLOCK_BYTES, size_bytes),
@@ -84,13 +78,13 @@ def plan(volume: VolumeState, findings: Findings, order: Order) -> Run | Verdict
     last = findings.run
     age_s = abs(volume.wall_clock_s - findings.verified_s)
     if findings.running is None and findings.verified_s and age_s < order.older_than_s:
-        return granted(f"the last verify ended {age_s} s ago")
+        return granted(reason("verified-lately", age_s=age_s))
     if last is not None and last.state is RunState.RUNNING:
         return _beside(volume, last, run, order)
     if run.source_id and not any(
         each.start < end and start < each.end for each in findings.differences
     ):
-        return refused("NOTHING_TO_REPAIR", "no difference is known", f"replctl verify {name}")
+        return refused("NOTHING_TO_REPAIR", volume.reason("no-difference"))
     is_resumable = last is not None and last.state is RunState.STOPPED and not last.source_id
     if order.resumes and last is not None and is_resumable:
         return _continued(last, run)
@@ -109,13 +103,9 @@ def _beside(volume: VolumeState, running: Run, run: Run, order: Order) -> Run | 
     is_same_range = (run.start, run.end) == (running.start, running.end)
     covers = is_same_range or order.resumes or (running.is_whole and not has_range)
     if running.source_id != run.source_id or not covers:
-        return refused(
-            "VERIFY_RUNNING",
-            f"another {running.kind} of {volume.name} is running",
-            f"wait for its end, or: replctl verify {volume.name} --stop",
-        )
+        return refused("VERIFY_RUNNING", volume.reason("other-run", kind=running.kind))
     if order.rate_bytes_per_s in (0, running.rate_bytes_per_s) and not order.duration_s:
-        return granted(f"a {running.kind} is running already")
+        return granted(reason("same-run", kind=running.kind))
     rate = run.rate_bytes_per_s or running.rate_bytes_per_s
     until_s = run.until_s or running.until_s
     return _continued(running, replace(run, rate_bytes_per_s=rate, until_s=until_s))

@@ -8,9 +8,8 @@ from repl.core.handshake.decision import Action
 from repl.core.model.differences import Differences, total_bytes
 from repl.core.model.findings import Findings, Run, RunState
 from repl.core.model.progress import STALLED_AFTER_S, Progress
-from repl.core.model.verdict import operator
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.vocabulary.units import format_size
+from repl.wording.reasons import reason
 
 #: The most ranges in the status and in an event.
 STATUS_RANGES = 8
@@ -53,7 +52,7 @@ def _run_status(
         remaining_bytes = total_bytes(ahead)
     forecast = progress.forecast(remaining_bytes, volume.now)
     if not obstacle and progress.is_stalled(volume.now):
-        obstacle = f"no progress for over {STALLED_AFTER_S:g} s: a disk or the link is slow"
+        obstacle = reason("run-stalled", for_s=STALLED_AFTER_S).why
     return forecast | {
         "id": f"{run.id:016x}",
         "kind": run.kind,
@@ -83,29 +82,24 @@ def emit_changes(volume: VolumeState, old: Findings, new: Findings) -> None:
         return
     summary = _summary(new.differences)
     differing_bytes, left = summary["differing_bytes"], run.end - run.cursor
-    differing = format_size(differing_bytes)
-    outcome = f"the replicas differ in {differing}" if differing_bytes else "no difference is known"
+    outcome = volume.reason("differ" if differing_bytes else "no-difference", bytes=differing_bytes)
     if run.state is RunState.RUNNING and run.source_id:
-        source = _source(volume, run)
-        text = f"{operator(run.by)} started a repair from the replica on {source}"
-        volume.emit("REPAIR_STARTED", text, source=source, by=run.by, **summary)
+        volume.emit("REPAIR_STARTED", source=_source(volume, run), by=run.by, **summary)
     elif run.state is RunState.RUNNING:
-        text = f"{operator(run.by)} started a verify of {format_size(left)}"
-        text += f", from byte {run.cursor}" if run.cursor else ""
-        volume.emit("VERIFY_STARTED", text, offset=run.cursor, bytes=left, by=run.by)
+        resumed = reason("verify-resumed", offset=run.cursor, bytes=left, by=run.by)
+        told = resumed if run.cursor else None
+        volume.emit("VERIFY_STARTED", told, offset=run.cursor, bytes=left, by=run.by)
     elif run.state is RunState.STOPPED:
-        text = f"the {run.kind} was stopped at byte {run.cursor}: {run.reason}"
-        volume.emit("VERIFY_STOPPED", text, kind=run.kind, offset=run.cursor, reason=run.reason)
+        volume.emit("VERIFY_STOPPED", kind=run.kind, offset=run.cursor, reason=run.reason)
     elif run.source_id:
-        text = f"the repair has copied {format_size(run.repaired_bytes)}; {outcome}"
-        volume.emit("REPAIR_FINISHED", text, repaired_bytes=run.repaired_bytes, **summary)
+        told = reason("repaired", done_bytes=run.repaired_bytes, outcome=outcome)
+        volume.emit("REPAIR_FINISHED", told, repaired_bytes=run.repaired_bytes, **summary)
     else:
-        text = f"the verify has compared {format_size(done_bytes(run))}; {outcome}"
-        volume.emit("VERIFY_FINISHED", text, done_bytes=done_bytes(run), **summary)
+        told = reason("verified", done_bytes=done_bytes(run), outcome=outcome)
+        volume.emit("VERIFY_FINISHED", told, done_bytes=done_bytes(run), **summary)
     if differing_bytes and run.state is not RunState.RUNNING:
-        first = new.differences[0].start
-        text = f"{outcome}, first at byte {first}"
-        volume.emit("REPLICAS_DIFFER", text, **summary)
+        told = reason("differ-from", outcome=outcome, offset=new.differences[0].start)
+        volume.emit("REPLICAS_DIFFER", told, **summary)
 
 
 def emit_full_resync(peer: Peer) -> None:
@@ -118,15 +112,16 @@ def emit_full_resync(peer: Peer) -> None:
     target = peer.name if decision.action is Action.FULL_SOURCE else volume.node
     differing_bytes = progress.differing_bytes
     uncompared_bytes = max(0, volume.size_bytes - progress.compared_bytes)
-    text = f"the full resync found {format_size(differing_bytes)} that differed"
+    told = reason("compared-equal")
     if differing_bytes:
-        text += f", first at byte {progress.differences[0].start}, and overwrote that on {target}"
+        offset = progress.differences[0].start
+        told = reason("compared", bytes=differing_bytes, offset=offset, target=target)
     if uncompared_bytes:
-        text += f"; {format_size(uncompared_bytes)} was copied or zeroed without a comparison"
-    fields = {
+        told = reason("partly-compared", found=told, bytes=uncompared_bytes)
+    fields: dict[str, Any] = {
         "differing_bytes": differing_bytes,
         "ranges": _summary(progress.differences)["ranges"],
     }
     volume.emit(
-        "FULL_RESYNC_COMPARED", text, target=target, uncompared_bytes=uncompared_bytes, **fields
+        "FULL_RESYNC_COMPARED", told, target=target, uncompared_bytes=uncompared_bytes, **fields
     )

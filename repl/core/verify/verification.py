@@ -16,7 +16,7 @@ from repl.core.model.differences import BLOCK_BYTES, Span, revise
 from repl.core.model.findings import Findings, merge
 from repl.core.model.progress import Progress
 from repl.core.model.states import AGREED
-from repl.core.model.verdict import Verdict, granted, operator, refused
+from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.model.verify_jobs import Keep, Result
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.undo import keep_listed
@@ -27,6 +27,7 @@ from repl.core.verify.pair import Pair
 from repl.core.verify.pieces import Outcome, Pieces
 from repl.core.verify.sweep import Sweep
 from repl.core.wire import Frame, PeerError, Type, decode_body
+from repl.wording.reasons import operator
 
 #: How often a run's progress is sent to the peer, and stored. All else is sent and stored at once.
 SEND_INTERVAL_S = 0.5
@@ -82,22 +83,22 @@ class Verification:
         assert pair is not None
         if self._heard_on != pair.peer.connection_number:
             self._send()
-            return refused("VOLUME_BUSY", f"{pair.peer.name} has not answered yet", "try again")
+            return refused("VOLUME_BUSY", pair.peer.reason("findings-awaited"))
         planned = orders.plan(volume, self.findings, order)
         if isinstance(planned, Verdict):
             return planned
         if order.is_trial:
-            return granted(f"the {planned.kind} can start")
+            return granted(volume.reason("run-possible", kind=planned.kind))
         self._change(self.findings.begin(planned))
         self._work()
-        return granted(f"the {planned.kind} has started")
+        return granted(volume.reason("run-started", kind=planned.kind))
 
     def stop(self, number: int, by: str) -> None:
         """Stop the run. That needs no peer, which learns of it when it is connected."""
         volume, run = self._volume, self.findings.running
         self._change(self.findings.stop(volume.wall_clock_s, f"{operator(by)} stopped it"))
-        text = f"the {run.kind} of {volume.name} is stopped" if run else "nothing was running"
-        volume.answer(number, granted(text))
+        cause = volume.reason("run-stopped", kind=run.kind) if run else volume.reason("no-run")
+        volume.answer(number, granted(cause))
 
     def mend(self, offset: int, length: int, then: Callable[[bool], None]) -> None:
         """Rewrite the blocks of a range that this node cannot read, from the peer.

@@ -16,7 +16,6 @@ from collections.abc import Collection, Iterable, Mapping
 from functools import partial
 from typing import Any, Final
 
-from repl.api.link_codes import KINDS
 from repl.api.schema import VolumeStatus
 from repl.config.addresses import Address
 from repl.config.settings import Config
@@ -26,6 +25,7 @@ from repl.link.preamble import Preamble, PreambleError, PreambleVersionError
 from repl.node.logs import RepeatLimit, logger
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.system.background import spawn
+from repl.wording.link import KINDS
 
 #: The time allowed from accept until the worker has the socket, including a worker restart.
 PREAMBLE_TIMEOUT_S: Final = 5.0

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from repl.api.link_codes import KINDS
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.core.model.liveness import LinkAdvice
 from repl.link import causes, tcp_state
@@ -21,6 +20,7 @@ from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.live_timeouts import timeouts_of
 from repl.node.worker_settings import WorkerSettings
 from repl.vocabulary.events import Note, event
+from repl.wording.link import KINDS
 
 #: So many retransmissions in a row show that the path drops packets, and is not merely busy.
 STALL_RETRANSMITS: Final = 2
@@ -171,8 +171,11 @@ class PeerLink:
         if cut_by:
             cause: Cause | None = Cause("LINK_DISABLED", f"{cut_by} disconnected it")
             check = f"replctl connect {status['name']}"
-        elif (cause := self._cause(status["peers"][0])) and (check := self._check(cause)):
-            status = of_core(LinkAdvice(check, KINDS[cause.code].may_be_down))
+        elif cause := self._cause(status["peers"][0]):
+            check = self._check(cause)
+            # The core says more about a refusal that has no check.
+            if (check or cause.code == "LINK_RESTARTED") and not status["peers"][0]["in_sync"]:
+                status = of_core(LinkAdvice(check, KINDS[cause.code].may_be_down, cause.why))
         (peer,) = status["peers"]
         peer["encrypted"] = self._settings.tls is not None
         peer["link_problem"] = None
@@ -184,8 +187,6 @@ class PeerLink:
                 peer["connection_state"] = "connecting"
         if cause is None:
             return status
-        if not cut_by and not peer["in_sync"]:
-            _explain(status, cause, check)
         is_plain = check and not KINDS[cause.code].may_be_down
         next_step = check if is_plain else status["next"]
         peer["link_problem"] = {"code": cause.code, "why": cause.why, "next": next_step}
@@ -210,15 +211,3 @@ class PeerLink:
         if tcp is not None and cause.code in ("LINK_STALLS", "LINK_SILENT"):
             return cause.check(volume, name, tcp.host, tcp.ping_bytes)
         return cause.check(volume, name, self._peer.addresses[0].host)
-
-
-def _explain(status: VolumeStatus, cause: Cause, check: str) -> None:
-    """Add the cause and its check to `why` and `next`, unless the core has used them."""
-    why, next_step = status["why"].rstrip("."), status["next"]
-    # The core has already said more about a refusal without a check.
-    is_told = not check and cause.code != "LINK_RESTARTED"
-    if not is_told and cause.why.rstrip(".") not in why:
-        status["why"] = f"{why}; {cause.why}" if why else cause.why
-    if check not in next_step and not KINDS[cause.code].may_be_down:
-        is_idle = not next_step or next_step.startswith("nothing to do")
-        status["next"] = check if is_idle else f"{check}; otherwise: {next_step}"

@@ -28,7 +28,7 @@ from repl.core.model.liveness import LinkAdvice
 from repl.core.model.throttle import ThrottleSettings
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.undo import Room
-from repl.core.model.verdict import Verdict, operator
+from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.node.clock import volume_now_s
 from repl.node.worker.client_sizes import ClientSizes
@@ -46,6 +46,7 @@ from repl.system.boot import boot_id
 from repl.undo.file import State
 from repl.vocabulary.errors import ReplError
 from repl.vocabulary.events import Note, event
+from repl.wording.reasons import operator
 
 if TYPE_CHECKING:
     from repl.node.worker.forwarding.service import Forwarding

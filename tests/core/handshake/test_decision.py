@@ -230,9 +230,9 @@ def test_every_rule_is_reached_and_no_other_exists() -> None:
 def test_every_decision_says_a_sentence_and_a_refusal_says_what_to_do() -> None:
     for low, high in MEETINGS:
         decision = decide(low, high)
-        assert decision.sentence.endswith("."), decision
+        assert decision.cause.why.endswith("."), decision
         if decision.action in (Action.REFUSE, Action.WAIT, Action.SPLIT_BRAIN):
-            assert decision.next_step, decision
+            assert decision.cause.next_step, decision
 
 
 @pytest.mark.covers("drbd/unstable-retry")
@@ -384,7 +384,7 @@ def test_two_new_copies_of_unknown_content_wait_for_adopt(zeroes: tuple[bool, bo
     high = replace(hello(HIGH, 0), known_zeroes=zeroes[1])
     decision = decide(low, high)
     assert decision.action is Action.WAIT
-    assert "volume adopt r0" in decision.next_step
+    assert "volume adopt r0" in decision.cause.next_step
 
 
 @pytest.mark.covers("drbd/day0-uuid-diskful-primary")

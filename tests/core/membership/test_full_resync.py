@@ -415,7 +415,7 @@ def test_a_restored_backup_becomes_a_new_copy_of_the_same_blocks() -> None:
     assert judged(pair.beta) is FullResyncMethod.RESET
     decision = pair.beta.peer_state.decision
     assert decision is not None
-    assert "on beta: replctl resync r0 --full --from alpha" in decision.next_step
+    assert "on beta: replctl resync r0 --full --from alpha" in decision.cause.next_step
 
 
 def test_the_newer_of_two_strangers_is_never_the_target() -> None:
@@ -439,11 +439,11 @@ def test_of_two_strangers_the_one_that_lost_power_is_never_the_source() -> None:
     assert refused(pair.beta) == "RESYNC_NEWER"
     for node in pair.nodes:
         assert node.peer_state.decision is not None
-        advice = node.peer_state.decision.next_step
+        advice = node.peer_state.decision.cause.next_step
         assert advice.index("--from beta") < advice.index("--from alpha")
     verdict = judged(pair.alpha)
     assert isinstance(verdict, Verdict) and verdict.code == "RESYNC_PRIMARY"
-    assert verdict.next_step.endswith("demote r0, then: replctl resync r0 --full --from beta")
+    assert verdict.cause.name == "target-would-resume"
     pair.alpha.demote()
     pair.run()
     assert judged(pair.alpha) is FullResyncMethod.RESET
@@ -461,5 +461,5 @@ def test_a_refusal_that_no_comparison_mends_keeps_its_own_words() -> None:
     pair.run()
     verdict = judged(pair.beta)
     assert isinstance(verdict, Verdict) and verdict.code == "RESYNC_SOURCE"
-    assert verdict.reason == "The volume called r0 on alpha is another volume."
+    assert verdict.cause.name == "other-volume"
     assert verdict.next_step

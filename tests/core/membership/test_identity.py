@@ -329,8 +329,8 @@ def test_a_release_to_a_removed_peer_is_not_forgotten_on_meeting_another_node() 
     pair.connect()
     pair.run()
     assert promote(pair.alpha) == "PROMOTE_NO_EVIDENCE"
-    lasting = "will not be promoted before the two have met again"
-    assert lasting in judge(pair.alpha.volume.state, PromoteRequest()).verdict.next_step
+    cause = judge(pair.alpha.volume.state, PromoteRequest()).verdict.cause
+    assert cause.fields["peer_dead"].name == "peer-dead-after-release"
     assert promote(pair.alpha, VOUCH_BETA) == ""
     pair.cut()
     pair.connect()

@@ -71,7 +71,7 @@ def test_nothing_is_acknowledged_until_an_operator_continues() -> None:
     assert pair.alpha.volume.record.generation.origin is not Origin.ALONE
     number = go_on(pair.alpha)
     assert pair.alpha.answers[number].ok
-    assert pair.alpha.answers[number].reason == "it continues without beta"
+    assert pair.alpha.answers[number].cause.name == "goes-on-alone"
     pair.run()
     assert {op, later, flush} <= set(pair.alpha.replies)
     assert read in pair.alpha.reads
@@ -112,7 +112,7 @@ def test_status_says_that_it_is_frozen_why_and_what_to_run() -> None:
     assert shown["serving"] and shown["frozen"]
     assert shown["alone"]["peer"] == "beta"
     assert shown["alone"]["for_s"] > 0
-    assert "beta did not answer, and alpha may not continue without it" in shown["why"]
+    assert list(pair.alpha.situation()) == ["awaits-permit", "permit-or-peer"]
     assert shown["next"].endswith("replctl continue r0")
     assert shown["frozen_s_total"] == shown["alone"]["for_s"]
     go_on(pair.alpha)
@@ -131,7 +131,9 @@ def test_a_peer_that_comes_back_ends_the_freeze_without_a_permit() -> None:
     assert pair.alpha.peer_state.phase is Phase.ESTABLISHED
     assert op in pair.alpha.replies
     assert pair.alpha.volume.parts.permits.question is None
-    assert "beta is back" in pair.alpha.event("THAWED").text
+    assert pair.alpha.event("THAWED").text.endswith(
+        pair.alpha.peer_state.reason("peer-is-back").why
+    )
     assert pair.equal()
 
 
@@ -147,7 +149,7 @@ def test_a_permit_for_one_absence_does_not_count_for_the_next() -> None:
     pair.alpha.hold_copies = False
     pair.run()
     assert pair.beta.peer_state.phase is Phase.ESTABLISHED
-    assert pair.alpha.answers[number].reason == "beta is back"
+    assert pair.alpha.answers[number].cause.name == "peer-is-back"
     pair.cut()
     op = pair.alpha.write(0, data(9))
     pair.advance(10.0)
@@ -229,7 +231,7 @@ def test_nothing_is_continued_where_nothing_waits() -> None:
         verdict = node.answers[go_on(node)]
         assert verdict.code == "CONTINUE_NOT_NEEDED" in CODES
         assert verdict.next_step
-    assert 'no alone = "ask"' in refused[2].answers[max(refused[2].answers)].reason
+    assert refused[2].answers[max(refused[2].answers)].cause.name == "never-asks"
 
 
 def test_two_permits_at_once_are_one_too_many() -> None:

@@ -135,7 +135,7 @@ def test_a_pong_amid_a_handshake_does_not_say_that_the_peer_still_follows() -> N
     read = pair.alpha.read()
     pair.run()
     assert not pair.alpha.reads, "beta has newer data"
-    assert "whether a disk" in pair.alpha.volume.status()["next"], "it may last"
+    assert "peer-is-newer" in pair.alpha.situation(), "it may last"
     pair.alpha.hold_commits = False
     contact_until_rest(pair)
     assert not pair.alpha.volume.is_primary
@@ -458,8 +458,8 @@ def test_status_says_whom_clients_wait_for() -> None:
     pair.beta.hold_incoming = True
     after_absence(pair)
     pair.run()
-    assert "clients wait to hear from beta" in pair.alpha.volume.status()["why"]
-    assert any("clients wait to hear from beta" in note for note in pair.alpha.notes)
+    assert pair.alpha.situation()["revalidating"].fields["peer"] == "beta"
+    assert "NODE_WAS_ABSENT" in pair.alpha.codes
 
 
 def test_pong_that_nobody_asked_for_breaks_the_protocol() -> None:

@@ -410,7 +410,7 @@ def test_a_demotion_that_a_forced_step_down_ended_does_nothing_more(held: str, a
     setattr(pair.alpha, held, False)
     pair.run()
     assert 0 not in pair.alpha.answers and number in pair.alpha.answers
-    assert pair.alpha.notes.count("alpha is secondary of r0") == 1
+    assert pair.alpha.codes.count("ROLE_SECONDARY") == 1
     assert not pair.alpha.volume.record.released
 
 

@@ -230,7 +230,7 @@ def test_the_choice_stands_while_it_is_being_stored_and_the_link_breaks() -> Non
     pair.alpha.hold_commits = False
     pair.run()
     assert code(pair.alpha, number) == ""
-    assert "next contact" in pair.alpha.answers[number].reason
+    assert pair.alpha.answers[number].cause.name == "kept-untold"
     assert_kept(pair, "alpha")
 
 

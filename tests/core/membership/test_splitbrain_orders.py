@@ -8,6 +8,7 @@ from repl.core import queries
 from repl.core.membership.splitbrain import not_split
 from repl.core.model.states import Phase
 from repl.core.wire import PeerError, Type, encode_body
+from repl.wording.reasons import reason
 from tests.core.asking import LOSE_DATA, VOUCH_ALPHA, contact_until_rest, promote
 from tests.core.every_phase import STAGES, at
 from tests.core.pair_of_cores import BLOCK, data
@@ -117,7 +118,8 @@ def test_a_primary_is_not_given_up(ordered_on: str) -> None:
     pair.run()
     assert code(named(pair, ordered_on), number) == "RESOLVE_PRIMARY"
     verdict = named(pair, ordered_on).answers[number]
-    assert "beta and 2 clients hold it" in verdict.reason
+    clients = reason("clients", count=2)  # the refusal may have come over the wire, as words
+    assert verdict.reason == pair.beta.peer_state.reason("loser-is-primary", clients=clients).why
     assert "on beta: replctl demote r0 " in verdict.next_step
     for node in pair.nodes:
         assert node.volume.is_primary
@@ -136,7 +138,7 @@ def test_two_primaries_in_a_split_brain_both_go_on_and_status_says_so() -> None:
         pair.run()
         assert op in node.replies
         shown = node.volume.status()
-        assert "Both are primary" in shown["why"]
+        assert list(node.situation()) == ["split-brain", "both-primary"]
         assert shown["next"] == "replctl splitbrain show r0"
 
 
@@ -187,7 +189,8 @@ def test_a_copy_that_remembers_no_agreement_obeys_nobody() -> None:
     pair.run()
     assert pair.beta.peer_state.phase is Phase.SPLIT_BRAIN
     assert not pair.beta.volume.record.inconsistent
-    assert "does not remember" in pair.alpha.volume.status()["why"]
+    forgotten = pair.beta.peer_state.reason("agreement-forgotten")
+    assert pair.alpha.situation()["peer-not-discarding"].fields["refusal"].why == forgotten.why
     number = resolve(pair.alpha, "alpha")
     pair.run()
     assert code(pair.alpha, number) == ""
@@ -214,8 +217,7 @@ def test_a_volume_that_is_not_split_refuses_with_the_way_on(stage: str, keep: st
 def test_a_volume_that_an_operator_disconnected_is_to_be_connected_first() -> None:
     node = at("down")
     bar = not_split(node.volume.state, [node.peer_state], "an operator (uid 0)")
-    assert bar.reason.startswith("an operator (uid 0) disconnected r0 from")
-    assert bar.next_step == "replctl connect r0, then: replctl status r0"
+    assert [part.name for part in bar.cause.fields["parts"]] == ["cut", "split-unknown"]
 
 
 def test_an_unknown_node_is_named_as_such() -> None:
@@ -223,7 +225,7 @@ def test_an_unknown_node_is_named_as_such() -> None:
     number = resolve(pair.alpha, "gamma")
     pair.run()
     assert code(pair.alpha, number) == "NO_SUCH_PEER"
-    assert "alpha, beta" in pair.alpha.answers[number].next_step
+    assert pair.alpha.answers[number].cause.fields["known"] == ["alpha", "beta"]
 
 
 def test_one_side_at_a_time_is_chosen() -> None:

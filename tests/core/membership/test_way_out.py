@@ -55,10 +55,8 @@ def test_status_names_what_lets_a_copy_serve_whose_peer_has_no_room_and_is_not_p
     pair.connect()
     pair.run()
     assert promote(beta) == "PROMOTE_NO_EVIDENCE"
-    assert next_step(beta).endswith(
-        "stop repld on alpha, then, if alpha is stopped and acknowledged nothing after contact was "
-        "lost (this gives up any later write): replctl promote r0 --peer-dead alpha"
-    )
+    assert list(beta.situation()) == ["peer-refuses", "fix-DISK_FULL", "serve-instead"]
+    assert next_step(beta).endswith("replctl promote r0 --peer-dead alpha")
     pair.cut()
     assert promote(beta, PromoteRequest(peer_dead="alpha")) == ""
     assert "--peer-dead" not in next_step(beta)

@@ -53,8 +53,8 @@ def test_slow_peer_is_shown_and_said_once_before_it_is_dropped() -> None:
     pair.advance(3.0)
     shown = pair.alpha.volume.status()
     assert shown["peers"][0]["slow_s"] >= 2
-    assert "beta is slow" in shown["why"]
-    assert len([note for note in pair.alpha.notes if "beta is slow" in note]) == 1
+    assert list(pair.alpha.situation()) == ["slow"]
+    assert pair.alpha.codes.count("PEER_SLOW") == 1
     assert pair.alpha.peer_state.connected
     pair.advance(4.0)
     assert not pair.alpha.peer_state.connected
@@ -71,7 +71,7 @@ def test_what_used_up_most_of_its_time_is_named() -> None:
     debt = live.worst(131.0, TIMEOUTS)
     assert debt.what == "its disk has not finished a sync" and debt.part > 1
     live.unsynced_since_s, live.unconfirmed_since_s = None, 125.0
-    assert live.worst(131.0, TIMEOUTS).what == "it has not stored a new generation"
+    assert live.worst(131.0, TIMEOUTS).what == "it has not stored a change of the in-sync set"
     live.unconfirmed_since_s = None
     assert live.worst(135.0, TIMEOUTS).what == "it has sent nothing"
 

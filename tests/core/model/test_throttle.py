@@ -17,6 +17,7 @@ from repl.core.model.throttle import (
     settings_to_json,
 )
 from repl.core.wire import Fields, PeerError, Type
+from repl.wording.reasons import reason
 from tests.core.every_phase import at, behind_pair
 from tests.core.pair_of_cores import EXTENT, SIZE, Node, Pair, data, established_pair
 
@@ -143,7 +144,7 @@ def test_a_pause_on_either_side_holds_the_copy_back_over_reconnects(side: str) -
             shown = each.volume.status()
             assert shown["peers"][0]["replication_state"] == "paused"
             stalled = shown["peers"][0]["resync"]["stalled"]
-            assert stalled == f"paused by an operator (uid 7) on {side}"
+            assert stalled == reason("paused-by", by="uid 7", where=side).why
             assert f"on {side}: replctl resync r0 resume" in shown["next"]
         pair.cut()
     pair.connect()

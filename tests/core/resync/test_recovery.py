@@ -76,9 +76,9 @@ def compared_bytes(node: Node) -> int:
 def assert_serves_before_the_end(pair: Pair, node: Node) -> None:
     assert node.volume.serving and node.peer_state.phase is Phase.SOURCE
     assert node.other.metadata.record.inconsistent
-    for status in (each.volume.status() for each in pair.nodes):
-        assert status["peers"][0]["out_of_sync_bytes"] == SIZE
-        assert f"{node.other.name} is inconsistent" in status["why"]
+    for each in pair.nodes:
+        assert each.volume.status()["peers"][0]["out_of_sync_bytes"] == SIZE
+        assert each.situation()["long-recovery"].fields["target"] == node.other.name
     requests = node.write(EXTENT, data(4)), node.flush()
     pair.run()
     assert set(requests) <= set(node.replies)

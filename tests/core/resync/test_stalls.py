@@ -5,6 +5,7 @@ from __future__ import annotations
 from repl.core.model.progress import STALLED_AFTER_S
 from repl.core.model.states import Phase
 from repl.core.stalls import why_stalled
+from repl.wording.reasons import reason
 from tests.core.every_phase import STAGES, at
 from tests.core.pair_of_cores import Node
 
@@ -15,43 +16,45 @@ def stalled(node: Node) -> str:
     """Let time pass in which nothing of the copy moves, while the connection lives."""
     node.pair.advance(LONG_PAUSE_S)
     assert node.peer_state.phase in (Phase.SOURCE, Phase.TARGET), node.drops
-    return why_stalled(node.peer_state)
+    stall = why_stalled(node.peer_state)
+    assert stall is not None and stall.fields["for_s"] >= STALLED_AFTER_S
+    return str(stall.fields["cause"].name)
 
 
 def test_nothing_is_stalled_where_nothing_is_copied_or_time_has_not_passed() -> None:
     for stage in STAGES:
-        assert why_stalled(at(stage).peer_state) == "", stage
+        assert why_stalled(at(stage).peer_state) is None, stage
 
 
 def test_a_source_that_waits_for_its_own_disk_says_so() -> None:
     node = at("source")
-    assert stalled(node).startswith("waiting for this node's disk: a read has not ended for ")
+    assert stalled(node) == "awaits-read"
 
 
 def test_a_target_says_that_the_source_sends_nothing() -> None:
     node = at("target")
-    assert stalled(node).startswith("alpha, the source, has sent no resync data for ")
+    assert stalled(node) == "source-silent"
 
 
 def test_a_source_that_waits_for_the_peers_disk_says_so() -> None:
     node = at("source")
     node.other.hold_syncs = True
     node.hold_copies = False
-    assert stalled(node).startswith("waiting for beta's disk: a sync there has not ended for ")
+    assert stalled(node) == "awaits-peer-sync"
 
 
 def test_a_source_that_waits_for_the_local_sync_at_the_end_says_so() -> None:
     node = at("source")
     node.hold_syncs = True
     node.hold_copies = False
-    assert stalled(node).startswith("waiting for this node's disk: a sync has not ended for ")
+    assert stalled(node) == "awaits-sync"
 
 
 def test_a_peer_that_waits_before_it_joins_again_is_named() -> None:
     node = at("source")
     node.peer_state.rejoin_backoff._wait_s = 1e6
     node.hold_copies = False
-    assert stalled(node).startswith("beta was lost right after it joined, and waits before it")
+    assert stalled(node) == "awaits-rejoin"
 
 
 def test_a_stall_and_its_end_are_told_once_each() -> None:
@@ -59,7 +62,7 @@ def test_a_stall_and_its_end_are_told_once_each() -> None:
     stalled(node)
     node.pair.advance(LONG_PAUSE_S)
     assert node.codes.count("RESYNC_STALLED") == 1
-    assert node.event("RESYNC_STALLED").fields["why"].startswith("waiting for this node's disk")
+    assert node.event("RESYNC_STALLED").fields["why"].startswith(reason("awaits-read").why)
     node.hold_copies = False
     node.pair.run()
     assert node.peer_state.phase is Phase.ESTABLISHED

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 
 from repl.api.commands import (
     Adopt,
@@ -14,9 +13,10 @@ from repl.api.commands import (
     Status,
 )
 from repl.core import actions, queries
-from repl.core.model.verdict import operator
+from repl.core.model.verdict import refused
 from repl.node.worker.commands.call import Call, handles, require_granted, retry
 from repl.store.backing import write_out
+from repl.wording.reasons import operator
 
 
 @handles(Status)
@@ -76,6 +76,7 @@ async def hand_over_to_peer(call: Call, by: str) -> None:
     """Raise Refused unless a peer that is in sync proves that it has every write durably."""
     if peer := call.volume.query(queries.handover_peer):
         verdict = await retry(lambda: call.ask(actions.StartFullResync(peer, by)))
-        advice = f"replctl wait {call.served.name} --for in-sync"
-        what = f"Cannot discard the replica of {call.here}"
-        require_granted(what, replace(verdict, next_step=advice))
+        if not verdict.ok:
+            advice = f"replctl wait {call.served.name} --for in-sync"
+            verdict = refused(verdict.code, verdict.reason, advice)
+        require_granted(f"Cannot discard the replica of {call.here}", verdict)

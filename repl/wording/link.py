@@ -1,8 +1,10 @@
-"""The codes of a peer's `link_problem`: what each means, and what an operator checks."""
+"""The codes of a peer's `link_problem`, and of certificates: their meanings and checks."""
 
 from __future__ import annotations
 
 from typing import Final, NamedTuple
+
+from repl.wording import PEER_STATUS
 
 
 class Kind(NamedTuple):
@@ -15,7 +17,7 @@ class Kind(NamedTuple):
 
 
 _RELOAD: Final = "then: replctl config reload"
-_PEER_STATUS: Final = "on {peer}: replctl status {volume}"
+_FOLLOW: Final = "follow `Next` in the output of: replctl status {volume}"
 
 #: All codes, the most telling first. Of several recent causes, status reports the first in here.
 KINDS: Final[dict[str, Kind]] = {
@@ -24,7 +26,7 @@ KINDS: Final[dict[str, Kind]] = {
         "on {peer}: replctl connect {volume}",
     ),
     "LINK_PEER_STOPPED": Kind(
-        "The volume is stopped on the peer.", f"see how to start it, {_PEER_STATUS}"
+        "The volume is stopped on the peer.", f"see how to start it, {PEER_STATUS}"
     ),
     "LINK_PEER_DISK": Kind("The peer's disk has failed, is full or hangs.", ""),
     "LINK_VERSION": Kind(
@@ -70,7 +72,7 @@ KINDS: Final[dict[str, Kind]] = {
         "if {peer} has a renewed certificate, add its fingerprint to [peers.{peer}], " + _RELOAD,
     ),
     "LINK_TLS_REJECTED": Kind(
-        "The peer rejects this node's certificate.", f"see what it objects to, {_PEER_STATUS}"
+        "The peer rejects this node's certificate.", f"see what it objects to, {PEER_STATUS}"
     ),
     "LINK_STALLS": Kind(
         "Connections come about, but stall again and again.",
@@ -123,7 +125,34 @@ KINDS: Final[dict[str, Kind]] = {
         "ping -M do -s {ping_bytes} {host}",
         True,
     ),
-    "LINK_TLS_FAILED": Kind("The TLS handshake failed for another reason.", _PEER_STATUS),
-    "LINK_CLOSED": Kind("The peer closed the connection.", f"see why, {_PEER_STATUS}", True),
+    "LINK_TLS_FAILED": Kind("The TLS handshake failed for another reason.", PEER_STATUS),
+    "LINK_CLOSED": Kind("The peer closed the connection.", f"see why, {PEER_STATUS}", True),
     "LINK_RESTARTED": Kind("This node ended the connection, and connects again.", "", True),
+}
+
+_RENEW = (
+    "Run `replctl tls renew DIR`, copy the new files and run `replctl config reload`. For a CA, "
+    "begin with `replctl tls rotate DIR`. In a cluster of `replctl cluster init`, use "
+    "`replctl cluster renew` and `replctl cluster rotate`."
+)
+
+
+PROBLEMS = {code: kind.meaning for code, kind in KINDS.items()}
+
+REMEDIES = {
+    **{code: f"→ {kind.check or _FOLLOW}" for code, kind in KINDS.items()},
+    "CERTIFICATE_EXPIRING": _RENEW,
+    "CERTIFICATE_EXPIRED": f"Do not restart a node that is still connected. {_RENEW}",
+    "CERTIFICATE_UNUSABLE": (
+        "Copy the node's own certificate, its key and the CA's certificate again, and check the "
+        "clock. Then run `replctl config reload`."
+    ),
+    "TLS_AUTHORITY_EXPIRED": (
+        "Make a new CA with `replctl tls rotate DIR` or `replctl cluster rotate`, then renew all "
+        "certificates."
+    ),
+    "TLS_ROTATION_UNFINISHED": (
+        "Renew and install the certificates that the message names. Remove those of nodes and "
+        "clients that are gone from the directory."
+    ),
 }

@@ -1,7 +1,5 @@
 """Remedies: attached devices, filesystems, services and switching."""
 
-from repl.api.remedies import NOTHING
-
 REMEDIES = {
     "ATTACH_IMPOSSIBLE": "The message says what is missing. Run the command as root, on a machine "
     "with the nbd module or with FUSE and loop devices.",
@@ -64,8 +62,4 @@ REMEDIES = {
     "services start by themselves. Repeat a plain `replctl mount` or `replctl attach`.",
     "SWITCH_FAILED": "Run `replctl status VOL` on both nodes. Remove the cause and switch again. "
     "If no node is primary, promote one.",
-    "SERVICE_STARTED": NOTHING,
-    "SERVICE_STOPPED": NOTHING,
-    "SWITCH_STARTED": NOTHING,
-    "SWITCHED": NOTHING,
 }

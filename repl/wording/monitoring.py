@@ -1,7 +1,5 @@
 """The remedies for the codes of the hook, the log, the watchdog and the web page."""
 
-from repl.api.remedies import NOTHING
-
 REMEDIES = {
     "HOOK_FAILED": "Run the `[hook]` command by hand with `REPL_EVENT` and `REPL_TEXT` set, and "
     "correct it. If it is only slow, raise `[hook] timeout_s`. The run is not repeated.",
@@ -14,7 +12,6 @@ REMEDIES = {
     "program has it open, such as systemd with `RuntimeWatchdogSec=`, give `repld` another "
     "watchdog. If it cannot be stopped, load its driver with `nowayout=0`. The daemon tries again "
     "every 5 s.",
-    "WATCHDOG_CALLED_OFF": NOTHING,
     "WATCHDOG_STARVED": "Let the reset happen, because the peer may run the same services. Or end "
     "the service or mount that `replctl status` names. Removing `[watchdog]` and running "
     "`replctl config reload` also calls the reset off.",

@@ -1,7 +1,5 @@
 """Remedies: backings, metadata and the adoption of existing data."""
 
-from repl.api.remedies import NOTHING
-
 _OVERWRITE = "`replctl volume adopt VOL --discard`"
 _RESTART = "`replctl volume stop VOL && replctl volume start VOL`"
 
@@ -38,14 +36,12 @@ REMEDIES = {
     f"commands, and overwrite it with {_OVERWRITE}, but only while the peer has every write.",
     "DISK_FULL": "Free some space under the backing. The volume then continues by itself. "
     "`preallocate = true` reserves the space in advance.",
-    "DISK_HAS_ROOM": NOTHING,
     "SPACE_NOT_RESERVED": f"Free some space under the backing and run {_RESTART}, or remove "
     "`preallocate`.",
     "STORAGE_IN_RAM": "Unless this is a trial, move the backing and `state_dir` to a disk.",
     "CACHE_LOST": "Let the nodes connect. They compare the regions that were being written.",
     "ADOPT_NOT_NEEDED": "Use the volume as it is. To overwrite this replica from the peer, add "
     "`--discard`.",
-    "ADOPT_LAST_COPY": "Connect the peer, and wait for it with `replctl wait VOL --for in-sync`.",
     "ADOPT_SIZE": "Set `size` on both nodes to the number in the message, and run "
     "`replctl config reload`.",
     "ADOPT_STALE": "Keep the other node's backing instead: adopt it there. Then overwrite this "

@@ -1,6 +1,6 @@
 """Remedies: the daemon, its configuration, its workers and the command line."""
 
-from repl.api.remedies import NOTHING
+from repl.wording import NOTHING
 
 REMEDIES = {
     "UNEXPECTED": "Read the log with `journalctl --unit repld`. If it shows a traceback, that is "
@@ -17,7 +17,6 @@ REMEDIES = {
     "`journalctl --unit repld`.",
     "VOLUME_STOPPED": "Run `replctl volume start VOL`. Under Pacemaker, start its resource.",
     "VOLUME_NOT_OPENED": "`replctl status VOL` shows the cause and the next step.",
-    "VOLUME_BUSY": "Run the command again in a moment.",
     "TIMED_OUT": "The operation may still complete. Check `replctl status VOL` before you repeat "
     "it.",
     "NOT_CONFIRMED": "Run the command on a terminal and type the volume's name. In a script, add "
@@ -42,10 +41,4 @@ REMEDIES = {
     "`journalctl --unit repld`.",
     "CLIENT_REFUSED": "The text gives the reason. Connect the client to the primary, or correct "
     "its export name or certificate.",
-    "DAEMON_STARTED": NOTHING,
-    "DAEMON_STOPPED": NOTHING,
-    "ADDRESS_READY": NOTHING,
-    "VOLUME_STARTED": NOTHING,
-    "WORKER_STARTED": NOTHING,
-    "CLIENTS_CHANGED": NOTHING,
 }

@@ -1,7 +1,5 @@
 """The remedies for reloads, and for creating and removing volumes."""
 
-from repl.api.remedies import NOTHING
-
 REMEDIES = {
     "RELOAD_NEEDS_RESTART": "Undo the change of the named keys and run `replctl config reload`, or "
     "apply everything with `systemctl restart repld`.",
@@ -16,6 +14,4 @@ REMEDIES = {
     "the command for each.",
     "RELOAD_FAILED": "The daemon keeps its configuration. Correct what the text names, then run "
     "`replctl config reload`.",
-    "VOLUME_ADDED": NOTHING,
-    "VOLUME_REMOVED": NOTHING,
 }

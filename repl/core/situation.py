@@ -1,0 +1,299 @@
+"""The most important facts about a volume, and the steps that an operator takes next.
+
+A situation is a list of reasons. The status words it as `why` and `next`. This module only reads
+state.
+"""
+
+from __future__ import annotations
+
+from repl.core.failover.controller import ClaimWait, Failover
+from repl.core.handshake.decision import Action
+from repl.core.membership import identity, promotion, replacement
+from repl.core.membership.promotion import PromoteRequest, judge, last_resort, peer_dead
+from repl.core.model import fitness
+from repl.core.model.failover import PACEMAKER
+from repl.core.model.liveness import SLOW_PART, LinkAdvice, Outstanding
+from repl.core.model.states import Phase
+from repl.core.parts import Parts
+from repl.core.stalls import pause_reason, paused_on
+from repl.core.state.volume_state import Peer, VolumeState
+from repl.wording.reasons import Reason, reason
+
+#: Phases in which the peer counts as unreachable. HANDSHAKE is one of them, because the kernel of a
+#: hung node still accepts connections.
+_AWAY = (Phase.DOWN, Phase.HANDSHAKE)
+#: The ailments that the status of the services does not explain, the worst first.
+_OF_THE_WORKER = (
+    fitness.DISK_STUCK,
+    fitness.DISK_ERRORS,
+    fitness.DISK_FULL,
+    fitness.SUPERVISOR_SILENT,
+    fitness.DISK_SLOW,
+)
+#: The steps that are only a wait.
+_IDLE = ("nothing-to-do", "wait-for-resync")
+
+
+def situation(parts: Parts, cut_by: str, link: LinkAdvice) -> list[Reason]:
+    """Return the volume's situation; it is empty if all is well.
+
+    `cut_by` describes the operator who disconnected this node, or is empty.
+    """
+    volume, failover = parts.state, parts.failover
+    found = _of_this_node(parts, link) or _of_the_pair(parts, cut_by, link)
+    if failover is not None and failover.is_stranded:
+        found[:0] = _unblock_takeover(volume, failover)
+    if failover is not None and (outage := failover.outage_blocker()) is not None:
+        found.append(volume.reason("quoted", why=outage.why, next_step=outage.next_step))
+    return _with_link(volume, found, link)
+
+
+def is_refused(peer: Peer) -> bool:
+    """Return whether either node refuses the other before the handshake."""
+    return peer.phase in _AWAY and (bool(peer.refusal) or replacement.awaits_confirmation(peer))
+
+
+def is_in_split_brain(peer: Peer) -> bool:
+    """Return whether the last handshake found a split-brain that is still open on this node.
+
+    It is no longer open once this replica has agreed to be discarded. Only the next handshake shows
+    whether the peer has discarded its own changes.
+    """
+    decision = peer.decision
+    found = decision is not None and decision.action is Action.SPLIT_BRAIN
+    return found and not peer.volume.record.outdated
+
+
+def slowness(peer: Peer) -> Outstanding | None:
+    """Return the peer's worst outstanding request, if it has used `SLOW_PART` of its timeout."""
+    if peer.phase in _AWAY:
+        return None
+    outstanding = peer.live.worst(peer.volume.now, peer.volume.timeouts)
+    return outstanding if outstanding.part >= SLOW_PART else None
+
+
+def reported_claim_wait(parts: Parts) -> ClaimWait | None:
+    """Return the primary's wait for a grant, once it counts as a freeze."""
+    wait = parts.failover.wait if parts.failover is not None else None
+    return wait if wait is not None and wait.is_reported else None
+
+
+def _of_this_node(parts: Parts, link: LinkAdvice) -> list[Reason]:
+    """Return what keeps clients waiting or a disk from working, if anything does."""
+    volume = parts.state
+    if parts.failover is not None and (claim := reported_claim_wait(parts)) is not None:
+        return _awaiting_grant(volume.peers[claim.peer], parts.failover)
+    for name in volume.unconfirmed_peers:
+        peer = volume.peers[name]
+        is_newer = identity.has_newer_generation(peer)
+        return [
+            peer.reason("revalidating"),
+            peer.reason("peer-is-newer" if is_newer else "nothing-to-do"),
+        ]
+    if volume.failed:
+        return [promotion.failure(volume)]
+    if volume.full and not volume.is_primary:
+        return [reason("full-secondary", reason=volume.full)]
+    if volume.full:
+        full = reason("full-primary", reason=volume.full, pending=parts.writes.pending)
+        return [full] if volume.record.alone else [full, volume.reason("serve-on-peer")]
+    if (question := parts.permits.question) is not None:
+        peer = volume.peers[question.peer]
+        found = [peer.reason("awaits-permit", for_s=volume.now - parts.permits.since_s)]
+        if peer.connected:
+            found.append(peer.reason("connected-again", phase=peer.phase.value))
+        if peer.refusal and is_refused(peer):
+            found += [*identity.refusal(peer, _check(link)), reason("otherwise")]
+        return [*found, peer.reason("permit-or-peer")]
+    return _unfit(parts)
+
+
+def _awaiting_grant(peer: Peer, failover: Failover) -> list[Reason]:
+    arbiter, engine = failover.arbiter, failover.policy.engine
+    advice = arbiter.advice if arbiter.is_armed else peer.reason("bring-peer")
+    dead = peer_dead(peer.volume, peer.name)
+    return [
+        peer.reason("awaits-grant", engine=engine, advice=advice, peer_dead=dead),
+        *(peer.reason("told", cause=each.why, engine=engine) for each in arbiter.blockers()),
+    ]
+
+
+def _unblock_takeover(volume: VolumeState, failover: Failover) -> list[Reason]:
+    """Return the step that lets the takeover happen, which is safer than `--peer-dead`."""
+    arbiter = failover.arbiter
+    if not arbiter.is_armed or failover.wanted_claim() is None:
+        return []
+    steps = [blocker.next_step for blocker in arbiter.blockers()]
+    steps += [volume.reason("failover-paused").next_step] if arbiter.is_paused else []
+    return [reason("unblock-takeover", steps=steps)] if steps else []
+
+
+def _unfit(parts: Parts) -> list[Reason]:
+    """Return the worst ailment of either node, and how to move the volume if that would help."""
+    volume = parts.state
+    reports, withdrawal = volume.fitness_reports(), volume.withdrawal
+    found = [(node, ailment) for node, report in reports for ailment in report.ailments]
+    found = [(node, ailment) for node, ailment in found if ailment.code in _OF_THE_WORKER]
+    if withdrawal is not None:
+        why = [_ailing(found[0][1])] if found else [reason("was-unfit"), reason("nothing-to-do")]
+        if withdrawal.successor:
+            return [volume.reason("succeeded"), *why]
+        return [volume.reason("gave-up"), *why, volume.reason("promote-heir")]
+    if not found:
+        return []
+    node, ailment = min(found, key=lambda each: _OF_THE_WORKER.index(each[1].code))
+    primaries = [p.name for p in volume.peers.values() if p.peer_status.get("role") == "primary"]
+    is_primary = node in primaries or (node == volume.node and volume.is_primary)
+    has_heir = bool(volume.established_members() or parts.giving_way.heir_on_order())
+    is_alone_unfit = {each for each, _ in found} == {node} and has_heir
+    if is_primary and is_alone_unfit and ailment.code in fitness.DISK_UNFIT:
+        return [_ailing(ailment), volume.reason("serve-on-peer")]
+    return [_ailing(ailment)]
+
+
+def _ailing(ailment: fitness.Ailment) -> Reason:
+    return reason("quoted", code=ailment.code, why=ailment.why, next_step=ailment.next_step)
+
+
+def _of_the_pair(parts: Parts, cut_by: str, link: LinkAdvice) -> list[Reason]:
+    volume = parts.state
+    if not volume.is_primary and identity.removed_members(volume):
+        refusal = judge(volume, PromoteRequest()).verdict
+        if not refusal.ok:
+            return [refusal.cause]
+    for peer in volume.peers.values():
+        if replacement.awaits_confirmation(peer):
+            return [peer.reason("peer-replaced")]
+        if peer.refusal and (is_refused(peer) or peer.phase is Phase.REFUSED):
+            serve = _serve_here(volume) or _serve_instead(peer)
+            return [*identity.refusal(peer, _check(link)), *serve]
+        if (split := parts.sessions[peer.name].split) is not None:
+            return split.situation()
+        if found := _of_the_connection(peer):
+            return found
+    away = next((peer for peer in volume.peers.values() if peer.phase in _AWAY), None)
+    if volume.resume_pending:
+        return _resuming(volume, away, cut_by)
+    if away is not None:
+        return _away(away, cut_by, link)
+    return [volume.reason("no-data")] if volume.record.fresh and not volume.peers else []
+
+
+def _of_the_connection(peer: Peer) -> list[Reason]:
+    volume, decision = peer.volume, peer.decision
+    if peer.phase in (Phase.REFUSED, Phase.IDLE) and decision is not None:
+        return [decision.cause]
+    if (slow := slowness(peer)) is not None:
+        return [peer.reason("slow", what=slow.what, for_s=slow.for_s, limit_s=slow.limit_s)]
+    if where := paused_on(peer):
+        return [peer.reason("resync-paused", pause=pause_reason(peer), where=where)]
+    lacks = None if volume.is_primary or peer.is_member else promotion.join_refusal(volume)
+    if peer.phase is Phase.SOURCE and lacks is not None:
+        resort = last_resort(volume) or volume.reason("lose-data")
+        return [peer.reason("restore-peer-disk", cause=lacks.cause, resort=resort)]
+    if peer.phase in (Phase.SOURCE, Phase.TARGET) and decision is not None:
+        cause = _long_recovery(peer, decision.action) or decision.cause
+        return [cause, volume.reason("wait-for-resync"), *_serve_here(volume)]
+    return []
+
+
+def _long_recovery(peer: Peer, action: Action) -> Reason | None:
+    """Explain a crash-recovery resync that runs as a bitmap resync; return None for any other."""
+    if action is Action.SETTLE_TARGET and peer.volume.record.inconsistent:
+        return reason("long-recovery", target=peer.volume.node)
+    if action is Action.SETTLE_SOURCE and peer.source and peer.source.target_is_inconsistent:
+        return reason("long-recovery", target=peer.name)
+    return None
+
+
+def _resuming(volume: VolumeState, away: Peer | None, cut_by: str) -> list[Reason]:
+    if volume.is_sole_survivor and not volume.superseded:
+        return [volume.reason("resumes-alone"), reason("nothing-to-do")]
+    resumes = volume.reason("resumes")
+    if away is None:
+        return [resumes, reason("nothing-to-do")]
+    if cut_by:
+        return [resumes, away.reason("cut", by=cut_by)]
+    resort = last_resort(volume)
+    force = away.reason("give-up-peer", resort=resort) if resort else peer_dead(volume)
+    return [resumes, away.reason("may-be-promoted"), force]
+
+
+def _away(peer: Peer, cut_by: str, link: LinkAdvice) -> list[Reason]:
+    volume, check = peer.volume, _check(link)
+    if cut_by:
+        found = [peer.reason("cut", by=cut_by)]
+    elif link.may_be_down and peer.phase is Phase.HANDSHAKE:
+        found = [peer.reason("unanswered"), check or peer.reason("check-hang")]
+    else:
+        found = [peer.reason("away"), _reach(peer, link)]
+    if volume.record.fresh and volume.record.known_zeroes:
+        # Every new pair passes through this state; an adoption would be the wrong advice.
+        return [peer.reason("never-met"), *found]
+    if is_split := is_in_split_brain(peer):
+        found.append(peer.reason("was-split"))
+    if volume.is_primary:
+        is_degraded = volume.record.alone and volume.record.generation.permit
+        return [*found, peer.reason("degraded")] if is_degraded else found
+    if here := _serve_here(volume):
+        return found + here
+    resort = last_resort(volume)
+    if promotion.peer_dead_would_help(volume):
+        if not is_split:
+            return [*found, peer_dead(volume)]
+        # The peer has acknowledged writes that this replica lacks, so the operator cannot
+        # truthfully use `--peer-dead`.
+        resort = volume.reason("lose-data")
+    return [*found, peer.reason("give-up-peer", resort=resort)] if resort else found
+
+
+def _reach(peer: Peer, link: LinkAdvice) -> Reason:
+    """Return the step that brings the absent peer back."""
+    volume, check = peer.volume, _check(link) or reason("check-network")
+    is_managed = volume.arbiter_id == PACEMAKER and link.may_be_down
+    if volume.is_primary and volume.record.released:
+        start = peer.reason("start-resource" if is_managed else "start-daemon")
+        return peer.reason("start-grant-holder", start=start)
+    if not link.may_be_down:
+        return check
+    return peer.reason("check-resource" if is_managed else "start-peer", check=check)
+
+
+def _serve_here(volume: VolumeState) -> list[Reason]:
+    """Return the step that promotes this node, unless a plain promotion would be refused."""
+    if volume.is_primary or not judge(volume, PromoteRequest()).verdict.ok:
+        return []
+    if volume.arbiter_id == PACEMAKER:
+        return []  # Pacemaker promotes it, and would take a promotion by hand for a failure
+    is_unsure = volume.record.holds_release and volume.peers and not volume.had_contact
+    return [volume.reason("serve-here-unless" if is_unsure else "serve-here")]
+
+
+def _serve_instead(peer: Peer) -> list[Reason]:
+    """Return the step that promotes this node while the peer refuses it for its disk.
+
+    Such a peer cannot agree to a promotion, so the operator has to stop it and confirm that it is
+    down.
+    """
+    volume = peer.volume
+    if volume.is_primary or peer.refusal_code not in (fitness.DISK_FULL, fitness.DISK_STUCK):
+        return []
+    if volume.superseded or not promotion.peer_dead_would_help(volume):
+        return []
+    return [peer.reason("serve-instead", peer_dead=peer_dead(volume, peer.name))]
+
+
+def _check(link: LinkAdvice) -> Reason | None:
+    return reason("link-check", check=link.check) if link.check else None
+
+
+def _with_link(volume: VolumeState, found: list[Reason], link: LinkAdvice) -> list[Reason]:
+    """Add what the worker knows of the link, unless the situation has it already."""
+    names = {each.name for each in found}
+    if link.why and names.isdisjoint(("peer-refuses", "protocol-version")):
+        found = [*found, volume.reason("told", cause=link.why)]
+    if (check := _check(link)) is None or link.may_be_down or "link-check" in names:
+        return found
+    if not names or not names.isdisjoint(_IDLE):
+        return [check, *(each for each in found if each.name not in _IDLE)]
+    return [check, reason("otherwise"), *found]

@@ -1,0 +1,52 @@
+"""`replctl verify`."""
+
+from repl.wording import AGAIN, NOTHING, WAIT_IN_SYNC
+
+_VERIFY = "replctl verify {volume}"
+
+TEMPLATES = {
+    # Refusals.
+    "cannot-verify": "{peer} runs a release that cannot verify → upgrade {peer}, then: " + _VERIFY,
+    "not-in-sync": "{peer} is connected, but the replicas are not in sync → " + WAIT_IN_SYNC,
+    "findings-awaited": "{peer} has not answered yet → " + AGAIN,
+    "out-of-range": "the range does not lie within the {size_bytes} bytes of {volume} → " + _VERIFY,
+    "no-difference": f"no difference is known → {_VERIFY}",
+    "other-run": "another {kind} of {volume} is running "
+    f"→ wait for its end, or: {_VERIFY} --stop",
+    # Results.
+    "verified-lately": "the last verify ended {age_s} s ago",
+    "same-run": "a {kind} is running already",
+    "run-possible": "the {kind} can start",
+    "run-started": "the {kind} has started",
+    "run-stopped": "the {kind} of {volume} is stopped",
+    "no-run": "nothing was running",
+    "run-stalled": "no progress for over {for_s:g} s: a disk or the link is slow",
+    # Events.
+    "REPAIR_STARTED": "{by:operator} started a repair from the replica on {source}",
+    "VERIFY_STARTED": "{by:operator} started a verify of {bytes:size}",
+    "verify-resumed": "{by:operator} started a verify of {bytes:size}, from byte {offset}",
+    "VERIFY_STOPPED": "the {kind} was stopped at byte {offset}: {reason}",
+    "repaired": "the repair has copied {done_bytes:size}; {outcome}",
+    "verified": "the verify has compared {done_bytes:size}; {outcome}",
+    "differ": "the replicas differ in {bytes:size}",
+    "differ-from": "{outcome}, first at byte {offset}",
+    "compared-equal": "the full resync found 0 B that differed",
+    "compared": "the full resync found {bytes:size} that differed, first at byte {offset}, and "
+    "overwrote that on {target}",
+    "partly-compared": "{found}; {bytes:size} was copied or zeroed without a comparison",
+}
+
+REMEDIES = {
+    "VERIFY_RUNNING": TEMPLATES["other-run"],
+    "VERIFY_RANGE": "Give `--offset` and `--length` within the size that `replctl status` shows.",
+    "NOTHING_TO_REPAIR": "Run `replctl verify VOL` first. A repair copies only what it has found.",
+    "VERIFY_STOPPED": "Continue a verify with `replctl verify VOL --resume`. Repeat a repair.",
+    "REPLICAS_DIFFER": (
+        "List the ranges with `replctl verify VOL --show`. Find out which replica is right, from "
+        "the kernel's log and the data. Then `replctl verify VOL --repair --from NODE` "
+        "overwrites those ranges on the other node."
+    ),
+    "REPAIR_STARTED": NOTHING,
+    "REPAIR_FINISHED": "If the primary's blocks were overwritten, check the filesystem on it.",
+    "FULL_RESYNC_COMPARED": "If blocks differed that you cannot explain, check both disks.",
+}
