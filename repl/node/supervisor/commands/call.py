@@ -60,12 +60,14 @@ class Call:
         """Return False once a caller that the command needs has left, or `until_s` has passed."""
         return self.caller_fd is None or Caller(self.caller_fd, until_s).is_waiting()
 
-    def admit(self, command: Command) -> Callable[[], bool]:
-        """Raise Refused unless the daemon is up. Return a test of whether the caller waits."""
+    def wanted(self, command: Command) -> Callable[[], bool]:
+        """Return a test of whether the caller still waits, within the command's time."""
+        return partial(self.is_waiting, volume_now_s() + command.timeout_s)
+
+    def require_up(self, command: Command) -> None:
         if not self.is_up:
             what, why = f"{command.verb} was not run.", "the daemon is starting or stopping"
             raise Refused(what, why, "try again", code="SHUTTING_DOWN")
-        return partial(self.is_waiting, volume_now_s() + command.timeout_s)
 
 
 handles: Final = Handlers[Call]()

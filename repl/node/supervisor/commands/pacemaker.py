@@ -4,18 +4,35 @@ from __future__ import annotations
 
 from repl.api import commands
 from repl.api.commands import JsonObject
+from repl.api.declaration import Command
 from repl.node.supervisor.commands.call import Call, handles
 from repl.node.supervisor.pacemaker.link import PacemakerLink
-from repl.node.supervisor.pacemaker.resource import AgentAction
+from repl.node.supervisor.pacemaker.resource import Resource
 from repl.vocabulary.errors import Refused
 
 
 @handles(commands.PacemakerStart)
+async def start(call: Call, command: commands.PacemakerStart) -> JsonObject:
+    return await _resource(call, command).start(command, call.wanted(command))
+
+
 @handles(commands.PacemakerStop)
+async def stop(call: Call, command: commands.PacemakerStop) -> JsonObject:
+    return await _resource(call, command).stop()
+
+
 @handles(commands.PacemakerMonitor)
+async def monitor(call: Call, command: commands.PacemakerMonitor) -> JsonObject:
+    return await _resource(call, command).monitor(command)
+
+
 @handles(commands.PacemakerNotify)
-async def act(call: Call, command: AgentAction) -> JsonObject:
-    is_wanted = call.admit(command)
+async def notify(call: Call, command: commands.PacemakerNotify) -> JsonObject:
+    return await _resource(call, command).notify(command, call.wanted(command))
+
+
+def _resource(call: Call, command: Command) -> Resource:
+    call.require_up(command)
     if not isinstance(call.volumes.arbiter, PacemakerLink):
         raise Refused(
             f"Pacemaker cannot manage {call.name} on {call.config.node.name}.",
@@ -23,4 +40,4 @@ async def act(call: Call, command: AgentAction) -> JsonObject:
             'set engine = "pacemaker", and restart repld',
             code="WRONG_ENGINE",
         )
-    return await call.volumes.arbiter.resources[call.name].act(command, is_wanted)
+    return call.volumes.arbiter.resources[call.name]

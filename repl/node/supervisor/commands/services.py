@@ -22,13 +22,14 @@ from repl.vocabulary.errors import Refused
 
 @handles(Start)
 async def start(call: Call, command: Start) -> JsonObject:
-    await call.lifecycle.start(command.operator, command.timeout_s, call.admit(command))
+    call.require_up(command)
+    await call.lifecycle.start(command.operator, command.timeout_s, call.wanted(command))
     return {"volume": await call.status_of(call.name)}
 
 
 @handles(Stop)
 async def stop(call: Call, command: Stop) -> JsonObject:
-    call.admit(command)
+    call.require_up(command)
     async with _naming_device(call, command):
         warnings = await call.lifecycle.stop(command.operator, drop_clients=command.drop_clients)
     return {"volume": await call.status_of(call.name), "warnings": warnings}

@@ -13,7 +13,6 @@ from repl.api.commands import (
     PacemakerMonitor,
     PacemakerNotify,
     PacemakerStart,
-    PacemakerStop,
     Promote,
     caller_gone,
 )
@@ -39,8 +38,6 @@ CIB_READS_MAX: Final = 20
 CIB_PAUSE_S: Final = 0.1
 _RESOURCE_NAME: Final = re.compile(r"\w[\w.-]{0,200}")
 
-AgentAction = PacemakerStart | PacemakerStop | PacemakerMonitor | PacemakerNotify
-
 
 def move_advice(node: str) -> str:
     """Return the commands with which Pacemaker makes `node` the primary."""
@@ -48,6 +45,12 @@ def move_advice(node: str) -> str:
         f"crm_resource --resource CLONE --move --promoted --node {node}   "
         "(afterwards:  crm_resource --resource CLONE --clear)"
     )
+
+
+def _check_name(verb: str, resource: str) -> None:
+    if not _RESOURCE_NAME.fullmatch(resource):
+        why = f"{resource!r} is not the name of a resource"
+        raise UsageError(f"{verb}: the request cannot be used", why, "crm_mon -1r")
 
 
 def _gives_way(volume: VolumeStatus) -> bool:
@@ -101,30 +104,38 @@ class Resource:
         if self._score is not None:
             await self._score.close()
 
-    async def act(self, action: AgentAction, is_wanted: Callable[[], bool]) -> Message:
-        """Run an action of the agent, and return the resource's state. Raises ReplError."""
-        if isinstance(action, PacemakerStop):
-            await self._lifecycle.stop(BY, drop_clients=True)
-            return self._state()
-        resource = action.resource
-        if not _RESOURCE_NAME.fullmatch(resource):
-            why = f"{resource!r} is not the name of a resource"
-            raise UsageError(f"{action.verb}: the request cannot be used", why, "crm_mon -1r")
-        if isinstance(action, PacemakerNotify):
-            if self.peer in action.stopped_on.split():
-                await self._on_peer_stop(resource, is_wanted)
-            return self._state()
-        if isinstance(action, PacemakerStart) or self._worker.why_stopped is None:
+    # The agent's actions. Each returns the resource's state, or raises ReplError.
+
+    async def start(self, action: PacemakerStart, is_wanted: Callable[[], bool]) -> Message:
+        _check_name(action.verb, action.resource)
+        self._check_node(action.node)
+        score = self._score_of(action.resource)
+        await self._lifecycle.start(BY, action.timeout_s, is_wanted)
+        return await self._report(score, is_probe=False)
+
+    async def stop(self) -> Message:
+        await self._lifecycle.stop(BY, drop_clients=True)
+        return self._state()
+
+    async def monitor(self, action: PacemakerMonitor) -> Message:
+        _check_name(action.verb, action.resource)
+        if self._worker.why_stopped is None:
             self._check_node(action.node)
-        score = self._score_of(resource)
-        if isinstance(action, PacemakerStart):
-            await self._lifecycle.start(BY, action.timeout_s, is_wanted)
+        return await self._report(self._score_of(action.resource), is_probe=action.probe)
+
+    async def notify(self, action: PacemakerNotify, is_wanted: Callable[[], bool]) -> Message:
+        _check_name(action.verb, action.resource)
+        if self.peer in action.stopped_on.split():
+            await self._on_peer_stop(action.resource, is_wanted)
+        return self._state()
+
+    async def _report(self, score: Score, *, is_probe: bool) -> Message:
         self._promote_if_unable_to_resume()
         if _gives_way(self._worker.last_volume()):
             self._has_given_way = True
             self._on_status()
         score.repair()
-        if (isinstance(action, PacemakerMonitor) and action.probe) or self._has_given_way:
+        if is_probe or self._has_given_way:
             await score.wait_written(SCORE_WAIT_S)
         return self._state()
 

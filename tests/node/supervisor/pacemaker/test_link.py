@@ -99,7 +99,8 @@ class Cluster:
     async def act(self, action, is_wanted=True, **args):
         args = {"resource": "r0", "node": "alpha", **args}
         command = COMMANDS[f"pacemaker-{action}"](**args)
-        result = await self.resources["r0"].act(command, lambda: is_wanted)
+        given = {"stop": (), "monitor": (command,)}.get(action, (command, lambda: is_wanted))
+        result = await getattr(self.resources["r0"], action)(*given)
         await settle()
         return result["state"]
 
