@@ -22,6 +22,7 @@ GRANTED = {
     "verify-show": {},
     "switch": {"to": "alpha"},
     "config reload": {},
+    "grow": {"size_bytes": 65 << 20},
     "disconnect": {},
     "connect": {},
     "demote": {"drop_clients": True},

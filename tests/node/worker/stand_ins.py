@@ -18,6 +18,7 @@ def served_by(engine: Any) -> Any:
         client_names=list,
         cut_by="",
         demotions=0,
+        jobs={},
         emit=lambda *_event, **_fields: None,
         status=dict,
     )

@@ -204,3 +204,22 @@ def test_a_reachable_primary_is_not_discarded_for_another_replica() -> None:
     beta.pair.cut()
     beta.pair.run()
     assert carried_out("promote", engine, lose_data=True)["reason"] == "promoted"
+
+
+def test_a_long_action_is_given_once_and_its_verdict_is_fetched_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(call, "FOLLOW_S", 0.01)
+    engine, answers = EngineWithAnswers(), []
+    engine.command = lambda _action, answer: answers.append(answer)
+
+    async def follow() -> Verdict | None:
+        return await call.Call(engine.served, lambda: True).follow("key", actions.StopGrow())
+
+    async def repeated() -> None:
+        assert [await follow(), await follow(), len(answers)] == [None, None, 1]
+        answers[0](granted("done"))
+        assert await follow() == granted("done")
+        assert [await follow(), len(answers)] == [None, 2]
+
+    asyncio.run(repeated())

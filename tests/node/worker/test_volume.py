@@ -12,12 +12,13 @@ from typing import Any
 
 import pytest
 
-from repl.api.commands import Adopt
+from repl.api.commands import Adopt, Status
 from repl.api.schema import PeerStatus, VolumeStatus, conform
 from repl.node.worker import commands
 from repl.node.worker.volume import ServedVolume
 from repl.node.worker_settings import WorkerSettings
 from repl.store.metadata.commit import Loaded, Metadata, MetadataFile
+from repl.vocabulary.errors import ReplError
 from repl.vocabulary.events import Note
 
 SIZE_BYTES = 1 << 20
@@ -156,3 +157,19 @@ def test_the_reported_status_is_that_of_the_schema(tmp_path):
         assert conform(VolumeStatus, status) == status
         assert status.keys() >= VolumeStatus.__required_keys__
         assert status["peers"][0].keys() >= PeerStatus.__required_keys__
+
+
+def test_a_volume_that_is_not_open_answers_commands_with_its_problem(tmp_path: Path) -> None:
+    (tmp_path / "r0.img").write_bytes(bytes(SIZE_BYTES))
+    given = {"peer": "beta", "source": "beta", "text": "hello"}
+
+    async def ask_all() -> None:
+        volume = served(tmp_path)
+        volume.open()
+        for command in commands.handles.table.keys() - {Adopt, Status}:
+            with pytest.raises(ReplError) as caught:
+                await commands.run(volume, command(**given))
+            assert caught.value.code == "BACKING_UNKNOWN", command.verb
+        assert (await commands.run(volume, Status()))["problem"]["code"] == "BACKING_UNKNOWN"
+
+    asyncio.run(ask_all())
