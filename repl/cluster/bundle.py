@@ -46,7 +46,7 @@ def _texts(bundle: Bundle) -> dict[str, str]:
     texts = {}
     if bundle.is_for_node:
         table = configuration.merged(configuration.initial(), cluster, machine)
-        texts[files.CONFIGURATION] = configuration.main_text(table)
+        texts[files.CONFIGURATION] = configuration.main_file(table).decode()
         for volume in cluster.volumes:
             text = configuration.fragment_text(volume, cluster.peer_of(machine))
             texts[configuration.fragment_name(volume)] = text

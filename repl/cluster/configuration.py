@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import os
-from typing import Any
 
 from repl.cluster import files
 from repl.cluster.description import REPLICATION_PORT, Cluster, Machine, Volume
-from repl.cluster.toml_text import to_toml
 from repl.config.addresses import Address, parse_address
-
-Table = dict[str, Any]
+from repl.config.editing import Table, edited, to_toml
 
 _HEADER = """\
 # `replctl cluster join` sets the node's name and address, its peer, [tls] and [failover].
@@ -69,8 +67,13 @@ def initial(prefix: str = "") -> Table:
     }
 
 
-def main_text(table: Table) -> str:
-    return _HEADER + to_toml(table)
+def main_file(table: Table, present: bytes | None = None) -> bytes:
+    """Return the main file with these keys. It keeps the comments and layout of the present one."""
+    if present is not None:
+        # A form that cannot be edited is replaced. The join keeps a copy of it.
+        with contextlib.suppress(ValueError):
+            return edited(present, table)
+    return (_HEADER + to_toml(table)).encode()
 
 
 def fragment_name(volume: Volume) -> str:

@@ -153,14 +153,16 @@ def _plan_configuration(plan: Plan) -> bool:
     cluster, node = plan.bundle.cluster, plan.bundle.machine
     peer, path = cluster.peer_of(node), plan.root / files.CONFIGURATION
     if path.exists():
-        everything, existing = read_files(str(path)).values, parse(path.read_bytes())
+        everything, present = read_files(str(path)).values, path.read_bytes()
+        existing = parse(present)
         _check_same_pair(path, everything, node.name, peer.name)
     else:
         everything = existing = configuration.initial(plan.prefix)
-    texts = {}
+        present = None
+    contents = {}
     if configuration.merged(everything, cluster, node) != everything:
         table = configuration.merged(existing, cluster, node)
-        texts[files.CONFIGURATION] = configuration.main_text(table)
+        contents[files.CONFIGURATION] = configuration.main_file(table, present)
     plan.folders += [files.FRAGMENTS, files.BACKINGS]
     if plan.prefix:
         plan.folders += ["run/repl", "var/lib/repl"]
@@ -168,9 +170,9 @@ def _plan_configuration(plan: Plan) -> bool:
     for volume in cluster.volumes if plan.installed is None else ():
         name = configuration.fragment_name(volume)
         if volume.name not in everything.get("volumes", {}) and not (plan.root / name).exists():
-            texts[name] = configuration.fragment_text(volume, peer, plan.prefix)
+            contents[name] = configuration.fragment_text(volume, peer, plan.prefix).encode()
             plan.folders += [volume.mount.lstrip("/")] if volume.mount else []
-    return plan.want({name: text.encode() for name, text in texts.items()})
+    return plan.want(contents)
 
 
 def _check_same_pair(path: Path, values: configuration.Table, node: str, peer: str) -> None:

@@ -1,46 +1,122 @@
-"""Taking a volume out of a configuration file, while every other line stays as it is."""
+"""Writing a configuration file, and changing one so that its comments and layout stay.
+
+Each function imports tomlkit itself, because only a few commands need it.
+"""
 
 from __future__ import annotations
 
-import re
-from typing import Any
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
 
-from repl.config.text import parse
+from repl.config.files import KeyPath
+from repl.config.text import decode, encode_like, parse
 
-_HEADER = re.compile(rb"(\xef\xbb\xbf)?\s*\[")
+if TYPE_CHECKING:
+    from tomlkit.container import Container
+    from tomlkit.items import Item
+
+Table = dict[str, Any]
 
 
-def without_volume(data: bytes, name: str) -> bytes:
-    """Return a file's content without the tables of that volume.
+def to_toml(table: Table) -> str:
+    """Return the text of a new file."""
+    import tomlkit
 
-    Raises ValueError if the volume is written in another form than `[volumes.NAME]`.
+    return tomlkit.dumps(table)
+
+
+def edited(data: bytes, wanted: Table) -> bytes:
+    """Return a file's content with the keys changed that differ from `wanted`.
+
+    Raises ValueError if the file is not TOML, or if the result would not be read as `wanted`.
     """
-    expected = _normalised(parse(data), name)
-    own = re.compile(rb"\s*volumes\s*\.\s*([\"']?)%b\1\s*[].]" % re.escape(name.encode()))
-    kept: list[bytes] = []
-    #: The comments and blank lines since the volume's last key. They may be about the next table.
-    trailing: list[bytes] = []
-    is_inside = False
-    for line in data.splitlines(keepends=True):
-        if header := _HEADER.match(line):
-            kept += trailing if is_inside else []
-            is_inside = bool(own.match(line, header.end()))
-        if not is_inside:
-            kept.append(line)
-        elif line.strip()[:1] in (b"", b"#"):
-            trailing.append(line)
-        else:
-            trailing = []
-    result = b"".join(kept + (trailing if is_inside else []))
+    import tomlkit
+
+    text = decode(data)
     try:
-        is_right = _normalised(parse(result), None) == expected
-    except ValueError:
-        is_right = False
-    if not is_right:
-        raise ValueError(f"it does not have {name} as a plain [volumes.{name}] table in UTF-8")
-    return result
+        for path, value in _changes(parse(data), wanted, ()):
+            # A document is used for one change only, because `_remove` bypasses its indexes.
+            document = tomlkit.parse(text if text.endswith("\n") or not text else text + "\n")
+            if value is None:
+                _remove(document, path)
+            else:
+                _assign(document, path, value)
+            text = document.as_string()
+        result = encode_like(data, text)
+        if _without_empty_tables(parse(result)) == _without_empty_tables(wanted):
+            return result
+    except (ValueError, tomlkit.exceptions.TOMLKitError):
+        pass
+    raise ValueError("it is written in a form that cannot be changed safely")
 
 
-def _normalised(table: dict[str, Any], dropped: str | None) -> dict[str, Any]:
-    volumes = {key: value for key, value in table.get("volumes", {}).items() if key != dropped}
-    return table | {"volumes": volumes}
+def _changes(old: Table, new: Table, path: KeyPath) -> Iterator[tuple[KeyPath, Any]]:
+    """Yield each key that differs, with its new value or None. Removals come last."""
+    for key, value in new.items():
+        if isinstance(value, dict) and isinstance(old.get(key), dict):
+            yield from _changes(old[key], value, (*path, key))
+        elif old.get(key) != value:
+            yield (*path, key), value
+    yield from (((*path, key), None) for key in old if key not in new)
+
+
+def _assign(document: Container, path: KeyPath, value: Any) -> None:
+    from tomlkit.items import Whitespace
+
+    # tomlkit adds a key behind a table's last comment, but before its last blank lines.
+    for part in _parts(document, path[:-1]) if path[:-1] else ():
+        if tail := _take_tail(part):
+            part.body.append((None, Whitespace(tail)))
+    table: Any = document
+    for key in path[:-1]:
+        table = table[key]
+    table[path[-1]] = value
+
+
+def _remove(document: Container, path: KeyPath) -> None:
+    from tomlkit.items import Whitespace
+
+    for part in _parts(document, path[:-1]):
+        tails = {index: _take_tail(item.value) for index, item in _entries(part, path[-1])}
+        if tails:
+            part.remove(path[-1])
+        for index, tail in tails.items():
+            if tail:
+                part.body[index] = (None, Whitespace(tail))
+
+
+def _parts(document: Container, path: KeyPath) -> list[Container]:
+    """Return the places that define a table. Headers and dotted keys can spread it over several."""
+    parts = [document]
+    for key in path:
+        parts = [item.value for part in parts for _, item in _entries(part, key)]
+    return parts
+
+
+def _entries(part: Container, name: str) -> list[tuple[int, Item]]:
+    return [(index, item) for index, (key, item) in enumerate(part.body) if key and key.key == name]
+
+
+def _take_tail(value: object) -> str:
+    """Remove and return the comments and blank lines at a table's end.
+
+    tomlkit counts them to that table, but they are usually about the next one.
+    """
+    from tomlkit.container import Container
+    from tomlkit.items import Table
+
+    if not isinstance(value, Container):
+        return ""
+    body, tail = value.body, ""
+    # The spaces and commas of an inline table hold no line end.
+    while body and body[-1][0] is None and "\n" in body[-1][1].as_string():
+        tail = body.pop()[1].as_string() + tail
+    if body and isinstance(body[-1][1], Table):
+        return _take_tail(body[-1][1].value) + tail
+    return tail
+
+
+def _without_empty_tables(table: Table) -> Table:
+    """Return the table as it is compared: one that no header names vanishes with its last key."""
+    found = {k: _without_empty_tables(v) if isinstance(v, dict) else v for k, v in table.items()}
+    return {key: value for key, value in found.items() if value != {}}

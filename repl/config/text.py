@@ -8,7 +8,6 @@ message shows the line, and names the cause if it is a common one.
 
 from __future__ import annotations
 
-import codecs
 import json
 import re
 import tomllib
@@ -18,12 +17,8 @@ from typing import Any
 from repl.vocabulary.sanitize import escaped
 
 #: UTF-32 comes first, because its little-endian mark begins with that of UTF-16.
-_MARKS = (
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
+_WIDE_ENCODINGS = ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be")
+_MARK = "\ufeff"
 _UNDECODED = re.compile("[\udc80-\udcff]")
 _KEY = r"\s*[\w.\"'-]+\s*"
 #: What a line that is not TOML looks like, and the cause. The first match counts.
@@ -48,15 +43,35 @@ def decode(data: bytes) -> str:
 
     Raises ValueError with a message for the user.
     """
-    encoding = next((name for mark, name in _MARKS if data.startswith(mark)), "utf-8")
-    if encoding == "utf-8" and len(data) > 1 and data[:2].count(0) == 1:
-        encoding = "utf-16-le" if data[0] else "utf-16-be"
-    try:
-        text = data.decode(encoding, "surrogateescape" if encoding == "utf-8" else "strict")
-    except UnicodeDecodeError as failure:
-        raise ValueError(f"it begins as {encoding.upper()}, but is cut off or damaged") from failure
     # DOS ends a file with Ctrl-Z.
-    return re.sub(r"\r\n?", "\n", text.lstrip("\ufeff").removesuffix("\x1a"))
+    return re.sub(r"\r\n?", "\n", _characters(data).lstrip(_MARK).removesuffix("\x1a"))
+
+
+def encode_like(data: bytes, text: str) -> bytes:
+    """Reverse `decode`: return `text` with the encoding, mark and first line end of `data`."""
+    characters, encoding = _characters(data), _encoding(data)
+    if line_end := re.search(r"\r\n?|\n", characters):
+        text = text.replace("\n", line_end[0])
+    mark = _MARK if characters.startswith(_MARK) else ""
+    return (mark + text).encode(encoding, "surrogateescape")
+
+
+def _encoding(data: bytes) -> str:
+    for encoding in _WIDE_ENCODINGS:
+        if data.startswith(_MARK.encode(encoding)):
+            return encoding
+    if len(data) > 1 and data[:2].count(0) == 1:
+        return "utf-16-le" if data[0] else "utf-16-be"
+    return "utf-8"
+
+
+def _characters(data: bytes) -> str:
+    encoding = _encoding(data)
+    try:
+        return data.decode(encoding, "surrogateescape" if encoding == "utf-8" else "strict")
+    except UnicodeDecodeError as failure:
+        name = encoding[: len("utf-16")].upper()
+        raise ValueError(f"it begins as {name}, but is cut off or damaged") from failure
 
 
 def parse(data: bytes) -> dict[str, Any]:

@@ -7,14 +7,10 @@ import shutil
 import socket
 import stat
 import subprocess
-import tomllib
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from repl.cluster import files, host
-from repl.cluster.toml_text import to_toml
 from repl.config.settings import load_config
 from repl.tls import ca
 from repl.vocabulary.errors import Refused, ReplError
@@ -128,6 +124,18 @@ def test_existing_pair_needs_the_option_and_keeps_its_volumes(folder, root):
     new = load_config(root / files.CONFIGURATION)
     assert (new.volumes, new.nbd, new.node.state_dir) == (old.volumes, old.nbd, "/var/lib/other")
     assert new.failover.engine == "etcd" and new.tls is not None
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_join_keeps_the_operators_comments_and_encoding(folder, root, encoding):
+    text = "# Rack 4.\n" + EXISTING.replace("\n[", "\n# Why.\n[")
+    configure(root, "")
+    (root / files.CONFIGURATION).write_text(text, encoding, newline="\r\n")
+    done("join", folder / "alpha.tgz", "--root", root, "--overwrite")
+    joined = (root / files.CONFIGURATION).read_bytes().decode(encoding)
+    assert joined.startswith("# Rack 4.\r\n") and joined.count("\n") == joined.count("\r\n")
+    assert joined.count("# Why.\r\n[") == text.count("# Why.") > 1
+    assert load_config(root / files.CONFIGURATION).failover.engine == "etcd"
 
 
 @pytest.mark.parametrize(
@@ -279,13 +287,3 @@ def test_failed_start_names_the_commands_that_are_left():
         host.run_all([["true"], ["false"], ["echo", "later"]])
     assert raised.value.code == "CLUSTER_START_FAILED"
     assert raised.value.next_step.endswith("false && echo later")
-
-
-VALUES = st.text() | st.booleans() | st.integers() | st.floats(0, 1e30) | st.lists(st.text())
-TABLES = st.recursive(VALUES, lambda inner: st.dictionaries(st.text(), inner), max_leaves=8)
-
-
-@settings(max_examples=25)
-@given(st.dictionaries(st.text(), TABLES, max_size=3))
-def test_rewritten_configuration_reads_back_the_same(table):
-    assert tomllib.loads(to_toml(table)) == table

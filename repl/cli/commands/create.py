@@ -13,7 +13,7 @@ import click
 from repl.cli import config_edits, names, sizes
 from repl.cli.directory import Directory
 from repl.cli.output import Session, pass_session
-from repl.cluster.toml_text import to_toml
+from repl.config.editing import to_toml
 from repl.config.files import read_files
 from repl.config.settings import Config, load_config
 from repl.vocabulary import errors, units

@@ -12,7 +12,7 @@ from repl.api.usage import local_use
 from repl.cli import config_edits, names
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
-from repl.config.editing import without_volume
+from repl.config.editing import edited
 from repl.config.files import files_of
 from repl.config.text import parse
 from repl.vocabulary.errors import Refused
@@ -75,8 +75,9 @@ def _edits(main: Path, name: str) -> config_edits.Edits:
             table = parse(data)
             if name not in table.get("volumes", {}):
                 continue
-            is_alone = path != main and table == {"volumes": {name: table["volumes"][name]}}
-            edits[path] = None if is_alone else without_volume(data, name)
+            del table["volumes"][name]
+            is_empty = path != main and table == {"volumes": {}}
+            edits[path] = None if is_empty else edited(data, table)
         except ValueError as problem:
             raise Refused(
                 f"Cannot remove {name} from {path}.",
