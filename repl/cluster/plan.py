@@ -10,6 +10,7 @@ from pathlib import Path
 from repl.cluster import configuration, description, files, host, voter
 from repl.cluster.bundle import Bundle
 from repl.cluster.description import Cluster
+from repl.config.editing import Table
 from repl.config.files import read_files
 from repl.config.settings import load_config
 from repl.config.text import parse
@@ -175,7 +176,7 @@ def _plan_configuration(plan: Plan) -> bool:
     return plan.want(contents)
 
 
-def _check_same_pair(path: Path, values: configuration.Table, node: str, peer: str) -> None:
+def _check_same_pair(path: Path, values: Table, node: str, peer: str) -> None:
     """Refuse to rename a node or its peer, because the volumes refer to those names."""
     for key in ("node", "peers", "volumes", "failover"):
         if not isinstance(values.get(key, {}), dict):

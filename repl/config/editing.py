@@ -102,8 +102,8 @@ def _take_tail(value: object) -> str:
 
     tomlkit counts them to that table, but they are usually about the next one.
     """
+    from tomlkit import items
     from tomlkit.container import Container
-    from tomlkit.items import Table
 
     if not isinstance(value, Container):
         return ""
@@ -111,7 +111,7 @@ def _take_tail(value: object) -> str:
     # The spaces and commas of an inline table hold no line end.
     while body and body[-1][0] is None and "\n" in body[-1][1].as_string():
         tail = body.pop()[1].as_string() + tail
-    if body and isinstance(body[-1][1], Table):
+    if body and isinstance(body[-1][1], items.Table):
         return _take_tail(body[-1][1].value) + tail
     return tail
 
