@@ -26,12 +26,12 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
-from nbdserver.disk.queue import IN_PLACE_BYTES_MIN, Buffer, DiskQueue, Io, Withdrawn, WriteMerger
+from nbdserver.disk.queue import IN_PLACE_BYTES_MIN, DiskQueue, Io, Withdrawn, WriteMerger
 from nbdserver.disk.ring import Ring
 from nbdserver.disk.threads import IoThreads
 from nbdserver.files.allocation import EXTENTS_MAX, zeroes_in
 from nbdserver.files.blocking_io import OpenFile
-from nbdserver.linux.transfers import TransferFailed
+from nbdserver.linux.transfers import Buffer, TransferFailed
 from nbdserver.linux.zeroing import ZeroMode
 from nbdserver.logs import log
 from nbdserver.net.sendfile import FILE_DATA_BYTES_MIN, FileData

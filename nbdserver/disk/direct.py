@@ -18,7 +18,7 @@ import threading
 from collections.abc import Sequence
 from typing import Final
 
-Buffer = bytes | bytearray | memoryview
+from nbdserver.linux.transfers import Buffer
 
 #: The sector size of a file whose file system does not tell, and the largest that is supported.
 SECTOR_BYTES_MAX: Final = 4096

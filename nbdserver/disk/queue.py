@@ -27,8 +27,7 @@ from nbdserver.disk.order import Claim, Order
 from nbdserver.disk.ring import DEPTH, READ, SYNC, WRITE, WRITE_VECTOR, Ring, address_of
 from nbdserver.disk.staging import SLOT_BYTES_MAX, Slot, Staging
 from nbdserver.disk.threads import IoThreads
-
-Buffer = bytes | bytearray | memoryview
+from nbdserver.linux.transfers import Buffer
 
 #: The limits for adjacent writes that are queued as one.
 RUN_BYTES_MAX: Final = SLOT_BYTES_MAX

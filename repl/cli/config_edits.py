@@ -10,7 +10,6 @@ import contextlib
 import fcntl
 import os
 import stat
-import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, cast
@@ -18,6 +17,7 @@ from typing import Any, cast
 from repl.api.client import Client
 from repl.api.commands import Reload
 from repl.api.schema import ReloadResult
+from repl.system.files import opened_folder, replace_file
 from repl.vocabulary.errors import (
     DaemonUnreachable,
     PermissionRefused,
@@ -62,7 +62,7 @@ def editing(client: Client, volume: str, *, removing: bool = False) -> Iterator[
         raise _daemon_too_old()
     file = Path(status["config"]["file"])
     try:
-        with _opened(file.parent) as folder:
+        with opened_folder(file.parent) as folder:
             fcntl.flock(folder, fcntl.LOCK_EX)
             plan = ask_for_reload(client, dry_run=True, remove=volume if removing else "")
             # An operator may have deleted the volume's table already.
@@ -110,10 +110,10 @@ def _write_all(edits: Edits, main: Path) -> None:
             continue
         if data is None:
             path.unlink()
+            with opened_folder(path.resolve().parent) as folder:
+                os.fsync(folder)
         else:
             _replace(path.resolve(), data, main)
-        with _opened(path.resolve().parent) as folder:
-            os.fsync(folder)
 
 
 def _replace(path: Path, data: bytes, main: Path) -> None:
@@ -122,25 +122,4 @@ def _replace(path: Path, data: bytes, main: Path) -> None:
     if not path.parent.exists():
         path.parent.mkdir()
         path.parent.chmod(0o755)
-    fd, temporary = tempfile.mkstemp(dir=path.parent, prefix=".")
-    try:
-        with open(fd, "wb") as stream:
-            stream.write(data)
-            stream.flush()
-            with contextlib.suppress(PermissionError):
-                os.fchown(fd, like.st_uid, like.st_gid)
-            os.fchmod(fd, stat.S_IMODE(like.st_mode))
-            os.fsync(fd)
-        os.replace(temporary, path)
-    except BaseException:
-        os.unlink(temporary)
-        raise
-
-
-@contextlib.contextmanager
-def _opened(folder: Path) -> Iterator[int]:
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        yield fd
-    finally:
-        os.close(fd)
+    replace_file(path, data, stat.S_IMODE(like.st_mode), (like.st_uid, like.st_gid))

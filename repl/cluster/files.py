@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import os
 import shlex
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from repl.system.files import opened_folder, replace_file
 from repl.vocabulary.errors import PermissionRefused, Refused, ReplError
 
 SETTINGS = "etc/repl"
@@ -56,34 +55,13 @@ def read_if_present(path: Path) -> bytes | None:
 def write(path: Path, data: bytes, mode: int | None = None) -> None:
     """Replace a file atomically and durably. Its name decides its mode, unless one is given."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=".")
-    try:
-        with open(descriptor, "wb") as stream:
-            stream.write(data)
-            stream.flush()
-            os.fchmod(descriptor, mode_of(str(path)) if mode is None else mode)
-            os.fsync(descriptor)
-        os.replace(temporary, path)
-    except BaseException:
-        os.unlink(temporary)
-        raise
-    with _opened(path.parent) as folder:
-        os.fsync(folder)
-
-
-@contextlib.contextmanager
-def _opened(folder: Path) -> Iterator[int]:
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        yield descriptor
-    finally:
-        os.close(descriptor)
+    replace_file(path, data, mode_of(str(path)) if mode is None else mode)
 
 
 @contextlib.contextmanager
 def locked(folder: Path) -> Iterator[None]:
     """Keep other cluster commands out of `folder`."""
-    with _opened(folder) as descriptor:
+    with opened_folder(folder) as descriptor:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:

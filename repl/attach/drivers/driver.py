@@ -7,18 +7,21 @@ device is in use, and never waits for the daemon.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
 from repl.attach.host.processes import ProcessId
-from repl.vocabulary.errors import Refused
+from repl.vocabulary.errors import Refused, ReplError
 
 #: The names of all drivers, best first.
 NAMES = ("kernel-nbd", "fuse", "nbdfuse")
 #: An attachment's connections to the daemon: the monitor's, and with kernel nbd the kernel's own.
 CLIENTS = {"kernel-nbd": 2, "fuse": 1, "nbdfuse": 1}
+DETACH_TIMEOUT_S = 15.0
+POLL_PAUSE_S = 0.02
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +81,20 @@ class Driver(Protocol):
     def owns(self, device: Path) -> bool:
         """Return whether the device still belongs to this attachment. Device names are reused."""
         ...
+
+
+def await_detach(is_done: Callable[[], bool], obstacle: str) -> None:
+    """Wait for a step of `Driver.detach`. Raises ReplError with the obstacle on a timeout."""
+    deadline_s = time.monotonic() + DETACH_TIMEOUT_S
+    while not is_done():
+        if time.monotonic() > deadline_s:
+            raise ReplError(
+                f"The device could not be detached within {DETACH_TIMEOUT_S:g} s.",
+                obstacle,
+                "stop its users; the device disappears when it is closed",
+                code="ATTACH_FAILED",
+            )
+        time.sleep(POLL_PAUSE_S)
 
 
 def choose(drivers: Sequence[Driver], wanted: str = "") -> Driver:

@@ -13,38 +13,25 @@ import contextlib
 import ctypes
 import errno
 import os
-import signal
 import stat
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import Final
 
 from nbdserver.linux.process import die_with_parent
 from repl.attach.client import fuse_relay
 from repl.attach.client.fuse_relay import RelayLink
-from repl.attach.drivers.driver import Availability, permitted
-from repl.attach.drivers.loop_device import (
-    CONTROL,
-    NO_DISKSEQ,
-    binding_of,
-    lacks_diskseq,
-    open_loop,
-    take_file_size,
-)
+from repl.attach.drivers.driver import Availability, await_detach
+from repl.attach.drivers.loop_device import binding_of, open_loop, take_file_size
+from repl.attach.drivers.loop_driver import FUSE_DEVICE, LEAVE_S, LoopDriver
 from repl.attach.host.processes import ProcessId
 from repl.system import log_stream
 from repl.system.spawn import own_environment
 from repl.vocabulary.errors import ReplError
 
-FUSE_DEVICE: Final = "/dev/fuse"
 #: `mount` and `losetup` show the file's name, and mkfs.btrfs tells loop devices apart by it.
 FILE_PREFIX: Final = "repl-volume-"
-DETACH_TIMEOUT_S = 15.0
-#: How long the relay may take to exit once the loop device is gone.
-LEAVE_S: Final = 2.0
-POLL_PAUSE_S: Final = 0.02
 #: System calls from this number on are the same on all architectures that we run on.
 _FSOPEN, _FSCONFIG, _FSMOUNT = 430, 431, 432
 _CLOEXEC: Final = 1
@@ -53,29 +40,17 @@ _SET_STRING, _CREATE = 1, 6
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-class FuseDriver:
-    """The fuse driver. `mark` identifies the loop binding, and `program` is the relay."""
+class FuseDriver(LoopDriver):
+    """The fuse driver. Its `program` is the relay."""
 
     name = "fuse"
     needs_proxy = False
-    outlives_monitor = False
-
-    def __init__(self, mark: str = "", program: ProcessId | None = None) -> None:
-        self.mark = mark
-        self.program = program
-        self.permit = permitted
-        #: The monitor sets both before `attach`.
-        self.link: RelayLink | None = None
-        self.size_bytes = 0
-        self._process: subprocess.Popen[bytes] | None = None
-        self._loop: int | None = None
+    #: The monitor sets this before `attach`.
+    link: RelayLink | None = None
 
     def available(self) -> Availability:
-        for path in (FUSE_DEVICE, CONTROL):
-            if not Path(path).exists():
-                return Availability(False, f"the kernel has no {path}")
-        if lacks_diskseq():
-            return Availability(False, NO_DISKSEQ)
+        if not (found := super().available()).ok:
+            return found
         try:
             os.close(_call(_FSOPEN, b"fuse", _CLOEXEC))
         except OSError as error:
@@ -126,25 +101,12 @@ class FuseDriver:
         take_file_size(self._loop)
 
     def detach(self, device: Path) -> None:
-        # Take the descriptor first: the device may be force-detached during the flush.
-        loop, self._loop = self._loop, None
-        if loop is not None:
-            try:
-                os.fsync(loop)
-            finally:
-                os.close(loop)
+        self._flush_and_close()
         process = self._process
         assert process is not None
-        deadline_s = time.monotonic() + DETACH_TIMEOUT_S
-        while self.owns(device) and process.poll() is None:
-            if time.monotonic() > deadline_s:
-                raise ReplError(
-                    f"The device could not be detached within {DETACH_TIMEOUT_S:g} s.",
-                    f"{device} is still open somewhere",
-                    "stop its users; the device disappears when it is closed",
-                    code="ATTACH_FAILED",
-                )
-            time.sleep(POLL_PAUSE_S)
+        await_detach(
+            lambda: not self.owns(device) or self._has_ended(), f"{device} is still open somewhere"
+        )
         try:
             status = process.wait(LEAVE_S)
         except subprocess.TimeoutExpired:
@@ -153,19 +115,6 @@ class FuseDriver:
         # Other users' writes are flushed on close, where errors are not reported.
         if status or self.owns(device):
             raise OSError(errno.EIO, "the relay ended before the device was closed")
-
-    def force_detach(self, device: Path | None) -> None:
-        if self._process is not None:
-            self._process.kill()
-            self._process.wait()
-        elif self.program is not None:
-            self.program.signal(signal.SIGKILL)
-        loop, self._loop = self._loop, None
-        if loop is not None:
-            os.close(loop)
-
-    def owns(self, device: Path) -> bool:
-        return bool(self.mark) and binding_of(str(device)) == self.mark
 
 
 def _mount(fuse: int) -> int:

@@ -23,7 +23,7 @@ from typing import Final
 from repl.attach.client.connect import NoConnection, dial
 from repl.attach.client.handshake import Offer
 from repl.attach.drivers import nbd_control
-from repl.attach.drivers.driver import Availability, permitted
+from repl.attach.drivers.driver import POLL_PAUSE_S, Availability, await_detach, permitted
 from repl.attach.drivers.kernel_reconnect import (
     DEAD_CONN_TIMEOUT_S,
     REQUEST_TIMEOUT_S,
@@ -36,10 +36,8 @@ from repl.attach.host.processes import ProcessId
 from repl.system.boot import shared_boot_id
 from repl.vocabulary.errors import ReplError
 
-DETACH_TIMEOUT_S: Final = 15.0
 #: How long the kernel may take to remove a closed device. It usually takes milliseconds.
 GOING_S: Final = 1.0
-POLL_PAUSE_S: Final = 0.02
 
 
 class KernelDriver:
@@ -107,16 +105,7 @@ class KernelDriver:
             # process has the device open.
             with _flushed(device):
                 self._disconnect_on_close(device)
-        deadline_s = time.monotonic() + DETACH_TIMEOUT_S
-        while self.owns(device):
-            if time.monotonic() > deadline_s:
-                raise ReplError(
-                    f"The device could not be detached within {DETACH_TIMEOUT_S:g} s.",
-                    f"{device} is still open somewhere",
-                    "stop its users; the device disappears when it is closed",
-                    code="ATTACH_FAILED",
-                )
-            time.sleep(POLL_PAUSE_S)
+        await_detach(lambda: not self.owns(device), f"{device} is still open somewhere")
         partitions.remove_stale(str(device))
 
     def force_detach(self, device: Path | None) -> None:

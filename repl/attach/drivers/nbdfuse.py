@@ -18,23 +18,15 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import signal
 import subprocess
 import time
-from collections.abc import Callable
 from pathlib import Path
 from urllib.parse import quote
 
 from nbdserver.linux.process import die_with_parent
-from repl.attach.drivers.driver import Availability, permitted
-from repl.attach.drivers.loop_device import (
-    CONTROL,
-    NO_DISKSEQ,
-    binding_of,
-    lacks_diskseq,
-    open_loop,
-    set_limit,
-)
+from repl.attach.drivers.driver import POLL_PAUSE_S, Availability, await_detach
+from repl.attach.drivers.loop_device import binding_of, open_loop, set_limit
+from repl.attach.drivers.loop_driver import LEAVE_S, LoopDriver
 from repl.attach.host import mounts
 from repl.attach.host.host import SEARCH_PATH, Host
 from repl.attach.host.processes import ProcessId
@@ -42,42 +34,30 @@ from repl.config.kinds import SIZE_BYTES_MAX
 from repl.vocabulary.errors import ReplError
 
 START_TIMEOUT_S = 20.0
-DETACH_TIMEOUT_S = 15.0
 TOOL_TIMEOUT_S = 5.0
-#: How long nbdfuse may take to exit once it is no longer needed.
-LEAVE_S = 2.0
-POLL_PAUSE_S = 0.02
-FUSE_DEVICE = "/dev/fuse"
 FILE_BYTES = SIZE_BYTES_MAX
 
 
-class NbdfuseDriver:
-    """The nbdfuse driver. `folder` is the attachment's; `mark` identifies the loop binding."""
+class NbdfuseDriver(LoopDriver):
+    """The nbdfuse driver. `folder` is the attachment's.
+
+    With `size_bytes` at 0, the device has the size of the file.
+    """
 
     name = "nbdfuse"
     needs_proxy = True
-    outlives_monitor = False
 
     def __init__(
         self, host: Host, folder: Path, mark: str = "", program: ProcessId | None = None
     ) -> None:
+        super().__init__(mark, program)
         self._host = host
         self._mount_point = folder / "fuse"
         self._words = folder / "nbdfuse.log"
-        self.mark = mark
-        self.program = program
-        self.permit = permitted
-        #: The monitor sets this before `attach`. With 0, the device has the size of the file.
-        self.size_bytes = 0
-        self._process: subprocess.Popen[bytes] | None = None
-        self._loop: int | None = None
 
     def available(self) -> Availability:
-        for path in (FUSE_DEVICE, CONTROL):
-            if not Path(path).exists():
-                return Availability(False, f"the kernel has no {path}")
-        if lacks_diskseq():
-            return Availability(False, NO_DISKSEQ)
+        if not (found := super().available()).ok:
+            return found
         for program in ("nbdfuse", "fusermount3"):
             if not self._host.has(program):
                 return Availability(False, f"{program} is not installed")
@@ -103,22 +83,16 @@ class NbdfuseDriver:
         set_limit(self._loop, size_bytes)
 
     def detach(self, device: Path) -> None:
-        # Take the descriptor first: the device may be force-detached during the flush.
-        loop, self._loop = self._loop, None
-        if loop is not None:
-            try:
-                os.fsync(loop)
-            finally:
-                os.close(loop)
+        self._flush_and_close()
         if self.owns(device):
-            _wait(
+            await_detach(
                 lambda: self._has_ended() or not self.owns(device),
                 f"{device} is still open somewhere",
             )
             # Other users' writes are flushed on close, where errors are not reported.
             if self._has_ended():
                 raise OSError(errno.EIO, "nbdfuse ended before the device was closed")
-        _wait(self._unmounted, f"{self._mount_point} is still in use")
+        await_detach(self._unmounted, f"{self._mount_point} is still in use")
         # nbdfuse exits by itself, unless a container has a copy of its mount. Killing it loses
         # nothing, because the device is flushed and gone.
         if self._process is not None:
@@ -130,15 +104,7 @@ class NbdfuseDriver:
         self._mount_point.rmdir()
 
     def force_detach(self, device: Path | None) -> None:
-        # Once nbdfuse is dead, the kernel fails all requests to its file, even those in flight.
-        if self._process is not None:
-            self._process.kill()
-            self._process.wait()
-        elif self.program is not None:
-            self.program.signal(signal.SIGKILL)
-        if self._loop is not None:
-            os.close(self._loop)
-            self._loop = None
+        super().force_detach(device)
         while mounts.at(self._host.mounts(), str(self._mount_point)) is not None:
             if self._host.run(
                 "umount", "--lazy", str(self._mount_point), timeout_s=TOOL_TIMEOUT_S
@@ -146,12 +112,6 @@ class NbdfuseDriver:
                 break
         with contextlib.suppress(OSError):
             self._mount_point.rmdir()
-
-    def owns(self, device: Path) -> bool:
-        return bool(self.mark) and binding_of(str(device)) == self.mark
-
-    def _has_ended(self) -> bool:
-        return self._process is not None and self._process.poll() is not None
 
     def _start(self, file: Path, uri: str) -> None:
         with self._words.open("wb") as words:
@@ -189,19 +149,6 @@ def _uri(address: str, export: str) -> str:
     if address.startswith("/"):
         return f"nbd+unix:///{quote(export)}?socket={quote(address)}"
     return f"nbd://{address}/{quote(export)}"
-
-
-def _wait(seen: Callable[[], bool], otherwise: str) -> None:
-    deadline_s = time.monotonic() + DETACH_TIMEOUT_S
-    while not seen():
-        if time.monotonic() > deadline_s:
-            raise ReplError(
-                f"The device could not be detached within {DETACH_TIMEOUT_S:g} s.",
-                otherwise,
-                "stop its users; the device disappears when it is closed",
-                code="ATTACH_FAILED",
-            )
-        time.sleep(POLL_PAUSE_S)
 
 
 def _failed(volume: str, why: str) -> ReplError:

@@ -19,7 +19,6 @@ from typing import Final
 ALIGN_BYTES: Final = 4
 
 NLMSG_ERROR: Final = 2
-NLMSG_DONE: Final = 3
 NLM_F_REQUEST: Final = 1
 NLM_F_ACK: Final = 4
 

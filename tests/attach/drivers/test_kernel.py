@@ -105,7 +105,7 @@ def test_detached_device_was_flushed_and_is_gone(scene: Scene, flushed: list[Pat
 def test_device_that_is_open_is_detached_when_it_is_closed(
     scene: Scene, flushed: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(kernel, "DETACH_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("repl.attach.drivers.driver.DETACH_TIMEOUT_S", 0.1)
     monkeypatch.setattr(kernel, "GOING_S", 0.1)
     scene.driver.attach(scene.address, "")
     with scene.kernel.opened():

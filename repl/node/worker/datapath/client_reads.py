@@ -12,10 +12,11 @@ from collections.abc import Callable
 from typing import Final, cast
 
 from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
-from nbdserver.disk.queue import IN_PLACE_BYTES_MIN, Buffer, DiskQueue, Io
+from nbdserver.disk.queue import IN_PLACE_BYTES_MIN, DiskQueue, Io
 from nbdserver.disk.threads import IoThreads
 from nbdserver.files.allocation import zeroes_in
 from nbdserver.files.blocking_io import CACHE_BYTES_MAX
+from nbdserver.linux.transfers import Buffer
 from nbdserver.net.sendfile import FILE_DATA_BYTES_MIN, FileData, PageCache
 from nbdserver.protocol import NBD_CMD_CACHE, NBD_CMD_READ, NBD_CMD_TRIM
 from nbdserver.requests import Extents, Request, Responder, StatusRequest

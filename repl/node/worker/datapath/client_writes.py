@@ -14,8 +14,9 @@ from functools import partial
 from typing import Final, Protocol, cast
 
 from nbdserver.disk.cached_writes import CachedWrites
-from nbdserver.disk.queue import Buffer, DiskQueue, Io, WriteMerger
+from nbdserver.disk.queue import DiskQueue, Io, WriteMerger
 from nbdserver.disk.threads import IoThreads
+from nbdserver.linux.transfers import Buffer
 from repl.core.model.outbox import DiskJob, Op, WriteKind
 from repl.store.backing import Backing, is_no_space
 

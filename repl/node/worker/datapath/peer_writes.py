@@ -15,7 +15,8 @@ from hashlib import blake2b
 from typing import Final, Protocol, cast
 
 from nbdserver.disk.cached_writes import CachedWrites
-from nbdserver.disk.queue import Buffer, DiskQueue, Io, WriteMerger
+from nbdserver.disk.queue import DiskQueue, Io, WriteMerger
+from nbdserver.linux.transfers import Buffer
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import ApplyJob
 from repl.core.model.record import Bitmaps
