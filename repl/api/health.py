@@ -1,13 +1,11 @@
-"""The health verdict of a volume and of a node: OK, DEGRADED or CRITICAL, with the reason.
+"""The health verdict of a volume: OK, DEGRADED or CRITICAL, with the reason.
 
 CRITICAL needs an operator now: a volume that cannot be opened, a split-brain, a primary that is
 frozen, unfit or does not serve, a takeover that is due and blocked, services that have failed on
 the primary, or clients that wait for a volume without a primary. DEGRADED is lost redundancy, a
 stopped volume, an unfit node, a silent worker, a slow peer, any other waiting client, services that
 are held or would not start, an automatic failover that would not work, a peer that takes no
-forwarded requests, replicas that differ, or a grow that this node cannot follow. The node is also
-DEGRADED by a listener that waits for its address, a certificate that expires or is unusable, an
-etcd that is nearly full, or files that a reload found invalid.
+forwarded requests, replicas that differ, or a grow that this node cannot follow.
 
 The verdict depends only on the status. The daemon publishes it as `health`. `replctl` computes it
 with the same functions, so that it also works with a daemon that lacks the field.
@@ -19,23 +17,26 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum
 
-from repl.api.schema import HealthStatus, NodeStatus, PeerStatus, ProblemStatus, VolumeStatus
+from repl.api.schema import HealthStatus, PeerStatus, ProblemStatus, VolumeStatus
 from repl.api.status import (
     failover_blockers,
     is_connected,
-    is_forwarding,
     is_in_sync,
     is_peer_in_sync,
     is_split_brain,
     is_stopped,
     is_worker_silent,
-    node_problems,
     worker_transition,
 )
 from repl.vocabulary import units
 
 #: The disk states of a replica whose data cannot be used.
 UNUSABLE = frozenset({"failed", "inconsistent", "diskless"})
+#: The causes that a failover blocker gives. Their sentences are these words and its reason.
+OF_FAILOVER = {
+    "stranded": "no primary is known, and this node cannot take over",
+    "no-failover": "no failover now",
+}
 #: The ailments under which a primary serves no client, or no new one.
 _STOPS_SERVICE = frozenset({"DISK_STUCK", "DISK_ERRORS", "DISK_FULL", "SUPERVISOR_SILENT"})
 
@@ -95,14 +96,13 @@ def _critical(volume: VolumeStatus) -> Iterator[tuple[str, str]]:
         yield "not-serving", f"primary, but {_absent_worker(volume) or 'it does not serve'}"
     if (failover := volume.get("failover")) and failover["stranded"]:
         reasons = [b["why"] for b in failover["blockers"] if b["code"] != "PEER_NOT_IN_SYNC"]
-        what = "no primary is known, and this node cannot take over"
-        yield "stranded", ": ".join([what, *reasons[:1]])
+        yield "stranded", ": ".join([OF_FAILOVER["stranded"], *reasons[:1]])
     clients = volume.get("waiting_clients")
     if clients and (clients["no_primary"] or (clients["device"] and not volume["serving"])):
         yield "clients-wait", clients["why"]
-    if _primary_services(volume) == "failed" and (trouble := services_trouble(volume)):
+    if primary_services(volume) == "failed" and (trouble := services_trouble(volume)):
         yield "services", trouble[0]
-    if _primary_services(volume) == "running":
+    if primary_services(volume) == "running":
         yield from (("unfit", a["why"]) for a in ailments if a["code"] == "SERVICE_UNAVAILABLE")
 
 
@@ -141,7 +141,7 @@ def _degraded(volume: VolumeStatus) -> Iterator[tuple[str, str]]:
     if trouble := services_trouble(volume):
         yield "services", trouble[0]
     if peers and (blockers := failover_blockers(volume)):
-        yield "no-failover", f"no failover now: {blockers[0]['why']}"
+        yield "no-failover", f"{OF_FAILOVER['no-failover']}: {blockers[0]['why']}"
     if (forwarding := volume.get("forwarding")) and forwarding["refusal"]:
         yield "no-forwarding", f"no forwarding: {forwarding['refusal']['why']}"
 
@@ -162,7 +162,7 @@ def _absent_worker(volume: VolumeStatus) -> str:
     return "its worker process does not respond" if is_worker_silent(volume) else ""
 
 
-def _primary_services(volume: VolumeStatus) -> str | None:
+def primary_services(volume: VolumeStatus) -> str | None:
     """Return the state of the services on the primary; None if there is none, or it is unknown."""
     if (services := volume.get("services")) is None:
         return None
@@ -174,7 +174,7 @@ def _primary_services(volume: VolumeStatus) -> str | None:
 
 def services_trouble(volume: VolumeStatus) -> tuple[str, str] | None:
     """Return why the services do not run, or would not on the other node, and what to run."""
-    if _primary_services(volume) == "held":
+    if primary_services(volume) == "held":
         return "an operator has stopped its services", f"replctl services start {volume['name']}"
     blockers = services["blockers"] if (services := volume.get("services")) else []
     peers, is_primary = [peer["name"] for peer in volume["peers"]], volume["role"] == "primary"
@@ -235,89 +235,7 @@ def _describe_peer(peer: PeerStatus) -> str:
     return f"the replica on {name} is {peer['disk_state']}{behind}"
 
 
-def judge_node(node: NodeStatus) -> Finding:
-    """Return the verdict of the whole node: the worst level and one sentence."""
-    for problem in node_problems(node):
-        if problem["code"] == "WATCHDOG_STARVED":
-            return Finding(Level.CRITICAL, "node", f"{problem['why']}.")
-    found = [(volume, judge_volume(volume)) for volume in node["volumes"]]
-    total = len(found)
-    unhealthy = [pair for pair in found if pair[1].level is not Level.OK]
-    if not unhealthy and (concerns := _concerns(node)):
-        return Finding(Level.DEGRADED, "node", f"{concerns[0]}.")
-    if not unhealthy:
-        return Finding(Level.OK, "none", _all_healthy(total))
-    volume, finding = max(unhealthy, key=lambda pair: pair[1].level.value)
-    # A silent worker, or a slow peer that has every write so far, has not cost redundancy.
-    exposed = [each for each, _ in unhealthy if _has_lost_redundancy(each)]
-    if finding.level is Level.CRITICAL or not exposed:
-        more = _more(len(unhealthy) - 1)
-        return Finding(finding.level, finding.cause, f"{volume['name']}: {finding.sentence}{more}.")
-    noun = "volume" if total == 1 else "volumes"
-    verb = "has" if len(exposed) == 1 else "have"
-    service = _describe_service(exposed)
-    more = _more(len(unhealthy) - len(exposed))
-    sentence = f"{len(exposed)} of {total} {noun} {verb} lost redundancy; {service}{more}."
-    return Finding(Level.DEGRADED, judge_volume(exposed[0]).cause, sentence)
-
-
-def _describe_service(volumes: list[VolumeStatus]) -> str:
-    """Say "service is up" only if this node knows that each volume is in use."""
-    for words, is_well in (
-        ("no known primary for", _is_served),
-        ("this node sees no client of", _is_used),
-    ):
-        if names := [each["name"] for each in volumes if not is_well(each)]:
-            others = f" and {len(names) - 1} more" if len(names) > 1 else ""
-            return f"{words} {names[0]}{others}"
-    return "service is up"
-
-
-def _is_used(volume: VolumeStatus) -> bool:
-    forwarded = (forwarding := volume.get("forwarding")) and forwarding["peer_clients"]
-    return bool(volume["clients"] or forwarded) or _primary_services(volume) == "running"
-
-
-def _has_lost_redundancy(volume: VolumeStatus) -> bool:
+def has_lost_redundancy(volume: VolumeStatus) -> bool:
+    """Return whether a volume that is at work, and should have two replicas, lacks one."""
     is_at_work = not (_absent_worker(volume) or is_stopped(volume) or _awaits_peer(volume))
     return is_at_work and bool(volume["peers"]) and not is_in_sync(volume)
-
-
-def _is_served(volume: VolumeStatus) -> bool:
-    """Return whether this node serves the volume, or is connected to its primary."""
-    linked = (peer for peer in volume["peers"] if is_connected(peer))
-    has_successor = "fitness" in volume and bool(volume["fitness"]["successor"])
-    is_known = volume["serving"] or is_forwarding(volume) or has_successor
-    return is_known or any(peer["role"] == "primary" for peer in linked)
-
-
-def _more(count: int) -> str:
-    return f" ({count} more {'needs' if count == 1 else 'need'} attention)" if count else ""
-
-
-def _concerns(node: NodeStatus) -> list[str]:
-    """Return what degrades the node apart from its volumes."""
-    found = [listener["why"] for listener in node["listeners"] if listener["waiting"]]
-    found += [problem["why"].rstrip(".") for problem in node_problems(node)]
-    # Another refusal leaves files with which the daemon would start.
-    failure = node["config"]["failure"] if "config" in node else None
-    if failure is not None and failure["code"] in ("CONFIG_INVALID", "CONFIG_UNREADABLE"):
-        found.append("the last reload found the configuration unusable")
-    return found
-
-
-def _all_healthy(total: int) -> str:
-    if total == 0:
-        return "no volumes are configured."
-    return "1 volume is healthy." if total == 1 else f"{total} volumes are healthy."
-
-
-def check_line(node: NodeStatus) -> tuple[Level, str]:
-    """Return what `status --check` prints: each unhealthy volume, then what else degrades."""
-    level = judge_node(node).level
-    found = [(judge_volume(volume), volume["name"]) for volume in node["volumes"]]
-    unhealthy = [pair for pair in found if pair[0].level is not Level.OK]
-    unhealthy.sort(key=lambda pair: -pair[0].level.value)
-    sentences = [f"{name}: {finding.sentence}" for finding, name in unhealthy]
-    sentences += _concerns(node)
-    return level, f"{level.name} {'; '.join(sentences) or _all_healthy(len(found))}"

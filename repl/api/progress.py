@@ -18,29 +18,32 @@ def percent(work: ProgressStatus) -> float:
     return min(work["done_bytes"] * 1000 // max(total_bytes, 1) / 10, PERCENT_MAX)
 
 
-def describe(peer: PeerStatus, resync: ResyncStatus) -> str:
-    """Return percentage, remainder, rate and time left: "62.3 %   6.1 GiB left ..."."""
+def of_resync(peer: PeerStatus, resync: ResyncStatus) -> list[str]:
+    """Return the remainder, then the rate and the time left, or why it makes no progress."""
     if peer["replication_state"] == "paused":
-        return _described(resync, resync["stalled"] or "paused")
-    return _described(resync, resync["stalled"] and f"stalled: {resync['stalled']}")
+        return _parts(resync, resync["stalled"] or "paused")
+    return _parts(resync, resync["stalled"] and f"stalled: {resync['stalled']}")
 
 
-def describe_verify(run: VerifyRunStatus) -> str:
+def of_verify(run: VerifyRunStatus) -> list[str]:
     """Return the same for a verify or a repair that is running or stopped."""
     if run["state"] == "stopped":
-        return _described(run, ": ".join(filter(None, ("stopped", run["reason"]))))
-    return _described(run, run["reason"] and f"waiting: {run['reason']}")
+        return _parts(run, ": ".join(filter(None, ("stopped", run["reason"]))))
+    return _parts(run, run["reason"] and f"waiting: {run['reason']}")
 
 
-def _described(work: ProgressStatus, halted: str) -> str:
-    left = f"{percent(work):4.1f} %   {units.format_size(work['remaining_bytes'])} left"
-    if halted:
-        return f"{left}   {halted}"
-    if work["rate_bytes_per_s"] < 1:
-        return f"{left}   no progress at the moment"
+def line(work: ProgressStatus, parts: list[str]) -> str:
+    """Return the percentage and `parts` for a terminal: "62.3 %   6.1 GiB left ..."."""
+    return "   ".join([f"{percent(work):4.1f} %", *parts])
+
+
+def _parts(work: ProgressStatus, halted: str) -> list[str]:
+    left = f"{units.format_size(work['remaining_bytes'])} left"
+    if halted or work["rate_bytes_per_s"] < 1:
+        return [left, halted or "no progress at the moment"]
     rate = units.format_rate(work["rate_bytes_per_s"])
     if work["rate_limit_bytes_per_s"]:
         rate += f" (limit {units.format_rate(work['rate_limit_bytes_per_s'])})"
     if work["eta_s"] is None:
-        return f"{left}   {rate}   time left not known yet"
-    return f"{left}   {rate}   about {units.describe_duration(work['eta_s'])} left"
+        return [left, rate, "time left not known yet"]
+    return [left, rate, f"about {units.describe_duration(work['eta_s'])} left"]

@@ -100,6 +100,14 @@ class PermitStatus(TypedDict):
     answered: Annotated[bool, "Whether that generation may have acknowledged writes."]
 
 
+class TakeoverStatus(TypedDict):
+    """A change of the primary: a failover, a handover, or a promotion by an operator."""
+
+    primary: Annotated[Word, "The node that became primary."]
+    former: Annotated[Word, "The node that was primary before."]
+    at_s: Annotated[float | None, "When that happened."]
+
+
 class RemovedMemberStatus(TypedDict):
     """A member of the in-sync set that is no longer a configured peer. It may still be primary."""
 
@@ -489,6 +497,9 @@ class VolumeStatus(TypedDict):
     frozen_s_total: NotRequired[Annotated[float, "The total time spent waiting for permits."]]
     permits: NotRequired[
         Annotated[list[PermitStatus], "The permits since all peers were in sync, newest first."]
+    ]
+    takeover: NotRequired[
+        Annotated[TakeoverStatus | None, "The last one; null once all peers were in sync after it."]
     ]
     removed_members: NotRequired[
         Annotated[list[RemovedMemberStatus], "Members that were removed from the configuration."]

@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 from repl.api.activity import Activity, Latency, between
 from repl.api.remarks import ago, moment
 from repl.api.status import read_node
-from repl.api.wording import Line
+from repl.api.summaries import Line
 from repl.cli.output import check_reader, write_data
 from repl.cli.render.page import RED, Page, is_terminal
 from repl.cli.render.status import render_status

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Any
 
 from repl.core.membership import identity, permits
@@ -74,6 +75,7 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         "fitness": _fitness(parts),
         "verify": parts.verification.status(),
         "permits": permits.standing(volume),
+        "takeover": _takeover(volume),
         "removed_members": [
             {"name": known.name, "contact_lost_time_s": known.contact_lost_s or None}
             for known in identity.removed_members(volume)
@@ -112,6 +114,20 @@ def _generation(volume: VolumeState) -> dict[str, Any]:
         "permit": newest.permit,
         "made_at_s": newest.made_at_s,
     }
+
+
+def _takeover(volume: VolumeState) -> dict[str, Any] | None:
+    """Return the last change of the primary, unless the replicas have been in sync since."""
+    record = volume.record
+    names = {known.node_id: known.name for known in record.peers if known.node_id}
+    names[record.node_id] = volume.node
+    for entry, before in pairwise(record.lineage):
+        if len(entry.members) > 1:
+            break
+        if entry.primary != before.primary and names.keys() >= {entry.primary, before.primary}:
+            primary, former = names[entry.primary], names[before.primary]
+            return {"primary": primary, "former": former, "at_s": entry.made_at_s}
+    return None
 
 
 def split_brain_status(parts: Parts, cut_by: str = "") -> dict[str, Any]:

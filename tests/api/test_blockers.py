@@ -9,8 +9,7 @@ from tests.support.daemon import ROOT
 def codes_in_the_source():
     """Yield the first argument of each `Blocker(...)`, and each "code" beside a "node"."""
     for path in (ROOT / "repl").rglob("*.py"):
-        # The health verdict uses the class for its wording, and publishes no code.
-        text = "" if path.name == "health.py" else path.read_text()
+        text = path.read_text()
         for node in ast.walk(ast.parse(text)) if "locker" in text else ():
             match node:
                 case ast.Call(func=ast.Name("Blocker" | "_blocker"), args=[ast.Constant(code), *_]):

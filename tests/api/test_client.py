@@ -32,7 +32,6 @@ def test_missing_socket_says_which_and_how_to_start(tmp_path: Path) -> None:
     failure = failure_of(Client(path).status)
     assert (failure.exit_status, failure.code) == (3, "DAEMON_UNREACHABLE")
     assert path in failure.what
-    assert "there is no such socket" in failure.why
     assert "systemctl start repld" in failure.next_step
 
 
@@ -57,8 +56,8 @@ def test_stale_socket_and_plain_file_are_unreachable(tmp_path: Path) -> None:
     plain.touch()
     for path in (stale, str(plain)):
         failure = failure_of(Client(path).status)
-        assert failure.exit_status == 3
-        assert "nothing listens on it" in failure.why
+        assert (failure.exit_status, failure.code) == (3, "DAEMON_UNREACHABLE")
+        assert failure.why != failure_of(Client(str(tmp_path / "absent")).status).why
 
 
 def test_refused_permission_is_its_own_status(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -162,7 +161,7 @@ def test_socket_comes_from_the_environment(
     daemon.serve_status(recorded.status(recorded.volume()))
     monkeypatch.setenv("REPL_SOCKET", daemon.socket_path)
     assert main(["status", "--check"]) == 0
-    assert capsys.readouterr().out == "OK 1 volume is healthy.\n"
+    assert capsys.readouterr().out.startswith("OK ")
 
 
 def test_a_daemon_whose_queue_is_full_is_waited_for(

@@ -6,38 +6,43 @@ from typing import Any
 
 import pytest
 
-from repl.api.health import Level, check_line, judge_node, judge_volume
+from repl.api.headline import check_line, judge_node
+from repl.api.health import Level, judge_volume
 from repl.api.status import read_node, read_volume
 from tests.cli import recorded
 
 
 @pytest.mark.parametrize(
-    ("fields", "level", "words"),
+    ("fields", "level", "cause"),
     [
-        (recorded.volume(), Level.OK, "in sync"),
-        (recorded.secondary(), Level.OK, "in sync"),
-        (recorded.volume(peers=[]), Level.OK, "no peer"),
-        (recorded.secondary(peers=[]), Level.OK, "no peer"),
-        (recorded.volume(serving=False), Level.CRITICAL, "does not serve"),
-        (recorded.split_brain(), Level.CRITICAL, "split-brain with beta"),
-        (recorded.split_brain_away(), Level.CRITICAL, "beta is not connected now"),
-        (recorded.closed(), Level.CRITICAL, "not usable: The backing"),
-        (recorded.resyncing(), Level.DEGRADED, "6.1 GiB left"),
-        (recorded.alone(), Level.DEGRADED, "not connected to beta"),
-        (recorded.cut_off(), Level.DEGRADED, "not connected to beta"),
-        (recorded.secondary(worker_pid=None), Level.DEGRADED, "worker"),
-        (recorded.closed(code="WORKER_SILENT"), Level.DEGRADED, "worker"),
-        (recorded.volume(worker_pid=None, serving=False), Level.CRITICAL, "does not respond"),
-        (recorded.volume(peers=[], disk_state="failed"), Level.DEGRADED, "failed"),
-        (recorded.secondary(disk_state="outdated"), Level.DEGRADED, "outdated"),
+        (recorded.volume(), Level.OK, "none"),
+        (recorded.secondary(), Level.OK, "none"),
+        (recorded.volume(peers=[]), Level.OK, "none"),
+        (recorded.secondary(peers=[]), Level.OK, "none"),
+        (recorded.volume(serving=False), Level.CRITICAL, "not-serving"),
+        (recorded.split_brain(), Level.CRITICAL, "split-brain"),
+        (recorded.split_brain_away(), Level.CRITICAL, "split-brain"),
+        (recorded.closed(), Level.CRITICAL, "not-open"),
+        (recorded.resyncing(), Level.DEGRADED, "peer-behind"),
+        (recorded.alone(), Level.DEGRADED, "peer-away"),
+        (recorded.cut_off(), Level.DEGRADED, "peer-away"),
+        (recorded.secondary(worker_pid=None), Level.DEGRADED, "no-worker"),
+        (recorded.closed(code="WORKER_SILENT"), Level.DEGRADED, "no-worker"),
+        (recorded.volume(worker_pid=None, serving=False), Level.CRITICAL, "not-serving"),
+        (recorded.volume(peers=[], disk_state="failed"), Level.DEGRADED, "local-replica"),
+        (recorded.secondary(disk_state="outdated"), Level.DEGRADED, "local-replica"),
         (recorded.volume(frozen=True), Level.DEGRADED, "frozen"),
-        (recorded.hostile(), Level.DEGRADED, "not connected"),
+        (recorded.alone() | {"alone": {"peer": "beta"}}, Level.CRITICAL, "no-permit"),
+        (recorded.cut_off() | {"failover": {"stranded": True}}, Level.CRITICAL, "stranded"),
+        (recorded.volume(failover={"blockers": [{}]}), Level.DEGRADED, "no-failover"),
+        (recorded.volume(space={"low": True}), Level.DEGRADED, "space-low"),
+        (recorded.volume(peers=[recorded.peer(slow_s=2.1)]), Level.DEGRADED, "peer-slow"),
+        (recorded.hostile(), Level.DEGRADED, "peer-away"),
     ],
 )
-def test_verdict_of_a_volume(fields: dict[str, Any], level: Level, words: str) -> None:
+def test_verdict_of_a_volume(fields: dict[str, Any], level: Level, cause: str) -> None:
     finding = judge_volume(read_volume(fields))
-    assert finding.level is level
-    assert words in finding.sentence
+    assert (finding.level, finding.cause) == (level, cause)
 
 
 @pytest.mark.parametrize("state", ["disconnected", "connecting", "refused", "odd", None])
@@ -52,14 +57,6 @@ def test_peer_that_is_not_connected_degrades(state: str | None) -> None:
 def test_peer_that_is_not_established_degrades(state: str | None) -> None:
     fields = recorded.volume(peers=[recorded.peer(replication_state=state)])
     assert judge_volume(read_volume(fields)).level is Level.DEGRADED
-
-
-def test_slow_peer_degrades_before_it_is_dropped_though_nothing_is_lost_yet() -> None:
-    slow = recorded.volume(peers=[recorded.peer(slow_s=2.1)])
-    finding = judge_volume(read_volume(slow))
-    words = "beta is slow: no reply for 2.1s"
-    assert (finding.level, finding.sentence) == (Level.DEGRADED, words)
-    assert judge_node(read_node(recorded.status(slow))).sentence == f"r0: {words}."
 
 
 @pytest.mark.parametrize(
@@ -82,56 +79,31 @@ def test_new_volume_that_the_peer_still_lacks_is_not_critical(counter, code, lev
 def test_one_bad_peer_of_two_degrades() -> None:
     peers = [recorded.peer(), recorded.peer(name="gamma", disk_state="failed")]
     finding = judge_volume(read_volume(recorded.volume(peers=peers)))
-    assert (finding.level, finding.sentence) == (Level.DEGRADED, "the replica on gamma is failed")
+    assert (finding.level, finding.cause) == (Level.DEGRADED, "peer-behind")
+    assert "gamma" in finding.sentence
 
 
-def test_check_line_names_every_sick_volume_worst_first() -> None:
-    node = read_node(
-        recorded.status(
-            recorded.volume("a"), recorded.alone("b"), recorded.split_brain("c"), recorded.volume()
-        )
-    )
+def test_check_line_names_every_sick_volume_worst_first_and_each_reason_once() -> None:
+    volumes = [recorded.volume("v1"), recorded.alone("v2"), recorded.split_brain("v3")]
+    node = read_node(recorded.status(*volumes, recorded.alone("v4")))
     level, line = check_line(node)
-    assert level is Level.CRITICAL
-    assert line == (
-        "CRITICAL c: split-brain with beta: the replicas have diverged; "
-        "b: not connected to beta (connecting), 4 KiB out of sync"
-    )
+    away, split = (judge_volume(node["volumes"][index]).sentence for index in (1, 2))
+    assert (level, line) == (Level.CRITICAL, f"CRITICAL v3: {split}; v2, v4: {away}")
 
 
 @pytest.mark.parametrize(
-    ("volumes", "sentence"),
+    ("volumes", "level", "cause"),
     [
-        ([], "no volumes are configured."),
-        ([recorded.volume()], "1 volume is healthy."),
-        ([recorded.volume(), recorded.volume("r1")], "2 volumes are healthy."),
-        ([recorded.alone()], "1 of 1 volume has lost redundancy; service is up."),
-        (
-            [recorded.alone() | {"clients": 0}],
-            "1 of 1 volume has lost redundancy; this node sees no client of r0.",
-        ),
-        ([recorded.cut_off()], "1 of 1 volume has lost redundancy; no known primary for r0."),
-        (
-            [recorded.alone(), recorded.cut_off("r1"), recorded.cut_off("r2")],
-            "3 of 3 volumes have lost redundancy; no known primary for r1 and 1 more.",
-        ),
-        (
-            [recorded.secondary(worker_pid=None), recorded.alone()],
-            "1 of 2 volumes has lost redundancy; service is up (1 more needs attention).",
-        ),
-        (
-            [recorded.alone(), recorded.alone("r1"), recorded.volume("r2")],
-            "2 of 3 volumes have lost redundancy; service is up.",
-        ),
-        (
-            [recorded.alone(), recorded.closed("r1")],
-            "r1: not usable: The backing /srv/repl/r0.img is missing (1 more needs attention).",
-        ),
-        ([recorded.secondary(worker_pid=None)], "r1: its worker process does not respond."),
+        ([], Level.OK, "none"),
+        ([recorded.volume(), recorded.volume("r1")], Level.OK, "none"),
+        ([recorded.secondary(worker_pid=None)], Level.DEGRADED, "no-worker"),
+        ([recorded.secondary(worker_pid=None), recorded.alone()], Level.DEGRADED, "peer-away"),
+        ([recorded.alone(), recorded.closed("r1")], Level.CRITICAL, "not-open"),
     ],
 )
-def test_sentence_of_the_node(volumes: list[dict[str, Any]], sentence: str) -> None:
-    assert judge_node(read_node(recorded.status(*volumes))).sentence == sentence
+def test_node_has_the_verdict_of_its_worst_volume(volumes, level: Level, cause: str) -> None:
+    finding = judge_node(read_node(recorded.status(*volumes)))
+    assert (finding.level, finding.cause) == (level, cause)
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import nbd
 import pytest
 
-from repl.api.health import judge_node
+from repl.api.headline import judge_node
 from repl.api.status import read_node
 from tests.support.attached import BY_NBDFUSE, attaching_pair, mount_point, traces_of
 from tests.support.daemon import PORTS, wait_for
@@ -53,7 +53,7 @@ def test_held_client_is_critical_without_a_primary_and_degraded_beside_one(pair)
             client = pool.submit(connected, alpha)
             volume = wait_check(alpha, CRITICAL)
             assert volume["waiting_clients"]["held"] == 1
-            assert volume["next"] in alpha.ctl_ok("status")
+            assert volume["next"].partition(";")[0] in alpha.ctl_ok("status")
             direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
             with direct.open(f"http://127.0.0.1:{port}/metrics") as page:
                 assert b'repl_volume_waiting_clients{kind="held",volume="r0"} 1.0' in page.read()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from repl.api import health
+from repl.api import headline, health
 from repl.api.schema import NodeStatus
 from repl.api.status import read_node
 from repl.cli import names
@@ -82,7 +82,7 @@ def _check_options(check: bool, watch: bool, interval_s: float | None) -> None:
 
 
 def _check(session: Session, node: NodeStatus) -> int:
-    level, line = health.check_line(node)
+    level, line = headline.check_line(node)
     if session.as_json:
         findings = {volume["name"]: health.judge_volume(volume) for volume in node["volumes"]}
         session.object(
@@ -132,7 +132,7 @@ def _only(reply: dict[str, Any], name: str) -> dict[str, Any]:
     if found:
         narrowed = {**reply, "volumes": found}
         if "health" in reply:
-            narrowed["health"] = health.judge_node(read_node(narrowed)).to_json()
+            narrowed["health"] = headline.judge_node(read_node(narrowed)).to_json()
         return narrowed
     import difflib
 

@@ -13,9 +13,8 @@ from typing import Any
 
 import click
 
-from repl.api import health
+from repl.api import health, progress
 from repl.api.client import READ_TIMEOUT_S
-from repl.api.progress import describe, percent
 from repl.api.schema import VolumeStatus
 from repl.api.status import is_connected, is_in_sync, is_resuming, read_volume
 from repl.cli import names
@@ -166,6 +165,7 @@ def _judge_services(volume: VolumeStatus) -> Outcome:
 
 def _show_resync(line: ProgressLine, volume: VolumeStatus) -> None:
     for peer in volume["peers"]:
-        if peer["resync"] is not None:
-            line.show(volume["name"], describe(peer, peer["resync"]), percent(peer["resync"]))
+        if resync := peer["resync"]:
+            text = progress.line(resync, progress.of_resync(peer, resync))
+            line.show(volume["name"], text, progress.percent(resync))
             return

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from repl.api.remarks import moment
 from repl.api.schema import NodeStatus, VolumeStatus
-from repl.api.wording import Line
+from repl.api.summaries import Line
 
 
 def of_node(node: NodeStatus) -> Iterator[Line]:

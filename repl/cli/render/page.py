@@ -18,8 +18,10 @@ COLUMNS = 80
 #: A narrower terminal wraps the lines by itself.
 _COLUMNS_MIN = 40
 BOLD, GREEN, YELLOW, RED = "1", "1;32", "1;33", "1;31"
-#: In a message, two spaces set off a command. It ends at the next two spaces or semicolon.
-_WORD_OR_COMMAND = re.compile(r" {2,}\S+(?:(?<!;) \S+)*| *\S+")
+#: The rest of a wrapped line is indented, so that it does not look like a new sentence.
+_HANG = "  "
+#: A command follows two spaces, or a colon if it is `replctl`. Two spaces or a semicolon end it.
+_WORD_OR_COMMAND = re.compile(r"(?: {2,}|(?<=:) (?=replctl ))\S+(?:(?<!;) \S+)*| *\S+")
 
 
 class Page:
@@ -76,9 +78,9 @@ def _columns(stream: TextIO) -> int:
 def _wrapped(text: str, width: int) -> list[str]:
     """Break `text` at spaces. A command that fits on a line is kept whole, to be copied."""
     lines = [""]
-    for piece in _pieces(text, width):
+    for piece in _pieces(text, width - len(_HANG)):
         if lines[-1] and len(lines[-1] + piece) > width:
-            lines.append(piece.lstrip(" "))
+            lines.append(_HANG + piece.lstrip(" "))
         else:
             lines[-1] += piece
     return lines

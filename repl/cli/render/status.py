@@ -1,21 +1,22 @@
 """The text of `replctl status`: the verdict, then each volume with its nodes, reasons and advice.
 
-Every state is shown as a word, and colour only repeats it. The words come from `repl.api.wording`.
+Every state is shown as a word, and colour only repeats it. The words come from `repl.api`.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TextIO
 
-from repl.api import health, wording
+from repl.api import explanations, headline, health, progress, summaries
 from repl.api.health import Finding, Level
-from repl.api.progress import describe, describe_verify, percent
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.api.status import has_diverged, is_connected, is_split_brain, read_node, unfinished_verify
-from repl.api.wording import Line
-from repl.cli.render import details, progress
+from repl.api.summaries import Line
+from repl.cli.render import details
 from repl.cli.render.page import BOLD, COLUMNS, GREEN, RED, YELLOW, Page
+from repl.cli.render.progress import bar
 from repl.vocabulary import units
 from repl.vocabulary.sanitize import one_line
 
@@ -39,7 +40,7 @@ def render_status(
     `activity` has further lines for each volume, by its name.
     """
     node, page = read_node(status), Page(stream)
-    _add_headline(page, node["node"], node["uptime_s"], health.judge_node(node))
+    _add_headline(page, node["node"], node["uptime_s"], headline.judge_node(node))
     names = [
         node["node"],
         *(peer["name"] for volume in node["volumes"] for peer in volume["peers"]),
@@ -47,21 +48,25 @@ def render_status(
     cells = max([_LABEL_CELLS, *(n for n in map(len, names) if n <= _LABEL_CELLS_MAX)])
     if verbose:
         _add_lines(page, cells, details.of_node(node))
-    _add_lines(page, cells, wording.node_explanations(node))
+    _add_lines(page, cells, explanations.of_node(node))
     volumes = node["volumes"]
     if worst_first:
         volumes.sort(key=lambda volume: -health.judge_volume(volume).level.value)
+    explained = explanations.of_volumes(volumes)
+    for paragraph in explained.shared:
+        page.add("")
+        _add_lines(page, cells, paragraph)
     for volume in volumes:
         page.add("")
         _add_title(page, volume)
         _add_lines(page, cells, _replicas(node["node"], volume))
         _add_lines(page, cells, _progress(volume, page.is_unicode))
-        _add_lines(page, cells, [("Link", wording.link(peer)) for peer in volume["peers"]])
-        _add_lines(page, cells, wording.summaries(volume))
+        _add_lines(page, cells, [("Link", summaries.link(peer)) for peer in volume["peers"]])
+        _add_lines(page, cells, summaries.lines(volume))
         if verbose:
             _add_lines(page, cells, details.of_volume(volume))
         _add_lines(page, cells, (activity or {}).get(volume["name"], ()))
-        _add_lines(page, cells, wording.explanations(volume))
+        _add_lines(page, cells, explained.own[volume["name"]])
     return page.text()
 
 
@@ -74,23 +79,23 @@ def render_witness(name: str, verdict: Finding, lines: Iterable[Line], stream: T
 
 
 def _add_headline(page: Page, node: str, uptime_s: float, verdict: Finding) -> None:
-    label, sentence = f" {verdict.level.name}  ", one_line(verdict.sentence)
+    """Add the verdict, one sentence a line. The node stands to the right of the first, or below."""
+    label, colour = f" {verdict.level.name}  ", _COLOURS[verdict.level]
+    first, *rest = re.split(r"(?<=\.) ", one_line(verdict.sentence))
     right = f"node {one_line(node)}"
     if uptime_s:
         right += f", up {units.describe_duration(uptime_s)}"
-    gap = min(page.columns or COLUMNS, COLUMNS) - 1 - len(label + sentence + right)
-    if gap >= 3:
-        page.add(label, sentence + " " * gap + right, _COLOURS[verdict.level])
-    else:
-        page.add(label, sentence, _COLOURS[verdict.level])
-        page.add(" " * len(label), right)
+    gap = min(page.columns or COLUMNS, COLUMNS) - 1 - len(label + first + right)
+    page.add(label, first + " " * gap + right if gap >= 3 else first, colour)
+    for text in rest if gap >= 3 else (*rest, right):
+        page.add(" " * len(label), text)
 
 
 def _add_title(page: Page, volume: VolumeStatus) -> None:
     size = "size unknown" if not volume["size_bytes"] else units.format_size(volume["size_bytes"])
     level = health.judge_volume(volume).level
     colour = BOLD if level is Level.OK else _COLOURS[level]
-    page.add(f" {volume['name']}  ", f"{size}, {wording.redundancy(volume)}", colour)
+    page.add(f" {volume['name']}  ", f"{size}, {summaries.redundancy(volume)}", colour)
 
 
 def _add_lines(page: Page, cells: int, lines: Iterable[Line]) -> None:
@@ -104,7 +109,7 @@ def _add_lines(page: Page, cells: int, lines: Iterable[Line]) -> None:
 def _replicas(node: str, volume: VolumeStatus) -> Iterable[Line]:
     """Yield the role, the disk state and the activity of this node, then of each peer."""
     disk = "diverged" if has_diverged(volume) else volume["disk_state"]
-    yield node, f"{volume['role']:9}  {disk:12}  {wording.service(volume)}"
+    yield node, f"{volume['role']:9}  {disk:12}  {summaries.service(volume)}"
     for peer in volume["peers"]:
         disk = "diverged" if is_split_brain(peer) else peer["disk_state"]
         yield peer["name"], f"{peer['role']:9}  {disk:12}  {_peer_state(volume, peer)}"
@@ -114,19 +119,19 @@ def _peer_state(volume: VolumeStatus, peer: PeerStatus) -> str:
     if not is_connected(peer):
         state = "split-brain" if peer["connection_state"] == "split-brain" else "not connected"
     else:
-        state = wording.peer_state(peer)
-    if peer["resync"] is None and (behind_bytes := wording.out_of_sync_bytes(volume, peer)):
+        state = summaries.peer_state(peer)
+    if peer["resync"] is None and (behind_bytes := summaries.out_of_sync_bytes(volume, peer)):
         return f"{state}, {units.format_size(behind_bytes)} out of sync"
     return state
 
 
 def _progress(volume: VolumeStatus, is_unicode: bool) -> Iterable[Line]:
     for peer in volume["peers"]:
-        if peer["resync"] is not None:
+        if resync := peer["resync"]:
             way = {"sync-source": f"to {peer['name']}", "sync-target": f"from {peer['name']}"}
-            bar = progress.bar(percent(peer["resync"]), is_unicode)
-            yield "Resync", f"{bar}  {way.get(peer['replication_state'], '')}"
-            yield "", describe(peer, peer["resync"])
+            drawn = bar(progress.percent(resync), is_unicode)
+            yield "Resync", f"{drawn}  {way.get(peer['replication_state'], '')}"
+            yield "", progress.line(resync, progress.of_resync(peer, resync))
     if run := unfinished_verify(volume):
-        yield run["kind"].capitalize(), progress.bar(percent(run), is_unicode)
-        yield "", describe_verify(run)
+        yield run["kind"].capitalize(), bar(progress.percent(run), is_unicode)
+        yield "", progress.line(run, progress.of_verify(run))

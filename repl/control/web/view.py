@@ -10,10 +10,17 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from repl.api import health, progress, wording
+from repl.api import explanations, headline, health, progress, summaries
 from repl.api.commands import JsonObject
 from repl.api.health import Level
-from repl.api.schema import UNKNOWN, NodeStatus, PeerStatus, VolumeStatus, VoterStatus
+from repl.api.schema import (
+    UNKNOWN,
+    NodeStatus,
+    PeerStatus,
+    ProgressStatus,
+    VolumeStatus,
+    VoterStatus,
+)
 from repl.api.status import (
     has_diverged,
     is_connected,
@@ -21,6 +28,7 @@ from repl.api.status import (
     is_split_brain,
     unfinished_verify,
 )
+from repl.api.summaries import Line
 from repl.vocabulary import units
 
 _DISK_LEVELS: Final = {"up-to-date": "ok", "failed": "critical", UNKNOWN: "unknown"}
@@ -30,17 +38,16 @@ _EVENT_KEYS: Final = ("time_s", "severity", "code", "volume", "text")
 
 def view_of(node: NodeStatus, events: Sequence[JsonObject]) -> JsonObject:
     """Return the view of a node. `events` are the ones to show, newest first."""
-    verdict = health.judge_node(node)
+    verdict = headline.judge_node(node)
     volumes = sorted(node["volumes"], key=lambda volume: -health.judge_volume(volume).level.value)
-    # The worst volume is explained under the verdict, and every other one in its own card.
-    worst = next((v for v in volumes if health.judge_volume(v).level is not Level.OK), None)
-    advice = list(wording.explanations(worst)) if worst is not None else []
-    if (
-        worst is not None
-        and len(volumes) > 1
-        and not verdict.sentence.startswith(f"{worst['name']}:")
-    ):
-        advice.insert(0, ("Volume", worst["name"]))
+    explained = explanations.of_volumes(volumes)
+    advice = [line for paragraph in explained.shared for line in paragraph]
+    # The rest about the worst volume stands under the verdict, and about every other in its card.
+    if volumes and health.judge_volume(volumes[0]).level is not Level.OK:
+        worst = volumes[0]["name"]
+        if (lines := explained.own.pop(worst)) and len(volumes) > 1:
+            lines.insert(0, ("Volume", worst))
+        advice = [*lines, *advice]
     peer_names = dict.fromkeys(
         peer["name"] for volume in node["volumes"] for peer in volume["peers"]
     )
@@ -50,11 +57,14 @@ def view_of(node: NodeStatus, events: Sequence[JsonObject]) -> JsonObject:
         "build": node["build"],
         "uptime": units.describe_duration(node["uptime_s"]),
         "verdict": {"level": verdict.level.name.lower(), "sentence": verdict.sentence},
-        "advice": [*advice, *wording.node_explanations(node)],
+        "advice": [*advice, *explanations.of_node(node)],
         "here": _machine(node["node"], [volume["role"] for volume in volumes]),
         "links": [_link(name, volumes) for name in peer_names],
         "witness": _witness(volumes, node.get("voters", [])),
-        "volumes": [_volume(node["node"], volume, volume is worst) for volume in volumes],
+        "volumes": [
+            _volume(node["node"], volume, explained.own.get(volume["name"], []))
+            for volume in volumes
+        ],
         "events": [{key: event[key] for key in _EVENT_KEYS} for event in events],
     }
 
@@ -131,22 +141,19 @@ def _voter(voter: VoterStatus) -> JsonObject:
     return state | {"detail": voter["why"] or voter["endpoint"]}
 
 
-def _volume(node: str, volume: VolumeStatus, is_explained: bool) -> JsonObject:
+def _volume(node: str, volume: VolumeStatus, explanation: list[Line]) -> JsonObject:
     level = health.judge_volume(volume).level
     size = units.format_size(volume["size_bytes"]) if volume["size_bytes"] else "size unknown"
-    own = _replica(node, volume["role"], volume["disk_state"], wording.service(volume))
+    own = _replica(node, volume["role"], volume["disk_state"], summaries.service(volume))
     if has_diverged(volume):
         own |= _DIVERGED
     return {
         "name": volume["name"],
-        "summary": f"{size} · {wording.redundancy(volume)}",
+        "summary": f"{size} · {summaries.redundancy(volume)}",
         "state": _state(level.name.lower(), "healthy" if level is Level.OK else level.name.lower()),
         "replicas": [own, *(_peer_replica(volume, peer) for peer in volume["peers"])],
         "progress": list(_progress(volume)),
-        "facts": [
-            *wording.summaries(volume),
-            *(() if is_explained else wording.explanations(volume)),
-        ],
+        "facts": [*summaries.lines(volume), *explanation],
         "idle": _why_idle(volume),
     }
 
@@ -160,27 +167,25 @@ def _peer_replica(volume: VolumeStatus, peer: PeerStatus) -> JsonObject:
     if is_split_brain(peer):
         return _replica(peer["name"], peer["role"], UNKNOWN, "") | _DIVERGED
     if is_connected(peer):
-        return _replica(peer["name"], peer["role"], peer["disk_state"], wording.peer_state(peer))
-    behind_bytes = wording.out_of_sync_bytes(volume, peer)
+        return _replica(peer["name"], peer["role"], peer["disk_state"], summaries.peer_state(peer))
+    behind_bytes = summaries.out_of_sync_bytes(volume, peer)
     detail = f"{units.format_size(behind_bytes)} out of sync" if behind_bytes else "not connected"
     return _replica(peer["name"], UNKNOWN, UNKNOWN, detail)
 
 
 def _progress(volume: VolumeStatus) -> Iterator[JsonObject]:
     for peer in volume["peers"]:
-        if peer["resync"] is not None:
+        if resync := peer["resync"]:
             way = {"sync-source": "to", "sync-target": "from"}.get(
                 peer["replication_state"], "with"
             )
-            described = progress.describe(peer, peer["resync"])
-            yield _bar(f"Resync {way} {peer['name']}", progress.percent(peer["resync"]), described)
+            yield _bar(f"Resync {way} {peer['name']}", resync, progress.of_resync(peer, resync))
     if run := unfinished_verify(volume):
-        yield _bar(run["kind"].capitalize(), progress.percent(run), progress.describe_verify(run))
+        yield _bar(run["kind"].capitalize(), run, progress.of_verify(run))
 
 
-def _bar(title: str, percent: float, described: str) -> JsonObject:
-    """`described` is the status's text, whose first part is the percentage."""
-    return {"title": title, "percent": percent, "detail": " · ".join(described.split("   ")[1:])}
+def _bar(title: str, work: ProgressStatus, parts: list[str]) -> JsonObject:
+    return {"title": title, "percent": progress.percent(work), "detail": " · ".join(parts)}
 
 
 def _why_idle(volume: VolumeStatus) -> str:

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import AsyncExitStack, suppress
 from typing import Any, Final
 
-from repl.api.schema import ProblemStatus, VolumeStatus, VoterStatus
+from repl.api.schema import VoterStatus
 from repl.config.failover import FailoverSettings, Login
 from repl.config.settings import Config
-from repl.core.model.failover import RegisterRequest, RegisterResult
+from repl.core.model.failover import Blocker, RegisterRequest, RegisterResult
 from repl.etcd.causes import EtcdError
 from repl.etcd.client import EtcdClient, client_context
 from repl.etcd.position import PositionMeter
@@ -127,12 +127,6 @@ class EtcdArbiter:
         """Return `voters` of the node's status."""
         return self._watch.voters()
 
-    def with_blockers(self, volume: VolumeStatus) -> VolumeStatus:
-        """Return the volume's status with the failover blockers that concern the voters."""
-        if (failover := volume.get("failover")) is None:
-            return volume
-        found: list[ProblemStatus] = [
-            {"node": self._node, "code": each.code, "why": each.why, "next": each.next_step}
-            for each in self._watch.blockers()
-        ]
-        return volume | {"failover": failover | {"blockers": [*failover["blockers"], *found]}}
+    def blockers(self, _volume: str) -> Iterable[Blocker]:
+        """Return the failover blockers that concern the voters."""
+        return self._watch.blockers()

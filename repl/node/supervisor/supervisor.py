@@ -25,8 +25,9 @@ from typing import Any, Final
 
 import repl
 from repl.api.declaration import Command
-from repl.api.health import judge_node, judge_volume
-from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, VolumeStatus
+from repl.api.headline import judge_node
+from repl.api.health import judge_volume
+from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, ProblemStatus, VolumeStatus
 from repl.config.settings import Config
 from repl.control.events import EventStreams
 from repl.control.server import ControlServer
@@ -350,19 +351,25 @@ class Supervisor:
 
     def _completed(self, volume: VolumeStatus) -> VolumeStatus:
         """Add what the worker does not see, such as services and waiting clients, then health."""
+        name, node = volume["name"], self._config.node.name
+        run = Path(self._config.node.control).parent
+        volume = volume | {
+            "attachment": attachment_of(run, name),
+            "peers": [
+                peer | {"encrypted": self._config.tls is not None} for peer in volume["peers"]
+            ],
+        }
+        if (arbiter := self._volumes.arbiter) and (failover := volume.get("failover")):
+            found: list[ProblemStatus] = [
+                {"node": node, "code": each.code, "why": each.why, "next": each.next_step}
+                for each in arbiter.blockers(name)
+            ]
+            volume["failover"] = failover | {"blockers": [*failover["blockers"], *found]}
+        volume = self._volumes[name].lifecycle.services.with_services(volume)
         if self._peer_listener is not None:
             volume = self._peer_listener.with_mismatch(volume)
-        if self._volumes.arbiter is not None:
-            volume = self._volumes.arbiter.with_blockers(volume)
-        volume = self._volumes[volume["name"]].lifecycle.services.with_services(volume)
-        run, is_encrypted = Path(self._config.node.control).parent, self._config.tls is not None
-        volume = volume | {
-            "attachment": attachment_of(run, volume["name"]),
-            "peers": [peer | {"encrypted": is_encrypted} for peer in volume["peers"]],
-        }
         if (nbd := self._nbd_listener) is not None:
-            held, is_retried = nbd.held(volume["name"]), nbd.is_retried(volume)
-            volume = with_waiting_clients(volume, run, held, is_retried)
+            volume = with_waiting_clients(volume, run, nbd.held(name), nbd.is_retried(volume))
         return volume | {"health": judge_volume(volume).to_json()}
 
     def _event_counts(self) -> EventCounts:

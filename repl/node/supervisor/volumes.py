@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from repl.api.schema import VolumeStatus
 from repl.api.usage import in_use, local_use
 from repl.config.settings import Config, VolumeSettings
+from repl.core.model.failover import Blocker
 from repl.node.ipc import Message
 from repl.node.supervisor import file_work, removed_volumes
 from repl.node.supervisor.attachment_status import attachment_of
@@ -41,8 +41,8 @@ class Arbiter(Protocol):
     def is_managing(self, volume: str) -> bool:
         """Return whether the arbiter decides when the volume runs."""
 
-    def with_blockers(self, volume: VolumeStatus) -> VolumeStatus:
-        """Return the volume's status with the arbiter's failover blockers."""
+    def blockers(self, volume: str) -> Iterable[Blocker]:
+        """Return why the arbiter would not fail the volume over."""
 
 
 @dataclass(slots=True)

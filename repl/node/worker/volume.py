@@ -118,7 +118,7 @@ class ServedVolume:
         except ReplError as problem:
             before, self._problem = self._problem, problem
             if before is None or before.code != problem.code:
-                text = f"{problem.what}: {problem.why}"
+                text = f"{problem.what.rstrip('.')}: {problem.why}"
                 self.emit("VOLUME_NOT_OPENED", text, error=problem.code)
             self._on_change()
             return

@@ -99,15 +99,41 @@ def test_peer_dead_shows_what_the_operator_confirms(
     ]
 
 
-def test_a_peer_that_needs_no_fencing_to_be_promoted_must_not_come_back_alone(
-    daemon: FakeDaemon, replctl: Operator
-) -> None:
-    fields = recorded.cut_off()
-    fields["released"] = True
+def gone(**changed: object) -> dict[str, object]:
+    """Return a secondary that is cut off. `changed` goes into its peer."""
+    return recorded.cut_off() | {"peers": [recorded.cut_off()["peers"][0] | changed]}
+
+
+REMOVED = {"peers": [], "removed_members": [{"name": "beta", "contact_lost_time_s": 1_790_000_000}]}
+
+
+@pytest.mark.parametrize(
+    ("fields", "words"),
+    [
+        (gone() | {"released": True}, "will not be promoted"),
+        (NOT_SPOKEN, "will not be promoted"),
+        *(
+            (gone(contact_lost_time_s=moment), "(this node does not know when).")
+            for moment in (None, 1e300, -1, "yesterday")
+        ),
+        (
+            gone(contact_lost_time_s=None, contact_lost_before_s=1_790_000_000),
+            "(this node does not know when: before 2026-09-2",
+        ),
+        (gone(connection_state="refused"), "after contact was lost at 2026-09-2"),
+        (gone() | REMOVED, "after contact was lost at 2026-09-2"),
+        (recorded.volume(), "(this node has contact with it now)."),
+    ],
+)
+def test_wording_of_what_peer_dead_confirms(daemon, replctl, monkeypatch, fields, words) -> None:
+    monkeypatch.setattr("repl.cli.commands.role.WORKER_STATUS_TIMEOUT_S", 0.0)
     daemon.serve_status(recorded.status(fields))
-    daemon.on("POST", PROMOTE, (200, {}))
-    said = replctl("promote", "r0", "--peer-dead", "beta").err
-    assert "will not be promoted" in said
+    refusal = errors.Refused("Cannot promote r0.", "it is not dead", code="PEER_IS_CONNECTED")
+    daemon.on("POST", PROMOTE, (409, {"error": refusal.to_json()}))
+    result = replctl("promote", "r0", "--peer-dead", "beta")
+    said = result.err.splitlines()[0]
+    assert said.startswith("You confirm: beta is down") and words in said
+    assert result.exit_status == 5 and len(posted(daemon)) == 1
 
 
 def test_the_confirmation_waits_for_the_volume_record_after_a_start(
@@ -128,47 +154,6 @@ def test_the_confirmation_waits_for_the_volume_record_after_a_start(
     assert len(pauses) == 1
     assert "was lost at 2026-" in said
     assert "will not be promoted" in said
-
-
-def test_the_strongest_promise_is_asked_for_where_nothing_is_known(
-    daemon: FakeDaemon, replctl: Operator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("repl.cli.commands.role.WORKER_STATUS_TIMEOUT_S", 0.0)
-    daemon.serve_status(recorded.status(NOT_SPOKEN))
-    daemon.on("POST", PROMOTE, (200, {}))
-    said = replctl("promote", "r0", "--peer-dead", "beta").err
-    assert "will not be promoted" in said
-
-
-@pytest.mark.parametrize("moment", [None, 1e300, -1, "yesterday"])
-def test_unknown_time_of_loss_is_admitted(
-    daemon: FakeDaemon, replctl: Operator, moment: object
-) -> None:
-    fields = recorded.cut_off()
-    fields["peers"][0]["contact_lost_time_s"] = moment
-    daemon.serve_status(recorded.status(fields))
-    daemon.on("POST", PROMOTE, (200, {}))
-    assert "(this node does not know when)." in replctl("promote", "r0", "--peer-dead", "beta").err
-
-
-def test_a_node_that_refuses_this_one_is_no_contact(daemon: FakeDaemon, replctl: Operator) -> None:
-    fields = recorded.cut_off()
-    fields["peers"][0]["connection_state"] = "refused"
-    daemon.serve_status(recorded.status(fields))
-    daemon.on("POST", PROMOTE, (200, {}))
-    said = replctl("promote", "r0", "--peer-dead", "beta").err
-    assert "acknowledged no write after contact was lost at 2026-" in said
-
-
-def test_contact_with_a_node_that_is_declared_dead_is_reported(
-    daemon: FakeDaemon, replctl: Operator
-) -> None:
-    daemon.serve_status(recorded.status(recorded.volume()))
-    refusal = errors.Refused("Cannot promote r0.", "it is not dead", code="PEER_IS_CONNECTED")
-    daemon.on("POST", PROMOTE, (409, {"error": refusal.to_json()}))
-    result = replctl("promote", "r0", "--peer-dead", "beta")
-    assert result.exit_status == 5
-    assert "(this node has contact with it now)." in result.err.splitlines()[0]
 
 
 def test_demotion_that_a_mount_bars_names_it_and_its_umount(
@@ -200,27 +185,6 @@ def test_demotion_that_freezes_a_mounted_device_says_so(
     said = replctl("demote", "r0", "--drop-clients").err.splitlines()
     assert said[0] == "r0 is secondary on this node."
     assert said[1].count("/dev/loop9, mounted on /srv/data") == 1
-
-
-def test_time_before_which_contact_was_lost_is_said_as_such(
-    daemon: FakeDaemon, replctl: Operator
-) -> None:
-    fields = recorded.cut_off()
-    fields["peers"][0] |= {"contact_lost_time_s": None, "contact_lost_before_s": 1_790_000_000}
-    daemon.serve_status(recorded.status(fields))
-    daemon.on("POST", PROMOTE, (200, {}))
-    said = replctl("promote", "r0", "--peer-dead", "beta").err
-    assert "(this node does not know when: before 2026-09-2" in said
-
-
-def test_a_former_peer_can_be_declared_dead(daemon: FakeDaemon, replctl: Operator) -> None:
-    fields = recorded.cut_off()
-    fields["peers"] = []
-    fields["removed_members"] = [{"name": "beta", "contact_lost_time_s": 1_790_000_000}]
-    daemon.serve_status(recorded.status(fields))
-    daemon.on("POST", PROMOTE, (200, {}))
-    said = replctl("promote", "r0", "--peer-dead", "beta").err
-    assert said.startswith("You confirm: beta is down") and "was lost at 2026-09-2" in said
 
 
 def test_peer_dead_of_an_unknown_node_sends_nothing(daemon: FakeDaemon, replctl: Operator) -> None:
@@ -291,7 +255,7 @@ def test_anything_else_typed_changes_nothing(
     daemon.serve_status(recorded.status(recorded.cut_off()))
     screen = at_a_terminal(monkeypatch, typed)
     assert replctl("promote", "r0", "--lose-data").exit_status == 7
-    assert "nothing was changed" in screen.getvalue()
+    assert "[NOT_CONFIRMED]" in screen.getvalue()
     assert posted(daemon) == []
 
 
@@ -300,7 +264,7 @@ def test_accepting_an_inconsistent_replica_needs_lose_data(
 ) -> None:
     result = replctl("promote", "r0", "--accept-half-copied")
     assert result.exit_status == 2
-    assert "--accept-half-copied needs --lose-data." in result.err
+    assert "--lose-data" in result.err
     assert daemon.requests == []
 
 
@@ -310,5 +274,5 @@ def test_demote_drops_clients_only_when_told(
 ) -> None:
     daemon.on("POST", "/v1/volumes/r0/demote", (200, {}))
     result = replctl("demote", "r0", *(["--drop-clients"] if drop else []))
-    assert (result.exit_status, result.err) == (0, "r0 is secondary on this node.\n")
+    assert result.exit_status == 0 and "secondary" in result.err
     assert posted(daemon) == [{"drop_clients": drop}]

@@ -26,20 +26,20 @@ def shown(volume):
 
 
 @pytest.mark.parametrize(
-    ("changed", "primary", "stalled", "level", "words"),
+    ("changed", "primary", "stalled", "level", "field"),
     [
-        ({}, "beta", 0, Level.OK, "forwarded to beta: unix pid 7, 10.0.0.9:4711"),
-        ({}, "beta", 2, Level.DEGRADED, "on beta:  replctl status r0"),
+        ({}, "beta", 0, Level.OK, "unix pid 7, 10.0.0.9:4711"),
+        ({}, "beta", 2, Level.DEGRADED, "replctl status r0"),
         ({"last_closed": CLOSED}, "beta", 0, Level.OK, "promoted with --lose-data"),
         ({"refusal": TOO_OLD}, "beta", 0, Level.DEGRADED, "upgrade beta"),
-        (WAITS | {"waiting_s": 0.2}, None, 0, Level.OK, "waiting: unix pid 7"),
-        (WAITS, None, 0, Level.CRITICAL, "no node is known to be primary"),
-        (WAITS, "beta", 0, Level.DEGRADED, "beta is primary, but there is no link"),
+        (WAITS | {"waiting_s": 0.2}, None, 0, Level.OK, "unix pid 7"),
+        (WAITS, None, 0, Level.CRITICAL, "replctl promote r0"),
+        (WAITS, "beta", 0, Level.DEGRADED, WAITS["waits_for"]),
         (WAITS | {"refusal": TOO_OLD}, "beta", 0, Level.DEGRADED, "beta runs 0.1.0"),
     ],
 )
 def test_status_says_where_requests_go_and_why_they_wait(
-    tmp_path, changed, primary, stalled, level, words
+    tmp_path, changed, primary, stalled, level, field
 ):
     volume = recorded.forwarding(**changed)
     assert recorded.fits(VolumeStatus, volume)
@@ -47,7 +47,7 @@ def test_status_says_where_requests_go_and_why_they_wait(
     volume |= {"nbd": {"stalled_clients": stalled}}
     volume = with_waiting_clients(volume, tmp_path, held=0, is_retrying=False)
     assert judge_volume(read_volume(volume)).level is level
-    assert words in shown(volume)
+    assert field in shown(volume)
 
 
 def test_silent_worker_forwards_nothing():

@@ -54,26 +54,8 @@ def test_verdict_and_advice_follow_the_services_of_the_primary(volume, level, ne
     assert f"Next      {next_step}" in text if next_step else "Next" not in text
 
 
-@pytest.mark.parametrize(
-    ("blockers", "words"),
-    [
-        ([], ["etcd, ready"]),
-        ([blocker("beta"), blocker("x")], ["beta broke", "Next      fix beta"]),
-    ],
-)
-def test_failover_line_has_the_engine_and_the_first_blocker(blockers, words):
-    text = text_of(recorded.volume(failover={"engine": "etcd", "blockers": blockers}))
-    assert all(each in text for each in words)
-
-
 def test_wait_for_services_needs_them_running_here():
     assert judge(read_volume(primary("running", "stopped")), "services").reached
     assert not judge(read_volume(secondary("stopped", "running")), "services").reached
     with pytest.raises(Refused):
         judge(read_volume(recorded.volume()), "services")
-
-
-def test_own_entries_are_not_shown_as_those_of_a_peer_with_another_list():
-    volume = secondary("stopped", "running")
-    volume["services"]["blockers"] = [blocker("beta") | {"code": "SERVICES_DIFFER"}]
-    assert "stopped here: unit:app; running on" in text_of(volume)

@@ -48,6 +48,12 @@ def test_each_volume_is_explained_exactly_once():
     assert ["Why" in lines for lines in explained] == [True, False, True]
 
 
+def test_one_cause_stands_once_under_the_verdict():
+    found = view(recorded.alone("a"), recorded.alone("b"), recorded.volume("c"))
+    assert [label for label, _ in found["advice"] if label] == ["Volumes", "Why"]
+    assert not any("Why" in dict(volume["facts"]) for volume in found["volumes"])
+
+
 @pytest.mark.parametrize(("usable", "level"), [(3, "ok"), (2, "degraded"), (1, "critical")])
 def test_witness_is_critical_without_a_majority(usable, level):
     voters = [

@@ -15,7 +15,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from repl.api.commands import Connect, Promote, ResyncFull, ResyncPause
-from repl.api.health import judge_node
+from repl.api.headline import judge_node
 from repl.api.schema import NodeStatus, conform
 from repl.api.status import read_node
 from repl.config.addresses import Address

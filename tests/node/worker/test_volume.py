@@ -74,7 +74,8 @@ def test_a_volume_that_a_killed_worker_held_is_opened_when_that_has_ended(
         await volume.stop()
 
     asyncio.run(follow())
-    assert [note.code for note in notes].count("VOLUME_NOT_OPENED") == 1
+    (note,) = [note for note in notes if note.code == "VOLUME_NOT_OPENED"]
+    assert ".:" not in note.text
 
 
 def test_a_backing_that_stays_in_use_costs_no_reading_of_metadata(

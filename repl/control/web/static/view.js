@@ -35,12 +35,13 @@ function verdict({ verdict: { level, sentence }, advice }) {
     lines(advice));
 }
 
-// Pairs such as ["Why", "..."] and ["Next", "..."].
+// Pairs such as ["Why", "..."] and ["Next", "..."]. One without a word continues the one before.
 function lines(pairs) {
-  return pairs.length > 0 && html("dl", { class: "lines" }, pairs.map(([word, sentence]) => [
-    html("dt", {}, word),
-    html("dd", {}, ADVICE.includes(word) ? withCommands(sentence) : sentence),
-  ]));
+  let label = "";
+  return pairs.length > 0 && html("dl", { class: "lines" }, pairs.map(([word, sentence]) => {
+    label = word || label;
+    return [html("dt", {}, word), html("dd", {}, ADVICE.includes(label) ? withCommands(sentence) : sentence)];
+  }));
 }
 
 function withCommands(sentence) {

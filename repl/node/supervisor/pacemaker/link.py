@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from repl.api.schema import ProblemStatus, VolumeStatus
 from repl.config.settings import Config
 from repl.core.model.failover import Blocker, PacemakerRequest, PacemakerView
 from repl.node.supervisor.lifecycle import Lifecycle
@@ -192,7 +191,7 @@ class PacemakerLink:
         read_s = 0.0
         while True:
             running = [name for name, worker in self._workers.items() if worker.pid is not None]
-            is_blocked = self._summary is None or any(any(self._blockers(n)) for n in running)
+            is_blocked = self._summary is None or any(any(self.blockers(n)) for n in running)
             interval_s = BLOCKED_INTERVAL_S if is_blocked else SUMMARY_INTERVAL_S
             if not running:
                 self._summary, read_s = None, 0.0
@@ -208,17 +207,8 @@ class PacemakerLink:
         resource = self.resources.get(volume)
         return resource is not None and (resource.name, self._node) in summary.managed
 
-    def with_blockers(self, volume: VolumeStatus) -> VolumeStatus:
-        """Return the volume's status with the failover blockers that concern the cluster."""
-        if (failover := volume.get("failover")) is None:
-            return volume
-        found: list[ProblemStatus] = [
-            {"node": self._node, "code": each.code, "why": each.why, "next": each.next_step}
-            for each in self._blockers(volume["name"])
-        ]
-        return volume | {"failover": failover | {"blockers": [*failover["blockers"], *found]}}
-
-    def _blockers(self, volume: str) -> Iterator[Blocker]:
+    def blockers(self, volume: str) -> Iterator[Blocker]:
+        """Yield the failover blockers that concern the cluster."""
         resource, summary, node = self.resources[volume], self._summary, self._node
         peer = resource.peer
         if not resource.name:

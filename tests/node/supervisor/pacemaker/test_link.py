@@ -288,9 +288,7 @@ async def test_blockers_name_what_the_cluster_lacks(cluster, changes, codes):
         c.summary = captured("summary", *changes)
 
         def blockers(name):
-            c.workers[name].report("secondary", None)
-            volume = c.link.with_blockers(c.workers[name].volume)
-            return [each["code"] for each in volume["failover"]["blockers"]]
+            return [each.code for each in c.link.blockers(name)]
 
         await c.act("monitor")
         assert blockers("r0") == codes

@@ -1,4 +1,4 @@
-"""The words in which `replctl status` and the web page describe a node and its volumes.
+"""The words in which `replctl status` and the web page describe the state of a volume.
 
 A `Line` is a label, such as "Why", and its text. A line without a label continues the one before.
 The text may come from a peer or a client, and is not escaped here.
@@ -9,10 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from repl.api import health, remarks
-from repl.api.health import Level
-from repl.api.schema import NodeStatus, PeerStatus, ProblemStatus, VolumeStatus
+from repl.api.schema import PeerStatus, VolumeStatus
 from repl.api.status import (
-    failover_blockers,
     has_diverged,
     is_connected,
     is_forwarding,
@@ -20,8 +18,6 @@ from repl.api.status import (
     is_resuming,
     is_stopped,
     is_worker_silent,
-    node_problems,
-    unfinished_verify,
     worker_transition,
 )
 from repl.vocabulary import units
@@ -34,6 +30,8 @@ _REPLICATION_WORDS = {
     "sync-source": "resyncing",
     "sync-target": "resyncing",
 }
+#: The most clients that are named for one route.
+_NAMES_MAX = 8
 
 
 def service(volume: VolumeStatus) -> str:
@@ -118,7 +116,9 @@ def failover(volume: VolumeStatus) -> str:
     if not blockers:
         return f"{engine}, ready{_doubt(volume)}"
     first = blockers[0]
-    words = f"{engine}, not ready: {first['why']}  [{first['code']}]"
+    # If the blocker decides the verdict, the explanation gives its reason.
+    why = "" if health.judge_volume(volume).cause == "no-failover" else f": {first['why']}"
+    words = f"{engine}, not ready{why}  [{first['code']}]"
     # Without a peer in sync, most other blockers only follow from that.
     if len(blockers) > 1 and first["code"] != "PEER_NOT_IN_SYNC":
         words += f"; for all {len(blockers)} reasons:  replctl failover status {volume['name']}"
@@ -179,7 +179,45 @@ def undo(volume: VolumeStatus) -> str:
     return f"{versions}, {size}:  replctl undo list {volume['name']}"
 
 
-def summaries(volume: VolumeStatus) -> Iterator[Line]:
+def services(volume: VolumeStatus) -> str:
+    """Return the state of the services on both nodes; "" if the volume has none."""
+    if (found := volume.get("services")) is None:
+        return ""
+    entries = found["entries"]
+    is_uniform = all(each["state"] == found["state"] for each in entries)
+    names = [each["service"] + ("" if is_uniform else f" ({each['state']})") for each in entries]
+    places = [f"{found['state']} here"]
+    places += [
+        f"{found['peer_state']} on {peer['name']}"
+        for peer in volume["peers"]
+        if found["peer_state"]
+    ]
+    listed = f": {', '.join(names)}" if names else ""
+    if any(each["code"] in ("SERVICES_DIFFER", "SERVICES_MISSING") for each in found["blockers"]):
+        return "; ".join([places[0] + listed, *places[1:]])
+    return ", ".join(places) + listed
+
+
+def clients(volume: VolumeStatus) -> str:
+    """Return where each client's requests go; "" without clients, or without `export = "any"`."""
+    if (found := volume.get("forwarding")) is None:
+        return ""
+    words = {"here": "served here", "peer": f"forwarded to {found['to']}", "waiting": "waiting"}
+    by_route: dict[str, list[str]] = {}
+    for client in found["clients"]:
+        name = f"{client['name']} (primary only)" if client["primary_only"] else client["name"]
+        by_route.setdefault(words.get(client["route"], client["route"]), []).append(name)
+    parts = [f"{route}: {', '.join(names[:_NAMES_MAX])}" for route, names in by_route.items()]
+    unnamed = volume["clients"] - sum(len(names[:_NAMES_MAX]) for names in by_route.values())
+    parts += [f"{unnamed} more"] if unnamed > 0 else []
+    if found["peer_clients"] and volume["peers"]:
+        parts.append(
+            f"{found['peer_clients']} on {volume['peers'][0]['name']}, forwarded to this node"
+        )
+    return "; ".join(parts)
+
+
+def lines(volume: VolumeStatus) -> Iterator[Line]:
     """Yield one line for each thing that the volume has, such as a device or services."""
     for label, summary in (
         ("Device", device),
@@ -187,109 +225,8 @@ def summaries(volume: VolumeStatus) -> Iterator[Line]:
         ("Verified", verified),
         ("Undo", undo),
         ("Failover", failover),
-        ("Services", remarks.services),
-        ("Clients", remarks.clients),
+        ("Services", services),
+        ("Clients", clients),
     ):
         if text := summary(volume):
             yield label, text
-
-
-def node_explanations(node: NodeStatus) -> Iterator[Line]:
-    """Yield what is wrong with the node apart from its volumes, and what to run."""
-    for listener in node["listeners"]:
-        if listener["waiting"]:
-            yield "Why", f"{listener['why']}."
-            yield "Next", listener["next"]
-    for problem in node_problems(node):
-        yield from _advice("Why", problem)
-    config = node.get("config")
-    if config and (failure := config["failure"]):
-        yield "What", f"the last reload changed nothing. {failure['what']}  [{failure['code']}]"
-        yield from (("Why", line) for line in failure["why"].splitlines())
-        yield "Next", failure["next"]
-    for change in config["pending"] if config else ():
-        yield "Note", f"the new value of {change['key']} is not in effect yet."
-        yield "Next", change["next"]
-    if (hook := node.get("hook")) and hook["last_failure"]:
-        yield "Note", f"{hook['last_failure']}  [HOOK_FAILED]"
-
-
-def _advice(label: str, problem: ProblemStatus) -> Iterator[Line]:
-    yield label, f"{problem['why']}  [{problem['code']}]"
-    if problem["next"]:
-        yield "Next", problem["next"]
-
-
-def explanations(volume: VolumeStatus) -> Iterator[Line]:
-    """Yield what is wrong with a volume, why, and what to run. Then what else deserves a look."""
-    yield from _main_explanation(volume)
-    for peer in volume["peers"]:
-        # Unless the peer is in sync, the daemon has put the problem into the volume's `why`.
-        if (problem := peer.get("link_problem")) is None or problem["why"].rstrip(".") in volume[
-            "why"
-        ]:
-            continue
-        if not (problem["next"] and problem["next"] in volume["next"]):
-            yield from _advice("Note", problem)
-    if "repaired_sectors" in volume and (count := volume["repaired_sectors"]["total"]):
-        sectors = "1 unreadable sector was" if count == 1 else f"{count} unreadable sectors were"
-        yield "Note", f"{sectors} rewritten from the peer; check this node's disk."
-    if (run := unfinished_verify(volume)) and (run["kind"], run["state"]) == ("verify", "stopped"):
-        yield "Note", f"to continue the verify:  replctl verify {volume['name']} --resume"
-
-
-def _main_explanation(volume: VolumeStatus) -> Iterator[Line]:
-    finding, problem = health.judge_volume(volume), volume["problem"]
-    why, next_step = volume["why"], volume["next"]
-    waiting = f"wait; if it lasts:  replctl events {volume['name']}"
-    if worker_transition(volume):
-        # The rest of `problem` is the error that a command would get, which would mislead here.
-        what = problem["what"].removeprefix(f"{volume['name']}: ") if problem else finding.sentence
-        yield "Why", f"{what}."
-        yield "Next", waiting
-        return
-    if problem is not None:
-        yield "What", f"{problem['what']}  [{problem['code']}]"
-        why = problem["why"] or (why if why != problem["what"] else "")
-        next_step = problem["next"] or next_step
-    elif (trouble := health.services_trouble(volume)) and finding.cause == "services":
-        why = f"{trouble[0]}; {why}" if why else f"{trouble[0]}."
-        next_step = trouble[1]
-    elif (grow := volume.get("growth")) and grow["problem"]:
-        why, next_step = grow["problem"]["why"], grow["problem"]["next"]
-    elif not why and finding.level is not Level.OK:
-        why = f"{finding.sentence}."
-    if not next_step and finding.level is not Level.OK:
-        next_step = _default_next_step(volume)
-    if next_step == f"replctl status {volume['name']}":  # advice for a command that has failed
-        next_step = waiting
-    notes = [] if is_stopped(volume) else list(remarks.remarks(volume))
-    if why:
-        yield "Why", why
-    yield from (("" if why else "Note", note) for note in notes)
-    yield from (("Since", words) for words in remarks.permits(volume))
-    if next_step:
-        yield "Next", next_step
-
-
-def _default_next_step(volume: VolumeStatus) -> str:
-    """Return the next step for a volume for which the daemon gives none."""
-    connected = all(map(is_connected, volume["peers"]))
-    if volume["role"] == "secondary" and not connected:
-        # For a disconnected secondary, show what its promotion would need.
-        return volume["promotable"]["next"]
-    if is_in_sync(volume) and health.describe_differences(volume):
-        show = f"see the ranges:  replctl verify {volume['name']} --show"
-        if (run := unfinished_verify(volume)) and run["state"] == "running":
-            return f"wait for the {run['kind']} to end; {show}"
-        return (
-            f"{show};  then overwrite them from the node that is right:  "
-            f"replctl verify {volume['name']} --repair --from NODE"
-        )
-    if (space := volume.get("space")) and space["low"]:
-        return f"free some space under the backing of {volume['name']} on this node"
-    if is_in_sync(volume) and (blockers := failover_blockers(volume)):
-        return blockers[0]["next"]
-    if (forwarding := volume.get("forwarding")) and forwarding["refusal"]:
-        return forwarding["refusal"]["next"]
-    return ""

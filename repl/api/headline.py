@@ -1,0 +1,170 @@
+"""The verdict of a whole node: its level, what happened, and what follows from that.
+
+The node has the level of its worst volume. It is also DEGRADED by a listener that waits for its
+address, a certificate that expires or is unusable, an etcd that is nearly full, or files that a
+reload found invalid.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from repl.api import health
+from repl.api.health import Finding, Level, judge_volume
+from repl.api.remarks import ago, listed
+from repl.api.schema import NodeStatus, VolumeStatus
+from repl.api.status import is_connected, is_forwarding, node_problems
+
+#: The headline names no more volumes than this.
+_NAMES_MAX = 3
+
+
+class _Event(NamedTuple):
+    """What has happened to a volume. Volumes with the same `words` are told together."""
+
+    words: str
+    at_s: float | None = None
+    is_takeover: bool = False
+
+
+def judge_node(node: NodeStatus, now_s: float | None = None) -> Finding:
+    """Return the verdict of the node. `now_s` is the time from which "5 s ago" is counted."""
+    for problem in node_problems(node):
+        if problem["code"] == "WATCHDOG_STARVED":
+            return Finding(Level.CRITICAL, "node", f"{problem['why']}.")
+    total, unhealthy = len(node["volumes"]), _unhealthy(node)
+    if not unhealthy and (concerns := _concerns(node)):
+        return Finding(Level.DEGRADED, "node", f"{concerns[0]}.")
+    if not unhealthy:
+        return Finding(Level.OK, "none", _all_healthy(total))
+    worst = unhealthy[0][1]
+    # A silent worker, or a slow peer that has every write so far, has not cost redundancy.
+    exposed = [pair for pair in unhealthy if health.has_lost_redundancy(pair[0])]
+    if worst.level is Level.CRITICAL or not exposed:
+        alike = [volume["name"] for volume, found in unhealthy if _is_alike(found, worst)]
+        what = health.OF_FAILOVER.get(worst.cause, worst.sentence)
+        sentence = f"{_named(alike, total)}: {what}{_more(len(unhealthy) - len(alike))}."
+        return Finding(worst.level, worst.cause, sentence)
+    noun = "volume" if total == 1 else "volumes"
+    verb = "has" if len(exposed) == 1 else "have"
+    service = _describe_service([volume for volume, _ in exposed])
+    more = _more(len(unhealthy) - len(exposed))
+    outcome = f"{len(exposed)} of {total} {noun} {verb} lost redundancy; {service}{more}."
+    happened = _what_happened(exposed, node["node"], total, now_s)
+    return Finding(Level.DEGRADED, exposed[0][1].cause, f"{happened}. {outcome}")
+
+
+def check_line(node: NodeStatus) -> tuple[Level, str]:
+    """Return what `status --check` prints: each unhealthy volume, then what else degrades."""
+    level = judge_node(node).level
+    names: dict[str, list[str]] = {}
+    for volume, finding in _unhealthy(node):
+        names.setdefault(finding.sentence, []).append(volume["name"])
+    sentences = [f"{', '.join(each)}: {sentence}" for sentence, each in names.items()]
+    sentences += _concerns(node)
+    return level, f"{level.name} {'; '.join(sentences) or _all_healthy(len(node['volumes']))}"
+
+
+def _unhealthy(node: NodeStatus) -> list[tuple[VolumeStatus, Finding]]:
+    """Return the volumes that are not healthy with their findings, the worst first."""
+    found = [(volume, judge_volume(volume)) for volume in node["volumes"]]
+    found.sort(key=lambda pair: -pair[1].level.value)
+    return [pair for pair in found if pair[1].level is not Level.OK]
+
+
+def _is_alike(finding: Finding, other: Finding) -> bool:
+    """Return whether one sentence can stand for both. A wait differs only in its seconds."""
+    is_general = finding.cause in ("peer-slow", "no-permit", *health.OF_FAILOVER)
+    return finding == other or (is_general and finding.cause == other.cause)
+
+
+def _what_happened(
+    exposed: Sequence[tuple[VolumeStatus, Finding]], node: str, total: int, now_s: float | None
+) -> str:
+    """Tell a takeover, or else what has cost the first volume its redundancy."""
+    events = {volume["name"]: _event(volume, finding, node) for volume, finding in exposed}
+    first = max(events.values(), key=lambda event: event.is_takeover)
+    names = [name for name, event in events.items() if event.words == first.words]
+    last_s = max(events[name].at_s or 0 for name in names)
+    what = f"{first.words} {ago(last_s, now_s)}" if last_s else first.words
+    return what if len(names) == total else f"{_named(names, total)}: {what}"
+
+
+def _event(volume: VolumeStatus, finding: Finding, node: str) -> _Event:
+    peer, takeover = volume["peers"][0], volume.get("takeover")
+    name, roles = peer["name"], {node: volume["role"], peer["name"]: peer["role"]}
+    if takeover and roles.get(takeover["primary"]) == "primary":
+        words = f"{takeover['primary']} took over from {takeover['former']}"
+        return _Event(words, takeover["at_s"], is_takeover=True)
+    if "fitness" in volume and (successor := volume["fitness"]["successor"]):
+        return _Event(f"{successor} took over from {node}", is_takeover=True)
+    if volume["disk_state"] == "failed":
+        return _Event(f"the replica on {node} has failed")
+    lost_s = peer.get("contact_lost_time_s")
+    if finding.cause == "peer-away" and (by := volume.get("cut_by")):
+        return _Event(f"{by} disconnected {node} from {name}", lost_s)
+    if finding.cause == "peer-away" and peer["connection_state"] == "refused":
+        return _Event(f"the connection between {node} and {name} is refused")
+    if finding.cause == "peer-away" and lost_s:
+        return _Event(f"{node} lost contact with {name}", lost_s)
+    if finding.cause == "peer-away":
+        return _Event(f"{node} has no contact with {name}")
+    resync = {
+        "sync-source": f"{name} is being resynced from {node}",
+        "sync-target": f"{node} is being resynced from {name}",
+        "settling": f"{node} and {name} compare their replicas",
+        "paused": f"the resync with {name} is paused",
+    }
+    if finding.cause == "peer-behind" and not (peer["resync"] and peer["resync"]["stalled"]):
+        return _Event(resync.get(peer["replication_state"], finding.sentence))
+    return _Event(finding.sentence)
+
+
+def _describe_service(volumes: list[VolumeStatus]) -> str:
+    """Say "service is up" only if this node knows that each volume is in use."""
+    for words, preposition, is_well in (
+        ("no known primary", "for", _is_served),
+        ("this node sees no client", "of", _is_used),
+    ):
+        if names := [each["name"] for each in volumes if not is_well(each)]:
+            is_all = len(names) == len(volumes)
+            return words if is_all else f"{words} {preposition} {listed(names, _NAMES_MAX)}"
+    return "service is up"
+
+
+def _is_used(volume: VolumeStatus) -> bool:
+    forwarded = (forwarding := volume.get("forwarding")) and forwarding["peer_clients"]
+    return bool(volume["clients"] or forwarded) or health.primary_services(volume) == "running"
+
+
+def _is_served(volume: VolumeStatus) -> bool:
+    """Return whether this node serves the volume, or is connected to its primary."""
+    has_successor = "fitness" in volume and bool(volume["fitness"]["successor"])
+    is_known = volume["serving"] or is_forwarding(volume) or has_successor
+    return is_known or any(is_connected(p) and p["role"] == "primary" for p in volume["peers"])
+
+
+def _named(names: Sequence[str], total: int) -> str:
+    return f"all {total} volumes" if len(names) == total > 2 else listed(names, _NAMES_MAX)
+
+
+def _more(count: int) -> str:
+    return f" ({count} more {'needs' if count == 1 else 'need'} attention)" if count else ""
+
+
+def _concerns(node: NodeStatus) -> list[str]:
+    """Return what degrades the node apart from its volumes."""
+    found = [listener["why"] for listener in node["listeners"] if listener["waiting"]]
+    found += [problem["why"].rstrip(".") for problem in node_problems(node)]
+    # Another refusal leaves files with which the daemon would start.
+    failure = node["config"]["failure"] if "config" in node else None
+    if failure is not None and failure["code"] in ("CONFIG_INVALID", "CONFIG_UNREADABLE"):
+        found.append("the last reload found the configuration unusable")
+    return found
+
+
+def _all_healthy(total: int) -> str:
+    if total == 0:
+        return "no volumes are configured."
+    return "1 volume is healthy." if total == 1 else f"{total} volumes are healthy."
