@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from repl.config import text
-from repl.vocabulary.errors import ConfigInvalid
+from repl.vocabulary.errors import ConfigInvalid, ConfigMistake
 
 FILE_BYTES_MAX = 4 << 20
 """The size limit of a configuration file. A larger file is probably a disk image or a device."""
@@ -81,11 +81,7 @@ def read_files(file: str) -> FileContents:
         else:
             _merge(contents, contents.values, table, (), part)
     if broken:
-        raise ConfigInvalid(
-            f"Cannot use the configuration {file}.",
-            "\n".join(broken),
-            f"correct it, then:  replctl config check {file}",
-        )
+        raise ConfigMistake(f"Cannot use the configuration {file}.", "\n".join(broken), file)
     return contents
 
 

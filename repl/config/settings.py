@@ -29,7 +29,7 @@ from repl.config.schema import Entry, Key, NamedTables, Place, Table, did_you_me
 from repl.config.services import SERVICES, ServiceSettings, check_services
 from repl.config.watchdog import WatchdogSettings
 from repl.tls.files import TlsFiles, problem_of
-from repl.vocabulary.errors import ConfigInvalid
+from repl.vocabulary.errors import ConfigMistake
 from repl.vocabulary.sanitize import escaped
 
 PEERS_PER_VOLUME_MAX = 1
@@ -556,11 +556,8 @@ def load_config(path: str | os.PathLike[str], node: str | None = None) -> Config
     check_services({name: volume.start for name, volume in config.volumes.items()}, contents)
     if problems := contents.problems:
         counted = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
-        raise ConfigInvalid(
-            f"Cannot use the configuration {file}: {counted}.",
-            "\n".join(problems),
-            f"correct it, then:  replctl config check {file}",
-        )
+        what = f"Cannot use the configuration {file}: {counted}."
+        raise ConfigMistake(what, "\n".join(problems), file)
     return dataclasses.replace(config, notes=tuple(top.notes), chosen_node=node)
 
 

@@ -11,6 +11,7 @@ import ssl
 from dataclasses import dataclass
 from typing import Final
 
+from repl.core.model.states import Ending
 from repl.wording.link import KINDS
 
 _RANKS: Final = {code: rank for rank, code in enumerate(KINDS)}
@@ -122,7 +123,7 @@ def _of_tls_error(error: ssl.SSLError) -> Cause:
     return Cause("LINK_TLS_FAILED", f"TLS failed: {reason}")
 
 
-def of_end(reason: str, error: OSError | None, *, is_broken: bool, is_stalled: bool) -> Cause:
+def of_end(ending: Ending, reason: str, error: OSError | None, *, is_stalled: bool) -> Cause:
     """Classify the end of a connection.
 
     `reason` is the connection's or the core's sentence, and `error` the socket's error. A stalled
@@ -130,13 +131,13 @@ def of_end(reason: str, error: OSError | None, *, is_broken: bool, is_stalled: b
     """
     if error is not None and (cause := of_error(error)).code == "LINK_TLS_REJECTED":
         return cause
-    if is_broken or reason.startswith("it broke the protocol"):
+    if ending is Ending.BROKEN:
         return Cause("LINK_CORRUPT", reason)
-    if reason.startswith("it did not answer for"):
-        is_silent = is_stalled or reason.endswith("it has sent nothing")
+    if ending in (Ending.SILENT, Ending.SLOW):
+        is_silent = is_stalled or ending is Ending.SILENT
         return Cause("LINK_SILENT" if is_silent else "LINK_PEER_SLOW", reason)
     if is_stalled or (error is not None and error.errno == errno.ETIMEDOUT):
         return Cause("LINK_SILENT", f"no packets got through; {reason}")
-    if error is not None or reason.startswith(("the peer closed", "replaced by")):
+    if error is not None or ending is Ending.CLOSED:
         return Cause("LINK_CLOSED", reason)
     return Cause("LINK_RESTARTED", reason)

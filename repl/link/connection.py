@@ -20,6 +20,7 @@ from collections.abc import Callable
 from typing import Final, cast
 
 from repl.core import wire
+from repl.core.model.states import Ending
 from repl.core.wire import HEADER_BYTES, PAYLOAD_BYTES_MAX, Frame, PeerError
 from repl.link.framed_socket import FramedSocket
 from repl.link.send_window import SendWindow
@@ -56,6 +57,8 @@ class PeerConnection(FramedSocket):
         self._large_bytes = 0
         self._kept = False
         self._send_window = SendWindow()
+        #: The data path sets this if the core has ended the connection.
+        self.ending = Ending.CLOSED
 
     @property
     def congested(self) -> bool:

@@ -222,6 +222,13 @@ class ConfigInvalid(ReplError):
     default_code = "CONFIG_INVALID"
 
 
+class ConfigMistake(ConfigInvalid):
+    """The files have a mistake that `replctl config check` shows."""
+
+    def __init__(self, what: str, why: str, file: object) -> None:
+        super().__init__(what, why, f"correct it, then:  replctl config check {file}")
+
+
 class PermissionRefused(ReplError):
     """A permission is missing."""
 

@@ -290,7 +290,7 @@ class Node:
         self.events += [("answer", number) for number, _ in box.answers]
         self.notes += [note.text for note in box.notes]
         self.told += box.notes
-        for _, reason in box.drop:
+        for _, reason, _ in box.drop:
             self.drops.append(reason)
             self._hang_up()
 

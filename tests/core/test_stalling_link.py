@@ -45,5 +45,5 @@ def test_timeout_is_blamed_on_the_disk_only_while_packets_arrive(outstanding, is
     volume = established_pair().alpha.volume
     setattr(volume.state.peers["beta"].live, outstanding, volume.now - 100)
     volume.tick()
-    ((_, reason),) = volume.take().drop
-    assert causes.of_end(reason, None, is_broken=False, is_stalled=is_stalled).code == code
+    ((_, reason, ending),) = volume.take().drop
+    assert causes.of_end(ending, reason, None, is_stalled=is_stalled).code == code

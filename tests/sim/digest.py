@@ -55,7 +55,7 @@ def effects(box: Outbox, wording: bool) -> list[object]:
     """Return everything that the outbox asks for."""
     io = [box.commit, box.send, box.disk, box.apply, box.copies, box.sync]
     clients = [len(box.replies), len(box.reads), len(box.forget), box.abandon_clients]
-    dropped = box.drop if wording else [peer for peer, _reason in box.drop]
+    dropped = box.drop if wording else [peer for peer, *_ in box.drop]
     rare = [box.keep, box.growth, box.probe, box.resized, box.cut_device_off, box.closed]
     return [plain(each, wording) for each in (io, clients, dropped, box.answers, box.notes, rare)]
 

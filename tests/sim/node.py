@@ -552,7 +552,7 @@ class Node:
             self.client_port.abandon()
         for op in box.forget:
             self.client_port.forget(cast(Op, op))
-        for _peer, reason in box.drop:
+        for _peer, reason, _ending in box.drop:
             self.port.drop(reason)
         for note in box.notes:
             self.say(f"{note.code or note.level}: {note.text}")

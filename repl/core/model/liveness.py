@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
+from repl.core.model.states import Ending
 from repl.core.model.timeouts import Timeouts
 from repl.core.wire import PeerError
 
@@ -27,6 +28,8 @@ class Outstanding(NamedTuple):
     for_s: float
     limit_s: float
     part: float
+    #: How the connection ends if the timeout passes.
+    ending: Ending = Ending.SLOW
 
 
 class LinkAdvice(NamedTuple):
@@ -132,6 +135,7 @@ class Liveness:
         timeout_s = timeouts.peer_timeout_s
         sync_limit_s = SYNC_TIMEOUT_FACTOR * timeout_s
         silent_s = now_s - self.received_s
+        silence_part = _silence_part(silent_s, timeouts)
         unapplied_s = _since(self.unapplied_since_s, now_s)
         unsynced_s = _since(self.unsynced_since_s, now_s)
         unconfirmed_s = _since(self.unconfirmed_since_s, now_s)
@@ -144,9 +148,7 @@ class Liveness:
             Outstanding(syncs, unsynced_s, sync_limit_s, unsynced_s / sync_limit_s),
             Outstanding(generations, unconfirmed_s, sync_limit_s, unconfirmed_s / sync_limit_s),
             Outstanding(agreements, unagreed_s, sync_limit_s, unagreed_s / sync_limit_s),
-            Outstanding(
-                "it has sent nothing", silent_s, timeout_s, _silence_part(silent_s, timeouts)
-            ),
+            Outstanding("it has sent nothing", silent_s, timeout_s, silence_part, Ending.SILENT),
             key=lambda outstanding: outstanding.part,
         )
 

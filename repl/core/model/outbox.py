@@ -22,6 +22,7 @@ from repl.core.model.fitness import Probe
 from repl.core.model.growth import GrowthJob
 from repl.core.model.pins import PinTable
 from repl.core.model.record import VolumeRecord
+from repl.core.model.states import Ending
 from repl.core.model.undo import Cause
 from repl.core.model.verdict import Verdict
 from repl.core.model.verify_jobs import VerifyJob
@@ -154,8 +155,8 @@ class Outbox:
         self.abandon_clients = False
         #: Requests of disconnected clients that were never carried out. Release their payloads.
         self.forget: list[Op] = []
-        #: Connections to close: (peer, reason).
-        self.drop: list[tuple[str, str]] = []
+        #: Connections to close: (peer, reason, ending).
+        self.drop: list[tuple[str, str, Ending]] = []
         #: Events and log messages. They only report, and no effect may depend on one.
         self.notes: list[Note] = []
         #: Force-detach the local device, because the supervisor that would do so is silent.

@@ -44,6 +44,20 @@ class ReplicationState(enum.Enum):
     VERIFY_TARGET = "verify-target"
 
 
+class Ending(enum.Enum):
+    """How a connection has ended."""
+
+    #: The peer or the network has closed it, or a newer one has replaced it.
+    CLOSED = enum.auto()
+    #: This node has closed it, as a step of the protocol or on a command.
+    CHOSEN = enum.auto()
+    SILENT = enum.auto()
+    #: The peer still sent something, but a request has timed out.
+    SLOW = enum.auto()
+    #: The peer's bytes were damaged or violated the protocol.
+    BROKEN = enum.auto()
+
+
 class Task(enum.Enum):
     """Which change of a node's role is under way."""
 

@@ -37,6 +37,7 @@ from repl.core.model.states import (
     RECEIVING,
     ChangeKind,
     DiskState,
+    Ending,
     Phase,
     Role,
     Task,
@@ -743,16 +744,13 @@ class Peer:
         self.move(Phase.ESTABLISHED)
         self.confirmed, self._is_exact, self.missed = True, is_exact, None
 
-    def drop(self, reason: str, *, broken: bool = False) -> None:
-        """Close the connection from this side.
-
-        `broken` means that the peer's bytes were damaged or violated the protocol.
-        """
+    def drop(self, reason: str, ending: Ending = Ending.CHOSEN) -> None:
+        """Close the connection from this side."""
         if self.phase is Phase.DOWN:
             return
         self.volume.outbox.send.pop(self.name, None)
-        self.volume.outbox.drop.append((self.name, reason))
-        self.volume.hooks.on_peer_dropped(self, reason, broken)
+        self.volume.outbox.drop.append((self.name, reason, ending))
+        self.volume.hooks.on_peer_dropped(self, reason, ending is Ending.BROKEN)
 
     def reason(self, name: str, **fields: Any) -> Reason:
         """Return a reason about this peer; see `VolumeState.reason`."""
@@ -770,7 +768,7 @@ class Peer:
 
     def broke_protocol(self, error: PeerError) -> None:
         """Drop the peer for a protocol violation found after the turn that delivered the frame."""
-        self.drop(f"it broke the protocol: {error}", broken=True)
+        self.drop(f"it broke the protocol: {error}", Ending.BROKEN)
 
     def keep_outstanding(self) -> None:
         """Keep what was outstanding on a connection that has ended.

@@ -24,7 +24,7 @@ from repl.node.supervisor.lifecycle import Lifecycle
 from repl.node.supervisor.reload.parts import Commit
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.system.background import spawn
-from repl.vocabulary.errors import ConfigInvalid
+from repl.vocabulary.errors import ConfigMistake
 
 #: Less than the time for which the core waits for a result.
 PATIENCE_MAX_S: Final = 4.0
@@ -85,7 +85,7 @@ class EtcdArbiter:
             context, login = await file_work.run(_read_credentials, config.failover, self._node)
         except (OSError, ValueError) as error:
             what = "Cannot use the certificates or the password of [failover]."
-            raise ConfigInvalid(what, str(error), f"replctl config check {config.file}") from None
+            raise ConfigMistake(what, str(error), config.file) from None
 
         async def commit() -> None:
             self._client.use_context(context)

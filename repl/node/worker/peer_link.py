@@ -10,6 +10,7 @@ from typing import Final
 
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.core.model.liveness import LinkAdvice
+from repl.core.model.states import Ending
 from repl.link import causes, tcp_state
 from repl.link.causes import Cause
 from repl.link.connection import PeerConnection
@@ -142,9 +143,8 @@ class PeerLink:
         is_stalled = tcp is not None and (
             tcp.retransmits >= STALL_RETRANSMITS or tcp.silent_s > silence_s
         )
-        cause = causes.of_end(
-            reason, connection.error, is_broken=connection.broken, is_stalled=is_stalled
-        )
+        ending = Ending.BROKEN if connection.broken else connection.ending
+        cause = causes.of_end(ending, reason, connection.error, is_stalled=is_stalled)
         if cause.code == "LINK_CORRUPT" and not self._is_answered:
             cause = Cause("LINK_NOT_A_PEER", f"the answer is not that of repld: {reason}")
         elif cause.code == "LINK_CLOSED" and not connection.received_bytes:

@@ -14,7 +14,7 @@ from repl.control.web.server import WebServer, read_files
 from repl.node.supervisor import file_work
 from repl.node.supervisor.reload.parts import Commit
 from repl.node.supervisor.tcp_listener import Serve
-from repl.vocabulary.errors import ConfigInvalid
+from repl.vocabulary.errors import ConfigMistake
 
 
 class Page:
@@ -65,5 +65,4 @@ async def _access_of(config: Config) -> Access:
     try:
         return await file_work.run(Access.load, config.node)
     except ValueError as problem:
-        advice = f"correct it, then:  replctl config check {config.file}"
-        raise ConfigInvalid("Cannot serve the web page.", str(problem), advice) from None
+        raise ConfigMistake("Cannot serve the web page.", str(problem), config.file) from None

@@ -28,7 +28,7 @@ from repl.node.supervisor.reload.listeners import Listeners
 from repl.node.supervisor.reload.parts import Prepare
 from repl.node.supervisor.reload.plan import Plan
 from repl.node.supervisor.volumes import Volumes
-from repl.vocabulary.errors import Refused, ReplError, TimedOut, UsageError
+from repl.vocabulary.errors import ConfigMistake, Refused, ReplError, TimedOut, UsageError
 from repl.vocabulary.sanitize import escaped_strings
 
 #: The time for reading the files, and again for the parts to prepare.
@@ -103,7 +103,7 @@ class Reloader:
             except ReplError as error:
                 self._check_open()
                 if not order.dry_run:
-                    if "config check" in error.next_step:
+                    if isinstance(error, ConfigMistake):
                         # Only a reload takes the failure out of the status.
                         error.next_step = "correct it, then:  replctl config reload"
                     self._failure = error
@@ -219,7 +219,8 @@ class Reloader:
             raise TimedOut(
                 f"Cannot read the configuration {self.config.file}.",
                 f"a file that it consists of or names did not respond in {FILES_TIMEOUT_S:g} s",
-                f"look for the file that hangs:  replctl config check {self.config.file}",
+                f"look for the file that hangs:  replctl config check {self.config.file}; "
+                "then:  replctl config reload",
             ) from None
         finally:
             self._deadline = None

@@ -44,6 +44,7 @@ from repl.core.model.failover import FailoverMessage, PacemakerView, RegisterRes
 from repl.core.model.fitness import Ailment
 from repl.core.model.outbox import Commit, Outbox, SendJob, WriteKind
 from repl.core.model.pins import PinTable
+from repl.core.model.states import Ending
 from repl.core.model.timeouts import PAUSE_S
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
@@ -518,8 +519,8 @@ class DataPath:
             self._applier.sync_asked()
         if box.abandon_clients or box.forget:
             self._abandon(box)
-        for name, reason in box.drop:
-            self._drop(name, reason)
+        for name, reason, ending in box.drop:
+            self._drop(name, reason, ending)
         for note in box.notes:
             self._on_note(note)
         if box.cut_device_off:
@@ -626,9 +627,10 @@ class DataPath:
                 connection.abandon("the volume is not served here any more")
                 connection.reply(request)
 
-    def _drop(self, name: str, reason: str) -> None:
+    def _drop(self, name: str, reason: str, ending: Ending) -> None:
         self._applier.discard(name)
         if (peer := self._peers.pop(name, None)) is not None:
+            peer.ending = ending
             peer.close()
             self._loop.call_soon(self._on_lost, name, reason)
 
