@@ -231,7 +231,7 @@ def _peer_status(peer: Peer) -> dict[str, Any]:
         "split_brain": is_in_split_brain(peer),
         "member": peer.is_member,
         "slow_s": None if slow is None else round(slow.for_s, 1),
-        "slow_why": "" if slow is None else slow.what,
+        "slow_why": "" if slow is None else slow.what.why,
         "dropped_after_s": None if slow is None else slow.limit_s,
         "round_trip_s": peer.live.round_trip_s,
         "contact_lost_time_s": lost_s,

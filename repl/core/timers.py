@@ -55,7 +55,7 @@ class Timers:
         now, timeouts = self._volume.now, self._volume.timeouts
         outstanding = peer.live.worst(now, timeouts)
         if outstanding.part > 1:
-            why = f"it did not answer for {outstanding.for_s:.1f} s: {outstanding.what}"
+            why = f"it did not answer for {outstanding.for_s:.1f} s: {outstanding.what.why}"
             peer.drop(why, outstanding.ending)
             return
         if peer.live.slowness_changed(now, outstanding):

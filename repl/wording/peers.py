@@ -101,6 +101,12 @@ TEMPLATES = {
     "handshaking": "the handshake with {peer} is in progress → " + AGAIN,
     "takes-no-notices": "{peer} speaks version {protocol} of the peer protocol "
     "→ upgrade {peer}, or use demote and promote",
+    # What the peer has not done in time.
+    "owes-write": "a write waits to be applied there",
+    "owes-sync": "its disk has not finished a sync",
+    "owes-generation": "it has not stored a change of the in-sync set",
+    "owes-agreement": "it has not stored what it was asked to agree to",
+    "owes-all": "it has sent nothing",
     # Events.
     "handshake": "handshake with {peer} ({rule}): {decision}",
     "both-kept": "{handshake} Both are kept.",

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from repl.core.model.states import Ending
 from repl.core.model.timeouts import Timeouts
 from repl.core.wire import PeerError
+from repl.wording.reasons import Reason, reason
 
 #: Requests that wait for the peer's disk to sync or commit get this multiple of `peer_timeout_s`.
 SYNC_TIMEOUT_FACTOR = 6
@@ -24,7 +25,7 @@ PROMPT_S = 2.0
 class Outstanding(NamedTuple):
     """An outstanding request: its description, age, timeout, and the fraction of that used."""
 
-    what: str
+    what: Reason
     for_s: float
     limit_s: float
     part: float
@@ -140,15 +141,14 @@ class Liveness:
         unsynced_s = _since(self.unsynced_since_s, now_s)
         unconfirmed_s = _since(self.unconfirmed_since_s, now_s)
         unagreed_s = _since(self.unagreed_since_s, now_s)
-        writes, syncs = "a write waits to be applied there", "its disk has not finished a sync"
-        generations = "it has not stored a change of the in-sync set"
-        agreements = "it has not stored what it was asked to agree to"
+        writes, syncs = reason("owes-write"), reason("owes-sync")
+        generations, agreements = reason("owes-generation"), reason("owes-agreement")
         return max(
             Outstanding(writes, unapplied_s, timeout_s, unapplied_s / timeout_s),
             Outstanding(syncs, unsynced_s, sync_limit_s, unsynced_s / sync_limit_s),
             Outstanding(generations, unconfirmed_s, sync_limit_s, unconfirmed_s / sync_limit_s),
             Outstanding(agreements, unagreed_s, sync_limit_s, unagreed_s / sync_limit_s),
-            Outstanding("it has sent nothing", silent_s, timeout_s, silence_part, Ending.SILENT),
+            Outstanding(reason("owes-all"), silent_s, timeout_s, silence_part, Ending.SILENT),
             key=lambda outstanding: outstanding.part,
         )
 

@@ -145,7 +145,7 @@ def slowness_changed(peer: Peer, outstanding: Outstanding) -> None:
         volume.emit("PEER_PROMPT", peer=name)
         return
     for_s, limit_s = round(outstanding.for_s, 1), outstanding.limit_s
-    volume.emit("PEER_SLOW", peer=name, what=outstanding.what, for_s=for_s, limit_s=limit_s)
+    volume.emit("PEER_SLOW", peer=name, what=outstanding.what.why, for_s=for_s, limit_s=limit_s)
 
 
 # Resyncs.

@@ -7,6 +7,7 @@ import pytest
 
 from repl.api.health import Level, judge_volume
 from repl.api.status import read_volume
+from repl.wording.reasons import reason
 from tests.sim.failover import blockers
 from tests.sim.script import Script
 
@@ -49,7 +50,11 @@ def test_status_names_each_blocker_and_its_node(ready, lines, node, expected):
         ("cut", Level.DEGRADED, ""),
         ("cut; run 5s; etcd down beta", Level.DEGRADED, ""),
         ("crash alpha", Level.DEGRADED, ""),
-        ("etcd down beta; crash alpha", Level.CRITICAL, "majority of etcd"),
+        (
+            "etcd down beta; crash alpha",
+            Level.CRITICAL,
+            reason("start-majority", engine="etcd").next_step,
+        ),
         ("beta pause; run 1s; crash alpha", Level.CRITICAL, "replctl failover resume r0"),
     ],
 )

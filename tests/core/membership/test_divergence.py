@@ -17,6 +17,7 @@ from repl.core.membership.divergence import (
 )
 from repl.core.model.lineage import Origin
 from repl.core.wire import PeerError, Type
+from repl.wording.reasons import reason
 from tests.core.asking import LOSE_DATA, promote
 from tests.core.every_phase import at, split_pair
 from tests.core.pair_of_cores import BLOCK, Node, Pair, data
@@ -66,7 +67,7 @@ def test_the_fork_and_each_sides_generations_are_named() -> None:
     [vouched] = side(found, "beta")["generations"]
     assert (alone["origin"], alone["members"], alone["answered"]) == ("alone", ["alpha"], True)
     assert (vouched["origin"], vouched["primary"]) == ("peer-dead", "beta")
-    assert "confirmed that alpha is stopped" in vouched["permit"]
+    assert reason("confirmed-dead", peer="alpha").why in vouched["permit"]
     assert found["fork"]["counter"] == alone["counter"] - 1 == vouched["counter"] - 1
     assert alone["made_at_s"] > 1000
 

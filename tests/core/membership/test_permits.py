@@ -12,6 +12,7 @@ from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.lineage import Origin
 from repl.core.model.states import Phase
 from repl.vocabulary.errors import CODES
+from repl.wording.reasons import reason
 from tests.core.every_phase import behind_pair
 from tests.core.pair_of_cores import EXTENT, Node, Pair, data, established_pair
 
@@ -44,14 +45,14 @@ def go_on(node: Node, by: str = "uid 0") -> int:
 
 
 def test_the_default_gives_leave_at_once_and_in_words() -> None:
-    assert Manual().ask(PermitRequest("beta", 1, 1)) == "beta did not answer"
+    assert Manual().ask(PermitRequest("beta", 1, 1)) == reason("no-answer", peer="beta").why
 
 
 def test_an_operators_word_counts_for_one_question_only() -> None:
     provider, question = AskOperator(), PermitRequest("beta", 7, 3)
     assert provider.ask(question) == ""
     provider.give(question, "uid 0")
-    assert provider.ask(question).startswith("an operator (uid 0) continued without beta")
+    assert provider.ask(question) == reason("no-answer-permitted", by="uid 0", peer="beta").why
     assert provider.ask(PermitRequest("beta", 8, 4)) == ""
     provider.withdraw()
     assert provider.ask(question) == ""
@@ -92,9 +93,7 @@ def test_the_permit_is_stored_with_its_generation_and_shown() -> None:
     go_on(pair.alpha, "uid 12")
     generation = pair.alpha.metadata.record.generation
     assert generation.origin is Origin.ALONE
-    assert generation.permit == (
-        "an operator (uid 12) continued without beta, which did not answer"
-    )
+    assert generation.permit == reason("no-answer-permitted", by="uid 12", peer="beta").why
     [permit] = pair.alpha.volume.status()["permits"]
     assert permit == {
         "generation": generation.counter,

@@ -164,7 +164,7 @@ def test_nobody_is_given_up_before_there_was_time_to_meet() -> None:
     assert not pair.alpha.replies
     pair.advance(pair.alpha.volume.timeouts.reconnect_grace_s + 1.0)
     assert pair.alpha.replies == [write]
-    assert any("cannot be reached" in note for note in pair.alpha.notes)
+    assert not pair.alpha.volume.state.unconfirmed_peers and pair.alpha.metadata.record.alone
 
 
 def test_a_machine_that_stands_still_again_and_again_does_not_wait_for_ever() -> None:

@@ -101,7 +101,7 @@ def test_an_agreement_is_not_sent_on_a_later_connection() -> None:
 
 def test_an_answer_to_nothing_is_the_peers_error() -> None:
     node = at("established-secondary")
-    with pytest.raises(PeerError, match="nothing was asked"):
+    with pytest.raises(PeerError, match="PROMOTE_ANSWER"):
         node.feed_body(Type.PROMOTE_ANSWER, {"number": 1, "agree": True, "reason": ""})
     assert not node.volume.is_primary
 

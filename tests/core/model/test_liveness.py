@@ -8,6 +8,7 @@ from repl.core.model.liveness import PROMPT_S, SYNC_TIMEOUT_FACTOR, Liveness
 from repl.core.model.states import Phase
 from repl.core.model.timeouts import Timeouts
 from repl.core.wire import PeerError
+from repl.wording.reasons import reason
 from tests.core.every_phase import STAGES, at
 from tests.core.pair_of_cores import Pair, data, established_pair
 
@@ -66,14 +67,14 @@ def test_what_used_up_most_of_its_time_is_named() -> None:
     live.unapplied_since_s = 101.0
     live.unsynced_since_s = 100.0
     debt = live.worst(104.0, TIMEOUTS)
-    assert (debt.what, debt.for_s, debt.limit_s) == ("a write waits to be applied there", 3.0, 5.0)
+    assert (debt.what.name, debt.for_s, debt.limit_s) == ("owes-write", 3.0, 5.0)
     live.unapplied_since_s, live.received_s = None, 131.0
     debt = live.worst(131.0, TIMEOUTS)
-    assert debt.what == "its disk has not finished a sync" and debt.part > 1
+    assert debt.what.name == "owes-sync" and debt.part > 1
     live.unsynced_since_s, live.unconfirmed_since_s = None, 125.0
-    assert live.worst(131.0, TIMEOUTS).what == "it has not stored a change of the in-sync set"
+    assert live.worst(131.0, TIMEOUTS).what.name == "owes-generation"
     live.unconfirmed_since_s = None
-    assert live.worst(135.0, TIMEOUTS).what == "it has sent nothing"
+    assert live.worst(135.0, TIMEOUTS).what.name == "owes-all"
 
 
 def changed(live: Liveness, now_s: float) -> bool:
@@ -138,7 +139,7 @@ def test_status_shows_a_slow_peer_and_an_event_tells_it_once() -> None:
     [peer] = pair.alpha.volume.status()["peers"]
     assert peer["connection_state"] == "connected"
     assert peer["dropped_after_s"] == 5.0
-    assert peer["slow_why"] == "a write waits to be applied there"
+    assert peer["slow_why"] == reason("owes-write").why
     assert 2.0 < peer["slow_s"] <= 3.0
     pair.advance(1.0)
     assert [code for code in pair.alpha.codes if code.startswith("PEER_")][-1] == "PEER_SLOW"
@@ -157,13 +158,13 @@ def test_no_phase_outlasts_a_peer_that_falls_silent(stage: str) -> None:
     node.pair.nodes = (node,)
     node.pair.advance(TIMEOUTS.peer_timeout_s + 1)
     assert node.peer_state.phase is Phase.DOWN
-    assert "it has sent nothing" in node.drops[-1]
+    assert reason("owes-all").why in node.drops[-1]
 
 
 def test_a_dropped_peer_is_told_with_what_it_owed() -> None:
     pair = slow_pair()
     pair.advance(4.0)
     assert pair.alpha.peer_state.phase is Phase.DOWN
-    assert "a write waits to be applied there" in pair.alpha.drops[-1]
+    assert reason("owes-write").why in pair.alpha.drops[-1]
     disconnected = pair.alpha.event("PEER_DISCONNECTED")
-    assert "a write waits" in disconnected.fields["reason"]
+    assert reason("owes-write").why in disconnected.fields["reason"]

@@ -17,7 +17,7 @@ from repl.core.model.throttle import (
     settings_to_json,
 )
 from repl.core.wire import Fields, PeerError, Type
-from repl.wording.reasons import reason
+from repl.wording.reasons import Reason, reason
 from tests.core.every_phase import at, behind_pair
 from tests.core.pair_of_cores import EXTENT, SIZE, Node, Pair, data, established_pair
 
@@ -114,11 +114,11 @@ def test_a_wish_of_no_meaning_is_the_peers_error(odd: dict[str, object]) -> None
 # In a pair.
 
 
-def order(node: Node, throttle_settings: ThrottleSettings) -> str:
+def order(node: Node, throttle_settings: ThrottleSettings) -> dict[str, Reason]:
     number = node.ask(actions.SetThrottle(throttle_settings))
     node.pair.run()
     assert node.answers[number].ok
-    return node.answers[number].reason
+    return {part.name: part for part in node.answers[number].cause.fields["parts"]}
 
 
 def copying_pair() -> Pair:
@@ -196,8 +196,8 @@ def test_a_limit_slows_a_copy_down_and_is_shown() -> None:
     [peer] = pair.alpha.volume.status()["peers"]
     assert peer["resync"]["rate_limit_bytes_per_s"] == 64 << 10
     assert peer["resync"]["stalled"] == ""
-    reason = order(pair.alpha, ThrottleSettings(rate_bytes_per_s=1 << 30))
-    assert "beta limits them to 65.5 kB/s" in reason
+    told = order(pair.alpha, ThrottleSettings(rate_bytes_per_s=1 << 30))
+    assert told["peer-limits"].fields["limit"] == 64 << 10
     order(pair.beta, ThrottleSettings())
     pair.advance(3.0)
     assert pair.beta.peer_state.phase is Phase.ESTABLISHED
@@ -205,8 +205,8 @@ def test_a_limit_slows_a_copy_down_and_is_shown() -> None:
 
 def test_an_order_that_changes_nothing_says_so() -> None:
     pair = established_pair()
-    assert "nothing changes" in order(pair.alpha, ThrottleSettings())
-    assert "no limit" not in order(pair.alpha, ThrottleSettings(rate_bytes_per_s=5))
-    assert "no limit" in order(pair.alpha, ThrottleSettings())
+    assert "throttle-unchanged" in order(pair.alpha, ThrottleSettings())
+    assert "limit-set" in order(pair.alpha, ThrottleSettings(rate_bytes_per_s=5))
+    assert "limit-lifted" in order(pair.alpha, ThrottleSettings())
     order(pair.beta, ThrottleSettings(True))
-    assert order(pair.alpha, ThrottleSettings()).endswith("beta still pauses them")
+    assert "peer-pauses" in order(pair.alpha, ThrottleSettings())

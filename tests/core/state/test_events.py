@@ -79,7 +79,7 @@ def test_a_loss_and_a_join_are_told_with_who_left_and_who_joined() -> None:
     pair = behind_pair()
     left = changes(pair.alpha)[-1]
     assert (left["left"], left["joined"], left["members"]) == (["beta"], [], ["alpha"])
-    assert left["why"] == "beta did not answer"
+    assert left["why"] == pair.alpha.peer_state.reason("no-answer").why
     place = len(pair.alpha.told)
     pair.connect()
     pair.run()
