@@ -82,7 +82,7 @@ def test_unknown_key_is_named_with_file_and_nearest_name(lone: Node) -> None:
         "CONFIG_INVALID",
         str(lone.config_path),
         "volumes.r0.siez",
-        "did you mean 'size'",
+        "'size'",
     )
     assert_nothing_was_made(lone)
 
@@ -97,7 +97,7 @@ def test_own_address_as_a_peer_is_refused(lone: Node) -> None:
     lone.peer = ("beta", lone.peer_port)
     lone.write_config()
     assert_refused(
-        lone, CONFIGURATION_INVALID, "CONFIG_INVALID", "peers.beta", "own listen address"
+        lone, CONFIGURATION_INVALID, "CONFIG_INVALID", "peers.beta", f":{lone.peer_port}"
     )
     assert_nothing_was_made(lone)
 

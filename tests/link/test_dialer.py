@@ -333,13 +333,13 @@ def test_slow_or_failing_name_service_does_not_keep_the_peers_apart(monkeypatch)
     play(script)
 
 
-@pytest.mark.parametrize(("host", "hint"), [("a..b", "host name"), ("fe80::1", "%eth0")])
+@pytest.mark.parametrize(("host", "hint"), [("a..b", "name"), ("fe80::1", "%eth0")])
 def test_address_that_can_never_work_is_reported(host, hint):
     async def script():
         caller = Caller((host, 7790))
         caller.dialer.start()
         await until(lambda: len(caller.failures) >= 2)
         caller.close()
-        assert hint in caller.failures[0]
+        assert caller.codes[0] == "LINK_ADDRESS" and hint in caller.failures[0]
 
     play(script)

@@ -58,6 +58,7 @@ from __future__ import annotations
 import argparse
 import json
 import math
+import re
 import sys
 from collections.abc import Callable
 from dataclasses import replace
@@ -68,6 +69,7 @@ from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import FailoverPolicy
 from repl.core.model.verdict import Verdict
 from repl.core.replication import eager
+from repl.wording.reasons import reason
 from tests.sim import arbiter, failover
 from tests.sim.arbiter_log import Restore
 from tests.sim.client import Client, Load
@@ -404,11 +406,7 @@ class Script:
             verdict = self.verdicts[0]
             return ["granted"] if verdict.ok else ["refused", verdict.code]
         if words[0] == "handshake":
-            rules = [
-                line.partition(" handshake with ")[2].partition("(")[2].partition(")")[0]
-                for line in self.world.log[self._shakes_from :]
-                if " handshake with " in line
-            ]
+            rules = self._handshake_rules()
             return ["handshake", rules[-1]] if rules else ["not", *words]
         if words[0] == "resync":
             return [*words[:3], str(self.world.resync_bytes)]
@@ -437,13 +435,22 @@ class Script:
         if what == "equal":
             return lambda: world.alpha.data.image == world.beta.data.image
         if what == "handshake":
-            return lambda: self._said(f"({words[1]}):", self._shakes_from)
+            return lambda: words[1] in self._handshake_rules()
         if what == "said":
             return lambda: self._said(" ".join(words[1:]), 0)
         if what == "resync":
             limit = _size(words[3])
             return lambda: world.resync_bytes <= limit
         return self._node_condition(world.nodes[what], words[1], words[2:])
+
+    def _handshake_rules(self) -> list[str]:
+        """Return the rule of each handshake since the last start or connect.
+
+        A repeated refusal is only a line of the log, so the pattern comes from its template.
+        """
+        line = re.escape(reason("handshake", peer="PEER", rule="RULE", decision="").why)
+        pattern = line.replace("PEER", r"\w+").replace("RULE", r"([\w-]+)")
+        return re.findall(pattern, "\n".join(self.world.log[self._shakes_from :]))
 
     def _said(self, text: str, start: int) -> bool:
         said = [line for line in self.world.log[start:] if " script " not in line]

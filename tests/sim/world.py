@@ -19,6 +19,7 @@ from repl.core.model.states import Phase
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict
 from repl.core.model.verify_jobs import VerifyJob
+from repl.wording import reasons
 from tests.sim.arbiter import Register
 from tests.sim.cells import Coverage, Event
 from tests.sim.clock import Clock
@@ -355,7 +356,8 @@ class World:
         if (node.name, entries[1].id) in self.continued:
             return
         permit = entries[0].permit
-        if not permit.startswith(node.peer) or "no write is acknowledged" in permit:
+        unasked = reasons.reason("no-answer-needed", peer=node.peer).why
+        if not permit.startswith(node.peer) or unasked in permit:
             text = f"{node.name} answers alone: {entries[0].permit!r}"
             raise Violation(Rule.PERMIT, text)
 

@@ -47,11 +47,8 @@ def test_unregistered_code_is_a_bug() -> None:
 
 
 def test_lines_leave_out_what_is_not_known() -> None:
-    assert errors.Refused("No.", "because", "do this").lines().split("\n") == [
-        "No.  [PROMOTE_NO_EVIDENCE]",
-        "Why   because",
-        "Next  do this",
-    ]
+    lines = errors.Refused("No.", "because", "retry").lines()
+    assert lines == "No.  [PROMOTE_NO_EVIDENCE]\nWhy   because\nNext  retry"
     assert errors.ReplError("No.").lines() == "No.  [UNEXPECTED]"
 
 

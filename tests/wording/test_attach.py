@@ -81,6 +81,18 @@ def filesystem_that_is_too_new(on):
     mount(on)
 
 
+@says("kernel has no driver for that")
+def filesystem_without_a_driver(on):
+    on.host.says["mount"] = RunResult(32, "mount: /x: unknown filesystem type 'ext4'.")
+    mount(on)
+
+
+@says("larger than the volume", "its end is missing")
+def filesystem_that_is_too_large(on):
+    on.host.says["e2fsck"] = RunResult(4, "The physical size of the device is 4 blocks")
+    mount(on)
+
+
 @says("Not undone: r0 may be primary on this node")
 def promotion_that_cannot_be_undone(on):
     on.diary.trouble |= {"promote": KeyboardInterrupt(), "demote": refusal(code="PERMISSION")}

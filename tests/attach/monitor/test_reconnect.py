@@ -20,7 +20,7 @@ from repl.attach.client.handshake import Cause, HandshakeFailed, ask_for
 from repl.attach.client.replay_proxy import ReplayProxy, negotiate
 from repl.attach.monitor import reconnect
 from repl.attach.monitor.daemon_liveness import DaemonLiveness
-from repl.attach.monitor.history import Generation
+from repl.attach.monitor.history import TAKEN_OVER, Generation
 from repl.attach.monitor.reconnect import DaemonConnection
 from repl.vocabulary.errors import ReplError
 from tests.attach.fake_nbd import ME, OTHER, SIZE_BYTES, FakeDaemon, FakeNbd
@@ -237,7 +237,7 @@ def test_volume_that_another_node_had_is_never_written_to_again() -> None:
     def other_was_primary(on: Scene) -> None:
         on.daemon.entries = [Generation(3, ME), Generation(2, OTHER), Generation(1, ME)]
 
-    dies_of(other_was_primary, "another node has been primary")
+    dies_of(other_was_primary, TAKEN_OVER)
 
 
 def test_volume_that_another_node_has_ends_the_line_while_it_is_refused() -> None:
@@ -245,7 +245,7 @@ def test_volume_that_another_node_has_ends_the_line_while_it_is_refused() -> Non
         on.daemon.entries = [Generation(2, OTHER), Generation(1, ME)]
         on.server.answer = SECONDARY
 
-    dies_of(other_is_primary, "another node has been primary")
+    dies_of(other_is_primary, TAKEN_OVER)
 
 
 def test_volume_that_another_node_has_ends_a_line_that_is_held() -> None:
@@ -253,7 +253,7 @@ def test_volume_that_another_node_has_ends_a_line_that_is_held() -> None:
         on.daemon.entries = [Generation(2, OTHER), Generation(1, ME)]
         on.server.answer = None
 
-    dies_of(other_is_primary, "another node has been primary")
+    dies_of(other_is_primary, TAKEN_OVER)
 
 
 def test_volume_that_shrank_ends_the_line() -> None:

@@ -114,16 +114,16 @@ def test_preamble_may_come_byte_by_byte(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("asked", "code", "words"),
+    ("asked", "code", "named"),
     [
-        (Preamble("r9", "beta", "alpha"), "unknown-volume", "no volume r9"),
-        (Preamble("r0", "gamma", "alpha"), "unknown-sender", "gamma is not a peer"),
-        (Preamble("r0", "beta", "gamma"), "wrong-node", "this is alpha"),
-        (Preamble("r0", "alpha", "beta"), "own-address", "named alpha as well"),
+        (Preamble("r9", "beta", "alpha"), "unknown-volume", "r9"),
+        (Preamble("r0", "gamma", "alpha"), "unknown-sender", "gamma"),
+        (Preamble("r0", "beta", "gamma"), "wrong-node", "gamma"),
+        (Preamble("r0", "alpha", "beta"), "own-address", "beta"),
     ],
 )
 def test_refused_preamble_gets_one_frame_and_one_log_line(
-    tmp_path: Path, asked: Preamble, code: str, words: str
+    tmp_path: Path, asked: Preamble, code: str, named: str
 ) -> None:
     async def scenario() -> None:
         async with running(configuration(tmp_path)) as supervisor:
@@ -132,15 +132,15 @@ def test_refused_preamble_gets_one_frame_and_one_log_line(
                 again = await answer_to(supervisor, preamble.encode(asked))
             said = [line for line in lines if line.get("code") == code]
             assert len(said) == 1, "the repetition is held back"
-            assert words in said[0]["event"]
             assert answer == again
-            sentence = said[0]["event"].removeprefix("Refused a peer's connection: ")
+            sentence = said[0]["event"].partition(": ")[2]
+            assert named in sentence
             assert answer == preamble.encode_refusal(code, sentence)
             [volume] = (await supervisor.status())["volumes"]
-            assert words not in volume["why"], "another connection is up"
+            assert sentence.rstrip(".") not in volume["why"], "another connection is up"
             volume["peers"][0]["connection_state"] = "disconnected"
             shown = supervisor._completed(volume)["why"]
-            assert words in shown, "the status says so too"
+            assert sentence.rstrip(".") in shown, "the status says so too"
             await welcomed(supervisor)
 
     run(scenario)

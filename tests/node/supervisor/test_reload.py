@@ -131,7 +131,7 @@ def test_a_file_that_blocks_stalls_neither_the_status_nor_the_stop(node, monkeyp
                 monkeypatch.setattr(reloader, "FILES_TIMEOUT_S", 0.05)
                 await supervisor.stop()
                 assert await waiting == "SHUTTING_DOWN"
-                stuck = [each for each in threading.enumerate() if each.name == "file work"]
+                stuck = [each for each in threading.enumerate() if each.name.startswith("file")]
                 assert stuck and all(each.daemon for each in stuck)
         async with started(node) as supervisor:
             with blocking(node.config_path):
