@@ -32,8 +32,8 @@ ANY_VOLUME = "VOL"
 #: Volumes learn of one event at slightly different times, up to a peer timeout apart.
 SAME_TIME_S = 30.0
 _ORDER = ("What", "Why", "Note", "Since", "Next")
-#: The end of a sentence or of a step, unless it is in brackets or a code follows.
-_BREAK = re.compile(r"(?:(?<=\S\.) +(?![ \[])|; +)(?![^(]*\))")
+#: What ends a sentence or a step outside brackets: a full stop, a semicolon or three spaces.
+_BREAK = re.compile(r"(?:(?<=\S\.) +(?![ \[])|; +| {3,})(?![^(]*\))")
 _SECONDS = re.compile(r"\b[\d.]+ ?s\b")
 
 
@@ -131,11 +131,13 @@ def _default_next_step(volume: VolumeStatus) -> str:
         # For a disconnected secondary, show what its promotion would need.
         return volume["promotable"]["next"]
     if is_in_sync(volume) and health.describe_differences(volume):
-        show = f"see the ranges:  replctl verify {name} --show"
         if (run := unfinished_verify(volume)) and run["state"] == "running":
-            return f"wait for the {run['kind']} to end; {show}"
+            return (
+                f"wait for the {run['kind']} to end; see the ranges:  replctl verify {name} --show"
+            )
         return (
-            f"{show}; then overwrite them from the node that is right:  "
+            f"see the ranges:  replctl verify {name} --show; "
+            "then overwrite them from the node that is right:  "
             f"replctl verify {name} --repair --from NODE"
         )
     if (space := volume.get("space")) and space["low"]:
