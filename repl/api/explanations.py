@@ -113,14 +113,14 @@ def _why_and_next(volume: VolumeStatus, finding: Finding) -> tuple[str, str]:
         is_absent = problem_code(volume) in ("WORKER_SILENT", "SHUTTING_DOWN")
         return problem["why"], wait if is_absent else problem["next"] or volume["next"]
     if finding.cause == "services" and (trouble := health.services_trouble(volume)):
-        return f"{trouble[0]}; {volume['why']}", trouble[1]
+        return f"{trouble[0]}. {volume['why']}".strip(), trouble[1]
     if (growth := volume.get("growth")) and growth["problem"]:
         return growth["problem"]["why"], growth["problem"]["next"]
     if finding.level is Level.OK:
         return volume["why"], volume["next"]
     why = volume["why"] or finding.sentence
     if volume["why"] and finding.cause in health.OF_FAILOVER:
-        why = f"{finding.sentence}; {why}"
+        why = f"{finding.sentence}. {why}"
     return why, volume["next"] or _default_next_step(volume)
 
 

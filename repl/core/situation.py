@@ -83,13 +83,10 @@ def _of_this_node(parts: Parts, link: LinkAdvice) -> list[Reason]:
     volume = parts.state
     if parts.failover is not None and (claim := reported_claim_wait(parts)) is not None:
         return _awaiting_grant(volume.peers[claim.peer], parts.failover)
-    for name in volume.unconfirmed_peers:
-        peer = volume.peers[name]
-        is_newer = identity.has_newer_generation(peer)
-        return [
-            peer.reason("revalidating"),
-            peer.reason("peer-is-newer" if is_newer else "nothing-to-do"),
-        ]
+    if volume.unconfirmed_peers:
+        is_newer = any(map(identity.has_newer_generation, volume.peers.values()))
+        step = volume.reason("peer-is-newer" if is_newer else "nothing-to-do")
+        return [volume.reason("revalidating"), step]
     if volume.failed:
         return [promotion.failure(volume)]
     if volume.full and not volume.is_primary:

@@ -9,7 +9,7 @@ TEMPLATES = {
     "failover-paused": "an operator has paused the failover of {volume} "
     "→ replctl failover resume {volume}",
     "no-peer": "{volume} has no peer → add one to [volumes.{volume}] peers",
-    "lacks-writes": "{lacking} is not in sync → " + STATUS,
+    "lacks-writes": "{peer} is not in sync → " + STATUS,
     "other-arbiter": "{peer} does not use the same {engine}, so failover is manual "
     "→ give both nodes the same [failover] table, and restart repld on {peer}",
     "not-promotable": "{node} may not be promoted: {cause} → {cause:next}",
@@ -88,7 +88,7 @@ TEMPLATES = {
     "frozen-for-grant": "{volume} is frozen: {peer} did not answer, and {engine} has not allowed "
     "{node} to continue without it",
     "FAILOVER_ARMED": "{node} may serve {volume} alone if it loses {peer}",
-    "FAILOVER_DISARMED": "{node} may not serve {volume} alone: {reason}",
+    "FAILOVER_DISARMED": "the failover of {volume} is not armed on {node}: {reason}",
     "FAILOVER_PAUSED": "{by:operator} paused the failover of {volume}",
     "FAILOVER_RESUMED": "{by:operator} resumed the failover of {volume}",
     "arbiter-lost": "{engine} cannot be used: {error}",

@@ -14,8 +14,7 @@ TEMPLATES = {
     "no-such-node": "its nodes are {known:, }, not {peer!r}",
     "cannot-confirm": "{peer} is not connected, and a confirmation is not kept for later "
     "→ leave out --overwrite {peer}. If {peer} finds data behind the volume's end, it keeps it; "
-    "then see on {peer}: "
-    f"{STATUS}",
+    "then see on {peer}: replctl status {volume}",
     "zeroes-unchecked": "{peer} runs a version of repld that zeroes the new space without a check "
     "→ upgrade {peer}, then repeat the command; or, if its backing holds nothing of value behind "
     "byte {end}: {confirm:next}",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import string
 from collections import Counter
 from collections.abc import Iterator
@@ -92,3 +93,43 @@ def test_the_core_words_no_verdict_event_blocker_or_ailment(trees) -> None:
         if isinstance(argument, ast.Constant | ast.JoinedStr)
     ]
     assert worded == []
+
+
+#: The names under which the product holds its own sentences.
+SENTENCE = re.compile(r"(?:^|[.\['])(why|what|reason|next|next_step|sentence|advice)['\]]*$")
+#: Places that search one → why they have no code to go by.
+EXCUSED = {
+    "repl/api/client.py:_request": "A daemon of release 0.2 calls an unknown request only USAGE.",
+    "repl/cli/commands/grow.py:_beside_owner": "The advice may come from the peer, in a frame.",
+    "repl/cli/commands/role.py:_held_by_device": "It adds a path that an older daemon leaves out.",
+    "repl/link/causes.py:_of_tls_error": "The reason is a constant of OpenSSL.",
+    "repl/tls/files.py:problem_of": "The reason is a constant of OpenSSL.",
+    "repl/node/supervisor/services/reports.py:_own_blockers": "It looks for an option in the "
+    "error of a `replctl mount`, whose JSON has no finer code.",
+}
+
+
+def searched_by(node: ast.AST) -> ast.expr | None:
+    """Return the text in which this expression looks for another."""
+    match node:
+        case ast.Compare(_, [ast.In() | ast.NotIn()], [text]):
+            return text
+        case ast.Compare(text, [ast.Eq() | ast.NotEq()], [ast.Constant(str(other))]) if other:
+            return text
+        case ast.Call(ast.Attribute(text, "startswith" | "endswith" | "find" | "partition")):
+            return text
+        case ast.Call(ast.Attribute(_, "fullmatch" | "match" | "search"), [*_, text]):
+            return text
+    return None
+
+
+def test_no_code_branches_on_a_sentence(trees) -> None:
+    found = {
+        f"{path}:{function.name}"
+        for path, tree in trees.items()
+        for function in ast.walk(tree)
+        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef)
+        for text in filter(None, map(searched_by, ast.walk(function)))
+        if SENTENCE.search(ast.unparse(text))
+    }
+    assert sorted(found) == sorted(EXCUSED)

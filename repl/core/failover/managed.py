@@ -75,9 +75,8 @@ class ManagedFailover(Failover):
         if peer.phase not in (Phase.DOWN, Phase.HANDSHAKE) and not self._is_silent(peer):
             super().promote(number, request)
         elif volume.disk_trouble:
-            volume.answer(
-                number, refused("VOLUME_BUSY", reason("disk-trouble", cause=volume.disk_trouble))
-            )
+            cause = reason("disk-trouble", cause=volume.disk_trouble)
+            volume.answer(number, refused("VOLUME_BUSY", cause))
         elif self._is_silent(peer) and self.arbiter.is_peer_stopped:
             self.on_claim_granted(Claim.TAKE_OVER, reason("peer-stopped"), number)
         else:

@@ -18,7 +18,6 @@ from repl.core.wire import Fields
 from repl.wording.reasons import Reason
 
 BLOCKERS_MAX: Final = 16
-TEXT_CHARACTERS_MAX: Final = 500
 
 
 class Readiness:
@@ -40,10 +39,7 @@ class Readiness:
             "stands_back": failover.stands_back,
             "keeps_forcing_rule": bool(failover.forced_wait_s),
             "failover_paused": failover.arbiter.is_paused,
-            "blockers": [
-                {key: text[:TEXT_CHARACTERS_MAX] for key, text in _to_json(blocker).items()}
-                for blocker in self._own()
-            ],
+            "blockers": [blocker.to_frame() for blocker in self._own()],
         }
         for peer in self._volume.peers.values():
             news = (peer.connection_number, report)
@@ -57,10 +53,7 @@ class Readiness:
         failover.arbiter.on_status(peer, fields)
         if not fields.has("blockers"):
             return
-        blockers = [
-            Blocker(each.text("code", 40), each.text("why"), each.text("next"))
-            for each in fields.objects("blockers", BLOCKERS_MAX)
-        ]
+        blockers = [Blocker.from_frame(each) for each in fields.objects("blockers", BLOCKERS_MAX)]
         self._received[peer.name] = (peer.connection_number, blockers)
         failover.peers_standing_back.discard(peer.name)
         if fields.flag("stands_back"):
@@ -92,7 +85,7 @@ class Readiness:
                 found += [(peer.name, each) for each in blockers]
         # The ailments come first, because they cause most of the rest.
         reports = volume.fitness_reports()
-        found[:0] = [(node, Blocker(*each)) for node, report in reports for each in report.ailments]
+        found[:0] = [(node, each) for node, report in reports for each in report.ailments]
         return {
             "engine": failover.policy.engine,
             "lease_s": failover.policy.lease_s,
@@ -103,7 +96,7 @@ class Readiness:
             "stranded": failover.is_stranded,
             "score": failover.score(),
             "has_lease": not volume.reads_wait,
-            "blockers": [{"node": node, **_to_json(blocker)} for node, blocker in found],
+            "blockers": [{"node": node, **blocker.to_json()} for node, blocker in found],
         }
 
     def _of_the_pair(self) -> list[Blocker]:
@@ -138,13 +131,7 @@ class Readiness:
 def _why_not_in_sync(peer: Peer) -> Reason:
     """Name the node that lacks writes. On a resync target, that is not the peer."""
     if peer.phase in (Phase.TARGET_STARTING, Phase.TARGET):
-        return peer.reason("lacks-writes", lacking=peer.volume.node)
+        return peer.volume.reason("lacks-writes", peer=peer.volume.node)
     if peer.phase is Phase.SPLIT_BRAIN:
         return peer.reason("diverged")
-    return peer.reason(
-        "lacks-writes" if peer.phase in AGREED else "not-connected", lacking=peer.name
-    )
-
-
-def _to_json(blocker: Blocker) -> dict[str, str]:
-    return {"code": blocker.code, "why": blocker.why, "next": blocker.next_step}
+    return peer.reason("lacks-writes" if peer.phase in AGREED else "not-connected")

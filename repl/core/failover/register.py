@@ -654,9 +654,9 @@ class RegisterArbiter:
 
     @property
     def advice(self) -> Reason:
-        return self._reason(
-            "repair-arbiter" if self._remedy else "bring-arbiter", remedy=self._remedy
-        )
+        if self._remedy:
+            return self._reason("repair-arbiter", remedy=self._remedy)
+        return self._reason("bring-arbiter")
 
     def blockers(self) -> list[Blocker]:
         record, found = self._record, []

@@ -201,10 +201,8 @@ def _inconsistency(mine: Hello, theirs: Hello) -> Decision | None:
         assert ancestor is not None
         if not _answered_since(broken, whole_copy, ancestor):
             # No client was promised any data in the newer generations, so they can be discarded.
-            return Decision(
-                Action.YIELD if mine is broken else Action.AWAIT_YIELD,
-                reason("newer-answered-nothing", node=broken.node),
-            )
+            action = Action.YIELD if mine is broken else Action.AWAIT_YIELD
+            return Decision(action, reason("newer-answered-nothing", node=broken.node))
         return _refuse(reason("newer-is-inconsistent", volume=mine.volume, node=broken.node))
     if relation is Relation.UNRELATED:
         return None
@@ -223,16 +221,13 @@ def _history(mine: Hello, theirs: Hello) -> Decision:
         if _forced_beside(primary, other):
             # `--lose-data` was a mistake: the primary is alive and holds every write that it
             # acknowledged, so it must not become a resync target.
-            return Decision(
-                Action.PART if mine is primary else Action.AWAIT_PART,
-                reason("forced-beside-a-primary", node=primary.node, peer=other.node),
-            )
+            cause = reason("forced-beside-a-primary", node=primary.node, peer=other.node)
+            return Decision(Action.PART if mine is primary else Action.AWAIT_PART, cause)
     if relation in (Relation.ANCESTOR, Relation.DESCENDANT):
         behind, ahead = (mine, theirs) if relation is Relation.ANCESTOR else (theirs, mine)
         if base_is_valid(ahead, behind):
-            return _copy(
-                mine is behind, False, reason("ancestor", node=behind.node, peer=ahead.node)
-            )
+            cause = reason("ancestor", node=behind.node, peer=ahead.node)
+            return _copy(mine is behind, False, cause)
         return _copy(mine is behind, True, reason("ancestor-without-base", node=behind.node))
     if relation is Relation.FORKED:
         return _fork(mine, theirs)
@@ -322,9 +317,8 @@ def _fork(mine: Hello, theirs: Hello) -> Decision:
     i_answered = _answered_since(mine, theirs, ancestor)
     they_answered = _answered_since(theirs, mine, ancestor)
     if i_answered and they_answered:
-        return Decision(
-            Action.SPLIT_BRAIN, reason("split-brain", volume=mine.volume, counter=ancestor.counter)
-        )
+        cause = reason("split-brain", volume=mine.volume, counter=ancestor.counter)
+        return Decision(Action.SPLIT_BRAIN, cause)
     if i_answered != they_answered:
         i_yield = they_answered
     elif mine.is_primary != theirs.is_primary:
@@ -332,6 +326,5 @@ def _fork(mine: Hello, theirs: Hello) -> Decision:
     else:
         i_yield = mine.node_id > theirs.node_id
     loser = mine if i_yield else theirs
-    return Decision(
-        Action.YIELD if i_yield else Action.AWAIT_YIELD, reason("unanswered-fork", node=loser.node)
-    )
+    action = Action.YIELD if i_yield else Action.AWAIT_YIELD
+    return Decision(action, reason("unanswered-fork", node=loser.node))

@@ -194,9 +194,8 @@ class Growth:
         if lack := next((each for each in verdicts.values() if each.code == "GROW_NO_ROOM"), None):
             return lack
         found = {name: each for name, each in sorted(verdicts.items()) if each.code == NOT_BLANK}
-        verdict = refused(
-            NOT_BLANK, reason("clauses", parts=[each.cause for each in found.values()])
-        )
+        parts = [each.cause for each in found.values()]
+        verdict = refused(NOT_BLANK, reason("clauses", parts=parts))
         return self._offer_confirmation(verdict, command.size_bytes, command.overwrite.union(found))
 
     def _on_stored(self, verdict: Verdict) -> None:
@@ -256,9 +255,8 @@ class Growth:
 
     def _incomplete(self, why: Reason) -> Verdict:
         assert self._command is not None
-        cause = self._volume.reason(
-            "grow-incomplete", cause=why, size_bytes=self._command.size_bytes
-        )
+        size_bytes = self._command.size_bytes
+        cause = self._volume.reason("grow-incomplete", cause=why, size_bytes=size_bytes)
         return refused("GROW_INCOMPLETE", cause)
 
     # Steps on the peer.

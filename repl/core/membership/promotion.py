@@ -303,6 +303,5 @@ def _evidence(volume: VolumeState) -> Evidence:
         return Evidence(granted(reason("holds-release")))
     if record.released:
         return Evidence(_released_refusal(volume))
-    return Evidence(
-        refused("PROMOTE_NO_EVIDENCE", volume.reason("no-evidence", peer_dead=peer_dead(volume)))
-    )
+    cause = volume.reason("no-evidence", peer_dead=peer_dead(volume))
+    return Evidence(refused("PROMOTE_NO_EVIDENCE", cause))

@@ -49,9 +49,8 @@ def refuse(peer: Peer) -> None:
     volume = peer.volume
     if not peer.shows_replacement:
         peer.shows_replacement = True
-        volume.emit(
-            "PEER_REFUSED", peer.reason("peer-replaced"), peer=peer.name, rule="replica-replaced"
-        )
+        told = peer.reason("peer-replaced")
+        volume.emit("PEER_REFUSED", told, peer=peer.name, rule="replica-replaced")
     peer.drop("its replica was replaced, and no operator has confirmed that")
     sentence = peer.reason("goodbye-replaced").why
     peer.send_control(Type.GOODBYE, {"code": REFUSAL_CODE, "sentence": sentence})

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Self
+
+from repl.core.wire import Fields
 
 #: The engine under which a cluster manager promotes, and fencing is the arbiter.
 PACEMAKER: Final = "pacemaker"
@@ -11,6 +13,7 @@ LEASE_DEFAULT_S: Final = 2.0
 FENCE_AFTER_DEFAULT_S: Final = 15.0
 #: The longest text that one node's supervisor may send to the other's.
 NOTICE_CHARACTERS_MAX: Final = 4000
+TEXT_CHARACTERS_MAX: Final = 500
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +146,19 @@ class Blocker(NamedTuple):
     code: str
     why: str
     next_step: str
+
+    def to_json(self) -> dict[str, str]:
+        """Return the object for the status."""
+        return {"code": self.code, "why": self.why, "next": self.next_step}
+
+    def to_frame(self) -> dict[str, str]:
+        """Return the object for a STATUS frame."""
+        return {key: text[:TEXT_CHARACTERS_MAX] for key, text in self.to_json().items()}
+
+    @classmethod
+    def from_frame(cls, fields: Fields) -> Self:
+        """Invert `to_frame`. Raises `PeerError`."""
+        return cls(fields.text("code", 40), fields.text("why"), fields.text("next"))
 
 
 FailoverMessage = RegisterRequest | PacemakerRequest | Arming | Notice

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
+from repl.core.model.failover import Blocker
 from repl.core.wire import Fields
 
 DISK_STUCK: Final = "DISK_STUCK"
@@ -16,24 +17,10 @@ SUPERVISOR_SILENT: Final = "SUPERVISOR_SILENT"
 DISK_UNFIT: Final = frozenset({DISK_STUCK, DISK_FULL, DISK_ERRORS})
 
 AILMENTS_MAX: Final = 8
-CODE_CHARACTERS_MAX: Final = 40
-TEXT_CHARACTERS_MAX: Final = 500
 
 
-class Ailment(NamedTuple):
-    """A reason why a node cannot serve the volume well. `repl.api.blockers` lists the codes."""
-
-    code: str
-    why: str
-    next_step: str
-
-    def to_json(self) -> dict[str, str]:
-        """Return the ailment as frames and the status have it."""
-        return {
-            "code": self.code[:CODE_CHARACTERS_MAX],
-            "why": self.why[:TEXT_CHARACTERS_MAX],
-            "next": self.next_step[:TEXT_CHARACTERS_MAX],
-        }
+class Ailment(Blocker):
+    """A reason why a node cannot serve the volume well. It blocks a failover too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,17 +39,14 @@ class Report:
 
     def to_json(self) -> dict[str, Any]:
         """Return the fields for a STATUS frame."""
-        ailments = [ailment.to_json() for ailment in self.ailments]
+        ailments = [ailment.to_frame() for ailment in self.ailments]
         body = {"ailments": ailments, "disk_wait_ms": round(self.wait_s * 1000)}
         return body if self.slow_s is None else body | {"disk_slow_ms": round(self.slow_s * 1000)}
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Report:
         """Invert `to_json`. Raises `PeerError`."""
-        ailments = tuple(
-            Ailment(each.text("code", CODE_CHARACTERS_MAX), each.text("why"), each.text("next"))
-            for each in fields.objects("ailments", AILMENTS_MAX)
-        )
+        ailments = tuple(map(Ailment.from_frame, fields.objects("ailments", AILMENTS_MAX)))
         slow_s = fields.number("disk_slow_ms") / 1000 if fields.has("disk_slow_ms") else None
         return cls(ailments, fields.number("disk_wait_ms") / 1000, slow_s)
 

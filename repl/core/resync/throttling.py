@@ -10,15 +10,13 @@ from repl.core.state.volume_state import VolumeState
 from repl.wording.reasons import Reason, reason
 
 
-def set_throttle(volume: VolumeState, number: int, throttle_settings: ThrottleSettings) -> None:
+def set_throttle(volume: VolumeState, number: int, settings: ThrottleSettings) -> None:
     """Apply an operator's new throttle settings and send them to the connected peers."""
-    before, volume.throttle.own = volume.throttle.own, throttle_settings
-    by, limit = throttle_settings.by, throttle_settings.rate_bytes_per_s
+    before, volume.throttle.own = volume.throttle.own, settings
+    by, limit = settings.by, settings.rate_bytes_per_s
     told = reason("throttle-unchanged")
-    if throttle_settings.paused != before.paused:
-        told = volume.reason(
-            "RESYNC_PAUSED" if throttle_settings.paused else "RESYNC_RESUMED", by=by
-        )
+    if settings.paused != before.paused:
+        told = volume.reason("RESYNC_PAUSED" if settings.paused else "RESYNC_RESUMED", by=by)
         volume.emit(told.name, told, by=by)
     elif limit != before.rate_bytes_per_s:
         told = volume.reason("limit-set" if limit else "limit-lifted", by=by, limit=limit)

@@ -114,11 +114,9 @@ def connection_ended(
         volume.emit("PEER_DISCONNECTED", told, peer=name, phase=was.value, reason=reason)
     if reported.resync_began_s is not None:
         reported.resync_began_s = None
-        left = volume.maps.remaining if was is Phase.TARGET else volume.maps.dirty[name]
-        done_bytes, left_bytes = progress.done_bytes, left.set_bytes
-        volume.emit(
-            "RESYNC_INTERRUPTED", peer=name, done_bytes=done_bytes, remaining_bytes=left_bytes
-        )
+        left = (volume.maps.remaining if was is Phase.TARGET else volume.maps.dirty[name]).set_bytes
+        done_bytes = progress.done_bytes
+        volume.emit("RESYNC_INTERRUPTED", peer=name, done_bytes=done_bytes, remaining_bytes=left)
     reported.stalled = False
 
 
@@ -128,9 +126,8 @@ def in_sync(peer: Peer) -> None:
     if reported.resync_began_s is not None:
         took_s = round(volume.now - reported.resync_began_s, 1)
         reported.resync_began_s = None
-        volume.emit(
-            "RESYNC_FINISHED", peer=name, done_bytes=peer.progress.done_bytes, took_s=took_s
-        )
+        done_bytes = peer.progress.done_bytes
+        volume.emit("RESYNC_FINISHED", peer=name, done_bytes=done_bytes, took_s=took_s)
     reported.stalled = False
     if reported.split:
         reported.split = False

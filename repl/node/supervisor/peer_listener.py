@@ -26,6 +26,7 @@ from repl.node.logs import RepeatLimit, logger
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.system.background import spawn
 from repl.wording.link import KINDS
+from repl.wording.reasons import quoted, several
 
 #: The time allowed from accept until the worker has the socket, including a worker restart.
 PREAMBLE_TIMEOUT_S: Final = 5.0
@@ -101,9 +102,9 @@ class PeerListener:
             return volume
         # Keep the worker's own text, which may report a disk problem or a needed operator action.
         before, otherwise = volume["why"], volume["next"]
-        fix = cause.check(volume["name"], peer["name"])
+        told, fix = several(quoted(cause.why)).why, cause.check(volume["name"], peer["name"])
         return volume | {
-            "why": f"{before}; {cause.why}" if before else cause.why,
+            "why": f"{before.rstrip('.')}. {told}" if before else told,
             "next": f"{fix}; otherwise: {otherwise}" if otherwise else fix,
             "peers": [peer | {"link_problem": {"code": cause.code, "why": cause.why, "next": fix}}],
         }

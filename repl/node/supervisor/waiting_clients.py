@@ -124,7 +124,7 @@ def with_waiting_clients(
             "no_primary": no_primary,
             "why": why,
         },
-        "why": f"{why}; {volume['why']}" if volume["why"] else why,
+        "why": f"{why}. {volume['why']}" if volume["why"] else why,
         "next": step,
     }
 

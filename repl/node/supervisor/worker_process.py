@@ -245,7 +245,7 @@ class WorkerProcess:
 
     def _send_ailments(self, run: _Run) -> None:
         run.told_s = volume_now_s()
-        listed = [list(ailment.to_json().values()) for ailment in self._ailments]
+        listed = [list(ailment.to_frame().values()) for ailment in self._ailments]
         run.channel.send({"kind": "ailments", "ailments": listed})
 
     # Starting and stopping.
