@@ -40,8 +40,8 @@ _SECONDS = re.compile(r"\b[\d.]+ ?s\b")
 class Explanations(NamedTuple):
     """The lines about the volumes of a node."""
 
-    #: A paragraph for each cause that several volumes have. Its first line names them.
-    shared: list[list[Line]]
+    #: By the first volume's name: a paragraph for each cause that several volumes have.
+    shared: dict[str, list[Line]]
     #: By the volume's name: what holds for it alone.
     own: dict[str, list[Line]]
 
@@ -49,7 +49,7 @@ class Explanations(NamedTuple):
 def of_volumes(volumes: Sequence[VolumeStatus], now_s: float | None = None) -> Explanations:
     """Explain the volumes. `now_s` is the time from which "5 s ago" is counted."""
     told = {volume["name"]: _told(volume, now_s) for volume in volumes}
-    shared = [_take_shared(group, told) for group in _groups(told)]
+    shared = {group[0]: _take_shared(group, told) for group in _groups(told)}
     own = {
         volume["name"]: _laid_out([*told[volume["name"]], *_notes(volume)]) for volume in volumes
     }
@@ -186,7 +186,7 @@ def _groups(told: dict[str, list[Statement]]) -> list[list[str]]:
 
 def _take_shared(group: list[str], told: dict[str, list[Statement]]) -> list[Line]:
     """Remove from `told` what holds for two or more volumes of `group`, and return its lines."""
-    shared, has_placeholder = [], False
+    shared, title = [], remarks.listed(group)
     for name in group:
         for statement in list(told[name]):
             same = {
@@ -197,12 +197,14 @@ def _take_shared(group: list[str], told: dict[str, list[Statement]]) -> list[Lin
             for other, found in same.items():
                 told[other].remove(found)
             text = _for_any_volume(statement.text, name)
-            has_placeholder |= text != statement.text
-            only = "" if len(same) == len(group) else f"for {remarks.listed(list(same))}: "
-            shared.append(Statement(statement.label, only + text))
+            hint = "" if text == statement.text else f" ({ANY_VOLUME} is each of them)"
+            if len(same) < len(group):
+                text = f"only for {remarks.listed(list(same))}{hint}: {text}"
+            elif hint:
+                title = remarks.listed(group) + hint
+            shared.append(Statement(statement.label, text))
     shared.sort(key=lambda statement: _ORDER.index(statement.label))
-    hint = f"  ({ANY_VOLUME} is each of them)" if has_placeholder else ""
-    return [("Volumes", remarks.listed(group) + hint), *_laid_out(shared)]
+    return [("Volumes", title), *_laid_out(shared)]
 
 
 def _match(

@@ -42,7 +42,7 @@ def texts(lines):
     ],
 )
 def test_each_sentence_and_each_step_has_a_line(why, next_step, lines):
-    assert explain(told("r0", why, next_step)) == ([], {"r0": lines})
+    assert explain(told("r0", why, next_step)) == ({}, {"r0": lines})
 
 
 @pytest.mark.parametrize(
@@ -62,13 +62,13 @@ def test_each_sentence_and_each_step_has_a_line(why, next_step, lines):
 )
 def test_only_what_reads_the_same_is_told_once(volumes, shared, own):
     found = explain(*(told(*each) for each in volumes))
-    assert [texts(paragraph[1:]) for paragraph in found.shared] == shared
+    assert [texts(paragraph[1:]) for paragraph in found.shared.values()] == shared
     assert [texts(lines) for lines in found.own.values()] == own
 
 
 def test_a_line_for_some_of_the_volumes_names_them():
     found = explain(told("x1", "A", "N"), told("x2", "A", "M"), told("x3", "A", "N"))
-    ((header, _why, step),) = map(texts, found.shared)
+    ((header, _why, step),) = map(texts, found.shared.values())
     assert [name in header for name in found.own] == [True, True, True]
     assert [name in step for name in found.own] == [True, False, True]
     assert found.own["x2"] == [("Next", "M")]

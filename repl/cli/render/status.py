@@ -53,7 +53,7 @@ def render_status(
     if worst_first:
         volumes.sort(key=lambda volume: -health.judge_volume(volume).level.value)
     explained = explanations.of_volumes(volumes)
-    for paragraph in explained.shared:
+    for paragraph in explained.shared.values():
         page.add("")
         _add_lines(page, cells, paragraph)
     for volume in volumes:

@@ -41,13 +41,13 @@ def view_of(node: NodeStatus, events: Sequence[JsonObject]) -> JsonObject:
     verdict = headline.judge_node(node)
     volumes = sorted(node["volumes"], key=lambda volume: -health.judge_volume(volume).level.value)
     explained = explanations.of_volumes(volumes)
-    advice = [line for paragraph in explained.shared for line in paragraph]
-    # The rest about the worst volume stands under the verdict, and about every other in its card.
+    advice = [line for paragraph in explained.shared.values() for line in paragraph]
+    # The worst volume is explained first under the verdict, and any other's own lines in its card.
     if volumes and health.judge_volume(volumes[0]).level is not Level.OK:
         worst = volumes[0]["name"]
         if (lines := explained.own.pop(worst)) and len(volumes) > 1:
             lines.insert(0, ("Volume", worst))
-        advice = [*lines, *advice]
+        advice = [*advice, *lines] if worst in explained.shared else [*lines, *advice]
     peer_names = dict.fromkeys(
         peer["name"] for volume in node["volumes"] for peer in volume["peers"]
     )

@@ -84,7 +84,7 @@ TEXTS = {
  DEGRADED  alpha took over from beta 25 s ago.               node alpha, up 3 d
            2 of 2 volumes have lost redundancy; service is up.
 
-   Volumes   db and mail  (VOL is each of them)
+   Volumes   db and mail (VOL is each of them)
    Why       beta is not connected.
              alpha continues without beta.
              Contact with beta was lost at 11:59:32, 28 s ago.
@@ -142,7 +142,7 @@ TEXTS = {
     "many without a primary": (
         status(away(), *map(cut_off, "abcd")),
         "5 of 5 volumes have lost redundancy; no known primary for a, b and 2 more.\n"
-        "Next for a, b, c and d: if beta is stopped: replctl promote r0 --peer-dead beta",
+        "Next only for a, b, c and d: if beta is stopped: replctl promote r0 --peer-dead beta",
     ),
     "another trouble besides": (
         status(secondary(worker_pid=None), alone()),

@@ -28,10 +28,11 @@ function state({ level, words }) {
   return html("span", { class: `state ${level}` }, icon(level), html("span", {}, words));
 }
 
+// The sentence counts seconds, so a screen reader announces only the level.
 function verdict({ verdict: { level, sentence }, advice }) {
   return html("div", { class: `verdict card ${level}` },
     html("div", { class: "headline", role: "status" }, icon(level),
-      html("div", {}, html("h1", {}, LEVELS[level]), html("p", {}, sentence))),
+      html("div", {}, html("h1", {}, LEVELS[level]), html("p", { "aria-live": "off" }, sentence))),
     lines(advice));
 }
 
