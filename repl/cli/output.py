@@ -111,7 +111,7 @@ def report(error: ReplError, as_json: bool) -> None:
     if as_json:
         write_data(json.dumps({"error": error.to_json()}, indent=2))
         return
-    shown = type(error)(
+    shown = ReplError(
         error.what,
         error.why.replace("\n", "\n      "),
         error.next_step.replace("\n", "\n      "),

@@ -29,6 +29,7 @@ from repl.control.events import EventSource, EventStreams
 from repl.system import build
 from repl.vocabulary.errors import (
     ConfigInvalid,
+    ConfigMistake,
     NoSuchThing,
     NotConfirmed,
     PermissionRefused,
@@ -47,6 +48,7 @@ HTTP_STATUS_OF_CODE: Final[Mapping[str, int]] = {"WORKER_SILENT": 503, "SHUTTING
 HTTP_STATUS_OF_CLASS: Final[Mapping[type[ReplError], int]] = {
     UsageError: 400,
     ConfigInvalid: 400,
+    ConfigMistake: 400,
     PermissionRefused: 403,
     NoSuchThing: 404,
     Refused: 409,

@@ -71,6 +71,7 @@ def test_unusable_body_is_a_usage_error_that_says_what(verb: str, body: bytes, w
     [
         (UsageError("x"), 400),
         (ConfigInvalid("x"), 400),
+        (errors.ConfigMistake("x", "y", "repld.toml"), 400),
         (PermissionRefused("x"), 403),
         (NoSuchThing("x"), 404),
         (Refused("x"), 409),
