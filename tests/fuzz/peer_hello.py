@@ -50,7 +50,7 @@ def _mirrored(mine: Hello, theirs: Hello) -> None:
     here, there = decide(mine, theirs), decide(theirs, mine)
     claim(MIRROR[here.action] is there.action, f"{here.action} and {there.action}")
     claim(here.rule == there.rule, f"{here.rule} and {there.rule}")
-    claim(here.sentence and there.sentence, f"{here.rule} without words")
+    claim(here.cause.why and there.cause.why, f"{here.rule} without words")
 
 
 def run(data: bytes) -> None:
