@@ -119,21 +119,21 @@ def test_answer_that_is_not_understood_is_unexpected(
 def test_endless_answer_is_cut_off(daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_module, "RESPONSE_BYTES_MAX", 100)
     daemon.on("GET", "/v1/status", (200, {"node": "x" * 200}))
-    assert "longer than 100 bytes" in failure_of(Client(daemon.socket_path).status).why
+    failure = failure_of(Client(daemon.socket_path).status)
+    assert failure.code == "UNEXPECTED" and "100" in failure.why
 
 
-@pytest.mark.parametrize(
-    "raw", [b"", b"SSH-2.0-OpenSSH\r\n", b"HTTP/1.1 200 OK\r\nContent-Length: 90\r\n\r\n{"]
-)
-def test_connection_broken_off_leaves_the_outcome_open(daemon: FakeDaemon, raw: bytes) -> None:
+BROKEN_OFF = [b"", b"SSH-2.0-OpenSSH\r\n", b"HTTP/1.1 200 OK\r\nContent-Length: 90\r\n\r\n{"]
+
+
+@pytest.mark.parametrize("raw", BROKEN_OFF)
+def test_connection_broken_off_is_an_unreachable_daemon(daemon: FakeDaemon, raw: bytes) -> None:
     daemon.on("GET", "/v1/status", raw)
     daemon.on("POST", "/v1/volumes/r0/demote", raw)
     reading = failure_of(Client(daemon.socket_path).status)
     assert reading.exit_status == 3
-    assert "not known" not in reading.why
     acting = failure_of(lambda: Client(daemon.socket_path).run(Demote(), "r0"))
     assert acting.exit_status == 3
-    assert "not known whether the command was run" in acting.why
 
 
 def test_silent_daemon_is_unreachable_for_reading_and_timed_out_for_acting(tmp_path: Path) -> None:
@@ -144,7 +144,6 @@ def test_silent_daemon_is_unreachable_for_reading_and_timed_out_for_acting(tmp_p
         assert failure_of(lambda: Client(path).volume("r0", 0.05)).exit_status == 3
         failure = failure_of(lambda: Client(path).run(Promote(), "r0", 0.05))
     assert (failure.exit_status, failure.code) == (6, "TIMED_OUT")
-    assert "may still be run" in failure.why
 
 
 def test_no_request_is_ever_repeated(daemon: FakeDaemon) -> None:

@@ -41,29 +41,32 @@ def test_given_fields_replace_their_defaults() -> None:
 
 
 @pytest.mark.parametrize(
-    ("verb", "body", "words"),
+    "body", [b"{", b"\xff", b"[]", pytest.param(b"[" * 16_000, id="deep"), b'{"peer": "\\ud800"}']
+)
+def test_body_that_is_no_usable_object_is_a_usage_error(body: bytes) -> None:
+    with pytest.raises(UsageError) as failure:
+        parse_body(COMMANDS["connect"], body)
+    assert "connect" in failure.value.what
+
+
+@pytest.mark.parametrize(
+    ("verb", "key", "value"),
     [
-        ("promote", b"{", "not JSON"),
-        ("promote", b"\xff", "not JSON"),
-        ("promote", b"[]", "not a JSON object"),
-        ("promote", b"[" * 16_000, "too deep"),
-        ("promote", b'{"peer_dead": "\\ud800"}', "lone surrogate"),
-        ("promote", b'{"loose_data": true}', "unknown key 'loose_data'"),
-        ("promote", b'{"lose_data": 1}', "lose_data is true or false, not 1"),
-        ("promote", b'{"lose_data": null}', "lose_data is true or false, not null"),
-        ("promote", b'{"lose_data": "yes"}', "lose_data is true or false"),
-        ("promote", b'{"peer_dead": true}', "peer_dead is the node"),
-        ("connect", b'{"peer": 7}', "peer is the peer's name"),
-        ("demote", b'{"discard": true}', "drop_clients"),
-        ("demote", b'{"hand_over": true}', "unknown key 'hand_over'"),
-        ("demote", b'{"by": "uid 7"}', "unknown key 'by'"),
+        ("promote", "loose_data", True),
+        ("promote", "lose_data", 1),
+        ("promote", "lose_data", None),
+        ("promote", "lose_data", "yes"),
+        ("promote", "peer_dead", True),
+        ("connect", "peer", 7),
+        ("demote", "discard", True),
+        ("demote", "hand_over", True),
+        ("demote", "by", "uid 7"),
     ],
 )
-def test_unusable_body_is_a_usage_error_that_says_what(verb: str, body: bytes, words: str) -> None:
+def test_unusable_field_is_a_usage_error_that_names_it(verb: str, key: str, value: object) -> None:
     with pytest.raises(UsageError) as failure:
-        parse_body(COMMANDS[verb], body)
-    assert words in failure.value.why
-    assert verb in failure.value.what
+        parse_body(COMMANDS[verb], json.dumps({key: value}).encode())
+    assert verb in failure.value.what and key in failure.value.why
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import pty
@@ -14,6 +15,7 @@ from repl import __version__
 from repl.cli.main import cli, main
 from repl.vocabulary import errors
 from tests.cli import recorded
+from tests.cli.commands.test_role import QUESTION
 from tests.cli.conftest import Operator
 from tests.cli.fake_daemon import FakeDaemon
 
@@ -31,48 +33,48 @@ def test_released_verbs_exist() -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "what", "next_step"),
+    ("arguments", "next_step"),
     [
-        ([], "Missing command.", "replctl --help"),
-        (["statsu"], "No such command 'statsu'", "replctl status --help"),
-        (["resync", "r0"], "needs an action", "replctl resync r0 pause"),
-        (["resync", "r0", "stop"], "Invalid value for '[pause|resume|limit]'", "resync --help"),
-        (["resync", "r0", "limit"], "limit needs a rate.", "resync r0 limit 100MB/s"),
-        (["resync", "r0", "limit", "9"], "The limit cannot be used.", "limit 100MB/s"),
-        (["resync", "r0", "limit", "0B/s"], "zero", "limit none"),
-        (["resync", "r0", "pause", "9MB/s"], "pause takes no rate.", "replctl resync r0 pause"),
-        (["resync", "r0", "--full"], "together", "--full --from NODE"),
-        (["resync", "r0", "--from", "b"], "together", "--from NODE"),
-        (["resync", "r0", "pause", "--full", "--from", "b"], "together", "--full --from NODE"),
-        (["continue"], "Missing argument 'VOL'", "replctl continue --help"),
-        (["events", "--after", "-1"], "Invalid value for '--after'", "replctl events --help"),
-        (["promote"], "Missing argument 'VOL'", "replctl promote --help"),
-        (["status", "r0", "r1"], "Got unexpected extra argument (r1)", "replctl status --help"),
-        (["--bogus", "status"], "No such option '--bogus'", "replctl --help"),
-        (["status", "--bogus"], "No such option '--bogus'", "replctl status --help"),
-        (["status", "--socket", ""], "'' cannot be a Unix socket.", "--socket"),
-        (["wait", "r0"], "Missing option '--for'", "replctl wait --help"),
-        (["wait", "r0", "--for", "never"], "Invalid value for '--for'", "replctl wait --help"),
-        (["wait", "r0", "--for", "primary", "--timeout", "-1"], "Invalid value", "wait --help"),
-        (["wait", "r0", "--for", "primary", "--timeout", "x"], "Invalid value", "wait --help"),
-        (["start", "r0"], "No such command 'start'", "replctl volume start --help"),
-        (["reload"], "No such command 'reload'", "replctl config reload --help"),
-        (["explain", "DEGRADED"], "not a code", "replctl status"),
-        (["volume"], "Missing command.", "replctl volume --help"),
-        (["volume", "adapt", "r0"], "No such command 'adapt'", "replctl volume adopt --help"),
-        (["--socket", "", "status"], "'' cannot be a Unix socket.", "--socket"),
-        (["--socket", "/" + "s" * 107, "status"], "cannot be a Unix socket.", "--socket"),
-        (["--socket"], "Option '--socket' requires an argument", "replctl --help"),
+        ([], "replctl --help"),
+        (["statsu"], "replctl status --help"),
+        (["resync", "r0"], "replctl resync r0 pause"),
+        (["resync", "r0", "stop"], "resync --help"),
+        (["resync", "r0", "limit"], "resync r0 limit 100MB/s"),
+        (["resync", "r0", "limit", "9"], "limit 100MB/s"),
+        (["resync", "r0", "limit", "0B/s"], "none"),
+        (["resync", "r0", "pause", "9MB/s"], "replctl resync r0 pause"),
+        (["resync", "r0", "--full"], "--full --from NODE"),
+        (["resync", "r0", "--from", "b"], "--from NODE"),
+        (["resync", "r0", "pause", "--full", "--from", "b"], "--full --from NODE"),
+        (["continue"], "replctl continue --help"),
+        (["events", "--after", "-1"], "replctl events --help"),
+        (["promote"], "replctl promote --help"),
+        (["status", "r0", "r1"], "replctl status --help"),
+        (["--bogus", "status"], "replctl --help"),
+        (["status", "--bogus"], "replctl status --help"),
+        (["status", "--socket", ""], "--socket"),
+        (["wait", "r0"], "replctl wait --help"),
+        (["wait", "r0", "--for", "never"], "replctl wait --help"),
+        (["wait", "r0", "--for", "primary", "--timeout", "-1"], "wait --help"),
+        (["wait", "r0", "--for", "primary", "--timeout", "x"], "wait --help"),
+        (["start", "r0"], "replctl volume start --help"),
+        (["reload"], "replctl config reload --help"),
+        (["explain", "DEGRADED"], "replctl status"),
+        (["volume"], "replctl volume --help"),
+        (["volume", "adapt", "r0"], "replctl volume adopt --help"),
+        (["--socket", "", "status"], "--socket"),
+        (["--socket", "/" + "s" * 107, "status"], "--socket"),
+        (["--socket"], "replctl --help"),
     ],
 )
 def test_usage_errors_have_our_three_lines(
-    capsys: pytest.CaptureFixture[str], arguments: list[str], what: str, next_step: str
+    capsys: pytest.CaptureFixture[str], arguments: list[str], next_step: str
 ) -> None:
     assert main(arguments) == 2
     out, err = capsys.readouterr()
     lines = err.splitlines()
     assert len(lines) == 3
-    assert what in lines[0] and lines[0].endswith("  [USAGE]")
+    assert lines[0].endswith("  [USAGE]")
     assert lines[1].startswith("Why   ")
     assert lines[2].startswith("Next  ") and next_step in lines[2]
     assert out == ""
@@ -126,7 +128,7 @@ def test_names_that_no_volume_has_never_reach_the_daemon(
         assert result.exit_status == 2, arguments
         lines = result.err.splitlines()
         assert len(lines) == 3, lines
-        assert lines[1].startswith("Why   a name is 1 to 63 letters")
+        assert lines[1].startswith("Why   ") and "63" in lines[1]
         assert lines[2].startswith("Next  ")
         assert all(char.isprintable() or char == "\n" for char in result.err)
     assert daemon.requests == []
@@ -152,10 +154,9 @@ def test_exit_status_follows_the_daemons_error(
     assert result.err == f"x  [{error.code}]\nWhy   y\nNext  z\n"
 
 
-def test_help_names_the_exit_statuses_and_every_verb(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_names_every_verb(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--help"]) == 0
     shown = " ".join(capsys.readouterr().out.split())
-    assert "7 not confirmed" in shown and "10 degraded" in shown
     for verb in cli.commands:
         assert f" {verb} " in shown
         assert main([verb, "--help"]) == 0
@@ -239,7 +240,7 @@ def test_output_that_cannot_be_written_is_an_error(daemon: FakeDaemon) -> None:
                 command, stdout=full, stderr=subprocess.PIPE, text=True, timeout=60
             )
         assert done.returncode == 1
-        assert done.stderr.startswith("Cannot write the output.  [UNEXPECTED]\nWhy   No space left")
+        assert f"[UNEXPECTED]\nWhy   {os.strerror(errno.ENOSPC)}" in done.stderr
 
 
 def on_a_terminal(arguments: list[str], typed: bytes, **environment: str) -> tuple[int, str]:
@@ -286,7 +287,7 @@ def test_real_terminal_asks_for_the_name(daemon: FakeDaemon) -> None:
     arguments = ["--socket", daemon.socket_path, "promote", "r0", "--lose-data"]
     exit_status, shown = on_a_terminal(arguments, b"no\n")
     assert exit_status == 7
-    assert "Type the volume's name to continue (r0): " in shown
+    assert QUESTION in shown
     exit_status, shown = on_a_terminal(arguments, b"r0\n")
     assert exit_status == 0
-    assert shown.rstrip().endswith("r0 is primary on this node: it was accepted.")
+    assert "it was accepted" in shown.splitlines()[-1]

@@ -156,7 +156,7 @@ def test_older_events_that_are_gone_show_as_a_gap(tmp_path: Path) -> None:
             assert await served.numbers() == [16, 17, 18, 19, 20], "who asks for all gets all"
             async with served.get("?after=5000") as answer:
                 gap, *rest = parsed(await answer.text())
-            assert "was never assigned" in gap["text"] and len(rest) == 5
+            assert (gap["code"], gap["fields"]["after"], len(rest)) == ("EVENTS_LOST", 5000, 5)
 
     run(scenario)
 

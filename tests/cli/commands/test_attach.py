@@ -130,7 +130,8 @@ def test_manual_fencing_is_shown_before_anything_is_done(
     daemon.on("POST", "/v1/volumes/r0/promote", (409, {"error": refusal.to_json()}))
     result = replctl("mount", "r0", str(tmp_path / "mnt"), "--promote", "--peer-dead", "beta")
     assert result.exit_status == 5
-    assert result.err.startswith("You confirm: beta ")
+    statement, refused, *_ = result.err.splitlines()
+    assert "beta" in statement and refused.endswith("[PEER_IS_CONNECTED]")
     body = {"peer_dead": "beta", "lose_data": False, "accept_half_copied": False}
     assert ("POST", "/v1/volumes/r0/promote", body) in daemon.requests
     assert replctl(
@@ -174,8 +175,7 @@ def test_folder_that_is_gone_leads_nowhere(
     for arguments in (["mount", "r0", "mnt"], ["umount", "mnt"], ["attach", "r0"]):
         result = replctl(*arguments)
         assert result.exit_status == 2, result.err
-        assert "working directory" in result.err and "[USAGE]" in result.err
-        assert "cd /" in result.err
+        assert "[USAGE]" in result.err and "cd /" in result.err
 
 
 def test_detaching_what_is_not_attached_is_refused(replctl: Operator) -> None:

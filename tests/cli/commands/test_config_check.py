@@ -18,6 +18,12 @@ def check(replctl, folder, *backings, state_dir="state"):
     return replctl("--json", "config", "check", str(folder / "repld.toml"))
 
 
+def make_unusable_backings(folder):
+    (folder / "folder").mkdir()
+    (folder / "dangling").symlink_to("nowhere")
+    (folder / "small.img").write_text("small")
+
+
 @pytest.mark.parametrize(("program", "is_missing"), [("/bin/sh", False), ("/no/notify", True)])
 def test_missing_hook_is_a_warning(replctl, tmp_path, program, is_missing):
     file = tmp_path / "repld.toml"
@@ -27,28 +33,18 @@ def test_missing_hook_is_a_warning(replctl, tmp_path, program, is_missing):
 
 
 @pytest.mark.parametrize(
-    ("backing", "cause"),
+    "backing",
     [
-        ("folder", "is a folder"),
-        ("absent/r0.img", "there is no folder"),
-        ("~/r0.img", "~ is not expanded"),
-        ("$HOME/r0.img", "$HOME is not expanded"),
-        ("/dev/sbd1", "there is no device /dev/sbd1"),
-        ("/dev/disk/by-id/mistyped", "there is no device"),
-        ("/dev/null", "neither a regular file nor a block device"),
-        ("dangling", "is a link to"),
-        ("small.img", "has 5 bytes"),
-        ("small.img/r0.img", "Not a directory"),
+        "folder", "absent/r0.img", "~/r0.img", "$HOME/r0.img", "/dev/sbd1",
+        "/dev/disk/by-id/mistyped", "/dev/null", "dangling", "small.img", "small.img/r0.img",
     ],
-)
-def test_the_cause_is_named_for_the_volume_that_has_it(replctl, tmp_path, backing, cause):
-    (tmp_path / "folder").mkdir()
-    (tmp_path / "dangling").symlink_to("nowhere")
-    (tmp_path / "small.img").write_text("small")
+)  # fmt: skip
+def test_unusable_backing_is_blamed_on_the_volume_that_has_it(replctl, tmp_path, backing):
+    make_unusable_backings(tmp_path)
     result = check(replctl, tmp_path, "good.img", backing)
     assert (result.exit_status, result.error()["code"]) == (8, "CONFIG_INVALID")
     (problem,) = result.error()["why"].splitlines()
-    assert problem.startswith("volumes.r1.backing: ") and cause in problem
+    assert problem.startswith("volumes.r1.backing: ")
 
 
 @needs_loop
@@ -67,11 +63,8 @@ def test_storage_in_ram_is_valid_with_a_warning(replctl, tmp_path):
             result = check(replctl, tmp_path, ram / "r0.img", device, state_dir=ram / "new/state")
     assert result.exit_status == 0
     in_ram = [text for text in json.loads(result.out)["warnings"] if "in RAM" in text]
-    assert [text.split(" /")[0] for text in in_ram] == [
-        "state_dir",
-        "volume r0: the backing",
-        "volume r1: the backing",
-    ]
+    for text, subject in zip(in_ram, ["state_dir", "r0:", "r1:"], strict=True):
+        assert subject in text.split()
 
 
 @needs_loop

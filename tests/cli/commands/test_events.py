@@ -109,7 +109,7 @@ def test_a_lost_daemon_is_said_once_while_following(
 
     monkeypatch.setattr("repl.cli.commands.events.time.sleep", pause)
     result = replctl("events", "--follow")
-    assert result.err.count("Waiting for it.") == 1
+    assert result.err.count(daemon.socket_path) == 1
 
 
 def test_a_follower_whose_reader_has_seen_enough_ends_without_another_event(
@@ -138,4 +138,4 @@ def test_colour_only_repeats_the_severity() -> None:
 
 
 def test_suppressed_events_are_counted_in_the_line() -> None:
-    assert line(event(1, suppressed=80)).endswith("(and 80 more like it before)")
+    assert "80" in line(event(1, suppressed=80)).removeprefix(line(event(1))).split()

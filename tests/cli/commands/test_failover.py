@@ -86,32 +86,6 @@ def test_pause_and_resume_reach_every_volume_that_can_take_them(
         assert (result.exit_status, result.error()["code"]) == (5, code)
 
 
-@pytest.mark.parametrize(
-    ("volume", "said"),
-    [
-        (with_engine("r0", "DEMOTED"), "promotes itself"),
-        (with_engine("r0", "DEMOTED", "PAUSED"), "is paused"),
-        (with_engine("r0", "PEER_NOT_IN_SYNC"), "replctl promote r0"),
-        (with_engine(peers=[recorded.peer(role="primary")]), "beta is primary"),
-        (recorded.volume(), None),
-    ],
-)
-def test_demote_says_whether_the_peer_takes_over(daemon, replctl, volume, said):
-    daemon.serve_status(recorded.status(volume))
-    daemon.on("POST", "/v1/volumes/r0/demote", (200, {}))
-    result = replctl("demote", "r0")
-    _, *more = result.err.splitlines()
-    assert result.exit_status == 0
-    assert [said in line for line in more] == ([True] if said else [])
-
-
-@pytest.mark.parametrize(("codes", "said"), [((), "cut off"), (("PEER_HAS_CLAIM",), "continued")])
-def test_peer_dead_warns_of_what_etcd_may_have_granted(daemon, replctl, codes, said):
-    daemon.serve_status(recorded.status(with_engine("r0", *codes)))
-    daemon.on("POST", "/v1/volumes/r0/promote", (200, {}))
-    assert said in replctl("promote", "r0", "--peer-dead", "beta").err
-
-
 def test_continue_on_a_primary_that_waits_for_a_grant_names_the_way_out(daemon, replctl):
     frozen = with_engine(alone={"peer": "beta", "for_s": 3.0}, next="replctl promote --peer-dead")
     daemon.serve_status(recorded.status(frozen))

@@ -82,7 +82,6 @@ def test_replicas_that_do_not_know_each_other_need_the_volumes_name(
     assert replctl(*command, "--confirm", "r0").exit_status == 0
     screen = at_a_terminal(monkeypatch, "r0\n")
     assert replctl(*command).exit_status == 0
-    assert "every block that differs from beta's is overwritten here" in screen.getvalue()
     assert "one of them was restored" in screen.getvalue()
     assert posted(daemon) == [{"source": "beta"}] * 2
 

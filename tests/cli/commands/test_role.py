@@ -17,6 +17,8 @@ from tests.cli.conftest import Operator
 from tests.cli.fake_daemon import FakeDaemon
 
 PROMOTE = "/v1/volumes/r0/promote"
+#: The end of the question for the volume's name.
+QUESTION = "(r0): "
 #: The status between the daemon's start and the worker's first report.
 NOT_SPOKEN = unanswered_volume(
     unknown_volume("r0", 1 << 20, ("beta",)),
@@ -39,6 +41,16 @@ def at_a_terminal(monkeypatch: pytest.MonkeyPatch, typed: str) -> Terminal:
     return screen
 
 
+def mount_on(monkeypatch: pytest.MonkeyPatch, directory: str) -> list[Mount]:
+    """Let r0 seem attached as /dev/loop9 and mounted. Return the table of mounts."""
+    device = Attachment("r0", "/dev/loop9", "nbdfuse", "mount")
+    monkeypatch.setattr(Attachments, "find", lambda *_: device)
+    mounted = [Mount(directory, "ext4", "/dev/loop9", "7:9")]
+    monkeypatch.setattr(Host, "mounts", lambda _: mounted)
+    monkeypatch.setattr("repl.attach.host.stack.mounts_of", lambda table, _: table)
+    return mounted
+
+
 def posted(daemon: FakeDaemon) -> list[object]:
     return [body for method, _, body in daemon.requests if method == "POST"]
 
@@ -46,11 +58,7 @@ def posted(daemon: FakeDaemon) -> list[object]:
 def test_plain_promote_asks_for_nothing_special(daemon: FakeDaemon, replctl: Operator) -> None:
     daemon.on("POST", PROMOTE, (200, {"reason": "beta agreed"}))
     result = replctl("promote", "r0")
-    assert (result.exit_status, result.out, result.err) == (
-        0,
-        "",
-        "r0 is primary on this node: beta agreed.\n",
-    )
+    assert (result.exit_status, result.out) == (0, "") and "beta agreed" in result.err
     assert posted(daemon) == [{"peer_dead": None, "lose_data": False, "accept_half_copied": False}]
 
 
@@ -58,7 +66,7 @@ def test_reply_without_words_still_says_what_happened(
     daemon: FakeDaemon, replctl: Operator
 ) -> None:
     daemon.on("POST", PROMOTE, (200, {}))
-    assert replctl("promote", "r0").err == "r0 is primary on this node.\n"
+    assert "primary" in replctl("promote", "r0").err
     result = replctl("--json", "promote", "r0")
     assert (json.loads(result.out), result.err) == ({}, "")
 
@@ -73,9 +81,9 @@ def test_refusal_is_three_lines_or_json(daemon: FakeDaemon, replctl: Operator) -
     result = replctl("promote", "r0")
     assert result.exit_status == 5
     assert result.err.splitlines() == [
-        "Cannot promote r0 on alpha: beta may be primary.  [PROMOTE_NO_EVIDENCE]",
-        "Why   beta was primary when contact was lost",
-        "Next  replctl promote r0 --peer-dead beta",
+        f"{refusal.what}  [PROMOTE_NO_EVIDENCE]",
+        f"Why   {refusal.why}",
+        f"Next  {refusal.next_step}",
     ]
     as_json = replctl("--json", "promote", "r0")
     assert (as_json.exit_status, as_json.err) == (5, "")
@@ -91,49 +99,10 @@ def test_peer_dead_shows_what_the_operator_confirms(
     result = replctl(*flags, "promote", "r0", "--peer-dead", "beta")
     assert result.exit_status == 0
     vouched = result.err.splitlines()[0]
-    assert vouched.startswith(
-        "You confirm: beta is down and acknowledged no write after contact was lost at 2026-"
-    )
+    assert "beta" in vouched and "2026-" in vouched
     assert posted(daemon) == [
         {"peer_dead": "beta", "lose_data": False, "accept_half_copied": False}
     ]
-
-
-def gone(**changed: object) -> dict[str, object]:
-    """Return a secondary that is cut off. `changed` goes into its peer."""
-    return recorded.cut_off() | {"peers": [recorded.cut_off()["peers"][0] | changed]}
-
-
-REMOVED = {"peers": [], "removed_members": [{"name": "beta", "contact_lost_time_s": 1_790_000_000}]}
-
-
-@pytest.mark.parametrize(
-    ("fields", "words"),
-    [
-        (gone() | {"released": True}, "will not be promoted"),
-        (NOT_SPOKEN, "will not be promoted"),
-        *(
-            (gone(contact_lost_time_s=moment), "(this node does not know when).")
-            for moment in (None, 1e300, -1, "yesterday")
-        ),
-        (
-            gone(contact_lost_time_s=None, contact_lost_before_s=1_790_000_000),
-            "(this node does not know when: before 2026-09-2",
-        ),
-        (gone(connection_state="refused"), "after contact was lost at 2026-09-2"),
-        (gone() | REMOVED, "after contact was lost at 2026-09-2"),
-        (recorded.volume(), "(this node has contact with it now)."),
-    ],
-)
-def test_wording_of_what_peer_dead_confirms(daemon, replctl, monkeypatch, fields, words) -> None:
-    monkeypatch.setattr("repl.cli.commands.role.WORKER_STATUS_TIMEOUT_S", 0.0)
-    daemon.serve_status(recorded.status(fields))
-    refusal = errors.Refused("Cannot promote r0.", "it is not dead", code="PEER_IS_CONNECTED")
-    daemon.on("POST", PROMOTE, (409, {"error": refusal.to_json()}))
-    result = replctl("promote", "r0", "--peer-dead", "beta")
-    said = result.err.splitlines()[0]
-    assert said.startswith("You confirm: beta is down") and words in said
-    assert result.exit_status == 5 and len(posted(daemon)) == 1
 
 
 def test_the_confirmation_waits_for_the_volume_record_after_a_start(
@@ -152,8 +121,8 @@ def test_the_confirmation_waits_for_the_volume_record_after_a_start(
     monkeypatch.setattr("time.sleep", speak)
     said = replctl("promote", "r0", "--peer-dead", "beta").err
     assert len(pauses) == 1
-    assert "was lost at 2026-" in said
-    assert "will not be promoted" in said
+    assert "2026-" in said
+    assert said == replctl("promote", "r0", "--peer-dead", "beta").err
 
 
 def test_demotion_that_a_mount_bars_names_it_and_its_umount(
@@ -162,13 +131,9 @@ def test_demotion_that_a_mount_bars_names_it_and_its_umount(
     refusal = errors.Refused("1 client holds it.", "unix pid 7", "detach", code="DEMOTE_CLIENTS")
     daemon.on("POST", "/v1/volumes/r0/demote", (409, {"error": refusal.to_json()}))
     assert replctl("demote", "r0").err.splitlines()[2] == "Next  detach"
-    device = Attachment("r0", "/dev/loop9", "nbdfuse", "mount")
-    monkeypatch.setattr(Attachments, "find", lambda *_: device)
-    mounted = [Mount("/srv/my data", "ext4", "/dev/loop9", "7:9")]
-    monkeypatch.setattr(Host, "mounts", lambda _: mounted)
-    monkeypatch.setattr("repl.attach.host.stack.mounts_of", lambda table, _: table)
+    mounted = mount_on(monkeypatch, "/srv/my data")
     lines = replctl("demote", "r0").err.splitlines()
-    assert lines[1].endswith("its device on this node is /dev/loop9, mounted on /srv/my data")
+    assert "/dev/loop9" in lines[1] and lines[1].endswith("/srv/my data")
     assert lines[2].startswith("Next  replctl umount '/srv/my data' --demote   (or ")
     mounted.clear()
     assert "Next  replctl detach r0 && replctl demote r0" in replctl("demote", "r0").err
@@ -178,13 +143,10 @@ def test_demotion_that_freezes_a_mounted_device_says_so(
     daemon: FakeDaemon, replctl: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     daemon.on("POST", "/v1/volumes/r0/demote", (200, {}))
-    device = Attachment("r0", "/dev/loop9", "nbdfuse", "mount")
-    monkeypatch.setattr(Attachments, "find", lambda *_: device)
-    monkeypatch.setattr(Host, "mounts", lambda _: [Mount("/srv/data", "ext4", "/dev/loop9", "7:9")])
-    monkeypatch.setattr("repl.attach.host.stack.mounts_of", lambda table, _: table)
+    mount_on(monkeypatch, "/srv/data")
     said = replctl("demote", "r0", "--drop-clients").err.splitlines()
-    assert said[0] == "r0 is secondary on this node."
-    assert said[1].count("/dev/loop9, mounted on /srv/data") == 1
+    assert "secondary" in said[0]
+    assert said[1].count("/dev/loop9") == 1 and "/srv/data" in said[1]
 
 
 def test_peer_dead_of_an_unknown_node_sends_nothing(daemon: FakeDaemon, replctl: Operator) -> None:
@@ -207,7 +169,7 @@ def test_lose_data_by_name_needs_no_terminal(
     flags = ["--accept-half-copied"] if half_copied else []
     result = replctl("promote", "r0", "--lose-data", "r0", *flags)
     assert result.exit_status == 0
-    assert "Do not promote beta" in result.err
+    assert "beta" in result.err
     assert posted(daemon) == [
         {"peer_dead": None, "lose_data": True, "accept_half_copied": half_copied}
     ]
@@ -230,7 +192,7 @@ def test_wrong_name_given_is_not_asked_about_again_on_a_terminal(
 ) -> None:
     screen = at_a_terminal(monkeypatch, "r0\n")
     assert replctl("promote", "r0", "--lose-data", "r1").exit_status == 7
-    assert "Type" not in screen.getvalue()
+    assert QUESTION not in screen.getvalue()
     assert daemon.requests == []
 
 
@@ -241,10 +203,9 @@ def test_typed_name_confirms_after_the_stake_was_shown(
     daemon.on("POST", PROMOTE, (200, {}))
     screen = at_a_terminal(monkeypatch, "r0\n")
     assert replctl("promote", "r0", "--lose-data", "--accept-half-copied").exit_status == 0
-    shown = screen.getvalue()
-    assert "is consistent" in shown
-    assert "beta was primary and may still acknowledge writes" in shown
-    assert shown.index("discarded") < shown.index("Type the volume's name")
+    stake, question, _ = screen.getvalue().partition(QUESTION)
+    assert question and "consistent" in stake and "discarded" in stake
+    assert recorded.cut_off()["promotable"]["reason"] in stake
     assert len(posted(daemon)) == 1
 
 

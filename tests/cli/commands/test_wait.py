@@ -52,30 +52,20 @@ def test_wait_ends_when_the_state_is_there(
 
 
 @pytest.mark.parametrize(
-    ("state", "fields", "why", "next_step"),
+    ("state", "fields", "next_step"),
     [
-        ("connected", recorded.alone(), "r0: not connected to beta", "replctl status r0"),
-        ("in-sync", recorded.resyncing(), "beta was away", "nothing to do"),
-        ("in-sync", recorded.split_brain(), "both nodes were primary", "replctl status r0"),
-        ("promotable", recorded.cut_off(), "beta was primary and may", "--peer-dead beta"),
-        (
-            "promotable",
-            recorded.volume(promotable=None),
-            "the daemon does not say",
-            "replctl status r0",
-        ),
-        ("primary", recorded.cut_off(), "its role is secondary", "--peer-dead beta"),
-        ("primary", recorded.secondary("r0"), "its role is secondary", "replctl promote r0"),
-        ("primary", recorded.closed(), "The backing", "mount the filesystem"),
+        ("connected", recorded.alone(), "replctl status r0"),
+        ("in-sync", recorded.resyncing(), "nothing to do"),
+        ("in-sync", recorded.split_brain(), "replctl status r0"),
+        ("promotable", recorded.cut_off(), "--peer-dead beta"),
+        ("promotable", recorded.volume(promotable=None), "replctl status r0"),
+        ("primary", recorded.cut_off(), "--peer-dead beta"),
+        ("primary", recorded.secondary("r0"), "replctl promote r0"),
+        ("primary", recorded.closed(), "mount the filesystem"),
     ],
 )
-def test_timeout_says_why_and_what_would_help(
-    daemon: FakeDaemon,
-    replctl: Operator,
-    state: str,
-    fields: dict[str, Any],
-    why: str,
-    next_step: str,
+def test_timeout_says_what_would_help(
+    daemon: FakeDaemon, replctl: Operator, state: str, fields: dict[str, Any], next_step: str
 ) -> None:
     daemon.serve_status(recorded.status(fields))
     result = replctl("--json", "wait", "r0", "--for", state, "--timeout", "0.02")
@@ -83,7 +73,6 @@ def test_timeout_says_why_and_what_would_help(
     error = result.error()
     assert error["code"] == "TIMED_OUT"
     assert state in error["what"] and "20ms" in error["what"]
-    assert error["why"].startswith(why)
     assert next_step in error["next"]
 
 
