@@ -13,7 +13,6 @@ import errno
 import os
 import re
 import sys
-from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -31,6 +30,9 @@ _PAIR = re.compile(rf"(?=({_WORD}[,:;]? {_WORD}))")
 _NO_PROSE = re.compile(
     r"\w+ctl(?: [\w./=<>{}-]+)+|`.*?`|\b(?:alpha|beta|gamma|unix pid|timed out)\b"
 )
+_STRING = r""""(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*'"""
+#: Skips comments and docstrings, and captures adjacent literals. Parsing the product takes seconds.
+_STRINGS = re.compile(rf'#.*|"""[\s\S]*?"""|((?:(?:{_STRING})\s*f?)+)')
 _ERRNO_TEXTS = [os.strerror(number) for number in errno.errorcode]
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
@@ -40,9 +42,20 @@ def _word_pairs(text: str) -> set[str]:
     return {pair.lower() for pair in _PAIR.findall(_NO_PROSE.sub("/", text))}
 
 
-def _literals(tree: ast.AST) -> list[ast.Constant]:
+def _walk(tree: ast.AST) -> list[ast.AST]:
+    """Return the nodes of `ast.walk` without those that have no fields, in a third of its time."""
+    nodes = [tree]
+    for node in nodes:
+        for value in vars(node).values():
+            if type(value) is list:
+                nodes += [it for it in value if isinstance(it, ast.AST)]
+            elif isinstance(value, ast.AST) and value._fields:
+                nodes.append(value)
+    return nodes
+
+
+def _literals(nodes: list[ast.AST]) -> list[ast.Constant]:
     """Return the literals of text and of bytes, without docstrings."""
-    nodes = list(ast.walk(tree))
     docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
     constants = [node for node in nodes if isinstance(node, ast.Constant)]
     return [it for it in constants if isinstance(it.value, str | bytes) and it not in docstrings]
@@ -50,13 +63,15 @@ def _literals(tree: ast.AST) -> list[ast.Constant]:
 
 @cache
 def _text_of(path: Path) -> str:
-    return "\n".join(str(it.value) for it in _literals(ast.parse(path.read_text())))
+    return "\n".join(str(it.value) for it in _literals(_walk(ast.parse(path.read_text()))))
 
 
 @cache
 def _pairs_of_product() -> set[str]:
     paths = (*ROOT.glob("repl/**/*.py"), *ROOT.glob("nbdserver/**/*.py"), *AGENTS)
-    return set().union(*(_word_pairs(_text_of(ROOT / path)) for path in paths))
+    runs = (run for path in paths for run in _STRINGS.findall((ROOT / path).read_text()))
+    texts = ("".join(it[1:-1] for it in re.findall(_STRING, run)) for run in runs if " " in run)
+    return _word_pairs("\n".join(texts).replace("\\n", "\n"))
 
 
 def _is_of_product(text: str) -> bool:
@@ -81,7 +96,7 @@ class _Source:
 
     def __init__(self, text: str) -> None:
         self.tree = ast.parse(text)
-        self.nodes = list(ast.walk(self.tree))
+        self.nodes = _walk(self.tree)
         self._calls = [node for node in self.nodes if isinstance(node, ast.Call)]
         assignments = [node for node in self.tree.body if isinstance(node, ast.Assign)]
         self._constants = {ast.unparse(node.targets[0]): node.value for node in assignments}
@@ -90,12 +105,9 @@ class _Source:
             for node in self.tree.body
             if isinstance(node, ast.ClassDef)
         }
-        #: The functions around each name.
-        self._scopes: defaultdict[ast.AST, list[Function]] = defaultdict(list)
-        for function in self.nodes:
-            if isinstance(function, Function):
-                for node in ast.walk(function):
-                    self._scopes[node].append(function)
+        self._functions = [node for node in self.nodes if isinstance(node, Function)]
+        self._values_of = cache(lambda name, function: list(self._values(name, function)))
+        self._nodes_of = cache(_walk)
 
     def sought(self, node: ast.AST) -> Iterator[ast.Constant]:
         """Yield the strings that this node looks for in a text, or compares a text with."""
@@ -136,8 +148,9 @@ class _Source:
                 parts = [value]
             case ast.Name(name) if node not in path:
                 parts = [self._constants[name]] if name in self._constants else []
-                for function in self._scopes[node]:
-                    parts += self._values(name, function)
+                for function in self._functions:
+                    if function.lineno <= node.lineno <= function.end_lineno:
+                        parts += self._values_of(name, function)
             case ast.Attribute(attr=name) if node not in path:
                 for record, fields in self._records.items():
                     parts += self._passed(name, record, fields) if name in fields else ()
@@ -146,7 +159,7 @@ class _Source:
 
     def _values(self, name: str, function: Function) -> Iterator[ast.expr]:
         """Yield what is assigned to a name in a function, or passed for it."""
-        for node in ast.walk(function):
+        for node in self._nodes_of(function):
             match node:
                 case ast.Assign([target], value):
                     yield from _bound(name, target, value)
@@ -189,11 +202,12 @@ class _Source:
 def sentences_in(text: str) -> list[tuple[int, str]]:
     """Return the line and the text of each sentence of the product that this source matches."""
     source = _Source(text)
-    sought = {string for node in source.nodes for string in source.sought(node)}
+    searches = [it for it in source.nodes if isinstance(it, ast.Compare | ast.Call | ast.keyword)]
+    sought = {string for node in searches for string in source.sought(node)}
     suspects = [it for it in sought if _is_of_product(it.value)]
     if not suspects:
         return []
-    supplied = [str(it.value) for it in _literals(source.tree) if it not in sought]
+    supplied = [str(it.value) for it in _literals(source.nodes) if it not in sought]
     echoes = "\n".join([*supplied, *map(_text_of, source.helpers())])
     return sorted(
         (it.lineno, it.value)
