@@ -43,9 +43,8 @@ def force_detach(driver: Driver, host: Host, device: Path) -> None:
     _remove(host, raids)
     partitions.remove_stale(str(device))
     if holders:
-        _log.warning(
-            "The device will disappear when these processes close it: %s.".join(holders[:8])
-        )
+        named = ", ".join(holders[:8])
+        _log.warning("The device will disappear when these processes close it: %s.", named)
 
 
 def _unmount(host: Host, mount: Mount) -> None:
