@@ -21,6 +21,7 @@ from typing import Any, Final, Protocol
 from repl.attach.drivers.driver import CLIENTS, Driver
 from repl.attach.drivers.force_detach import force_detach
 from repl.attach.host import stack, systemd, usage
+from repl.attach.host.bounded import wait_until
 from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
 from repl.attach.host.release import Release
@@ -394,11 +395,8 @@ class Attachments:
             time.sleep(POLL_PAUSE_S)
 
     def _wait_for_end(self, record: Record, timeout_s: float) -> None:
-        deadline_s = time.monotonic() + timeout_s
-        while record.guardian.alive:
-            if time.monotonic() > deadline_s:
-                raise self._timeout_error(record)
-            time.sleep(POLL_PAUSE_S)
+        if not wait_until(lambda: not record.guardian.alive, timeout_s, POLL_PAUSE_S):
+            raise self._timeout_error(record)
 
     def _check_flushed(self, record: Record) -> None:
         """Raise ReplError (WRITES_LOST) if the monitor exited without a clean detach."""

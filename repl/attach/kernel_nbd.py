@@ -26,6 +26,7 @@ from repl.attach.drivers.nbd_control import (
     open_control,
 )
 from repl.attach.host import partitions
+from repl.attach.host.bounded import wait_until
 from repl.attach.keeper import CONNECTIONS, RUNTIME_DIR, Record
 from repl.system.spawn import own_environment, own_program
 from repl.vocabulary import errors
@@ -161,13 +162,10 @@ def _stop_reconnector(record: Record) -> None:
 
 
 def _await_gone(kernel: NbdControl, device: Path, index: int) -> None:
-    ends = time.monotonic() + DETACH_DEADLINE_S
-    while kernel.is_connected(index):
-        if time.monotonic() >= ends:
-            raise ReplError(
-                f"{device} is disconnected, but something still holds it.",
-                f"the kernel keeps it until it is closed; {DETACH_DEADLINE_S:g} s were not enough",
-                f"fuser -v {device} shows who has it",
-                code="DEVICE_IN_USE",
-            )
-        time.sleep(POLL_S)
+    if not wait_until(lambda: not kernel.is_connected(index), DETACH_DEADLINE_S, POLL_S):
+        raise ReplError(
+            f"{device} is disconnected, but something still holds it.",
+            f"the kernel keeps it until it is closed; {DETACH_DEADLINE_S:g} s were not enough",
+            f"fuser -v {device} shows who has it",
+            code="DEVICE_IN_USE",
+        )

@@ -20,7 +20,8 @@ from shlex import quote
 from threading import Thread
 from typing import TypeVar
 
-from repl.system.backing_layers import device_bytes, layers_of, read_attribute
+from repl.system.backing_layers import device_bytes, layers_of
+from repl.system.files import read_attribute
 
 UDEV_DATABASE = "/run/udev/data"
 _RAM_FILESYSTEMS = frozenset({"tmpfs", "ramfs", "devtmpfs", "hugetlbfs"})

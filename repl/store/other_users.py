@@ -23,9 +23,9 @@ from repl.system.backing_layers import (
     device_node,
     layers_of,
     overlap,
-    read_attribute,
     sysfs_folder,
 )
+from repl.system.files import read_attribute
 
 #: struct flock: type, whence, start, length, pid.
 _FLOCK = struct.Struct("@hhqqi0q")

@@ -10,6 +10,8 @@ import os
 import stat
 from dataclasses import dataclass
 
+from repl.system.files import read_attribute
+
 SYSFS_SECTOR_BYTES = 512
 _NO_END = 1 << 64
 
@@ -77,12 +79,3 @@ def device_bytes(device: int) -> int | None:
     """Return the size of the block device with this st_rdev; None if sysfs does not show it."""
     sectors = read_attribute(f"{sysfs_folder(device)}/size")
     return int(sectors) * SYSFS_SECTOR_BYTES if sectors else None
-
-
-def read_attribute(path: str) -> str:
-    """Return a file of sysfs or procfs without its last newline; empty if it cannot be read."""
-    try:
-        with open(path, "rb") as file:
-            return os.fsdecode(file.read()).removesuffix("\n")
-    except OSError:
-        return ""

@@ -1,4 +1,4 @@
-"""Replacing a small file atomically and durably."""
+"""Small files and descriptors: replacing a file durably, reading sysfs, opening for an ioctl."""
 
 from __future__ import annotations
 
@@ -29,11 +29,25 @@ def replace_file(path: Path, data: bytes, mode: int, owner: tuple[int, int] | No
         os.fsync(folder)
 
 
-@contextlib.contextmanager
-def opened_folder(folder: Path) -> Iterator[int]:
+def opened_folder(folder: str | Path) -> contextlib.AbstractContextManager[int]:
     """Yield a descriptor of the directory, for a sync or a lock."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    return opened(folder, os.O_RDONLY | os.O_DIRECTORY)
+
+
+@contextlib.contextmanager
+def opened(path: str | Path, flags: int = os.O_RDONLY) -> Iterator[int]:
+    """Yield a descriptor, which child processes do not inherit. Raises OSError."""
+    descriptor = os.open(path, flags)
     try:
         yield descriptor
     finally:
         os.close(descriptor)
+
+
+def read_attribute(path: str | Path) -> str:
+    """Return a file of sysfs or procfs without its last newline; empty if it cannot be read."""
+    try:
+        with open(path, "rb") as file:
+            return os.fsdecode(file.read()).removesuffix("\n")
+    except OSError:
+        return ""

@@ -25,10 +25,10 @@ def reconnector_that(says: str) -> list[str]:
 
 
 def test_availability_says_what_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(nbd_control, "_may_administrate", lambda: False)
+    monkeypatch.setattr(nbd_control, "has_capability", lambda number: False)
     possible, why = kernel_nbd.available()
     assert not possible and "root" in why
-    monkeypatch.setattr(nbd_control, "_may_administrate", lambda: True)
+    monkeypatch.setattr(nbd_control, "has_capability", lambda number: True)
     monkeypatch.setattr(nbd_control, "module_is_installed", lambda: False)
     possible, why = kernel_nbd.available()
     assert not possible

@@ -7,12 +7,12 @@ device is in use, and never waits for the daemon.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
+from repl.attach.host.bounded import wait_until
 from repl.attach.host.processes import ProcessId
 from repl.vocabulary.errors import Refused, ReplError
 
@@ -85,16 +85,13 @@ class Driver(Protocol):
 
 def await_detach(is_done: Callable[[], bool], obstacle: str) -> None:
     """Wait for a step of `Driver.detach`. Raises ReplError with the obstacle on a timeout."""
-    deadline_s = time.monotonic() + DETACH_TIMEOUT_S
-    while not is_done():
-        if time.monotonic() > deadline_s:
-            raise ReplError(
-                f"The device could not be detached within {DETACH_TIMEOUT_S:g} s.",
-                obstacle,
-                "stop its users; the device disappears when it is closed",
-                code="ATTACH_FAILED",
-            )
-        time.sleep(POLL_PAUSE_S)
+    if not wait_until(is_done, DETACH_TIMEOUT_S, POLL_PAUSE_S):
+        raise ReplError(
+            f"The device could not be detached within {DETACH_TIMEOUT_S:g} s.",
+            obstacle,
+            "stop its users; the device disappears when it is closed",
+            code="ATTACH_FAILED",
+        )
 
 
 def choose(drivers: Sequence[Driver], wanted: str = "") -> Driver:

@@ -14,7 +14,6 @@ import contextlib
 import os
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -32,8 +31,10 @@ from repl.attach.drivers.kernel_reconnect import (
 )
 from repl.attach.drivers.nbd_control import NbdControl, device_index, open_control
 from repl.attach.host import partitions
+from repl.attach.host.bounded import wait_until
 from repl.attach.host.processes import ProcessId
 from repl.system.boot import shared_boot_id
+from repl.system.files import opened, read_attribute
 from repl.vocabulary.errors import ReplError
 
 #: How long the kernel may take to remove a closed device. It usually takes milliseconds.
@@ -118,10 +119,8 @@ class KernelDriver:
 
     def _owner(self, device: Path) -> str:
         """Return a unique id of the device's current configuration; "" if it has none."""
-        try:
-            return f"{shared_boot_id()}:{(self._sysfs / device.name / 'pid').read_text().strip()}"
-        except OSError:
-            return ""
+        pid = read_attribute(self._sysfs / device.name / "pid")
+        return f"{shared_boot_id()}:{pid}" if pid else ""
 
     def _disconnect(self, device: Path) -> None:
         self._ending = True
@@ -140,14 +139,12 @@ class KernelDriver:
 
     def _is_ending(self) -> bool:
         """Return whether the device is going away, so that a dead connection must stay dead."""
-        if self._leaving is None:
+        if (leaving := self._leaving) is None:
             return self._ending
         # Either the connection was lost, or the device was closed and is about to go. In the second
         # case a new connection would keep the device alive.
-        deadline_s = time.monotonic() + GOING_S
-        while self.owns(self._leaving) and time.monotonic() < deadline_s:
-            time.sleep(POLL_PAUSE_S)
-        return self._ending or not self.owns(self._leaving)
+        is_gone = wait_until(lambda: not self.owns(leaving), GOING_S, POLL_PAUSE_S)
+        return self._ending or is_gone
 
     def _dial(self, address: str, export: str, deadline_s: float) -> tuple[socket.socket, Offer]:
         """Connect like `dial`, but reject a connection that `permit` does not allow."""
@@ -162,12 +159,9 @@ class KernelDriver:
 @contextlib.contextmanager
 def _flushed(device: Path) -> Iterator[None]:
     """Flush a device and keep it open for the duration of the block."""
-    descriptor = os.open(device, os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with opened(device) as descriptor:
         os.fsync(descriptor)
         yield
-    finally:
-        os.close(descriptor)
 
 
 def _keep(reconnector: Reconnector, kernel: NbdControl) -> None:

@@ -35,6 +35,7 @@ from nbdserver.protocol import (
 from repl.attach.client.connect import NoConnection
 from repl.attach.client.handshake import Offer
 from repl.attach.drivers.nbd_netlink import DeviceSettings
+from repl.attach.host.bounded import wait_until
 
 #: The time for one address to complete the handshake. If it delays its reply, the next is tried.
 DIAL_DEADLINE_S: Final = 5.0
@@ -123,6 +124,13 @@ class KernelSocket:
             # On a Unix socket the data and the end of the stream reach the server at once.
             return True
         return self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] in _TCP_ENDED
+
+    def drain(self) -> None:
+        """Wait until this dead connection is drained. Reset it after `DRAIN_S`."""
+        if not wait_until(lambda: self.drained, DRAIN_S, POLL_S):
+            # The host is unreachable, or the server is not reading. In both cases the reset is the
+            # last thing that it receives on this connection.
+            self.reset()
 
     def reset(self) -> None:
         """Discard unsent data and send a TCP reset. The connection is then drained."""
@@ -292,7 +300,7 @@ class Reconnector:
             return
         for link in self._links:
             if link is not None and link.dead:
-                self._drain(link)
+                link.drain()
         if self._replace(slot):
             self._backoff_s = BACKOFF_S_MIN
         else:
@@ -324,16 +332,6 @@ class Reconnector:
         poll.poll(None if longest_s is None else longest_s * 1000)
         if self.index in self._kernel.dead_links():
             self._suspects = {at for at, link in enumerate(self._links) if link is None}
-
-    def _drain(self, link: KernelSocket) -> None:
-        ends = time.monotonic() + DRAIN_S
-        while not link.drained:
-            if time.monotonic() >= ends:
-                # The host is unreachable, or the server is not reading. In both cases the reset is
-                # the last thing that it receives on this connection.
-                link.reset()
-                return
-            time.sleep(POLL_S)
 
     def _replace(self, slot: int) -> bool:
         """Try to replace the connection in `slot`. Return False if it must be tried again."""

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from repl.system.boot import shared_boot_id
+from repl.system.files import opened
 
 CONTROL: Final = "/dev/loop-control"
 SYSFS: Final = Path("/sys/block")
@@ -50,19 +51,12 @@ def open_loop(file: Path, limit_bytes: int = 0) -> tuple[int, str]:
 
     limit_bytes: the size of the device, if it is not to be that of the file.
     """
-    backing = os.open(file, os.O_RDWR | os.O_CLOEXEC)
-    try:
-        control = os.open(CONTROL, os.O_RDWR | os.O_CLOEXEC)
-        try:
-            for _ in range(ATTEMPTS):
-                path = f"/dev/loop{fcntl.ioctl(control, _CTL_GET_FREE)}"
-                descriptor = _bind(path, backing, limit_bytes)
-                if descriptor is not None:
-                    return descriptor, path
-        finally:
-            os.close(control)
-    finally:
-        os.close(backing)
+    with opened(file, os.O_RDWR) as backing, opened(CONTROL, os.O_RDWR) as control:
+        for _ in range(ATTEMPTS):
+            path = f"/dev/loop{fcntl.ioctl(control, _CTL_GET_FREE)}"
+            descriptor = _bind(path, backing, limit_bytes)
+            if descriptor is not None:
+                return descriptor, path
     raise OSError(errno.EBUSY, "other processes took every free loop device first")
 
 

@@ -16,6 +16,7 @@ from typing import Final
 
 from repl.attach.drivers import nbd_netlink, netlink
 from repl.attach.drivers.nbd_netlink import DeviceSettings
+from repl.attach.host.processes import has_capability
 from repl.vocabulary.errors import NoSuchThing, PermissionRefused, Refused
 
 NETLINK_GENERIC: Final = 16
@@ -157,19 +158,11 @@ class NbdControl:
 
 def available() -> tuple[bool, str]:
     """Return whether this process can use the kernel's nbd driver, and if not, why."""
-    if not _may_administrate():
+    if not has_capability(CAP_SYS_ADMIN):
         return False, "only root may make block devices"
     if not module_is_installed():
         return False, f"the kernel {os.uname().release} has no module nbd"
     return True, ""
-
-
-def _may_administrate() -> bool:
-    for line in Path("/proc/self/status").read_text(encoding="ascii").splitlines():
-        name, _, value = line.partition(":")
-        if name == "CapEff":
-            return bool(int(value, 16) & 1 << CAP_SYS_ADMIN)
-    return False
 
 
 def device_index(device: Path) -> int:

@@ -1,4 +1,4 @@
-"""A time limit for system calls that wait for a block device and cannot be interrupted.
+"""Time limits: for polling, and for system calls that wait for a block device uninterruptibly.
 
 Opening a disk waits while the kernel reads its partition table. With nbdfuse that read passes
 through the attachment monitor, which would deadlock if it waited for the open without a limit.
@@ -7,6 +7,7 @@ through the attachment monitor, which would deadlock if it waited for the open w
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
@@ -33,3 +34,13 @@ def bounded(call: Callable[[], _T], *, late: _T, key: str) -> _T:
         return results[0]
     _overdue[key] = thread
     return late
+
+
+def wait_until(is_done: Callable[[], object], timeout_s: float, pause_s: float) -> bool:
+    """Poll `is_done` until it is true, for at most `timeout_s`. Return whether it became true."""
+    deadline_s = time.monotonic() + timeout_s
+    while not is_done():
+        if time.monotonic() > deadline_s:
+            return False
+        time.sleep(pause_s)
+    return True

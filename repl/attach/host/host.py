@@ -21,6 +21,7 @@ from repl.attach.host import kernel_log, stack, zeroes
 from repl.attach.host.bounded import bounded
 from repl.attach.host.mounts import Mount, parse_mounts, parse_swaps
 from repl.attach.host.zeroes import Extents, Progress
+from repl.system.files import opened_folder
 from repl.vocabulary.errors import Refused, ReplError
 from repl.vocabulary.sanitize import one_line
 
@@ -44,7 +45,6 @@ _WITHOUT_FLUSH = struct.pack("=I", 2)
 #: The Debian package of each program.
 PACKAGES = {
     "nbdfuse": "libnbd-bin",
-    "nbd-client": "nbd-client",
     "fusermount3": "fuse3",
     "mkfs.ext4": "e2fsprogs",
     "e2fsck": "e2fsprogs",
@@ -240,17 +240,12 @@ def _is_claimed(device: str) -> bool:
 
 
 def _shut_down(path: str, number: str) -> None:
-    with contextlib.suppress(OSError):
-        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            # The path may lead to another filesystem, which must not be harmed.
-            found = os.fstat(descriptor).st_dev
-            if f"{os.major(found)}:{os.minor(found)}" == number:
-                fcntl.ioctl(descriptor, _SHUT_DOWN, _WITHOUT_FLUSH)
-                # After `fsfreeze`, it would keep its writers and its device even when unmounted.
-                fcntl.ioctl(descriptor, _THAW)
-        finally:
-            os.close(descriptor)
+    with contextlib.suppress(OSError), opened_folder(path) as descriptor:
+        # The path may lead to another filesystem, which must not be harmed.
+        if stack.spelled(os.fstat(descriptor).st_dev) == number:
+            fcntl.ioctl(descriptor, _SHUT_DOWN, _WITHOUT_FLUSH)
+            # After `fsfreeze`, it would keep its writers and its device even when unmounted.
+            fcntl.ioctl(descriptor, _THAW)
 
 
 def _mounts_elsewhere(layers: Sequence[stack.Layer]) -> Iterator[tuple[Path, Mount]]:

@@ -8,6 +8,8 @@ import os
 import struct
 from typing import Final
 
+from repl.system.files import opened_folder
+
 # See ioctl_iflags(2). The requests are numbered for a long, but the kernel passes an int.
 _GET_FLAGS: Final = 2 << 30 | struct.calcsize("l") << 16 | 0x6601
 _SET_FLAGS: Final = 1 << 30 | struct.calcsize("l") << 16 | 0x6602
@@ -30,16 +32,12 @@ def unprotect(directory: str) -> None:
 
 def _change(directory: str, *, is_immutable: bool) -> bool:
     flags = 0
-    with contextlib.suppress(OSError):
-        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            # Ask the descriptor, because the volume may be mounted on the path at any moment.
-            is_covered = os.fstat(descriptor).st_dev != os.stat("..", dir_fd=descriptor).st_dev
-            if is_covered or os.listdir(descriptor):
-                return False
-            (flags,) = struct.unpack_from("I", fcntl.ioctl(descriptor, _GET_FLAGS, bytes(8)))
-            if bool(flags & _IMMUTABLE) != is_immutable:
-                fcntl.ioctl(descriptor, _SET_FLAGS, struct.pack("I4x", flags ^ _IMMUTABLE))
-        finally:
-            os.close(descriptor)
+    with contextlib.suppress(OSError), opened_folder(directory) as descriptor:
+        # Ask the descriptor, because the volume may be mounted on the path at any moment.
+        is_covered = os.fstat(descriptor).st_dev != os.stat("..", dir_fd=descriptor).st_dev
+        if is_covered or os.listdir(descriptor):
+            return False
+        (flags,) = struct.unpack_from("I", fcntl.ioctl(descriptor, _GET_FLAGS, bytes(8)))
+        if bool(flags & _IMMUTABLE) != is_immutable:
+            fcntl.ioctl(descriptor, _SET_FLAGS, struct.pack("I4x", flags ^ _IMMUTABLE))
     return bool(flags & _IMMUTABLE)

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import os
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from repl.attach.host import stack
-
-if TYPE_CHECKING:
-    from repl.attach.host.host import Host
+from repl.attach.host.host import Host
+from repl.system.files import opened
 
 SCAN_TIMEOUT_S: Final = 10.0
 #: linux/fs.h: drop a disk's partitions and read its table again.
@@ -37,10 +35,6 @@ def remove_stale(device: str) -> None:
     if not stack.partitions(device):
         return
     with contextlib.suppress(OSError):
-        if int((stack.SYSFS / os.path.basename(device) / "size").read_text()):
-            return
-        descriptor = os.open(device, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            fcntl.ioctl(descriptor, _BLKRRPART)
-        finally:
-            os.close(descriptor)
+        if not stack.size_bytes(device):
+            with opened(device) as descriptor:
+                fcntl.ioctl(descriptor, _BLKRRPART)

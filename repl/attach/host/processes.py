@@ -6,10 +6,10 @@ import contextlib
 import os
 import signal
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from repl.system.boot import shared_boot_id
+from repl.system.files import read_attribute
 
 #: What a closed terminal sends, and what operators send to daemons to reload or rotate logs.
 HABITUAL_SIGNALS = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
@@ -58,11 +58,14 @@ def ignore_habitual_signals() -> None:
         signal.signal(number, signal.SIG_IGN)
 
 
+def has_capability(number: int) -> bool:
+    """Return whether this process has a capability of linux/capability.h in effect."""
+    effective = read_attribute("/proc/self/status").partition("CapEff:")[2].split()
+    return bool(effective and int(effective[0], 16) >> number & 1)
+
+
 def _start_of(pid: int) -> int | None:
     """Return the start time of a running process in clock ticks, or None."""
-    try:
-        # The command name in parentheses may contain anything, so parse from the last ")".
-        fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
-    except OSError:
-        return None
-    return None if fields[0] in "ZX" else int(fields[19])
+    # The command name in parentheses may contain anything, so parse from the last ")".
+    fields = read_attribute(f"/proc/{pid}/stat").rpartition(")")[2].split()
+    return None if not fields or fields[0] in "ZX" else int(fields[19])

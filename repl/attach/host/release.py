@@ -18,6 +18,7 @@ from typing import Final
 
 from repl.attach.host import stack, systemd
 from repl.attach.host.host import Host
+from repl.system.files import opened, read_attribute
 
 #: How long the users of a device get to close it when the daemon is about to stop.
 BUSY_S: Final = 10.0
@@ -145,19 +146,10 @@ class Release:
 
     def _flush(self) -> None:
         """Write out the device's own page cache. Raises OSError."""
-        try:
-            descriptor = os.open(self._device, os.O_RDONLY | os.O_CLOEXEC)
-        except FileNotFoundError:
-            return
-        try:
+        with contextlib.suppress(FileNotFoundError), opened(self._device) as descriptor:
             os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
 
     def _progress(self) -> tuple[int, list[str]]:
         """Return a value that changes as long as the work is not blocked."""
-        try:
-            fields = Path("/sys/class/block", Path(self._device).name, "stat").read_text().split()
-        except OSError:
-            fields = []
+        fields = read_attribute(stack.SYSFS / Path(self._device).name / "stat").split()
         return self._rounds, [fields[at] for at in _COMPLETED_FIELDS if at < len(fields)]

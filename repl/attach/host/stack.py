@@ -15,6 +15,8 @@ from pathlib import Path
 
 from repl.attach.host.bounded import bounded
 from repl.attach.host.mounts import Mount
+from repl.system.backing_layers import SYSFS_SECTOR_BYTES
+from repl.system.files import opened, read_attribute
 
 SYSFS = Path("/sys/class/block")
 
@@ -50,10 +52,19 @@ class Layer:
 def bottom(device: str) -> Layer:
     """Return the device itself as a layer."""
     try:
-        number = os.stat(device).st_rdev
+        return Layer(device, spelled(os.stat(device).st_rdev))
     except OSError:
         return Layer(device, "")
-    return Layer(device, f"{os.major(number)}:{os.minor(number)}")
+
+
+def spelled(number: int) -> str:
+    """Return a device number as "major:minor"."""
+    return f"{os.major(number)}:{os.minor(number)}"
+
+
+def size_bytes(device: str | Path) -> int:
+    """Return the size of a block device. Raises OSError."""
+    return int((SYSFS / Path(device).name / "size").read_text()) * SYSFS_SECTOR_BYTES
 
 
 def layers(device: str, table: Sequence[Mount] = ()) -> list[Layer]:
@@ -127,25 +138,17 @@ def _has_file(mount: Mount, loop: str, file: str) -> bool:
     # The path alone proves nothing: it may lead into a mount below, or be of another namespace.
     def is_inside() -> bool:
         try:
-            number = _filesystem_of_file(loop)
+            with opened(loop) as descriptor:
+                info = fcntl.ioctl(descriptor, _LOOP_GET_STATUS64, bytes(_LOOP_INFO.size))
+            number: int = _LOOP_INFO.unpack(info)[0]
             if mount.kind == "btrfs":
                 return number == os.stat(mount.point).st_dev
-            return f"{os.major(number)}:{os.minor(number)}" == mount.device
+            return spelled(number) == mount.device
         except OSError as error:
             # An XFS that has shut itself down cannot be asked, and has nothing left to lose.
             return error.errno == errno.EIO
 
     return bounded(is_inside, late=False, key=f"file of {loop}")
-
-
-def _filesystem_of_file(device: str) -> int:
-    """Return `st_dev` of the file behind a loop device. Raises OSError."""
-    descriptor = os.open(device, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        info = fcntl.ioctl(descriptor, _LOOP_GET_STATUS64, bytes(_LOOP_INFO.size))
-        return int(_LOOP_INFO.unpack(info)[0])
-    finally:
-        os.close(descriptor)
 
 
 def _names(folder: Path) -> list[str]:
@@ -156,7 +159,4 @@ def _names(folder: Path) -> list[str]:
 
 
 def _read(name: str, attribute: str) -> str:
-    try:
-        return os.fsdecode((SYSFS / name / attribute).read_bytes()).removesuffix("\n")
-    except OSError:
-        return ""
+    return read_attribute(SYSFS / name / attribute)

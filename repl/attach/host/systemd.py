@@ -18,6 +18,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from repl.system.files import read_attribute
+
 #: Asks a monitor to unmount and detach. systemd sends it to every process of the scope, so it has
 #: to be a signal that nbdfuse and umount ignore.
 RELEASE_SIGNAL: Final = signal.SIGWINCH
@@ -34,21 +36,12 @@ Spawn = Callable[[Sequence[str]], subprocess.Popen[bytes]]
 
 def is_running() -> bool:
     """Return whether systemd is process 1 of this process's PID namespace."""
-    try:
-        name = Path("/proc/1/comm").read_text(errors="replace").strip()
-    except OSError:
-        return False
-    return name == "systemd" and Path("/run/systemd/system").is_dir()
+    return read_attribute("/proc/1/comm") == "systemd" and Path("/run/systemd/system").is_dir()
 
 
 def unit_of(pid: int) -> str:
     """Return the system service or scope that a process belongs to; "" if there is none."""
-    if not is_running():
-        return ""
-    try:
-        return unit_in(Path(f"/proc/{pid}/cgroup").read_text(errors="replace"))
-    except OSError:
-        return ""
+    return unit_in(read_attribute(f"/proc/{pid}/cgroup")) if is_running() else ""
 
 
 def unit_in(cgroups: str) -> str:

@@ -15,6 +15,8 @@ import time
 from collections.abc import Callable, Generator, Iterator
 from typing import Final
 
+from repl.system.files import opened
+
 #: (start, length) of parts of a device, in order.
 Pieces = Iterator[tuple[int, int]]
 #: Given a device's size, yields each range that may hold data.
@@ -39,12 +41,9 @@ def drop_cache(device: str) -> None:
     The cache stays as long as any process has the device open, and other clients of the volume may
     have written since it was filled.
     """
-    descriptor = os.open(device, os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with opened(device) as descriptor:
         os.fsync(descriptor)
         fcntl.ioctl(descriptor, _BLKFLSBUF)
-    finally:
-        os.close(descriptor)
 
 
 def first_data(device: str, extents: Extents, progress: Progress) -> int | None:
@@ -78,16 +77,13 @@ def zero_out(device: str, extents: Extents) -> None:
 @contextlib.contextmanager
 def _pieces_of(device: str, flags: int, extents: Extents) -> Iterator[tuple[int, int, Pieces]]:
     """Open a device and yield its descriptor, its size, and the pieces that may hold data."""
-    descriptor = os.open(device, flags | os.O_CLOEXEC)
-    try:
+    with opened(device, flags) as descriptor:
         os.fsync(descriptor)
         size_bytes = os.lseek(descriptor, 0, os.SEEK_END)
         # Close the generator promptly, also on an error. It may hold an NBD connection, and a
         # connected client prevents a demotion.
         with contextlib.closing(extents(size_bytes)) as found:
             yield descriptor, size_bytes, _pieces(found)
-    finally:
-        os.close(descriptor)
 
 
 def _pieces(extents: Pieces) -> Pieces:

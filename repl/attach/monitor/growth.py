@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import json
 import logging
-import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from shlex import quote
@@ -19,12 +18,12 @@ from repl.attach.growth_request import GROW_UNMOUNTED, not_grown
 from repl.attach.host import stack
 from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
+from repl.attach.host.processes import has_capability
 from repl.vocabulary.errors import ReplError
 
 #: The kernel may apply a device's new size a moment after the call.
 SIZE_TIMEOUT_S: Final = 5.0
 POLL_PAUSE_S: Final = 0.01
-_SECTOR_BYTES: Final = 512
 _CAP_SYS_RESOURCE: Final = 24
 _CHECK_MOUNT: Final = "check that the filesystem is mounted for writing, and see dmesg"
 
@@ -77,10 +76,10 @@ class DeviceGrowth:
             why = f"{device} is frozen: {reason}"
             raise not_grown(volume, size_bytes, why, f"see replctl status {volume}")
         try:
-            if _size_of(device) < size_bytes:
+            if stack.size_bytes(device) < size_bytes:
                 await self._enlarge(size_bytes)
             async with asyncio.timeout(SIZE_TIMEOUT_S):
-                while _size_of(device) < size_bytes:
+                while stack.size_bytes(device) < size_bytes:
                     await asyncio.sleep(POLL_PAUSE_S)
         except OSError as error:
             why = f"the kernel does not enlarge {device}: {error.strerror or 'it kept its size'}"
@@ -109,7 +108,7 @@ class DeviceGrowth:
             complaint = _complaint(ran.lines)
             why = f"{device} has the new size, but {command[0]} failed: {complaint}"
             error = not_grown(self._volume, size_bytes, why, _CHECK_MOUNT)
-            if command[0] == "resize2fs" and not _may_resize_ext4():
+            if command[0] == "resize2fs" and not has_capability(_CAP_SYS_RESOURCE):
                 error.why += (
                     ". Growing a mounted ext4 needs CAP_SYS_RESOURCE, which is missing here"
                 )
@@ -119,12 +118,9 @@ class DeviceGrowth:
                     f"replctl mount {self._volume} {quote(mount.point)}"
                 )
             raise error
-        self._flush(mount)
-        return f"{device} and the {mount.kind} filesystem on {mount.point} have the new size."
-
-    def _flush(self, mount: Mount) -> None:
-        """Make the filesystem's new size durable, so that a failover keeps it."""
+        # Make the filesystem's new size durable, so that a failover keeps it.
         self._host.run("sync", "--file-system", "--", mount.point)
+        return f"{device} and the {mount.kind} filesystem on {mount.point} have the new size."
 
 
 def _grow_command(device: str, mount: Mount) -> tuple[str, ...]:
@@ -133,17 +129,7 @@ def _grow_command(device: str, mount: Mount) -> tuple[str, ...]:
     return ("resize2fs", device) if mount.kind in ("ext3", "ext4") else ()
 
 
-def _may_resize_ext4() -> bool:
-    effective = Path("/proc/self/status").read_text().partition("CapEff:")[2].split()[0]
-    return bool(int(effective, 16) >> _CAP_SYS_RESOURCE & 1)
-
-
 def _complaint(lines: list[str]) -> str:
     """Return a tool's error message. Both tools print their own name before it."""
     named = [line for line in lines if line.startswith(("resize2fs:", "xfs_growfs:"))]
     return (named or lines or ["no message"])[-1]
-
-
-def _size_of(device: Path) -> int:
-    sectors = (stack.SYSFS / os.path.basename(device) / "size").read_text()
-    return int(sectors) * _SECTOR_BYTES

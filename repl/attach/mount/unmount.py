@@ -7,12 +7,12 @@ and the leftovers of a dead monitor are removed.
 from __future__ import annotations
 
 import contextlib
-import time
 from dataclasses import dataclass
 from functools import partial
 
 from repl.attach.attachments import Attachment, Attachments, frozen_refusal
 from repl.attach.host import mounts, shell, stack
+from repl.attach.host.bounded import wait_until
 from repl.attach.host.host import Host
 from repl.attach.host.usage import listed, usage_of
 from repl.attach.mount.daemon import Volumes
@@ -216,9 +216,7 @@ class Unmounting:
 
     def _await_unclaimed(self, device: str) -> None:
         """Wait a moment for a filesystem that was just unmounted to be gone in other namespaces."""
-        deadline_s = time.monotonic() + UNCLAIMED_TIMEOUT_S
-        while self._host.is_claimed(device) and time.monotonic() < deadline_s:
-            time.sleep(POLL_PAUSE_S)
+        wait_until(lambda: not self._host.is_claimed(device), UNCLAIMED_TIMEOUT_S, POLL_PAUSE_S)
 
     def _unmount(self, volume: str, directory: str, device: str, demote: bool) -> None:
         note = partial(self._attachments.note_unmount, volume, directory)

@@ -16,7 +16,7 @@ from typing import Final
 from repl.config.files import FILE_BYTES_MAX, files_of
 from repl.config.settings import Config
 from repl.node.supervisor import file_work
-from repl.system.backing_layers import read_attribute
+from repl.system.files import read_attribute
 from repl.vocabulary.errors import ConfigInvalid
 
 #: How often a reload looks again, while a program writes one of the files.
