@@ -31,7 +31,6 @@ from repl.attach.registry import (
     Folder,
     Phase,
     Record,
-    Unmount,
     folders,
     locked_directory,
     still_unmounting,
@@ -119,6 +118,10 @@ class Attachments:
         self._host = host
         self._start = start
 
+    def folder(self, volume: str) -> Folder:
+        """Return the files of the volume's attachment."""
+        return Folder(self._run, volume)
+
     def check_allowed(self) -> None:
         """Raise PermissionRefused unless this user may make devices and mounts."""
         if not self._host.is_root():
@@ -137,23 +140,11 @@ class Attachments:
             the monitor is enough. The command that holds the lock may be blocked on this very
             device.
         """
-        folder = Folder(self._run, volume)
+        folder = self.folder(volume)
         record = folder.load() if force else None
         if record is not None and record.guardian.alive:
             return contextlib.nullcontext()
         return folder.locked()
-
-    def write_pid_file(self, volume: str) -> None:
-        """Write the monitor's pid to `guardian.pid`, for a service manager."""
-        Folder(self._run, volume).write_pid_file()
-
-    def note_unmount(self, volume: str, directory: str, pid: int) -> None:
-        """Record which process is unmounting the volume, and from which directory."""
-        Folder(self._run, volume).note_unmount(directory, pid)
-
-    def unmount_of(self, volume: str) -> Unmount | None:
-        """Return the volume's unmount in progress, if there is one."""
-        return Folder(self._run, volume).unmount()
 
     def locked_directory(self, directory: str) -> contextlib.AbstractContextManager[None]:
         """Hold the lock of a directory to mount on. Raises Refused (ATTACH_BUSY), OSError."""
@@ -161,14 +152,11 @@ class Attachments:
 
     def all(self) -> Iterator[Attachment]:
         """Yield the attachments that have a live monitor."""
-        for folder in folders(self._run):
-            found = self.find(folder.volume)
-            if found is not None:
-                yield found
+        return filter(None, (self.find(folder.volume) for folder in folders(self._run)))
 
     def find(self, volume: str) -> Attachment | None:
         """Return the volume's attachment if it is complete and its monitor is alive."""
-        record = Folder(self._run, volume).load()
+        record = self.folder(volume).load()
         if record is None or record.phase is not Phase.ATTACHED or not record.guardian.alive:
             return None
         return Attachment(
@@ -201,7 +189,7 @@ class Attachments:
 
         Unless forced, raises Refused (DEVICE_IN_USE) if the device still works and is in use.
         """
-        folder = Folder(self._run, volume)
+        folder = self.folder(volume)
         record = folder.load()
         if (record is not None and record.guardian.alive) or not folder.path.exists():
             return
@@ -238,7 +226,7 @@ class Attachments:
         found = self.find(volume)
         if found is not None:
             return found
-        Folder(self._run, volume).make()
+        self.folder(volume).make()
         started = self._start(
             {
                 "run": str(self._run),
@@ -258,7 +246,7 @@ class Attachments:
                 # A monitor that was signalled while starting has not removed its directory.
                 self.clear_leftovers(volume)
             raise
-        record = Folder(self._run, volume).load()
+        record = self.folder(volume).load()
         if record is None:
             # The device was force-detached at once. Its user will get I/O errors.
             return Attachment(volume, device, "", made_by, new=True)
@@ -277,9 +265,10 @@ class Attachments:
 
         force: detach even if the device is in use or its requests are blocked.
         """
-        record = Folder(self._run, volume).load()
+        record = self.folder(volume).load()
         if record is None or not record.guardian.alive:
-            if self._clear_if_left(volume, force):
+            if self.folder(volume).path.exists():
+                self.clear_leftovers(volume, force=force)
                 return
             raise Refused(
                 f"{volume} is not attached on this node.",
@@ -309,7 +298,7 @@ class Attachments:
         Returns why force was needed, or "". Takes no lock, because the command that holds it may
         be waiting for this very device.
         """
-        folder = Folder(self._run, volume)
+        folder = self.folder(volume)
         record = folder.load()
         if record is None:
             return ""
@@ -338,7 +327,7 @@ class Attachments:
         if device:
             usage.check_unused(self._host, device, volume)
         if device and self._host.is_claimed(device):
-            unmount = self.unmount_of(volume)
+            unmount = self.folder(volume).unmount()
             if unmount is not None:
                 raise still_unmounting(volume, unmount)
             elsewhere = self._host.holders_elsewhere(device)
@@ -368,13 +357,6 @@ class Attachments:
                 )
             time.sleep(POLL_PAUSE_S)
 
-    def _clear_if_left(self, volume: str, force: bool) -> bool:
-        folder = Folder(self._run, volume)
-        if not folder.path.exists():
-            return False
-        self.clear_leftovers(volume, force=force)
-        return True
-
     def await_settled(self, volume: str) -> None:
         """Wait while a monitor is attaching or detaching for a killed or timed-out command.
 
@@ -382,7 +364,7 @@ class Attachments:
         """
         began_s = time.monotonic()
         while True:
-            record = Folder(self._run, volume).load()
+            record = self.folder(volume).load()
             if record is None or record.phase is Phase.ATTACHED or not record.guardian.alive:
                 return
             waited_s = time.monotonic() - began_s
@@ -401,7 +383,7 @@ class Attachments:
     def _check_flushed(self, record: Record) -> None:
         """Raise ReplError (WRITES_LOST) if the monitor exited without a clean detach."""
         volume = record.volume
-        folder = Folder(self._run, volume)
+        folder = self.folder(volume)
         why = folder.why_lost(record.guardian)
         left = folder.load()
         if left is not None and left.guardian == record.guardian:
@@ -442,7 +424,7 @@ class Attachments:
         while not line.endswith(b"\n") and len(line) < ANSWER_BYTES_MAX:
             left_s = deadline_s - time.monotonic()
             if left_s <= 0 or not select.select([started.stdout], [], [], left_s)[0]:
-                record = Folder(self._run, volume).load()
+                record = self.folder(volume).load()
                 held = "the daemon is holding the connection until it can serve the volume"
                 raise TimedOut(
                     f"{volume} could not be attached within {ATTACH_TIMEOUT_S:g} s.",
@@ -459,7 +441,7 @@ class Attachments:
                 raise from_json(answer["error"])
             return str(answer["device"])
         except (ValueError, KeyError, TypeError):
-            folder = Folder(self._run, volume)
+            folder = self.folder(volume)
             raise ReplError(
                 f"{volume} could not be attached.",
                 f"its monitor exited without a result: {folder.last_log_line() or 'no log'}",

@@ -30,7 +30,7 @@ import shlex
 import shutil
 import signal
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -56,7 +56,7 @@ class Phase(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """The stored state of one attachment."""
+    """The stored state of one attachment. The names of its fields are the keys of the file."""
 
     volume: str
     #: The driver's name.
@@ -78,18 +78,7 @@ class Record:
     force_signal: signal.Signals = FORCE_SIGNAL
 
     def to_json(self) -> dict[str, Any]:
-        return {
-            "volume": self.volume,
-            "way": self.way,
-            "guardian": self.guardian.to_json(),
-            "made_by": self.made_by,
-            "phase": self.phase.value,
-            "device": self.device,
-            "mark": self.mark,
-            "program": None if self.program is None else self.program.to_json(),
-            "frozen": self.frozen,
-            "force_signal": self.force_signal.name,
-        }
+        return asdict(self) | {"phase": self.phase.value, "force_signal": self.force_signal.name}
 
     @classmethod
     def from_json(cls, fields: dict[str, Any]) -> Record:
@@ -164,7 +153,7 @@ class Folder:
 
     def note_unmount(self, directory: str, pid: int) -> None:
         """Record which process is unmounting the volume, and from which directory."""
-        fields = {"directory": directory, "process": ProcessId.of(pid).to_json()}
+        fields = asdict(Unmount(directory, ProcessId.of(pid)))
         # The monitor may exit at any moment and remove the directory.
         with contextlib.suppress(OSError):
             (self.path / UNMOUNT_NAME).write_text(json.dumps(fields))

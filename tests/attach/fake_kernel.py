@@ -11,8 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import cast
 
-from repl.attach.drivers.nbd_control import NbdControl
-from repl.attach.drivers.nbd_netlink import DeviceSettings
+from repl.attach.drivers.nbd_control import DeviceSettings, NbdControl
 
 
 @dataclass
@@ -154,6 +153,8 @@ class OwnedKernel(FakeKernel):
 
     def control(self) -> NbdControl:
         class Handle:
+            __enter__, __exit__ = NbdControl.__enter__, NbdControl.__exit__
+
             def __getattr__(handle, name: str) -> object:  # noqa: N805
                 return getattr(self, name)
 

@@ -9,11 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from repl.attach.attachments import Attachment, Attachments, Leftover, Started
-from repl.attach.drivers.driver import Availability, permitted
+from repl.attach.drivers.driver import Driver
 from repl.attach.host.host import Host, RunResult, tool_missing
 from repl.attach.host.kernel_log import Message
 from repl.attach.host.mounts import Mount
-from repl.attach.host.processes import ProcessId
 from repl.attach.host.zeroes import Extents, Progress
 from repl.vocabulary.errors import Refused, ReplError
 
@@ -213,21 +212,20 @@ def never_start(order: dict[str, Any]) -> Started:
     raise AssertionError("no monitor is started here")
 
 
-class FakeDriver:
+class FakeDriver(Driver):
     """A driver that creates no device."""
 
     name = "fake"
-    needs_proxy = False
-    outlives_monitor = False
-    program: ProcessId | None = None
 
     def __init__(self, diary: Diary) -> None:
+        super().__init__("fake mark")
         self.diary = diary
-        self.mark = "fake mark"
-        self.permit = permitted
 
-    def available(self) -> Availability:
-        return Availability(True)
+    def why_unavailable(self) -> str:
+        return ""
+
+    def enlarge(self, device: Path, size_bytes: int) -> None:
+        self.diary.note("enlarge")
 
     def attach(self, address: str, export: str) -> Path:
         self.diary.note("attach")

@@ -423,7 +423,7 @@ def test_two_commands_do_not_meet(here: Here) -> None:
 def test_device_of_an_unmounting_that_hangs_is_in_use_by_that(here: Here) -> None:
     here.attachments.attach("r0", WHERE, "attach")
     here.host.claimed = {DEVICE}
-    here.attachments.note_unmount("r0", "/mnt", os.getpid())
+    here.attachments.folder("r0").note_unmount("/mnt", os.getpid())
     with pytest.raises(Refused) as refused:
         here.attachments.detach("r0")
     assert refused.value.code == "ATTACH_BUSY"

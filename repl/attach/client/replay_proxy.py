@@ -75,11 +75,6 @@ class ReplayBuffer:
         self.left = False
 
     @property
-    def idle(self) -> bool:
-        """Whether no request is outstanding."""
-        return not self._pending
-
-    @property
     def full(self) -> bool:
         """Whether reading from the client must pause until a reply arrives."""
         return self._pending_bytes >= PENDING_BYTES_MAX
@@ -185,23 +180,16 @@ async def negotiate(sock: socket.socket, steps: Steps) -> Offer:
         received = b""
         if isinstance(step, Send):
             await loop.sock_sendall(sock, step.data)
-        else:
-            received = await _exactly(sock, step)
+        while isinstance(step, Need) and len(received) < step.count:
+            more = await loop.sock_recv(sock, step.count - len(received))
+            if not more:
+                why = "the other side closed the connection during the handshake"
+                raise ConnectionResetError(why)
+            received += more
         try:
             step = steps.send(received)
         except StopIteration as end:
             return cast(Offer, end.value)
-
-
-async def _exactly(sock: socket.socket, need: Need) -> bytes:
-    loop = asyncio.get_running_loop()
-    received = bytearray()
-    while len(received) < need.count:
-        more = await loop.sock_recv(sock, need.count - len(received))
-        if not more:
-            raise ConnectionResetError("the other side closed the connection during the handshake")
-        received += more
-    return bytes(received)
 
 
 class _Side(asyncio.Protocol):

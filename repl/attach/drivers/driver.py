@@ -7,10 +7,9 @@ device is in use, and never waits for the daemon.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
 
 from repl.attach.host.bounded import wait_until
 from repl.attach.host.processes import ProcessId
@@ -24,63 +23,54 @@ DETACH_TIMEOUT_S = 15.0
 POLL_PAUSE_S = 0.02
 
 
-@dataclass(frozen=True, slots=True)
-class Availability:
-    """Whether this host can use a driver. If not, `why` says what is missing."""
-
-    ok: bool
-    why: str = ""
-
-
-def permitted() -> str:
-    """Permit every connection."""
-    return ""
-
-
-class Driver(Protocol):
+class Driver(ABC):
     """A driver for one volume. `attach`, `detach` and `force_detach` may block."""
 
     #: The driver's name in the record and in messages.
     name: str
-    #: Whether the driver needs the replay proxy, because it never reconnects by itself.
-    needs_proxy: bool
-    #: A driver that reconnects by itself calls this before it uses a new connection. Returns the
-    #: reason to reject the connection, or "". May block.
-    permit: Callable[[], str]
-    #: Lets `owns` recognize the device, also in a later process. Empty until it is attached.
-    mark: str
     #: Whether the device keeps working for a while after its monitor is killed.
-    outlives_monitor: bool
-    #: The program that serves the device, once attached, if there is one.
-    program: ProcessId | None
+    outlives_monitor = False
 
-    def available(self) -> Availability: ...
+    def __init__(self, mark: str = "", program: ProcessId | None = None) -> None:
+        #: Lets `owns` recognize the device, also in a later process. Empty until it is attached.
+        self.mark = mark
+        #: The program that serves the device, once attached, if there is one.
+        self.program = program
+        #: A driver that reconnects by itself calls this before it uses a new connection. Returns
+        #: the reason to reject the connection, or "". May block.
+        self.permit: Callable[[], str] = lambda: ""
+        #: The export's size. The monitor sets this before `attach`.
+        self.size_bytes = 0
 
+    @abstractmethod
+    def why_unavailable(self) -> str:
+        """Return what this host lacks to use the driver, or ""."""
+
+    @abstractmethod
     def attach(self, address: str, export: str) -> Path:
         """Create the block device and return its path. Raises ReplError, leaving nothing behind.
 
         address: a Unix socket path, or `HOST:PORT`.
         """
-        ...
 
+    @abstractmethod
     def enlarge(self, device: Path, size_bytes: int) -> None:
         """Give the device a larger size, which its connection accepts already. Raises OSError."""
-        ...
 
+    @abstractmethod
     def detach(self, device: Path) -> None:
         """Flush the device and remove it.
 
         Raises ReplError on a timeout, and OSError if the flush fails.
         """
-        ...
 
+    @abstractmethod
     def force_detach(self, device: Path | None) -> None:
         """Fail all requests and remove what can be removed. None cleans up a partial attach."""
-        ...
 
+    @abstractmethod
     def owns(self, device: Path) -> bool:
         """Return whether the device still belongs to this attachment. Device names are reused."""
-        ...
 
 
 def await_detach(is_done: Callable[[], bool], obstacle: str) -> None:
@@ -102,10 +92,9 @@ def choose(drivers: Sequence[Driver], wanted: str = "") -> Driver:
     lacks = []
     for driver in drivers:
         if wanted in ("", driver.name):
-            found = driver.available()
-            if found.ok:
+            if not (why := driver.why_unavailable()):
                 return driver
-            lacks.append(f"{driver.name}: {found.why}")
+            lacks.append(f"{driver.name}: {why}")
     raise Refused(
         "This host has no usable driver to attach an NBD export as a block device.",
         "; ".join(lacks),

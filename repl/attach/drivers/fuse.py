@@ -15,19 +15,18 @@ import errno
 import os
 import stat
 import subprocess
-import sys
 from pathlib import Path
 from typing import Final
 
 from nbdserver.linux.process import die_with_parent
 from repl.attach.client import fuse_relay
 from repl.attach.client.fuse_relay import RelayLink
-from repl.attach.drivers.driver import Availability, await_detach
-from repl.attach.drivers.loop_device import binding_of, open_loop, take_file_size
+from repl.attach.drivers.driver import await_detach
+from repl.attach.drivers.loop_device import open_loop, take_file_size
 from repl.attach.drivers.loop_driver import FUSE_DEVICE, LEAVE_S, LoopDriver
 from repl.attach.host.processes import ProcessId
 from repl.system import log_stream
-from repl.system.spawn import own_environment
+from repl.system.spawn import own_environment, own_program
 from repl.vocabulary.errors import ReplError
 
 #: `mount` and `losetup` show the file's name, and mkfs.btrfs tells loop devices apart by it.
@@ -44,48 +43,41 @@ class FuseDriver(LoopDriver):
     """The fuse driver. Its `program` is the relay."""
 
     name = "fuse"
-    needs_proxy = False
     #: The monitor sets this before `attach`.
     link: RelayLink | None = None
 
-    def available(self) -> Availability:
-        if not (found := super().available()).ok:
-            return found
+    def why_unavailable(self) -> str:
+        if why := super().why_unavailable():
+            return why
         try:
             os.close(_call(_FSOPEN, b"fuse", _CLOEXEC))
         except OSError as error:
-            return Availability(False, f"fsopen cannot create a FUSE filesystem: {error.strerror}")
-        return Availability(True)
+            return f"fsopen cannot create a FUSE filesystem: {error.strerror}"
+        return ""
 
-    def attach(self, address: str, export: str) -> Path:
-        try:
-            with contextlib.ExitStack() as stack:
-                with open(FUSE_DEVICE, "r+b", buffering=0) as fuse:
-                    mount = _mount(fuse.fileno())
-                    stack.callback(os.close, mount)
-                    self._start(fuse.fileno())
-                # Only the relay holds /dev/fuse now, so this fails instead of hanging if it dies.
-                self._loop, device = open_loop(Path(f"/proc/self/fd/{mount}/{FILE_PREFIX}{export}"))
-            self.mark = binding_of(device)
-        except OSError as error:
-            self.force_detach(None)
-            raise ReplError(
-                f"{export} could not be attached through FUSE.",
-                f"no loop device: {error.strerror or error}",
-                f"try the other driver:  replctl attach {export} --way nbdfuse",
-                code="ATTACH_FAILED",
-            ) from error
-        except BaseException:
-            self.force_detach(None)
-            raise
-        return Path(device)
+    def _open_loop(self, address: str, export: str) -> tuple[int, str]:
+        with contextlib.ExitStack() as stack:
+            with open(FUSE_DEVICE, "r+b", buffering=0) as fuse:
+                mount = _mount(fuse.fileno())
+                stack.callback(os.close, mount)
+                self._start(fuse.fileno())
+            # Only the relay holds /dev/fuse now, so this fails instead of hanging if it dies.
+            return open_loop(Path(f"/proc/self/fd/{mount}/{FILE_PREFIX}{export}"))
+
+    def _failed(self, volume: str, why: str) -> ReplError:
+        return ReplError(
+            f"{volume} could not be attached through FUSE.",
+            why,
+            f"try the other driver:  replctl attach {volume} --way nbdfuse",
+            code="ATTACH_FAILED",
+        )
 
     def _start(self, fuse: int) -> None:
         assert self.link is not None and self.size_bytes
         with self.link.relay_end as link:
             arguments = map(str, (fuse, link.fileno(), self.size_bytes))
             self._process = subprocess.Popen(
-                [sys.executable, "-P", "-m", fuse_relay.__name__, *arguments],
+                [*own_program(fuse_relay.__name__), *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=log_stream.for_children(),

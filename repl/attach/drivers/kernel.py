@@ -22,7 +22,7 @@ from typing import Final
 from repl.attach.client.connect import NoConnection, dial
 from repl.attach.client.handshake import Offer
 from repl.attach.drivers import nbd_control
-from repl.attach.drivers.driver import POLL_PAUSE_S, Availability, await_detach, permitted
+from repl.attach.drivers.driver import POLL_PAUSE_S, Driver, await_detach
 from repl.attach.drivers.kernel_reconnect import (
     DEAD_CONN_TIMEOUT_S,
     REQUEST_TIMEOUT_S,
@@ -32,7 +32,6 @@ from repl.attach.drivers.kernel_reconnect import (
 from repl.attach.drivers.nbd_control import NbdControl, device_index, open_control
 from repl.attach.host import partitions
 from repl.attach.host.bounded import wait_until
-from repl.attach.host.processes import ProcessId
 from repl.system.boot import shared_boot_id
 from repl.system.files import opened, read_attribute
 from repl.vocabulary.errors import ReplError
@@ -41,13 +40,11 @@ from repl.vocabulary.errors import ReplError
 GOING_S: Final = 1.0
 
 
-class KernelDriver:
+class KernelDriver(Driver):
     """The kernel's nbd driver. `mark` identifies a device; tests fake `control` and `sysfs`."""
 
     name = "kernel-nbd"
-    needs_proxy = False
     outlives_monitor = True
-    program: ProcessId | None = None
 
     def __init__(
         self,
@@ -55,8 +52,7 @@ class KernelDriver:
         control: Callable[[], NbdControl] = open_control,
         sysfs: Path = Path("/sys/block"),
     ) -> None:
-        self.mark = mark
-        self.permit = permitted
+        super().__init__(mark)
         self._control = control
         self._sysfs = sysfs
         self._ending = False
@@ -65,9 +61,8 @@ class KernelDriver:
         #: The device, once it is set to disconnect on its last close.
         self._leaving: Path | None = None
 
-    def available(self) -> Availability:
-        possible, why = nbd_control.available()
-        return Availability(possible, why)
+    def why_unavailable(self) -> str:
+        return nbd_control.available()[1]
 
     def attach(self, address: str, export: str) -> Path:
         kernel = self._control()
@@ -93,26 +88,24 @@ class KernelDriver:
         reconnector = self._reconnector
         assert reconnector is not None
         reconnector.offer = replace(reconnector.offer, size_bytes=size_bytes)
-        control = self._control()
-        try:
+        with self._control() as control:
             control.reconfigure(device_index(device), self._backend, [], size_bytes)
-        finally:
-            control.close()
 
     def detach(self, device: Path) -> None:
         if self.owns(device):
             self._leaving = device
             # The last close flushes and disconnects the device. That close is ours unless another
             # process has the device open.
-            with _flushed(device):
-                self._disconnect_on_close(device)
+            with _flushed(device), self._control() as control:
+                control.disconnect_on_close(device_index(device), self._backend)
         await_detach(lambda: not self.owns(device), f"{device} is still open somewhere")
         partitions.remove_stale(str(device))
 
     def force_detach(self, device: Path | None) -> None:
         self._ending = True
         if device is not None and self.owns(device):
-            self._disconnect(device)
+            with self._control() as control:
+                control.disconnect(device_index(device))
 
     def owns(self, device: Path) -> bool:
         return bool(self.mark) and self._owner(device) == self.mark
@@ -121,21 +114,6 @@ class KernelDriver:
         """Return a unique id of the device's current configuration; "" if it has none."""
         pid = read_attribute(self._sysfs / device.name / "pid")
         return f"{shared_boot_id()}:{pid}" if pid else ""
-
-    def _disconnect(self, device: Path) -> None:
-        self._ending = True
-        control = self._control()
-        try:
-            control.disconnect(device_index(device))
-        finally:
-            control.close()
-
-    def _disconnect_on_close(self, device: Path) -> None:
-        control = self._control()
-        try:
-            control.disconnect_on_close(device_index(device), self._backend)
-        finally:
-            control.close()
 
     def _is_ending(self) -> bool:
         """Return whether the device is going away, so that a dead connection must stay dead."""
@@ -165,7 +143,5 @@ def _flushed(device: Path) -> Iterator[None]:
 
 
 def _keep(reconnector: Reconnector, kernel: NbdControl) -> None:
-    try:
+    with kernel:
         reconnector.keep()
-    finally:
-        kernel.close()

@@ -19,10 +19,10 @@ import os
 import select
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from struct import Struct
-from typing import Final, Protocol
+from typing import Final
 
 from nbdserver.protocol import (
     NBD_FLAG_CAN_MULTI_CONN,
@@ -34,7 +34,7 @@ from nbdserver.protocol import (
 )
 from repl.attach.client.connect import NoConnection
 from repl.attach.client.handshake import Offer
-from repl.attach.drivers.nbd_netlink import DeviceSettings
+from repl.attach.drivers.nbd_control import DeviceSettings, NbdControl
 from repl.attach.host.bounded import wait_until
 
 #: The time for one address to complete the handshake. If it delays its reply, the next is tried.
@@ -145,24 +145,6 @@ class KernelSocket:
         self.sock.close()
 
 
-class Kernel(Protocol):
-    """The part of `NbdControl` that a reconnector uses."""
-
-    def connect(self, settings: DeviceSettings, descriptors: Sequence[int]) -> int: ...
-
-    def reconfigure(
-        self, index: int, backend: str, descriptors: Sequence[int], size_bytes: int | None = None
-    ) -> None: ...
-
-    def disconnect(self, index: int) -> None: ...
-
-    def listen(self) -> int: ...
-
-    def dead_links(self) -> list[int]: ...
-
-    def is_connected(self, index: int) -> bool: ...
-
-
 @dataclass(frozen=True, slots=True)
 class Plan:
     """What to attach, and how. One of `addresses` serves the export. Timeouts are in seconds."""
@@ -186,7 +168,7 @@ class DeviceGone(Exception):
 class Reconnector:
     """One device and its connections. Call `attach` or `resume`, then `keep`."""
 
-    def __init__(self, plan: Plan, kernel: Kernel, dial: Dial) -> None:
+    def __init__(self, plan: Plan, kernel: NbdControl, dial: Dial) -> None:
         self.plan = plan
         self.index = -1
         self.offer = Offer(0, 0)
@@ -212,7 +194,7 @@ class Reconnector:
 
         Raises NoConnection if no address serves the export, and OSError if the kernel refuses.
         """
-        first = self._dial_first(self.plan.addresses)
+        first = self._dial_first()
         self._links = [first]
         try:
             wanted = self.plan.connections if self.offer.flags & NBD_FLAG_CAN_MULTI_CONN else 1
@@ -244,9 +226,9 @@ class Reconnector:
         )
         return self.index
 
-    def _dial_first(self, addresses: Sequence[str]) -> KernelSocket:
+    def _dial_first(self) -> KernelSocket:
         reasons = []
-        for address in addresses:
+        for address in self.plan.addresses:
             try:
                 sock, self.offer = self._dial(address, self.plan.export, DIAL_DEADLINE_S)
                 self.address = address
@@ -370,13 +352,10 @@ class Reconnector:
         self._suspects.discard(slot)
         if old is not None:
             old.close()
-        self._set_address(address)
-        log.info("/dev/nbd%d has a new connection to %s", self.index, address)
-
-    def _set_address(self, address: str) -> None:
         if address != self.address:
             self.address = address
             self.on_move()
+        log.info("/dev/nbd%d has a new connection to %s", self.index, address)
 
     def _check(self, offer: Offer) -> None:
         """Raise NoConnection if the server offers less than the device was created with."""

@@ -5,37 +5,52 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+from abc import abstractmethod
 from pathlib import Path
 from typing import Final
 
-from repl.attach.drivers.driver import Availability, permitted
+from repl.attach.drivers.driver import Driver
 from repl.attach.drivers.loop_device import CONTROL, NO_DISKSEQ, binding_of, lacks_diskseq
 from repl.attach.host.processes import ProcessId
+from repl.vocabulary.errors import ReplError
 
 FUSE_DEVICE: Final = "/dev/fuse"
 #: How long the program may take to exit once the loop device is gone.
 LEAVE_S: Final = 2.0
 
 
-class LoopDriver:
-    """A part of a `Driver`. `mark` identifies the loop binding, and `program` serves the file."""
-
-    outlives_monitor = False
+class LoopDriver(Driver):
+    """A driver whose `mark` identifies the loop binding, and whose `program` serves the file."""
 
     def __init__(self, mark: str = "", program: ProcessId | None = None) -> None:
-        self.mark = mark
-        self.program = program
-        self.permit = permitted
-        #: The monitor sets this before `attach`.
-        self.size_bytes = 0
+        super().__init__(mark, program)
         self._process: subprocess.Popen[bytes] | None = None
         self._loop: int | None = None
 
-    def available(self) -> Availability:
+    def why_unavailable(self) -> str:
         for path in (FUSE_DEVICE, CONTROL):
             if not Path(path).exists():
-                return Availability(False, f"the kernel has no {path}")
-        return Availability(False, NO_DISKSEQ) if lacks_diskseq() else Availability(True)
+                return f"the kernel has no {path}"
+        return NO_DISKSEQ if lacks_diskseq() else ""
+
+    def attach(self, address: str, export: str) -> Path:
+        try:
+            self._loop, device = self._open_loop(address, export)
+            self.mark = binding_of(device)
+        except BaseException as error:
+            self.force_detach(None)
+            if isinstance(error, OSError):
+                raise self._failed(export, f"no loop device: {error.strerror or error}") from error
+            raise
+        return Path(device)
+
+    @abstractmethod
+    def _open_loop(self, address: str, export: str) -> tuple[int, str]:
+        """Start the program, and return the result of `open_loop` for its file."""
+
+    @abstractmethod
+    def _failed(self, volume: str, why: str) -> ReplError:
+        """Return the error of a failed `attach`."""
 
     def force_detach(self, device: Path | None) -> None:
         # Once the program is dead, the kernel fails all requests to its file, even those in flight.

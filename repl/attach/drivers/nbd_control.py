@@ -1,7 +1,21 @@
 """Control the kernel's nbd driver: load it, create, reconfigure and disconnect devices.
 
-This is the I/O for the messages of `nbd_netlink`. It uses sysfs and two netlink sockets, so that
-replies and events never mix. The kernel completes each command before the call returns.
+This uses sysfs and the generic netlink family `nbd`. It has two sockets, so that replies and events
+never mix. The kernel completes each command before the call returns.
+
+The kernel behaves as follows (Linux 5.19 and newer, drivers/block/nbd.c):
+
+- CONNECT starts a free device with the given sockets, which must be in the transmission phase.
+- RECONFIGURE replaces a dead socket with each given one, and silently drops a socket if none is
+  dead. It is refused unless it names the same backend as CONNECT did.
+- RECONFIGURE with DISCONNECT_ON_CLOSE disconnects the device after its last user has closed it and
+  that user's writes are flushed. A later RECONFIGURE without client flags keeps the flag.
+- A socket is dead when a send or receive fails, or a request on it times out. New requests then
+  wait up to the dead-connection timeout for RECONFIGURE. Requests already sent are resent only when
+  their own request timeout expires. If no socket is replaced in time, every request fails.
+- LINK_DEAD is multicast for each socket that dies, but not for a requested disconnect.
+
+Source: Linux include/uapi/linux/nbd-netlink.h and nbd.h.
 """
 
 from __future__ import annotations
@@ -11,11 +25,11 @@ import os
 import socket
 import subprocess
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from repl.attach.drivers import nbd_netlink, netlink
-from repl.attach.drivers.nbd_netlink import DeviceSettings
+from repl.attach.drivers import netlink
 from repl.attach.host.processes import has_capability
 from repl.vocabulary.errors import NoSuchThing, PermissionRefused, Refused
 
@@ -26,9 +40,49 @@ RECEIVE_BYTES: Final = 64 << 10
 #: The kernel replies within the call. The deadline only protects against a broken kernel.
 ANSWER_DEADLINE_S: Final = 30.0
 MODULE: Final = "nbd"
+LOADED: Final = Path("/sys/module", MODULE)
 SYSFS: Final = Path("/sys/block")
 
 CAP_SYS_ADMIN: Final = 21
+
+
+FAMILY_NAME: Final = "nbd"
+VERSION: Final = 1
+EVENT_GROUP: Final = "nbd_mc_group"
+
+CMD_CONNECT: Final = 1
+CMD_DISCONNECT: Final = 2
+CMD_RECONFIGURE: Final = 3
+CMD_LINK_DEAD: Final = 4
+
+ATTR_INDEX: Final = 1
+ATTR_SIZE_BYTES: Final = 2
+ATTR_BLOCK_SIZE_BYTES: Final = 3
+ATTR_TIMEOUT: Final = 4
+ATTR_SERVER_FLAGS: Final = 5
+ATTR_CLIENT_FLAGS: Final = 6
+ATTR_SOCKETS: Final = 7
+ATTR_DEAD_CONN_TIMEOUT: Final = 8
+ATTR_BACKEND_IDENTIFIER: Final = 10
+SOCK_ITEM: Final = 1
+SOCK_FD: Final = 1
+CFLAG_DISCONNECT_ON_CLOSE: Final = 2
+
+
+@dataclass(frozen=True, slots=True)
+class DeviceSettings:
+    """The parameters of a device, other than its sockets.
+
+    `server_flags` are the server's transmission flags. `backend` is a name that later commands must
+    repeat. The timeouts are whole seconds, the kernel's unit.
+    """
+
+    size_bytes: int
+    block_bytes: int
+    server_flags: int
+    request_timeout_s: int
+    dead_conn_timeout_s: int
+    backend: str
 
 
 def netlink_socket() -> socket.socket:
@@ -46,14 +100,14 @@ class NbdControl:
     """
 
     def __init__(self, open_socket: Callable[[], socket.socket] = netlink_socket) -> None:
-        self._sequence = 0
+        #: The number of the last request. The first one asks for the family.
+        self._sequence = 1
         self._open_socket = open_socket
         self._commands = open_socket()
         self._events: socket.socket | None = None
         try:
             self._commands.settimeout(ANSWER_DEADLINE_S)
-            question = netlink.family_request(nbd_netlink.FAMILY_NAME, self._next_sequence())
-            self._family = netlink.family_in(self._ask(question))
+            self._family = netlink.family_in(self._ask(netlink.family_request(FAMILY_NAME, 1)))
         except BaseException:
             self.close()
             raise
@@ -71,39 +125,48 @@ class NbdControl:
         self.close()
 
     def connect(self, settings: DeviceSettings, descriptors: Sequence[int]) -> int:
-        """Create a device and return its index."""
-        number = self._family.number
-        request = nbd_netlink.connect(number, settings, descriptors, self._next_sequence())
-        return nbd_netlink.device_in(self._ask(request))
+        """Create the next free device and return its index."""
+        reply = self._command(
+            CMD_CONNECT,
+            netlink.u64(ATTR_SIZE_BYTES, settings.size_bytes),
+            netlink.u64(ATTR_BLOCK_SIZE_BYTES, settings.block_bytes),
+            netlink.u64(ATTR_TIMEOUT, settings.request_timeout_s),
+            netlink.u64(ATTR_SERVER_FLAGS, settings.server_flags),
+            netlink.u64(ATTR_DEAD_CONN_TIMEOUT, settings.dead_conn_timeout_s),
+            netlink.string(ATTR_BACKEND_IDENTIFIER, settings.backend),
+            _sockets(descriptors),
+        )
+        return device_in(reply)
 
     def reconfigure(
         self, index: int, backend: str, descriptors: Sequence[int], size_bytes: int | None = None
     ) -> None:
-        """Offer sockets to replace dead ones."""
-        self._ask(
-            nbd_netlink.reconfigure(
-                self._family.number,
-                index,
-                backend,
-                descriptors,
-                self._next_sequence(),
-                size_bytes,
-            )
+        """Offer sockets to replace dead ones, and optionally resize the device."""
+        self._command(
+            CMD_RECONFIGURE,
+            netlink.u32(ATTR_INDEX, index),
+            netlink.string(ATTR_BACKEND_IDENTIFIER, backend),
+            b"" if size_bytes is None else netlink.u64(ATTR_SIZE_BYTES, size_bytes),
+            _sockets(descriptors) if descriptors else b"",
         )
 
     def disconnect(self, index: int) -> None:
-        """Disconnect the device."""
-        self._ask(nbd_netlink.disconnect(self._family.number, index, self._next_sequence()))
+        """Fail the device's requests, send NBD_CMD_DISC and shut its sockets down."""
+        self._command(CMD_DISCONNECT, netlink.u32(ATTR_INDEX, index))
 
     def disconnect_on_close(self, index: int, backend: str) -> None:
         """Make the kernel disconnect the device on its last close."""
-        number = self._family.number
-        self._ask(nbd_netlink.disconnect_on_close(number, index, backend, self._next_sequence()))
+        self._command(
+            CMD_RECONFIGURE,
+            netlink.u32(ATTR_INDEX, index),
+            netlink.u64(ATTR_CLIENT_FLAGS, CFLAG_DISCONNECT_ON_CLOSE),
+            netlink.string(ATTR_BACKEND_IDENTIFIER, backend),
+        )
 
     def listen(self) -> int:
         """Subscribe to dead-link events and return the descriptor to poll."""
         events = self._events = self._open_socket()
-        group = self._family.groups[nbd_netlink.EVENT_GROUP]
+        group = self._family.groups[EVENT_GROUP]
         events.setsockopt(SOL_NETLINK, NETLINK_ADD_MEMBERSHIP, group)
         events.setblocking(False)
         return events.fileno()
@@ -127,17 +190,18 @@ class NbdControl:
             for message in netlink.messages_in(datagram):
                 if message.kind == self._family.number:
                     command = netlink.command_in(message)
-                    if command.command == nbd_netlink.CMD_LINK_DEAD:
-                        devices.append(nbd_netlink.device_in(command))
+                    if command.command == CMD_LINK_DEAD:
+                        devices.append(device_in(command))
 
     @staticmethod
     def is_connected(index: int) -> bool:
         """Return whether the device is configured. It stays so while its links are dead."""
         return (SYSFS / f"nbd{index}" / "pid").exists()
 
-    def _next_sequence(self) -> int:
+    def _command(self, command: int, *attributes: bytes) -> netlink.Command:
         self._sequence += 1
-        return self._sequence
+        family = self._family.number
+        return self._ask(netlink.request(family, VERSION, command, attributes, self._sequence))
 
     def _ask(self, request: bytes) -> netlink.Command:
         """Send a command, wait for its acknowledgement, and return its reply (empty if none)."""
@@ -154,6 +218,21 @@ class NbdControl:
                 if number:
                     raise OSError(number, os.strerror(number))
                 return answer
+
+
+def device_in(command: netlink.Command) -> int:
+    """Return the device index in a reply to CONNECT, or in LINK_DEAD.
+
+    Raises netlink.MalformedMessage.
+    """
+    return netlink.u32_in(command.first(ATTR_INDEX))
+
+
+def _sockets(descriptors: Sequence[int]) -> bytes:
+    items = (
+        netlink.nested(SOCK_ITEM, [netlink.u32(SOCK_FD, descriptor)]) for descriptor in descriptors
+    )
+    return netlink.nested(ATTR_SOCKETS, items)
 
 
 def available() -> tuple[bool, str]:
@@ -180,7 +259,8 @@ def device_index(device: Path) -> int:
 def open_control() -> NbdControl:
     """Open the kernel's nbd driver, loading the module if necessary. Raises ReplError."""
     try:
-        load_module()
+        if not LOADED.exists():
+            _modprobe()
         return NbdControl()
     except FileNotFoundError as error:
         raise Refused(
@@ -195,16 +275,9 @@ def open_control() -> NbdControl:
         ) from error
 
 
-def load_module() -> bool:
-    """Load the nbd module if necessary, and return whether it is loaded."""
-    if not (Path("/sys/module") / MODULE).exists():
-        _modprobe()
-    return (Path("/sys/module") / MODULE).exists()
-
-
 def module_is_installed() -> bool:
     """Return whether the nbd module is loaded or can be loaded."""
-    return (Path("/sys/module") / MODULE).exists() or _modprobe("--dry-run")
+    return LOADED.exists() or _modprobe("--dry-run")
 
 
 def _modprobe(*options: str) -> bool:

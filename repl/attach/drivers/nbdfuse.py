@@ -24,8 +24,8 @@ from pathlib import Path
 from urllib.parse import quote
 
 from nbdserver.linux.process import die_with_parent
-from repl.attach.drivers.driver import POLL_PAUSE_S, Availability, await_detach
-from repl.attach.drivers.loop_device import binding_of, open_loop, set_limit
+from repl.attach.drivers.driver import POLL_PAUSE_S, await_detach
+from repl.attach.drivers.loop_device import open_loop, set_limit
 from repl.attach.drivers.loop_driver import LEAVE_S, LoopDriver
 from repl.attach.host import mounts
 from repl.attach.host.host import SEARCH_PATH, Host
@@ -45,7 +45,6 @@ class NbdfuseDriver(LoopDriver):
     """
 
     name = "nbdfuse"
-    needs_proxy = True
 
     def __init__(
         self, host: Host, folder: Path, mark: str = "", program: ProcessId | None = None
@@ -55,29 +54,28 @@ class NbdfuseDriver(LoopDriver):
         self._mount_point = folder / "fuse"
         self._words = folder / "nbdfuse.log"
 
-    def available(self) -> Availability:
-        if not (found := super().available()).ok:
-            return found
+    def why_unavailable(self) -> str:
+        if why := super().why_unavailable():
+            return why
         for program in ("nbdfuse", "fusermount3"):
             if not self._host.has(program):
-                return Availability(False, f"{program} is not installed")
-        return Availability(True)
+                return f"{program} is not installed"
+        return ""
 
-    def attach(self, address: str, export: str) -> Path:
+    def _open_loop(self, address: str, export: str) -> tuple[int, str]:
         self._mount_point.mkdir(exist_ok=True)
         file = self._mount_point / export
-        try:
-            self._start(file, _uri(address, export))
-            self._wait_for_file(file)
-            self._loop, device = open_loop(file, self.size_bytes)
-            self.mark = binding_of(device)
-        except OSError as error:
-            self.force_detach(None)
-            raise _failed(export, f"no loop device: {error.strerror or error}") from error
-        except BaseException:
-            self.force_detach(None)
-            raise
-        return Path(device)
+        self._start(file, _uri(address, export))
+        self._wait_for_file(file)
+        return open_loop(file, self.size_bytes)
+
+    def _failed(self, volume: str, why: str) -> ReplError:
+        return ReplError(
+            f"{volume} could not be attached by nbdfuse.",
+            why,
+            f"check the volume:  replctl status {volume}",
+            code="ATTACH_FAILED",
+        )
 
     def enlarge(self, device: Path, size_bytes: int) -> None:
         set_limit(self._loop, size_bytes)
@@ -127,14 +125,14 @@ class NbdfuseDriver(LoopDriver):
         self.program = ProcessId.of(self._process.pid)
 
     def _wait_for_file(self, file: Path) -> None:
-        deadline_s = time.monotonic() + START_TIMEOUT_S
+        export, deadline_s = file.name, time.monotonic() + START_TIMEOUT_S
         assert self._process is not None
         while not file.exists():
             if self._process.poll() is not None:
                 words = " ".join(self._words.read_text(errors="replace").split())
-                raise _failed(file.name, f"nbdfuse ended: {words or self._process.returncode}")
+                raise self._failed(export, f"nbdfuse ended: {words or self._process.returncode}")
             if time.monotonic() > deadline_s:
-                raise _failed(file.name, f"nbdfuse did not start within {START_TIMEOUT_S:g} s")
+                raise self._failed(export, f"nbdfuse did not start within {START_TIMEOUT_S:g} s")
             time.sleep(POLL_PAUSE_S)
 
     def _unmounted(self) -> bool:
@@ -149,12 +147,3 @@ def _uri(address: str, export: str) -> str:
     if address.startswith("/"):
         return f"nbd+unix:///{quote(export)}?socket={quote(address)}"
     return f"nbd://{address}/{quote(export)}"
-
-
-def _failed(volume: str, why: str) -> ReplError:
-    return ReplError(
-        f"{volume} could not be attached by nbdfuse.",
-        why,
-        f"check the volume:  replctl status {volume}",
-        code="ATTACH_FAILED",
-    )

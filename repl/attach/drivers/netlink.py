@@ -134,30 +134,28 @@ def family_request(name: str, sequence: int) -> bytes:
 
 def messages_in(datagram: bytes) -> list[Message]:
     """Return the messages in one datagram. Raises MalformedMessage."""
-    messages = []
-    position = 0
-    while position < len(datagram):
-        if len(datagram) - position < _MESSAGE.size:
-            raise MalformedMessage("a netlink message ends inside its header")
-        length, kind, flags, sequence, _port = _MESSAGE.unpack_from(datagram, position)
-        if not _MESSAGE.size <= length <= len(datagram) - position:
-            raise MalformedMessage(f"a netlink message claims {length} bytes")
-        payload = datagram[position + _MESSAGE.size : position + length]
-        messages.append(Message(kind, flags, sequence, payload))
-        position += length + -length % ALIGN_BYTES
-    return messages
+    return [
+        Message(kind, flags, sequence, payload)
+        for (kind, flags, sequence, _port), payload in _split(datagram, _MESSAGE, "netlink message")
+    ]
 
 
 def attributes_in(data: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield kind (without its flags) and value of each attribute. Raises MalformedMessage."""
+    for (kind,), value in _split(data, _ATTRIBUTE, "attribute"):
+        yield kind & NLA_TYPE_MASK, value
+
+
+def _split(data: bytes, header: Struct, what: str) -> Iterator[tuple[list[int], bytes]]:
+    """Yield the other header fields and the body of padded items that begin with their length."""
     position = 0
     while position < len(data):
-        if len(data) - position < _ATTRIBUTE.size:
-            raise MalformedMessage("an attribute ends inside its header")
-        length, kind = _ATTRIBUTE.unpack_from(data, position)
-        if not _ATTRIBUTE.size <= length <= len(data) - position:
-            raise MalformedMessage(f"an attribute claims {length} bytes")
-        yield kind & NLA_TYPE_MASK, data[position + _ATTRIBUTE.size : position + length]
+        if len(data) - position < header.size:
+            raise MalformedMessage(f"the {what} ends inside its header")
+        length, *fields = header.unpack_from(data, position)
+        if not header.size <= length <= len(data) - position:
+            raise MalformedMessage(f"the {what} claims {length} bytes")
+        yield fields, data[position + header.size : position + length]
         position += length + -length % ALIGN_BYTES
 
 

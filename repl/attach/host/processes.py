@@ -30,15 +30,8 @@ class ProcessId:
 
     @classmethod
     def from_json(cls, fields: dict[str, Any]) -> ProcessId:
-        """Parse the output of `to_json`. Raises KeyError, TypeError or ValueError."""
+        """Parse the stored fields. Raises KeyError, TypeError or ValueError."""
         return cls(int(fields["pid"]), int(fields["started_ticks"]), str(fields["boot_id"]))
-
-    def to_json(self) -> dict[str, Any]:
-        return {
-            "pid": self.pid,
-            "started_ticks": self.started_ticks,
-            "boot_id": self.boot_id,
-        }
 
     @property
     def alive(self) -> bool:

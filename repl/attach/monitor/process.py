@@ -19,11 +19,11 @@ import os
 import signal
 import socket
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from nbdserver.linux.process import become_io_flusher
 from repl.attach.client.fuse_relay import RelayLink
@@ -200,24 +200,19 @@ class Monitor:
         """Wait for the first connection, which the daemon may hold forever, or for a signal."""
         task = asyncio.create_task(opening)
         events = (self._detach_requested, self._force_requested, self._release_requested)
-        asked = [asyncio.create_task(event.wait()) for event in events]
         try:
-            await asyncio.wait([task, *asked], return_when=asyncio.FIRST_COMPLETED)
+            await _first_of([task], events)
             if not task.done():
-                raise self._interrupted()
+                raise ReplError(
+                    f"{self._settings.volume} was not attached.",
+                    "the attach was interrupted",
+                    f"replctl attach {self._settings.volume}",
+                    code="ATTACH_FAILED",
+                )
             return task.result()
         finally:
-            for waiting in (task, *asked):
-                waiting.cancel()
-            await asyncio.gather(task, *asked, return_exceptions=True)
-
-    def _interrupted(self) -> ReplError:
-        return ReplError(
-            f"{self._settings.volume} was not attached.",
-            "the attach was interrupted",
-            f"replctl attach {self._settings.volume}",
-            code="ATTACH_FAILED",
-        )
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
 
     def _failed(self, why: str) -> ReplError:
         return ReplError(
@@ -251,13 +246,11 @@ class Monitor:
         return offer
 
     async def _attach(self, offer: Offer, reconnecting: asyncio.Task[None]) -> Path:
-        """Create the device, through the replay proxy if the driver needs it."""
-        if isinstance(self._driver, FuseDriver | nbdfuse.NbdfuseDriver):
-            self._driver.size_bytes = offer.size_bytes
-        if isinstance(self._driver, nbdfuse.NbdfuseDriver):
-            offer = replace(offer, size_bytes=max(offer.size_bytes, nbdfuse.FILE_BYTES))
-        if not self._driver.needs_proxy:
+        """Create the device, through the replay proxy for nbdfuse, which never reconnects."""
+        self._driver.size_bytes = offer.size_bytes
+        if not isinstance(self._driver, nbdfuse.NbdfuseDriver):
             return await self._make_device(self._settings.address, reconnecting)
+        offer = replace(offer, size_bytes=max(offer.size_bytes, nbdfuse.FILE_BYTES))
         assert isinstance(self._proxy, ReplayProxy)
         proxy_socket = self._folder.proxy_socket
         proxy_socket.unlink(missing_ok=True)
@@ -280,9 +273,8 @@ class Monitor:
         making = asyncio.create_task(
             asyncio.to_thread(self._driver.attach, address, self._settings.volume)
         )
-        forced = asyncio.create_task(self._force_requested.wait())
         try:
-            await asyncio.wait([making, forced, reconnecting], return_when=asyncio.FIRST_COMPLETED)
+            await _first_of([making, reconnecting], [self._force_requested])
             if not making.done():
                 # A thread cannot be cancelled, so fail the I/O that it is blocked on.
                 await asyncio.to_thread(self._driver.force_detach, None)
@@ -292,35 +284,26 @@ class Monitor:
                 raise
             reconnecting.result()
             raise self._failed(self._liveness.reason) from error
-        finally:
-            forced.cancel()
 
     async def _watch(self, device: Path, reconnecting: asyncio.Task[None]) -> int:
-        waits = {
-            "dead": reconnecting,
-            "end": asyncio.create_task(self._detach_requested.wait()),
-            "cut": asyncio.create_task(self._force_requested.wait()),
-            "client": asyncio.create_task(self._proxy.client_gone.wait()),
-        }
-        try:
-            while True:
-                await asyncio.wait(waits.values(), return_when=asyncio.FIRST_COMPLETED)
-                if reconnecting.done():
-                    reconnecting.result()
-                    return await self._force_detach(device, self._liveness.reason)
-                if self._force_requested.is_set():
-                    return await self._force_detach(device, self._force_reason)
-                if self._proxy.client_gone.is_set():
-                    return await self._force_detach(device, f"{self._driver.name} ended")
-                if not self._in_use(device):
-                    return await self._detach(device, reconnecting)
-                # A detach was requested, but the device is in use. Check again shortly.
-                del waits["end"]
-                waits["end"] = asyncio.create_task(asyncio.sleep(IN_USE_POLL_S, True))
-        finally:
-            for wait in waits.values():
-                wait.cancel()
-            await asyncio.gather(*waits.values(), return_exceptions=True)
+        forcing = [self._force_requested, self._proxy.client_gone]
+        await _first_of([reconnecting], [*forcing, self._detach_requested])
+        while True:
+            if reconnecting.done() or self._force_requested.is_set():
+                return await self._force_detach(device, self._why_forced(reconnecting))
+            if self._proxy.client_gone.is_set():
+                return await self._force_detach(device, f"{self._driver.name} ended")
+            if not self._in_use(device):
+                return await self._detach(device, reconnecting)
+            # A detach was requested, but the device is in use. Check again shortly.
+            await _first_of([reconnecting], forcing, IN_USE_POLL_S)
+
+    def _why_forced(self, reconnecting: asyncio.Task[None]) -> str:
+        """Return why the attachment is dead, or else why force was requested."""
+        if not reconnecting.done():
+            return self._force_reason
+        reconnecting.result()
+        return self._liveness.reason
 
     def _in_use(self, device: Path) -> bool:
         if stack.mounts_of(self._host.mounts(), str(device)):
@@ -334,27 +317,21 @@ class Monitor:
         would otherwise block forever.
         """
         self._note(replace(self._record, phase=Phase.ENDING))
-        forced = asyncio.create_task(self._force_requested.wait())
-        try:
-            while True:
-                detaching = asyncio.create_task(asyncio.to_thread(self._driver.detach, device))
-                await asyncio.wait(
-                    [detaching, forced, reconnecting], return_when=asyncio.FIRST_COMPLETED
-                )
-                if not detaching.done():
-                    return await self._force_detach_during_flush(device, detaching, reconnecting)
-                try:
-                    detaching.result()
-                    break
-                except OSError as error:
-                    # The failed pages are no longer dirty, so a retry would not write them.
-                    reason = f"it could not be flushed ({error.strerror or error})"
-                    return await self._force_detach(device, reason)
-                except ReplError as error:
-                    # A process has opened the device in the meantime. Wait for it and retry.
-                    _log.warning("%s %s.", error.what, error.why)
-        finally:
-            forced.cancel()
+        while True:
+            detaching = asyncio.create_task(asyncio.to_thread(self._driver.detach, device))
+            await _first_of([detaching, reconnecting], [self._force_requested])
+            if not detaching.done():
+                return await self._force_detach_during_flush(device, detaching, reconnecting)
+            try:
+                detaching.result()
+                break
+            except OSError as error:
+                # The failed pages are no longer dirty, so a retry would not write them.
+                reason = f"it could not be flushed ({error.strerror or error})"
+                return await self._force_detach(device, reason)
+            except ReplError as error:
+                # A process has opened the device in the meantime. Wait for it and retry.
+                _log.warning("%s %s.", error.what, error.why)
         _log.info("%s was detached from %s.", self._settings.volume, device)
         return 0
 
@@ -365,11 +342,7 @@ class Monitor:
 
         The flushing thread cannot be cancelled, but its I/O can be failed.
         """
-        reason = self._force_reason
-        if reconnecting.done():
-            reconnecting.result()
-            reason = self._liveness.reason
-        status = await self._force_detach(device, reason)
+        status = await self._force_detach(device, self._why_forced(reconnecting))
         try:
             await detaching
         except (OSError, ReplError) as error:
@@ -409,6 +382,20 @@ class Monitor:
     def _save(self, record: Record) -> None:
         self._record = record
         self._folder.save(record)
+
+
+async def _first_of(
+    tasks: Sequence[asyncio.Task[Any]],
+    events: Sequence[asyncio.Event],
+    timeout_s: float | None = None,
+) -> None:
+    """Wait until one of the tasks is done or one of the events is set."""
+    waits = [asyncio.create_task(event.wait()) for event in events]
+    try:
+        await asyncio.wait([*tasks, *waits], timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for wait in waits:
+            wait.cancel()
 
 
 def protect_process() -> None:

@@ -53,7 +53,9 @@ def read_content(host: Host, device: str, extents: Extents, progress: Progress) 
     """
     try:
         host.drop_cache(device)
-        return _read_content(host, device, extents, progress)
+        if (found := probe(host, device)) is not None:
+            return found
+        first = host.first_data(device, extents, progress)
     except OSError as error:
         raise ReplError(
             f"{device} cannot be read.",
@@ -61,6 +63,9 @@ def read_content(host: Host, device: str, extents: Extents, progress: Progress) 
             "check the daemon:  replctl status",
             code="MOUNT_FAILED",
         ) from error
+    if first is None:
+        return Content()
+    return Content(other=f"unrecognized data, starting at byte {first}")
 
 
 def probe(host: Host, device: str) -> Content | None:
@@ -78,16 +83,6 @@ def probe(host: Host, device: str) -> Content | None:
     if table and not kind:
         return Content(other=f"a {table} partition table", partitioned=True)
     return Content(other=kind or "a signature", signature=kind)
-
-
-def _read_content(host: Host, device: str, extents: Extents, progress: Progress) -> Content:
-    found = probe(host, device)
-    if found is not None:
-        return found
-    first = host.first_data(device, extents, progress)
-    if first is None:
-        return Content()
-    return Content(other=f"unrecognized data, starting at byte {first}")
 
 
 def check_maker(host: Host, kind: str) -> None:

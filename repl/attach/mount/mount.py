@@ -136,7 +136,7 @@ class Mounting:
         there = mounts.at(self._host.mounts(), real_path(request.directory))
         if found is None or there is None or not stack.mounts_of([there], found.device):
             return None
-        self._attachments.write_pid_file(request.volume)
+        self._attachments.folder(request.volume).write_pid_file()
         return Mounted(request.volume, there.point, found.device, there.kind, False, False, False)
 
     def _check_not_mounted(self, request: MountRequest) -> None:

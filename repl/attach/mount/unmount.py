@@ -108,7 +108,7 @@ class Unmounting:
         Raises Refused (ATTACH_BUSY) if there is one, unless `force` is set.
         """
         for attachment in self._attachments.all():
-            unmount = self._attachments.unmount_of(attachment.volume)
+            unmount = self._attachments.folder(attachment.volume).unmount()
             if unmount is not None and unmount.directory == directory:
                 if not force:
                     raise still_unmounting(attachment.volume, unmount)
@@ -219,7 +219,7 @@ class Unmounting:
         wait_until(lambda: not self._host.is_claimed(device), UNCLAIMED_TIMEOUT_S, POLL_PAUSE_S)
 
     def _unmount(self, volume: str, directory: str, device: str, demote: bool) -> None:
-        note = partial(self._attachments.note_unmount, volume, directory)
+        note = partial(self._attachments.folder(volume).note_unmount, directory)
         ran = self._host.run("umount", "--", directory, started=note)
         if not ran.status:
             return

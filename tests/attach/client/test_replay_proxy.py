@@ -29,7 +29,7 @@ def test_requests_and_replies_pass_unchanged() -> None:
     assert replay.requests_in(b"".join(asked)) == asked
     answers = [reply(2), reply(1, payload=b"y" * 512)]
     assert replay.replies_in(b"".join(answers)) == answers
-    assert replay.idle
+    assert not replay.unanswered()
 
 
 def test_trim_is_sent_as_a_zeroing_that_may_free_space() -> None:
@@ -66,7 +66,7 @@ def test_error_for_the_medium_is_passed_on_without_payload() -> None:
     replay = ReplayBuffer()
     replay.requests_in(read(0, 4096, cookie=1))
     assert replay.replies_in(reply(1, nbd.NBD_EIO)) == [reply(1, nbd.NBD_EIO)]
-    assert replay.idle
+    assert not replay.unanswered()
 
 
 def test_shutdown_of_the_server_is_no_answer() -> None:
@@ -84,7 +84,7 @@ def test_reply_that_answers_nothing_drops_the_server(answer: bytes) -> None:
     replay.requests_in(read(0, 16, cookie=1))
     with pytest.raises(ServerViolation):
         replay.replies_in(answer)
-    assert not replay.idle
+    assert replay.unanswered()
 
 
 @pytest.mark.parametrize("second", [5, 1])
@@ -174,7 +174,7 @@ def test_every_request_is_answered_once_whatever_is_cut(seed: int, count: int) -
             asked += write(0, b"w" * length, cookie=cookie)
     answered: list[int] = []
     pieces = _cut(asked, generator)
-    while pieces or not replay.idle:
+    while pieces or replay.unanswered():
         if pieces:
             for whole in replay.requests_in(pieces.pop(0)):
                 server.received += whole

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from repl.attach.attachments import drivers_for
-from repl.attach.drivers.driver import NAMES, Availability, choose
+from repl.attach.drivers.driver import NAMES, choose
 from repl.attach.drivers.nbdfuse import NbdfuseDriver
 from repl.attach.host.host import Host, RunResult
 from repl.attach.registry import Folder
@@ -18,8 +18,8 @@ from tests.attach.fakes import Diary, FakeDriver, FakeHost
 
 
 class LackingDriver(FakeDriver):
-    def available(self) -> Availability:
-        return Availability(False, "the kernel has no nbd module")
+    def why_unavailable(self) -> str:
+        return "the kernel has no nbd module"
 
 
 def test_first_available_driver_is_chosen() -> None:
@@ -33,7 +33,7 @@ def test_requested_driver_is_used_or_none() -> None:
     assert choose([best, second], "second") is second
     with pytest.raises(Refused) as refused:
         choose([LackingDriver(Diary()), second], "fake")
-    assert refused.value.why == f"fake: {LackingDriver(Diary()).available().why}"
+    assert refused.value.why == f"fake: {LackingDriver(Diary()).why_unavailable()}"
     assert "--way" in refused.value.next_step
 
 
@@ -45,7 +45,7 @@ def test_machine_without_a_driver_is_told_what_it_lacks() -> None:
     with pytest.raises(Refused) as refused:
         choose([LackingDriver(Diary())])
     assert refused.value.code == "ATTACH_IMPOSSIBLE"
-    assert refused.value.why == f"fake: {LackingDriver(Diary()).available().why}"
+    assert refused.value.why == f"fake: {LackingDriver(Diary()).why_unavailable()}"
 
 
 # nbdfuse.
@@ -57,10 +57,10 @@ def fuse(host: Host, folder: Path) -> NbdfuseDriver:
 
 def test_nbdfuse_names_what_is_missing(tmp_path: Path) -> None:
     host = FakeHost()
-    assert fuse(host, tmp_path).available().ok
+    assert not fuse(host, tmp_path).why_unavailable()
     for program in ("nbdfuse", "fusermount3"):
         host.lacks = {program}
-        assert program in fuse(host, tmp_path).available().why
+        assert program in fuse(host, tmp_path).why_unavailable()
 
 
 def test_failed_nbdfuse_is_reported_with_its_message_and_leaves_nothing(tmp_path: Path) -> None:

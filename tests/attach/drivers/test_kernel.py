@@ -11,7 +11,7 @@ import pytest
 
 from repl.attach.drivers import kernel, nbd_control
 from repl.attach.drivers.kernel import KernelDriver
-from repl.attach.drivers.nbd_netlink import DeviceSettings
+from repl.attach.drivers.nbd_control import DeviceSettings
 from repl.vocabulary.errors import ReplError
 from tests.attach.errors import raises_code
 from tests.attach.fake_kernel import OwnedKernel
@@ -140,6 +140,6 @@ def test_failed_attaching_is_reported_with_its_message(scene: Scene, refused: bo
 
 def test_availability_is_the_drivers(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nbd_control, "available", lambda: (False, "the kernel has no module nbd"))
-    assert scene.driver.available().why == "the kernel has no module nbd"
+    assert scene.driver.why_unavailable() == "the kernel has no module nbd"
     monkeypatch.setattr(nbd_control, "available", lambda: (True, ""))
-    assert scene.driver.available().ok
+    assert not scene.driver.why_unavailable()

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from repl.attach.drivers import loop_device
-from repl.attach.drivers.driver import Availability
 from repl.attach.drivers.fuse import FuseDriver
 from repl.attach.drivers.loop_device import SECTOR_BYTES, binding_of, open_loop
 from repl.attach.drivers.nbdfuse import NbdfuseDriver
@@ -87,4 +86,4 @@ def test_loop_drivers_refuse_a_kernel_without_diskseq(tmp_path, monkeypatch, has
         (tmp_path / "vda" / name).touch()
     monkeypatch.setattr(loop_device, "SYSFS", tmp_path)
     for driver in (FuseDriver(), NbdfuseDriver(Host(), tmp_path)):
-        assert (driver.available() == Availability(False, loop_device.NO_DISKSEQ)) != has_diskseq
+        assert (driver.why_unavailable() == loop_device.NO_DISKSEQ) != has_diskseq

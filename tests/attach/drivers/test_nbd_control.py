@@ -10,9 +10,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from repl.attach.drivers import nbd_netlink, netlink
-from repl.attach.drivers.nbd_control import NbdControl, netlink_socket
-from repl.attach.drivers.nbd_netlink import DeviceSettings
+from repl.attach.drivers import nbd_control, netlink
+from repl.attach.drivers.nbd_control import DeviceSettings, NbdControl, netlink_socket
 from tests.attach.recorded import ACKNOWLEDGEMENT, FAMILY_ANSWER
 
 FAMILY = 32
@@ -25,6 +24,7 @@ class Driver:
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
         self.requests: list[netlink.Command] = []
+        self.datagrams: list[bytes] = []
         #: For each request, what is answered. The first request is the one for the family.
         self.answers: list[list[bytes]] = [[FAMILY_ANSWER, ACKNOWLEDGEMENT]]
         self._thread = threading.Thread(target=self._run)
@@ -32,6 +32,7 @@ class Driver:
 
     def _run(self) -> None:
         while datagram := self._sock.recv(1 << 16):
+            self.datagrams.append(datagram)
             (request,) = netlink.messages_in(datagram)
             self.requests.append(netlink.command_in(request))
             for answer in self.answers.pop(0):
@@ -68,9 +69,62 @@ def test_connect_returns_the_device_that_the_kernel_chose(
     driver: tuple[NbdControl, Driver, socket.socket],
 ) -> None:
     control, kernel, _ = driver
-    kernel.answers.append([command(nbd_netlink.CMD_CONNECT, netlink.u32(1, 7)), ACKNOWLEDGEMENT])
+    kernel.answers.append([command(nbd_control.CMD_CONNECT, netlink.u32(1, 7)), ACKNOWLEDGEMENT])
     assert control.connect(SETTINGS, [0]) == 7
-    assert kernel.requests[-1].command == nbd_netlink.CMD_CONNECT
+    assert kernel.requests[-1].command == nbd_control.CMD_CONNECT
+
+
+@pytest.mark.parametrize(
+    ("method", "arguments", "expected"),
+    [
+        (
+            "connect",
+            (DeviceSettings(1 << 26, 512, 0x16D, 10, 86_400, "r0"), [5, 6]),
+            "74000000 2000 0500 02000000 00000000"
+            "01010000"  # NBD_CMD_CONNECT, version 1
+            "0c000200 0000000400000000"  # NBD_ATTR_SIZE_BYTES
+            "0c000300 0002000000000000"  # NBD_ATTR_BLOCK_SIZE_BYTES
+            "0c000400 0a00000000000000"  # NBD_ATTR_TIMEOUT
+            "0c000500 6d01000000000000"  # NBD_ATTR_SERVER_FLAGS
+            "0c000800 8051010000000000"  # NBD_ATTR_DEAD_CONN_TIMEOUT
+            "07000a00 72300000"  # NBD_ATTR_BACKEND_IDENTIFIER
+            "1c000780"  # NBD_ATTR_SOCKETS
+            "0c000180 0800010005000000"  # NBD_SOCK_ITEM with NBD_SOCK_FD
+            "0c000180 0800010006000000",
+        ),
+        (
+            "reconfigure",
+            (3, "r0", [7]),
+            "34000000 2000 0500 02000000 00000000"
+            "03010000"  # NBD_CMD_RECONFIGURE
+            "08000100 03000000"  # NBD_ATTR_INDEX
+            "07000a00 72300000"
+            "10000780 0c000180 0800010007000000",
+        ),
+        (
+            "reconfigure",
+            (0, "r0", [], 4096),
+            "30000000 2000 0500 02000000 00000000"
+            "03010000 08000100 00000000 07000a00 72300000"
+            "0c000200 0010000000000000",  # NBD_ATTR_SIZE_BYTES
+        ),
+        ("disconnect", (1,), "1c000000 2000 0500 02000000 00000000 02010000 08000100 01000000"),
+        (
+            "disconnect_on_close",
+            (3, "r0"),
+            "30000000 2000 0500 02000000 00000000"
+            "03010000"  # NBD_CMD_RECONFIGURE
+            "08000100 03000000"
+            "0c000600 0200000000000000"  # NBD_ATTR_CLIENT_FLAGS: NBD_CFLAG_DISCONNECT_ON_CLOSE
+            "07000a00 72300000",
+        ),
+    ],
+)
+def test_command_has_the_bytes_of_the_interface(driver, method, arguments, expected) -> None:
+    control, kernel, _ = driver
+    kernel.answers.append([command(nbd_control.CMD_CONNECT, netlink.u32(1, 7)), ACKNOWLEDGEMENT])
+    getattr(control, method)(*arguments)
+    assert kernel.datagrams[-1] == bytes.fromhex(expected)
 
 
 def test_refusal_of_the_kernel_is_an_oserror(
@@ -82,7 +136,7 @@ def test_refusal_of_the_kernel_is_an_oserror(
         control.reconfigure(7, "r0", [0])
     # And the next command is not answered by an old answer.
     control.disconnect(7)
-    assert kernel.requests[-1].command == nbd_netlink.CMD_DISCONNECT
+    assert kernel.requests[-1].command == nbd_control.CMD_DISCONNECT
 
 
 def test_disconnecting_on_close_changes_a_device_that_lives(
@@ -91,7 +145,7 @@ def test_disconnecting_on_close_changes_a_device_that_lives(
     control, kernel, _ = driver
     kernel.answers.append([ACKNOWLEDGEMENT])
     control.disconnect_on_close(7, "r0")
-    assert kernel.requests[-1].command == nbd_netlink.CMD_RECONFIGURE
+    assert kernel.requests[-1].command == nbd_control.CMD_RECONFIGURE
 
 
 def test_connect_without_a_device_in_the_answer_is_malformed(
@@ -119,9 +173,9 @@ def test_events_name_the_devices_whose_links_died(
         assert control.listen() == near.fileno()
         assert joined == [(270, 1, 9)]
         assert control.dead_links() == []
-        dead = nbd_netlink.CMD_LINK_DEAD
+        dead = nbd_control.CMD_LINK_DEAD
         events.send(command(dead, netlink.u32(1, 3)) + command(dead, netlink.u32(1, 0)))
-        events.send(command(nbd_netlink.CMD_CONNECT, netlink.u32(1, 5)))
+        events.send(command(nbd_control.CMD_CONNECT, netlink.u32(1, 5)))
         assert control.dead_links() == [3, 0]
 
 

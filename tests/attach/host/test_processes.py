@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 import pytest
 
@@ -15,7 +15,7 @@ from repl.attach.host.processes import ProcessId
 def test_living_process_is_known_again() -> None:
     me = ProcessId.of(os.getpid())
     assert me.alive
-    assert ProcessId.from_json(me.to_json()) == me
+    assert ProcessId.from_json(asdict(me)) == me
 
 
 def test_process_of_the_same_number_is_another() -> None:

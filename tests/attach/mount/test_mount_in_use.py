@@ -42,7 +42,7 @@ def test_service_manager_is_told_of_the_monitor_again(tmp_path: Path) -> None:
     named = folder.path / "guardian.pid"
     # systemd removes it when a service has failed to start.
     named.unlink()
-    Attachments(tmp_path, FakeHost(), never_start).write_pid_file("r0")
+    Attachments(tmp_path, FakeHost(), never_start).folder("r0").write_pid_file()
     assert named.read_text() == f"{os.getpid()}\n"
 
 
