@@ -12,103 +12,69 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from nbdserver.admission import Credentials, TlsMode
-    from nbdserver.buffers import ByteBudget, Chunk
-    from nbdserver.connection import Connection
-    from nbdserver.counters import HandshakeCounters, TransmissionCounters
-    from nbdserver.direct_backend import DirectFileBackend
-    from nbdserver.disk.direct import DirectRefused
-    from nbdserver.errors import ClientError, ListenError, LocalError
-    from nbdserver.export import Backend, ExportInfo, Refusal
-    from nbdserver.file_backend import FileBackend
-    from nbdserver.file_service import FileService
-    from nbdserver.handshake import Agreed, Handshake
-    from nbdserver.limits import LimitInvalid, Limits
-    from nbdserver.ordering.reconnect_barrier import ReconnectBarrier
-    from nbdserver.protocol import Option, Reply
-    from nbdserver.requests import Request, Responder, StatusRequest
-    from nbdserver.server import Lookup, OnAgreed, Server
-    from nbdserver.terms import ReplyStyle, Terms
-    from nbdserver.tls import TlsServerFiles
-    from nbdserver.transmission import RequestReader
+    from nbdserver.admission import Credentials as Credentials
+    from nbdserver.admission import TlsMode as TlsMode
+    from nbdserver.buffers import ByteBudget as ByteBudget
+    from nbdserver.buffers import Chunk as Chunk
+    from nbdserver.connection import Connection as Connection
+    from nbdserver.counters import HandshakeCounters as HandshakeCounters
+    from nbdserver.counters import TransmissionCounters as TransmissionCounters
+    from nbdserver.direct_backend import DirectFileBackend as DirectFileBackend
+    from nbdserver.disk.direct import DirectRefused as DirectRefused
+    from nbdserver.errors import ClientError as ClientError
+    from nbdserver.errors import ListenError as ListenError
+    from nbdserver.errors import LocalError as LocalError
+    from nbdserver.export import Backend as Backend
+    from nbdserver.export import ExportInfo as ExportInfo
+    from nbdserver.export import Refusal as Refusal
+    from nbdserver.file_backend import FileBackend as FileBackend
+    from nbdserver.file_service import FileService as FileService
+    from nbdserver.handshake import Agreed as Agreed
+    from nbdserver.handshake import Handshake as Handshake
+    from nbdserver.limits import LimitInvalid as LimitInvalid
+    from nbdserver.limits import Limits as Limits
+    from nbdserver.ordering.reconnect_barrier import ReconnectBarrier as ReconnectBarrier
+    from nbdserver.protocol import Option as Option
+    from nbdserver.protocol import Reply as Reply
+    from nbdserver.requests import Request as Request
+    from nbdserver.requests import Responder as Responder
+    from nbdserver.requests import StatusRequest as StatusRequest
+    from nbdserver.server import Lookup as Lookup
+    from nbdserver.server import OnAgreed as OnAgreed
+    from nbdserver.server import Server as Server
+    from nbdserver.terms import ReplyStyle as ReplyStyle
+    from nbdserver.terms import Terms as Terms
+    from nbdserver.tls import TlsServerFiles as TlsServerFiles
+    from nbdserver.transmission import RequestReader as RequestReader
 
-__all__ = [
-    "Agreed",
-    "Backend",
-    "ByteBudget",
-    "Chunk",
-    "ClientError",
-    "Connection",
-    "Credentials",
-    "DirectFileBackend",
-    "DirectRefused",
-    "ExportInfo",
-    "FileBackend",
-    "FileService",
-    "Handshake",
-    "HandshakeCounters",
-    "LimitInvalid",
-    "Limits",
-    "ListenError",
-    "LocalError",
-    "Lookup",
-    "OnAgreed",
-    "Option",
-    "ReconnectBarrier",
-    "Refusal",
-    "Reply",
-    "ReplyStyle",
-    "Request",
-    "RequestReader",
-    "Responder",
-    "Server",
-    "StatusRequest",
-    "Terms",
-    "TlsMode",
-    "TlsServerFiles",
-    "TransmissionCounters",
-]
 
-#: The module that defines each public name. It is imported on first use, so that a program that
-#: needs only `nbdserver.protocol` or `nbdserver.limits` does not load asyncio and ssl.
-_MODULES = {
-    "Agreed": "handshake",
-    "Backend": "export",
-    "ByteBudget": "buffers",
-    "Chunk": "buffers",
-    "ClientError": "errors",
-    "Connection": "connection",
-    "Credentials": "admission",
-    "DirectFileBackend": "direct_backend",
-    "DirectRefused": "disk.direct",
-    "ExportInfo": "export",
-    "FileBackend": "file_backend",
-    "FileService": "file_service",
-    "Handshake": "handshake",
-    "HandshakeCounters": "counters",
-    "LimitInvalid": "limits",
-    "Limits": "limits",
-    "ListenError": "errors",
-    "LocalError": "errors",
-    "Lookup": "server",
-    "OnAgreed": "server",
-    "Option": "protocol",
-    "ReconnectBarrier": "ordering.reconnect_barrier",
-    "Refusal": "export",
-    "Reply": "protocol",
-    "ReplyStyle": "terms",
-    "Request": "requests",
-    "RequestReader": "transmission",
-    "Responder": "requests",
-    "Server": "server",
-    "StatusRequest": "requests",
-    "Terms": "terms",
-    "TlsMode": "admission",
-    "TlsServerFiles": "tls",
-    "TransmissionCounters": "counters",
+#: The public names of each module. It is imported on first use, so that a program that needs only
+#: `nbdserver.protocol` or `nbdserver.limits` does not load asyncio and ssl.
+_NAMES = {
+    "admission": ["Credentials", "TlsMode"],
+    "buffers": ["ByteBudget", "Chunk"],
+    "connection": ["Connection"],
+    "counters": ["HandshakeCounters", "TransmissionCounters"],
+    "direct_backend": ["DirectFileBackend"],
+    "disk.direct": ["DirectRefused"],
+    "errors": ["ClientError", "ListenError", "LocalError"],
+    "export": ["Backend", "ExportInfo", "Refusal"],
+    "file_backend": ["FileBackend"],
+    "file_service": ["FileService"],
+    "handshake": ["Agreed", "Handshake"],
+    "limits": ["LimitInvalid", "Limits"],
+    "ordering.reconnect_barrier": ["ReconnectBarrier"],
+    "protocol": ["Option", "Reply"],
+    "requests": ["Request", "Responder", "StatusRequest"],
+    "server": ["Lookup", "OnAgreed", "Server"],
+    "terms": ["ReplyStyle", "Terms"],
+    "tls": ["TlsServerFiles"],
+    "transmission": ["RequestReader"],
 }
+_MODULES = {name: module for module, names in _NAMES.items() for name in names}
 
 if not TYPE_CHECKING:  # a type checker would accept any misspelt name if it saw `__getattr__`
+    __all__ = sorted(_MODULES)
 
     def __getattr__(name: str) -> object:
         if name not in _MODULES:

@@ -33,9 +33,10 @@ from nbdserver.export import Backend, ExportInfo
 from nbdserver.latency import RequestLatency
 from nbdserver.limits import Limits
 from nbdserver.logs import client_log, log
+from nbdserver.net.readiness import has_hung_up, is_ready
 from nbdserver.net.sendfile import FILE_DATA_TURN_BYTES_MAX, FileData, FileFailed
 from nbdserver.net.tcp_progress import TcpProgress, progress_of
-from nbdserver.net.watchdog import ClientWatchdogs, Watchdog
+from nbdserver.net.watchdog import Watchdog
 from nbdserver.protocol import NBD_CMD_READ, NBD_CMD_TRIM, NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES
 from nbdserver.requests import Data, Extents, Part, Request, Responder
 from nbdserver.terms import ReplyStyle, Terms
@@ -62,8 +63,6 @@ _MEMINFO: Final = Struct("=II28x")
 
 #: struct linger: on, 0 seconds. The last close of the socket then sends a reset.
 _RESET_ON_CLOSE: Final = Struct("ii").pack(1, 0)
-
-_HANGUP_EVENTS: Final = select.POLLRDHUP | select.POLLHUP | select.POLLERR
 
 
 class State(Enum):
@@ -99,19 +98,21 @@ class Connection(Responder):
         "_counters",
         "_descriptor",
         "_held",
+        "_idle_watchdog",
         "_in_budget_queue",
         "_in_turn",
         "_leftover",
         "_limits",
         "_loop",
+        "_payload_watchdog",
         "_pool",
         "_read_bytes_in_flight",
         "_reader",
         "_reading",
         "_replies",
+        "_reply_watchdog",
         "_sock",
         "_state",
-        "_watchdogs",
         "_wire",
         "_writing",
         "bytes_in_flight",
@@ -146,7 +147,8 @@ class Connection(Responder):
         super().__init__(peer_name, tells_holes=terms.style is not ReplyStyle.SIMPLE)
         self._loop = loop
         self._sock = sock
-        self._wire = wire
+        #: The client's own socket. Without TLS it is `_sock`.
+        self._wire = sock if wire is None else wire
         self._descriptor = sock.fileno()
         self._leftover = leftover
         self._replies = _QUEUES[terms.style]()
@@ -176,7 +178,13 @@ class Connection(Responder):
         self._state = State.OPEN
         self._backend_failed = self._in_turn = False
         self._continue_scheduled = self._in_budget_queue = False
-        self._watchdogs = self._make_watchdogs()
+        self._payload_watchdog = self._stall_watchdog(
+            "payload_stall_s", self._payload_progress, "sending a payload"
+        )
+        self._reply_watchdog = self._stall_watchdog(
+            "reply_stall_s", self._reply_progress, "reading its replies"
+        )
+        self._idle_watchdog = Watchdog(loop, self._limits.idle_s, self._progress, self._on_unused)
 
     def enlarge(self, size_bytes: int) -> None:
         """Accept requests up to this size, if it is larger. The client is not told."""
@@ -227,13 +235,12 @@ class Connection(Responder):
     @property
     def tcp_socket(self) -> socket.socket | None:
         """The client's own socket if it is TCP and not yet closed locally, else None."""
-        wire = self._sock if self._wire is None else self._wire
-        return wire if self._is_tcp() and wire.fileno() >= 0 else None
+        return self._wire if self._is_tcp() and self._wire.fileno() >= 0 else None
 
     def tcp_progress(self) -> TcpProgress:
         """Return the kernel's transfer counters for the client's own socket, which must be TCP."""
         # Prefer `_wire`: the TLS proxy between it and `_sock` may be stalled.
-        return progress_of(self._sock if self._wire is None else self._wire)
+        return progress_of(self._wire)
 
     def is_being_heard(self, quiet_s: float) -> bool:
         """Return whether more data from a TCP client may be in transit, with a FIN behind it.
@@ -246,7 +253,7 @@ class Connection(Responder):
         if self._unread_fraction() > 0:
             return True
         # If the client has sent no request yet, its latest data was only the handshake.
-        asked = self.bytes_received > 0 or self._is_readable()
+        asked = self.bytes_received > 0 or is_ready(self._descriptor, select.POLLIN)
         return asked and self.tcp_progress().silent_s < quiet_s
 
     @property
@@ -271,7 +278,7 @@ class Connection(Responder):
             return
         self._sock.setblocking(False)
         if self._limits.idle_s:
-            self._watchdogs.idle.start()
+            self._idle_watchdog.start()
         if self._leftover:
             self._schedule_continue()
         else:
@@ -286,7 +293,8 @@ class Connection(Responder):
 
     def reset(self, reason: str, limit: str = "") -> None:
         """Close like `abandon`, but with a TCP reset, so that the kernel keeps no state or data."""
-        self._reset_on_close()
+        if self.tcp_socket is not None:
+            self._wire.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
         self.abandon(reason, limit)
 
     def release_held(self) -> None:
@@ -607,7 +615,7 @@ class Connection(Responder):
             if not self._reading:
                 self._resume_reading()
             if reader.waits_for_large_payload:
-                self._watchdogs.payload.start()
+                self._payload_watchdog.start()
 
     def _schedule_continue(self) -> None:
         if not self._continue_scheduled and not self._closed:
@@ -661,29 +669,18 @@ class Connection(Responder):
 
     # Stall and idle timeouts.
 
-    def _make_watchdogs(self) -> ClientWatchdogs:
-        loop, limits = self._loop, self._limits
+    def _stall_watchdog(self, limit: str, progress: Callable[[], object], doing: str) -> Watchdog:
+        period_s = getattr(self._limits, limit)
 
-        def stalled(limit: str, what: str) -> Callable[[], None]:
-            period_s = getattr(limits, limit)
+        def end() -> None:
+            self._count_limit(limit)
+            self._drop(ClientStalled(f"stalled while {doing} for {period_s:g} s"), End.STALLED)
 
-            def end() -> None:
-                self._count_limit(limit)
-                self._drop(ClientStalled(f"{what} for {period_s:g} s"), End.STALLED)
+        return Watchdog(self._loop, period_s, progress, end)
 
-            return end
-
-        def idle() -> None:
-            self._count_limit("idle_s")
-            self._close("idle", End.IDLE)
-
-        no_payload = stalled("payload_stall_s", "stalled while sending a payload")
-        no_reading = stalled("reply_stall_s", "stalled while reading its replies")
-        return ClientWatchdogs(
-            Watchdog(loop, limits.payload_stall_s, self._payload_progress, no_payload),
-            Watchdog(loop, limits.reply_stall_s, self._reply_progress, no_reading),
-            Watchdog(loop, limits.idle_s, self._progress, idle),
-        )
+    def _on_unused(self) -> None:
+        self._count_limit("idle_s")
+        self._close("idle", End.IDLE)
 
     def _payload_progress(self) -> object | None:
         if not self._reader.waits_for_large_payload:
@@ -719,7 +716,7 @@ class Connection(Responder):
     def _send(self) -> None:
         try:
             if self._send_queued():
-                self._watchdogs.replies.start()
+                self._reply_watchdog.start()
         except FileFailed as error:  # the reply has begun, so it is too late to send an error
             log.error(
                 "%s: closed: the data for a READ cannot be read: %s", self.peer_name, error.strerror
@@ -764,12 +761,8 @@ class Connection(Responder):
 
     def _has_peer_closed(self) -> bool:
         """Return whether the client has closed or half-closed, even if unread data remains."""
-        poll = select.poll()
-        poll.register(self._descriptor, _HANGUP_EVENTS)
-        if self._wire is not None:
-            # The TLS proxy may still be relaying the data of a client that has disconnected.
-            poll.register(self._wire.fileno(), _HANGUP_EVENTS)
-        return bool(poll.poll(0))
+        # The TLS proxy may still be relaying the data of a client that has disconnected.
+        return has_hung_up(self._descriptor) or has_hung_up(self._wire.fileno())
 
     def _is_send_buffer_full(self) -> bool:
         """Return whether the send buffer of the client's socket is full of replies.
@@ -777,9 +770,7 @@ class Connection(Responder):
         A client that closes with unread replies sends a reset, which the server sees at once. If
         the buffer has free space, the client may have read everything and closed without a reset.
         """
-        poll = select.poll()
-        poll.register(self._sock if self._wire is None else self._wire, select.POLLOUT)
-        return not poll.poll(0)
+        return not is_ready(self._wire.fileno(), select.POLLOUT)
 
     def _unread_fraction(self) -> float:
         """Return the fraction of the TCP receive buffer that unread data occupies.
@@ -788,20 +779,13 @@ class Connection(Responder):
         """
         if not self._is_tcp():
             return 0.0
-        wire = self._sock if self._wire is None else self._wire
         held, capacity = _MEMINFO.unpack(
-            wire.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size)
+            self._wire.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size)
         )
         return float(held / capacity)
 
-    def _is_readable(self) -> bool:
-        poll = select.poll()
-        poll.register(self._descriptor, select.POLLIN)
-        return bool(poll.poll(0))
-
     def _is_tcp(self) -> bool:
-        wire = self._sock if self._wire is None else self._wire
-        return wire.family in (socket.AF_INET, socket.AF_INET6)
+        return self._wire.family in (socket.AF_INET, socket.AF_INET6)
 
     # Closing.
 
@@ -834,11 +818,6 @@ class Connection(Responder):
         client_log.warning("%s: dropped: %s", self.peer_name, error)
         self._close(str(error), end)
 
-    def _reset_on_close(self) -> None:
-        wire = self.tcp_socket
-        if wire is not None:
-            wire.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
-
     def _shut_down(self) -> None:
         """Half-close the socket and discard unread input.
 
@@ -858,7 +837,8 @@ class Connection(Responder):
             self._complete(request)
         self._closed = True
         self._state = State.CLOSED
-        self._watchdogs.stop()
+        for watchdog in (self._payload_watchdog, self._reply_watchdog, self._idle_watchdog):
+            watchdog.stop()
         self._close_socket()
         self._reader.close()
         self._pool.close()
@@ -877,8 +857,7 @@ class Connection(Responder):
             self._loop.remove_writer(self._descriptor)
             self._writing = False
         self._sock.close()
-        if self._wire is not None:
-            self._wire.close()
+        self._wire.close()
         self._leftover = b""
         self._replies.discard()
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import socket
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from nbdserver.admission import Credentials, TlsMode, refusal
@@ -30,13 +30,13 @@ from nbdserver.tls import TlsServerFiles
 DRAIN_S: Final = 10.0  # how long clients have to read their last replies at shutdown
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
 class _ExportState:
     """One export, its file, and its clients."""
 
-    def __init__(self, export: ExportInfo, backend: FileBackend, barrier: ReconnectBarrier) -> None:
-        self.export = export
-        self.backend = backend
-        self.barrier = barrier
+    export: ExportInfo
+    backend: FileBackend
+    barrier: ReconnectBarrier
 
 
 class FileService:
@@ -105,10 +105,10 @@ class FileService:
 
     def totals(self) -> dict[str, dict[str, Any]]:
         """Return the counters since the start, and the current client counts and budget usage."""
-        server = self.server
+        server, living = self.server, (each for each in self.connections if not each.closed)
         return {
             "handshakes": dataclasses.asdict(server.counters),
-            "transmission": dataclasses.asdict(self.counters.with_living(self._open_connections())),
+            "transmission": dataclasses.asdict(self.counters.with_living(living)),
             "now": {
                 "clients": server.clients,
                 "handshakes": server.handshakes,
@@ -124,17 +124,14 @@ class FileService:
             connection.finish()
         try:
             async with asyncio.timeout(DRAIN_S):
-                await self._wait_until(lambda: not self.connections)
+                await self._wait_for_connections()
         except TimeoutError:
             for connection in self.connections:
                 connection.abandon("it did not read its last replies before shutdown")
-            await self._wait_until(lambda: not self.connections)
+            await self._wait_for_connections()
         for exported in self._exports.values():
             exported.backend.close()
         await self.server.end_tls()
-
-    def _open_connections(self) -> Iterable[Connection]:
-        return (each for each in self.connections if not each.closed)
 
     def _on_agreed(
         self, sock: socket.socket, agreed: Agreed, peer_name: str, wire: socket.socket | None
@@ -157,10 +154,9 @@ class FileService:
 
     def _on_connection_ended(self, connection: Connection) -> None:
         self.server.client_gone()
-        changed, self._changed = self._changed, asyncio.Event()
-        changed.set()
+        self._changed.set()
 
-    async def _wait_until(self, condition: Callable[[], bool]) -> None:
-        """Wait until `holds()` is true. It is checked again only when a connection ends."""
-        while not condition():
+    async def _wait_for_connections(self) -> None:
+        while self.connections:
+            self._changed.clear()
             await self._changed.wait()

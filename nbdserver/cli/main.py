@@ -48,7 +48,9 @@ EXIT_PERMISSION: Final = 9
 class CannotServe(Exception):
     """A startup error: what failed, why, and what to do next. Carries the process's exit status."""
 
-    def __init__(self, what: str, why: str, next_step: str, exit_status: int) -> None:
+    def __init__(
+        self, what: str, why: str, next_step: str, exit_status: int = EXIT_CANNOT_SERVE
+    ) -> None:
         super().__init__(f"{what}\nWhy   {why}\nNext  {next_step}")
         self.exit_status = exit_status
 
@@ -66,12 +68,10 @@ def open_backend(
     try:
         mode = path.stat().st_mode
         if stat.S_ISDIR(mode):
-            raise CannotServe(what, "it is a directory", other, EXIT_CANNOT_SERVE)
+            raise CannotServe(what, "it is a directory", other)
         if not stat.S_ISREG(mode) and not stat.S_ISBLK(mode):
             # Opening a FIFO or a character device could block forever.
-            raise CannotServe(
-                what, "it is neither a regular file nor a block device", other, EXIT_CANNOT_SERVE
-            )
+            raise CannotServe(what, "it is neither a regular file nor a block device", other)
         if direct:
             try:
                 found = DirectFileBackend(loop, path, read_only=read_only, block_bytes=block_bytes)
@@ -84,7 +84,7 @@ def open_backend(
         return FileBackend(loop, path, read_only=read_only, block_bytes=block_bytes)
     except FileNotFoundError as error:
         create = f"create it: {_truncate_command(path)}"
-        raise CannotServe(what, "it does not exist", create, EXIT_CANNOT_SERVE) from error
+        raise CannotServe(what, "it does not exist", create) from error
     except OSError as error:
         if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
             raise CannotServe(
@@ -93,7 +93,7 @@ def open_backend(
                 "run as a user with write access, or serve it with --read-only",
                 EXIT_PERMISSION,
             ) from error
-        raise CannotServe(what, error.strerror or str(error), other, EXIT_CANNOT_SERVE) from error
+        raise CannotServe(what, error.strerror or str(error), other) from error
 
 
 def _truncate_command(path: Path) -> str:
@@ -119,7 +119,7 @@ def export_of(served: Served, settings: Settings, size_bytes: int) -> ExportInfo
         )
     except ValueError as error:
         raise CannotServe(
-            f"cannot serve {served.path}", str(error), "change --block-size", EXIT_CANNOT_SERVE
+            f"cannot serve {served.path}", str(error), "change --block-size"
         ) from error
 
 
@@ -129,7 +129,7 @@ def check_certificates(settings: Settings) -> None:
     problem = problem_of(files) if files is not None else ""
     if problem:
         next_step = "specify PEM files with a certificate, its key and a CA certificate"
-        raise CannotServe("cannot offer TLS", problem, next_step, EXIT_CANNOT_SERVE)
+        raise CannotServe("cannot offer TLS", problem, next_step)
 
 
 def open_listeners(service: FileService, settings: Settings) -> list[socket.socket]:
@@ -155,7 +155,6 @@ def open_listeners(service: FileService, settings: Settings) -> list[socket.sock
             "there is no socket to listen on",
             "the inherited sockets (LISTEN_FDS) are for another process",
             "specify --socket or --listen",
-            EXIT_CANNOT_SERVE,
         )
     return list(server.sockets)
 

@@ -51,19 +51,3 @@ class Watchdog:
             self._expired()
         else:
             self.start()
-
-
-class ClientWatchdogs:
-    """One client's watchdogs: for a stalled payload, for unread replies, and for idleness."""
-
-    __slots__ = ("idle", "payload", "replies")
-
-    def __init__(self, payload: Watchdog, replies: Watchdog, idle: Watchdog) -> None:
-        self.payload = payload
-        self.replies = replies
-        self.idle = idle
-
-    def stop(self) -> None:
-        """Stop all three watchdogs. Called when the connection closes."""
-        for watchdog in (self.payload, self.replies, self.idle):
-            watchdog.stop()

@@ -32,6 +32,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from nbdserver.connection import Connection
@@ -123,14 +124,10 @@ class ReconnectBarrier:
         }
         if uncertain:
             until_s = self._loop.time() + self._leave_s
-            self._schedule_poll(uncertain, until_s, lambda: self._wait_for_departed(before, then))
+            wait = partial(self._wait_for_departed, before, then)
+            self._loop.call_later(POLL_S, self._poll, uncertain, until_s, wait)
         else:
             self._wait_for_departed(before, then)
-
-    def _schedule_poll(
-        self, uncertain: dict[Connection, _ClosePoll], until_s: float, then: Callable[[], None]
-    ) -> None:
-        self._loop.call_later(POLL_S, self._poll, uncertain, until_s, then)
 
     def _poll(
         self, uncertain: dict[Connection, _ClosePoll], until_s: float, then: Callable[[], None]
@@ -140,7 +137,7 @@ class ReconnectBarrier:
             if poll.check(each, late=late):
                 del uncertain[each]
         if uncertain:
-            self._schedule_poll(uncertain, until_s, then)
+            self._loop.call_later(POLL_S, self._poll, uncertain, until_s, then)
         else:
             then()
 

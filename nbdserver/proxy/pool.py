@@ -136,6 +136,7 @@ class _Proxy:
         self._timeouts: dict[int, asyncio.TimerHandle] = {}
         self._closing = False
         self.alive = True
+        self._ended = asyncio.Event()
         near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         near.setblocking(False)
         self._channel = near
@@ -229,6 +230,7 @@ class _Proxy:
         if not self.alive:
             return
         self.alive = False
+        self._ended.set()
         self._loop.remove_reader(self._channel.fileno())
         with contextlib.suppress(BlockingIOError, InterruptedError):
             while (message := receive_packet(self._channel))[0]:
@@ -256,24 +258,9 @@ class _Proxy:
         self._closing = True
         # Half-close the channel. The proxy sees EOF, and this side can still detect its exit.
         self._channel.shutdown(socket.SHUT_WR)
-        deadline_s = self._loop.time() + KILL_AFTER_S
-        gone = asyncio.Event()
-        self._loop.remove_reader(self._channel.fileno())
-        self._loop.add_reader(self._channel.fileno(), self._on_readable_while_closing, gone)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(deadline_s):
-                await gone.wait()
+            await asyncio.wait_for(self._ended.wait(), KILL_AFTER_S)
         self._on_exit("was closed")
-
-    def _on_readable_while_closing(self, gone: asyncio.Event) -> None:
-        try:
-            data, fds = receive_packet(self._channel)
-        except (BlockingIOError, InterruptedError):
-            return
-        for fd in fds:
-            os.close(fd)
-        if not data:
-            gone.set()
 
 
 def receive_packet(channel: socket.socket) -> tuple[bytes, list[int]]:

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import select
 import socket
 import ssl
 import sys
@@ -25,6 +24,7 @@ import traceback
 from collections.abc import Callable
 from typing import Final
 
+from nbdserver.net.readiness import has_hung_up
 from nbdserver.tls import reason_of
 
 #: The size of one receive, in either direction. A TLS record holds up to 16 KiB of plaintext.
@@ -37,7 +37,6 @@ UNSENT_BYTES_MAX: Final = 1 << 20
 LINGER_S: Final = 1.0
 #: Once the server has closed, a client that reads nothing for this long is disconnected.
 STALL_S: Final = 5.0
-_HANGUP_EVENTS: Final = select.POLLRDHUP | select.POLLHUP | select.POLLERR
 
 #: All relays of a process share these buffers, because no data stays in them between callbacks.
 _received: Final = memoryview(bytearray(RECEIVE_BYTES))
@@ -261,11 +260,7 @@ class Relay:
 
     def _has_server_closed(self) -> bool:
         """Return whether the server has closed, even if some of its data is still unread."""
-        if self._server is None or self._server_ended:
-            return True
-        poll = select.poll()
-        poll.register(self._server.fileno(), _HANGUP_EVENTS)
-        return bool(poll.poll(0))
+        return self._server is None or self._server_ended or has_hung_up(self._server.fileno())
 
     def _client_writable(self) -> None:
         self._flush()

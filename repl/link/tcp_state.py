@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import select
 import socket
 import struct
 from typing import Final, NamedTuple
@@ -38,10 +37,3 @@ def sample(sock: socket.socket | TlsSocket) -> TcpState | None:
     retransmits, silent_ms, mtu_bytes = _INFO.unpack(info)
     header_bytes = _PING_HEADER_BYTES[socket.AF_INET6 if ":" in host else socket.AF_INET]
     return TcpState(retransmits, silent_ms / 1000, mtu_bytes - header_bytes, host)
-
-
-def has_hung_up(sock: socket.socket | TlsSocket) -> bool:
-    """Return whether the other side has closed the connection, even if unread data is left."""
-    poller = select.poll()
-    poller.register(sock.fileno(), select.POLLRDHUP)
-    return bool(poller.poll(0))

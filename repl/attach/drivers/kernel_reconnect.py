@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from struct import Struct
 from typing import Final
 
+from nbdserver.net.readiness import is_ready
 from nbdserver.protocol import (
     NBD_FLAG_CAN_MULTI_CONN,
     NBD_FLAG_READ_ONLY,
@@ -68,7 +69,6 @@ Dial = Callable[[str, str, float], tuple[socket.socket, Offer]]
 _TCP_ENDED: Final = frozenset((5, 6, 7))  # FIN_WAIT2, TIME_WAIT, CLOSE
 _TIMEVAL: Final = Struct("@ll")
 _UNSPECIFIED: Final = bytes(16)  # a sockaddr of family AF_UNSPEC
-_GIVEN_UP: Final = select.POLLHUP | select.POLLERR | select.POLLNVAL
 
 #: Longer than `peer_timeout_s` + `reconnect_grace_s`, so that a write is not resent merely because
 #: the primary is waiting for a lost peer. After a connection dies, requests in flight wait this
@@ -113,9 +113,7 @@ class KernelSocket:
     @property
     def dead(self) -> bool:
         """Whether the kernel or the network has ended the connection."""
-        poll = select.poll()
-        poll.register(self.sock, 0)
-        return any(event & _GIVEN_UP for _, event in poll.poll(0))
+        return is_ready(self.fileno(), 0)
 
     @property
     def drained(self) -> bool:

@@ -13,12 +13,12 @@ import asyncio
 import socket
 from collections.abc import Callable
 
+from nbdserver.net.readiness import has_hung_up
 from repl.link import preamble
 from repl.link.causes import Cause
 from repl.link.diagnosis import INCOMING
 from repl.link.dialer import Dialer
 from repl.link.preamble import Preamble
-from repl.link.tcp_state import has_hung_up
 from repl.link.tls import TlsSocket
 from repl.node.worker.peer_tls import PeerTls
 from repl.node.worker_settings import WorkerSettings
@@ -125,7 +125,7 @@ class Connector:
     def _on_accepted(self, sock: socket.socket | TlsSocket) -> None:
         # A connection that was given up while it waited for this process must replace no other.
         replaces = self.is_chooser or self._is_connected()
-        if not self._accepts or (replaces and has_hung_up(sock)):
+        if not self._accepts or (replaces and has_hung_up(sock.fileno())):
             sock.close()
             return
         if self.is_chooser:
@@ -141,7 +141,7 @@ class Connector:
         sock = self._release_offer()
         assert sock is not None
         try:
-            is_taken = not has_hung_up(sock) and sock.sendmsg([preamble.TAKEN]) > 0
+            is_taken = not has_hung_up(sock.fileno()) and sock.sendmsg([preamble.TAKEN]) > 0
         except OSError:
             is_taken = False
         if is_taken:
