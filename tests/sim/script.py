@@ -12,6 +12,9 @@
     full NODE | room NODE       no block can be added to its backing | there is room again
     fail NODE syncs|writes|reads    the disk refuses to, until the process is started again
     save NODE | restore NODE    take an image of both disks | put it back on a stopped node
+    roll-back NODE              put back only the backing of that image
+    geometry FIELD=SIZE…        the sizes of the whole script, where they differ from `Geometry`'s
+    NODE grow SIZE
     NODE write|zero|trim OFFSET LENGTH vN   NODE flush fN       (fua: `write! …`)
     NODE read OFFSET LENGTH rN              answered only with what was promised
     NODE promote [--peer-dead NODE] [--lose-data] [--accept-half-copied]
@@ -67,10 +70,11 @@ from pathlib import Path
 from repl.core import queries
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import FailoverPolicy
+from repl.core.model.growth import GrowOrder
 from repl.core.model.verdict import Verdict
 from repl.core.replication import eager
 from repl.wording.reasons import reason
-from tests.sim import arbiter, failover
+from tests.sim import arbiter, failover, growth_work
 from tests.sim.arbiter_log import Restore
 from tests.sim.client import Client, Load
 from tests.sim.disk import DataDisk, Loss, Operation, SectorDisk
@@ -101,9 +105,9 @@ class NotSo(ScriptError):
 class Script:
     """One script and its world."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, geometry: Geometry | None = None) -> None:
         self.path = path
-        self.world = World(1, verbose=True)
+        self.world = World(1, geometry, verbose=True)
         # What comes between a frozen node and its peer is in the script, to be read.
         self.world.sheltered = True
         self.clients: dict[str, Client] = {}
@@ -163,6 +167,8 @@ class Script:
             forwarding.event(self, words[0], words[1:])
         elif forwarding.is_client(words[0]):
             forwarding.order(self, words[0], words[1], words[2:])
+        elif words[0] == "geometry":
+            pass  # `_geometry` has read it
         elif words[0] == "etcd":
             self._arbiter_event(words[1], words[2:])
         elif words[0] == "crm":
@@ -319,6 +325,10 @@ class Script:
             self.world.fencing.on_restored(node)
             node.end_daemon()
             self.world.copy_lost(node)
+        elif verb == "roll-back":
+            assert not node.running
+            node.data, node.is_tampered = self._saved.pop(node.name)[0], True
+            self.world.copy_lost(node)
         else:
             raise ScriptError(f"unknown command {verb!r}")
 
@@ -349,6 +359,8 @@ class Script:
         elif verb in ("pause", "resume"):
             self.verdicts.clear()
             node.pause_failover(verb == "pause", self.verdicts.append)
+        elif verb == "grow":
+            self.verdicts = growth_work.order(node, GrowOrder(_size(words[0])))
         elif verb == "discard":
             node.discard()
         elif verb == "compare":
@@ -511,10 +523,16 @@ def _size(text: str) -> int:
     return int(text[:-1]) << 10 if text.endswith("k") else int(text)
 
 
+def _geometry(path: Path) -> Geometry:
+    lines = re.findall(r"^geometry ([^#\n]*)", path.read_text(), re.MULTILINE)
+    sizes = (word.split("=") for line in lines for word in line.split())
+    return Geometry(**{field: _size(size) for field, size in sizes})
+
+
 def run_script(path: Path) -> None:
     """Run one script in a world of its own."""
-    with applied(Geometry()):
-        Script(path).run()
+    with applied(geometry := _geometry(path)):
+        Script(path, geometry).run()
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -526,12 +544,12 @@ def main(argv: list[str] | None = None) -> int:
     arguments = parser.parse_args(argv)
     failures = []
     for path in arguments.files:
-        with applied(Geometry()):
+        with applied(geometry := _geometry(path)):
             try:
                 if arguments.rewrite:
-                    path.write_text(Script(path).rewritten())
+                    path.write_text(Script(path, geometry).rewritten())
                 else:
-                    Script(path).run()
+                    Script(path, geometry).run()
             except ScriptError as error:
                 cause = error.__cause__
                 rule = cause.rule.value if isinstance(cause, Violation) else type(error).__name__

@@ -235,7 +235,12 @@ MUTANTS: tuple[Mutant, ...] = (
         script="exact-recovery-of-a-primary",
     ),
     _mutant(
-        "forget-folded-writes", "WriteLog.bound", "folded.mark(offset, length)", "pass", *_DATA
+        "forget-folded-writes",
+        "WriteLog.bound",
+        "folded.mark(offset, length)",
+        "pass",
+        *_DATA,
+        script="rolled-back-behind-a-folded-log",
     ),
     _mutant(
         "stay-exact-through-a-crash",
@@ -609,6 +614,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "may_resume_alone",
         "return volume.is_sole_survivor and not (volume.superseded or has_to_wait(volume))",
         "return not (volume.superseded or has_to_wait(volume))",
+        Rule.EXACT,
         Rule.TWO_PRIMARIES,
         Rule.KEPT,
         Rule.LEDGER,
@@ -663,6 +669,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "_is_recovery_source",
         "return not mine.crashed",
         "return mine.crashed",
+        Rule.EXACT,
         Rule.LEDGER,
     ),
     _mutant(
@@ -1309,7 +1316,7 @@ MUTANTS: tuple[Mutant, ...] = (
         " and not self._is_resizing",
         "",
         Rule.ORDER,
-        first_seed=4_000_225,
+        script="write-while-wider-intents-are-stored",
     ),
     # Fitness.
     _mutant(
