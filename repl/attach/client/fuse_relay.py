@@ -128,6 +128,7 @@ class Relay:
         if server.family == socket.AF_UNIX:
             server.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BUFFER_BYTES)
         self._unsent.extend(self._replay.unanswered())
+        self._watch()  # now, since the first send may find the server gone and unregister it
 
     def _send(self) -> None:
         assert self._server is not None

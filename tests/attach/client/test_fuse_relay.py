@@ -126,6 +126,21 @@ def test_unanswered_requests_are_sent_again_in_order_and_answered_once(rig: Rig,
     assert rig.answer() == (2, 0, b"new!")
 
 
+def test_server_that_is_gone_before_the_first_replay_is_only_lost(rig: Rig) -> None:
+    rig.ask(fuse_file.FSYNC, 2, bytes(16))
+    rig.request()
+    rig.hang_up()
+    assert rig.link.recv(64)
+    ours, theirs = pair(socket.SOCK_STREAM)
+    ours.close()
+    with theirs:
+        socket.send_fds(rig.link, [b"s"], [theirs.fileno()])
+    assert rig.link.recv(64)
+    rig.connect()
+    rig.reply(rig.request()[0])
+    assert rig.answer() == (2, 0, b"")
+
+
 def test_relay_takes_no_request_while_too_much_is_outstanding(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
