@@ -8,6 +8,7 @@ Exit status: 0 done, 1 unexpected, 2 usage, 3 daemon unreachable, 4 no such volu
 from __future__ import annotations
 
 import dataclasses
+import gc
 import os
 import sys
 from typing import Any
@@ -174,6 +175,7 @@ def entry() -> None:
     """Run as the console script `replctl`."""
     open_closed_streams()
     exit_status = main()
+    gc.freeze()  # so that the interpreter's exit does not search every object for cycles
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()

@@ -257,6 +257,7 @@ def main(argv: list[str] | None = None) -> int:
     # Objects created at import live forever, so exclude them from garbage collection.
     gc.freeze()
     gc.set_threshold(YOUNG_OBJECTS_MAX, 20, 20)
+    gc.enable()
     # Only the supervisor acts on a signal to the process group. It then stops the worker itself.
     ignored = signals.IGNORED | signals.STOP
     signals.block(ignored)
