@@ -23,6 +23,12 @@ from tests.support.probes import PROBES
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
+# aiohttp reads the bundle of the system's authorities twice at import, which is a seventh of a
+# daemon's start. Without the bundle, OpenSSL still finds each authority in the system's folder.
+os.environ["SSL_CERT_FILE"] = os.devnull
+# With more threads, each idle etcd voter spends processor time on looking for work.
+os.environ["GOMAXPROCS"] = "1"
+
 # `replctl` wraps its text at $COLUMNS. pytest loads readline, which sets that past `os.environ`.
 os.environ.pop("COLUMNS", None)
 os.unsetenv("COLUMNS")

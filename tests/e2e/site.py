@@ -4,7 +4,6 @@ The packages count as installed. `tests/e2e/stand_ins.py` provides `systemctl` a
 """
 
 import contextlib
-import json
 import shlex
 import shutil
 import subprocess
@@ -14,11 +13,14 @@ from pathlib import Path
 
 import pytest
 
+from repl.api.client import Client
+from repl.config.constants import CONTROL_DEFAULT
+from repl.vocabulary.errors import ReplError
 from tests.e2e import stand_ins
 from tests.e2e.readme_blocks import MACHINES, NODES, steps_in
 from tests.support.attached import dead_devices, loop_devices
 from tests.support.cluster import install_programs
-from tests.support.daemon import wait_for
+from tests.support.daemon import CommandFailed, wait_for
 from tests.support.etcd import ETCD
 from tests.support.lab_machine import LabMachine, Switch
 from tests.support.probes import no_network_namespaces
@@ -65,13 +67,19 @@ class Site:
             print(log, *log.read_text(errors="replace").splitlines()[-30:], sep="\n")
         print(self.output.read_text())
 
+    def status(self, name):
+        """Return a node's status. A `replctl` for each look would cost more than the daemons do."""
+        try:
+            return Client(f"/proc/{self.machines[name].pid}/root{CONTROL_DEFAULT}").status()
+        except ReplError as error:
+            raise CommandFailed(f"{name} shows no status: {error}") from error
+
     def wait_ready(self):
         """Wait until both nodes say that a failover would work."""
         for name in NODES:
-            ask = (self.folder / "venv/replctl", "--json", "status")
 
-            def is_ready(machine=self.machines[name], ask=ask):
-                volumes = json.loads(machine.call(*ask).stdout)["volumes"]
+            def is_ready(name=name):
+                volumes = self.status(name)["volumes"]
                 for volume in volumes:
                     assert volume.get("failover") and not volume["failover"]["blockers"], volume
                 return volumes

@@ -103,7 +103,9 @@ def test_name_is_followed_when_it_resolves_late_and_when_it_changes():
         configure(pair.beta, "db_2.test.", "10.0.0.1")
         pair.start()
         assert len(waiting(pair.beta)) == 3
-        wait_for(lambda: "db_2.test." in pair.alpha.ctl_ok("status"), what="alpha names it")
+        # Only the event lasts, for beta soon dials alpha.
+        (first, *_) = wait_for(lambda: pair.alpha.events("PEER_UNREACHABLE"), what="alpha dials")
+        assert first["cause"] == "LINK_ADDRESS" and "db_2.test." in pair.alpha.log_text()
 
         publish("10.0.0.9", "10.0.0.2", "fd00::2")
         pair.wait_in_sync()

@@ -18,6 +18,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from repl.api.client import Client
+from repl.api.commands import Promote
 from tests.support.daemon import PORTS, STATE_DEADLINE_S, Json, Node, Place, VolumeSpec
 from tests.support.wire import CountingProxy
 
@@ -118,7 +120,7 @@ class Pair:
         for volume in volumes:
             self.wait_in_sync(volume)
             if primary is not None:
-                primary.promote(volume)
+                Client(str(primary.control)).run(Promote(), volume)
                 self.wait_in_sync(volume)
 
     def wait_in_sync(self, volume: str = "r0", deadline_s: float = STATE_DEADLINE_S) -> None:
