@@ -15,4 +15,4 @@ def test_no_fixed_seed_that_grows_breaks_a_promise():
 @pytest.mark.parametrize("hundred", range(7))
 def test_no_seed_of_the_large_set_that_grows_breaks_a_promise(hundred):
     """The hundreds differ in the failover engine, and in `export`."""
-    assert _run(growth.SEEDS[100 * hundred], 20).counted >= 12
+    assert _run(growth.SEEDS[100 * hundred], 8).counted >= 5

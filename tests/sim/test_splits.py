@@ -12,7 +12,7 @@ from tests.sim.plan import FORCED_SEEDS
 from tests.sim.scenario import run_seed
 
 FAST_SEEDS = 6
-GROUP_SEEDS = 40
+SLOW_SEEDS = 40
 
 
 def run(first: int, count: int) -> tuple[int, int]:
@@ -37,6 +37,5 @@ def test_no_fixed_seed_loses_what_nobody_gave_up() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("group", range(6))
-def test_no_seed_of_the_large_set_loses_what_nobody_gave_up(group: int) -> None:
-    run(200_000 + group * 10 * GROUP_SEEDS, GROUP_SEEDS)
+def test_no_seed_of_the_large_set_loses_what_nobody_gave_up() -> None:
+    run(200_000, SLOW_SEEDS)

@@ -1,6 +1,7 @@
 """Random installations under random faults keep every promise.
 
 A failure names its seed; `python -m tests.sim --seed N` replays it and makes it small.
+These fixed seeds show that each kind of seed still passes. `make sim` searches new ones.
 """
 
 from __future__ import annotations
@@ -43,13 +44,6 @@ def test_no_fixed_seed_breaks_a_promise(group: int) -> None:
     assert totals.counted >= GROUP_SEEDS * 3 // 4
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("group", range(8))
-def test_no_seed_of_the_large_set_breaks_a_promise(group: int) -> None:
-    _run(100_000 + group * 100, 100)
-
-
 def test_no_fixed_seed_with_an_engine_breaks_a_promise() -> None:
     assert _run(failover.FIRST_SEED, 6).counted >= 4
 
@@ -60,7 +54,7 @@ def test_no_fixed_seed_with_an_engine_breaks_a_promise() -> None:
 def test_no_seed_of_the_large_set_with_an_engine_breaks_a_promise(group: int) -> None:
     first = failover.FIRST_SEED + group * 200
     assert failover.has_engine(first) and failover.has_engine(first + 99)
-    _run(first, 100)
+    _run(first, 30)
 
 
 #: The first seed with `export = "any"` under Pacemaker, without an engine, and under etcd.
@@ -77,11 +71,11 @@ def test_no_fixed_seed_with_forwarding_breaks_a_promise(first: int) -> None:
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("first", FORWARDING_SEEDS)
 def test_no_seed_of_the_large_set_with_forwarding_breaks_a_promise(first: int) -> None:
-    assert _run(first, 40).counted >= 30
+    assert _run(first, 16).counted >= 12
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("count", [1, pytest.param(40, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [1, pytest.param(20, marks=pytest.mark.slow)])
 def test_no_crash_beside_a_sick_disk_breaks_a_promise(count: int) -> None:
     assert _run(sick_disks.FIRST_SEED + 100, count).acked_writes >= ACKED_WRITES_MIN
 

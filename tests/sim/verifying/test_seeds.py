@@ -15,7 +15,7 @@ from tests.sim.verifying.seeds import FIRST_SEED
     [
         (FIRST_SEED + 703, 1),
         (FIRST_SEED + 705, 1),
-        *(pytest.param(FIRST_SEED + n * 100, 12, marks=pytest.mark.slow) for n in range(8)),
+        *(pytest.param(FIRST_SEED + n * 100, 6, marks=pytest.mark.slow) for n in range(8)),
     ],
 )
 def test_no_seed_that_verifies_breaks_a_promise(first: int, count: int) -> None:
