@@ -7,8 +7,12 @@ SHELL := /bin/bash
 
 PYTHON := .venv/bin/python
 # How many test processes run side by side.
-TEST_WORKERS ?= 2
-PYTEST := $(PYTHON) -m pytest -n $(TEST_WORKERS) --dist worksteal -q
+# Tests of real daemons wait about half of their time, so two cores are enough for four.
+TEST_WORKERS ?= 4
+# `make test-all PART=2/6` runs a sixth of the tests. The first part also runs lint and types.
+PART ?=
+ONE_PYTEST := $(PYTHON) -m pytest -q$(if $(PART), --part $(PART))
+PYTEST := $(ONE_PYTEST) -n $(TEST_WORKERS) --dist worksteal
 # The tests meet the hot path compiled, as an installation has it. What a compiled build does not
 # allow (the marker `interpreted`), and these again, meet the sources as they are.
 IN_COMPILED := cd build/compiled && ../../
@@ -29,6 +33,9 @@ LOOP_TESTS := tests/interop tests/node tests/nbdserver tests/link $(patsubst %,t
 # The emulated machine needs both cores: beside other tests, its commands time out.
 INIT_SYSTEM_TESTS := tests/e2e/test_init_system.py tests/e2e/test_cluster_systemd.py \
   tests/e2e/test_debian_package.py
+# The slow tests that guard the five guarantees.
+GUARD_TESTS := tests/e2e/test_failover.py tests/e2e/test_power_loss.py tests/e2e/test_wrong_disk.py \
+  tests/compat/test_mixed_pair.py tests/sim/test_mutants.py
 # Seeds for `make sim`; none: new ones until it is stopped. How many processes it takes.
 SEEDS ?=
 JOBS ?= 2
@@ -44,7 +51,7 @@ REPETITIONS ?=
 REPEATED := $(if $(REPETITIONS),--repetitions $(REPETITIONS))
 export PATH := $(CURDIR)/.venv/bin:$(PATH):/usr/sbin:/sbin
 
-.PHONY: help setup demo deb lint test test-all bench-quick bench bench-full bench-scale \
+.PHONY: help setup demo deb lint test test-guards test-all bench-quick bench bench-full bench-scale \
   bench-failover bench-operations bench-micro sim torture fuzz cases screenshot clean
 
 help: ## this list
@@ -65,37 +72,36 @@ deb: ## the Debian package for this machine's release, in dist/ (docs/operations
 TYPES := mypy && mypy --cache-dir=.mypy_cache/agents --scripts-are-modules \
   deploy/pacemaker/repl deploy/pacemaker/mount
 
+STATIC_STEPS := "format" "ruff format --check ." "lint" "ruff check ." \
+  "layers" "lint-imports --no-cache" "types" "$(TYPES)"
+
 lint: setup ## format, lint, import layers and types
-	@ruff format --check .
-	@ruff check .
-	@lint-imports --no-cache
-	@$(TYPES)
+	@deploy/setup/run-steps.sh "make lint" $(STATIC_STEPS)
 
 test: setup ## lint, types and the tests: 10 to 15 minutes on two cores
 	@deploy/setup/run-steps.sh "make test" \
-	  "beside: compile" "deploy/setup/compile.sh" \
-	  "format" "ruff format --check ." \
-	  "lint" "ruff check ." \
-	  "layers" "lint-imports --no-cache" \
-	  "types" "$(TYPES)" \
+	  "beside: compile" "REPL_OPT_LEVEL=0 deploy/setup/compile.sh" \
+	  $(STATIC_STEPS) \
 	  "interpreted" "$(PYTEST) -m 'not slow and interpreted' $(FILES_WITH_INTERPRETED_MARK)" \
 	  "sources" "$(PYTEST) -m 'not slow and not interpreted' $(INTERPRETED_TESTS) $(COLD_TESTS)" \
 	  "wait for: compile" "" \
 	  "tests" "$(IN_COMPILED)$(PYTEST) -m 'not slow and not interpreted' $(COLD_TESTS:%=--ignore %)"
 
-test-all: ## everything: about three hours on two quiet cores
+test-guards: setup ## the slow tests that CI adds: failover, power loss, wrong disks, two releases, mutants
+	@deploy/setup/run-steps.sh "make test-guards" \
+	  "compile" "REPL_OPT_LEVEL=0 deploy/setup/compile.sh" \
+	  "guards" "$(IN_COMPILED)$(PYTEST) -m slow $(GUARD_TESTS)"
+
+test-all: ## every test, or a share of them: PART=2/6
 	@deploy/setup/setup.sh slow
 	@deploy/setup/run-steps.sh "make test-all" \
 	  "beside: compile" "deploy/setup/compile.sh" \
-	  "format" "ruff format --check ." \
-	  "lint" "ruff check ." \
-	  "layers" "lint-imports --no-cache" \
-	  "types" "$(TYPES)" \
+	  $(if $(filter 1/%,$(or $(PART),1/1)),$(STATIC_STEPS)) \
 	  "interpreted" "$(PYTEST) -m interpreted tests" \
 	  "sources" "$(PYTEST) -m 'not slow and not interpreted' $(ALL_INTERPRETED_TESTS)" \
 	  "wait for: compile" "" \
 	  "tests" "$(IN_COMPILED)$(PYTEST) -m 'not interpreted' $(INIT_SYSTEM_TESTS:%=--ignore %)" \
-	  "init system" "$(PYTHON) -m pytest -q $(INIT_SYSTEM_TESTS)" \
+	  "init system" "$(ONE_PYTEST) $(INIT_SYSTEM_TESTS)" \
 	  "asyncio" "export REPL_EVENT_LOOP=asyncio; $(IN_COMPILED)$(PYTEST) -m \
 	    'not slow and not interpreted' $(LOOP_TESTS)"
 

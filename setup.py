@@ -4,6 +4,7 @@ Everything else about the package is in pyproject.toml. The compiled modules are
 no C compiler, no Python headers or no mypyc is found, the package is installed interpreted and does
 the same, slower. An editable installation is never compiled, so that what is edited is what runs.
 
+`REPL_OPT_LEVEL=0` turns the C compiler's optimizer off, which takes most of the time of a build.
 `REPL_COMPILE=no` installs interpreted; `REPL_COMPILE=yes` makes it an error if that cannot be.
 Must never decide anything at run time: `repl/system/build.py` says which build it is.
 """
@@ -105,7 +106,8 @@ def extensions() -> list[Extension]:
         return []
     # A library that is not installed while the package is built is as good as untyped.
     flags = ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent"]
-    found = mypycify([*flags, *COMPILED_FILES], opt_level="2", debug_level="0")
+    level = os.environ.get("REPL_OPT_LEVEL", "2")
+    found = mypycify([*flags, *COMPILED_FILES], opt_level=level, debug_level="0")
     for extension in found:
         extension.extra_compile_args = [*extension.extra_compile_args, *DIRECT_CALLS]
     return found

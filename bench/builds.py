@@ -35,7 +35,9 @@ def _is_current(build: Path, root: Path) -> bool:
     sources = [root / "setup.py", *root.glob("repl/**/*.py"), *root.glob("nbdserver/**/*.py")]
     names = [str(source.relative_to(root)) for source in sources]
     same, _different, _missing = filecmp.cmpfiles(root, build, names, shallow=False)
-    return same == names and (build / "compiled-stamp").exists()
+    stamp = build / "compiled-stamp"
+    # `make test` leaves a build of level 0, without the optimizer.
+    return same == names and stamp.exists() and not stamp.read_text().endswith(" 0\n")
 
 
 def refresh(root: Path) -> None:

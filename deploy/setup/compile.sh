@@ -3,10 +3,11 @@
 # it (setup.py). Tests and benchmarks that shall meet the compiled modules run in that folder; the
 # tree itself is never compiled, so that what is edited is what runs.
 #
-# Costs one to three minutes where a module of the hot path or what it imports has changed, else a copy.
+# Costs about five minutes where a source file has changed, else a copy. With REPL_OPT_LEVEL=0 it
+# costs a third of that, and an optimized build of the same sources is kept.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-readonly TREE=build/compiled PYTHON=$PWD/.venv/bin/python
+readonly TREE=build/compiled PYTHON=$PWD/.venv/bin/python LEVEL=${REPL_OPT_LEVEL:-2}
 
 say() { printf 'compile: %s\n' "$*" >&2; }
 
@@ -31,8 +32,8 @@ copy_tree() {
 compile() {
     local wanted log
     wanted=$(wanted_stamp)
-    [[ -f $TREE/compiled-stamp && $(<"$TREE/compiled-stamp") == "$wanted" ]] && return 0
-    say "compiling the hot path (one to three minutes)"
+    grep -qsx "$wanted [$LEVEL-3]" "$TREE/compiled-stamp" && return 0
+    say "compiling the hot path (two to five minutes)"
     rm -f "$TREE/compiled-stamp" # first: it must not outlive the modules if this is interrupted
     find "$TREE" -name '*.so' -delete
     log=$(mktemp)
@@ -43,7 +44,7 @@ compile() {
         exit 1
     fi
     rm -rf "$log" "$TREE/build"
-    echo "$wanted" >"$TREE/compiled-stamp"
+    echo "$wanted $LEVEL" >"$TREE/compiled-stamp"
 }
 
 copy_tree

@@ -80,7 +80,9 @@ def test_installation_serves_a_volume_without_the_checkout(checkout, tmp_path, c
     is_compiled = way == "wheel" and choose is max
     if way == "wheel":
         wish = "yes" if is_compiled else "no"
-        run(pip, "wheel", "--no-deps", checkout, cwd=tmp_path, REPL_COMPILE=wish)
+        run(
+            pip, "wheel", "--no-deps", checkout, cwd=tmp_path, REPL_COMPILE=wish, REPL_OPT_LEVEL="0"
+        )
         (source,) = tmp_path.glob("*.whl")
     run(pip, "install", "--no-compile", source, cwd=tmp_path, REPL_COMPILE="no")
     shutil.rmtree(checkout)

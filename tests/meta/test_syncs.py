@@ -5,7 +5,6 @@ The slow tests take each one out of a copy of the sources and run its proof ther
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
 import subprocess
@@ -47,7 +46,6 @@ def run(folder: Path, proofs: Iterable[str]) -> str:
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *tests],
         cwd=folder,
-        env=os.environ | {"PYTHONDONTWRITEBYTECODE": "1"},
         capture_output=True,
         text=True,
         timeout=TIMEOUT_S,
