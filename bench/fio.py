@@ -40,7 +40,7 @@ class Workload:
     #: until the first is answered.
     flush_every: int = 0
     #: Where the client's buffers begin: "mmap" with a page, as a kernel's and a virtual machine's
-    #: do, "malloc" 16 bytes behind one (docs/performance.md).
+    #: do, "malloc" 16 bytes behind one (bench/README.md).
     buffers: str = "mmap"
     #: The run ends after so many requests, and not after a time.
     count: int = 0
