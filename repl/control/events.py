@@ -14,11 +14,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from typing import Final, NamedTuple, Protocol
+from typing import Final
 
 from aiohttp import web
 
 from repl.api.commands import JsonObject
+from repl.control.event_ring import EventRing
 from repl.vocabulary.errors import Refused, UsageError
 from repl.vocabulary.events import EVENTS
 
@@ -33,36 +34,10 @@ STUCK_S: Final = 60.0
 NUMBER_MAX: Final = (1 << 63) - 1
 
 
-class Batch(NamedTuple):
-    """The events found, the last number examined, and whether requested events were dropped."""
-
-    events: list[JsonObject]
-    cursor: int
-    lost: bool
-
-
-class EventSource(Protocol):
-    """A bounded store of numbered events."""
-
-    @property
-    def last_number(self) -> int:
-        """The newest event's number, 0 before the first."""
-
-    @property
-    def dropped_number(self) -> int:
-        """The number of the newest event that has been dropped from the store."""
-
-    def after(self, number: int, volume: str | None, limit: int) -> Batch:
-        """Return at most `limit` events with higher numbers."""
-
-    async def wait(self, number: int, timeout_s: float) -> None:
-        """Return when there is an event after `number`, or after `timeout_s`."""
-
-
 class EventStreams:
-    """The event streams of all readers of one `EventSource`."""
+    """The event streams of all readers of one `EventRing`."""
 
-    def __init__(self, source: EventSource) -> None:
+    def __init__(self, source: EventRing) -> None:
         self._source = source
         self._closing = asyncio.Event()
         self.followers = 0
@@ -154,7 +129,7 @@ class EventStreams:
             raise ConnectionError("the follower reads nothing") from stuck
 
 
-def _gap(cursor: int, source: EventSource) -> JsonObject:
+def _gap(cursor: int, source: EventRing) -> JsonObject:
     """Return the `EVENTS_LOST` line that replaces the events this reader has missed."""
     severity, _ = EVENTS["EVENTS_LOST"]
     beyond = cursor > source.last_number

@@ -9,9 +9,7 @@ possible value, and labels are kept few.
 
 from __future__ import annotations
 
-import asyncio
 import itertools
-import socket
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -53,7 +51,7 @@ from repl.api.schema import (
 )
 from repl.control.server import Backend, http_logger
 from repl.control.web.access import is_loopback_host
-from repl.control.web.connections import Connections
+from repl.control.web.connections import HttpServer
 
 ROLES: Final = ("primary", "secondary")
 DISK_STATES: Final = (
@@ -722,8 +720,8 @@ class VolumeCollector(Collector):
         return [metric.family(status) for metric in METRICS]
 
 
-class MetricsServer:
-    """The HTTP server for `GET /metrics`. Call `start`, `serve` for each socket, then `close`.
+class MetricsServer(HttpServer):
+    """The HTTP server for `GET /metrics`.
 
     is_public: whether the configuration allows metrics beyond loopback now.
     """
@@ -734,30 +732,12 @@ class MetricsServer:
         self._registry.register(VolumeCollector(backend))
         application = web.Application()
         application.add_routes([web.get("/metrics", self._metrics)])
-        self._runner = web.AppRunner(
+        runner = web.AppRunner(
             application, access_log=None, logger=_log, shutdown_timeout=CLOSE_TIMEOUT_S
         )
-        self._connections = Connections(self._protocol, lambda: None, lambda: None)
+        super().__init__(runner)
         self._page = b""
         self._page_until_s = 0.0
-
-    async def start(self) -> None:
-        await self._runner.setup()
-
-    async def serve(self, listening: socket.socket) -> None:
-        """Accept scrapers on a listening socket until cancelled, then close the connections."""
-        try:
-            await self._connections.serve(listening)
-        finally:
-            self._connections.close_all()
-
-    async def close(self) -> None:
-        """Close the connections. Cancel `serve` first. Idempotent."""
-        await self._runner.cleanup()
-
-    def _protocol(self) -> asyncio.Protocol:
-        assert self._runner.server is not None, "call `start` first"
-        return self._runner.server()
 
     async def _metrics(self, request: web.Request) -> web.Response:
         # As for the web page: another site can make its own name resolve to 127.0.0.1. A browser
@@ -767,7 +747,7 @@ class MetricsServer:
                 text="Scrape this address as localhost or 127.0.0.1. Another host name needs "
                 "[node] metrics_public.\n"
             )
-        self._connections.on_used(request.protocol)
+        self._on_used(request.protocol)
         now_s = time.monotonic()
         if now_s >= self._page_until_s:
             self._page, self._page_until_s = generate_latest(self._registry), now_s + PAGE_S

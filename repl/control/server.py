@@ -25,7 +25,7 @@ import repl
 from repl.api.commands import COMMANDS, JsonObject, caller_gone
 from repl.api.declaration import Command, parse_body
 from repl.api.schema import NodeStatus, VolumeStatus
-from repl.control.events import EventSource, EventStreams
+from repl.control.events import EventStreams
 from repl.system import build
 from repl.vocabulary.errors import (
     ConfigInvalid,
@@ -99,12 +99,10 @@ _log = http_logger("repl.control")
 class ControlServer:
     """The HTTP server for `backend` on a listening Unix socket. Call `start`, later `close`."""
 
-    def __init__(
-        self, sock: socket.socket, backend: Backend, events: EventSource | None = None
-    ) -> None:
+    def __init__(self, sock: socket.socket, backend: Backend, streams: EventStreams) -> None:
         self._sock = sock
         self._backend = backend
-        self.streams = EventStreams(events) if events is not None else None
+        self._streams = streams
         self._server: asyncio.AbstractServer | None = None
         self._has_readers = False
         self._runner = web.AppRunner(
@@ -121,8 +119,7 @@ class ControlServer:
         """Give requests in progress `CLOSE_TIMEOUT_S` to finish, then close. Idempotent."""
         if self._server is not None:
             self._server.close()
-        if self.streams is not None:
-            self.streams.close()
+        self._streams.close()
         await self._runner.cleanup()
 
     def admit_readers(self) -> None:
@@ -152,6 +149,7 @@ class ControlServer:
             [
                 web.get("/v1/version", self._version),
                 web.get("/v1/status", self._status),
+                web.get("/v1/events", self._events),
                 web.get("/v1/volumes/{name}", self._volume),
             ]
         )
@@ -160,17 +158,14 @@ class ControlServer:
                 method, path = command.route.replace("NAME", "{name}").split()
                 application.add_routes([web.route(method, path, partial(self._run, command))])
         application.add_routes([web.post("/v1/volumes/{name}/{verb}", _refuse_verb)])
-        if self.streams is not None:
-            application.add_routes([web.get("/v1/events", self._events)])
         return application
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
-        assert self.streams is not None
         volume = request.query.get("volume")
         if volume:
             # Raise NoSuchThing for an unknown volume, whose stream would stay empty forever.
             await self._backend.volume(volume)
-        return await self.streams.serve(request)
+        return await self._streams.serve(request)
 
     async def _version(self, _request: web.Request) -> web.Response:
         return web.json_response({"version": repl.__version__, "build": build.kind()})

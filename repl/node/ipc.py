@@ -104,15 +104,10 @@ class Channel:
         self._fd = sock.fileno()
         self._loop = loop
         self._outgoing: deque[tuple[bytes, tuple[int, ...]]] = deque()
-        self._writing = False
         self._drained: asyncio.Event = asyncio.Event()
         self._drained.set()
-        self._closed = False
+        self.closed = False
         loop.add_reader(self._fd, self._readable)
-
-    @property
-    def closed(self) -> bool:
-        return self._closed
 
     @property
     def queued(self) -> int:
@@ -128,15 +123,14 @@ class Channel:
         """
         assert len(fds) <= _FDS_PER_MESSAGE_MAX, "descriptors that the other end would not take"
         data = encode(message)
-        if self._closed or len(self._outgoing) >= OUTGOING_MESSAGES_MAX:
+        if self.closed or len(self._outgoing) >= OUTGOING_MESSAGES_MAX:
             return False
         if not self._outgoing:
             outcome = self._send_now(data, fds)
             if outcome is not _Sending.WOULD_BLOCK:
                 return outcome is _Sending.SENT
         self._outgoing.append((data, tuple(map(os.dup, fds))))
-        if not self._writing:
-            self._writing = True
+        if len(self._outgoing) == 1:
             self._drained.clear()
             self._loop.add_writer(self._fd, self._writable)
         return True
@@ -147,11 +141,11 @@ class Channel:
 
     def close(self) -> None:
         """Close this end; what is still queued is dropped, with its descriptors. Idempotent."""
-        if self._closed:
+        if self.closed:
             return
-        self._closed = True
+        self.closed = True
         self._loop.remove_reader(self._fd)
-        if self._writing:
+        if self._outgoing:
             self._loop.remove_writer(self._fd)
         for _, fds in self._outgoing:
             _close_all(fds)
@@ -161,7 +155,7 @@ class Channel:
 
     def _send_now(self, data: bytes, fds: Sequence[int]) -> _Sending:
         """Try once to send. Return DROPPED if the channel broke or the kernel refused `fds`."""
-        rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, _packed(fds))] if fds else []
+        rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", fds))] if fds else []
         try:
             self._sock.sendmsg([data], rights)
         except (BlockingIOError, InterruptedError):
@@ -179,17 +173,16 @@ class Channel:
     def _writable(self) -> None:
         while self._outgoing:
             data, fds = self._outgoing[0]
-            if self._send_now(data, fds) is _Sending.WOULD_BLOCK or self._closed:
+            if self._send_now(data, fds) is _Sending.WOULD_BLOCK or self.closed:
                 return
             self._outgoing.popleft()
             _close_all(fds)
-        self._writing = False
         self._loop.remove_writer(self._fd)
         self._drained.set()
 
     def _readable(self) -> None:
         for _ in range(MESSAGES_PER_WAKEUP_MAX):
-            if self._closed or not self._receive_one():
+            if self.closed or not self._receive_one():
                 return
 
     def _receive_one(self) -> bool:
@@ -226,7 +219,7 @@ class Channel:
         return True
 
     def _break(self, reason: str) -> None:
-        if self._closed:
+        if self.closed:
             return
         self.close()
         if self.on_close is not None:
@@ -236,10 +229,6 @@ class Channel:
 def _close_all(fds: Iterable[int]) -> None:
     for fd in fds:
         os.close(fd)
-
-
-def _packed(fds: Sequence[int]) -> bytes:
-    return array.array("i", fds).tobytes()
 
 
 def _unpacked(ancillary: list[tuple[int, int, bytes]]) -> list[int]:

@@ -105,14 +105,7 @@ def log_event(log: structlog.stdlib.BoundLogger, entry: dict[str, Any]) -> None:
 class RepeatLimit:
     """A per-key rate limit for log messages that may repeat a thousand times a second."""
 
-    def __init__(
-        self,
-        interval_s: float = REPEAT_INTERVAL_S,
-        keys_max: int = REPEAT_KEYS_MAX,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._interval_s = interval_s
-        self._keys_max = keys_max
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         #: key -> (time of its last line, messages suppressed since), ordered oldest line first.
         self._seen: dict[str, tuple[float, int]] = {}
@@ -121,12 +114,12 @@ class RepeatLimit:
         """Return None to suppress this message, else the number suppressed since the last one."""
         now = self._clock()
         last = self._seen.get(key)
-        if last is not None and now - last[0] < self._interval_s:
+        if last is not None and now - last[0] < REPEAT_INTERVAL_S:
             self._seen[key] = (last[0], last[1] + 1)
             return None
         self._seen.pop(key, None)
         self._seen[key] = (now, 0)
-        if len(self._seen) > self._keys_max:
+        if len(self._seen) > REPEAT_KEYS_MAX:
             del self._seen[next(iter(self._seen))]
         return last[1] if last is not None else 0
 

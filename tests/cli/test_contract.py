@@ -14,6 +14,8 @@ from typing import Any
 import pytest
 
 from repl.api.declaration import Command
+from repl.control.event_ring import EventRing
+from repl.control.events import EventStreams
 from repl.control.server import ControlServer
 from repl.vocabulary.errors import NoSuchThing, Refused
 from tests.cli import recorded
@@ -56,7 +58,7 @@ def backend(tmp_path: Path) -> Iterator[RecordingBackend]:
     listener.bind(str(tmp_path / "control.sock"))
     listener.listen()
     listener.setblocking(False)
-    server = ControlServer(listener, recording)
+    server = ControlServer(listener, recording, EventStreams(EventRing()))
     loop.run_until_complete(server.start())
     thread = threading.Thread(target=loop.run_forever)
     thread.start()

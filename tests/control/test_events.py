@@ -6,7 +6,7 @@ import asyncio
 import json
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +15,8 @@ import pytest
 import uvloop
 
 from repl.control import events as streams
+from repl.control.event_ring import EventRing
 from repl.control.server import ControlServer
-from repl.node.supervisor.event_log import EventRing
 from repl.node.supervisor.sockets import listen_unix
 from tests.control.test_server import RecordingBackend
 
@@ -29,8 +29,10 @@ class Served:
     def __init__(self, folder: Path, ring: EventRing) -> None:
         self.path = str(folder / "control.sock")
         self.ring = ring
-        self.listener = listen_unix(self.path, 0o600, "[node] control")
-        self.server = ControlServer(self.listener.sock, RecordingBackend(), ring)
+        self.stack = ExitStack()
+        sock = self.stack.enter_context(listen_unix(self.path, 0o600, "[node] control"))
+        self.streams = streams.EventStreams(ring)
+        self.server = ControlServer(sock, RecordingBackend(), self.streams)
         self._count = 0
 
     def add(self, count: int = 1, volume: str = "r0", text: str = "text") -> None:
@@ -38,11 +40,6 @@ class Served:
             self._count += 1
             # Different codes, so that none of them is one of too many.
             self.ring.add(f"CODE_{self._count}", "info", text, {}, volume=volume)
-
-    @property
-    def streams(self) -> streams.EventStreams:
-        assert self.server.streams is not None
-        return self.server.streams
 
     @asynccontextmanager
     async def get(self, query: str = "") -> AsyncIterator[aiohttp.ClientResponse]:
@@ -89,7 +86,7 @@ async def serving(folder: Path, events_max: int = 1000) -> AsyncIterator[Served]
         yield served
     finally:
         await served.server.close()
-        served.listener.close()
+        served.stack.close()
 
 
 @pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop])

@@ -104,7 +104,7 @@ async def scraped() -> dict[tuple[str, ...], float]:
     listener = listen_tcp(Endpoint("127.0.0.1", port))
     server = MetricsServer(StatusBackend())
     await server.start()
-    serving = asyncio.create_task(server.serve(listener.sock))
+    serving = asyncio.create_task(server.serve(listener))
     try:
         async with (
             aiohttp.ClientSession() as session,
@@ -162,7 +162,7 @@ def test_scrapes_in_quick_succession_share_a_page(
         listener = listen_tcp(Endpoint("127.0.0.1", port))
         server = MetricsServer(backend)
         await server.start()
-        serving = asyncio.create_task(server.serve(listener.sock))
+        serving = asyncio.create_task(server.serve(listener))
         async with aiohttp.ClientSession() as session:
             texts = set()
             for _ in range(3):
@@ -307,7 +307,7 @@ def test_guards_are_those_of_the_web_page(target, host, is_public, status, caplo
         listener = listen_tcp(Endpoint("127.0.0.1", port))
         server = MetricsServer(StatusBackend(), lambda: is_public)
         await server.start()
-        serving = asyncio.create_task(server.serve(listener.sock))
+        serving = asyncio.create_task(server.serve(listener))
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         header = f"Host: {host}\r\n" if host else ""
         writer.write(f"GET {target} HTTP/1.0\r\n{header}\r\n".encode())

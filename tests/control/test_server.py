@@ -22,6 +22,8 @@ import uvloop
 import repl
 from repl.api.commands import COMMANDS, JsonObject, caller_gone
 from repl.api.declaration import Command, arguments_of
+from repl.control.event_ring import EventRing
+from repl.control.events import EventStreams
 from repl.control.server import BODY_BYTES_MAX, ControlServer
 from repl.node.supervisor.sockets import listen_unix
 from repl.node.worker.main import Caller
@@ -97,16 +99,15 @@ def order_and_leave(control: Path, path: str, body: bytes) -> None:
 
 @asynccontextmanager
 async def served(folder: Path, backend: RecordingBackend) -> AsyncIterator[Asker]:
-    listener = listen_unix(str(folder / "control.sock"), 0o600, "[node] control")
-    server = ControlServer(listener.sock, backend)
-    await server.start()
-    connector = aiohttp.UnixConnector(str(folder / "control.sock"))
-    try:
-        async with aiohttp.ClientSession(connector=connector) as session:
-            yield Asker(session)
-    finally:
-        await server.close()
-        listener.close()
+    with listen_unix(str(folder / "control.sock"), 0o600, "[node] control") as sock:
+        server = ControlServer(sock, backend, EventStreams(EventRing()))
+        await server.start()
+        connector = aiohttp.UnixConnector(str(folder / "control.sock"))
+        try:
+            async with aiohttp.ClientSession(connector=connector) as session:
+                yield Asker(session)
+        finally:
+            await server.close()
     assert not (folder / "control.sock").exists()
 
 
@@ -229,14 +230,10 @@ def test_bug_ends_one_request_and_the_next_is_answered(
 
 def test_close_does_not_wait_for_a_caller_that_keeps_its_connection(tmp_path: Path) -> None:
     async def scenario() -> None:
-        listener = listen_unix(str(tmp_path / "control.sock"), 0o600, "[node] control")
-        server = ControlServer(listener.sock, RecordingBackend())
-        await server.start()
-        reader, writer = await asyncio.open_unix_connection(str(tmp_path / "control.sock"))
-        writer.write(b"GET /v1/version HTTP/1.1\r\nHost: repld\r\n\r\n")
-        assert b"200" in await reader.readline()
-        await server.close()
-        listener.close()
+        async with served(tmp_path, RecordingBackend()):
+            reader, writer = await asyncio.open_unix_connection(str(tmp_path / "control.sock"))
+            writer.write(b"GET /v1/version HTTP/1.1\r\nHost: repld\r\n\r\n")
+            assert b"200" in await reader.readline()
         assert json.loads((await reader.read()).rpartition(b"\r\n\r\n")[2])["version"]
         writer.close()
 

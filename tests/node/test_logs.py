@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from repl.node.logs import RepeatLimit
+from repl.node.logs import REPEAT_KEYS_MAX, RepeatLimit
 from tests.support.daemon import ROOT
 
 PROGRAM = """
@@ -97,7 +97,7 @@ def test_reader_that_went_away_costs_lines_and_nothing_else(tmp_path: Path) -> N
 
 def test_repeated_message_is_written_once_in_its_interval_and_then_counted() -> None:
     now_s = 100.0
-    limit = RepeatLimit(interval_s=5.0, clock=lambda: now_s)
+    limit = RepeatLimit(clock=lambda: now_s)
     assert limit.admit("a") == 0
     assert limit.admit("a") is None
     assert limit.admit("a") is None
@@ -108,16 +108,16 @@ def test_repeated_message_is_written_once_in_its_interval_and_then_counted() -> 
 
 
 def test_limit_remembers_a_bounded_number_of_keys() -> None:
-    limit = RepeatLimit(interval_s=5.0, keys_max=10, clock=lambda: 0.0)
-    for n in range(1000):
+    limit = RepeatLimit(clock=lambda: 0.0)
+    for n in range(2000):
         assert limit.admit(str(n)) == 0
-    assert len(limit._seen) == 10
-    assert limit.admit("999") is None
+    assert len(limit._seen) == REPEAT_KEYS_MAX
+    assert limit.admit("1999") is None
 
 
 def test_count_of_held_back_messages_is_a_field_of_the_line() -> None:
     now_s = 0.0
-    limit = RepeatLimit(interval_s=5.0, clock=lambda: now_s)
+    limit = RepeatLimit(clock=lambda: now_s)
     written: list[dict[str, object]] = []
 
     def log(text: str, **fields: object) -> None:

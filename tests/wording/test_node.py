@@ -15,6 +15,7 @@ from repl.link.preamble import PreambleError, decode, encode
 from repl.node.supervisor.nbd_listener import NbdListener
 from repl.wording.link import KINDS
 from tests.link.test_preamble import GOOD
+from tests.node.daemon_parts import configuration
 from tests.node.worker.test_client_tally import Told
 
 HERE = "r0 is secondary on alpha"
@@ -29,11 +30,11 @@ HERE = "r0 is secondary on alpha"
         ({"reason": "beta is not connected"}, f"{HERE}; beta is not connected"),
     ],
 )
-def test_export_says_who_serves_it_and_nothing_twice(export, description: str) -> None:
+def test_export_says_who_serves_it_and_nothing_twice(tmp_path, export, description: str) -> None:
     export = {"serving": False, "pending": False, "primary": None, "reason": HERE} | export
     volume = {"name": "r0", "role": "secondary", "export": export, "problem": None}
     workers = {"r0": SimpleNamespace(last_volume=lambda: volume)}
-    listener = NbdListener("alpha", workers, hold_secondary=False)
+    listener = NbdListener(configuration(tmp_path), workers)
     assert asyncio.run(listener.list(Credentials(local=True))) == [("r0", description)]
 
 

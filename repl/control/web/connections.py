@@ -11,9 +11,10 @@ import contextlib
 import socket
 import ssl
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
+
+from aiohttp import web
 
 from repl.system.background import spawn
 
@@ -37,25 +38,41 @@ class _Connection:
     opening: asyncio.Task[None] | None = None
 
 
-class Connections:
-    """The connections to one HTTP server. `on_full` is called when the limit closes one.
+class HttpServer:
+    """A server within those limits. Call `start`, `serve` for each socket, then `close`.
 
     It works on the sockets, because a TLS transport cannot be used any more once it is closing.
     """
 
-    def __init__(
-        self,
-        protocol: Callable[[], asyncio.Protocol],
-        context: Callable[[], ssl.SSLContext | None],
-        on_full: Callable[[], None],
-    ) -> None:
-        self._protocol = protocol
-        self._context = context
-        self._on_full = on_full
+    def __init__(self, runner: web.AppRunner) -> None:
+        self._runner = runner
         self._open: dict[asyncio.BaseProtocol, _Connection] = {}
 
+    async def start(self) -> None:
+        await self._runner.setup()
+
     async def serve(self, listening: socket.socket) -> None:
-        """Accept connections on a listening socket until cancelled."""
+        """Accept clients on a listening socket until cancelled, then close the connections."""
+        try:
+            await self._accept(listening)
+        finally:
+            # A reload has moved or removed the address, and its clients must not outlive that.
+            for protocol in list(self._open):
+                self._close(protocol)
+
+    async def close(self) -> None:
+        """End the server. Cancel `serve` first. Idempotent."""
+        await self._runner.cleanup()
+
+    def _context(self) -> ssl.SSLContext | None:
+        """Return the TLS context for the next connection."""
+        return None
+
+    def _on_full(self) -> None:
+        """Note that the limit has closed a connection."""
+
+    async def _accept(self, listening: socket.socket) -> None:
+        assert self._runner.server is not None, "call `start` first"
         loop = asyncio.get_running_loop()
         while True:
             try:
@@ -63,29 +80,25 @@ class Connections:
             except OSError:
                 await asyncio.sleep(FAILURE_PAUSE_S)
                 continue
-            self.close_idle()
+            self._close_idle()
             if len(self._open) >= CONNECTIONS_MAX:
                 self._evict_one()
-            protocol = self._protocol()
+            protocol = self._runner.server()
             self._open[protocol] = connection = _Connection(sock, time.monotonic())
             connection.opening = spawn(loop, self._take(sock, protocol), "open a page's connection")
             await asyncio.sleep(ACCEPT_PAUSE_S)
 
-    def on_used(self, protocol: asyncio.BaseProtocol) -> None:
+    def _on_used(self, protocol: asyncio.BaseProtocol) -> None:
         """Record an allowed request, or an update that the connection has taken."""
         if (connection := self._open.get(protocol)) is not None:
             connection.since_s, connection.was_used = time.monotonic(), True
 
-    def close_idle(self) -> None:
+    def _close_idle(self) -> None:
         """Close the idle connections, and forget those that have ended."""
         oldest_s = time.monotonic() - IDLE_S
         for protocol, connection in list(self._open.items()):
             if connection.since_s < oldest_s or connection.sock.fileno() < 0:
                 self._close(protocol)
-
-    def close_all(self) -> None:
-        for protocol in list(self._open):
-            self._close(protocol)
 
     async def _take(self, sock: socket.socket, protocol: asyncio.Protocol) -> None:
         loop = asyncio.get_running_loop()

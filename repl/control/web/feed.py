@@ -14,7 +14,7 @@ from typing import Final
 
 from repl.api.commands import JsonObject
 from repl.api.schema import NodeStatus, VolumeStatus
-from repl.control.events import EventSource
+from repl.control.event_ring import EventRing
 from repl.control.web.history import History
 from repl.control.web.view import view_of
 
@@ -31,7 +31,7 @@ class Feed:
         self,
         status: Callable[[], NodeStatus],
         volumes: Callable[[], Iterable[VolumeStatus]],
-        events: EventSource,
+        events: EventRing,
     ) -> None:
         self._status = status
         self._volumes = volumes

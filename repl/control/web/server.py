@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import math
 import socket
+import ssl
 import time
 from collections.abc import Callable, Mapping
 from importlib import resources
@@ -19,7 +20,7 @@ from aiohttp import web
 
 from repl.control.server import Handler, http_logger
 from repl.control.web.access import Access
-from repl.control.web.connections import CONNECTIONS_MAX, Connections
+from repl.control.web.connections import CONNECTIONS_MAX, HttpServer
 from repl.control.web.feed import Feed
 from repl.system.background import spawn
 
@@ -56,11 +57,8 @@ def read_files() -> dict[str, bytes]:
     return {file.name: file.read_bytes() for file in found}
 
 
-class WebServer:
-    """The page's server. Call `start`, `serve` for each socket, then `close`.
-
-    `emit(code, text, **fields)` emits an event.
-    """
+class WebServer(HttpServer):
+    """The page's server. `emit(code, text, **fields)` emits an event."""
 
     def __init__(
         self, feed: Feed, files: Mapping[str, bytes], access: Access, emit: Callable[..., None]
@@ -74,53 +72,46 @@ class WebServer:
         application.on_response_prepare.append(_add_headers)
         application.router.add_get("/live", self._live, allow_head=False)
         application.router.add_get("/{name:[^/]*}", self._file)
-        self._runner = web.AppRunner(
+        runner = web.AppRunner(
             application,
             access_log=None,
             logger=_log,
             handler_cancellation=True,
             shutdown_timeout=CLOSE_TIMEOUT_S,
         )
-        self._connections = Connections(
-            self._protocol,
-            lambda: self.access.context,
-            lambda: self._on_crowded(f"{CONNECTIONS_MAX} connections; idle ones are closed"),
-        )
+        super().__init__(runner)
         self._pages = 0
         self._crowded_s = -math.inf
         self._ticked = asyncio.Event()
         self._ticking: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        await self._runner.setup()
+        await super().start()
         self._feed.sample()
         self._ticking = spawn(asyncio.get_running_loop(), self._tick(), "sample for the page")
 
     async def serve(self, listening: socket.socket) -> None:
-        """Accept browsers on a listening socket until cancelled, then close the connections."""
         try:
-            await self._connections.serve(listening)
+            await super().serve(listening)
         except Exception:  # A failed accept loop stops the daemon. The page is not worth that.
             _log.exception("The web page has failed, and accepts no more connections")
-        finally:
-            # A reload has moved or removed the address, and its pages must not outlive that.
-            self._connections.close_all()
 
     async def close(self) -> None:
-        """Stop sampling. Cancel `serve` first. Idempotent."""
         if self._ticking is not None:
             self._ticking.cancel()
-        await self._runner.cleanup()
+        await super().close()
 
-    def _protocol(self) -> asyncio.Protocol:
-        assert self._runner.server is not None, "call `start` first"
-        return self._runner.server()
+    def _context(self) -> ssl.SSLContext | None:
+        return self.access.context
+
+    def _on_full(self) -> None:
+        self._on_crowded(f"{CONNECTIONS_MAX} connections; idle ones are closed")
 
     async def _tick(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
             self._feed.sample()
-            self._connections.close_idle()
+            self._close_idle()
             self._ticked.set()
             self._ticked.clear()
 
@@ -128,7 +119,7 @@ class WebServer:
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         if (refusal := self._refusal(request)) is not None:
             raise refusal
-        self._connections.on_used(request.protocol)
+        self._on_used(request.protocol)
         return await handler(request)
 
     def _refusal(self, request: web.Request) -> web.HTTPException | None:
@@ -168,7 +159,7 @@ class WebServer:
                 volume, sent_s = charted, -math.inf
             points, sent_s = feed.points_line(volume, sent_s), feed.sampled_s
             await response.write(view + points)
-            self._connections.on_used(request.protocol)
+            self._on_used(request.protocol)
             await self._ticked.wait()
 
     def _on_crowded(self, limit: str) -> None:

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack, suppress
-from typing import Any, Final
+from typing import Final
 
 from repl.api.schema import VoterStatus
 from repl.config.failover import FailoverSettings, Login
@@ -23,7 +23,7 @@ from repl.node.supervisor import file_work
 from repl.node.supervisor.lifecycle import Lifecycle
 from repl.node.supervisor.reload.parts import Commit
 from repl.node.supervisor.worker_process import WorkerProcess
-from repl.system.background import spawn
+from repl.node.tasks import Tasks
 from repl.vocabulary.errors import ConfigMistake
 
 #: Less than the time for which the core waits for a result.
@@ -55,29 +55,18 @@ class EtcdArbiter:
         self._client = EtcdClient([str(each) for each in settings.endpoints], context, patience_s)
         self._client.use_login(login)
         self._meter = PositionMeter(self._client)
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._watch = VoterWatch(self._client, settings, emit)
-        self._spawn(self._watch.run(), "watch the etcd voters")
+        self._tasks.start(self._watch.run(), "watch the etcd voters")
         if settings.warning:
             emit("VOTERS_ON_LOOPBACK", f"For trying it out only: {settings.warning}.")
 
     async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.close()
         await self._client.close()
 
     def add(self, _config: Config, worker: WorkerProcess, _lifecycle: Lifecycle) -> None:
         worker.serve_register = self.serve
-
-    async def remove(self, _volume: str) -> None:
-        """Leave the volume's record in etcd, because the peer may still need it.
-
-        Its key is the volume's random id, so it is in the way of no later volume.
-        """
-
-    def is_managing(self, _volume: str) -> bool:
-        return False
 
     async def prepare(self, config: Config, _undo: AsyncExitStack) -> Commit | None:
         """Read the certificates and the password for a reload. Only new requests use them."""
@@ -95,12 +84,7 @@ class EtcdArbiter:
 
     def serve(self, request: RegisterRequest, reply: Callable[[RegisterResult], object]) -> None:
         """Start a worker's request, and call `reply` when it has ended."""
-        self._spawn(self._serve(request, reply), "ask etcd")
-
-    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        task = spawn(asyncio.get_running_loop(), work, name)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(self._serve(request, reply), "ask etcd")
 
     async def _serve(
         self, request: RegisterRequest, reply: Callable[[RegisterResult], object]

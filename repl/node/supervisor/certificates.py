@@ -13,7 +13,7 @@ from repl.api.schema import CertificateStatus
 from repl.config.settings import Config
 from repl.node.supervisor import file_work
 from repl.node.supervisor.reload.parts import Commit
-from repl.system.background import spawn
+from repl.node.tasks import Tasks
 
 if TYPE_CHECKING:
     from repl.config.certificates import Used
@@ -40,7 +40,7 @@ class CertificateWatch:
         #: By use and name: the code of the last event about a problem, and its time.
         self._reported: dict[tuple[str, str], tuple[str, datetime.datetime]] = {}
         self._fingerprints: dict[str, str] = {}
-        self._task: asyncio.Task[None] | None = None
+        self._polling = Tasks()
 
     async def start(self) -> None:
         """Read the files, and go on watching them."""
@@ -48,13 +48,10 @@ class CertificateWatch:
         config = self._config
         if config.tls is not None or config.failover.certificates is not None:
             await self.poll()
-            self._task = spawn(asyncio.get_running_loop(), self._run(), "watch the certificates")
+            self._polling.start(self._run(), "watch the certificates")
 
     async def close(self) -> None:
-        task, self._task = self._task, None
-        if task is not None:
-            task.cancel()
-            await asyncio.wait([task])
+        await self._polling.close()
 
     async def prepare(self, config: Config, _undo: contextlib.AsyncExitStack) -> Commit:
         """Take part in a reload. It forgets the clients that were warned of, until they return."""

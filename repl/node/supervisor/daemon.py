@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import contextlib
 import sys
 from collections.abc import Sequence
 from typing import NoReturn
@@ -23,6 +22,7 @@ from repl.node.supervisor.failures import FailureWatch
 from repl.node.supervisor.reload.hangups import Hangups
 from repl.node.supervisor.supervisor import Supervisor
 from repl.node.supervisor.worker_process import WORKER_COMMAND
+from repl.node.tasks import set_within
 from repl.system import log_stream
 from repl.system.background import spawn
 from repl.system.spawn import open_closed_streams
@@ -102,9 +102,7 @@ async def _wait_for(stop_asked: asyncio.Event) -> None:
     """Wait for `stop_asked`. Meanwhile, ping systemd's watchdog to show that the loop runs."""
     interval_s = systemd.watchdog_interval_s()
     while not stop_asked.is_set():
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(interval_s):
-                await stop_asked.wait()
+        await set_within(stop_asked, interval_s)
         if interval_s is not None:
             systemd.notify("WATCHDOG=1")
 

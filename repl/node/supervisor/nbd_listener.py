@@ -57,7 +57,7 @@ LEFTOVER_BYTES_MAX: Final = 64 << 10
 DEVICE_SIGNATURE: Final = Signature((Option.GO,), frozenset({Info.BLOCK_SIZE}))
 
 
-def tls_files_of(config: Config) -> TlsServerFiles | None:
+def _tls_files(config: Config) -> TlsServerFiles | None:
     """Return the files for TLS with NBD clients, or None if that is off."""
     if config.nbd.tls is TlsMode.OFF:
         return None
@@ -71,37 +71,22 @@ class NbdListener:
 
     def __init__(
         self,
-        node_name: str,
+        config: Config,
         workers: Mapping[str, WorkerProcess],
-        *,
-        hold_secondary: bool,
-        limits: Limits | None = None,
-        tls: TlsMode = TlsMode.OFF,
-        tls_files: TlsServerFiles | None = None,
-        clients: Mapping[str, Sequence[str]] | None = None,
         proxy_lost: Callable[[str], None] | None = None,
         on_client: Callable[[Credentials], None] = lambda _client: None,
     ) -> None:
         """Set up the listener without accepting clients yet.
 
-        `clients` maps a volume to the certificate names that may use it; no names means any client.
         `proxy_lost` is called with a message when a TLS proxy process ends unexpectedly.
         `on_client` is called for each client that may use the volume that it asks for.
         """
         self._on_client = on_client
-        self._clients = clients or {}
-        self._node_name = node_name
+        self._config = config
+        self._node_name = config.node.name
         self._workers = workers
-        self._hold_secondary = hold_secondary
-        self._limits = limits or Limits()
-        self._server = Server(
-            self,
-            self._on_agreed,
-            _for_negotiation(self._limits),
-            tls,
-            tls_files,
-            proxy_lost,
-        )
+        limits, files = _negotiation_limits(config), _tls_files(config)
+        self._server = Server(self, self._on_agreed, limits, config.nbd.tls, files, proxy_lost)
         self._log = logger("nbd")
         #: Both are keyed by volume name.
         self._held: Counter[str] = Counter()
@@ -109,12 +94,14 @@ class NbdListener:
 
     def reconfigure(self, config: Config) -> None:
         """Apply a new configuration to the clients that negotiate from now on."""
-        self._clients = {name: volume.clients for name, volume in config.volumes.items()}
-        self._hold_secondary = config.nbd.when_secondary == "hold"
-        self._limits = config.nbd.limits
-        self._server.set_limits(_for_negotiation(self._limits))
-        if (files := tls_files_of(config)) is not None:
+        self._config = config
+        self._server.set_limits(_negotiation_limits(config))
+        if (files := _tls_files(config)) is not None:
             self._server.use_tls_files(files)
+
+    @property
+    def _hold_secondary(self) -> bool:
+        return self._config.nbd.when_secondary == "hold"
 
     async def serve(self, listening: socket.socket) -> None:
         """Accept clients on a listening socket until cancelled, then close it."""
@@ -148,7 +135,7 @@ class NbdListener:
 
     def is_retried(self, volume: VolumeStatus) -> bool:
         """Return whether a client keeps requesting the volume and would still be refused."""
-        refuses = not volume["serving"] or volume["clients"] >= self._limits.clients
+        refuses = not volume["serving"] or volume["clients"] >= self._config.nbd.limits.clients
         return refuses and self._refusals[volume["name"]].is_retrying
 
     # The `nbdserver.server.Lookup` interface.
@@ -163,7 +150,7 @@ class NbdListener:
             return Refusal(
                 Reply.ERR_UNKNOWN, f"{self._node_name} has no volume {name or 'as its default'}"
             )
-        refused = refusal(client, self._clients.get(worker.name, ()))
+        refused = refusal(client, self._config.volumes[worker.name].clients)
         if refused is not None:
             return refused
         self._on_client(client)
@@ -209,7 +196,7 @@ class NbdListener:
         return [
             (name, self._description(worker.last_volume()))
             for name, worker in self._workers.items()
-            if refusal(client, self._clients.get(name, ())) is None
+            if refusal(client, self._config.volumes[name].clients) is None
         ]
 
     def _worker(self, name: str) -> WorkerProcess | None:
@@ -227,7 +214,7 @@ class NbdListener:
         may_forward = forwarding is not None and forwarding["refusal"] is None and not is_device
         is_accepted = forwarding is not None and forwarding["accepts"]
         is_granted = export["serving"] or (may_forward and is_accepted)
-        if begins and is_granted and volume["clients"] >= self._limits.clients:
+        if begins and is_granted and volume["clients"] >= self._config.nbd.limits.clients:
             self._server.counters.turned_away("clients")
             message = f"{volume['clients']} clients are attached to {worker.name}, the limit"
             return Refusal(Reply.ERR_POLICY, message)
@@ -295,5 +282,6 @@ class NbdListener:
                 )
 
 
-def _for_negotiation(limits: Limits) -> Limits:
+def _negotiation_limits(config: Config) -> Limits:
+    limits = config.nbd.limits
     return dataclasses.replace(limits, waiting_bytes=min(limits.waiting_bytes, LEFTOVER_BYTES_MAX))

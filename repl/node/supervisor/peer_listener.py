@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import socket
 import time
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -50,25 +50,8 @@ STOPPED: Final = "stopped"
 class PeerListener:
     """The peer listener. It accepts connections on each socket passed to `serve`."""
 
-    def __init__(
-        self,
-        node_name: str,
-        insecure: bool,
-        tls: bool,
-        peers_of: Mapping[str, Collection[str]],
-        workers: Mapping[str, WorkerProcess],
-        exported_anywhere: Collection[str] = (),
-    ) -> None:
-        """`peers_of` maps each volume of this node to the names of its peers.
-
-        `exported_anywhere` names the volumes with `export = "any"`. Only these take a forwarding
-        connection.
-        """
-        self._exported_anywhere = exported_anywhere
-        self._node_name = node_name
-        self._insecure = insecure
-        self._tls = tls
-        self._peers_of = peers_of
+    def __init__(self, config: Config, workers: Mapping[str, WorkerProcess]) -> None:
+        self._config = config
         self._workers = workers
         #: The tasks of unverified connections, as an ordered set, oldest first.
         self._unverified: dict[asyncio.Task[None], None] = {}
@@ -79,10 +62,7 @@ class PeerListener:
 
     def reconfigure(self, config: Config) -> None:
         """Judge the connections to come by a new configuration."""
-        volumes = config.volumes
-        self._insecure = config.node.insecure
-        self._peers_of = {name: volume.peers for name, volume in volumes.items()}
-        self._exported_anywhere = [name for name, each in volumes.items() if each.export == "any"]
+        self._config = config
         self._mismatches.clear()
 
     def with_mismatch(self, volume: VolumeStatus) -> VolumeStatus:
@@ -111,7 +91,7 @@ class PeerListener:
 
     def _note(self, volumes: Iterable[str], code: str, sentence: str) -> None:
         cause = Cause(code, f"a connection was refused on this node: {sentence.rstrip('.')}")
-        for name in self._peers_of.keys() & volumes:
+        for name in self._config.volumes.keys() & volumes:
             self._mismatches[name] = cause, time.monotonic()
 
     async def close(self) -> None:
@@ -131,7 +111,9 @@ class PeerListener:
                 self._limit.write(
                     self._log.error, "accept", f"Cannot accept a peer: {error.strerror}."
                 )
-                self._note(self._peers_of, "LINK_LOCAL", f"accepting failed: {error.strerror}")
+                self._note(
+                    self._config.volumes, "LINK_LOCAL", f"accepting failed: {error.strerror}"
+                )
                 await asyncio.sleep(ACCEPT_PAUSE_S)
                 continue
             sock.setblocking(False)
@@ -200,13 +182,15 @@ class PeerListener:
 
     def _concerned(self, asked: Preamble) -> list[str]:
         """Return the volumes that a refused peer may have meant."""
-        if asked.volume in self._peers_of:
+        volumes = self._config.volumes
+        if asked.volume in volumes:
             return [asked.volume]
-        return [name for name, peers in self._peers_of.items() if asked.sender in peers]
+        return [name for name, volume in volumes.items() if asked.sender in volume.peers]
 
     def _refusal(self, asked: Preamble, host: str) -> tuple[str, str] | None:
         """Return the code and message of a refusal, or None if the connection is acceptable."""
-        me = self._node_name
+        config = self._config
+        me, has_tls = config.node.name, config.tls is not None
         if asked.sender == me:
             return "own-address", (
                 f"{me} reached a node that is named {me} as well: the address of "
@@ -216,21 +200,21 @@ class PeerListener:
             return "wrong-node", (
                 f"{asked.sender} expects {asked.expected} at this address, but this is {me}."
             )
-        if asked.volume not in self._peers_of or asked.volume not in self._workers:
+        if asked.volume not in config.volumes or asked.volume not in self._workers:
             return "unknown-volume", f"{me} has no volume {asked.volume}."
-        if asked.sender not in self._peers_of[asked.volume]:
+        if asked.sender not in config.volumes[asked.volume].peers:
             return "unknown-sender", (
                 f"{asked.sender} is not a peer of the volume {asked.volume} on {me}."
             )
-        if self._tls and not asked.tls:
+        if has_tls and not asked.tls:
             return "tls-required", (
                 f"{me} accepts encrypted connections only: {asked.sender} needs a [tls] table too."
             )
-        if asked.tls and not self._tls:
+        if asked.tls and not has_tls:
             return "tls-unknown", (
                 f"{asked.sender} wants an encrypted connection, but {me} has no [tls] table."
             )
-        if not self._tls and not self._insecure and not is_loopback(host):
+        if not has_tls and not config.node.insecure and not is_loopback(host):
             return "plaintext", (
                 f"{me} accepts plaintext connections from its own machine only, as long as its "
                 "configuration has no [tls] table and does not say [node] insecure = true."
@@ -239,7 +223,7 @@ class PeerListener:
             return STOPPED, f"{asked.volume} is stopped on {me}."
         if by := self._workers[asked.volume].cut_by:
             return CUT_OFF, f"{by} disconnected {asked.volume} from {asked.sender} there."
-        if asked.forwarding and asked.volume not in self._exported_anywhere:
+        if asked.forwarding and config.volumes[asked.volume].export != "any":
             return "export-primary", (
                 f"{me} takes no forwarded requests for {asked.volume}: its configuration does not "
                 'say export = "any".'

@@ -12,7 +12,7 @@ import errno
 import os
 import socket
 import stat
-from dataclasses import dataclass
+from collections.abc import Iterator
 
 from repl.config.resolver import Endpoint
 from repl.vocabulary.errors import ConfigInvalid, PermissionRefused, Refused, ReplError
@@ -20,30 +20,7 @@ from repl.vocabulary.errors import ConfigInvalid, PermissionRefused, Refused, Re
 BACKLOG_CONNECTIONS = 512
 
 
-@dataclass(slots=True)
-class Listener:
-    """A non-blocking listening socket. `text` is its address as shown in messages."""
-
-    sock: socket.socket
-    text: str
-    #: The path and inode, set for a Unix socket only.
-    path: str = ""
-    inode: int = 0
-    _closed: bool = False
-
-    def close(self) -> None:
-        """Stop listening and remove the path. Idempotent."""
-        if self._closed:
-            return
-        self._closed = True
-        if self.path:
-            with contextlib.suppress(FileNotFoundError):
-                if os.stat(self.path, follow_symlinks=False).st_ino == self.inode:
-                    os.unlink(self.path)
-        self.sock.close()
-
-
-def listen_tcp(endpoint: Endpoint) -> Listener:
+def listen_tcp(endpoint: Endpoint) -> socket.socket:
     """Listen on one numeric address; "::" accepts IPv4 too. Raises OSError."""
     try:
         sock = socket.socket(endpoint.family, socket.SOCK_STREAM)
@@ -62,7 +39,7 @@ def listen_tcp(endpoint: Endpoint) -> Listener:
         sock.close()
         raise
     sock.setblocking(False)
-    return Listener(sock, str(endpoint))
+    return sock
 
 
 def listen_failure(error: OSError, endpoint: Endpoint, setting: str) -> ReplError:
@@ -76,28 +53,30 @@ def listen_failure(error: OSError, endpoint: Endpoint, setting: str) -> ReplErro
     return _failure(error, str(endpoint), setting, f"ss -ltnp 'sport = :{endpoint.port}'")
 
 
-def listen_unix(path: str, mode: int, setting: str) -> Listener:
+@contextlib.contextmanager
+def listen_unix(path: str, mode: int, setting: str) -> Iterator[socket.socket]:
     """Listen on a Unix socket at `path` with permission bits `mode`, replacing a stale one.
 
     Creates the directory if it is missing. The mode is set before any client can connect. Raises
     Refused (ADDRESS_IN_USE), PermissionRefused or ConfigInvalid.
     """
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    try:
-        os.makedirs(os.path.dirname(path) or ".", mode=0o755, exist_ok=True)
-        _remove_stale(path, setting)
-        sock.bind(path)
-        os.chmod(path, mode)
-        inode = os.stat(path).st_ino
-        sock.listen(BACKLOG_CONNECTIONS)
-    except OSError as error:
-        sock.close()
-        raise _failure(error, path, setting, f"ss -lxp src {path}") from error
-    except ReplError:
-        sock.close()
-        raise
-    sock.setblocking(False)
-    return Listener(sock, path, path, inode)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
+        try:
+            os.makedirs(os.path.dirname(path) or ".", mode=0o755, exist_ok=True)
+            _remove_stale(path, setting)
+            sock.bind(path)
+            os.chmod(path, mode)
+            inode = os.stat(path).st_ino
+            sock.listen(BACKLOG_CONNECTIONS)
+        except OSError as error:
+            raise _failure(error, path, setting, f"ss -lxp src {path}") from error
+        sock.setblocking(False)
+        try:
+            yield sock
+        finally:
+            with contextlib.suppress(FileNotFoundError):
+                if os.stat(path, follow_symlinks=False).st_ino == inode:
+                    os.unlink(path)
 
 
 def _remove_stale(path: str, setting: str) -> None:

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
@@ -29,6 +28,7 @@ from repl.api.headline import judge_node
 from repl.api.health import judge_volume
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, ProblemStatus, VolumeStatus
 from repl.config.settings import Config
+from repl.control.event_ring import EVENTS_MAX, EventRing
 from repl.control.events import EventStreams
 from repl.control.server import ControlServer
 from repl.node.ipc import Message
@@ -38,16 +38,16 @@ from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.certificates import CertificateWatch
 from repl.node.supervisor.commands.call import Call
-from repl.node.supervisor.event_log import EVENTS_MAX, EventFile, EventRing
+from repl.node.supervisor.event_log import EventFile
 from repl.node.supervisor.monitoring.hook import Hook
 from repl.node.supervisor.monitoring.log_losses import dropped_lines, reporting_losses
 from repl.node.supervisor.monitoring.page import Page
-from repl.node.supervisor.nbd_listener import NbdListener, tls_files_of
+from repl.node.supervisor.nbd_listener import NbdListener
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.peer_listener import PeerListener
 from repl.node.supervisor.reload.listeners import Listeners
 from repl.node.supervisor.reload.reloader import Reloader
-from repl.node.supervisor.sockets import Listener, listen_unix
+from repl.node.supervisor.sockets import listen_unix
 from repl.node.supervisor.state_dir import StateDirLock
 from repl.node.supervisor.status_group import OWNER_MODE, StatusGroup
 from repl.node.supervisor.tcp_listener import Serve
@@ -58,7 +58,7 @@ from repl.node.supervisor.worker_process import WORKER_COMMAND, WorkerProcess, W
 from repl.system import build
 from repl.system.background import spawn
 from repl.vocabulary.errors import NoSuchThing
-from repl.vocabulary.events import ERROR, INFO, WARNING, event
+from repl.vocabulary.events import ERROR, INFO, WARNING
 
 #: NBD clients such as qemu run as other users; the group of the daemon may connect.
 NBD_MODE: Final = 0o660
@@ -79,11 +79,12 @@ class Supervisor:
         self._listeners = Listeners(self._emit)
         self.reloader = Reloader(config, self._volumes, self._listeners, self._emit)
         self._nbd_listener: NbdListener | None = None
-        self._peer_listener: PeerListener | None = None
+        self._peer_listener = PeerListener(config, self.workers)
+        self.reloader.follow(self._peer_listener.reconfigure)
         self._certificates = CertificateWatch(config, self._emit)
-        self._streams: EventStreams | None = None
         self._event_file = EventFile(config.node.state_dir)
         self.events = EventRing(keep=self._keep_event)
+        self._streams = EventStreams(self.events)
         self._hook = Hook(config, self._emit)
         self.reloader.follow(self._hook.reconfigure)
         self._watchdog = Watchdog(config, self._holdings, self._emit)
@@ -131,10 +132,10 @@ class Supervisor:
         self._stack.callback(self._emit_stopped)
         self._stack.enter_context(reporting_losses(self._emit))
         self._stack.callback(self._watchdog.close)
-        control = self._own(listen_unix(node.control, OWNER_MODE, "[node] control"))
+        control = self._stack.enter_context(listen_unix(node.control, OWNER_MODE, "[node] control"))
         nbd_unix = None
         if nbd.socket is not None:
-            nbd_unix = self._own(listen_unix(nbd.socket, NBD_MODE, "[nbd] socket"))
+            nbd_unix = self._stack.enter_context(listen_unix(nbd.socket, NBD_MODE, "[nbd] socket"))
         self._stack.push_async_callback(self._listeners.close)
         self._listeners.add("[nbd] listen", lambda config: config.nbd.listen, self._serve_nbd)
         self._listeners.add("[node] listen", lambda config: config.node.listen, self._serve_peers)
@@ -154,8 +155,7 @@ class Supervisor:
         await self._certificates.start()
         self.reloader.subscribe(self._certificates.prepare)
 
-        control_server = ControlServer(control.sock, self, self.events)
-        self._streams = control_server.streams
+        control_server = ControlServer(control, self, self._streams)
         self._stack.push_async_callback(control_server.close)
         status_group = StatusGroup(control_server)
         await status_group.apply(self._config)
@@ -163,7 +163,8 @@ class Supervisor:
         await control_server.start()
         await self._stack.enter_async_context(self._servers)
         self._open_arbiter()
-        self._nbd_listener = self._make_nbd_listener()
+        proxy_lost, on_client = partial(self._emit, "TLS_PROXY_ENDED"), self._certificates.on_client
+        self._nbd_listener = NbdListener(self._config, self.workers, proxy_lost, on_client)
         self.reloader.follow(self._nbd_listener.reconfigure)
         # The stack unwinds in reverse, so the TLS proxies stop after the workers. The workers' last
         # replies to TLS clients still pass through them.
@@ -171,14 +172,14 @@ class Supervisor:
         self._stack.push_async_callback(self._volumes.stop_workers)
         for volume in self._volumes:
             volume.lifecycle.open()
-        self._open_peer_listener()
+        self._stack.push_async_callback(self._peer_listener.close)
         self._stack.push_async_callback(self._nbd_listener.close)
         # Register `close` a second time, so that accepting stops before the servers are closed.
         self._stack.push_async_callback(self._listeners.close)
         await self._listeners.start()
         if nbd_unix is not None:
-            serving = self._nbd_listener.serve(nbd_unix.sock)
-            name = f"accept on {nbd_unix.text}"
+            serving = self._nbd_listener.serve(nbd_unix)
+            name = f"accept on {nbd.socket}"
             task = spawn(asyncio.get_running_loop(), serving, name, essential=True)
             self._stack.callback(task.cancel)
         self._stack.push_async_callback(self._volumes.stop_services)
@@ -200,7 +201,7 @@ class Supervisor:
             arbiter = EtcdArbiter(config.failover, config.node.name, self._emit)
             self.reloader.subscribe(arbiter.prepare)
         elif config.failover.engine == "pacemaker":
-            arbiter = PacemakerLink(config.node.name, self._emit, self._emit_for)
+            arbiter = PacemakerLink(config.node.name, self._emit, self._volumes.emit)
             self.reloader.follow(arbiter.reconfigure)
         else:
             return
@@ -209,39 +210,7 @@ class Supervisor:
         for volume in self._volumes:
             arbiter.add(config, volume.worker, volume.lifecycle)
 
-    def _make_nbd_listener(self) -> NbdListener:
-        config = self._config
-        nbd = config.nbd
-        return NbdListener(
-            config.node.name,
-            self.workers,
-            hold_secondary=nbd.when_secondary == "hold",
-            limits=nbd.limits,
-            tls=nbd.tls,
-            tls_files=tls_files_of(config),
-            clients={name: volume.clients for name, volume in config.volumes.items()},
-            proxy_lost=partial(self._emit, "TLS_PROXY_ENDED"),
-            on_client=self._certificates.on_client,
-        )
-
-    def _own(self, listener: Listener) -> Listener:
-        self._stack.callback(listener.close)
-        return listener
-
-    def _open_peer_listener(self) -> None:
-        self._peer_listener = peers = PeerListener(
-            self._config.node.name,
-            self._config.node.insecure,
-            self._config.tls is not None,
-            {name: volume.peers for name, volume in self._config.volumes.items()},
-            self.workers,
-            [name for name, volume in self._config.volumes.items() if volume.export == "any"],
-        )
-        self._stack.push_async_callback(peers.close)
-        self.reloader.follow(peers.reconfigure)
-
     async def _serve_peers(self) -> Serve:
-        assert self._peer_listener is not None
         return self._peer_listener.serve
 
     async def _serve_nbd(self) -> Serve:
@@ -272,10 +241,7 @@ class Supervisor:
             self._emit("DAEMON_STOPPED", "The node has stopped.")
 
     def _emit(self, code: str, text: str, **fields: Any) -> None:
-        self._emit_for("", code, text, **fields)
-
-    def _emit_for(self, volume: str, code: str, text: str, **fields: Any) -> None:
-        self._record(volume, event(code, text, fields)._asdict())
+        self._volumes.emit("", code, text, **fields)
 
     def _record(self, volume: str, entry: dict[str, Any]) -> None:
         """Record an event or log line from a worker, or from the supervisor if `volume` is "".
@@ -366,27 +332,22 @@ class Supervisor:
             ]
             volume["failover"] = failover | {"blockers": [*failover["blockers"], *found]}
         volume = self._volumes[name].lifecycle.services.with_services(volume)
-        if self._peer_listener is not None:
-            volume = self._peer_listener.with_mismatch(volume)
+        volume = self._peer_listener.with_mismatch(volume)
         if (nbd := self._nbd_listener) is not None:
             volume = with_waiting_clients(volume, run, nbd.held(name), nbd.is_retried(volume))
         return volume | {"health": judge_volume(volume).to_json()}
 
     def _event_counts(self) -> EventCounts:
-        by_severity: Counter[str] = Counter()
-        for (_volume, severity), count in self.events.counts.items():
-            by_severity[severity] += count
-        streams = self._streams
         return {
             "last_number": self.events.last_number,
-            "info": by_severity[INFO],
-            "warning": by_severity[WARNING],
-            "error": by_severity[ERROR],
+            "info": self.events.counts[INFO],
+            "warning": self.events.counts[WARNING],
+            "error": self.events.counts[ERROR],
             "suppressed": self.events.suppressed,
             "unstored": self._event_file.lost,
             "log_lines_dropped": dropped_lines(),
-            "followers": streams.followers if streams is not None else 0,
-            "followers_dropped": streams.dropped if streams is not None else 0,
+            "followers": self._streams.followers,
+            "followers_dropped": self._streams.dropped,
         }
 
     def _worker(self, name: str) -> WorkerProcess:

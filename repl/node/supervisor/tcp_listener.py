@@ -20,7 +20,8 @@ from typing import Any, Final
 from repl.api.schema import ListenerStatus
 from repl.config.addresses import Address, numeric_host
 from repl.config.resolver import Endpoint, Resolver
-from repl.node.supervisor.sockets import Listener, listen_failure, listen_tcp
+from repl.node.supervisor.sockets import listen_failure, listen_tcp
+from repl.node.tasks import Tasks
 from repl.system.background import spawn
 from repl.vocabulary.errors import ReplError
 
@@ -45,14 +46,14 @@ class TcpListener:
         self._setting = setting
         self._emit = emit
         self._resolver = Resolver(address)
-        self._bound: dict[Endpoint, Listener] = {}
+        self._bound: dict[Endpoint, socket.socket] = {}
         self._accepting: dict[Endpoint, asyncio.Task[None]] = {}
         #: The bound endpoints that the address currently resolves to and that this machine has.
         self._usable: list[Endpoint] = []
         #: Why no socket is listening: the bare cause, the sentence, and the command to run. All are
         #: empty while one listens.
         self.obstacle = self._why = self._next = ""
-        self._task: asyncio.Task[None] | None = None
+        self._watching = Tasks()
 
     async def open(self) -> None:
         """Bind what can be bound now. Raises ReplError for a failure that waiting cannot fix."""
@@ -62,14 +63,11 @@ class TcpListener:
 
     def start(self, serve: Serve) -> None:
         """Run `serve` for each socket, also for those that are bound later."""
-        name = f"watch {self._setting}"
-        self._task = spawn(asyncio.get_running_loop(), self._watch(serve), name, essential=True)
+        self._watching.start(self._watch(serve), f"watch {self._setting}", essential=True)
 
     async def close(self) -> None:
         """Stop accepting and close the sockets. Idempotent."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+        await self._watching.close()
         for endpoint in list(self._bound):
             await self._unbind(endpoint)
 
@@ -90,10 +88,9 @@ class TcpListener:
         is_numeric = numeric_host(self.address.host) is not None
         reported = ("", set(self._usable) if is_numeric else set())
         while True:
-            for endpoint, listener in self._bound.items():
+            for endpoint, sock in self._bound.items():
                 if endpoint not in self._accepting:
-                    name = f"accept on {listener.text}"
-                    task = spawn(loop, serve(listener.sock), name, essential=True)
+                    task = spawn(loop, serve(sock), f"accept on {endpoint}", essential=True)
                     self._accepting[endpoint] = task
             if reported != (self._why, set(self._usable)):
                 reported = (self._why, set(self._usable))

@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from repl.api.usage import in_use, local_use
 from repl.config.settings import Config, VolumeSettings
-from repl.core.model.failover import Blocker
 from repl.node.ipc import Message
 from repl.node.supervisor import file_work, removed_volumes
+from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.lifecycle import Lifecycle, is_opening
+from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.worker_process import WorkerProcess, WorkerTimes
 from repl.node.worker_settings import WorkerSettings
@@ -27,22 +28,6 @@ from repl.vocabulary.events import event
 #: How long a reload waits for the volumes that it has started to open.
 OPEN_TIMEOUT_S: Final = 30.0
 STATE_DIR_TIMEOUT_S: Final = 30.0
-
-
-class Arbiter(Protocol):
-    """The link to etcd or Pacemaker."""
-
-    def add(self, config: Config, worker: WorkerProcess, lifecycle: Lifecycle) -> None:
-        """Serve a volume. It is called again before each start with other settings."""
-
-    async def remove(self, volume: str) -> None:
-        """Forget a volume that has stopped."""
-
-    def is_managing(self, volume: str) -> bool:
-        """Return whether the arbiter decides when the volume runs."""
-
-    def blockers(self, volume: str) -> Iterable[Blocker]:
-        """Return why the arbiter would not fail the volume over."""
 
 
 @dataclass(slots=True)
@@ -73,7 +58,7 @@ class Volumes:
         self._volumes: dict[str, Volume] = {}
         #: The listeners share this dictionary, and so see added and removed volumes.
         self.workers: dict[str, WorkerProcess] = {}
-        self.arbiter: Arbiter | None = None
+        self.arbiter: EtcdArbiter | PacemakerLink | None = None
         #: Returns the configuration with which the named volume starts now.
         self.config_for_start: Callable[[str], Config] = lambda _name: config
         for name in config.volumes:
@@ -112,7 +97,7 @@ class Volumes:
         volume = self._make(config, name)
         if self.arbiter is not None:
             self.arbiter.add(config, volume.worker, volume.lifecycle)
-        self._emit(name, "VOLUME_ADDED", f"{by} added {name} on {self._node}", by=by)
+        self.emit(name, "VOLUME_ADDED", f"{by} added {name} on {self._node}", by=by)
         try:
             volume.lifecycle.open()
         except OSError as error:
@@ -150,13 +135,9 @@ class Volumes:
                 yield f"Next  {problem['next']}"
 
     def _make(self, config: Config, name: str) -> Volume:
-        settings, emit = config.volumes[name], partial(self._emit, name)
-        worker = WorkerProcess(
-            WorkerSettings.of(config, settings),
-            command=self._command,
-            times=self._times_of(config),
-            on_event=partial(self._record, name),
-        )
+        settings, emit = config.volumes[name], partial(self.emit, name)
+        times, record = self._times_of(config), partial(self._record, name)
+        worker = WorkerProcess(WorkerSettings.of(config, settings), self._command, times, record)
         services = VolumeServices(config, settings, worker, emit)
         lifecycle = Lifecycle(config, worker, services, emit, partial(self._before_start, name))
         self.workers[name] = worker
@@ -172,7 +153,7 @@ class Volumes:
         config = self.config_for_start(name)
         volume.settings = settings = config.volumes[name]
         volume.worker.reconfigure(WorkerSettings.of(config, settings), self._times_of(config))
-        services = VolumeServices(config, settings, volume.worker, partial(self._emit, name))
+        services = VolumeServices(config, settings, volume.worker, partial(self.emit, name))
         volume.lifecycle.services = services
         services.open()
         if self.arbiter is not None:
@@ -194,7 +175,11 @@ class Volumes:
         if volume.lifecycle.services.has_started:
             raise in_use(name, "its services are running", f"replctl services stop {name}")
         is_running = volume.worker.why_stopped is None
-        if is_running and self.arbiter is not None and self.arbiter.is_managing(name):
+        if (
+            is_running
+            and isinstance(self.arbiter, PacemakerLink)
+            and self.arbiter.is_managing(name)
+        ):
             raise in_use(name, "Pacemaker runs it", f"delete its resource;  then:  {stop}")
         refusal = local_use(status | {"attachment": attachment_of(self._run, name)})
         if refusal is not None:
@@ -220,12 +205,14 @@ class Volumes:
         """Forget a stopped volume. Return a note on its data for the operator."""
         volume = self[name]
         await volume.lifecycle.retire()
-        if self.arbiter is not None:
+        # etcd keeps the volume's record, because the peer may still need it. Its key is the
+        # volume's random id, so it is in the way of no later volume.
+        if isinstance(self.arbiter, PacemakerLink):
             await self.arbiter.remove(name)
         del self._volumes[name], self.workers[name]
         finish = removed_volumes.delete_data if delete_data else removed_volumes.mark_removed
         note = await self._in_state_dir(finish, volume.settings)
-        self._emit(name, "VOLUME_REMOVED", f"{by} removed {name} from {self._node}. {note}", by=by)
+        self.emit(name, "VOLUME_REMOVED", f"{by} removed {name} from {self._node}. {note}", by=by)
         return note
 
     async def _in_state_dir(
@@ -239,5 +226,6 @@ class Volumes:
             why = str(error) or "the disk does not respond"
             return f"Cannot update the files of {volume.name} in {self._state_dir}: {why}"
 
-    def _emit(self, volume: str, code: str, text: str, **fields: Any) -> None:
+    def emit(self, volume: str, code: str, text: str, **fields: Any) -> None:
+        """Record an event of a volume, or of the node if `volume` is empty."""
         self._record(volume, event(code, text, fields)._asdict())

@@ -19,7 +19,7 @@ from repl.api.schema import ProblemStatus, VolumeStatus, WatchdogStatus
 from repl.config.settings import Config
 from repl.config.watchdog import NO_WAY_OUT, WatchdogSettings
 from repl.node.supervisor.watchdog_device import Unusable, WatchdogDevice
-from repl.system.background import spawn
+from repl.node.tasks import Tasks
 
 TICK_S: Final = 0.5
 #: How often a device that was unusable is tried again.
@@ -65,7 +65,7 @@ class Watchdog:
         self._why_unusable = ""
         self._retry_s = 0.0
         self._overdue: list[str] = []
-        self._task: asyncio.Task[None] | None = None
+        self._feeding = Tasks()
 
     def reconfigure(self, config: Config) -> None:
         """Use these settings from the next tick on."""
@@ -75,12 +75,11 @@ class Watchdog:
     def open(self) -> None:
         """Start to follow the volumes."""
         self.tick()
-        self._task = spawn(asyncio.get_running_loop(), self._run(), "feed watchdog", essential=True)
+        self._feeding.start(self._run(), "feed watchdog", essential=True)
 
     def close(self) -> None:
         """Disarm it, unless a service is left that the peer will start too. Call it last."""
-        if self._task is not None:
-            self._task.cancel()
+        self._feeding.cancel()
         if self._device is None:
             return
         if self._settings is not None and (left := self._names(self._has_left_services)):

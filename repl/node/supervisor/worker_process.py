@@ -41,11 +41,12 @@ from repl.core.model.fitness import Ailment
 from repl.node import arming_memory, signals
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Channel, Message, channel_pair
-from repl.node.logs import log_event, logger
+from repl.node.logs import logger
+from repl.node.tasks import Tasks, set_within
 from repl.node.worker_settings import WorkerSettings, WorkerVolume
 from repl.node.writeback_watch import WritebackWatch
 from repl.system import log_stream
-from repl.system.background import in_thread, spawn
+from repl.system.background import in_thread
 from repl.system.spawn import own_environment, own_program
 from repl.vocabulary import errors
 from repl.vocabulary.errors import Refused, ReplError, TimedOut
@@ -67,6 +68,8 @@ CHANNEL_GRACE_S: Final = 2.0
 AILMENTS_INTERVAL_S: Final = 0.9
 START_S_MAX: Final = 600.0
 WORKER_COMMAND: Final = own_program("repl.node.worker")
+_NOT_REPORTED: Final = "the worker has not reported yet"
+_NO_RESPONSE: Final = "the volume's worker process does not respond; it is restarted automatically"
 
 #: Starts a request to the arbiter, and calls back with its result.
 ServeRegister = Callable[[RegisterRequest, Callable[[RegisterResult], object]], None]
@@ -123,7 +126,6 @@ class _Run:
 
     process: subprocess.Popen[bytes]
     channel: Channel
-    started_s: float
     exited: asyncio.Event = field(default_factory=asyncio.Event)
     #: Wakes `_watch` when the process has exited, its channel has broken, or a stop is requested.
     attention: asyncio.Event = field(default_factory=asyncio.Event)
@@ -145,19 +147,18 @@ class WorkerProcess:
     def __init__(
         self,
         settings: WorkerSettings,
-        *,
-        command: Sequence[str] = WORKER_COMMAND,
-        times: WorkerTimes | None = None,
-        on_event: Callable[[Message], None] | None = None,
+        command: Sequence[str],
+        times: WorkerTimes,
+        on_event: Callable[[Message], None],
     ) -> None:
         self.name = settings.volume.name
         self.state = WorkerState.STOPPED
         self.starts = 0
         self._settings = settings
         self._command = tuple(command)
-        self._times = times or WorkerTimes()
+        self._times = times
         self._start_limit_s = self._times.start_s
-        self._on_event = on_event or partial(log_event, logger("worker").bind(volume=self.name))
+        self._on_event = on_event
         self._last_volume = unknown_volume(
             self.name, settings.volume.size_bytes, settings.peer_names
         )
@@ -165,15 +166,15 @@ class WorkerProcess:
             "its worker process has not started yet"
         )
         self._run: _Run | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._supervision = Tasks()
         self._stop_asked = asyncio.Event()
         self._numbers = count(1)
         self._pending: dict[int, asyncio.Future[Message]] = {}
         #: The pending requests whose result is the volume's status.
         self._status_requests: set[int] = set()
-        #: An ordered set, so that waiting commands reach the worker in their order of arrival. A
-        #: promotion must not run after the demotion that was meant to undo it.
-        self._waiters: dict[asyncio.Future[None], None] = {}
+        #: Set for an instant at each change. It wakes its waiters in order, so commands reach the
+        #: worker as they arrived. A promotion must not run after the demotion meant to undo it.
+        self._change = asyncio.Event()
         self._writeback_watch = WritebackWatch()
         self._arming_fds: tuple[int, ...] = ()
         self._ailments: list[Ailment] = []
@@ -182,8 +183,8 @@ class WorkerProcess:
         #: The supervisor sets one of these if the node has an arbiter.
         self.serve_register: ServeRegister | None = None
         self.serve_pacemaker: ServePacemaker | None = None
-        #: Called with the peer's name and the text of each notice from its supervisor.
-        self.on_notice: Callable[[str, str], None] = lambda _peer, _text: None
+        #: Called with the text of each notice from the peer's supervisor.
+        self.on_notice: Callable[[str], None] = lambda _text: None
         #: Called whenever `last_volume` may have changed.
         self.on_status: Callable[[], None] = lambda: None
         #: Further functions that are called like `on_status`.
@@ -255,7 +256,7 @@ class WorkerProcess:
 
         Raises OSError, with nothing changed.
         """
-        assert self._task is None or self._task.done(), "the last stop has ended"
+        assert not self._supervision, "the last stop has ended"
         if self._settings.failover.arbiter_id:
             self._arming_fds = (arming_memory.create(),)
         self._stop_asked.clear()
@@ -263,18 +264,16 @@ class WorkerProcess:
         volume = self._settings.volume
         self._last_volume = unknown_volume(self.name, volume.size_bytes, self._settings.peer_names)
         self._enter_starting()
-        loop, name = asyncio.get_running_loop(), f"supervise the worker of {self.name}"
-        self._task = spawn(loop, self._keep_running(), name, essential=True)
+        name = f"supervise the worker of {self.name}"
+        self._supervision.start(self._keep_running(), name, essential=True)
 
     async def stop(self) -> None:
         """Ask the worker to stop cleanly; kill it when that takes longer than `stop_s`."""
-        if self._task is None:
-            return
         self._stop_asked.set()
         if self._run is not None:
             self._run.attention.set()
         # If the task has failed, that was reported; the other workers must still be stopped.
-        await asyncio.wait([self._task])
+        await self._supervision.wait()
 
     def mark_stopped(self, why: ReplError) -> None:
         """Show the volume as stopped until the next `start`. Its commands then raise `why`."""
@@ -329,12 +328,7 @@ class WorkerProcess:
         """
         loop = asyncio.get_running_loop()
         begun_s = loop.time()
-        waiter = loop.create_future()
-        self._waiters[waiter] = None
-        try:
-            await asyncio.wait((waiter,), timeout=timeout_s)
-        finally:
-            self._waiters.pop(waiter, None)
+        await set_within(self._change, timeout_s)
         return loop.time() - begun_s
 
     # Messages.
@@ -392,13 +386,8 @@ class WorkerProcess:
 
     async def _ready(self, timeout_s: float) -> _Run:
         """Return the current run once its process can be sent messages."""
-        loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + timeout_s
-        while self.state in (WorkerState.STARTING, WorkerState.RESTARTING):
-            left_s = deadline_s - loop.time()
-            if left_s <= 0:
-                break
-            await self.changed(left_s)
+        while timeout_s > 0 and self.state in (WorkerState.STARTING, WorkerState.RESTARTING):
+            timeout_s -= await self.changed(timeout_s)
         if self.why_stopped is not None:
             raise errors.from_json(self.why_stopped.to_json())
         if self.state in (WorkerState.STOPPING, WorkerState.STOPPED):
@@ -445,8 +434,8 @@ class WorkerProcess:
                 assert self.serve_pacemaker is not None, "only a worker under Pacemaker asks"
                 reply = partial(_send_result, run, "cluster", core)
                 self.serve_pacemaker(PacemakerRequest(**request), reply)
-            case {"kind": "notice", "peer": str(peer), "text": str(text)}:
-                self.on_notice(peer, text)
+            case {"kind": "notice", "peer": str(), "text": str(text)}:
+                self.on_notice(text)
             case {"kind": "witness"}:
                 if fds:  # none came if this process is out of descriptors
                     self._writeback_watch.take(fds.pop(0))
@@ -497,7 +486,7 @@ class WorkerProcess:
             self._enter(WorkerState.RESTARTING)
             text = f"The worker {ended}; it is being restarted."
             self._emit("WORKER_ENDED", text, ended=ended, delay_s=delay_s)
-            await _set_within(self._stop_asked, delay_s)
+            await set_within(self._stop_asked, delay_s)
             delay_s = min(2 * delay_s, self._times.backoff_max_s)
         self._writeback_watch.close()
         for fd in self._arming_fds:
@@ -509,7 +498,7 @@ class WorkerProcess:
         self._enter(WorkerState.STOPPED)
 
     def _enter_starting(self) -> None:
-        self._problem = self._starting_error()
+        self._problem = self._silent_error("its worker process is being started", _NOT_REPORTED)
         self._enter(WorkerState.STARTING)
 
     async def _run_once(self) -> str:
@@ -519,7 +508,7 @@ class WorkerProcess:
             process, ours, exit_seen = self._start_process()
         except OSError as error:
             return f"could not be started: {error.strerror}"
-        run = _Run(process, Channel(ours, loop), loop.time())
+        run = _Run(process, Channel(ours, loop))
         run.channel.on_message = lambda message, fds: self._on_message(run, message, fds)
         run.channel.on_close = lambda _reason: run.attention.set()
 
@@ -579,13 +568,13 @@ class WorkerProcess:
             if self._stop_asked.is_set():
                 return await self._stop_run(run)
             if run.channel.closed:
-                if await _set_within(run.exited, CHANNEL_GRACE_S):
+                if await set_within(run.exited, CHANNEL_GRACE_S):
                     break
                 await self._end_run(run)
                 return "closed its channel without ending, and was killed"
             limit_s = self._times.silent_s if run.heard else self._start_limit_s
             run.heard_since_check = False
-            await _set_within(run.attention, step_s)
+            await set_within(run.attention, step_s)
             silent_steps = 0 if run.heard_since_check else silent_steps + 1
             if run.attention.is_set():
                 continue
@@ -601,7 +590,7 @@ class WorkerProcess:
     async def _stop_run(self, run: _Run) -> str:
         self._enter(WorkerState.STOPPING)
         run.channel.send({"kind": "stop", "resume": self.resumes_after_stop})
-        if not await _set_within(run.exited, self._times.stop_s):
+        if not await set_within(run.exited, self._times.stop_s):
             self._log.error("The worker did not stop in time.", waited_s=self._times.stop_s)
         return await self._end_run(run)
 
@@ -609,7 +598,7 @@ class WorkerProcess:
         """Kill the process if it has not ended, and wait until the kernel says that it has."""
         if not run.exited.is_set():
             run.process.kill()
-        while not await _set_within(run.exited, self._times.kill_s):
+        while not await set_within(run.exited, self._times.kill_s):
             self._log.error(
                 "SIGKILL does not end the worker: the kernel holds it, most likely in disk I/O.",
                 pid=run.process.pid,
@@ -636,9 +625,8 @@ class WorkerProcess:
         self._wake_waiters()
 
     def _wake_waiters(self) -> None:
-        for waiter in self._waiters:
-            if not waiter.done():
-                waiter.set_result(None)
+        self._change.set()
+        self._change.clear()
         self._tell_watchers()
 
     def _tell_watchers(self) -> None:
@@ -654,33 +642,13 @@ class WorkerProcess:
         self._enter(WorkerState.SILENT)
         self._emit("WORKER_SILENT", "The worker does not respond.")
 
-    def _starting_error(self) -> ReplError:
-        return TimedOut(
-            f"{self.name}: its worker process is being started",
-            "the worker has not reported yet",
-            f"replctl status {self.name}",
-            code="WORKER_SILENT",
-        )
-
-    def _silent_error(self, why: str) -> ReplError:
-        return TimedOut(
-            f"{self.name}: {why}",
-            "the volume's worker process does not respond; it is restarted automatically",
-            f"replctl status {self.name}",
-            code="WORKER_SILENT",
-        )
+    def _silent_error(self, what: str, why: str = _NO_RESPONSE) -> ReplError:
+        advice = f"replctl status {self.name}"
+        return TimedOut(f"{self.name}: {what}", why, advice, code="WORKER_SILENT")
 
 
 def _send_result(run: _Run, kind: str, core: int, result: RegisterResult | PacemakerView) -> None:
     run.channel.send({"kind": kind, "core": core, "result": result._asdict()})
-
-
-async def _set_within(event: asyncio.Event, timeout_s: float) -> bool:
-    """Wait for `event`, at most `timeout_s`; return whether it is set."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
-    return event.is_set()
 
 
 def _await_exit(pid: int) -> None:

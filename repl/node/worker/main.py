@@ -34,6 +34,7 @@ from repl.node import signals
 from repl.node.caller import Caller
 from repl.node.event_loop import new_event_loop
 from repl.node.ipc import Channel, MessageTooBig
+from repl.node.tasks import Tasks
 from repl.node.worker import commands
 from repl.node.worker.clients import NegotiatedClient
 from repl.node.worker.failover_link import FailoverLink
@@ -60,7 +61,7 @@ class Worker:
         self._loop = loop
         self._channel = Channel(sock, loop, self._on_message, self._on_close)
         self._volume: ServedVolume | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._push_scheduled = False
         self.finished: asyncio.Future[int] = loop.create_future()
 
@@ -76,7 +77,7 @@ class Worker:
         volume = self._volume
         assert volume is not None, "settings come first"
         if kind == "request":
-            self._spawn(self._reply(volume, message, fds.pop() if fds else None))
+            self._tasks.start(self._reply(volume, message, fds.pop() if fds else None), kind)
         elif not fds and kind in ("client", "peer"):
             # This process is out of descriptors, so the message arrived without its socket.
             self._event(Note(ERROR, f"a {kind} connection was lost: out of file descriptors"))
@@ -99,7 +100,7 @@ class Worker:
         elif kind == "reconfigure":
             volume.reconfigure(WorkerSettings.from_message(message))
         elif kind == "stop":
-            self._spawn(self._stop(volume, resume=bool(message.get("resume"))))
+            self._tasks.start(self._stop(volume, resume=bool(message.get("resume"))), kind)
         else:
             raise AssertionError(f"the supervisor sent an unknown message {kind!r}")
 
@@ -115,16 +116,6 @@ class Worker:
         )
         self._volume.open()
         self._heartbeat()
-
-    def _spawn(self, coroutine: Any) -> None:
-        task = self._loop.create_task(coroutine)
-        self._tasks.add(task)
-        task.add_done_callback(self._ended)
-
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            exit_on_bug(error)
 
     async def _reply(
         self, volume: ServedVolume, message: dict[str, Any], caller_fd: int | None

@@ -17,8 +17,9 @@ from nbdserver.net.listeners import client_origin
 from repl.link import causes
 from repl.link.causes import Cause, LinkFailure
 from repl.link.tls import TlsSocket, secure
+from repl.node.tasks import Tasks
 from repl.node.worker_settings import WorkerSettings
-from repl.system.background import in_thread, spawn
+from repl.system.background import in_thread
 from repl.tls.files import Contexts
 
 #: The most concurrent handshakes on accepted, still unauthenticated connections.
@@ -42,7 +43,7 @@ class PeerTls:
         self._contexts.refresh()
         self._accepted = accepted
         self._refused = refused
-        self._handshakes: set[asyncio.Task[None]] = set()
+        self._handshakes = Tasks()
         self._slots: HandshakeSlots[asyncio.Task[None]] = HandshakeSlots(HANDSHAKES_MAX)
 
     def reconfigure(self, settings: WorkerSettings) -> None:
@@ -59,9 +60,7 @@ class PeerTls:
 
     def take(self, sock: socket.socket) -> None:
         """Start the handshake on an accepted socket. It ends in `accepted` or `refused`."""
-        task = spawn(self._loop, self._handshake(sock), "TLS handshake with the peer")
-        self._handshakes.add(task)
-        task.add_done_callback(self._handshakes.discard)
+        task = self._handshakes.start(self._handshake(sock), "TLS handshake with the peer")
         task.add_done_callback(self._slots.leave)
         task.add_done_callback(lambda task: sock.close() if task.cancelled() else None)
         evicted = self._slots.enter(task, client_origin(sock), self._loop.time())
@@ -72,8 +71,7 @@ class PeerTls:
 
     def close(self) -> None:
         """Cancel all handshakes on accepted sockets."""
-        for task in self._handshakes:
-            task.cancel()
+        self._handshakes.cancel()
 
     async def _handshake(self, sock: socket.socket) -> None:
         sock.setblocking(False)

@@ -15,11 +15,11 @@ import uvloop
 from repl.api.status import read_node
 from repl.config.monitoring import web_context
 from repl.config.resolver import Endpoint
+from repl.control.event_ring import EventRing
 from repl.control.web import connections, server
 from repl.control.web.access import Access
 from repl.control.web.feed import Feed
 from repl.control.web.server import WebServer, read_files
-from repl.node.supervisor.event_log import EventRing
 from repl.node.supervisor.sockets import listen_tcp
 from tests.cli import recorded
 from tests.support.certificates import make_certificates
@@ -69,7 +69,7 @@ def run(scenario, loop=uvloop.new_event_loop):
         served = Served()
         listener = listen_tcp(Endpoint("127.0.0.1", served.port))
         await served.server.start()
-        serving = asyncio.create_task(served.server.serve(listener.sock))
+        serving = asyncio.create_task(served.server.serve(listener))
         try:
             async with asyncio.timeout(30), served.client, served.stack:
                 await scenario(served)

@@ -11,6 +11,7 @@ import os
 import signal
 import socket
 import struct
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -213,7 +214,7 @@ def test_client_is_held_until_a_worker_that_forwards_accepts_it(tmp_path: Path) 
             stub = SimpleNamespace(
                 name="r0", is_responsive=True, last_volume=lambda: volume, changed=worker.changed
             )
-            front = NbdListener("alpha", cast(Any, {"r0": stub}), hold_secondary=False)
+            front = NbdListener(supervisor.reloader.config, cast(Any, {"r0": stub}))
             asked = asyncio.create_task(front.find("r0", Option.GO, LOCAL))
             await worker.changed(20.0)
             assert not asked.done()
@@ -244,7 +245,7 @@ def test_secondary_whose_peer_is_too_old_refuses_with_its_version(tmp_path: Path
 def test_client_that_comes_right_after_the_promotion_is_granted(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(configuration(tmp_path)) as supervisor:
-            front = NbdListener("alpha", supervisor.workers, hold_secondary=False)
+            front = NbdListener(supervisor.reloader.config, supervisor.workers)
             for _ in range(20):
                 await supervisor.run(Promote(), "r0")
                 assert isinstance(await front.find("r0", Option.GO, LOCAL), ExportInfo)
@@ -311,8 +312,8 @@ def test_client_that_hangs_up_while_held_is_forgotten(tmp_path: Path) -> None:
             worker = supervisor.workers["r0"]
             async with Client(socket_of(tmp_path)) as client:
                 await client.ask(Option.GO, "r0")
-                await until(worker, lambda: bool(worker._waiters))
-            while len(worker._waiters):
+                await until(worker, lambda: bool(worker._change._waiters))
+            while len(worker._change._waiters):
                 await asyncio.sleep(0.01)
             await promoted(supervisor)
 
@@ -399,7 +400,7 @@ def test_context_of_every_peer_is_offered(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(configuration(tmp_path)) as supervisor:
             await promoted(supervisor)
-            front = NbdListener("alpha", supervisor.workers, hold_secondary=False)
+            front = NbdListener(supervisor.reloader.config, supervisor.workers)
             export = await front.find("r0", Option.LIST_META_CONTEXT, LOCAL)
             assert isinstance(export, ExportInfo)
             assert export.contexts == ("base:allocation", "x-repl:out-of-sync:beta")
@@ -414,8 +415,10 @@ def test_client_beyond_the_limit_is_refused_by_go_and_may_still_look(tmp_path: P
         async with running(configuration(tmp_path)) as supervisor:
             await promoted(supervisor)
             worker = supervisor.workers["r0"]
+            config = supervisor.reloader.config
             front = NbdListener(
-                "alpha", supervisor.workers, hold_secondary=False, limits=Limits(clients=2)
+                replace(config, nbd=replace(config.nbd, limits=Limits(clients=2))),
+                supervisor.workers,
             )
             worker._last_volume = worker._last_volume | {"clients": 2}
             refusal = await front.find("r0", Option.GO, LOCAL)

@@ -17,7 +17,7 @@ from repl.link.preamble import PREAMBLE_BYTES, Preamble
 from repl.node.supervisor import peer_listener
 from repl.node.supervisor.peer_listener import PeerListener, is_loopback
 from repl.node.supervisor.supervisor import Supervisor
-from tests.node.daemon_parts import configuration, run, running, until
+from tests.node.daemon_parts import configuration, run, running, until, with_node
 
 WELCOME = Preamble(volume="r0", sender="beta", expected="alpha")
 
@@ -233,9 +233,9 @@ def test_connection_that_waits_for_a_worker_is_refused_when_the_volume_is_stoppe
         async with running(configuration(tmp_path)) as supervisor:
             worker = supervisor.workers["r0"]
             await worker.stop()
-            waiting = len(worker._waiters)
+            waiting = len(worker._change._waiters)
             answer = asyncio.create_task(answer_to(supervisor, preamble.encode(WELCOME)))
-            while len(worker._waiters) == waiting:
+            while len(worker._change._waiters) == waiting:
                 await asyncio.sleep(0.001)
             await supervisor.run(Stop(drop_clients=True), "r0")
             assert b'"stopped"' in await answer
@@ -259,13 +259,8 @@ def test_plaintext_from_beyond_loopback_needs_insecure(tmp_path: Path) -> None:
         async with running(configuration(tmp_path)) as supervisor:
             for insecure, code in ((False, "plaintext"), (True, None)):
                 # The decision itself: no test may open a listener to the outside.
-                front = PeerListener(
-                    "alpha",
-                    insecure,
-                    False,
-                    {"r0": ("beta",)},
-                    supervisor.workers,
-                )
+                config = with_node(supervisor.reloader.config, insecure=insecure)
+                front = PeerListener(config, supervisor.workers)
                 refusal = front._refusal(WELCOME, "192.0.2.7")
                 assert (refusal[0] if refusal else None) == code
                 assert refusal is None or code_of_refusal(refusal[0]) == "LINK_PLAINTEXT"

@@ -20,7 +20,7 @@ from repl.api.schema import NodeStatus, conform
 from repl.api.status import read_node
 from repl.config.addresses import Address
 from repl.config.settings import Config, NbdSettings
-from repl.node.supervisor.event_log import BURST_MAX
+from repl.control.event_ring import BURST_MAX
 from repl.node.supervisor.supervisor import Supervisor
 from repl.vocabulary.errors import ConfigInvalid, NoSuchThing, PermissionRefused, Refused, ReplError
 from tests.node.daemon_parts import (

@@ -17,7 +17,7 @@ from repl.api.commands import JsonObject
 from repl.api.schema import HookStatus
 from repl.config.settings import Config
 from repl.node.supervisor.services import programs
-from repl.system.background import spawn
+from repl.node.tasks import Tasks
 from repl.vocabulary.events import SEVERITIES
 from repl.vocabulary.sanitize import escaped
 
@@ -38,8 +38,7 @@ class Hook:
         self._config = config
         self._emit = emit
         self._waiting: list[JsonObject] = []
-        #: Exists while a run is in progress or an event waits.
-        self._task: asyncio.Task[None] | None = None
+        self._running = Tasks()
         self._has_reported_overload = False
         self._status = HookStatus(succeeded=0, failed=0, timed_out=0, dropped=0, last_failure="")
 
@@ -58,15 +57,13 @@ class Hook:
         self._waiting.append(event)
         if len(self._waiting) > WAITING_MAX:
             self._drop_one()
-        if self._task is None:
-            self._task = spawn(asyncio.get_running_loop(), self._run_waiting(), "run the hook")
+        if not self._running:
+            self._running.start(self._run_waiting(), "run the hook")
 
     async def close(self) -> None:
         """Give the remaining runs `CLOSE_TIMEOUT_S`, then end the command."""
-        if (task := self._task) is not None:
-            await asyncio.wait([task], timeout=CLOSE_TIMEOUT_S)
-            task.cancel()
-            await asyncio.wait([task])
+        await self._running.wait(CLOSE_TIMEOUT_S)
+        await self._running.close()
 
     def _drop_one(self) -> None:
         """Drop the oldest waiting event of the lowest severity."""
@@ -83,7 +80,7 @@ class Hook:
             while self._waiting:
                 await self._run(self._waiting.pop(0))
         finally:
-            self._task, self._has_reported_overload = None, False
+            self._has_reported_overload = False
 
     async def _run(self, event: JsonObject) -> None:
         node, settings = self._config.node, self._config.hook

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 
 from repl.api.schema import NodeStatus, VolumeStatus
 from repl.config.settings import Config
-from repl.control.events import EventSource
+from repl.control.event_ring import EventRing
 from repl.control.web.access import Access
 from repl.control.web.feed import Feed
 from repl.control.web.server import WebServer, read_files
@@ -24,7 +24,7 @@ class Page:
         self,
         status: Callable[[], NodeStatus],
         volumes: Callable[[], Iterable[VolumeStatus]],
-        events: EventSource,
+        events: EventRing,
         emit: Callable[..., None],
     ) -> None:
         self._feed = Feed(status, volumes, events)

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import time
 from collections.abc import Callable
 from typing import Final
 
+from repl.node.tasks import Tasks
 from repl.pacemaker import tools
 from repl.pacemaker.output import PacemakerError, Summary
-from repl.system.background import spawn
 
 BACKOFF_FIRST_S: Final = 5.0
 BACKOFF_MAX_S: Final = 60.0
@@ -33,13 +32,13 @@ class Fencer:
         self._emit = emit
         #: The volumes whose last request asked for the fencing.
         self._volumes: set[str] = set()
-        self._task: asyncio.Task[None] | None = None
+        self._fencing = Tasks()
         self._not_before_s = -math.inf
         self._backoff_s = BACKOFF_FIRST_S
 
     @property
     def is_busy(self) -> bool:
-        return self._task is not None and not self._task.done()
+        return bool(self._fencing)
 
     def want(self, volume: str, is_wanted: bool) -> None:
         """Record whether the volume needs the peer fenced."""
@@ -53,13 +52,11 @@ class Fencer:
     def start_if_due(self) -> None:
         """Start to fence the peer in the background, if a volume needs that."""
         if self._volumes and not self.is_busy and time.monotonic() >= self._not_before_s:
-            self._task = spawn(asyncio.get_running_loop(), self._fence(), f"fence {self._peer}")
+            self._fencing.start(self._fence(), f"fence {self._peer}")
 
     async def close(self) -> None:
         """Stop waiting for a fencing. Pacemaker completes one that has begun."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+        await self._fencing.close()
 
     async def _fence(self) -> None:
         peer = self._peer

@@ -22,9 +22,9 @@ from repl.node.supervisor.pacemaker.notes import Notes
 from repl.node.supervisor.pacemaker.resource import Resource
 from repl.node.supervisor.pacemaker.stops import FencingCount
 from repl.node.supervisor.worker_process import WorkerProcess
+from repl.node.tasks import Tasks
 from repl.pacemaker import tools
 from repl.pacemaker.output import PacemakerError, Summary
-from repl.system.background import spawn
 
 #: The time between two readings of the summary: while it shows no blocker, and while it does.
 SUMMARY_INTERVAL_S: Final = 10.0
@@ -50,9 +50,8 @@ class PacemakerLink:
     """
 
     def __init__(self, node: str, emit: Callable[..., None], emit_for: Callable[..., None]) -> None:
-        #: Both are by volume.
+        #: By volume.
         self.resources: dict[str, Resource] = {}
-        self._workers: dict[str, WorkerProcess] = {}
         self._node = node
         self._emit = emit
         self._emit_for = emit_for
@@ -63,17 +62,13 @@ class PacemakerLink:
         self._has_work = asyncio.Event()
         self._is_unreachable = False
         self._summary: Summary | None = None
-        loop = asyncio.get_running_loop()
-        self._tasks = [
-            spawn(loop, self._keep_reading(), "ask Pacemaker", essential=True),
-            spawn(loop, self._keep_summary(), "watch Pacemaker's configuration"),
-        ]
+        self._tasks = Tasks()
+        self._tasks.start(self._keep_reading(), "ask Pacemaker", essential=True)
+        self._tasks.start(self._keep_summary(), "watch Pacemaker's configuration")
 
     async def close(self) -> None:
         """End the link. Call it when the workers have stopped."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.wait(self._tasks)
+        await self._tasks.close()
         for peer in self._peers.values():
             await peer.fencer.close()
         for name, resource in self.resources.items():
@@ -90,7 +85,6 @@ class PacemakerLink:
         if name not in self.resources:
             emit = partial(self._emit_for, name)
             self.resources[name] = Resource(config, worker, lifecycle, emit)
-            self._workers[name] = worker
             worker.serve_pacemaker = partial(self._serve, name)
             worker.watchers.append(partial(self._on_status, name))
         self.reconfigure(config)
@@ -106,8 +100,7 @@ class PacemakerLink:
     async def remove(self, volume: str) -> None:
         """Forget a volume. Its stop has withdrawn its note and its wish for a fencing."""
         await self.resources[volume].close()
-        self._workers.pop(volume).watchers.clear()
-        del self.resources[volume]
+        self.resources.pop(volume).worker.watchers.clear()
 
     def is_managing(self, volume: str) -> bool:
         """Return whether a resource of Pacemaker has taken the volume over."""
@@ -123,7 +116,7 @@ class PacemakerLink:
 
     def _on_status(self, volume: str) -> None:
         """Withdraw what a worker has asked for, once it has ended."""
-        if self._workers[volume].pid is None and (peer := self.resources[volume].peer):
+        if self.resources[volume].worker.pid is None and (peer := self.resources[volume].peer):
             self._waiting.pop(volume, None)
             self._peers[peer].fencer.want(volume, False)
             self._notes.set(volume, "")
@@ -190,7 +183,7 @@ class PacemakerLink:
     async def _keep_summary(self) -> None:
         read_s = 0.0
         while True:
-            running = [name for name, worker in self._workers.items() if worker.pid is not None]
+            running = [name for name, each in self.resources.items() if each.worker.pid]
             is_blocked = self._summary is None or any(any(self.blockers(n)) for n in running)
             interval_s = BLOCKED_INTERVAL_S if is_blocked else SUMMARY_INTERVAL_S
             if not running:

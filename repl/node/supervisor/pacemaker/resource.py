@@ -23,9 +23,9 @@ from repl.node.supervisor.lifecycle import Lifecycle, is_opening
 from repl.node.supervisor.pacemaker.score import Score
 from repl.node.supervisor.pacemaker.stops import StopCount
 from repl.node.supervisor.worker_process import WorkerProcess
+from repl.node.tasks import Tasks
 from repl.pacemaker import tools
 from repl.pacemaker.output import PacemakerError
-from repl.system.background import spawn
 from repl.vocabulary.errors import Refused, ReplError, TimedOut, UsageError
 
 BY: Final = "Pacemaker"
@@ -70,7 +70,7 @@ class Resource:
     ) -> None:
         self._node = config.node.name
         self.stops = StopCount()
-        self._worker = worker
+        self.worker = worker
         self.reconfigure(config)
         self._lifecycle = lifecycle
         self._emit = emit
@@ -84,12 +84,12 @@ class Resource:
         self._has_given_way = False
         #: Since when the worker has been restarting, or waiting to resume its role.
         self._unsettled_since_s: float | None = None
-        self._promotion: asyncio.Task[None] | None = None
+        self._promotion = Tasks()
         worker.watchers.append(self._on_status)
 
     def reconfigure(self, config: Config) -> None:
         """Take a new configuration. The peer changes only while the volume is stopped."""
-        self.peer = next(iter(config.volumes[self._worker.name].peers), "")
+        self.peer = next(iter(config.volumes[self.worker.name].peers), "")
         self._grace_s = config.timeouts.worker_timeout_s + RESTART_GRACE_S
 
     @property
@@ -98,9 +98,8 @@ class Resource:
         return "" if self._score is None else self._score.resource
 
     async def close(self) -> None:
-        self._worker.watchers.remove(self._on_status)
-        if self._promotion is not None:
-            await asyncio.wait([self._promotion])  # it ends with the worker
+        self.worker.watchers.remove(self._on_status)
+        await self._promotion.wait()  # it ends with the worker
         if self._score is not None:
             await self._score.close()
 
@@ -119,7 +118,7 @@ class Resource:
 
     async def monitor(self, action: PacemakerMonitor) -> Message:
         _check_name(action.verb, action.resource)
-        if self._worker.why_stopped is None:
+        if self.worker.why_stopped is None:
             self._check_node(action.node)
         return await self._report(self._score_of(action.resource), is_probe=action.probe)
 
@@ -131,7 +130,7 @@ class Resource:
 
     async def _report(self, score: Score, *, is_probe: bool) -> Message:
         self._promote_if_unable_to_resume()
-        if _gives_way(self._worker.last_volume()):
+        if _gives_way(self.worker.last_volume()):
             self._has_given_way = True
             self._on_status()
         score.repair()
@@ -144,7 +143,7 @@ class Resource:
 
         Pacemaker takes such a demotion for a failure, and interrupts the services for longer.
         """
-        has_primary = any(peer["role"] == "primary" for peer in self._worker.last_volume()["peers"])
+        has_primary = any(peer["role"] == "primary" for peer in self.worker.last_volume()["peers"])
         if refusal.code == "PROMOTE_PEER_REFUSED" and has_primary:
             why = f"{self.peer} is primary, and Pacemaker decides where the primary is"
             return Refused(refusal.what, why, move_advice(self._node), code=refusal.code)
@@ -162,14 +161,13 @@ class Resource:
 
         async def promote() -> None:
             with contextlib.suppress(ReplError):  # the next monitor tries again
-                await self._worker.run(Promote(by=BY))
+                await self.worker.run(Promote(by=BY))
 
-        volume = self._worker.last_volume()
-        is_waiting = self._worker.is_responsive and volume.get("resume_pending", False)
+        volume = self.worker.last_volume()
+        is_waiting = self.worker.is_responsive and volume.get("resume_pending", False)
         has_peer = any(peer["connection_state"] == "connected" for peer in volume["peers"])
-        if is_waiting and not has_peer and (self._promotion is None or self._promotion.done()):
-            name = f"promote {self._worker.name}"
-            self._promotion = spawn(asyncio.get_running_loop(), promote(), name)
+        if is_waiting and not has_peer and not self._promotion:
+            self._promotion.start(promote(), f"promote {self.worker.name}")
 
     def _check_node(self, node: str | None) -> None:
         if node is not None and node != self._node:
@@ -193,7 +191,7 @@ class Resource:
     # The state.
 
     def _on_status(self) -> None:
-        volume = self._worker.last_volume()
+        volume = self.worker.last_volume()
         if not is_opening(volume) and not volume.get("resume_pending"):
             self._unsettled_since_s = None
         elif self._unsettled_since_s is None:
@@ -209,12 +207,12 @@ class Resource:
 
     def _state(self) -> Message:
         """Return the state from the worker's last status, so that it waits for nothing."""
-        volume, since_s = self._worker.last_volume(), self._unsettled_since_s
+        volume, since_s = self.worker.last_volume(), self._unsettled_since_s
         problem = volume["problem"]
         why = (
             volume["why"] if problem is None else f"{problem['what'].rstrip('.')}: {problem['why']}"
         )
-        if self._worker.why_stopped is not None:
+        if self.worker.why_stopped is not None:
             return {"state": "stopped", "why": why}
         if since_s is not None:
             has_failed = time.monotonic() - since_s > self._grace_s
@@ -234,7 +232,7 @@ class Resource:
     # Notifications.
 
     async def _on_peer_stop(self, resource: str, is_wanted: Callable[[], bool]) -> None:
-        name, peer = self._worker.name, self.peer
+        name, peer = self.worker.name, self.peer
         try:
             for _ in range(CIB_READS_MAX):
                 state = await tools.read_node_state(peer)

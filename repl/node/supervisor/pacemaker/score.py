@@ -6,9 +6,9 @@ import asyncio
 from typing import Final
 
 from repl.node.logs import RepeatLimit, logger
+from repl.node.tasks import Tasks
 from repl.pacemaker import tools
 from repl.pacemaker.output import PacemakerError
-from repl.system.background import spawn
 
 RETRY_PAUSE_S: Final = 1.0
 #: After these, the next change or the agent's next monitor tries again.
@@ -24,7 +24,7 @@ class Score:
         self._wanted = ""
         #: Pacemaker's value, which is "" for no score. None while it has to be read.
         self._written: str | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._writing = Tasks()
         self._log_limit = RepeatLimit()
 
     def set(self, score: int | None) -> None:
@@ -37,24 +37,20 @@ class Score:
 
     def repair(self) -> None:
         """Start to compare the score with Pacemaker's, which is lost when Pacemaker restarts."""
-        if self._task is None or self._task.done():
+        if not self._writing:
             self._written = None
             self._start()
 
     async def wait_written(self, timeout_s: float) -> None:
         """Wait until no write is under way, for at most `timeout_s`."""
-        if self._task is not None:
-            await asyncio.wait([self._task], timeout=timeout_s)
+        await self._writing.wait(timeout_s)
 
     async def close(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+        await self._writing.close()
 
     def _start(self) -> None:
-        if self._task is None or self._task.done():
-            name = f"write the score of {self.resource}"
-            self._task = spawn(asyncio.get_running_loop(), self._write(), name)
+        if not self._writing:
+            self._writing.start(self._write(), f"write the score of {self.resource}")
 
     async def _write(self) -> None:
         attribute = f"master-{self.resource}"

@@ -18,14 +18,14 @@ import asyncio
 import contextlib
 import json
 import secrets
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
 from repl.api.schema import ErrorStatus, conform
 from repl.core.model.failover import NOTICE_CHARACTERS_MAX
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
-from repl.system.background import spawn
+from repl.node.tasks import Tasks
 from repl.vocabulary import errors
 from repl.vocabulary.errors import Refused, ReplError, TimedOut
 from repl.vocabulary.sanitize import escaped_strings
@@ -53,16 +53,14 @@ class PeerCalls:
         self._replies: dict[str, asyncio.Future[Message]] = {}
         #: The peer's calls whose reply has not been sent yet.
         self._running: set[str] = set()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
 
     async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.close()
 
     def report(self, fields: Message) -> None:
         """Send a report, which gets no reply and may be lost."""
-        self._spawn(self._send_if_possible({"report": fields}))
+        self._post({"report": fields})
 
     async def call(self, verb: str, args: Message | None = None) -> Message:
         """Run `verb` on the peer and return its result.
@@ -121,11 +119,11 @@ class PeerCalls:
                 self.on_report(report)
             case {"ping": str(name), "about": str(about)} if len(name) <= ID_CHARACTERS_MAX:
                 result = {"clock_s": volume_now_s(), "is_running": about in self._running}
-                self._spawn(self._send_if_possible({"reply": name, "result": result}))
+                self._post({"reply": name, "result": result})
             case {"call": str(name), "verb": str(verb), "args": dict(args), "clock_s": float(at_s)}:
                 if len(name) <= ID_CHARACTERS_MAX and name not in self._running:
                     self._running.add(name)
-                    self._spawn(self._serve(name, verb, args, at_s))
+                    self._tasks.start(self._serve(name, verb, args, at_s), f"answer {self._peer}")
 
     async def _serve(self, name: str, verb: str, args: Message, clock_s: float) -> None:
         try:
@@ -155,14 +153,12 @@ class PeerCalls:
         assert len(text) <= NOTICE_CHARACTERS_MAX, "texts are `shortened` before they are sent"
         await self._send_text(text)
 
+    def _post(self, notice: Message) -> None:
+        self._tasks.start(self._send_if_possible(notice), f"answer {self._peer}")
+
     async def _send_if_possible(self, notice: Message) -> None:
         with contextlib.suppress(ReplError):
             await self._send(notice)
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = spawn(asyncio.get_running_loop(), work, f"answer {self._peer}")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
 
 def shortened(fields: Mapping[str, Any], characters: int = TEXT_CHARACTERS_MAX) -> Message:

@@ -56,8 +56,6 @@ _KINDS: Final[Mapping[str, Callable[[ServiceSettings, Site], Service]]] = {
     "command": CommandService,
 }
 
-Emit = Callable[..., None]
-
 
 class Duty(enum.Enum):
     """What the volume's state demands of its services."""
@@ -108,7 +106,6 @@ class Runner:
         self,
         settings: Sequence[ServiceSettings],
         site: Site,
-        emit: Emit,
         on_change: Callable[[], None],
         was_disturbed: Callable[[float], Awaitable[bool]],
     ) -> None:
@@ -122,7 +119,7 @@ class Runner:
         #: Why a start would fail, or running services are of no use, as found by the last check.
         self.obstacles: list[ReplError] = []
         self._site = site
-        self._emit = emit
+        self._emit = site.emit
         self._on_change = on_change
         self._was_disturbed = was_disturbed
         self._leftovers = Leftovers(site.run, site.volume)

@@ -17,7 +17,6 @@ The peer promotes itself, and each side reads the outcome from its own status.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import re
 import time
@@ -35,10 +34,10 @@ from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.services.kinds.service import then_repeat
 from repl.node.supervisor.services.local_device import sync_device
 from repl.node.supervisor.services.peer_calls import PeerCalls
-from repl.node.supervisor.services.runner import Emit, Hold, Runner, State
+from repl.node.supervisor.services.runner import Hold, Runner, State
 from repl.node.supervisor.services.site import Site
 from repl.node.supervisor.worker_process import WorkerProcess
-from repl.system.background import spawn
+from repl.node.tasks import Tasks
 from repl.vocabulary import errors
 from repl.vocabulary.errors import NoSuchThing, Refused, ReplError, TimedOut
 
@@ -58,13 +57,7 @@ class Switch:
     """Both sides of a switch on this node. `peer` is "" for a volume without one."""
 
     def __init__(
-        self,
-        site: Site,
-        peer: str,
-        worker: WorkerProcess,
-        runner: Runner,
-        calls: PeerCalls,
-        emit: Emit,
+        self, site: Site, peer: str, worker: WorkerProcess, runner: Runner, calls: PeerCalls
     ) -> None:
         #: This node is changing its role for a switch or a demotion.
         self.is_busy = False
@@ -74,15 +67,13 @@ class Switch:
         self._worker = worker
         self._runner = runner
         self._calls = calls
-        self._emit = emit
+        self._emit = site.emit
         #: Why the running switch has cut the device off; "" if it has not.
         self._why_cut_off = ""
-        self._returning: asyncio.Task[None] | None = None
+        self._returning = Tasks()
 
     async def close(self) -> None:
-        if self._returning is not None:
-            self._returning.cancel()
-            await asyncio.wait([self._returning])
+        await self._returning.close()
 
     async def run(self, to: str | None, drop_clients: bool, by: str) -> Message:
         """Make `to` the primary, and return the command's result. Raises ReplError.
@@ -323,9 +314,8 @@ class Switch:
         if why:
             if (await self._worker.ask_volume())["export"]["primary"] == self._peer:
                 return f"{self._peer} is primary, but its services may not be running"
-            if self._returning is None or self._returning.done():
-                loop, name = asyncio.get_running_loop(), f"take {self._volume} back"
-                self._returning = spawn(loop, self._return_when_possible(by), name)
+            if not self._returning:
+                self._returning.start(self._return_when_possible(by), f"take {self._volume} back")
             return f"{node} is not primary either ({why}), and takes the role back when it can"
         try:
             await self._runner.await_start()

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -27,7 +27,7 @@ from repl.node.supervisor.services.kinds.attached import AttachedService
 from repl.node.supervisor.services.kinds.service import then_repeat
 from repl.node.supervisor.services.peer_calls import PeerCalls
 from repl.node.supervisor.services.reports import Report
-from repl.node.supervisor.services.runner import Duty, Emit, Hold, Runner, State
+from repl.node.supervisor.services.runner import Duty, Hold, Runner, State
 from repl.node.supervisor.services.site import Site
 from repl.node.supervisor.services.switch import Switch
 from repl.node.supervisor.services.tenure import Tenure
@@ -54,7 +54,11 @@ class VolumeServices:
     """The services and switches of one volume. Call `open` in a running loop, later `close`."""
 
     def __init__(
-        self, config: Config, volume: VolumeSettings, worker: WorkerProcess, emit: Emit
+        self,
+        config: Config,
+        volume: VolumeSettings,
+        worker: WorkerProcess,
+        emit: Callable[..., None],
     ) -> None:
         self._worker = worker
         self._peer = volume.peers[0] if volume.peers else ""
@@ -75,13 +79,11 @@ class VolumeServices:
             emit=emit,
             backing=Path(volume.backing).absolute(),
         )
-        self._runner: Runner = Runner(
-            volume.start, site, emit, self._on_change, self._was_disturbed
-        )
+        self._runner: Runner = Runner(volume.start, site, self._on_change, self._was_disturbed)
         has_engine = config.failover.engine != "manual"
         self._tenure = Tenure(site, self._runner, has_engine, self._on_status)
         self._calls = PeerCalls(volume.name, self._peer, self._send_notice)
-        self._switch = Switch(site, self._peer, worker, self._runner, self._calls, emit)
+        self._switch = Switch(site, self._peer, worker, self._runner, self._calls)
         self._confirmed_until_s: float = 0.0
         #: The last time at which the volume was not served, or was frozen.
         self._disturbed_s = 0.0
@@ -102,7 +104,7 @@ class VolumeServices:
             "retry": self._on_retry,
         }
         self._calls.on_report = self._on_report
-        self._worker.on_notice = lambda _peer, text: self._calls.on_notice(text)
+        self._worker.on_notice = self._calls.on_notice
         self._worker.on_status = self._on_status
         self._runner.open()
 
@@ -113,7 +115,7 @@ class VolumeServices:
         # With an active engine the peer takes over instead.
         self._worker.resumes_after_stop = bool(self._runner.services) and not self._has_engine()
         self._worker.on_status = lambda: None
-        self._worker.on_notice = lambda _peer, _text: None
+        self._worker.on_notice = lambda _text: None
         self._tenure.close()
         for task in self._tasks:
             task.cancel()

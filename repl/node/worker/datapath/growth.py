@@ -11,6 +11,7 @@ from typing import Protocol
 from nbdserver.disk.threads import IoThreads
 from repl.core.model.growth import NOT_BLANK, GrowthJob, Step
 from repl.core.model.verdict import Verdict, granted, refused
+from repl.node.tasks import Tasks
 from repl.store import growth
 from repl.store.open import Store
 from repl.vocabulary.errors import ReplError
@@ -47,7 +48,7 @@ class Grower:
         #: The directory of the control socket, beside which the attachments are recorded.
         self.run_dir = ""
         self._thread: IoThreads | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._is_closed = False
         self._unwanted: GrowthJob | None = None
         #: Where the last check found data. A node that keeps it checks again in every handshake.
@@ -56,9 +57,7 @@ class Grower:
     def start(self, job: GrowthJob) -> None:
         """Begin a job. The core hears of its end in a later turn."""
         if job.step is Step.FINISH:
-            task = self._loop.create_task(self._finish(job))
-            self._tasks.add(task)
-            task.add_done_callback(self._on_task_ended)
+            self._tasks.start(self._finish(job), "grow the device")
             return
         self._thread = self._thread or IoThreads(self._loop, "grow", 1)
         self._thread.run(self._work, job, done=lambda _result, error: self._on_worked(job, error))
@@ -66,8 +65,7 @@ class Grower:
     def close(self) -> None:
         """Stop all jobs. Blocks until the store is not used any more."""
         self._is_closed = True
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
         if self._thread is not None:
             self._thread.close()
 
@@ -124,11 +122,6 @@ class Grower:
             self._report(job, refused(error.code, why, next_step))
         else:
             self._report(job, granted(text and f"On {node}, {text}"))
-
-    def _on_task_ended(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled():
-            task.result()  # a bug ends the worker
 
     def _report(self, job: GrowthJob, verdict: Verdict) -> None:
         self._run_turn(lambda: self._volume.growth_done(job.number, verdict))

@@ -43,7 +43,7 @@ class Stage(Scripted):
             self._emit,
             self.folder / "r0.img",
         )
-        opened = Runner(settings, site, self._emit, lambda: None, self._was_disturbed)
+        opened = Runner(settings, site, lambda: None, self._was_disturbed)
         opened.open()
         return opened
 

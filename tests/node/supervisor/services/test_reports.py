@@ -17,7 +17,7 @@ from repl.vocabulary.errors import ReplError
 def node(name, entries):
     """Return a runner that is not opened, and its site."""
     site = Site("r0", name, Path(f"/run/{name}/sock"), 3, "", bool, bool, print, Path("/r0.img"))
-    return Runner([parse_service(each) for each in entries], site, print, bool, None), site
+    return Runner([parse_service(each) for each in entries], site, bool, None), site
 
 
 def codes(ours, report):

@@ -20,7 +20,7 @@ from repl.node.supervisor.services.kinds import neighbours
 from repl.node.supervisor.services.kinds.neighbours import Link
 from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.site import Site
-from repl.system.background import spawn
+from repl.node.tasks import Tasks
 from repl.vocabulary.errors import Refused, ReplError
 
 RENEWAL_PAUSE_S: Final = 0.4
@@ -42,7 +42,7 @@ class AddressService(Service):
         super().__init__(settings, site)
         self._address = ipaddress.ip_interface(settings.words[0])
         self._host = self._address.ip
-        self._renewals: asyncio.Task[None] | None = None
+        self._renewals = Tasks()
         self._announcements_left = 0
         self._why_lost = ""
         #: The interface that has had the address last.
@@ -59,15 +59,15 @@ class AddressService(Service):
             raise self._no_link(self._holder, "cannot be reached")
 
     async def start(self) -> None:
-        await self._end_renewals()
+        await self._renewals.close()
         self._down_since_s = None
         self._why_lost, self._announcements_left = "", ANNOUNCEMENTS
         while not await self._hold():
             await asyncio.sleep(UNCONFIRMED_PAUSE_S)
-        self._renewals = spawn(asyncio.get_running_loop(), self._renew(), f"renew {self._host}")
+        self._renewals.start(self._renew(), f"renew {self._host}")
 
     async def stop(self) -> None:
-        await self._end_renewals()
+        await self._renewals.close()  # a renewal under way could add the address again
         for interface, found in await self._assignments():
             if self._is_floating(found):
                 address = f"{self._host}/{found['prefixlen']}"
@@ -111,12 +111,6 @@ class AddressService(Service):
         self._announcements_left = ANNOUNCEMENTS  # the cable may return in another port
         if self._down_since_s is None:
             self._down_since_s = time.monotonic()
-
-    async def _end_renewals(self) -> None:
-        """Return when no renewal is under way, which could add the address again."""
-        if self._renewals is not None:
-            self._renewals.cancel()
-            await asyncio.wait([self._renewals])
 
     async def _hold(self) -> bool:
         """Add or renew the address. Return False if the worker's confirmation is missing."""

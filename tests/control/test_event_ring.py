@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from repl.node.supervisor.event_log import BURST_MAX, INTERVAL_S, EventRing
+from repl.control.event_ring import BURST_MAX, INTERVAL_S, EventRing
 
 
 class Clock:
@@ -107,8 +107,7 @@ def test_too_many_of_a_kind_are_counted_instead_of_kept() -> None:
     newest = events.after(0, "r0", 1000).events[-1]
     assert newest["suppressed"] == 100 - BURST_MAX
     assert not events.add("PEER_SLOW", "warning", "slow", {}, volume="r0")
-    assert events.counts[("r0", "warning")] == BURST_MAX + 1
-    assert events.counts[("r1", "warning")] == events.counts[("r0", "info")] == 1
+    assert events.counts == {"warning": BURST_MAX + 2, "info": 1}
 
 
 def test_numbers_go_on_where_an_earlier_daemon_stopped() -> None:
