@@ -182,9 +182,7 @@ def _of_volumes(part: Callable[[VolumeStatus], Part | None]) -> Scope[Part]:
 _BUILD: Scope[None] = Scope(("build", "version"), lambda s: [((s["build"], s["version"]), None)])
 _NODE: Scope[NodeStatus] = Scope((), lambda s: [((), s)])
 _EVENTS: Scope[EventCounts] = Scope((), lambda s: [((), s["events"])])
-_VOLUME: Scope[VolumeStatus] = Scope(
-    ("volume",), lambda s: [((v["name"],), v) for v in s["volumes"]]
-)
+_VOLUME: Scope[VolumeStatus] = _of_volumes(lambda volume: volume)
 _PEER: Scope[PeerStatus] = Scope(
     ("volume", "peer"),
     lambda s: [((v["name"], p["name"]), p) for v in s["volumes"] for p in v["peers"]],

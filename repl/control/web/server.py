@@ -60,13 +60,12 @@ def read_files() -> dict[str, bytes]:
 class WebServer(HttpServer):
     """The page's server. `emit(code, text, **fields)` emits an event."""
 
-    def __init__(
-        self, feed: Feed, files: Mapping[str, bytes], access: Access, emit: Callable[..., None]
-    ) -> None:
+    def __init__(self, feed: Feed, emit: Callable[..., None]) -> None:
         self._feed = feed
-        self._files = files
+        #: The result of `read_files`.
+        self.files: Mapping[str, bytes] = {}
         #: May be replaced at any time. An open page is checked again with each update.
-        self.access = access
+        self.access = Access()
         self._emit = emit
         application = web.Application(middlewares=[self._guard])
         application.on_response_prepare.append(_add_headers)
@@ -127,10 +126,10 @@ class WebServer(HttpServer):
 
     async def _file(self, request: web.Request) -> web.Response:
         name = request.match_info["name"] or "index.html"
-        if name not in self._files:
+        if name not in self.files:
             raise web.HTTPNotFound
         kind = _TYPES[name.rpartition(".")[2]]
-        return web.Response(body=self._files[name], content_type=kind, charset="utf-8")
+        return web.Response(body=self.files[name], content_type=kind, charset="utf-8")
 
     async def _live(self, request: web.Request) -> web.StreamResponse:
         if self._pages >= PAGES_MAX:

@@ -7,9 +7,10 @@ import re
 from pathlib import Path
 
 from repl.api.schema import AttachmentStatus
+from repl.attach.drivers.kernel import KernelDriver
+from repl.attach.drivers.loop_device import binding_of
 from repl.attach.host.mounts import parse_mounts
 from repl.attach.registry import Folder, Phase, Record
-from repl.node.supervisor.waiting_clients import device_exists
 from repl.system.boot import shared_boot_id
 
 
@@ -18,8 +19,7 @@ def attachment_of(run: Path, volume: str) -> AttachmentStatus | None:
 
     It touches neither the device nor its filesystem, so it does not wait for a frozen volume.
     """
-    record = Folder(run, volume).load()
-    if record is None or not _is_current(record):
+    if (record := current_record(run, volume)) is None:
         return None
     try:
         mounts = parse_mounts(Path("/proc/self/mountinfo").read_bytes())
@@ -33,7 +33,20 @@ def attachment_of(run: Path, volume: str) -> AttachmentStatus | None:
     return {"device": record.device, "mount_points": list(dict.fromkeys(points))}
 
 
-def _is_current(record: Record) -> bool:
-    if record.phase is Phase.ATTACHING or record.guardian.boot_id != shared_boot_id():
-        return False
-    return record.guardian.alive or device_exists(record)
+def current_record(run: Path, volume: str) -> Record | None:
+    """Return the record of the volume's device, if that is attached and still exists."""
+    record = Folder(run, volume).load()
+    if record is None or record.phase is Phase.ATTACHING:
+        return None
+    is_of_this_boot = record.guardian.boot_id == shared_boot_id()
+    return record if is_of_this_boot and (record.guardian.alive or _device_exists(record)) else None
+
+
+def _device_exists(record: Record) -> bool:
+    """Return whether the kernel still has the device.
+
+    A killed attachment monitor leaves its record behind whether or not the device remains.
+    """
+    if record.way == KernelDriver.name:
+        return KernelDriver(record.mark).owns(Path(record.device))
+    return bool(record.mark) and binding_of(record.device) == record.mark

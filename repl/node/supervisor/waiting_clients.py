@@ -12,10 +12,9 @@ from pathlib import Path
 from typing import Final
 
 from repl.api.schema import VolumeStatus
-from repl.attach.drivers.kernel import KernelDriver
-from repl.attach.drivers.loop_device import binding_of
-from repl.attach.registry import Folder, Phase, Record
-from repl.system.boot import shared_boot_id
+from repl.api.status import is_forwarding
+from repl.attach.registry import Record
+from repl.node.supervisor.attachment_status import current_record
 
 #: A client counts as retrying after `RETRIES_MIN` refusals that span at least `RETRIES_SPAN_S`.
 RETRIES_MIN: Final = 3
@@ -71,7 +70,7 @@ def with_waiting_clients(
     name, serving = volume["name"], volume["serving"]
     primary = volume["export"]["primary"]
     no_primary = not serving and primary is None
-    record = Folder(run, name).load()
+    record = current_record(run, name)
     device = record.device if record is not None and _device_waits(record, volume) else ""
     held = 0 if serving else held
     # Ignore two kinds of retries. The attachment monitor of a waiting device retries, but the
@@ -79,8 +78,7 @@ def with_waiting_clients(
     # refused here before it connects there.
     is_retrying = is_retrying and (no_primary or serving) and not device
     forwarding = volume.get("forwarding")
-    is_forwarding = forwarding is not None and forwarding["route"] == "peer"
-    has_route = serving or is_forwarding
+    has_route = serving or is_forwarding(volume)
     stalled = volume["nbd"].get("stalled_clients", 0) if has_route and "nbd" in volume else 0
     unrouted = 0
     if forwarding is not None and (forwarding["waiting_s"] or 0) >= UNROUTED_MIN_S:
@@ -96,7 +94,7 @@ def with_waiting_clients(
 
     if unrouted and primary is not None:
         cause, step = _not_forwarded(volume, primary)
-    elif is_forwarding and stalled and not device:
+    elif is_forwarding(volume) and stalled and not device:
         cause = f"{primary} has completed no forwarded request for several seconds"
         step = f"on {primary}:  replctl status {name}"
     elif not serving:
@@ -156,24 +154,11 @@ def _not_served(volume: VolumeStatus, primary: str | None) -> tuple[str, str]:
 
 
 def _device_waits(record: Record, volume: VolumeStatus) -> bool:
-    """Return whether the attachment's device exists and gets no replies."""
-    if record.phase is Phase.ATTACHING or record.guardian.boot_id != shared_boot_id():
-        return False
+    """Return whether the attachment's device gets no replies."""
     if record.guardian.alive:
         return bool(record.frozen) or not volume["serving"]
     # A kernel nbd device keeps working without its monitor while its connection lasts.
-    is_connected = volume["serving"] and volume["clients"] > 0
-    return not is_connected and device_exists(record)
-
-
-def device_exists(record: Record) -> bool:
-    """Return whether the kernel still has the device.
-
-    A killed attachment monitor leaves its record behind whether or not the device remains.
-    """
-    if record.way == KernelDriver.name:
-        return KernelDriver(record.mark).owns(Path(record.device))
-    return bool(record.mark) and binding_of(record.device) == record.mark
+    return not (volume["serving"] and volume["clients"] > 0)
 
 
 def _clients(count: int, noun: str) -> str:

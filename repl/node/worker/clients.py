@@ -58,9 +58,7 @@ class NegotiatedClient(NamedTuple):
 class VolumeClients:
     """The shared state of one volume's clients. `writers` is the volume's `writers` setting."""
 
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, limits: Limits, writers: Writers = "many"
-    ) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, limits: Limits, writers: Writers) -> None:
         self.writers = writers
         self.limits = limits
         self._loop = loop

@@ -89,10 +89,9 @@ class Worker:
             leftover = base64.b64decode(message["leftover"])
             name, primary_only = message["peer_name"], message.get("primary_only", True)
             volume.take_client(NegotiatedClient(sock, wire, agreed, leftover, name, primary_only))
-        elif kind == "peer" and message.get("forwarding"):
-            volume.take_link(socket.socket(fileno=fds.pop(0)))
         elif kind == "peer":
-            volume.take_peer(socket.socket(fileno=fds.pop(0)))
+            sock = socket.socket(fileno=fds.pop(0))
+            volume.take_peer(sock, forwards=bool(message.get("forwarding")))
         elif kind in ("register", "cluster"):
             volume.take_register_result(message)
         elif kind == "ailments":
@@ -120,18 +119,16 @@ class Worker:
     async def _reply(
         self, volume: ServedVolume, message: dict[str, Any], caller_fd: int | None
     ) -> None:
-        reply: dict[str, Any] = {"kind": "reply", "id": message["id"]}
+        reply = {"kind": "reply", "id": message["id"]}
         try:
-            reply |= {"ok": True, "result": await self._run_command(volume, message, caller_fd)}
+            outcome = {"ok": True, "result": await self._run_command(volume, message, caller_fd)}
         except ReplError as error:
-            reply |= {"ok": False, "error": error.to_json()}
+            outcome = {"ok": False, "error": error.to_json()}
         try:
-            self._channel.send(reply)
+            self._channel.send(reply | outcome)
         except MessageTooBig as error:
             failure = ReplError("The result is too long to be passed on.", str(error))
-            self._channel.send(
-                {"kind": "reply", "id": message["id"], "ok": False, "error": failure.to_json()}
-            )
+            self._channel.send(reply | {"ok": False, "error": failure.to_json()})
 
     async def _run_command(
         self, volume: ServedVolume, message: dict[str, Any], caller_fd: int | None
@@ -265,7 +262,3 @@ def main(argv: list[str] | None = None) -> int:
     finally:
         with contextlib.suppress(RuntimeError):
             loop.close()
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -14,6 +14,7 @@ import socket
 import time
 from collections.abc import Callable, Collection, Hashable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from threading import Thread
 from typing import TYPE_CHECKING, Any, cast
@@ -82,7 +83,6 @@ class ServedVolume:
         self._link: PeerLink | None = None
         if settings.peer is not None:
             self._link = PeerLink(loop, settings, on_change=on_change, on_event=on_event)
-        self._store: Store | None = None
         self._engine: DataPath | None = None
         #: Set once a volume with `export = "any"` has been opened. It then has all clients.
         self.forwarding: Forwarding | None = None
@@ -105,16 +105,8 @@ class ServedVolume:
 
     def open(self) -> None:
         """Open the store and start the data path. On failure, keep the error for status."""
-        volume = self.settings.volume
         try:
-            store = open_store(
-                self.settings.state_dir,
-                self.name,
-                volume.size_bytes,
-                volume.backing,
-                self.settings.peer_names,
-                random_id,
-            )
+            store = self._store_by(open_store)
         except ReplError as problem:
             before, self._problem = self._problem, problem
             if before is None or before.code != problem.code:
@@ -124,8 +116,13 @@ class ServedVolume:
             return
         self._serve(store)
 
+    def _store_by(self, opener: Callable[..., Store]) -> Store:
+        volume, peers = self.settings.volume, self.settings.peer_names
+        state_dir = self.settings.state_dir
+        return opener(state_dir, self.name, volume.size_bytes, volume.backing, peers, random_id)
+
     def _serve(self, store: Store, *, discarded_id: int = 0) -> None:
-        self._problem, self._store = None, store
+        self._problem = None
         for report in store.reports:
             self.emit("METADATA_DAMAGED", report)
         for code, text in store.warnings:
@@ -187,11 +184,11 @@ class ServedVolume:
         for part in (self._link, self.forwarding):
             if part is not None:
                 part.reconfigure(settings)
-        if self._engine is not None:
-            self._engine.volume.set_failover_policy(settings.failover)
-        rate = settings.volume.resync_rate_bytes_max
-        if self._engine is not None and rate != before.volume.resync_rate_bytes_max:
-            core = self._engine.volume
+        if self._engine is None:
+            return
+        core, rate = self._engine.volume, settings.volume.resync_rate_bytes_max
+        core.set_failover_policy(settings.failover)
+        if rate != before.volume.resync_rate_bytes_max:
             throttle = replace(core.query(queries.throttle_settings), rate_bytes_per_s=rate)
             self._engine.command(actions.SetThrottle(throttle))
 
@@ -269,10 +266,8 @@ class ServedVolume:
             if self.forwarding is not None:
                 self.forwarding.use(None)
             self._engine.close()
+            self._engine.store.close()
             self._engine = None
-        if self._store is not None:
-            self._store.close()
-            self._store = None
 
     # The link to the peer.
 
@@ -280,19 +275,12 @@ class ServedVolume:
         if self._link is not None:
             self._link.use(None if self.cut_by or self._stopping else self._engine)
 
-    def take_peer(self, sock: socket.socket) -> None:
-        """Take an incoming peer connection whose preamble the supervisor has checked."""
-        if self._link is None:
+    def take_peer(self, sock: socket.socket, *, forwards: bool) -> None:
+        """Take an incoming connection or forwarding link. The supervisor has read its preamble."""
+        if (taker := self.forwarding if forwards else self._link) is None:
             sock.close()
         else:
-            self._link.take(sock)
-
-    def take_link(self, sock: socket.socket) -> None:
-        """Take an incoming forwarding link whose preamble the supervisor has checked."""
-        if self.forwarding is None:
-            sock.close()
-        else:
-            self.forwarding.take_link(sock)
+            taker.take(sock)
 
     def _changed(self) -> None:
         if self._engine is not None:
@@ -364,16 +352,16 @@ class ServedVolume:
     def is_open(self) -> bool:
         return self._engine is not None
 
-    def require_open(self) -> tuple[DataPath, Store]:
-        """Return the data path and the store. Raises the error that keeps the volume closed."""
-        if self._engine is None or self._store is None:
+    def require_open(self) -> DataPath:
+        """Return the data path. Raises the error that keeps the volume closed."""
+        if self._engine is None:
             assert self._problem is not None
             raise self._problem
-        return self._engine, self._store
+        return self._engine
 
     def enable_link(self, enabled: bool, by: str) -> None:
         """Let the volume connect to its peer, or disconnect it."""
-        engine, _ = self.require_open()
+        engine = self.require_open()
         if enabled == bool(self.cut_by):
             code = "PEER_ENABLED" if enabled else "PEER_DISABLED"
             did = f"lets {self.node}" if enabled else f"forbids {self.node} to"
@@ -388,19 +376,10 @@ class ServedVolume:
 
     def reopen(self, *, discard: bool, in_contact: bool) -> None:
         """Open the backing with new metadata and a new core. Raises ReplError."""
-        discarded_id = self._store.record.node_id if self._store is not None and in_contact else 0
+        discarded_id = self._engine.store.record.node_id if self._engine and in_contact else 0
         self._close_engine()
-        volume = self.settings.volume
         try:
-            store = adopt_store(
-                self.settings.state_dir,
-                self.name,
-                volume.size_bytes,
-                volume.backing,
-                self.settings.peer_names,
-                random_id,
-                discard=discard,
-            )
+            store = self._store_by(partial(adopt_store, discard=discard))
         except ReplError:
             # Reopen whatever exists now. The volume is either served as before, or stays closed
             # with the current error.
@@ -422,9 +401,9 @@ class ServedVolume:
         # metadata again.
         if retry and not is_in_use(self.settings.volume.backing, self.name):
             self.open()
-        if self._engine is not None and self._store is not None:
+        if self._engine is not None:
             self._writeback_guard.check(self._engine.volume)
-            self._poll_undo(self._engine.volume, self._store)
+            self._poll_undo(self._engine.volume, self._engine.store)
         if self._link is not None:
             self._link.poll()
         self._tally.report(self.client_names(), time.monotonic())
@@ -444,7 +423,7 @@ class ServedVolume:
 
     def status(self) -> VolumeStatus:
         """Return this volume's element of `volumes` in the status JSON."""
-        if self._engine is None or self._store is None:
+        if self._engine is None:
             return closed_volume(
                 self.name,
                 self.settings.volume.size_bytes,
@@ -481,7 +460,7 @@ class ServedVolume:
             "problem": None,
             "space": None if space is None else cast(SpaceStatus, space.to_json()),
             "worker_pid": os.getpid(),
-            "undo": cast(UndoStatus, self._store.undo.summary()),
+            "undo": cast(UndoStatus, self._engine.store.undo.summary()),
             "disk_io": {
                 "cache": self._engine.cache,
                 "engine": self._engine.disk.engine,

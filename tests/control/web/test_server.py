@@ -43,7 +43,8 @@ class Served:
         self.port, self.events, self.emitted, self.builds = PORTS.take(), EventRing(), [], 0
         self.volumes = [recorded.volume("r0"), recorded.volume("r1")]
         self.feed = Feed(self._status, lambda: self.volumes, self.events)
-        self.server = WebServer(self.feed, read_files(), Access(), self._emit)
+        self.server = WebServer(self.feed, self._emit)
+        self.server.files = read_files()
         self.client = aiohttp.ClientSession(f"http://127.0.0.1:{self.port}")
         self.stack = contextlib.AsyncExitStack()
 

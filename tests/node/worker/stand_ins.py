@@ -8,11 +8,12 @@ from typing import Any
 
 def served_by(engine: Any) -> Any:
     """Return an open volume whose data path is `engine`."""
+    engine.store = SimpleNamespace(warnings=[])
     return SimpleNamespace(
         name=engine.volume.name,
         node=engine.volume.node,
         is_open=True,
-        require_open=lambda: (engine, SimpleNamespace(warnings=[])),
+        require_open=lambda: engine,
         reopen=lambda **_how: None,
         forwarding=None,
         client_names=list,

@@ -1,4 +1,4 @@
-"""The web page as a part of the supervisor: created on first use, and following each reload."""
+"""The web page as a part of the supervisor: started on first use, and following each reload."""
 
 from __future__ import annotations
 
@@ -27,19 +27,15 @@ class Page:
         events: EventRing,
         emit: Callable[..., None],
     ) -> None:
-        self._feed = Feed(status, volumes, events)
-        self._emit = emit
-        self._access = Access()
-        self._server: WebServer | None = None
+        self._server = WebServer(Feed(status, volumes, events), emit)
 
     async def open(self, config: Config) -> None:
         """Read the token and the certificate. Raises ConfigInvalid."""
-        self._access = await _access_of(config)
+        self._server.access = await _access_of(config)
 
     async def make_serve(self) -> Serve:
         """Start the server, and return the function that serves one listening socket."""
-        files = await file_work.run(read_files)
-        self._server = WebServer(self._feed, files, self._access, self._emit)
+        self._server.files = await file_work.run(read_files)
         await self._server.start()
         return self._server.serve
 
@@ -48,15 +44,12 @@ class Page:
         access = await _access_of(config)
 
         async def commit() -> None:
-            self._access = access
-            if self._server is not None:
-                self._server.access = access
+            self._server.access = access
 
         return commit
 
     async def close(self) -> None:
-        if self._server is not None:
-            await self._server.close()
+        await self._server.close()
 
 
 async def _access_of(config: Config) -> Access:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from repl.api.schema import ChangeStatus, VolumeStatus
+from repl.api.status import is_stopped
 from repl.config import backing_checks, diff
 from repl.config.diff import Change, Effect
 from repl.config.settings import Config, VolumeSettings
@@ -55,8 +56,7 @@ def make_plan(running: Config, wanted: Config, volumes: Mapping[str, VolumeStatu
 
 
 def _has_failed(volume: VolumeStatus) -> bool:
-    problem = volume["problem"]
-    return problem is not None and problem["code"] != "VOLUME_STOPPED" and not is_opening(volume)
+    return volume["problem"] is not None and not is_stopped(volume) and not is_opening(volume)
 
 
 def pending(

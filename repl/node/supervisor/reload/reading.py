@@ -13,6 +13,7 @@ import signal
 from collections.abc import Callable
 from typing import Final
 
+from repl.attach.host.mounts import parse_mounts
 from repl.config.files import FILE_BYTES_MAX, files_of
 from repl.config.settings import Config
 from repl.node.supervisor import file_work
@@ -99,8 +100,6 @@ def _is_being_written(path: str) -> bool:
 
 def _filesystem_of(fd: int) -> str:
     device = os.fstat(fd).st_dev
-    for line in read_attribute("/proc/self/mountinfo").split("\n"):
-        mount, _, filesystem = line.partition(" - ")
-        if mount.split(" ")[2:3] == [f"{os.major(device)}:{os.minor(device)}"]:
-            return filesystem.partition(" ")[0]
-    return ""
+    number = f"{os.major(device)}:{os.minor(device)}"
+    mounts = parse_mounts(os.fsencode(read_attribute("/proc/self/mountinfo")))
+    return next((mount.kind for mount in mounts if mount.device == number), "")

@@ -150,26 +150,23 @@ class Reloader:
         return escaped_strings(result)  # type: ignore[no-any-return]
 
     async def _apply(self, plan: Plan, order: Reload) -> list[str]:
-        volumes, by, create, delete_data = (
-            self._volumes,
-            order.operator,
-            order.create,
-            order.delete_data,
-        )
+        volumes, by = self._volumes, order.operator
         async with AsyncExitStack() as undo:
             async with self._in_time():
                 commits = [await prepare(plan.config, undo) for prepare in self._parts]
             for name in plan.removed:
                 await volumes.stop_for_removal(name, by, undo)
             undo.pop_all()
-        notes = [await volumes.remove(name, by, name == delete_data) for name in plan.removed]
+        notes = [await volumes.remove(name, by, name == order.delete_data) for name in plan.removed]
         # A volume may have started since the plan was made, and then runs with other values.
         self._wanted = plan.wanted
         self._take_effect(diff.as_running(plan.wanted, self.config))
         volumes.reconfigure(self.config)
         for commit in filter(None, commits):
             await commit()
-        notes += [await volumes.add(self.config, name, by, name == create) for name in plan.added]
+        notes += [
+            await volumes.add(self.config, name, by, name == order.create) for name in plan.added
+        ]
         await asyncio.gather(*(volumes.reopen(name, by) for name in plan.reopened))
         await volumes.settle([*plan.added, *plan.reopened])
         return [*filter(None, notes), *volumes.problems([*plan.added, *plan.reopened])]

@@ -42,7 +42,7 @@ class Call:
     @cached_property
     def data_path(self) -> DataPath:
         """Raises the volume's error if it is not open. A command never passes to a later core."""
-        return self.served.require_open()[0]
+        return self.served.require_open()
 
     @property
     def volume(self) -> Volume:

@@ -69,7 +69,7 @@ async def adopt(call: Call, command: Adopt) -> JsonObject:
         require_granted(f"Cannot adopt {call.here}", await call.ask(actions.Adopt()))
     code, did = ("COPY_DISCARDED", "discarded") if discard else ("COPY_ADOPTED", "adopted")
     served.emit(code, f"{operator(by)} {did} the replica on {served.node}", by=by)
-    return {"warnings": [text for _, text in served.require_open()[1].warnings]}
+    return {"warnings": [text for _, text in served.require_open().store.warnings]}
 
 
 async def hand_over_to_peer(call: Call, by: str) -> None:

@@ -69,7 +69,7 @@ async def compare(call: Call, command: ResyncFull) -> JsonObject:
         text = f"the replica on {served.node} is reset, and gets a full resync from {source}"
         served.emit("FULL_COMPARISON_ORDERED", text, peer=source, by=command.by)
         served.reopen(discard=True, in_contact=True)
-        served.require_open()[0].command(actions.KeepVersion(Cause.FULL_RESYNC))
+        served.require_open().command(actions.KeepVersion(Cause.FULL_RESYNC))
         return {"reason": text}
     # Drop the page cache of the backing. Cached blocks would hide damage on the disk.
     call.data_path.forget_cached()

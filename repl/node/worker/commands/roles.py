@@ -127,12 +127,8 @@ async def continue_degraded(call: Call, command: Continue) -> JsonObject:
 
 
 @handles(FailoverPause)
-async def pause_failover(call: Call, command: FailoverPause) -> JsonObject:
-    verdict = await call.ask(actions.PauseFailover(True, command.by))
-    return require_granted(f"Cannot pause the failover of {call.served.name}", verdict)
-
-
 @handles(FailoverResume)
-async def resume_failover(call: Call, command: FailoverResume) -> JsonObject:
-    verdict = await call.ask(actions.PauseFailover(False, command.by))
-    return require_granted(f"Cannot resume the failover of {call.served.name}", verdict)
+async def switch_failover(call: Call, command: FailoverPause | FailoverResume) -> JsonObject:
+    pauses = isinstance(command, FailoverPause)
+    what = f"Cannot {'pause' if pauses else 'resume'} the failover of {call.served.name}"
+    return require_granted(what, await call.ask(actions.PauseFailover(pauses, command.by)))

@@ -15,7 +15,7 @@ from repl.wording.reasons import operator
 
 @handles(UndoList)
 async def list_versions(call: Call, _command: UndoList) -> JsonObject:
-    volume, store = call.volume, call.served.require_open()[1]
+    volume, store = call.volume, call.served.require_open().store
     area = store.undo
     own = Room(area.room_bytes(), area.has_whole_version)
     return {
@@ -33,7 +33,7 @@ async def list_versions(call: Call, _command: UndoList) -> JsonObject:
 
 @handles(UndoDelete)
 async def delete(call: Call, command: UndoDelete) -> JsonObject:
-    area, number, by = call.served.require_open()[1].undo, command.number, command.by
+    area, number, by = call.served.require_open().store.undo, command.number, command.by
     what = f"Cannot delete undo version {number} of {call.here}."
     listing = f"replctl undo list {call.served.name}"
     try:

@@ -6,25 +6,15 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Protocol
 
 from nbdserver.disk.threads import IoThreads
 from repl.core.model.growth import NOT_BLANK, GrowthJob, Step
 from repl.core.model.verdict import Verdict, granted, refused
+from repl.core.volume import Volume
 from repl.node.tasks import Tasks
 from repl.store import growth
 from repl.store.open import Store
 from repl.vocabulary.errors import ReplError
-
-
-class Core(Protocol):
-    """The part of `Volume` that `Grower` uses."""
-
-    name: str
-    node: str
-
-    def growth_done(self, number: int, verdict: Verdict) -> None: ...
-    def growth_progress(self, remaining_bytes: int) -> bool: ...
 
 
 class _Stopped(Exception):
@@ -37,7 +27,7 @@ class Grower:
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        volume: Core,
+        volume: Volume,
         store: Store,
         run_turn: Callable[[Callable[[], None]], None],
     ) -> None:

@@ -100,7 +100,7 @@ class DataPath:
         self.volume = volume
         volume.set_zeroes_test(_is_zeroes)
         self._loop = loop
-        self._store = store
+        self.store = store
         self._backing = store.backing
         self._on_note = on_note
         self._on_change = on_change
@@ -186,7 +186,7 @@ class DataPath:
 
     def start(self) -> None:
         """Carry out the core's first commit and start the periodic tick."""
-        if not self._store.record.clean or self._backing.direct is not None:
+        if not self.store.record.clean or self._backing.direct is not None:
             self.forget_cached()  # the volume does no I/O until its first commit, which follows
         # The first answer needs a system call that can wait for the disk. Later ones need none.
         self._commit_threads.run(self._backing.takes_space_back, done=_succeeded)
@@ -494,7 +494,7 @@ class DataPath:
             self._verify_jobs.carry_out(box.verify)
         if box.keep is not None:
             # The single commit thread puts this before every later commit.
-            begin = self._store.undo.begin
+            begin = self.store.undo.begin
             self._commit_threads.run(begin, box.keep.value, done=self._on_undo_changed)
         if box.commit is not None:
             self._commit(box.commit)
@@ -563,7 +563,7 @@ class DataPath:
         closing = commit.record is not None and commit.record.clean
         idle = closing and self.volume.is_drained and not (self._peers or self.disk.pending)
         self._commit_threads.run(
-            self._store.commit,
+            self.store.commit,
             commit,
             idle,
             done=lambda pins, error: self._committed(commit.number, pins, error),

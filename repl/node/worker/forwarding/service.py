@@ -107,7 +107,7 @@ class Forwarding:
             self.backend.drop_link()
         self._update_connector()
 
-    def take_link(self, sock: socket.socket) -> None:
+    def take(self, sock: socket.socket) -> None:
         """Take an incoming link whose preamble the supervisor has checked."""
         if self._connector is None:
             sock.close()
