@@ -21,7 +21,7 @@ from repl.etcd.position import PositionMeter
 from repl.etcd.voters import VoterWatch
 from repl.node.supervisor import file_work
 from repl.node.supervisor.lifecycle import Lifecycle
-from repl.node.supervisor.reload.parts import Commit
+from repl.node.supervisor.reload_steps import Commit
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.node.tasks import Tasks
 from repl.vocabulary.errors import ConfigMistake

@@ -12,7 +12,7 @@ from nbdserver.admission import Credentials
 from repl.api.schema import CertificateStatus
 from repl.config.settings import Config
 from repl.node.supervisor import file_work
-from repl.node.supervisor.reload.parts import Commit
+from repl.node.supervisor.reload_steps import Commit
 from repl.node.tasks import Tasks
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from repl.config.settings import Config
 from repl.control.server import ControlServer
 from repl.node.logs import logger
 from repl.node.supervisor import file_work
-from repl.node.supervisor.reload.parts import Commit
+from repl.node.supervisor.reload_steps import Commit
 
 OWNER_MODE: Final = 0o600
 GROUP_MODE: Final = 0o660

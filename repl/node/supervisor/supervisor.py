@@ -58,7 +58,7 @@ from repl.node.supervisor.worker_process import WORKER_COMMAND, WorkerProcess, W
 from repl.system import build
 from repl.system.background import spawn
 from repl.vocabulary.errors import NoSuchThing
-from repl.vocabulary.events import ERROR, INFO, WARNING
+from repl.vocabulary.events import ERROR, INFO, WARNING, event
 
 #: NBD clients such as qemu run as other users; the group of the daemon may connect.
 NBD_MODE: Final = 0o660
@@ -241,7 +241,7 @@ class Supervisor:
             self._emit("DAEMON_STOPPED", "The node has stopped.")
 
     def _emit(self, code: str, text: str, **fields: Any) -> None:
-        self._volumes.emit("", code, text, **fields)
+        self._record("", event(code, text, fields)._asdict())
 
     def _record(self, volume: str, entry: dict[str, Any]) -> None:
         """Record an event or log line from a worker, or from the supervisor if `volume` is "".

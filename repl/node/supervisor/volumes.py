@@ -227,5 +227,5 @@ class Volumes:
             return f"Cannot update the files of {volume.name} in {self._state_dir}: {why}"
 
     def emit(self, volume: str, code: str, text: str, **fields: Any) -> None:
-        """Record an event of a volume, or of the node if `volume` is empty."""
+        """Record an event of a volume."""
         self._record(volume, event(code, text, fields)._asdict())

@@ -12,7 +12,7 @@ from repl.control.web.access import Access
 from repl.control.web.feed import Feed
 from repl.control.web.server import WebServer, read_files
 from repl.node.supervisor import file_work
-from repl.node.supervisor.reload.parts import Commit
+from repl.node.supervisor.reload_steps import Commit
 from repl.node.supervisor.tcp_listener import Serve
 from repl.vocabulary.errors import ConfigMistake
 

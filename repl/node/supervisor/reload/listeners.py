@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from repl.api.schema import ListenerStatus
 from repl.config.addresses import Address
 from repl.config.settings import Config
-from repl.node.supervisor.reload.parts import Commit
+from repl.node.supervisor.reload_steps import Commit
 from repl.node.supervisor.tcp_listener import Serve, TcpListener
 from repl.vocabulary.errors import ConfigInvalid, ReplError
 

@@ -25,8 +25,8 @@ from repl.node.supervisor import file_work
 from repl.node.supervisor.reload import plan as plans
 from repl.node.supervisor.reload import reading
 from repl.node.supervisor.reload.listeners import Listeners
-from repl.node.supervisor.reload.parts import Prepare
 from repl.node.supervisor.reload.plan import Plan
+from repl.node.supervisor.reload_steps import Prepare
 from repl.node.supervisor.volumes import Volumes
 from repl.vocabulary.errors import ConfigMistake, Refused, ReplError, TimedOut, UsageError
 from repl.vocabulary.sanitize import escaped_strings
