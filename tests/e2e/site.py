@@ -67,10 +67,13 @@ class Site:
             print(log, *log.read_text(errors="replace").splitlines()[-30:], sep="\n")
         print(self.output.read_text())
 
+    def client(self, name):
+        return Client(f"/proc/{self.machines[name].pid}/root{CONTROL_DEFAULT}")
+
     def status(self, name):
         """Return a node's status. A `replctl` for each look would cost more than the daemons do."""
         try:
-            return Client(f"/proc/{self.machines[name].pid}/root{CONTROL_DEFAULT}").status()
+            return self.client(name).status()
         except ReplError as error:
             raise CommandFailed(f"{name} shows no status: {error}") from error
 

@@ -59,50 +59,58 @@ def assert_holds(pair, device, expected):
         assert is_equal, f"{path} differs"
 
 
+def assert_zeroings_hold(pair, device):
+    alpha, source = pair.alpha, pair.folder / "source.img"
+    expected = bytearray(random.Random(1).randbytes(SIZE_BYTES))
+    source.write_bytes(expected)
+    shell(alpha, "dd if=$S of=$D bs=1M conv=fsync", S=source, D=device)
+    for command, offset, length in ZEROINGS:
+        zeroing = f"{command} -o {offset} -l {length} $D"
+        done = shell(alpha, zeroing, D=device, check=False)
+        assert done.returncode == 0, done.stderr
+        expected[offset : offset + length] = bytes(length)
+    assert_holds(pair, device, expected)
+
+    source.write_bytes(b"image" * 1000)
+    os.truncate(source, SIZE_BYTES)
+    shell(alpha, "qemu-img convert -n -f raw -O raw $S $D", S=source, D=device)
+    assert_holds(pair, device, source.read_bytes())
+
+
 @pytest.mark.parametrize(
-    "backing",
+    ("backing", "ways"),
     [
-        "preallocated",
-        pytest.param("sparse", marks=pytest.mark.slow),
-        pytest.param("no hole punching", marks=pytest.mark.slow),
-        pytest.param("device without discard", marks=pytest.mark.slow),
+        ("preallocated", "fuse"),
+        pytest.param("preallocated", "nbdfuse", marks=pytest.mark.slow),
+        pytest.param("sparse", "fuse nbdfuse", marks=pytest.mark.slow),
+        pytest.param("no hole punching", "fuse nbdfuse", marks=pytest.mark.slow),
+        pytest.param("device without discard", "fuse nbdfuse", marks=pytest.mark.slow),
     ],
 )
-@pytest.mark.parametrize("way", ["fuse", pytest.param("nbdfuse", marks=pytest.mark.slow)])
-def test_zeroed_ranges_read_as_zeroes(backing, way):
+def test_zeroed_ranges_read_as_zeroes(backing, ways):
     with backed_by(backing) as pair:
-        alpha, source = pair.alpha, pair.folder / "source.img"
-        device = alpha.ctl_ok("attach", "r0", "--way", way).strip()
-        expected = bytearray(random.Random(1).randbytes(SIZE_BYTES))
-        source.write_bytes(expected)
-        shell(alpha, "dd if=$S of=$D bs=1M conv=fsync", S=source, D=device)
-        for command, offset, length in ZEROINGS:
-            zeroing = f"{command} -o {offset} -l {length} $D"
-            done = shell(alpha, zeroing, D=device, check=False)
-            assert done.returncode == 0, done.stderr
-            expected[offset : offset + length] = bytes(length)
-        assert_holds(pair, device, expected)
-
-        source.write_bytes(b"image" * 1000)
-        os.truncate(source, SIZE_BYTES)
-        shell(alpha, "qemu-img convert -n -f raw -O raw $S $D", S=source, D=device)
-        assert_holds(pair, device, source.read_bytes())
+        for number, way in enumerate(ways.split()):
+            print("attached by", way)
+            if number:
+                pair.alpha.ctl_ok("detach", "r0")
+            assert_zeroings_hold(pair, pair.alpha.ctl_ok("attach", "r0", "--way", way).strip())
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", ["fallocate -p -o 0 -l 9G", "blkdiscard -f"])
-def test_range_beyond_one_request_is_zeroed_and_its_space_is_freed(command):
+def test_range_beyond_one_request_is_zeroed_and_its_space_is_freed():
     with attaching_pair(9 * GIB) as pair:
         alpha = pair.alpha
         pair.start_in_sync(primary=alpha)
         device = alpha.ctl_ok("attach", "r0", *BY_FUSE).strip()
         offsets = (0, 4 * GIB - MIB, 8 * GIB - MIB, 9 * GIB - 2 * MIB)
-        with open(device, "r+b", buffering=0) as opened:
-            for offset in offsets:
-                os.pwrite(opened.fileno(), b"x" * 2 * MIB, offset)
-            os.fsync(opened.fileno())
-        shell(alpha, f"{command} $D", D=device)
-        for path in (device, alpha.backing(), pair.beta.backing()):
-            with open(path, "rb") as opened:
-                assert not any(any(os.pread(opened.fileno(), 2 * MIB, at)) for at in offsets)
-        assert all(node.backing().stat().st_blocks * 512 < MIB for node in pair.nodes)
+        for command in ("fallocate -p -o 0 -l 9G", "blkdiscard -f"):
+            print(command)
+            with open(device, "r+b", buffering=0) as opened:
+                for offset in offsets:
+                    os.pwrite(opened.fileno(), b"x" * 2 * MIB, offset)
+                os.fsync(opened.fileno())
+            shell(alpha, f"{command} $D", D=device)
+            for path in (device, alpha.backing(), pair.beta.backing()):
+                with open(path, "rb") as opened:
+                    assert not any(any(os.pread(opened.fileno(), 2 * MIB, at)) for at in offsets)
+            assert all(node.backing().stat().st_blocks * 512 < MIB for node in pair.nodes)

@@ -36,6 +36,10 @@ def test_habitual_signals_change_nothing_and_detach_all_keeps_unsynced_writes():
     with attaching_pair() as pair:
         here = mount_new(pair)
         traces = traces_of(pair.alpha)
+        # The device of the FUSE driver is named after its volume.
+        device = os.path.basename(traces.record.device)
+        assert Path(f"/sys/block/{device}/loop/backing_file").read_text() == "/repl-volume-r0\n"
+        assert f"/repl-volume-r0 on {here} " in subprocess.check_output("mount", text=True)
         (here / "below").mkdir()
         subprocess.run(["mount", "-t", "tmpfs", "none", here / "below"], check=True)
         (here / "file").write_bytes(CONTENT)
@@ -46,15 +50,6 @@ def test_habitual_signals_change_nothing_and_detach_all_keeps_unsynced_writes():
         assert traces.left() == []
         pair.alpha.ctl_ok("mount", "r0", str(here), *BY_FUSE)
         assert (here / "file").read_bytes() == CONTENT
-
-
-@pytest.mark.slow
-def test_device_of_the_fuse_driver_is_named_after_its_volume():
-    with attaching_pair() as pair:
-        here = mount_new(pair)
-        device = os.path.basename(traces_of(pair.alpha).record.device)
-        assert Path(f"/sys/block/{device}/loop/backing_file").read_text() == "/repl-volume-r0\n"
-        assert f"/repl-volume-r0 on {here} " in subprocess.check_output("mount", text=True)
 
 
 @pytest.mark.slow

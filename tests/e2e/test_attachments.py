@@ -31,7 +31,7 @@ from tests.support.attached import (
     refusal,
     traces_of,
 )
-from tests.support.daemon import wait_for
+from tests.support.daemon import Node, wait_for
 from tests.support.pair import Pair
 
 BOTH_WAYS = ["fuse", pytest.param("nbdfuse", marks=pytest.mark.slow)]
@@ -105,7 +105,7 @@ def test_device_of_a_volume_taken_over_elsewhere_is_force_detached() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", BOTH_WAYS)
-def test_what_a_killed_monitor_leaves_is_cleared_by_the_next_command(way: str) -> None:
+def test_what_a_killed_monitor_or_program_leaves_is_cleared(way: str) -> None:
     with attaching_pair() as pair:
         alpha = pair.alpha
         here = mounted_on_alpha(pair, "--way", way)
@@ -137,12 +137,8 @@ def test_what_a_killed_monitor_leaves_is_cleared_by_the_next_command(way: str) -
         alpha.ctl_ok("detach", "r0")
         assert third.left() == []
 
-
-@pytest.mark.slow
-@pytest.mark.parametrize("way", BOTH_WAYS)
-def test_end_of_the_program_takes_everything_down(way: str) -> None:
-    with attaching_pair() as pair:
-        mounted_on_alpha(pair, "--way", way)
+        # The end of the program takes everything down without a command.
+        alpha.ctl_ok("mount", "r0", "--way", way, str(here))
         traces = traces_of(pair.alpha)
         assert traces.record.program is not None
         traces.record.program.signal(signal.SIGKILL)
@@ -151,29 +147,7 @@ def test_end_of_the_program_takes_everything_down(way: str) -> None:
 
 
 @pytest.mark.slow
-def test_held_device_goes_when_its_last_user_does() -> None:
-    with attaching_pair() as pair:
-        here = mounted_on_alpha(pair)
-        traces = traces_of(pair.alpha)
-        script = "import os, sys; os.chdir(sys.argv[1]); print(flush=True); sys.stdin.read()"
-        holder = subprocess.Popen(
-            [sys.executable, "-c", script, str(here)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-        )
-        try:
-            assert holder.stdout is not None and holder.stdout.readline()
-            pair.alpha.ctl_ok("umount", str(here), "--force")
-            assert str(here) not in Path("/proc/mounts").read_text()
-            assert traces.left() == [traces.record.device]
-            assert f"{holder.pid} (" in monitor_log(pair.alpha)
-        finally:
-            holder.communicate(b"")
-        wait_for(lambda: not traces.left(), GONE_DEADLINE_S, "the device went with its last user")
-
-
-@pytest.mark.slow
-def test_copy_of_a_mount_in_another_namespace_is_named() -> None:
+def test_other_users_of_a_mount_are_named_and_its_device_goes_with_the_last() -> None:
     with attaching_pair() as pair:
         alpha, here = pair.alpha, mounted_on_alpha(pair)
         container = subprocess.Popen(["unshare", "--mount", "sleep", "600"])
@@ -190,6 +164,24 @@ def test_copy_of_a_mount_in_another_namespace_is_named() -> None:
             container.wait()
         wait_for(lambda: alpha.ctl("detach", "r0").returncode == 0, what="it can be detached")
         alpha.ctl_ok("demote", "r0")
+
+        alpha.ctl_ok("mount", "r0", str(here), "--promote", *BY_FUSE)
+        traces = traces_of(pair.alpha)
+        script = "import os, sys; os.chdir(sys.argv[1]); print(flush=True); sys.stdin.read()"
+        holder = subprocess.Popen(
+            [sys.executable, "-c", script, str(here)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        )
+        try:
+            assert holder.stdout is not None and holder.stdout.readline()
+            pair.alpha.ctl_ok("umount", str(here), "--force")
+            assert str(here) not in Path("/proc/mounts").read_text()
+            assert traces.left() == [traces.record.device]
+            assert f"{holder.pid} (" in monitor_log(pair.alpha)
+        finally:
+            holder.communicate(b"")
+        wait_for(lambda: not traces.left(), GONE_DEADLINE_S, "the device went with its last user")
 
 
 @pytest.mark.slow
@@ -261,29 +253,36 @@ def test_device_keeps_its_content_through_many_restarts() -> None:
         pair.assert_copies_equal()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("program", ["nbdfuse", "mkfs.ext4", "mount"])
-def test_interrupted_mount_undoes_what_it_did(program: str, tmp_path: Path) -> None:
+def assert_interrupted_mount_is_undone(alpha: Node, program: str, folder: Path) -> None:
     # A program of that name that does not end, so that the interruption comes while it runs.
-    begun, stand_in = tmp_path / "begun", tmp_path / program
+    folder.mkdir()
+    begun, stand_in = folder / "begun", folder / program
     stand_in.write_text(f'#!/bin/sh\necho >"{begun}"\nexec sleep 600\n')
     stand_in.chmod(0o755)
+    command = [sys.executable, "-m", "repl.cli.main", "--socket", str(alpha.control), "mount"]
+    command += ["r0", str(mount_point(alpha)), "--promote", "--mkfs", "ext4", *BY_NBDFUSE]
+    mounting = subprocess.Popen(
+        command,
+        stderr=subprocess.PIPE,
+        text=True,
+        env={**os.environ, "PATH": f"{folder}:{os.environ['PATH']}"},
+    )
+    wait_for(begun.exists, what=f"{program} runs")
+    assert alpha.volume()["role"] == "primary"
+    mounting.send_signal(signal.SIGINT)
+    _, words = mounting.communicate(timeout=90)
+    assert mounting.returncode == 130, words
+    assert alpha.volume()["role"] == "secondary"
+    assert not (alpha.folder / "attached/r0").exists()
+    assert str(mount_point(alpha)) not in Path("/proc/mounts").read_text()
+
+
+@pytest.mark.slow
+def test_interrupted_mount_undoes_what_it_did(tmp_path: Path) -> None:
     with attaching_pair() as pair:
-        alpha = pair.alpha
-        pair.start_in_sync()
-        command = [sys.executable, "-m", "repl.cli.main", "--socket", str(alpha.control), "mount"]
-        command += ["r0", str(mount_point(alpha)), "--promote", "--mkfs", "ext4", *BY_NBDFUSE]
-        mounting = subprocess.Popen(
-            command,
-            stderr=subprocess.PIPE,
-            text=True,
-            env={**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"},
-        )
-        wait_for(begun.exists, what=f"{program} runs")
-        assert alpha.volume()["role"] == "primary"
-        mounting.send_signal(signal.SIGINT)
-        _, words = mounting.communicate(timeout=90)
-        assert mounting.returncode == 130, words
-        assert alpha.volume()["role"] == "secondary"
-        assert not (alpha.folder / "attached/r0").exists()
-        assert str(mount_point(alpha)) not in Path("/proc/mounts").read_text()
+        pair.start()
+        # Only the last one lets a filesystem come about.
+        for program in ("nbdfuse", "mkfs.ext4", "mount"):
+            print("interrupted in", program)
+            pair.wait_in_sync()
+            assert_interrupted_mount_is_undone(pair.alpha, program, tmp_path / program)

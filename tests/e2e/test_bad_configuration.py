@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from tests.support.daemon import MIB, Node, VolumeSpec
-from tests.support.pair import Pair
 
 REFUSED_AS_UNSAFE = 5
 CONFIGURATION_INVALID = 8
@@ -178,28 +177,3 @@ def test_absent_backing_is_not_made_anew_over_old_metadata(lone: Node) -> None:
     closed = lone.wait_closed()
     assert closed["problem"]["code"] == "BACKING_MISSING"
     assert not lone.backing().exists()
-
-
-@pytest.mark.covers("drbd/connect-differing-sizes", "field/different-sizes")
-def test_peers_of_different_size_refuse_each_other() -> None:
-    with Pair.make() as pair:
-        pair.beta.volumes = (VolumeSpec("r0", 2 * pair.alpha.volumes[0].size_bytes),)
-        pair.beta.write_config()
-        pair.start()
-        for node in pair.nodes:
-            node.wait_volume(
-                lambda v: v["peers"][0]["connection_state"] == "refused", "refuses the other size"
-            )
-            assert node.peer_of()["last_handshake"]["rule"] == "size"
-
-
-def test_node_that_the_other_does_not_know_is_refused() -> None:
-    with Pair.make() as pair:
-        text = pair.alpha.config_text()
-        pair.alpha.write_config(text.replace('name = "alpha"', 'name = "aleph"'))
-        pair.start()
-        pair.alpha.wait_volume(
-            lambda v: v["peers"][0]["connection_state"] == "refused", "is refused by beta"
-        )
-        assert "aleph" in pair.beta.log_text()
-        assert pair.beta.peer_of()["connection_state"] != "connected"

@@ -120,12 +120,8 @@ def site():
         yield site
 
 
-def ask(site, name, *words):
-    return site.machines[name].call(site.folder / "venv/replctl", "--json", *words).stdout
-
-
 def disconnects(site):
-    found = [json.loads(ask(site, name, "events"))["events"] for name in NODES]
+    found = [site.client(name).events(None, None, follow=False) for name in NODES]
     ends = ("PEER_DISCONNECTED", "DAEMON_STOPPED")
     return {each["time_s"] for events in found for each in events if each["code"] in ends}
 
@@ -142,7 +138,7 @@ def run_without_a_disconnect(site, step):
 
 
 def fingerprints(site):
-    found = [json.loads(ask(site, name, "status"))["certificates"] for name in NODES]
+    found = [site.status(name)["certificates"] for name in NODES]
     return {each["fingerprint"] for certificates in found for each in certificates}
 
 
@@ -161,7 +157,9 @@ def set_up_pair(site, folder):
                 f"repld --config {step.path} 2>>/var/log/repld.log &",
             )
     for name in NODES:
-        wait_for(lambda name=name: '"in_sync": true' in ask(site, name, "status"), what="in sync")
+        wait_for(
+            lambda name=name: '"in_sync": true' in json.dumps(site.status(name)), what="in sync"
+        )
     site.run("alpha", "replctl promote r0")
 
 

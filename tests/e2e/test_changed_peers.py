@@ -55,30 +55,41 @@ def with_loss_of_data(pair: Pair) -> list[str]:
     return ["--lose-data", "r0"]
 
 
-@pytest.mark.parametrize(
-    "parted",
-    [
-        vouched_for,
-        pytest.param(left_alone, marks=pytest.mark.slow),
-        pytest.param(holding_the_release, marks=pytest.mark.slow),
-        pytest.param(with_loss_of_data, marks=pytest.mark.slow),
-    ],
-)
-def test_peer_that_was_not_configured_for_a_while_misses_nothing(
-    tiny_pair: Pair, parted: Callable[[Pair], list[str]]
-) -> None:
-    pair, alpha = tiny_pair, tiny_pair.alpha
-    options = parted(pair)
+def assert_nothing_is_missed(pair: Pair, options: list[str], fill: bytes) -> None:
+    """Promote alpha without its peer, write, and give it the peer back. Both are down at first."""
+    alpha = pair.alpha
     peer, alpha.peer = alpha.peer, None
     alpha.write_config()
     alpha.start()
     if "--peer-dead" in options:
         alpha.wait_volume(lambda v: "--peer-dead beta" in v["next"], "asks for a word about beta")
     alpha.promote("r0", *options)
-    write(alpha, MIB, b"c")
+    write(alpha, MIB, fill)
     alpha.stop()
     alpha.peer = peer
     alpha.write_config()
     pair.start()
     pair.wait_in_sync()
     pair.assert_copies_equal()
+
+
+@pytest.mark.parametrize(
+    "partings",
+    [
+        pytest.param([vouched_for], id="vouched_for"),
+        pytest.param(
+            [with_loss_of_data, left_alone, holding_the_release],
+            id="others",
+            marks=pytest.mark.slow,
+        ),
+    ],
+)
+def test_peer_that_was_not_configured_for_a_while_misses_nothing(
+    tiny_pair: Pair, partings: list[Callable[[Pair], list[str]]]
+) -> None:
+    for number, parted in enumerate(partings):
+        print(parted.__name__)
+        if number:
+            tiny_pair.alpha.promote()
+            tiny_pair.wait_in_sync()
+        assert_nothing_is_missed(tiny_pair, parted(tiny_pair), b"%d" % number)

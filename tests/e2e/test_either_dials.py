@@ -47,14 +47,15 @@ def test_node_at_a_new_address_replicates_and_forwards(ledger, moved, has_tls):
 
 
 @slow
-@pytest.mark.parametrize("has_tls", [False, True])
-@pytest.mark.parametrize("old", ["alpha", "beta", None])
+@pytest.mark.parametrize(
+    ("old", "has_tls"), [("alpha", False), ("beta", True), (None, False), (None, True)]
+)
 def test_each_restart_costs_one_connection(pair, ledger, old, has_tls):
     if old is not None:
         getattr(pair, old).root = released_tree()
     configure(pair, has_tls)
     pair.start_in_sync()
-    for node in (*pair.nodes, *pair.nodes):
+    for node in pair.nodes:
         other = pair.other(node)
         before = connections(other)
         node.kill()

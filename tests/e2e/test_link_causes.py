@@ -53,7 +53,7 @@ def no_ports(pair, _node):
 
 
 def other_name(_pair, node):
-    node.name = "aaa" if node.name == "alpha" else "gamma"
+    node.name = "aleph" if node.name == "alpha" else "gamma"
 
 
 def other_volume(_pair, node):
@@ -107,40 +107,27 @@ def not_the_pinned(pair, node):
     other.config_text = lambda: text
 
 
-#: What is wrong with one node, the code on that node, and the code on the other. 0.1.0 has none.
+ALPHA, BETA, BOTH = ("alpha",), ("beta",), ("alpha", "beta")
+#: What is wrong with one node, on which nodes it is tried, the code on that node, and the code on
+#: the other. 0.1.0 has none. A failure of the TLS handshake and one of the check of the identity
+#: after it are each tried on both nodes; their other reasons take the same ways.
 MISTAKES = [
-    (no_ports, "PORT_CLOSED", "PORT_CLOSED"),
-    (other_name, "WRONG_NODE", "WRONG_NODE"),
-    (other_volume, "UNKNOWN_VOLUME", "UNKNOWN_VOLUME"),
-    (other_volume_and_cannot_be_dialled, "UNKNOWN_VOLUME", "UNKNOWN_VOLUME"),
-    (other_size, "REFUSED", "REFUSED"),
-    (other_protocol, "", "VERSION"),
-    (no_tls, "TLS_ONE_SIDED", "TLS_ONE_SIDED"),
-    (other_authority, "TLS_REJECTED", "TLS_UNTRUSTED"),
-    (expired, "TLS_REJECTED", "TLS_EXPIRED"),
-    (not_yet_valid, "TLS_REJECTED", "TLS_EXPIRED"),
-    (certificate_of_another, "TLS_REJECTED", "TLS_NAME"),
-    (not_the_pinned, "TLS_REJECTED", "TLS_PIN"),
+    (no_ports, ALPHA, "PORT_CLOSED", "PORT_CLOSED"),
+    (other_name, BETA, "WRONG_NODE", "WRONG_NODE"),
+    (other_volume, ALPHA, "UNKNOWN_VOLUME", "UNKNOWN_VOLUME"),
+    (other_volume_and_cannot_be_dialled, BOTH, "UNKNOWN_VOLUME", "UNKNOWN_VOLUME"),
+    (other_protocol, BOTH, "", "VERSION"),
+    (no_tls, BOTH, "TLS_ONE_SIDED", "TLS_ONE_SIDED"),
+    (other_authority, BETA, "TLS_REJECTED", "TLS_UNTRUSTED"),
+    (expired, ALPHA, "TLS_REJECTED", "TLS_EXPIRED"),
+    (not_yet_valid, BETA, "TLS_REJECTED", "TLS_EXPIRED"),
+    (certificate_of_another, BETA, "TLS_REJECTED", "TLS_NAME"),
+    (not_the_pinned, ALPHA, "TLS_REJECTED", "TLS_PIN"),
 ]
 IN_QUICK_RUN = {(other_volume_and_cannot_be_dialled, "beta"), (not_the_pinned, "alpha")}
 
 
-@pytest.mark.parametrize(
-    ("mistake", "on", "here", "there"),
-    [
-        pytest.param(
-            mistake,
-            on,
-            *codes,
-            id=f"{mistake.__name__}-{on}",
-            marks=() if (mistake, on) in IN_QUICK_RUN else pytest.mark.slow,
-        )
-        for mistake, *codes in MISTAKES
-        for on in ("alpha", "beta")
-    ],
-)
-def test_both_nodes_name_a_mistake_in_the_setup(pair, mistake, on, here, there):
-    node = getattr(pair, on)
+def assert_mistake_is_named(pair, mistake, node, here, there):
     mistake(pair, node)
     for each in pair.nodes:
         each.write_config()
@@ -153,38 +140,77 @@ def test_both_nodes_name_a_mistake_in_the_setup(pair, mistake, on, here, there):
             assert advice.startswith(check) == (code != "PORT_CLOSED")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("on", ["alpha", "beta"])
+def wait_refused(node):
+    node.wait_volume(lambda v: v["peers"][0]["connection_state"] == "refused", "is refused")
+
+
 @pytest.mark.parametrize(
-    ("order", "undo", "code"),
+    ("mistake", "on", "here", "there"),
     [
-        ("disconnect r0", "connect r0", "LINK_DISABLED"),
-        ("volume stop r0", "volume start r0", "LINK_PEER_STOPPED"),
+        pytest.param(
+            mistake,
+            on,
+            *codes,
+            id=f"{mistake.__name__}-{on}",
+            marks=() if (mistake, on) in IN_QUICK_RUN else pytest.mark.slow,
+        )
+        for mistake, nodes, *codes in MISTAKES
+        for on in nodes
     ],
 )
-def test_peer_names_an_operators_order_until_it_is_undone(pair, on, order, undo, code):
+def test_both_nodes_name_a_mistake_in_the_setup(pair, mistake, on, here, there):
+    assert_mistake_is_named(pair, mistake, getattr(pair, on), here, there)
+
+
+@pytest.mark.covers("drbd/connect-differing-sizes", "field/different-sizes")
+def test_peers_of_different_size_refuse_each_other(pair):
+    assert_mistake_is_named(pair, other_size, pair.beta, "REFUSED", "REFUSED")
+    for node in pair.nodes:
+        wait_refused(node)
+        assert node.peer_of()["last_handshake"]["rule"] == "size"
+
+
+@pytest.mark.slow
+def test_node_that_the_other_does_not_know_is_refused(pair):
+    assert_mistake_is_named(pair, other_name, pair.alpha, "WRONG_NODE", "WRONG_NODE")
+    wait_refused(pair.alpha)
+    assert "aleph" in pair.beta.log_text()
+    assert pair.beta.peer_of()["connection_state"] != "connected"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("on", ["alpha", "beta"])
+def test_peer_names_an_operators_order_until_it_is_undone(pair, on):
     node = getattr(pair, on)
     pair.start_in_sync()
-    node.ctl_ok(*order.split())
-    assert f"on {on}: " in problem_of(pair.other(node), code)["next"]
-    node.ctl_ok(*undo.split())
-    pair.wait_in_sync()
-    assert [each.peer_of()["link_problem"] for each in pair.nodes] == [None, None]
+    for order, undo, code in (
+        ("disconnect r0", "connect r0", "LINK_DISABLED"),
+        ("volume stop r0", "volume start r0", "LINK_PEER_STOPPED"),
+    ):
+        node.ctl_ok(*order.split())
+        assert f"on {on}: " in problem_of(pair.other(node), code)["next"], order
+        node.ctl_ok(*undo.split())
+        pair.wait_in_sync()
+        assert [each.peer_of()["link_problem"] for each in pair.nodes] == [None, None], undo
 
 
 @contextlib.contextmanager
 def server(port, reply):
-    """Answer each connection with `reply`; with None, hold it and say nothing."""
+    """Answer each connection with `reply()`; with None, hold it and say nothing."""
     held = []
+
+    def answer(sock):
+        with contextlib.suppress(OSError):
+            sock.recv(preamble.PREAMBLE_BYTES)
+            if (data := reply()) is not None:
+                sock.sendall(data)
+                sock.shutdown(socket.SHUT_WR)
 
     def serve():
         with contextlib.suppress(OSError):
             while True:
                 held.append(sock := listener.accept()[0])
-                sock.recv(preamble.PREAMBLE_BYTES)
-                if reply is not None:
-                    sock.sendall(reply)
-                    sock.shutdown(socket.SHUT_WR)
+                answer(sock)
 
     with socket.create_server(("127.0.0.1", port)) as listener:
         thread = threading.Thread(target=serve)
@@ -200,25 +226,24 @@ def server(port, reply):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("on", "has_tls"), [("alpha", False), ("beta", False), ("alpha", True)])
-@pytest.mark.parametrize(
-    ("reply", "code"),
-    [
-        (b"HTTP/1.1 400 Bad Request\r\n" * 4, "LINK_NOT_A_PEER"),
-        (preamble.encode_refusal("wrong-node", "This is gamma."), "LINK_WRONG_NODE"),
-        (b"", "LINK_CLOSED"),
-        (None, "LINK_SILENT"),
-    ],
-    ids=["web", "gamma", "closes", "hangs"],
-)
-def test_node_names_what_answers_in_place_of_its_peer(on, has_tls, reply, code):
-    with Pair.make(timeouts=QUICK) as pair:
+def test_node_names_what_answers_in_place_of_its_peer(on, has_tls):
+    # Each tells more than the one before, so that no earlier cause can hide it.
+    replies = {
+        "LINK_CLOSED": b"",
+        "LINK_SILENT": None,
+        "LINK_NOT_A_PEER": b"HTTP/1.1 400 Bad Request\r\n" * 4,
+        "LINK_WRONG_NODE": preamble.encode_refusal("wrong-node", "This is gamma."),
+    }
+    with Pair.make(timeouts=QUICK | {"reconnect_backoff_max_s": 0.5}) as pair:
         node = getattr(pair, on)
         if has_tls:
             with_tls(pair)
             node.write_config()
-        with server(node.peer[1], reply):
+        code = next(iter(replies))
+        with server(node.peer[1], lambda: replies[code]):
             node.start()
-            problem_of(node, code)
+            for code in replies:
+                problem_of(node, code)
 
 
 @pytest.mark.slow

@@ -4,11 +4,15 @@ Each case is a shell session. The advice is cut out of the `Next` line and run a
 """
 
 import re
+import tempfile
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
-from tests.support.attached import attaching_pair, partition_table, shell
+from repl.api.client import Client
+from repl.api.commands import Demote, Promote
+from tests.support.attached import attaching_pair, force_detach, partition_table, shell
 from tests.support.daemon import MIB
 
 SIZE_BYTES = 320 * MIB
@@ -60,7 +64,7 @@ CASES = [
          image=f"{XFS}; mount -o loop image a; touch a/f; xfs_io -x -c 'shutdown -f' a; umount a; "
                "xfs_db -x -c 'sb 0' -c 'addr rbmino' -c 'write -d core.magic 0' image"),
     Case("clone of an xfs", MOUNT, "MOUNT_FAILED", "duplicate UUID",
-         image=XFS, before="mount -o loop image a"),
+         image=XFS, before="mount -o loop ../image a"),
     Case("no driver", MOUNT, "MOUNT_FAILED", "ReFS", None,
          image=r"printf '\0\0\0ReFS\0' | dd of=image conv=notrunc"),
     Case("ext4 too large", MOUNT, "FSCK_FAILED", "400 MiB.*320 MiB", None,
@@ -123,11 +127,12 @@ def advised(line):
 
 
 def check(node, case):
-    directory = node.folder / "it's a $dir"
+    folder = Path(tempfile.mkdtemp(prefix="in-", dir=node.folder))
+    directory = folder / "it's a $dir"
     directory.mkdir()
 
     def run(script, **options):
-        return shell(node, script, M=directory, **options)
+        return shell(node, f"cd {folder}; {script}", M=directory, **options)
 
     try:
         run(f"mkdir a b; {case.before or 'true'}")
@@ -146,32 +151,51 @@ def check(node, case):
         run("mountpoint a && findmnt -t xfs a && umount a", check=False)
 
 
-def start_with(pair, script):
-    """Start the pair with what the script makes of the file `image`; both nodes are secondary."""
-    if not script:
-        pair.start_in_sync()
-        return
-    pair.start_in_sync(primary=pair.alpha)
-    (pair.alpha.folder / "table").write_bytes(partition_table(16 * MIB, 16 * MIB))
-    copying = 'nbdcopy --destination-is-zero image "$URI"; replctl demote r0 --drop-clients'
-    making = f"mkdir a; truncate -s {SIZE_BYTES} image; {script}; rmdir a"
-    shell(pair.alpha, f"{making}; {copying}", URI=pair.alpha.uri())
+def fill(pair, script):
+    """Give the volume what the script makes of the file `image`, and make both nodes secondary."""
+    alpha = pair.alpha
+    operator = Client(str(alpha.control))
+    pair.wait_in_sync()
+    if alpha.volume()["role"] != "primary":
+        operator.run(Promote(), "r0")
+    (alpha.folder / "table").write_bytes(partition_table(16 * MIB, 16 * MIB))
+    making = f"rm -f image; mkdir a; truncate -s {SIZE_BYTES} image; {script or 'true'}; rmdir a"
+    # The holes of the image zero what an earlier case has left.
+    shell(alpha, f'{making}; nbdcopy --flush image "$URI"', URI=alpha.uri())
+    operator.run(Demote(drop_clients=True), "r0")
+    pair.wait_in_sync()
+
+
+SLOW_CASES = [case for case in CASES if not case.quick]
+#: The cases of a group share a pair.
+GROUP_SIZE = 7
 
 
 @pytest.mark.parametrize(
-    "case",
-    [pytest.param(it, id=it.name, marks=() if it.quick else pytest.mark.slow) for it in CASES],
+    "cases",
+    [
+        pytest.param([case for case in CASES if case.quick], id="quick"),
+        *(
+            pytest.param(SLOW_CASES[at : at + GROUP_SIZE], id=f"from {at}", marks=pytest.mark.slow)
+            for at in range(0, len(SLOW_CASES), GROUP_SIZE)
+        ),
+    ],
 )
-def test_refusal_names_the_cause_and_its_advice_helps(case):
+def test_refusal_names_the_cause_and_its_advice_helps(cases):
     with attaching_pair(SIZE_BYTES) as pair:
-        start_with(pair, case.image)
-        check(pair.alpha, case)
+        pair.start()
+        for case in cases:
+            print("case:", case.name)
+            fill(pair, case.image)
+            check(pair.alpha, case)
+            assert force_detach(pair.alpha) == [], case.name
 
 
 @pytest.mark.slow
 def test_advice_helps_after_a_failover_whose_promotion_was_undone():
     with attaching_pair(SIZE_BYTES) as pair:
-        start_with(pair, BROKEN_EXT4)
+        pair.start()
+        fill(pair, BROKEN_EXT4)
         pair.alpha.promote()
         pair.wait_in_sync()
         pair.alpha.kill()

@@ -56,6 +56,7 @@ def mkfs_that_does_not_end(node: Node, folder: Path) -> Iterator[subprocess.Pope
     begun, stand_in = folder / "begun", folder / "mkfs.xfs"
     stand_in.write_text(f'#!/bin/sh\n/usr/sbin/mkfs.xfs "$@"\necho $$ >"{begun}"\nexec sleep 600\n')
     stand_in.chmod(0o755)
+    begun.unlink(missing_ok=True)
     command = [sys.executable, "-m", "repl.cli.main", "--socket", str(node.control)]
     with subprocess.Popen(
         [*command, *mkfs(node, "xfs")],
@@ -98,7 +99,7 @@ def test_data_in_the_middle_of_a_volume_is_not_overwritten() -> None:
 
 
 @pytest.mark.slow
-def test_half_made_xfs_is_taken_away_and_a_whole_one_moves_to_the_other_node(
+def test_half_made_xfs_is_taken_away_or_cleared_as_advised_and_a_whole_one_moves(
     tmp_path: Path,
 ) -> None:
     with attaching_pair(SIZE_BYTES) as pair:
@@ -108,6 +109,13 @@ def test_half_made_xfs_is_taken_away_and_a_whole_one_moves_to_the_other_node(
             _, words = mounting.communicate(timeout=60)
             assert mounting.returncode == 130, words
         assert not (alpha.folder / "attached/r0").exists()
+        # This mkfs begins only because nothing is left of the first. A kill leaves its work.
+        with mkfs_that_does_not_end(alpha, tmp_path) as mounting:
+            mounting.kill()
+            mounting.wait()
+        refused = failure(alpha, *mkfs(alpha, "xfs"))
+        assert refused["code"] == "HOLDS_DATA"
+        run_next(alpha, refused)
         alpha.ctl_ok(*mkfs(alpha, "xfs"))
         (mount_point(alpha) / "kept").write_text("kept")
         alpha.ctl_ok("umount", str(mount_point(alpha)), "--demote")
@@ -116,17 +124,3 @@ def test_half_made_xfs_is_taken_away_and_a_whole_one_moves_to_the_other_node(
         beta.ctl_ok("mount", "r0", str(mount_point(beta)), "--promote", *BY_FUSE)
         assert (mount_point(beta) / "kept").read_text() == "kept"
         beta.ctl_ok("umount", str(mount_point(beta)), "--demote")
-
-
-@pytest.mark.slow
-def test_what_a_killed_mount_left_half_made_is_cleared_as_advised(tmp_path: Path) -> None:
-    with attaching_pair(SIZE_BYTES) as pair:
-        alpha = primary_alpha(pair)
-        with mkfs_that_does_not_end(alpha, tmp_path) as mounting:
-            mounting.kill()
-            mounting.wait()
-        refused = failure(alpha, *mkfs(alpha, "xfs"))
-        assert refused["code"] == "HOLDS_DATA"
-        run_next(alpha, refused)
-        alpha.ctl_ok(*mkfs(alpha, "xfs"))
-        alpha.ctl_ok("umount", str(mount_point(alpha)), "--demote")

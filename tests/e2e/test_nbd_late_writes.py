@@ -131,10 +131,9 @@ CASES = {
     "trim": Case(late=request(nbd.NBD_CMD_TRIM, 0, 4096)),
 }
 QUICK = {
-    ("repld", "unused"),
-    ("nbdserver", "used"),
-    ("nbdserver", "shutdown"),
-    ("nbdserver-tls", "keepalives-pass"),
+    "nbdserver": ("used", "shutdown"),
+    "nbdserver-tls": ("keepalives-pass",),
+    "repld": ("unused",),
 }
 #: The programs share this code, so that only nbdserver meets every case.
 EVERYWHERE = ("unused", "used", "keepalives-pass", "new-on-unix")
@@ -167,18 +166,27 @@ def assert_late_write_is_dropped(target, case):
         assert target.block() == W2
 
 
+def slow_cases(program):
+    names = CASES if program == "nbdserver" else EVERYWHERE
+    return [name for name in names if name not in QUICK.get(program, ())]
+
+
 @pytest.mark.covers("nbd/late-write")
 @pytest.mark.parametrize(
-    ("program", "case"),
+    ("program", "cases"),
     [
-        pytest.param(program, case, marks=() if (program, case) in QUICK else slow)
-        for program in ("nbdserver", "nbdserver-tls", "repld", "repld-tls")
-        for case in (CASES if program == "nbdserver" else EVERYWHERE)
+        *(pytest.param(program, cases, id=program) for program, cases in QUICK.items()),
+        *(
+            pytest.param(program, slow_cases(program), id=f"{program}-others", marks=slow)
+            for program in ("nbdserver", "nbdserver-tls", "repld", "repld-tls")
+        ),
     ],
 )
-def test_late_write_of_an_abandoned_connection_is_dropped(program, case):
+def test_late_write_of_an_abandoned_connection_is_dropped(program, cases):
     with serving(program) as target:
-        assert_late_write_is_dropped(target, CASES[case])
+        for case in cases:
+            print("case:", case)
+            assert_late_write_is_dropped(target, CASES[case])
 
 
 @pytest.mark.covers("nbd/live-client")

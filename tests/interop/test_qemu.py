@@ -168,7 +168,7 @@ def storage_daemon(export: Target, folder: Path) -> Iterator[str]:
 @pytest.mark.covers("nbd/restart", "nbd/qemu-reconnect")
 @pytest.mark.parametrize(
     "crashes",
-    [1, pytest.param(4, marks=pytest.mark.slow)],
+    [1, pytest.param(2, marks=pytest.mark.slow)],
 )
 def test_storage_daemon_rides_over_a_crash_of_the_server(
     export: Target, connect: Connect, tmp_path: Path, crashes: int

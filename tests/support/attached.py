@@ -138,7 +138,7 @@ def attaching_pair(size_bytes: int = 96 * MIB, options: tuple[str, ...] = ()) ->
                 print(f"--- the monitor on {node.name} said:\n{monitor_log(node)}")
             raise
         finally:
-            left = [entry for node in pair.nodes for entry in _clean_up(node)]
+            left = [entry for node in pair.nodes for entry in force_detach(node)]
             for node in pair.nodes:
                 node.clean_up()  # a running daemon could protect its mount point again
                 make_removable(mount_point(node))
@@ -149,7 +149,7 @@ def mount_point(node: Node) -> Path:
     return node.folder / "mnt"
 
 
-def _clean_up(node: Node) -> list[str]:
+def force_detach(node: Node) -> list[str]:
     """Force-detach a node's attachments and return their leftovers."""
     left = []
     for folder in folders(node.folder):

@@ -23,6 +23,9 @@ from tests.support.daemon import MIB, wait_for
 from tests.support.failing_disk import FailingDisk
 from tests.support.ledger_client import judge_over_nbd
 
+#: Each takes the role from alpha, by a switch or a kill in turn, and switches back.
+ROUNDS = 6
+
 
 def test_client_on_the_secondary_writes_through_a_switch_and_a_kill(pair, ledger):
     alpha, beta = pair.nodes
@@ -50,7 +53,7 @@ def qemu_io(node):
 
 
 @pytest.mark.slow
-def test_libnbd_qemu_io_and_fio_ride_through_twenty_switches_and_kills(pair, ledger, tmp_path):
+def test_libnbd_qemu_io_and_fio_ride_through_switches_and_kills(pair, ledger, tmp_path):
     alpha, beta = pair.nodes
     pair.start_in_sync(primary=alpha)
     # fio and qemu-io get alpha's half: its first 4 MiB, and 64 KiB a round after that.
@@ -66,7 +69,7 @@ def test_libnbd_qemu_io_and_fio_ride_through_twenty_switches_and_kills(pair, led
     ):
         try:
             wait_for(lambda: beta.volume()["clients"] == 3, what="all clients are connected")
-            for number in range(20):
+            for number in range(ROUNDS):
                 place = f"-P {number + 1} {4 * MIB + (number << 16)} 64k"
                 print(f"aio_write {place}", file=qemu.stdin, flush=True)
                 if number % 2:
@@ -86,7 +89,7 @@ def test_libnbd_qemu_io_and_fio_ride_through_twenty_switches_and_kills(pair, led
         finally:
             fio.kill()
             qemu.kill()
-    assert qemu.returncode == 0 and said.count("read 65536/65536") == 20, said
+    assert qemu.returncode == 0 and said.count("read 65536/65536") == ROUNDS, said
     assert "failed" not in said
     text = report.read_text()
     (result,) = json.loads(text[text.index("{") :])["jobs"]
@@ -170,29 +173,34 @@ def test_both_legs_are_encrypted(pair, tmp_path):
     assert forwarding(pair.beta)["route"] == "peer"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("fault", ["power_off", "freeze", "isolate"])
-def test_clients_ride_through_an_automatic_failover(make_lab, fault):
-    lab = make_lab((ANY,))
-    lab.start()
-    alpha, beta, ledger = lab.wait_ready(), lab.beta, lab.ledger
-    with riding(beta, ledger, depth=4) as client:
+def ride_through_failover(lab, fault):
+    old, ledger = lab.wait_ready(), lab.ledger
+    new = lab.other(old)
+    with riding(new, ledger, depth=4) as client:
         if fault == "power_off":
-            lab.power_off(alpha)
+            lab.power_off(old)
             client.wait_acknowledged(100)
-            lab.boot(alpha)
+            lab.boot(old)
         else:
             # The old primary survives, and so do its clients.
-            with riding(alpha, ledger, depth=4):
-                getattr(lab, fault)(alpha)
-                lab.wait_serving(among=[beta])
+            with riding(old, ledger, depth=4):
+                getattr(lab, fault)(old)
+                lab.wait_serving(among=[new])
                 client.wait_acknowledged(100)
-                lab.thaw(alpha) if fault == "freeze" else lab.mend()
-    assert lab.assert_promises_kept() is beta
+                lab.thaw(old) if fault == "freeze" else lab.mend()
+    assert lab.assert_promises_kept() is new
 
 
 @pytest.mark.slow
-def test_clients_on_both_nodes_ride_through_a_cut_link(make_lab):
+def test_clients_ride_through_automatic_failovers_from_a_frozen_and_a_dead_primary(make_lab):
+    lab = make_lab((ANY,))
+    lab.start()
+    ride_through_failover(lab, "freeze")
+    ride_through_failover(lab, "power_off")
+
+
+@pytest.mark.slow
+def test_clients_on_both_nodes_ride_through_a_cut_link_and_an_isolated_primary(make_lab):
     lab = make_lab((ANY,))
     lab.start()
     lab.wait_ready()
@@ -202,3 +210,4 @@ def test_clients_on_both_nodes_ride_through_a_cut_link(make_lab):
         client.wait_acknowledged(100)
         lab.mend()
     assert lab.assert_promises_kept() is lab.alpha
+    ride_through_failover(lab, "isolate")

@@ -147,5 +147,6 @@ def test_busy_port_at_the_start_delays_only_the_page(pair):
         check = node.ctl("status", "--check")
         assert check.returncode == 10 and "[node] web" in check.stdout
         assert f"127.0.0.1:{port}" in node.log_text()
+    wait_for(lambda: not any(each["waiting"] for each in node.status()["listeners"]))
     wait_for(lambda: node.ctl("status", "--check").returncode == 0)
     assert first_view(f"http://127.0.0.1:{port}/")["node"] == "alpha"
