@@ -20,7 +20,6 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -31,7 +30,7 @@ from tests.support.etcd import ETCD
 from tests.support.failing_disk import FailingDisk
 from tests.support.lab_machine import NETWORKS, LabMachine, Switch
 from tests.support.ledger import Ledger
-from tests.support.ledger_client import LedgerClient
+from tests.support.ledger_client import LedgerClient, PacedClient
 from tests.support.pair import Pair
 
 NAMES = ("alpha", "beta", "witness")
@@ -319,7 +318,7 @@ class BaseLab(Pair):
                     node.uri(node.volumes[0].name),
                 )
                 seed = self.ledger.last_version + index
-                client = _PacedClient(
+                client = PacedClient(
                     self.ledger, uri, seed=seed, region=region, reconnect=True, **options
                 )
                 clients[node.name] = stack.enter_context(client)
@@ -439,15 +438,6 @@ class Writers:
     def wait_served_by(self, node, writes=30):
         """Wait until the node has acknowledged so many more writes."""
         self.clients[node.name].wait_acknowledged(writes)
-
-
-class _PacedClient(LedgerClient):
-    """A client that leaves the processors to the daemons and the voters."""
-
-    def _issue(self, handle, open_versions):
-        if self._open_requests == 0 or self._issued % self.depth == 0:
-            time.sleep(0.005)
-        return super()._issue(handle, open_versions)
 
 
 def _certify(folder, machines):

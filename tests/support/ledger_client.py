@@ -252,6 +252,15 @@ class LedgerClient:
         return None
 
 
+class PacedClient(LedgerClient):
+    """A client that leaves the processors to the daemons and the voters."""
+
+    def _issue(self, handle, open_versions):
+        if self._open_requests == 0 or self._issued % self.depth == 0:
+            time.sleep(0.005)
+        return super()._issue(handle, open_versions)
+
+
 def judge_over_nbd(ledger: Ledger, uri: str) -> None:
     """Read every block through the export and judge it. Raises `LedgerViolated`."""
     nbd = libnbd.load()

@@ -25,6 +25,8 @@ from tests.support.ledger_client import judge_over_nbd
 
 #: Each takes the role from alpha, by a switch or a kill in turn, and switches back.
 ROUNDS = 6
+#: For a client that writes while daemons start, or while a lease runs out.
+LIGHT = {"paced": True, "depth": 4}
 
 
 def test_client_on_the_secondary_writes_through_a_switch_and_a_kill(pair, ledger):
@@ -65,7 +67,7 @@ def test_libnbd_qemu_io_and_fio_ride_through_switches_and_kills(pair, ledger, tm
     with (
         subprocess.Popen(fio_command, cwd=tmp_path) as fio,
         qemu_io(beta) as qemu,
-        riding(beta, ledger) as client,
+        riding(beta, ledger, **LIGHT) as client,
     ):
         try:
             wait_for(lambda: beta.volume()["clients"] == 3, what="all clients are connected")
@@ -124,11 +126,11 @@ def test_client_rides_through_restarts_of_the_other_node(pair, ledger, primary):
 def test_client_on_the_primary_rides_through_restarts_of_the_secondary(pair, ledger):
     alpha, beta = pair.nodes
     pair.start_in_sync(primary=alpha)
-    with riding(alpha, ledger) as client:
+    with riding(alpha, ledger, **LIGHT) as client:
         for end in (beta.stop, beta.kill):
             end()
             client.wait_acknowledged(50)
-            with riding(alpha, ledger, region=HALVES["beta"]):
+            with riding(alpha, ledger, region=HALVES["beta"], **LIGHT):
                 beta.start()
             with riding(beta, ledger):
                 pair.wait_in_sync()
@@ -176,14 +178,14 @@ def test_both_legs_are_encrypted(pair, tmp_path):
 def ride_through_failover(lab, fault):
     old, ledger = lab.wait_ready(), lab.ledger
     new = lab.other(old)
-    with riding(new, ledger, depth=4) as client:
+    with riding(new, ledger, **LIGHT) as client:
         if fault == "power_off":
             lab.power_off(old)
             client.wait_acknowledged(100)
             lab.boot(old)
         else:
             # The old primary survives, and so do its clients.
-            with riding(old, ledger, depth=4):
+            with riding(old, ledger, **LIGHT):
                 getattr(lab, fault)(old)
                 lab.wait_serving(among=[new])
                 client.wait_acknowledged(100)
@@ -204,7 +206,7 @@ def test_clients_on_both_nodes_ride_through_a_cut_link_and_an_isolated_primary(m
     lab = make_lab((ANY,))
     lab.start()
     lab.wait_ready()
-    with riding(lab.alpha, lab.ledger, depth=4) as client, riding(lab.beta, lab.ledger, depth=4):
+    with riding(lab.alpha, lab.ledger, **LIGHT) as client, riding(lab.beta, lab.ledger, **LIGHT):
         lab.cut_replication()
         wait_route(lab.beta, "waiting")
         client.wait_acknowledged(100)
