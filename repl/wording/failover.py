@@ -49,7 +49,7 @@ TEMPLATES = {
     "peer-moved-on": "{engine} shows that the peer has moved on",
     "is-paused": "failover is paused",
     # Grants, and the permits that a generation stores.
-    "claim-granted": "{engine} granted the claim",
+    "claim-granted": "{engine} gave its approval",
     "peer-stopped": "Pacemaker has fenced or stopped the peer",
     "peer-consented": "{peer} has consented",
     "continues": "{grant}, so {node} continues without {peer}",

@@ -35,7 +35,7 @@ GRANT = said("claim-granted", engine="etcd")
             said("signed", evidence=said("confirmed-dead"), by="uid 0"),
             "an operator confirmed that beta is stopped (uid 0)",
         ),
-        (said("takes-over", grant=GRANT), "etcd granted the claim, so alpha takes over from beta"),
+        (said("takes-over", grant=GRANT), "etcd gave its approval, so alpha takes over from beta"),
         (said("objects-as-primary"), "alpha is primary; first, on alpha: replctl demote r0"),
         (
             said("loser-is-primary", clients=said("clients", count=2)),
