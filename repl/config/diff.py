@@ -104,9 +104,9 @@ def as_running(wanted: Config, running: Config, restarted: Collection[str] = ())
 
 
 _FIELDS_READ_AT_START: Final = frozenset(
-    entry.field
-    for entry in Table.of(VolumeSettings).entries
-    if EFFECTS.get(f"volumes.*.{entry.key.name}") not in (Effect.LIVE, Effect.GROW)
+    key.field
+    for key in Table.of(VolumeSettings).keys
+    if EFFECTS.get(f"volumes.*.{key.name}") not in (Effect.LIVE, Effect.GROW)
 )
 
 
@@ -119,7 +119,7 @@ def _compare(kind: Any, old: Any, new: Any, path: KeyPath, pattern: KeyPath) -> 
             yield from _compare(kind.table, old.get(name), new.get(name), *below)
     elif isinstance(kind, Table) and old is not None and new is not None:
         # Several keys may fill one field. The first one names it.
-        first_keys = {entry.field: entry.key for entry in reversed(kind.entries)}
+        first_keys = {key.field: key for key in reversed(kind.keys)}
         for field, key in reversed(first_keys.items()):
             below = (*path, key.name), (*pattern, key.name)
             yield from _compare(key.kind, getattr(old, field), getattr(new, field), *below)

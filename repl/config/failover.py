@@ -12,7 +12,7 @@ from typing import Any
 from repl.config import kinds
 from repl.config.addresses import Address, parse_address
 from repl.config.files import FileContents
-from repl.config.schema import Key, Kind, Place, expect, setting
+from repl.config.schema import Kind, Place, expect, setting
 from repl.tls.files import TlsFiles, problem_of
 
 VOTERS_MIN, VOTERS_MAX = 3, 7
@@ -73,76 +73,52 @@ def _prefix(value: Any, _place: Place) -> str:
 @dataclass(frozen=True, slots=True)
 class FailoverSettings:
     engine: str = setting(
-        Key(
-            "engine",
-            kinds.choice("manual", "etcd", "pacemaker"),
-            "Who decides that a node continues without its peer: an operator, etcd or Pacemaker. "
-            "`endpoints`, `certificates`, `user`, `password_file` and `prefix` are for etcd.",
-        ),
+        kinds.choice("manual", "etcd", "pacemaker"),
+        "Who decides that a node continues without its peer: an operator, etcd or Pacemaker. "
+        "`endpoints`, `certificates`, `user`, `password_file` and `prefix` are for etcd.",
         default="manual",
     )
     endpoints: tuple[Endpoint, ...] = setting(
-        Key(
-            "endpoints",
-            Kind(f'{VOTERS_MIN} to {VOTERS_MAX} URLs like `"https://10.0.0.1:7791"`', _endpoints),
-            "The etcd voters, each on a machine of its own. Both nodes must list the same ones. "
-            "`http` is for loopback only.",
-            default_text="none",
-        ),
+        Kind(f'{VOTERS_MIN} to {VOTERS_MAX} URLs like `"https://10.0.0.1:7791"`', _endpoints),
+        "The etcd voters, each on a machine of its own. Both nodes must list the same ones. "
+        "`http` is for loopback only.",
         default=(),
+        default_text="none",
     )
     certificates: str | None = setting(
-        Key(
-            "certificates",
-            kinds.PATH,
-            "The directory with `ca.crt`, `NODE.crt` and `NODE.key` for `https` endpoints. Give "
-            "the voters a CA of their own: every certificate of that CA can write to etcd.",
-        ),
+        kinds.PATH,
+        "The directory with `ca.crt`, `NODE.crt` and `NODE.key` for `https` endpoints. Give "
+        "the voters a CA of their own: every certificate of that CA can write to etcd.",
         default=None,
     )
     user: str | None = setting(
-        Key(
-            "user",
-            Kind("a name", _user),
-            "For an etcd with authentication: the user as which this node logs in. Its role must "
-            "be allowed to read and write under `prefix`.",
-        ),
+        Kind("a name", _user),
+        "For an etcd with authentication: the user as which this node logs in. Its role must "
+        "be allowed to read and write under `prefix`.",
         default=None,
     )
     password_file: str | None = setting(
-        Key(
-            "password_file",
-            kinds.PATH,
-            "The file with the password of `user`, on one line. A reload reads it again.",
-        ),
+        kinds.PATH,
+        "The file with the password of `user`, on one line. A reload reads it again.",
         default=None,
     )
     lease_s: float = setting(
-        Key(
-            "lease_s",
-            kinds.seconds(0.5, 30),
-            "How long the peer may serve reads without hearing from this node. This node takes "
-            "over after that time plus 1 s, or after twice that time if that is sooner. It also "
-            'applies to volumes with `alone = "ask"`.',
-        ),
+        kinds.seconds(0.5, 30),
+        "How long the peer may serve reads without hearing from this node. This node takes "
+        "over after that time plus 1 s, or after twice that time if that is sooner. It also "
+        'applies to volumes with `alone = "ask"`.',
         default=2.0,
     )
     prefix: str = setting(
-        Key(
-            "prefix",
-            Kind("a key prefix", _prefix),
-            "The start of the keys in etcd. Clusters may share it, because each key ends with a "
-            "volume's random id. Only a clone of a cluster needs its own.",
-        ),
+        Kind("a key prefix", _prefix),
+        "The start of the keys in etcd. Clusters may share it, because each key ends with a "
+        "volume's random id. Only a clone of a cluster needs its own.",
         default="/repl",
     )
     fence_after_s: float = setting(
-        Key(
-            "fence_after_s",
-            kinds.seconds(1, 3600),
-            "For Pacemaker: how long a primary that has lost its peer waits for the peer's "
-            "consent to continue alone. It then has the peer fenced. Writes wait meanwhile.",
-        ),
+        kinds.seconds(1, 3600),
+        "For Pacemaker: how long a primary that has lost its peer waits for the peer's "
+        "consent to continue alone. It then has the peer fenced. Writes wait meanwhile.",
         default=15.0,
     )
 

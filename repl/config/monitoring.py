@@ -1,4 +1,4 @@
-"""The `[hook]` table, and the rules for the web page's keys in `[node]`."""
+"""The `[hook]` table, and the reading of the web page's token and certificate."""
 
 from __future__ import annotations
 
@@ -7,17 +7,14 @@ import os
 import re
 import ssl
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from repl.config import kinds
-from repl.config.addresses import Address
-from repl.config.files import FileContents
-from repl.config.schema import Key, Kind, Place, setting
+from repl.config.schema import Kind, Place, setting
 from repl.vocabulary.events import EVENTS, SEVERITIES, WARNING
 
 #: The page does not limit attempts, so a token must be too long to guess.
 _TOKEN: Final = re.compile(rb"[!-~]{16,256}")
-_WEB_KEYS: Final = ("web_certificate", "web_key", "web_token_file", "web_public")
 
 
 def _command(value: Any, place: Place) -> tuple[str, ...]:
@@ -43,54 +40,29 @@ def _event_codes(value: Any, place: Place) -> tuple[str, ...]:
 @dataclass(frozen=True, slots=True)
 class HookSettings:
     command: tuple[str, ...] = setting(
-        Key(
-            "command",
-            Kind("a list of texts", _command, placeholder=()),
-            "The absolute path of the program, and its arguments. No shell interprets them.",
-            'command = ["/usr/local/bin/notify"]',
-        )
+        Kind("a list of texts", _command, placeholder=()),
+        "The absolute path of the program, and its arguments. No shell interprets them.",
+        example='command = ["/usr/local/bin/notify"]',
     )
     severity: str = setting(
-        Key(
-            "severity",
-            kinds.choice(*SEVERITIES, "none"),
-            'Run it for events of at least this severity. With `"none"`, only `events` counts.',
-        ),
+        kinds.choice(*SEVERITIES, "none"),
+        'Run it for events of at least this severity. With `"none"`, only `events` counts.',
         default=WARNING,
     )
     events: tuple[str, ...] = setting(
-        Key(
-            "events",
-            Kind("a list of [event codes](events.md)", _event_codes),
-            "Run it for these events too, whatever their severity.",
-            default_text="none",
-        ),
+        Kind("a list of [event codes](events.md)", _event_codes),
+        "Run it for these events too, whatever their severity.",
         default=(),
+        default_text="none",
     )
     timeout_s: float = setting(
-        Key("timeout_s", kinds.seconds(0.1, 3600), "How long it may run before it is killed."),
-        default=30.0,
+        kinds.seconds(0.1, 3600), "How long it may run before it is killed.", default=30.0
     )
 
     def selects(self, code: str, severity: str) -> bool:
         """Return whether the hook is to run for such an event."""
         wanted = () if self.severity == "none" else SEVERITIES[SEVERITIES.index(self.severity) :]
         return code in self.events or severity in wanted
-
-
-class WebKeys(Protocol):
-    """The keys of `[node]` that concern the web page."""
-
-    @property
-    def web(self) -> Address | None: ...
-    @property
-    def web_certificate(self) -> str | None: ...
-    @property
-    def web_key(self) -> str | None: ...
-    @property
-    def web_token_file(self) -> str | None: ...
-    @property
-    def web_public(self) -> bool: ...
 
 
 def read_token(path: str) -> bytes:
@@ -119,32 +91,3 @@ def web_context(certificate: str, key: str) -> ssl.SSLContext:
         reason = error.strerror or str(error)
         raise ValueError(f"{certificate} and {key} cannot be used together: {reason}") from error
     return context
-
-
-def check_web(node: WebKeys, contents: FileContents) -> None:
-    """Report the problems of the page's keys and of the files that they name."""
-    if node.web is None:
-        for key in _WEB_KEYS:
-            if contents.has("node", key) and not contents.has("node", "web"):
-                contents.report(("node", key), "has a meaning only with [node] web")
-        return
-    if node.web_certificate and node.web_key:
-        try:
-            web_context(node.web_certificate, node.web_key)
-        except ValueError as problem:
-            contents.report(("node", "web_certificate"), str(problem))
-    elif node.web_certificate or node.web_key:
-        missing = "web_key" if node.web_certificate else "web_certificate"
-        contents.report(("node", missing), "required: web_certificate and web_key go together")
-    if node.web_token_file:
-        try:
-            read_token(node.web_token_file)
-        except ValueError as problem:
-            contents.report(("node", "web_token_file"), str(problem))
-    is_protected = node.web_certificate and node.web_token_file
-    if not (node.web.is_loopback or is_protected or node.web_public):
-        contents.report(
-            ("node", "web"),
-            f"{node.web} is beyond loopback: add web_certificate, web_key and web_token_file, or "
-            "show the page to everyone who reaches it with web_public = true",
-        )

@@ -12,7 +12,7 @@ from __future__ import annotations
 import dataclasses
 import difflib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import MISSING, dataclass
+from dataclasses import MISSING, dataclass, replace
 from typing import Any
 
 from repl.config.files import FileContents, KeyPath, dotted
@@ -63,15 +63,10 @@ class Key:
     example: str = ""
     #: The default as the reference shows it, where the field's default would not be understood.
     default_text: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class Entry:
-    """A key, and the dataclass field that takes its value. `default` may be MISSING."""
-
-    key: Key
-    field: str
-    default: Any
+    #: The dataclass field that takes the value.
+    field: str = ""
+    #: That field's default, or MISSING.
+    default: Any = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,19 +74,19 @@ class Table:
     """A TOML table with fixed keys. It is read into the dataclass `settings`."""
 
     settings: Callable[..., Any]
-    entries: Sequence[Entry]
+    keys: Sequence[Key]
 
     form = "a table"
 
     @classmethod
     def of(cls, settings: type[Any]) -> Table:
         """Return the table whose keys are declared on the fields of `settings`."""
-        entries = [
-            Entry(key, field.name, field.default)
+        keys = [
+            replace(key, name=key.name or field.name, field=field.name, default=field.default)
             for field in dataclasses.fields(settings)
             for key in field.metadata.get("keys", ())
         ]
-        return cls(settings, entries)
+        return cls(settings, keys)
 
     @property
     def placeholder(self) -> Any:
@@ -101,28 +96,23 @@ class Table:
         """Return the settings in `table`. `other_fields` are the fields that have no key."""
         expect(table, dict, "a table")
         values = self._placeholders()
-        for entry in self.entries:
-            key = entry.key
+        for key in self.keys:
             here = place.below(key.name)
             if key.name in table:
                 try:
-                    values[entry.field] = key.kind.parse(table[key.name], here)
+                    values[key.field] = key.kind.parse(table[key.name], here)
                 except ValueError as problem:
                     here.report(str(problem))
             elif key.example and key.name not in map(str.lower, table):
                 here.report(f"required; add  {key.example}")
-        known = [entry.key.name for entry in self.entries]
+        known = [key.name for key in self.keys]
         for name in table:
             if name not in known:
                 place.below(name).report(f"unknown key{did_you_mean(name, known)}")
         return self.settings(**values, **other_fields)
 
     def _placeholders(self) -> dict[str, Any]:
-        return {
-            entry.field: entry.key.kind.placeholder
-            for entry in self.entries
-            if entry.default is MISSING
-        }
+        return {key.field: key.kind.placeholder for key in self.keys if key.default is MISSING}
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,8 +141,22 @@ class NamedTables:
         return found
 
 
-def setting(*keys: Key, default: Any = MISSING) -> Any:
-    """Declare a dataclass field that is read from a key, or from one of several."""
+def setting(
+    kind: Kind | Table | NamedTables,
+    description: str,
+    *,
+    name: str = "",
+    example: str = "",
+    default: Any = MISSING,
+    default_text: str = "",
+    alternative: Key | None = None,
+) -> Any:
+    """Declare a dataclass field that is read from a `Key`, or else from the key `alternative`.
+
+    Without `name`, the key is named like the field.
+    """
+    key = Key(name, kind, description, example, default_text)
+    keys = [key, alternative] if alternative else [key]
     return dataclasses.field(default=default, metadata={"keys": keys})
 
 

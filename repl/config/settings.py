@@ -24,8 +24,8 @@ from repl.config.both_nodes import narrow_to_node
 from repl.config.constants import CONTROL_DEFAULT as CONTROL_DEFAULT
 from repl.config.failover import FailoverSettings, check_failover, check_pacemaker_volume
 from repl.config.files import FileContents, KeyPath, misnamed_files, read_files
-from repl.config.monitoring import HookSettings, check_web
-from repl.config.schema import Entry, Key, NamedTables, Place, Table, did_you_mean, setting
+from repl.config.monitoring import HookSettings, read_token, web_context
+from repl.config.schema import Key, NamedTables, Place, Table, did_you_mean, setting
 from repl.config.services import SERVICES, ServiceSettings, check_services
 from repl.config.watchdog import WatchdogSettings
 from repl.tls.files import TlsFiles, problem_of
@@ -38,153 +38,108 @@ PEERS_PER_VOLUME_MAX = 1
 @dataclass(frozen=True, slots=True)
 class NodeSettings:
     name: str = setting(
-        Key(
-            "name",
-            kinds.NAME,
-            "The name by which the peers know this node. Leave it out of a file that describes "
-            "both nodes.",
-            'name = "alpha"',
-        )
+        kinds.NAME,
+        "The name by which the peers know this node. Leave it out of a file that describes "
+        "both nodes.",
+        example='name = "alpha"',
     )
     state_dir: str = setting(
-        Key(
-            "state_dir",
-            kinds.PATH,
-            "The directory for the volumes' metadata and the event log. It must survive a reboot, "
-            "and only one daemon may use it.",
-        ),
+        kinds.PATH,
+        "The directory for the volumes' metadata and the event log. It must survive a reboot, "
+        "and only one daemon may use it.",
         default="/var/lib/repl",
     )
     control: str = setting(
-        Key("control", kinds.SOCKET_PATH, "The Unix socket of the control API, for `replctl`."),
+        kinds.SOCKET_PATH,
+        "The Unix socket of the control API, for `replctl`.",
         default=CONTROL_DEFAULT,
     )
     status_group: str | None = setting(
-        Key(
-            "status_group",
-            kinds.GROUP,
-            "The members of this group may [read the status and the events]"
-            "(../operations/status.md#let-a-group-read-the-status), and change nothing.",
-        ),
+        kinds.GROUP,
+        "The members of this group may [read the status and the events]"
+        "(../operations/status.md#let-a-group-read-the-status), and change nothing.",
         default=None,
     )
     listen: Address | None = setting(
-        Key(
-            "listen",
-            kinds.address(kinds.PEER_PORT),
-            "The address on which peers connect. Required if any volume has a peer, unless the "
-            "file describes both nodes.",
-        ),
+        kinds.address(kinds.PEER_PORT),
+        "The address on which peers connect. Required if any volume has a peer, unless the "
+        "file describes both nodes.",
         default=None,
     )
     metrics: Address | None = setting(
-        Key(
-            "metrics",
-            kinds.address(kinds.METRICS_PORT),
-            "The address that serves `GET /metrics` for Prometheus.",
-        ),
+        kinds.address(kinds.METRICS_PORT),
+        "The address that serves `GET /metrics` for Prometheus.",
         default=None,
     )
     metrics_public: bool = setting(
-        Key(
-            "metrics_public",
-            kinds.FLAG,
-            "Allow `metrics` beyond loopback. They are not encrypted, and need no password.",
-        ),
+        kinds.FLAG,
+        "Allow `metrics` beyond loopback. They are not encrypted, and need no password.",
         default=False,
     )
     web: Address | None = setting(
-        Key(
-            "web",
-            kinds.ADDRESS,
-            "The address of the read-only [web page](../operations/web.md). Beyond loopback it "
-            "needs the next three keys, or `web_public`.",
-        ),
+        kinds.ADDRESS,
+        "The address of the read-only [web page](../operations/web.md). Beyond loopback it "
+        "needs the next three keys, or `web_public`.",
         default=None,
     )
     web_certificate: str | None = setting(
-        Key("web_certificate", kinds.PATH, "Serve the page over HTTPS, with this PEM certificate."),
-        default=None,
+        kinds.PATH, "Serve the page over HTTPS, with this PEM certificate.", default=None
     )
     web_key: str | None = setting(
-        Key("web_key", kinds.PATH, "That certificate's private key, without a password."),
-        default=None,
+        kinds.PATH, "That certificate's private key, without a password.", default=None
     )
     web_token_file: str | None = setting(
-        Key(
-            "web_token_file",
-            kinds.PATH,
-            "A file with a token of 16 to 256 characters. The page asks for it as the password.",
-        ),
+        kinds.PATH,
+        "A file with a token of 16 to 256 characters. The page asks for it as the password.",
         default=None,
     )
     web_public: bool = setting(
-        Key(
-            "web_public",
-            kinds.FLAG,
-            "Allow the page beyond loopback, and under any host name, without HTTPS or a token.",
-        ),
+        kinds.FLAG,
+        "Allow the page beyond loopback, and under any host name, without HTTPS or a token.",
         default=False,
     )
     insecure: bool = setting(
-        Key(
-            "insecure",
-            kinds.FLAG,
-            "Allow plaintext beyond loopback, for peers, NBD clients and metrics.",
-        ),
+        kinds.FLAG,
+        "Allow plaintext beyond loopback, for peers, NBD clients and metrics.",
         default=False,
     )
 
 
-def _limit_entry(name: str) -> Entry:
-    text = nbd_limits.text_of(name)
-    key = Key(name, kinds.nbd_limit(name), f"{text[0].upper()}{text[1:]}.")
-    return Entry(key, name, getattr(Limits(), name))
+def _limit_key(name: str) -> Key:
+    text, default = nbd_limits.text_of(name), getattr(Limits(), name)
+    description = f"{text[0].upper()}{text[1:]}."
+    return Key(name, kinds.nbd_limit(name), description, field=name, default=default)
 
 
 @dataclass(frozen=True, slots=True)
 class NbdSettings:
     socket: str | None = setting(
-        Key("socket", kinds.SOCKET_PATH, "The Unix socket for NBD clients. Its mode is 0660."),
-        default=None,
+        kinds.SOCKET_PATH, "The Unix socket for NBD clients. Its mode is 0660.", default=None
     )
     listen: Address | None = setting(
-        Key("listen", kinds.address(kinds.NBD_PORT), "The TCP address for NBD clients."),
-        default=None,
+        kinds.address(kinds.NBD_PORT), "The TCP address for NBD clients.", default=None
     )
     when_secondary: str = setting(
-        Key(
-            "when_secondary",
-            kinds.choice("refuse", "hold"),
-            "Whether a secondary refuses an NBD client that it does not forward, or holds it until "
-            "the volume is served.",
-        ),
+        kinds.choice("refuse", "hold"),
+        "Whether a secondary refuses an NBD client that it does not forward, or holds it until "
+        "the volume is served.",
         default="refuse",
     )
     limits: Limits = setting(
-        Key(
-            "limits",
-            Table(Limits, [_limit_entry(name) for name in nbd_limits.names()]),
-            "Limits on NBD clients. `clients` and `total_bytes` apply to each volume, the limits "
-            "on handshakes and held clients to the whole node, and the per-client limits to each "
-            "client.",
-        ),
+        Table(Limits, [_limit_key(name) for name in nbd_limits.names()]),
+        "Limits on NBD clients. `clients` and `total_bytes` apply to each volume, the limits "
+        "on handshakes and held clients to the whole node, and the per-client limits to each "
+        "client.",
         default=Limits(),
     )
     tls: TlsMode = setting(
-        Key(
-            "tls",
-            kinds.choice("off", "allowed", "required", convert=TlsMode),
-            "Whether NBD clients may start TLS, or must do so over TCP. TLS needs a `[tls]` table.",
-        ),
+        kinds.choice("off", "allowed", "required", convert=TlsMode),
+        "Whether NBD clients may start TLS, or must do so over TCP. TLS needs a `[tls]` table.",
         default=TlsMode.OFF,
     )
     tls_verify_clients: bool = setting(
-        Key(
-            "tls_verify_clients",
-            kinds.FLAG,
-            "Whether a TLS client must present a certificate signed by the CA in `[tls]`.",
-        ),
+        kinds.FLAG,
+        "Whether a TLS client must present a certificate signed by the CA in `[tls]`.",
         default=True,
     )
 
@@ -192,28 +147,17 @@ class NbdSettings:
 @dataclass(frozen=True, slots=True)
 class TlsSettings(TlsFiles):
     certificate: str = setting(
-        Key(
-            "certificate",
-            kinds.PATH,
-            "This node's certificate.",
-            'certificate = "/etc/repl/alpha.crt"',
-        )
+        kinds.PATH, "This node's certificate.", example='certificate = "/etc/repl/alpha.crt"'
     )
     key: str = setting(
-        Key(
-            "key",
-            kinds.PATH,
-            "The certificate's private key, without a password.",
-            'key = "/etc/repl/alpha.key"',
-        )
+        kinds.PATH,
+        "The certificate's private key, without a password.",
+        example='key = "/etc/repl/alpha.key"',
     )
     authority: str = setting(
-        Key(
-            "authority",
-            kinds.PATH,
-            "The certificate of the CA that signs the certificates of peers and clients.",
-            'authority = "/etc/repl/ca.crt"',
-        )
+        kinds.PATH,
+        "The certificate of the CA that signs the certificates of peers and clients.",
+        example='authority = "/etc/repl/ca.crt"',
     )
 
 
@@ -221,17 +165,18 @@ class TlsSettings(TlsFiles):
 class PeerSettings:
     name: str
     addresses: tuple[Address, ...] = setting(
-        Key("address", kinds.ONLY_ADDRESS, "The address of the peer's `[node] listen`."),
-        Key("addresses", kinds.ADDRESSES, "Several addresses of the peer, tried in turn."),
+        kinds.ONLY_ADDRESS,
+        "The address of the peer's `[node] listen`.",
+        name="address",
         default=(),
+        alternative=Key(
+            "addresses", kinds.ADDRESSES, "Several addresses of the peer, tried in turn."
+        ),
     )
     fingerprint: str = setting(
-        Key(
-            "fingerprint",
-            kinds.FINGERPRINT,
-            "Accept only the certificate with this SHA-256, which `replctl tls show` prints. List "
-            "the old and the new one during a renewal. It needs a `[tls]` table.",
-        ),
+        kinds.FINGERPRINT,
+        "Accept only the certificate with this SHA-256, which `replctl tls show` prints. List "
+        "the old and the new one during a renewal. It needs a `[tls]` table.",
         default="",
     )
 
@@ -240,221 +185,157 @@ class PeerSettings:
 class VolumeSettings:
     name: str
     size_bytes: int = setting(
-        Key(
-            "size",
-            kinds.SIZE,
-            "The size with which the volume is created: 1 MiB to 64 TiB, the same on both nodes. "
-            "It is rounded down to a multiple of 4096. `replctl volume grow` changes it later.",
-            default_text="the smaller of the two backings, which must exist",
-        ),
+        kinds.SIZE,
+        "The size with which the volume is created: 1 MiB to 64 TiB, the same on both nodes. "
+        "It is rounded down to a multiple of 4096. `replctl volume grow` changes it later.",
+        name="size",
         default=0,
+        default_text="the smaller of the two backings, which must exist",
     )
     backing: str = setting(
-        Key(
-            "backing",
-            kinds.PATH,
-            "The file or block device that holds this node's replica. Each volume needs its own.",
-            'backing = "/srv/repl/r0.img"',
-        )
+        kinds.PATH,
+        "The file or block device that holds this node's replica. Each volume needs its own.",
+        example='backing = "/srv/repl/r0.img"',
     )
     peers: tuple[str, ...] = setting(
-        Key(
-            "peers",
-            kinds.NAMES,
-            f"The nodes that hold the other replicas, at most {PEERS_PER_VOLUME_MAX}. Each needs a "
-            "`[peers.NAME]` table. `[]` makes a volume without replication.",
-            'peers = ["beta"], or peers = [] for a single replica',
-        )
+        kinds.NAMES,
+        f"The nodes that hold the other replicas, at most {PEERS_PER_VOLUME_MAX}. Each needs a "
+        "`[peers.NAME]` table. `[]` makes a volume without replication.",
+        example='peers = ["beta"], or peers = [] for a single replica',
     )
     preallocate: bool = setting(
-        Key(
-            "preallocate",
-            kinds.FLAG,
-            "Allocate the whole backing file at start, so that it never runs out of space.",
-        ),
+        kinds.FLAG,
+        "Allocate the whole backing file at start, so that it never runs out of space.",
         default=False,
     )
     alone: str = setting(
-        Key(
-            "alone",
-            kinds.choice("continue", "ask"),
-            "What a primary does when it loses its peer: continue degraded, or freeze until the "
-            "peer returns or an operator runs `replctl continue`.",
-        ),
+        kinds.choice("continue", "ask"),
+        "What a primary does when it loses its peer: continue degraded, or freeze until the "
+        "peer returns or an operator runs `replctl continue`.",
         default="continue",
     )
     #: 0 for no limit.
     resync_rate_bytes_max: int = setting(
-        Key(
-            "resync_rate_limit",
-            kinds.RATE,
-            "The highest rate of a resync. `replctl resync VOL limit` overrides it until the "
-            "daemon restarts or a reload changes this key.",
-            default_text="no limit",
-        ),
+        kinds.RATE,
+        "The highest rate of a resync. `replctl resync VOL limit` overrides it until the "
+        "daemon restarts or a reload changes this key.",
+        name="resync_rate_limit",
         default=0,
+        default_text="no limit",
     )
     undo_bytes_max: int = setting(
-        Key(
-            "undo_size",
-            kinds.SPACE,
-            "The most space in `state_dir` for the versions that a split-brain resolution, a "
-            "repair or a full resync discards. 0 keeps none.",
-            default_text='`"4GiB"`',
-        ),
+        kinds.SPACE,
+        "The most space in `state_dir` for the versions that a split-brain resolution, a "
+        "repair or a full resync discards. 0 keeps none.",
+        name="undo_size",
         default=4 << 30,
+        default_text='`"4GiB"`',
     )
     clients: tuple[str, ...] = setting(
-        Key(
-            "clients",
-            kinds.NAMES,
-            "If not empty, an NBD client over TCP needs a certificate with one of these names. It "
-            "needs `[nbd] tls` and `tls_verify_clients`.",
-            default_text="any client",
-        ),
+        kinds.NAMES,
+        "If not empty, an NBD client over TCP needs a certificate with one of these names. It "
+        "needs `[nbd] tls` and `tls_verify_clients`.",
         default=(),
+        default_text="any client",
     )
     export: str = setting(
-        Key(
-            "export",
-            kinds.choice("primary", "any"),
-            'With `"any"`, [either node serves](../operations/either-node.md) NBD clients, which '
-            "stay connected when the primary changes. Set the same value on both nodes.",
-        ),
+        kinds.choice("primary", "any"),
+        'With `"any"`, [either node serves](../operations/either-node.md) NBD clients, which '
+        "stay connected when the primary changes. Set the same value on both nodes.",
         default="primary",
     )
     spin: bool = setting(
-        Key(
-            "spin",
-            kinds.FLAG,
-            "Busy-poll between small requests that follow each other closely. This lowers their "
-            "latency and costs processor time.",
-        ),
+        kinds.FLAG,
+        "Busy-poll between small requests that follow each other closely. This lowers their "
+        "latency and costs processor time.",
         default=True,
     )
     cache: str = setting(
-        Key(
-            "cache",
-            kinds.choice("direct", "writeback"),
-            'With `"direct"`, the backing is read and written past the page cache. With '
-            '`"writeback"`, the page cache holds its data. Flushes are equally safe in both modes, '
-            "and the nodes may differ. See [Choose the cache mode]"
-            "(../operations/tuning.md#choose-the-cache-mode).",
-        ),
+        kinds.choice("direct", "writeback"),
+        'With `"direct"`, the backing is read and written past the page cache. With '
+        '`"writeback"`, the page cache holds its data. Flushes are equally safe in both modes, '
+        "and the nodes may differ. See [Choose the cache mode]"
+        "(../operations/tuning.md#choose-the-cache-mode).",
         default="direct",
     )
     #: None if the key is absent.
     wide_intents: bool | None = setting(
-        Key(
-            "wide_intents",
-            kinds.FLAG,
-            "Widen the [write intents](../internals/replication.md#scattered-writes) while writes "
-            "scatter. That makes such writes faster. After a crash of both nodes, the volume then "
-            "has no redundancy until up to all of it is compared. `false` on either node keeps at "
-            "most 4,096 extents marked.",
-            default_text='`true`; `false` with `alone = "ask"`',
-        ),
+        kinds.FLAG,
+        "Widen the [write intents](../internals/replication.md#scattered-writes) while writes "
+        "scatter. That makes such writes faster. After a crash of both nodes, the volume then "
+        "has no redundancy until up to all of it is compared. `false` on either node keeps at "
+        "most 4,096 extents marked.",
         default=None,
+        default_text='`true`; `false` with `alone = "ask"`',
     )
     writers: str = setting(
-        Key(
-            "writers",
-            kinds.choice("many", "one"),
-            'With `"one"`, the newest NBD connection that writes evicts the previous writer.',
-        ),
+        kinds.choice("many", "one"),
+        'With `"one"`, the newest NBD connection that writes evicts the previous writer.',
         default="many",
     )
     prefer: str = setting(
-        Key(
-            "prefer",
-            kinds.NAME,
-            "With a failover engine: the node to promote when both are in sync and neither is "
-            "primary. A running primary is never moved back to it.",
-            default_text="the last primary",
-        ),
+        kinds.NAME,
+        "With a failover engine: the node to promote when both are in sync and neither is "
+        "primary. A running primary is never moved back to it.",
         default="",
+        default_text="the last primary",
     )
     serve_after_outage_s: float = setting(
-        Key(
-            "serve_after_outage_s",
-            kinds.seconds(1, 86400),
-            'With `engine = "etcd"`: after this time with a majority of etcd and without its peer, '
-            "a node serves although it cannot prove that it has every acknowledged write. It acts "
-            "as `--lose-data` does. See [One node after an outage]"
-            "(../operations/failover.md#one-node-after-an-outage).",
-            default_text="off",
-        ),
+        kinds.seconds(1, 86400),
+        'With `engine = "etcd"`: after this time with a majority of etcd and without its peer, '
+        "a node serves although it cannot prove that it has every acknowledged write. It acts "
+        "as `--lose-data` does. See [One node after an outage]"
+        "(../operations/failover.md#one-node-after-an-outage).",
         default=0.0,
+        default_text="off",
     )
     start: tuple[ServiceSettings, ...] = setting(
-        Key(
-            "start",
-            SERVICES,
-            "The [services](../operations/services.md) that run where the volume is primary: "
-            '`"mount:DIR"`, `"device"`, `"unit:NAME"`, `"ip:ADDRESS/PREFIX"` and '
-            '`"command:PROGRAM"`. They start in this order and stop in reverse.',
-            default_text="none",
-        ),
+        SERVICES,
+        "The [services](../operations/services.md) that run where the volume is primary: "
+        '`"mount:DIR"`, `"device"`, `"unit:NAME"`, `"ip:ADDRESS/PREFIX"` and '
+        '`"command:PROGRAM"`. They start in this order and stop in reverse.',
         default=(),
+        default_text="none",
     )
 
 
 @dataclass(frozen=True, slots=True)
 class TimeoutSettings:
     peer_timeout_s: float = setting(
-        Key(
-            "peer_timeout_s",
-            kinds.seconds(0.1, 600),
-            "How long a peer may leave a request without a reply before it is disconnected.",
-        ),
+        kinds.seconds(0.1, 600),
+        "How long a peer may leave a request without a reply before it is disconnected.",
         default=5.0,
     )
     reconnect_grace_s: float = setting(
-        Key(
-            "reconnect_grace_s",
-            kinds.seconds(0, 60),
-            "How long a primary waits for a broken connection to come back before it counts the "
-            "peer as lost.",
-        ),
+        kinds.seconds(0, 60),
+        "How long a primary waits for a broken connection to come back before it counts the "
+        "peer as lost.",
         default=1.0,
     )
     connect_timeout_s: float = setting(
-        Key(
-            "connect_timeout_s",
-            kinds.seconds(0.1, 60),
-            "The time for one attempt to connect to one address of a peer.",
-        ),
+        kinds.seconds(0.1, 60),
+        "The time for one attempt to connect to one address of a peer.",
         default=2.0,
     )
     ping_interval_s: float = setting(
-        Key("ping_interval_s", kinds.seconds(0.05, 60), "How often an idle connection is tested."),
-        default=1.0,
+        kinds.seconds(0.05, 60), "How often an idle connection is tested.", default=1.0
     )
     #: The minimum leaves room for several of the worker's heartbeats.
     worker_timeout_s: float = setting(
-        Key(
-            "worker_timeout_s",
-            kinds.seconds(2, 600),
-            "How long a volume's worker process may be silent before it is killed and restarted.",
-        ),
+        kinds.seconds(2, 600),
+        "How long a volume's worker process may be silent before it is killed and restarted.",
         default=10.0,
     )
     reconnect_backoff_max_s: float = setting(
-        Key(
-            "reconnect_backoff_max_s",
-            kinds.seconds(0.1, 300),
-            "The longest pause between two attempts to connect to a peer.",
-        ),
+        kinds.seconds(0.1, 300),
+        "The longest pause between two attempts to connect to a peer.",
         default=2.0,
     )
     disk_timeout_s: float = setting(
-        Key(
-            "disk_timeout_s",
-            kinds.seconds(1, 3600, or_off=True),
-            "How long a disk may take for one operation before the node is "
-            "[unfit](../operations/sick-nodes.md). With 0, the disks and the supervisor are not "
-            "watched.",
-        ),
+        kinds.seconds(1, 3600, or_off=True),
+        "How long a disk may take for one operation before the node is "
+        "[unfit](../operations/sick-nodes.md). With 0, the disks and the supervisor are not "
+        "watched.",
         default=10.0,
     )
 
@@ -465,45 +346,35 @@ class Config:
 
     file: str
     node: NodeSettings = setting(
-        Key("node", Table.of(NodeSettings), "This node and its listeners.", "a [node] table")
+        Table.of(NodeSettings), "This node and its listeners.", example="a [node] table"
     )
     nbd: NbdSettings = setting(
-        Key(
-            "nbd",
-            Table.of(NbdSettings),
-            "Where the volumes are exported. It needs `socket`, `listen` or both.",
-            "a [nbd] table with socket or listen",
-        )
+        Table.of(NbdSettings),
+        "Where the volumes are exported. It needs `socket`, `listen` or both.",
+        example="a [nbd] table with socket or listen",
     )
     peers: dict[str, PeerSettings] = setting(
-        Key(
-            "peers",
-            NamedTables(Table.of(PeerSettings), kinds.NAME),
-            "Another node, under its own `[node] name`. It needs either `address` or `addresses`.",
-        )
+        NamedTables(Table.of(PeerSettings), kinds.NAME),
+        "Another node, under its own `[node] name`. It needs either `address` or `addresses`.",
     )
     volumes: dict[str, VolumeSettings] = setting(
-        Key(
-            "volumes",
-            NamedTables(Table.of(VolumeSettings), kinds.NAME),
-            "A volume. Its name is also the name of its NBD export.",
-        )
+        NamedTables(Table.of(VolumeSettings), kinds.NAME),
+        "A volume. Its name is also the name of its NBD export.",
     )
     timeouts: TimeoutSettings = setting(
-        Key("timeouts", Table.of(TimeoutSettings), "The timeouts of all volumes on this node."),
+        Table.of(TimeoutSettings),
+        "The timeouts of all volumes on this node.",
         default=TimeoutSettings(),
     )
     tls: TlsFiles | None = setting(
-        Key(
-            "tls",
-            Table.of(TlsSettings),
-            "PEM files, as `replctl tls init` creates them. With this table, all connections to "
-            "peers use TLS.",
-        ),
+        Table.of(TlsSettings),
+        "PEM files, as `replctl tls init` creates them. With this table, all connections to "
+        "peers use TLS.",
         default=None,
     )
     failover: FailoverSettings = setting(
-        Key("failover", Table.of(FailoverSettings), "Automatic failover, for all volumes."),
+        Table.of(FailoverSettings),
+        "Automatic failover, for all volumes.",
         default=FailoverSettings(),
     )
     #: One line for each value that was read in another way than it was written.
@@ -511,20 +382,14 @@ class Config:
     #: The `node` that `load_config` was given. A reload must pass it again.
     chosen_node: str | None = dataclasses.field(default=None, compare=False)
     hook: HookSettings | None = setting(
-        Key(
-            "hook",
-            Table.of(HookSettings),
-            "A [command that runs on events](../operations/monitoring.md#run-a-command-on-events).",
-        ),
+        Table.of(HookSettings),
+        "A [command that runs on events](../operations/monitoring.md#run-a-command-on-events).",
         default=None,
     )
     watchdog: WatchdogSettings | None = setting(
-        Key(
-            "watchdog",
-            Table.of(WatchdogSettings),
-            "A [hardware watchdog](../operations/watchdog.md) that resets this machine if it has "
-            "to give up a volume and cannot.",
-        ),
+        Table.of(WatchdogSettings),
+        "A [hardware watchdog](../operations/watchdog.md) that resets this machine if it has "
+        "to give up a volume and cannot.",
         default=None,
     )
 
@@ -552,7 +417,7 @@ def load_config(path: str | os.PathLike[str], node: str | None = None) -> Config
     for check in (_check_listeners, _check_peers, _check_volumes, _check_backings, _check_tls):
         check(config, contents)
     _check_failover(config, contents)
-    check_web(config.node, contents)
+    _check_web(config.node, contents)
     check_services({name: volume.start for name, volume in config.volumes.items()}, contents)
     if problems := contents.problems:
         counted = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
@@ -577,7 +442,7 @@ def _check_listeners(config: Config, contents: FileContents) -> None:
     for path, address, may_leave_loopback in (
         (("node", "listen"), node.listen, config.tls is not None),
         (("node", "metrics"), node.metrics, node.metrics_public),
-        (("node", "web"), node.web, True),  # `check_web` has its own rule for plaintext
+        (("node", "web"), node.web, True),  # `_check_web` has its own rule for plaintext
         (("nbd", "listen"), nbd.listen, nbd.tls is TlsMode.REQUIRED),
     ):
         if address is None:
@@ -691,3 +556,32 @@ def _check_failover(config: Config, contents: FileContents) -> None:
             contents.report((*path, "serve_after_outage_s"), 'needs [failover] engine = "etcd"')
         if engine == "pacemaker":
             check_pacemaker_volume(volume.name, contents)
+
+
+def _check_web(node: NodeSettings, contents: FileContents) -> None:
+    """Report the problems of the web page's keys and of the files that they name."""
+    if node.web is None:
+        for key in ("web_certificate", "web_key", "web_token_file", "web_public"):
+            if contents.has("node", key) and not contents.has("node", "web"):
+                contents.report(("node", key), "has a meaning only with [node] web")
+        return
+    if node.web_certificate and node.web_key:
+        try:
+            web_context(node.web_certificate, node.web_key)
+        except ValueError as problem:
+            contents.report(("node", "web_certificate"), str(problem))
+    elif node.web_certificate or node.web_key:
+        missing = "web_key" if node.web_certificate else "web_certificate"
+        contents.report(("node", missing), "required: web_certificate and web_key go together")
+    if node.web_token_file:
+        try:
+            read_token(node.web_token_file)
+        except ValueError as problem:
+            contents.report(("node", "web_token_file"), str(problem))
+    is_protected = node.web_certificate and node.web_token_file
+    if not (node.web.is_loopback or is_protected or node.web_public):
+        contents.report(
+            ("node", "web"),
+            f"{node.web} is beyond loopback: add web_certificate, web_key and web_token_file, or "
+            "show the page to everyone who reaches it with web_public = true",
+        )

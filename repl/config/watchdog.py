@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from repl.config import kinds
-from repl.config.schema import Key, setting
+from repl.config.schema import setting
 
 TIMEOUT_S_MIN: Final = 5
 NO_WAY_OUT: Final = "it cannot be stopped (nowayout), so a stop of repld would reset the machine"
@@ -25,19 +25,13 @@ _FIRST: Final = os.makedev(10, 130)
 @dataclass(frozen=True, slots=True)
 class WatchdogSettings:
     device: str = setting(
-        Key(
-            "device",
-            kinds.PATH,
-            "The watchdog's device. No other program may use it.",
-            'device = "/dev/watchdog"',
-        )
+        kinds.PATH,
+        "The watchdog's device. No other program may use it.",
+        example='device = "/dev/watchdog"',
     )
     timeout_s: float = setting(
-        Key(
-            "timeout_s",
-            kinds.seconds(TIMEOUT_S_MIN, 600),
-            "How long after its last feed it resets the machine. The hardware may round this.",
-        ),
+        kinds.seconds(TIMEOUT_S_MIN, 600),
+        "How long after its last feed it resets the machine. The hardware may round this.",
         default=30.0,
     )
 

@@ -25,7 +25,7 @@ from repl.api.commands import COMMANDS
 from repl.api.declaration import Command, arguments_of
 from repl.api.schema import NodeStatus, ReloadResult
 from repl.cli.main import cli
-from repl.config.schema import Entry, Kind, NamedTables, Table
+from repl.config.schema import Key, Kind, NamedTables, Table
 from repl.config.settings import SCHEMA
 from repl.control import server
 from repl.control.metrics import METRICS
@@ -51,14 +51,14 @@ def _summary(documented: object) -> str:
 
 
 def _keys(table: Table = SCHEMA, prefix: str = "") -> Iterator[str]:
-    values = [entry for entry in table.entries if isinstance(entry.key.kind, Kind)]
+    values = [key for key in table.keys if isinstance(key.kind, Kind)]
     if values:
         yield _table(
             ("Key", "Value", "Default", "Meaning"),
-            [(f"`{e.key.name}`", e.key.kind.form, _default(e), e.key.description) for e in values],
+            [(f"`{key.name}`", key.kind.form, _default(key), key.description) for key in values],
         )
-    for entry in table.entries:
-        key, inner, name = entry.key, entry.key.kind, prefix + entry.key.name
+    for key in table.keys:
+        inner, name = key.kind, prefix + key.name
         if isinstance(inner, NamedTables):
             inner, name = inner.table, f"{name}.NAME"
         if isinstance(inner, Table):
@@ -67,13 +67,13 @@ def _keys(table: Table = SCHEMA, prefix: str = "") -> Iterator[str]:
             yield from _keys(inner, f"{name}.")
 
 
-def _default(entry: Entry) -> str:
-    default = entry.default
-    if default is MISSING and entry.key.example:
+def _default(key: Key) -> str:
+    default = key.default
+    if default is MISSING and key.example:
         return "required"
-    if entry.key.default_text or default in (None, "", ()):
-        return entry.key.default_text or "none"
-    if entry.key.name.endswith("_bytes"):
+    if key.default_text or default in (None, "", ()):
+        return key.default_text or "none"
+    if key.name.endswith("_bytes"):
         default = units.format_size(default).replace(" ", "")
     return f"`{json.dumps(default.value if isinstance(default, enum.Enum) else default)}`"
 

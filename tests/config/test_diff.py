@@ -26,13 +26,13 @@ peers = ["beta"]
 
 def keys_of(table, prefix=""):
     """Yield each key, and each table that can be absent."""
-    for entry in table.entries:
-        name, kind = prefix + entry.key.name, entry.key.kind
+    for key in table.keys:
+        name, kind = prefix + key.name, key.kind
         if isinstance(kind, NamedTables):
             yield f"{name}.*"
             yield from keys_of(kind.table, f"{name}.*.")
         elif isinstance(kind, Table):
-            yield from [name] if entry.default is None else []
+            yield from [name] if key.default is None else []
             yield from keys_of(kind, f"{name}.")
         else:
             yield name

@@ -69,9 +69,9 @@ class Redactor:
             return self.configuration(value, parent.table)
         if not isinstance(parent, Table):
             return self.configuration(value, None, name)
-        for entry in parent.entries:
-            if entry.key.name == name:
-                return self.configuration(value, entry.key.kind, name)
+        for key in parent.keys:
+            if key.name == name:
+                return self.configuration(value, key.kind, name)
         return self._remove(value)
 
     def _remove(self, value: Any) -> Any:

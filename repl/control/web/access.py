@@ -13,7 +13,8 @@ from typing import Final
 from aiohttp import web
 
 from repl.config.addresses import Address
-from repl.config.monitoring import WebKeys, read_token, web_context
+from repl.config.monitoring import read_token, web_context
+from repl.config.settings import NodeSettings
 
 _HOST: Final = re.compile(r"(?:\[(?P<v6>[0-9A-Fa-f:.]+)\]|(?P<name>[^:\[\]]+))(?::[0-9]{1,5})?")
 _CHALLENGE: Final = {"WWW-Authenticate": 'Basic realm="repld", charset="UTF-8"'}
@@ -28,7 +29,7 @@ class Access:
     is_public: bool = False
 
     @classmethod
-    def load(cls, node: WebKeys) -> Access:
+    def load(cls, node: NodeSettings) -> Access:
         """Read the files that the keys name. Blocks. Raises ValueError with a message."""
         certificate, key = node.web_certificate, node.web_key
         return cls(
