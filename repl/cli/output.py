@@ -22,18 +22,24 @@ from repl.vocabulary.sanitize import one_line, printable
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """The global options, passed to every command."""
+    """The global options, passed to every command.
+
+    A command gives its result both as `object` and as text. With --json only the object is printed,
+    and otherwise only the text.
+    """
 
     client: Client
     as_json: bool
 
     def data(self, text: str, *, styled: bool = False) -> None:
-        """Print data to stdout. Raises as `write_data` does."""
-        write_data(text, styled=styled)
+        """Print text to stdout, unless --json is set. Raises as `write_data` does."""
+        if not self.as_json:
+            write_data(text, styled=styled)
 
     def object(self, value: dict[str, Any]) -> None:
-        """Print the one JSON object of this run."""
-        write_data(json.dumps(value, indent=2))
+        """Print the one JSON object of this run, if --json is set."""
+        if self.as_json:
+            write_data(json.dumps(value, indent=2))
 
     def say(self, sentence: str) -> None:
         """Print a message to stderr, unless --json is set."""
@@ -45,9 +51,7 @@ class Session:
 
         The reply's warnings follow.
         """
-        if self.as_json:
-            self.object(reply)
-            return
+        self.object(reply)
         reason = reply.get("reason")
         self.say(one_line(reason) if isinstance(reason, str) and reason else sentence)
         for warning in reply.get("warnings", ()):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import importlib
-from collections.abc import Callable, Iterator, MutableMapping
+from collections import UserDict
+from collections.abc import Callable
+from typing import Any
 
 import click
 
@@ -45,33 +47,18 @@ VERBS = {
 }
 
 
-class LazyCommands(MutableMapping[str, click.Command]):
+class LazyCommands(UserDict[str, Any]):
     """The commands of the top-level group. `prepare` is applied to each one as it is loaded."""
 
     def __init__(self, prepare: Callable[[click.Command], None]) -> None:
+        super().__init__({verb: None for verb in VERBS if " " not in verb})
         self._prepare = prepare
-        self._commands: dict[str, click.Command | None] = {
-            verb: None for verb in VERBS if " " not in verb
-        }
 
-    def __getitem__(self, name: str) -> click.Command:
-        command = self._commands[name]
-        if command is None:
-            command = self._commands[name] = _load(name)
-            self._prepare(command)
-        return command
-
-    def __setitem__(self, name: str, command: click.Command) -> None:
-        self._commands[name] = command
-
-    def __delitem__(self, name: str) -> None:
-        del self._commands[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._commands)
-
-    def __len__(self) -> int:
-        return len(self._commands)
+    def __getitem__(self, name: str) -> Any:
+        if self.data[name] is None:
+            self.data[name] = _load(name)
+            self._prepare(self.data[name])
+        return self.data[name]
 
 
 def _load(verb: str) -> click.Command:

@@ -152,7 +152,9 @@ def _udev_match(path: str) -> str:
     return f'KERNEL=="{os.path.basename(node)}"'
 
 
-def check_each(keys: Iterable[str], check: Callable[[str], Result]) -> dict[str, Result]:
+def check_each(
+    keys: Iterable[str], check: Callable[[str], Result], timeout_s: float | None = None
+) -> dict[str, Result]:
     """Call `check` for each key in parallel; return the results that came in time."""
     found: dict[str, Result] = {}
 
@@ -162,7 +164,7 @@ def check_each(keys: Iterable[str], check: Callable[[str], Result]) -> dict[str,
     threads = [Thread(target=store, args=(key,), daemon=True) for key in keys]
     for thread in threads:
         thread.start()
-    deadline_s = time.monotonic() + LOOKUP_TIMEOUT_S
+    deadline_s = time.monotonic() + (timeout_s or LOOKUP_TIMEOUT_S)
     for thread in threads:
         thread.join(max(0.0, deadline_s - time.monotonic()))
     return dict(found)

@@ -237,18 +237,7 @@ class PermissionRefused(ReplError):
 
 
 BY_EXIT_STATUS: dict[int, type[ReplError]] = {
-    family.exit_status: family
-    for family in (
-        ReplError,
-        UsageError,
-        DaemonUnreachable,
-        NoSuchThing,
-        Refused,
-        TimedOut,
-        NotConfirmed,
-        ConfigInvalid,
-        PermissionRefused,
-    )
+    family.exit_status: family for family in (ReplError, *ReplError.__subclasses__())
 }
 
 

@@ -21,11 +21,9 @@ from repl.attach.drivers.driver import NAMES
 from repl.attach.host import partitions, systemd
 from repl.attach.host.host import Host, logs_to_journal
 from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S, listener_pid
-from repl.cli import names
+from repl.cli import parameters
 from repl.cli.commands.switch import act_on_services
-from repl.cli.commands.wait import Duration
 from repl.cli.daemon_volumes import DaemonVolumes
-from repl.cli.directory import absolute
 from repl.cli.output import Session, pass_session, write_words
 from repl.system.spawn import own_environment, own_program
 from repl.vocabulary.errors import NoSuchThing, Refused, ReplError
@@ -35,7 +33,7 @@ dead_after_option = click.option(
     "--dead-after",
     "dead_after_s",
     metavar="S",
-    type=Duration(),
+    type=parameters.DURATION,
     default=str(DEAD_AFTER_S),
     show_default=True,
     help="Force-detach the device when the daemon has been gone for this long.",
@@ -44,7 +42,7 @@ dead_after_option = click.option(
 
 def attachments(session: Session) -> Attachments:
     """Return this node's attachments, whose records are beside the daemon's control socket."""
-    control = Path(absolute(session.client.socket_path))
+    control = Path(parameters.absolute(session.client.socket_path))
     return Attachments(control.parent, Host(), partial(_start_monitor, control))
 
 
@@ -94,7 +92,7 @@ driver_option = click.option(
 
 
 @click.command()
-@click.argument("volume", metavar="VOL", type=names.VOLUME)
+@parameters.volume
 @dead_after_option
 @driver_option
 @pass_session
@@ -117,26 +115,24 @@ def attach(session: Session, volume: str, dead_after_s: float, driver: str | Non
                 volume, volumes.address(volume), "attach", dead_after_s, driver or ""
             )
             partitions.scan(Host(), found.device)
-    if session.as_json:
-        session.object(
-            {
-                "volume": volume,
-                "device": found.device,
-                # `way` keeps its two released values: both FUSE drivers count as "nbdfuse".
-                "way": "nbdfuse" if found.driver == "fuse" else found.driver,
-                "driver": found.driver,
-                "new": found.new,
-                "frozen": found.frozen or None,
-            }
-        )
-        return
+    session.object(
+        {
+            "volume": volume,
+            "device": found.device,
+            # `way` keeps its two released values: both FUSE drivers count as "nbdfuse".
+            "way": "nbdfuse" if found.driver == "fuse" else found.driver,
+            "driver": found.driver,
+            "new": found.new,
+            "frozen": found.frozen or None,
+        }
+    )
     session.data(found.device)
     if found.frozen:
         session.say(f"{volume} is frozen: {one_line(found.frozen)}.")
 
 
 @click.command()
-@click.argument("volume", metavar="VOL", type=names.VOLUME)
+@parameters.volume
 @click.option("--force", is_flag=True, help="Detach it even if it is in use or frozen.")
 @click.option(
     "--release",

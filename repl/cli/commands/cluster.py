@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from repl.cli import parameters
 from repl.cli.commands.tls import DAYS_DEFAULT, DAYS_MAX
 from repl.cli.output import Session, pass_session
 from repl.config import kinds
@@ -21,12 +22,11 @@ from repl.vocabulary.errors import UsageError
 if TYPE_CHECKING:
     from repl.cluster.description import Cluster, Machine
 
-_PATH = click.Path(readable=False, path_type=Path)
 _directory = click.option(
     "--dir",
     "folder",
     metavar="DIR",
-    type=_PATH,
+    type=parameters.PATH,
     default=".",
     help="The directory that `cluster init` wrote. The default is the current one.",
 )
@@ -47,7 +47,7 @@ def cluster() -> None:
 
 
 @cluster.command()
-@click.argument("folder", metavar="DIR", type=_PATH)
+@click.argument("folder", metavar="DIR", type=parameters.PATH)
 @click.argument("machines", metavar="NODE=IP NODE=IP [WITNESS=IP]", nargs=-1)
 @click.option(
     "--volume",
@@ -131,7 +131,7 @@ def init(
 @click.option(
     "--root",
     metavar="DIR",
-    type=_PATH,
+    type=parameters.PATH,
     default="/",
     help="Install under DIR and start nothing: for an image, or for a cluster on loopback.",
 )
@@ -157,9 +157,7 @@ def join(session: Session, file: str, overwrite: bool, no_start: bool, root: Pat
             code="CLUSTER_BUNDLE",
         ) from failure
     joined = install(bundle, Path(os.path.abspath(root)), overwrite=overwrite, start=not no_start)
-    if session.as_json:
-        session.object(dataclasses.asdict(joined))
-        return
+    session.object(dataclasses.asdict(joined))
     if joined.backups:
         session.say(f"The replaced files are kept in {os.path.dirname(joined.backups[0])}.")
     if joined.started:
@@ -316,9 +314,7 @@ def _list_bundles(
     from repl.cluster.directory import bundle_path
 
     paths = {each.name: str(bundle_path(folder, each)) for each in machines}
-    if session.as_json:
-        engine = "etcd" if described.has_voters else "manual"
-        session.object({"folder": str(folder), "engine": engine, "bundles": paths})
-        return
+    engine = "etcd" if described.has_voters else "manual"
+    session.object({"folder": str(folder), "engine": engine, "bundles": paths})
     for path in paths.values():
         session.data(path)

@@ -14,7 +14,7 @@ from shlex import quote
 
 import click
 
-from repl.cli import names
+from repl.cli import parameters
 from repl.cli.output import Session, pass_session
 from repl.config import backing_checks
 from repl.config.backing_checks import LOOKUP_TIMEOUT_S, check_each
@@ -37,7 +37,10 @@ def config() -> None:
 @config.command()
 @click.argument("file", metavar="[FILE]", type=click.Path(readable=False), default=CONFIG_DEFAULT)
 @click.option(
-    "--node", type=names.NODE, metavar="NAME", help="If FILE describes both nodes: which this is."
+    "--node",
+    type=parameters.NODE,
+    metavar="NAME",
+    help="If FILE describes both nodes: which this is.",
 )
 @pass_session
 def check(session: Session, file: str, node: str | None) -> None:
@@ -68,21 +71,19 @@ def check(session: Session, file: str, node: str | None) -> None:
             "\n".join(problems),
             f"correct it, then:  replctl config check {quote(file)}",
         )
-    if session.as_json:
-        session.object(
-            {
-                "file": file,
-                "valid": True,
-                "node": found.node.name,
-                "peers": list(found.peers),
-                "volumes": [
-                    {"name": volume.name, "size_bytes": volume.size_bytes, "peers": volume.peers}
-                    for volume in found.volumes.values()
-                ],
-                "warnings": warnings,
-            }
-        )
-        return
+    session.object(
+        {
+            "file": file,
+            "valid": True,
+            "node": found.node.name,
+            "peers": list(found.peers),
+            "volumes": [
+                {"name": volume.name, "size_bytes": volume.size_bytes, "peers": volume.peers}
+                for volume in found.volumes.values()
+            ],
+            "warnings": warnings,
+        }
+    )
     volumes = ", ".join(found.volumes) or "none"
     peers = ", ".join(found.peers) or "none"
     session.data(f"{file} is valid: node {found.node.name}; volumes {volumes}; peers {peers}.")

@@ -10,8 +10,7 @@ from typing import Any
 
 import click
 
-from repl.cli import config_edits, names, sizes
-from repl.cli.directory import Directory
+from repl.cli import config_edits, parameters
 from repl.cli.output import Session, pass_session
 from repl.config.editing import to_toml
 from repl.config.files import read_files
@@ -25,12 +24,12 @@ _EXPECTED_CODES = ("BACKING_UNKNOWN", "VOLUME_STOPPED", "WORKER_SILENT")
 
 
 @click.command()
-@click.argument("name", metavar="VOL", type=names.VOLUME)
+@click.argument("name", metavar="VOL", type=parameters.VOLUME)
 @click.option(
     "--size",
     "size_bytes",
     metavar="SIZE",
-    type=sizes.VOLUME_SIZE,
+    type=parameters.Parsed("size", parameters.volume_size),
     help="Such as 10G. It may be left out for a backing that exists.",
 )
 @click.option(
@@ -38,13 +37,15 @@ _EXPECTED_CODES = ("BACKING_UNKNOWN", "VOLUME_STOPPED", "WORKER_SILENT")
     metavar="PATH",
     help="A block device or a file. By default a new file beside the other volumes' files.",
 )
-@click.option("--peer", metavar="NODE", type=names.NODE, help="By default the node's only peer.")
+@click.option(
+    "--peer", metavar="NODE", type=parameters.NODE, help="By default the node's only peer."
+)
 @click.option("--no-peer", is_flag=True, help="Keep a single replica.")
 @click.option(
     "--mount",
     "directory",
     metavar="DIR",
-    type=Directory(),
+    type=parameters.DIRECTORY,
     help="Have the daemon mount it on DIR wherever it is primary. DIR is created.",
 )
 @pass_session
@@ -91,11 +92,9 @@ def create(
     command += f" --backing {quote(path)}" if backing else ""
     command += f" --peer {node}" if peer else ""
     command += f" --mount {quote(directory)}" if directory else ""
-    if session.as_json:
-        on_peer = command if peers else None
-        created = {"file": str(file), "backing": path, "run_on_peer": on_peer}
-        session.object(created | {"volume": volume, "notes": notes})
-        return
+    on_peer = command if peers else None
+    created = {"file": str(file), "backing": path, "run_on_peer": on_peer}
+    session.object(created | {"volume": volume, "notes": notes})
     size = f" ({units.format_size(size_bytes)})" if size_bytes else ""
     session.say(one_line(f"Added {name}{size} on {node}, with the backing {path}, in {file}."))
     for note in notes:

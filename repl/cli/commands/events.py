@@ -9,15 +9,15 @@ from __future__ import annotations
 import json
 import sys
 import time
-from datetime import datetime
 from typing import Any
 
 import click
 
-from repl.cli import names
+from repl.cli import parameters
 from repl.cli.output import Session, check_reader, pass_session, write_data
 from repl.vocabulary.errors import DaemonUnreachable
 from repl.vocabulary.sanitize import one_line
+from repl.vocabulary.units import format_time
 
 #: Shown without --after and --last.
 LAST_SHOWN = 100
@@ -27,7 +27,7 @@ _COLOURS = {"warning": "yellow", "error": "red"}
 
 
 @click.command()
-@click.argument("volume", metavar="[VOL]", type=names.VOLUME, required=False)
+@parameters.optional_volume
 @click.option("--follow", is_flag=True, help="Show new events until interrupted.")
 @click.option(
     "--after", metavar="N", type=click.IntRange(0), help="Only events with a higher number."
@@ -95,14 +95,5 @@ def line(event: dict[str, Any], coloured: bool = False) -> str:
         text += f"  (and {one_line(str(suppressed))} more like it before)"
     volume = one_line(str(event.get("volume") or "-"))
     code = one_line(str(event.get("code", "")))
-    return f"{_number(event):>6}  {_time(event.get('time_s'))}  {shown}  {volume}  {code}  {text}"
-
-
-def _time(time_s: object) -> str:
-    if isinstance(time_s, int | float) and not isinstance(time_s, bool):
-        try:
-            moment = datetime.fromtimestamp(time_s)
-        except (OverflowError, ValueError, OSError):
-            return " " * 19
-        return moment.isoformat(sep=" ", timespec="seconds")
-    return " " * 19
+    when = format_time(event.get("time_s"))[:19]  # without the zone
+    return f"{_number(event):>6}  {when:19}  {shown}  {volume}  {code}  {text}"

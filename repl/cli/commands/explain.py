@@ -30,9 +30,7 @@ def explain(session: Session, code: str | None) -> None:
         _list_all(session)
         return
     uses = _uses_of(code)
-    if session.as_json:
-        session.object(_to_json(uses))
-        return
+    session.object(_to_json(uses))
     page = Page(sys.stdout)
     page.add(uses[0].code, colour=BOLD)
     for use in uses:
@@ -71,9 +69,7 @@ def _uses_of(typed: str) -> list[Use]:
 
 def _list_all(session: Session) -> None:
     known = _by_code()
-    if session.as_json:
-        session.object({"codes": [_to_json(uses) for uses in known.values()]})
-        return
+    session.object({"codes": [_to_json(uses) for uses in known.values()]})
     page, cells = Page(sys.stdout), max(map(len, known))
     for code, uses in known.items():
         page.add(f"{code:{cells}}  ", uses[0].meaning)

@@ -10,15 +10,13 @@ from repl.api.blockers import blockers_of
 from repl.api.commands import FailoverPause, FailoverResume
 from repl.api.health import Level
 from repl.api.schema import VolumeStatus
-from repl.cli import names
+from repl.cli import parameters
 from repl.cli.output import Session, pass_session
 from repl.vocabulary.errors import DaemonUnreachable, ReplError
 from repl.vocabulary.sanitize import one_line
 
 #: After one of these errors, the same command would fail for every other volume too.
 _NODE_WIDE_CODES = frozenset({"FAILOVER_MANUAL", "FAILOVER_MANAGED", "ARBITER_UNREACHABLE"})
-
-_volume_argument = click.argument("volume", metavar="[VOL]", type=names.VOLUME, required=False)
 
 
 @click.group(no_args_is_help=False)
@@ -27,7 +25,7 @@ def failover() -> None:
 
 
 @failover.command()
-@_volume_argument
+@parameters.optional_volume
 @pass_session
 def status(session: Session, volume: str | None) -> int:
     """List every reason why VOL, or any volume, would not fail over now.
@@ -37,15 +35,13 @@ def status(session: Session, volume: str | None) -> int:
     node, volumes = _volumes(session, volume)
     reports = [_report(each, node) for each in volumes]
     is_ready = bool(reports) and all(report["ready"] for report in reports)
-    if session.as_json:
-        session.object({"node": node, "ready": is_ready, "volumes": reports})
-    else:
-        session.data("\n\n".join(map(_render, reports)) or "No volumes are configured.")
+    session.object({"node": node, "ready": is_ready, "volumes": reports})
+    session.data("\n\n".join(map(_render, reports)) or "No volumes are configured.")
     return 0 if is_ready else Level.DEGRADED.value
 
 
 @failover.command()
-@_volume_argument
+@parameters.optional_volume
 @pass_session
 def pause(session: Session, volume: str | None) -> None:
     """Stop takeovers and automatic promotions of VOL, or of all volumes.
@@ -57,7 +53,7 @@ def pause(session: Session, volume: str | None) -> None:
 
 
 @failover.command()
-@_volume_argument
+@parameters.optional_volume
 @pass_session
 def resume(session: Session, volume: str | None) -> None:
     """End the pause of VOL, or of all volumes."""

@@ -14,7 +14,7 @@ from repl.api.commands import Grow, GrowStop
 from repl.api.schema import VolumeStatus
 from repl.api.status import read_volume
 from repl.attach.growth_request import GROW_UNMOUNTED, grow_attachment
-from repl.cli import names, sizes
+from repl.cli import parameters
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
 from repl.vocabulary import units
@@ -29,12 +29,12 @@ CLIENTS: Final = (
 
 
 @click.command(context_settings={"ignore_unknown_options": True})
-@click.argument("name", metavar="VOL", type=names.VOLUME)
+@click.argument("name", metavar="VOL", type=parameters.VOLUME)
 @click.argument("size", metavar="SIZE", required=False)
 @click.option(
     "--overwrite",
     metavar="NODE",
-    type=names.NODE,
+    type=parameters.NODE,
     multiple=True,
     help="Zero what NODE's backing holds between the old and the new size. Can be repeated.",
 )
@@ -88,7 +88,8 @@ def grow(
     try:
         reply = _await_grown(session, name, request)
         sentences = [reply["reason"]]
-        if reply["volume"]["role"] == "primary" and not _has_attachment(session, name):
+        is_primary = reply["volume"]["role"] == "primary"
+        if is_primary and not session.client.volume(name).get("attachment"):
             # A daemon that does not run as root cannot see the device.
             run = Path(session.client.socket_path).absolute().parent
             sentences.append(asyncio.run(grow_attachment(run, name, size_bytes)))
@@ -100,9 +101,7 @@ def grow(
         "reason": " ".join(filter(None, sentences)),
         "clients": CLIENTS,
     }
-    if session.as_json:
-        session.object(reply)
-        return
+    session.object(reply)
     session.say(f"{name} has {units.format_size(size_bytes)}.")
     for text in filter(None, (reply["reason"], CLIENTS)):
         session.say(one_line(text))
@@ -143,17 +142,11 @@ def _total_bytes(name: str, size: str, before_bytes: int) -> int:
             "SIZE is a size such as 20G or +10G, and a volume never shrinks",
             "replctl volume grow --help",
         )
-    total: int | str = size
-    if size.startswith("+"):
-        try:
-            total = before_bytes + units.parse_size(size[1:])
-        except ValueError as problem:
-            raise click.BadParameter(str(problem), param_hint="'SIZE'") from None
     try:
-        return sizes.VOLUME_SIZE.convert(total, None, None)
-    except click.BadParameter as problem:
-        problem.param_hint = "'SIZE'"
-        raise
+        total = before_bytes + units.parse_size(size[1:]) if size.startswith("+") else size
+        return parameters.volume_size(total)
+    except ValueError as problem:
+        raise click.BadParameter(str(problem), param_hint="'SIZE'") from None
 
 
 def _await_grown(session: Session, name: str, request: dict[str, Any]) -> dict[str, Any]:
@@ -179,7 +172,3 @@ def _await_grown(session: Session, name: str, request: dict[str, Any]) -> dict[s
             elif growth.get("waits_for"):
                 session.say(f"Waiting for {one_line(growth['waits_for'])}.")
                 shown_s = time.monotonic()
-
-
-def _has_attachment(session: Session, name: str) -> bool:
-    return bool(session.client.volume(name).get("attachment"))

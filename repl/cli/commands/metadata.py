@@ -7,9 +7,8 @@ import json
 import click
 
 from repl.api.commands import MetadataDump
-from repl.cli import names
+from repl.cli import parameters
 from repl.cli.output import Session, pass_session
-from repl.vocabulary.sanitize import printable
 
 
 @click.group(no_args_is_help=False)
@@ -18,15 +17,11 @@ def metadata() -> None:
 
 
 @metadata.command()
-@click.argument("volume", metavar="VOL", type=names.VOLUME)
+@parameters.volume
 @pass_session
 def dump(session: Session, volume: str) -> None:
     """Print the generations, bitmaps and write intents of VOL, as the daemon reports them."""
     answer = session.client.run(MetadataDump(), volume)
     text = answer.get("text")
-    if session.as_json:
-        session.object(answer)
-    elif isinstance(text, str):
-        session.data(printable(text.rstrip("\n")))
-    else:
-        session.data(json.dumps(answer, indent=2))
+    session.object(answer)
+    session.data(text.rstrip("\n") if isinstance(text, str) else json.dumps(answer, indent=2))

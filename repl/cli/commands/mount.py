@@ -8,7 +8,8 @@ import os
 import signal
 import time
 from collections.abc import Iterator
-from types import FrameType
+from functools import partial
+from typing import Any
 
 import click
 
@@ -18,27 +19,25 @@ from repl.attach.mount.filesystems import MAKERS
 from repl.attach.mount.mount import Mounting
 from repl.attach.mount.request import MountRequest
 from repl.attach.mount.unmount import Unmounting
-from repl.cli import names
+from repl.cli import parameters
 from repl.cli.commands.attach import attachments, dead_after_option, driver_option
 from repl.cli.commands.role import peer_dead_statement
 from repl.cli.daemon_volumes import DaemonVolumes
-from repl.cli.directory import Directory
 from repl.cli.output import Session, pass_session, write_words
 from repl.vocabulary.errors import ReplError, UsageError
-from repl.vocabulary.sanitize import printable
 
 SERVICES_WAIT_S = 60.0
 POLL_PAUSE_S = 0.1
 
 
 @click.command()
-@click.argument("volume", metavar="VOL", type=names.VOLUME)
-@click.argument("directory", metavar="DIR", type=Directory())
+@parameters.volume
+@click.argument("directory", metavar="DIR", type=parameters.DIRECTORY)
 @click.option("--promote", is_flag=True, help="Make this node the primary if it is not.")
 @click.option(
     "--peer-dead",
     metavar="NODE",
-    type=names.NODE,
+    type=parameters.NODE,
     help="With --promote: confirm that NODE is down and acknowledged no write after contact was "
     "lost.",
 )
@@ -53,36 +52,14 @@ POLL_PAUSE_S = 0.1
 @dead_after_option
 @driver_option
 @pass_session
-def mount(
-    session: Session,
-    volume: str,
-    directory: str,
-    promote: bool,
-    peer_dead: str | None,
-    mkfs: str | None,
-    options: str,
-    if_needed: bool,
-    allow_nonempty: bool,
-    dead_after_s: float,
-    driver: str | None,
-) -> None:
+def mount(session: Session, /, mkfs: str | None, driver: str | None, **fields: Any) -> None:
     """Mount the filesystem on VOL at DIR: promote, attach, check, mount.
 
     If a step fails, what was done before it is undone.
     """
-    request = MountRequest(
-        volume,
-        directory,
-        mkfs or "",
-        options,
-        promote,
-        peer_dead,
-        dead_after_s,
-        driver or "",
-        if_needed,
-        allow_nonempty,
-    )
-    if peer_dead is not None and not promote:
+    request = MountRequest(mkfs=mkfs or "", driver=driver or "", **fields)
+    volume, peer_dead = request.volume, request.peer_dead
+    if peer_dead is not None and not request.promote:
         raise UsageError(
             "--peer-dead needs --promote.",
             "it only affects a promotion",
@@ -92,18 +69,19 @@ def mount(
         write_words(peer_dead_statement(session, volume, peer_dead))
     attachments(session).check_allowed()
     _await_own_services(session, volume)
+    volumes = DaemonVolumes(session.client)
+    # Write to stderr even with --json: an interrupted command prints no JSON for a failed rollback.
+    mounting = Mounting(attachments(session), volumes, Host(), _undisturbed, write_words)
     with _ended_by_signals():
-        done = _mounting(session).mount(request)
+        done = mounting.mount(request)
     session.done(
         dataclasses.asdict(done) | {"warnings": _staying(session, volume)},
-        printable(
-            f"{volume} ({done.filesystem}) is mounted on {done.directory}, as {done.device}."
-        ),
+        f"{volume} ({done.filesystem}) is mounted on {done.directory}, as {done.device}.",
     )
 
 
 @click.command()
-@click.argument("directory", metavar="DIR", type=Directory())
+@click.argument("directory", metavar="DIR", type=parameters.DIRECTORY)
 @click.option("--demote", is_flag=True, help="Make this node a secondary of the volume afterwards.")
 @click.option("--force", is_flag=True, help="Force-detach it, even if it is in use or frozen.")
 @pass_session
@@ -112,14 +90,15 @@ def umount(session: Session, directory: str, demote: bool, force: bool) -> None:
 
     With --force, unflushed writes are lost.
     """
+    unmounting = Unmounting(attachments(session), DaemonVolumes(session.client), Host())
     with _ended_by_signals():
-        done = _unmounting(session).umount(directory, demote=demote, force=force)
+        done = unmounting.umount(directory, demote=demote, force=force)
     sentence = f"{done.volume} is unmounted from {done.directory}"
     sentence += ", detached" if done.detached else ", still attached"
     sentence += ", and secondary on this node." if done.demoted else "."
     if done.lost:
         sentence += f" Unflushed writes are lost: {done.lost}."
-    session.done(dataclasses.asdict(done), printable(sentence))
+    session.done(dataclasses.asdict(done), sentence)
 
 
 def _await_own_services(session: Session, volume: str) -> None:
@@ -150,39 +129,17 @@ def _staying(session: Session, volume: str) -> list[str]:
     ][:1]
 
 
-def _mounting(session: Session) -> Mounting:
-    volumes = DaemonVolumes(session.client)
-    # Write to stderr even with --json: an interrupted command prints no JSON for a failed rollback.
-    return Mounting(attachments(session), volumes, Host(), _undisturbed, write_words)
-
-
-def _unmounting(session: Session) -> Unmounting:
-    return Unmounting(attachments(session), DaemonVolumes(session.client), Host())
-
-
 @contextlib.contextmanager
-def _ended_by_signals() -> Iterator[None]:
-    """Treat SIGTERM and SIGHUP like Ctrl-C, so that they also trigger the rollback."""
-
-    def interrupt(number: int, frame: FrameType | None) -> None:
-        raise KeyboardInterrupt
-
-    with _handlers(interrupt):
-        yield
-
-
-@contextlib.contextmanager
-def _undisturbed() -> Iterator[None]:
-    """Ignore the abort signals during a rollback. Each of its steps has its own timeout."""
-    with _handlers(signal.SIG_IGN):
-        yield
-
-
-@contextlib.contextmanager
-def _handlers(handler: object) -> Iterator[None]:
-    before = {number: signal.signal(number, handler) for number in ENDING_SIGNALS}  # type: ignore[arg-type]
+def _ending_signals(handler: Any) -> Iterator[None]:
+    before = {number: signal.signal(number, handler) for number in ENDING_SIGNALS}
     try:
         yield
     finally:
         for number, previous in before.items():
             signal.signal(number, previous)
+
+
+#: Treat SIGTERM and SIGHUP like Ctrl-C, so that they also trigger the rollback.
+_ended_by_signals = partial(_ending_signals, signal.default_int_handler)
+#: Ignore those signals during a rollback. Each of its steps has its own timeout.
+_undisturbed = partial(_ending_signals, signal.SIG_IGN)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import click
 
 from repl.api.commands import Connect, Disconnect
-from repl.cli import names
+from repl.cli import parameters
 from repl.cli.output import Session, pass_session
 
 
 @click.command()
-@click.argument("volume", metavar="VOL", type=names.VOLUME)
-@click.argument("peer", metavar="[PEER]", type=names.NODE, required=False)
+@parameters.volume
+@click.argument("peer", metavar="[PEER]", type=parameters.NODE, required=False)
 @pass_session
 def connect(session: Session, volume: str, peer: str | None) -> None:
     """Let VOL connect to its peers again, or only to PEER."""
@@ -20,8 +20,8 @@ def connect(session: Session, volume: str, peer: str | None) -> None:
 
 
 @click.command()
-@click.argument("volume", metavar="VOL", type=names.VOLUME)
-@click.argument("peer", metavar="[PEER]", type=names.NODE, required=False)
+@parameters.volume
+@click.argument("peer", metavar="[PEER]", type=parameters.NODE, required=False)
 @pass_session
 def disconnect(session: Session, volume: str, peer: str | None) -> None:
     """Disconnect VOL from its peer until `connect` or a restart of repld.

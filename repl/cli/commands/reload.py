@@ -21,9 +21,7 @@ def reload(session: Session, dry_run: bool) -> None:
     If anything in them is wrong, nothing changes. Volumes without a change notice nothing.
     """
     plan = ask_for_reload(session.client, dry_run=dry_run)
-    if session.as_json:
-        session.object(dict(plan))
-        return
+    session.object(dict(plan))
     for word, text in _lines(plan):
         session.data(f"{word:<7} {one_line(text)}")
     if dry_run:

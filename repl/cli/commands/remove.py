@@ -9,7 +9,7 @@ import click
 from repl.api.schema import VolumeStatus
 from repl.api.status import is_in_sync, read_volume
 from repl.api.usage import local_use
-from repl.cli import config_edits, names
+from repl.cli import config_edits, parameters
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
 from repl.config.editing import edited
@@ -20,7 +20,7 @@ from repl.vocabulary.sanitize import one_line
 
 
 @click.command()
-@click.argument("name", metavar="VOL", type=names.VOLUME)
+@click.argument("name", metavar="VOL", type=parameters.VOLUME)
 @click.option("--delete-data", is_flag=True, help="Also delete its backing file and its metadata.")
 @click.option("--confirm", metavar="VOL", help="The volume's name, repeated.")
 @pass_session
@@ -43,12 +43,10 @@ def remove(session: Session, name: str, delete_data: bool, confirm: str | None) 
         doomed = name if delete_data else ""
         plan = config_edits.apply(client, main, edits, remove=name, delete_data=doomed)
     files, peers = [str(path) for path in edits], [peer["name"] for peer in volume["peers"]]
-    if session.as_json:
-        on_peer = command if peers else None
-        session.object(
-            {"removed": name, "files": files, "run_on_peer": on_peer, "notes": plan["notes"]}
-        )
-        return
+    on_peer = command if peers else None
+    session.object(
+        {"removed": name, "files": files, "run_on_peer": on_peer, "notes": plan["notes"]}
+    )
     for line in (f"Removed {name} from {' and '.join(['this node', *files])}.", *plan["notes"]):
         session.say(one_line(line))
     if peers:

@@ -10,24 +10,26 @@ from pathlib import Path
 
 import click
 
+from repl.cli import parameters
 from repl.cli.output import Session, pass_session
 from repl.cli.report.archive import WITHHELD, make_report
 from repl.config.constants import CONFIG_DEFAULT
 from repl.vocabulary.errors import PermissionRefused, ReplError
 
-_FILE = click.Path(readable=False, path_type=Path)
-
 
 @click.command()
-@click.argument("file", metavar="[FILE]", type=_FILE, required=False)
+@click.argument("file", metavar="[FILE]", type=parameters.PATH, required=False)
 @click.option(
     "--config",
     metavar="FILE",
-    type=_FILE,
+    type=parameters.PATH,
     help=f"The daemon's configuration. The default is the one in use, or else {CONFIG_DEFAULT}.",
 )
 @click.option(
-    "--log", metavar="FILE", type=_FILE, help="The daemon's log, if it is not in the journal."
+    "--log",
+    metavar="FILE",
+    type=parameters.PATH,
+    help="The daemon's log, if it is not in the journal.",
 )
 @click.option(
     "--timeout",
@@ -55,16 +57,14 @@ def report(
     path = file or Path(f"{name}.tar.gz")
     made = make_report(config, session.client, log, timeout_s)
     _create(path, made.packed(name))
-    if session.as_json:
-        session.object(
-            {
-                "file": str(path),
-                "included": list(made.files),
-                "missing": made.missing,
-                "withheld": WITHHELD,
-            }
-        )
-        return
+    session.object(
+        {
+            "file": str(path),
+            "included": list(made.files),
+            "missing": made.missing,
+            "withheld": WITHHELD,
+        }
+    )
     for part, why in made.missing.items():
         session.say(f"Missing {part}: {why}")
     session.say("Keys, tokens, passwords, arguments of commands and volume data are left out.")

@@ -10,7 +10,7 @@ from repl.api.commands import ResyncFull, ResyncLimit, ResyncPause, ResyncResume
 from repl.api.declaration import Command
 from repl.api.schema import VolumeStatus
 from repl.api.status import read_volume
-from repl.cli import names
+from repl.cli import parameters
 from repl.cli.commands.undo import undo_outlook
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
@@ -25,7 +25,7 @@ UNRELATED_RULES = frozenset({"no-common-contact", "unrelated", "not-a-member"})
 
 
 @click.command()
-@click.argument("volume", metavar="VOL", type=names.VOLUME)
+@parameters.volume
 @click.argument(
     "action",
     metavar="[pause|resume|limit]",
@@ -35,7 +35,7 @@ UNRELATED_RULES = frozenset({"no-common-contact", "unrelated", "not-a-member"})
 @click.argument("rate", metavar="[RATE]", required=False)
 @click.option("--full", is_flag=True, help="Compare this node's whole replica with NODE's.")
 @click.option(
-    "--from", "source", metavar="NODE", type=names.NODE, help="With --full: the node to keep."
+    "--from", "source", metavar="NODE", type=parameters.NODE, help="With --full: the node to keep."
 )
 @click.option(
     "--confirm", metavar="VOL", help="With --full: the volume's name, instead of being asked."

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import time
 from dataclasses import dataclass
-from datetime import datetime
 from typing import Any
 
 import click
@@ -14,7 +13,7 @@ from repl.api.commands import Continue, Demote, Promote
 from repl.api.schema import PeerStatus, VolumeStatus, conform
 from repl.api.status import failover_blockers, is_worker_silent, read_volume
 from repl.api.usage import dropping
-from repl.cli import names
+from repl.cli import parameters
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, write_words
 from repl.vocabulary import units
@@ -27,11 +26,11 @@ POLL_PAUSE_S = 0.1
 
 
 @click.command()
-@click.argument("volume", metavar="VOL", type=names.VOLUME)
+@parameters.volume
 @click.option(
     "--peer-dead",
     metavar="NODE",
-    type=names.NODE,
+    type=parameters.NODE,
     help="Confirm that NODE is down and acknowledged no write after contact was lost.",
 )
 @click.option(
@@ -84,10 +83,8 @@ def promote(
 
 
 @click.command()
-@click.argument("volume", metavar="VOL", type=names.VOLUME)
-@click.option(
-    "--drop-clients", is_flag=True, help="Disconnect its clients, which lose unsynced writes."
-)
+@parameters.volume
+@parameters.drop_clients
 @pass_session
 def demote(session: Session, volume: str, drop_clients: bool) -> None:
     """Make this node a secondary of VOL.
@@ -109,7 +106,7 @@ def demote(session: Session, volume: str, drop_clients: bool) -> None:
 
 
 @click.command("continue")
-@click.argument("volume", metavar="VOL", type=names.VOLUME)
+@parameters.volume
 @pass_session
 def continue_(session: Session, volume: str) -> None:
     """Let a frozen VOL continue degraded, when alone = "ask".
@@ -257,27 +254,13 @@ def _known_volume(session: Session, volume: str) -> VolumeStatus:
 
 
 def _time_of(peer: PeerStatus) -> str:
-    lost, before = (
-        _zoned(peer.get("contact_lost_time_s")),
-        _zoned(peer.get("contact_lost_before_s")),
-    )
-    if lost:
+    if lost := units.format_time(peer.get("contact_lost_time_s")):
         return f" at {lost}"
-    if before:
+    if before := units.format_time(peer.get("contact_lost_before_s")):
         return f" (this node does not know when: before {before}, when it started)"
     if peer["connection_state"] in ("connected", "split-brain", "refused"):
         return " (this node has contact with it now)"
     return " (this node does not know when)"
-
-
-def _zoned(time_s: float | None) -> str:
-    if time_s is None:
-        return ""
-    try:
-        moment = datetime.fromtimestamp(time_s).astimezone()
-    except (OverflowError, ValueError, OSError):
-        return ""
-    return moment.isoformat(sep=" ", timespec="seconds")
 
 
 def _stake(session: Session, volume: str) -> str:

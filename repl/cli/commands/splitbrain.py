@@ -6,13 +6,12 @@ like the status.
 
 from __future__ import annotations
 
-from datetime import datetime
 from typing import Any
 
 import click
 
 from repl.api.commands import SplitBrainResolve, SplitBrainShow
-from repl.cli import names
+from repl.cli import parameters
 from repl.cli.commands.undo import Outlook, undo_outlook
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, write_words
@@ -39,7 +38,7 @@ def splitbrain() -> None:
 
 
 @splitbrain.command()
-@click.argument("volume", metavar="VOL", type=names.VOLUME)
+@parameters.volume
 @pass_session
 def show(session: Session, volume: str) -> None:
     """Show where the replicas of VOL diverged and what each side did since."""
@@ -60,11 +59,11 @@ def show(session: Session, volume: str) -> None:
 
 
 @splitbrain.command()
-@click.argument("volume", metavar="VOL", type=names.VOLUME)
+@parameters.volume
 @click.option(
     "--keep",
     metavar="NODE",
-    type=names.NODE,
+    type=parameters.NODE,
     required=True,
     help="The node whose replica is kept. Writes that only the other node has are discarded.",
 )
@@ -115,7 +114,7 @@ def _outlook(session: Session, volume: str, keep: str, found: dict[str, Any]) ->
 
 def _stake(volume: str, keep: str, found: dict[str, Any], outlook: Outlook) -> str:
     """Describe what the choice discards, for the confirmation prompt."""
-    lost = [side for side in _sides(found) if _text(side, "node") != keep]
+    lost = [side for side in _tables(found, "sides") if _text(side, "node") != keep]
     names_lost = ", ".join(_text(side, "node") for side in lost)
     return "\n".join(
         [
@@ -128,7 +127,7 @@ def _stake(volume: str, keep: str, found: dict[str, Any], outlook: Outlook) -> s
 
 
 def _picture(found: dict[str, Any]) -> list[str]:
-    volume, sides = _text(found, "volume"), _sides(found)
+    volume, sides = _text(found, "volume"), _tables(found, "sides")
     nodes = [_text(side, "node") for side in sides]
     lines = [f"{volume} is in a split-brain: {' and '.join(nodes)} have diverged."]
     fork = found.get("fork")
@@ -220,12 +219,7 @@ def _difference(found: dict[str, Any]) -> str:
 
 
 def _moment(entry: dict[str, Any]) -> str:
-    found = entry.get("made_at_s")
-    try:
-        moment = datetime.fromtimestamp(float(found)).astimezone()  # type: ignore[arg-type]
-    except (TypeError, OverflowError, ValueError, OSError):
-        return "at an unknown time"
-    return moment.isoformat(sep=" ", timespec="seconds")
+    return units.format_time(entry.get("made_at_s")) or "at an unknown time"
 
 
 def _text(fields: dict[str, Any], key: str) -> str:
@@ -236,10 +230,6 @@ def _text(fields: dict[str, Any], key: str) -> str:
 def _count(fields: dict[str, Any], key: str) -> str:
     found = fields.get(key)
     return str(found) if isinstance(found, int) else "?"
-
-
-def _sides(found: dict[str, Any]) -> list[dict[str, Any]]:
-    return _tables(found, "sides")
 
 
 def _tables(fields: dict[str, Any], key: str) -> list[dict[str, Any]]:

@@ -10,7 +10,7 @@ import click
 from repl.api import headline, health
 from repl.api.schema import NodeStatus
 from repl.api.status import read_node
-from repl.cli import names
+from repl.cli import parameters
 from repl.cli.output import Session, pass_session
 from repl.cli.render.status import render_status, render_witness
 from repl.cli.witness import no_daemon_on, witness_at
@@ -24,7 +24,7 @@ INTERVAL_S = 1.0
 
 
 @click.command()
-@click.argument("volume", metavar="[VOL]", type=names.VOLUME, required=False)
+@parameters.optional_volume
 @click.option("--check", is_flag=True, help="Print one line; exit 0 ok, 10 degraded, 11 critical.")
 @click.option("-v", "--verbose", is_flag=True, help="Also show clients and generations.")
 @click.option("--watch", is_flag=True, help="Redraw it until Ctrl-C, with throughput and latency.")
@@ -82,20 +82,20 @@ def _check_options(check: bool, watch: bool, interval_s: float | None) -> None:
 
 
 def _check(session: Session, node: NodeStatus) -> int:
-    level, line = headline.check_line(node)
-    if session.as_json:
-        findings = {volume["name"]: health.judge_volume(volume) for volume in node["volumes"]}
-        session.object(
-            {
-                "node": node["node"],
-                "level": level.name.lower(),
-                "exit_status": level.value,
-                "sentence": line,
-                "volumes": [{"name": name, **found.to_json()} for name, found in findings.items()],
-            }
-        )
-    else:
-        session.data(one_line(line))
+    volumes = [
+        {"name": volume["name"], **health.judge_volume(volume).to_json()}
+        for volume in node["volumes"]
+    ]
+    return _print_verdict(
+        session, *headline.check_line(node), {"node": node["node"], "volumes": volumes}
+    )
+
+
+def _print_verdict(session: Session, level: health.Level, line: str, found: dict[str, Any]) -> int:
+    """Print the result of --check, and return its exit status."""
+    verdict = {"level": level.name.lower(), "exit_status": level.value, "sentence": line}
+    session.object(found | verdict)
+    session.data(one_line(line))
     return level.value
 
 
@@ -107,22 +107,17 @@ def _report_witness(session: Session, witness: Witness, check: bool) -> int:
         finding = health.Finding(health.Level.OK, "none", sentence)
     else:
         finding = health.Finding(health.Level.DEGRADED, "node", f"{problem['why']}.")
-    level, line = finding.level, f"{finding.level.name} {finding.sentence}"
     found: dict[str, Any] = {"node": name, "witness": True, "volumes": []}
-    if check and session.as_json:
-        verdict = {"level": level.name.lower(), "exit_status": level.value, "sentence": line}
-        session.object(found | verdict)
-    elif check:
-        session.data(one_line(line))
-    elif session.as_json:
-        voter = {"endpoint": witness.machine.client_url, "usable": is_usable, "problem": problem}
-        session.object(found | {"voter": voter, "health": finding.to_json()})
-    else:
-        lines = [("Voter", witness.machine.client_url)]
-        if problem is not None:
-            lines.append(("Next", f"{problem['next']}  [{problem['code']}]"))
-        session.data(render_witness(name, finding, lines, sys.stdout), styled=True)
-    return level.value if check else 0
+    if check:
+        line = f"{finding.level.name} {finding.sentence}"
+        return _print_verdict(session, finding.level, line, found)
+    voter = {"endpoint": witness.machine.client_url, "usable": is_usable, "problem": problem}
+    session.object(found | {"voter": voter, "health": finding.to_json()})
+    lines = [("Voter", witness.machine.client_url)]
+    if problem is not None:
+        lines.append(("Next", f"{problem['next']}  [{problem['code']}]"))
+    session.data(render_witness(name, finding, lines, sys.stdout), styled=True)
+    return 0
 
 
 def _only(reply: dict[str, Any], name: str) -> dict[str, Any]:

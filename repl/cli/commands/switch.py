@@ -10,17 +10,15 @@ from repl.api.client import ACTION_TIMEOUT_S, Client
 from repl.api.commands import ServicesStart, ServicesStop, Switch
 from repl.api.declaration import Command
 from repl.api.status import read_volume
-from repl.cli import names
+from repl.cli import parameters
 from repl.cli.output import Session, pass_session
 from repl.vocabulary.sanitize import one_line
 
 
 @click.command()
-@click.argument("volume", metavar="VOL", type=names.VOLUME)
-@click.option("--to", metavar="NODE", type=names.NODE, help="The new primary.")
-@click.option(
-    "--drop-clients", is_flag=True, help="Disconnect its clients, which lose unsynced writes."
-)
+@parameters.volume
+@click.option("--to", metavar="NODE", type=parameters.NODE, help="The new primary.")
+@parameters.drop_clients
 @pass_session
 def switch(session: Session, volume: str, to: str | None, drop_clients: bool) -> None:
     """Move VOL and its services to the other node.
@@ -42,7 +40,7 @@ def services() -> None:
 
 
 @services.command()
-@click.argument("volume", metavar="VOL", type=names.VOLUME)
+@parameters.volume
 @pass_session
 def start(session: Session, volume: str) -> None:
     """Start the services of VOL on its primary, after a failure or `services stop`.
@@ -58,7 +56,7 @@ def start(session: Session, volume: str) -> None:
 
 
 @services.command()
-@click.argument("volume", metavar="VOL", type=names.VOLUME)
+@parameters.volume
 @pass_session
 def stop(session: Session, volume: str) -> None:
     """Stop the services of VOL on this node, which stays primary.

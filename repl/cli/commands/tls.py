@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
+from repl.cli import parameters
 from repl.cli.output import Session, pass_session
 from repl.config.kinds import NAME_PATTERN, NAME_RULE
 from repl.vocabulary.errors import PermissionRefused, Refused, ReplError, UsageError
@@ -46,7 +47,7 @@ _hosts = click.option(
 
 
 @tls.command()
-@click.argument("folder", metavar="DIR", type=click.Path(readable=False, path_type=Path))
+@click.argument("folder", metavar="DIR", type=parameters.PATH)
 @click.argument("nodes", metavar="NODE...", nargs=-1, required=True)
 @_hosts
 @_days
@@ -67,9 +68,7 @@ def init(
                 "give the node another name, here and in the configurations",
             )
     made = _make(session, folder, list(dict.fromkeys(nodes)), _by_node(nodes, hosts), days)
-    if session.as_json:
-        session.object({"folder": str(folder), "files": made})
-        return
+    session.object({"folder": str(folder), "files": made})
     for name in made:
         session.data(str(folder / name))
     session.say(
@@ -80,7 +79,7 @@ def init(
 
 
 @tls.command()
-@click.argument("folder", metavar="DIR", type=click.Path(readable=False, path_type=Path))
+@click.argument("folder", metavar="DIR", type=parameters.PATH)
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @_days
 @pass_session
@@ -94,9 +93,7 @@ def client(session: Session, folder: Path, names: tuple[str, ...], days: int) ->
     for name in names:
         _check_name(name, "a client's name", "replctl tls client DIR backup")
     made = _make_clients(session, folder, list(dict.fromkeys(names)), days)
-    if session.as_json:
-        session.object({"folder": str(folder), "files": made})
-        return
+    session.object({"folder": str(folder), "files": made})
     for path in made:
         session.data(str(folder / path))
     session.say(
@@ -106,7 +103,7 @@ def client(session: Session, folder: Path, names: tuple[str, ...], days: int) ->
 
 
 @tls.command()
-@click.argument("folder", metavar="DIR", type=click.Path(readable=False, path_type=Path))
+@click.argument("folder", metavar="DIR", type=parameters.PATH)
 @click.argument("names", metavar="[NAME]...", nargs=-1)
 @_hosts
 @_days
@@ -131,9 +128,7 @@ def renew(
         pki.store(folder, made)
         is_rotating = pki.is_rotating(folder)
     prints = {name: fingerprint_of_pem(made[known[name].certificate]) for name in chosen}
-    if session.as_json:
-        session.object({"folder": str(folder), "files": list(made), "fingerprints": prints})
-        return
+    session.object({"folder": str(folder), "files": list(made), "fingerprints": prints})
     for name in made:
         session.data(str(folder / name))
     for name in filter(prints.__contains__, nodes):
@@ -147,7 +142,7 @@ def renew(
 
 
 @tls.command()
-@click.argument("folder", metavar="DIR", type=click.Path(readable=False, path_type=Path))
+@click.argument("folder", metavar="DIR", type=parameters.PATH)
 @click.option("--finish", is_flag=True, help="Drop the old CA, once all certificates are renewed.")
 @pass_session
 def rotate(session: Session, folder: Path, finish: bool) -> None:
@@ -161,9 +156,7 @@ def rotate(session: Session, folder: Path, finish: bool) -> None:
     with _changing(folder):
         made = pki.finish_rotation(folder) if finish else pki.begin_rotation(folder, DAYS_DEFAULT)
         pki.store(folder, made)
-    if session.as_json:
-        session.object({"folder": str(folder), "files": list(made)})
-        return
+    session.object({"folder": str(folder), "files": list(made)})
     for name in made:
         session.data(str(folder / name))
     session.say(
@@ -213,7 +206,7 @@ def _by_node(
 
 
 @tls.command()
-@click.argument("file", metavar="CERTIFICATE", type=click.Path(readable=False, path_type=Path))
+@click.argument("file", metavar="CERTIFICATE", type=parameters.PATH)
 @pass_session
 def show(session: Session, file: Path) -> None:
     """Show the names, expiry and fingerprint of CERTIFICATE.
@@ -224,9 +217,7 @@ def show(session: Session, file: Path) -> None:
         _show_all(session, file)
         return
     first, *more = _described(file)
-    if session.as_json:
-        session.object({**first.to_json(), "more": [each.to_json() for each in more]})
-        return
+    session.object({**first.to_json(), "more": [each.to_json() for each in more]})
     for each in (first, *more):
         session.data(f"names        {', '.join(each.names) or 'none'}")
         session.data(f"valid until  {each.until:%Y-%m-%d %H:%M} UTC{each.remark}")
@@ -270,9 +261,7 @@ def _show_all(session: Session, folder: Path) -> None:
 
     paths = [AUTHORITY_CERTIFICATE, *(each.certificate for each in holders(folder).values())]
     found = [(path, each) for path in paths for each in _described(folder / path)]
-    if session.as_json:
-        session.object({"certificates": [{"file": path, **each.to_json()} for path, each in found]})
-        return
+    session.object({"certificates": [{"file": path, **each.to_json()} for path, each in found]})
     width = max(map(len, paths))
     for path, each in found:
         session.data(f"{path:{width}}  until {each.until:%F}{each.remark}  {', '.join(each.names)}")

@@ -11,7 +11,6 @@ import os
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
-from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
@@ -19,11 +18,11 @@ from urllib.parse import quote
 import click
 
 from repl.api.commands import UndoDelete, UndoList
-from repl.cli import names
+from repl.cli import parameters
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
 from repl.vocabulary.errors import NoSuchThing, PermissionRefused, Refused, ReplError
-from repl.vocabulary.units import format_size
+from repl.vocabulary.units import format_size, format_time
 
 if TYPE_CHECKING:
     from repl.undo.version import Version
@@ -80,7 +79,7 @@ def undo() -> None:
 
 
 @undo.command("list")
-@click.argument("volume", metavar="VOL", type=names.VOLUME)
+@parameters.volume
 @pass_session
 def list_(session: Session, volume: str) -> None:
     """List the discarded versions of VOL that this node keeps."""
@@ -102,8 +101,7 @@ def list_(session: Session, volume: str) -> None:
 def _lines(version: dict[str, Any]) -> Iterator[str]:
     head = f"{version['number']:<7} {'whole' if version['whole'] else 'partial'}"
     if version["made_at_s"] is not None:
-        moment = datetime.fromtimestamp(version["made_at_s"]).astimezone()
-        head += f", before the {version['cause']} of {moment.isoformat(' ', 'seconds')}"
+        head += f", before the {version['cause']} of {format_time(version['made_at_s'])}"
         head += f", {format_size(version['saved_bytes'])} saved"
     yield head
     if not version["whole"]:
@@ -111,7 +109,7 @@ def _lines(version: dict[str, Any]) -> Iterator[str]:
 
 
 @undo.command()
-@click.argument("volume", metavar="VOL", type=names.VOLUME)
+@parameters.volume
 @click.argument("file", metavar="FILE")
 @_NUMBER
 @_PARTIAL
@@ -133,10 +131,9 @@ def image(session: Session, volume: str, file: str, number: int | None, partial:
     with _explained(volume, f"Cannot write {file}."):
         write_image(version, file, show)
         ranges = [(0, version.size_bytes)] if version.is_whole else list(version.saved_ranges())
-    if session.as_json:
-        listed = [{"offset": start, "length": end - start} for start, end in ranges]
-        session.object({"file": file, "version": chosen, "ranges": listed})
-    elif version.is_whole:
+    listed = [{"offset": start, "length": end - start} for start, end in ranges]
+    session.object({"file": file, "version": chosen, "ranges": listed})
+    if version.is_whole:
         session.say(f"{file} is the whole undo version {chosen['number']} of {volume}.")
     else:
         session.say(f"Only these ranges of {file} (offset, length) are from the discarded version:")
@@ -144,7 +141,7 @@ def image(session: Session, volume: str, file: str, number: int | None, partial:
 
 
 @undo.command()
-@click.argument("volume", metavar="VOL", type=names.VOLUME)
+@parameters.volume
 @click.argument("path", metavar="SOCKET")
 @_NUMBER
 @_PARTIAL
@@ -163,11 +160,9 @@ def export(session: Session, volume: str, path: str, number: int | None, partial
     uri = f"nbd+unix:///{volume}?socket={quote(os.path.abspath(path))}"
 
     def announce() -> None:
-        if session.as_json:
-            session.object({"uri": uri, "version": chosen})
-        else:
-            session.data(uri)
-            session.say(f"Serving undo version {chosen['number']} of {volume}. Ctrl-C ends it.")
+        session.object({"uri": uri, "version": chosen})
+        session.data(uri)
+        session.say(f"Serving undo version {chosen['number']} of {volume}. Ctrl-C ends it.")
 
     with _explained(volume, f"Cannot serve the discarded version of {volume}."):
         try:
@@ -178,7 +173,7 @@ def export(session: Session, volume: str, path: str, number: int | None, partial
 
 
 @undo.command()
-@click.argument("volume", metavar="VOL", type=names.VOLUME)
+@parameters.volume
 @click.argument("number", metavar="N", type=click.IntRange(min=1))
 @click.option("--confirm", metavar="VOL", help="The volume's name, repeated.")
 @pass_session

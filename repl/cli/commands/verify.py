@@ -13,13 +13,15 @@ import click
 
 from repl.api.commands import VerifyRepair, VerifyShow, VerifyStart, VerifyStop
 from repl.api.progress import percent
-from repl.cli import names, sizes
+from repl.cli import parameters
 from repl.cli.commands.undo import undo_outlook
-from repl.cli.commands.wait import UNREACHABLE_GRACE_S, Duration
+from repl.cli.commands.wait import UNREACHABLE_GRACE_S
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, report, write_words
+from repl.cli.parameters import Parsed
 from repl.cli.progress_line import ProgressLine
 from repl.cli.render import verify as render
+from repl.config import kinds
 from repl.vocabulary import units
 from repl.vocabulary.errors import DaemonUnreachable, Refused, ReplError, TimedOut, UsageError
 
@@ -27,6 +29,7 @@ DIFFERENT_EXIT_STATUS = 10
 POLL_INTERVAL_S = 0.1
 _RESTARTING = frozenset({"WORKER_SILENT", "SHUTTING_DOWN"})
 _NEVER: dict[str, Any] = {"ranges": [], "verified_s": None, "run": None}
+_RATE, _SIZE = Parsed("rate", kinds.rate), Parsed("size", units.parse_size)
 _LIMITS = {"--offset", "--length", "--rate", "--for", "--background"}
 #: For each action, the options that go with it besides --progress.
 _OPTIONS = {
@@ -38,31 +41,28 @@ _OPTIONS = {
 }
 
 
-class _Size(click.ParamType[int]):
-    name = "size"
-
-    def convert(self, value: Any, param: Any, ctx: Any) -> int:
-        try:
-            return units.parse_size(str(value))
-        except units.UnitInvalid as problem:
-            self.fail(str(problem), param, ctx)
-
-
 @click.command()
-@click.argument("volume", metavar="[VOL]", type=names.VOLUME, required=False)
+@parameters.optional_volume
 @click.option("--all", is_flag=True, help="Every volume that has a peer, one after the other.")
-@click.option("--rate", type=sizes.RATE, help="Read at most RATE on each node, such as 200M.")
-@click.option("--for", metavar="TIME", type=Duration(), help="Stop after TIME, such as 2h.")
-@click.option("--offset", type=_Size(), help="Begin at this byte.")
-@click.option("--length", type=_Size(), help="Cover only so many bytes.")
+@click.option("--rate", type=_RATE, help="Read at most RATE on each node, such as 200M.")
+@click.option(
+    "--for", metavar="TIME", type=parameters.DURATION, help="Stop after TIME, such as 2h."
+)
+@click.option("--offset", type=_SIZE, help="Begin at this byte.")
+@click.option("--length", type=_SIZE, help="Cover only so many bytes.")
 @click.option("--resume", is_flag=True, help="Continue the last verify, if it was stopped.")
 @click.option(
-    "--older-than", metavar="TIME", type=Duration(), help="Only if not verified within TIME."
+    "--older-than",
+    metavar="TIME",
+    type=parameters.DURATION,
+    help="Only if not verified within TIME.",
 )
 @click.option("--stop", is_flag=True, help="Stop the verify or repair that is running.")
 @click.option("--show", is_flag=True, help="Print the last result, and start nothing.")
 @click.option("--repair", is_flag=True, help="Overwrite the blocks that were found to differ.")
-@click.option("--from", metavar="NODE", type=names.NODE, help="With --repair: the node to keep.")
+@click.option(
+    "--from", metavar="NODE", type=parameters.NODE, help="With --repair: the node to keep."
+)
 @click.option("--confirm", metavar="VOL", help="With --repair: the name, instead of being asked.")
 @click.option("--background", is_flag=True, help="Return as soon as it has started.")
 @click.option("--progress", "plain", is_flag=True, help="Print progress even without a terminal.")
@@ -84,10 +84,8 @@ def verify(session: Session, /, volume: str | None, plain: bool, **options: Any)
     _check_usage(volume, given)
     if volume is not None:
         found = _run(session, volume, given, plain)
-        if session.as_json:
-            session.object(found)
-        else:
-            session.data(render.result(found))
+        session.object(found)
+        session.data(render.result(found))
         return _exit_status(found, given)
     return _run_all(session, given, plain)
 
@@ -128,10 +126,8 @@ def _run_all(session: Session, given: dict[str, Any], plain: bool) -> int:
             continue
         results.append(found)
         statuses.append(_exit_status(found, given))
-        if not session.as_json:
-            session.data(render.result(found))
-    if session.as_json:
-        session.object({"volumes": results})
+        session.data(render.result(found))
+    session.object({"volumes": results})
     return max(statuses)
 
 

@@ -26,16 +26,14 @@ def version(session: Session) -> None:
     except ReplError as failure:
         # An unreachable daemon is not an error here: replctl's own version is still printed.
         why = failure.what
-    if session.as_json:
-        session.object(
-            {
-                "replctl": __version__,
-                "replctl_build": installed.kind(),
-                "repld": daemon,
-                "build": build or None,
-            }
-        )
-        return
+    session.object(
+        {
+            "replctl": __version__,
+            "replctl_build": installed.kind(),
+            "repld": daemon,
+            "build": build or None,
+        }
+    )
     session.data(f"replctl {__version__} ({installed.kind()})")
     if daemon is not None:
         session.data(f"repld {one_line(f'{daemon} ({build})' if build else daemon)}")

@@ -6,7 +6,7 @@ import click
 
 from repl.api.commands import Adopt, Start, Stop
 from repl.api.status import read_volume
-from repl.cli import names
+from repl.cli import parameters
 from repl.cli.commands.switch import act_on_services
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
@@ -20,7 +20,7 @@ def volume() -> None:
 
 
 @volume.command()
-@click.argument("name", metavar="VOL", type=names.VOLUME)
+@click.argument("name", metavar="VOL", type=parameters.VOLUME)
 @pass_session
 def start(session: Session, name: str) -> None:
     """Start VOL on this node as a secondary, unless it runs already.
@@ -31,10 +31,8 @@ def start(session: Session, name: str) -> None:
 
 
 @volume.command()
-@click.argument("name", metavar="VOL", type=names.VOLUME)
-@click.option(
-    "--drop-clients", is_flag=True, help="Disconnect its clients, which lose unsynced writes."
-)
+@click.argument("name", metavar="VOL", type=parameters.VOLUME)
+@parameters.drop_clients
 @pass_session
 def stop(session: Session, name: str, drop_clients: bool) -> None:
     """Stop VOL on this node: stop its services, demote it, and close its backing.
@@ -47,7 +45,7 @@ def stop(session: Session, name: str, drop_clients: bool) -> None:
 
 
 @volume.command()
-@click.argument("name", metavar="VOL", type=names.VOLUME)
+@click.argument("name", metavar="VOL", type=parameters.VOLUME)
 @click.option("--discard", is_flag=True, help="Mark this replica as fresh, to be overwritten.")
 @click.option("--confirm", metavar="VOL", help="With --discard: the volume's name, repeated.")
 @pass_session

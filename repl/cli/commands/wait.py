@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
-from typing import Any
 
 import click
 
@@ -17,7 +16,7 @@ from repl.api import health, progress
 from repl.api.client import READ_TIMEOUT_S
 from repl.api.schema import VolumeStatus
 from repl.api.status import is_connected, is_in_sync, is_resuming, read_volume
-from repl.cli import names
+from repl.cli import parameters
 from repl.cli.output import Session, pass_session
 from repl.cli.progress_line import ProgressLine
 from repl.vocabulary import units
@@ -27,19 +26,6 @@ POLL_INTERVAL_S = 0.25
 UNREACHABLE_GRACE_S = 15.0
 STARTING_GRACE_S = 3.0
 REQUEST_TIMEOUT_MIN_S = 0.5
-
-
-class Duration(click.ParamType[float]):
-    """Seconds, or a text like "1m30s"."""
-
-    name = "duration"
-
-    def convert(self, value: Any, param: Any, ctx: Any) -> float:
-        """Return the seconds; text that is not a duration is a usage error."""
-        try:
-            return units.parse_duration(str(value))
-        except units.UnitInvalid as refusal:
-            self.fail(str(refusal), param, ctx)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +38,7 @@ class Outcome:
 
 
 @click.command()
-@click.argument("name", metavar="VOL", type=names.VOLUME)
+@click.argument("name", metavar="VOL", type=parameters.VOLUME)
 @click.option(
     "--for",
     "state",
@@ -60,7 +46,9 @@ class Outcome:
     required=True,
     help="The state to wait for.",
 )
-@click.option("--timeout", "timeout_s", metavar="S", type=Duration(), help="Give up after S.")
+@click.option(
+    "--timeout", "timeout_s", metavar="S", type=parameters.DURATION, help="Give up after S."
+)
 @click.option("--progress", "plain", is_flag=True, help="Print progress even without a terminal.")
 @pass_session
 def wait(session: Session, name: str, state: str, timeout_s: float | None, plain: bool) -> None:
@@ -73,10 +61,8 @@ def wait(session: Session, name: str, state: str, timeout_s: float | None, plain
     with ProgressLine(plain) as line:
         volume = _wait(session, name, state, timeout_s, line)
     waited_s = round(time.monotonic() - started_s, 3)
-    if session.as_json:
-        session.object({"volume": volume["name"], "reached": state, "waited_s": waited_s})
-    else:
-        session.say(f"{name} is {_in_words(state)}.")
+    reached = {"volume": volume["name"], "reached": state, "waited_s": waited_s}
+    session.done(reached, f"{name} is {_in_words(state)}.")
 
 
 def _in_words(state: str) -> str:

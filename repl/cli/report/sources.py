@@ -14,8 +14,6 @@ import platform
 import re
 import subprocess
 import sys
-import threading
-import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,6 +21,7 @@ from typing import Any, Final
 
 from repl import __version__
 from repl.api.client import Client
+from repl.config.backing_checks import check_each
 from repl.config.files import FILE_BYTES_MAX
 from repl.config.text import parse
 from repl.system import build
@@ -47,23 +46,17 @@ class Missing(Exception):
 
 def collect(sources: Mapping[str, Source], timeout_s: float) -> dict[str, Any]:
     """Run the sources side by side. Return each one's content, or a `Missing`."""
-    found: dict[str, Any] = {}
 
-    def run(name: str) -> None:
+    def run(name: str) -> Any:
         try:
-            found[name] = sources[name]()
+            return sources[name]()
         except ReplError as failure:
-            found[name] = Missing(f"{failure.what.rstrip('.')}: {failure.why}")
+            return Missing(f"{failure.what.rstrip('.')}: {failure.why}")
         except Exception as failure:  # A report is for broken machines, and takes what it can get.
-            found[name] = Missing(str(failure) or type(failure).__name__)
+            return Missing(str(failure) or type(failure).__name__)
 
-    threads = [threading.Thread(target=run, args=(name,), daemon=True) for name in sources]
-    for thread in threads:
-        thread.start()
     # The extra second lets a source end its child process.
-    deadline_s = time.monotonic() + timeout_s + 1
-    for thread in threads:
-        thread.join(max(0.0, deadline_s - time.monotonic()))
+    found = check_each(sources, run, timeout_s + 1)
     return {name: found.get(name, Missing(_no_answer(timeout_s))) for name in sources}
 
 

@@ -1,0 +1,107 @@
+"""The types, arguments and options that several commands share.
+
+A value is validated before the daemon is contacted, by the rules of the configuration.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+import click
+
+from repl.cli.output import write_words
+from repl.config.constants import NAME_PATTERN, NAME_RULE
+from repl.vocabulary import units
+from repl.vocabulary.errors import UsageError
+
+T = TypeVar("T")
+
+
+class Name(click.ParamType[str]):
+    """A click type that accepts what the configuration accepts as a name, and nothing else."""
+
+    def __init__(self, noun: str) -> None:
+        self.name = noun
+
+    def convert(self, value: Any, param: Any, ctx: Any) -> str:
+        """Return `value` if it is a name; raises UsageError with the rule."""
+        text = str(value)
+        if not NAME_PATTERN.fullmatch(text):
+            raise UsageError(
+                f"{text!r} cannot be the name of a {self.name}.",
+                f"a name is {NAME_RULE}",
+                "see the names in use:  replctl status",
+            )
+        return text
+
+    def shell_complete(
+        self, ctx: click.Context, param: click.Parameter, incomplete: str
+    ) -> list[Any]:
+        """Offer the names that the daemon has."""
+        from repl.cli.completion import live_names
+
+        return live_names(self.name, ctx, incomplete)
+
+
+class Parsed(click.ParamType[T]):
+    """A click type whose values come from `parse`. Its ValueError is a usage error."""
+
+    def __init__(self, name: str, parse: Callable[[Any], T]) -> None:
+        self.name = name
+        self._parse = parse
+
+    def convert(self, value: Any, param: Any, ctx: Any) -> T:
+        try:
+            return self._parse(value)
+        except ValueError as problem:
+            self.fail(str(problem), param, ctx)
+
+
+def volume_size(value: int | str) -> int:
+    """Return a volume's size in bytes. If it is rounded down to whole blocks, stderr says so."""
+    from repl.config import kinds
+
+    size_bytes, note = kinds.volume_size(value)
+    if note:
+        write_words(f"The size {note}.")
+    return size_bytes
+
+
+def absolute(path: str) -> str:
+    """Return the absolute path. Raises UsageError if the working directory no longer exists."""
+    try:
+        # Not normalized: that would change the meaning of `..` after a symbolic link.
+        return str(Path(path).absolute())
+    except OSError as error:
+        raise UsageError(
+            f"{path!r} cannot be resolved: the working directory is gone.",
+            f"getcwd failed: {error.strerror}",
+            "change to another folder:  cd /   or give a path that begins with /",
+        ) from error
+
+
+def _directory(path: str) -> str:
+    """Return a printable, absolute path. Whether the directory exists is checked later."""
+    if not path or not path.isprintable():
+        raise UsageError(
+            f"{path!r} cannot be a directory.",
+            "it is empty or has control characters in it",
+            "replctl mount VOL /srv/data",
+        )
+    return os.path.normpath(absolute(path))
+
+
+VOLUME = Name("volume")
+NODE = Name("node")
+DIRECTORY = Parsed("directory", _directory)
+DURATION = Parsed("duration", units.parse_duration)
+PATH = click.Path(readable=False, path_type=Path)
+
+volume = click.argument("volume", metavar="VOL", type=VOLUME)
+optional_volume = click.argument("volume", metavar="[VOL]", type=VOLUME, required=False)
+drop_clients = click.option(
+    "--drop-clients", is_flag=True, help="Disconnect its clients, which lose unsynced writes."
+)
