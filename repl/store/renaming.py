@@ -80,10 +80,7 @@ def _move_undo_files(old: str, new: str) -> None:
         return
     if os.path.lexists(new):
         # An earlier volume of the new name has left its versions.
-        number = 1
-        while os.path.lexists(f"{new}.retired-{number}"):
-            number += 1
-        os.rename(new, f"{new}.retired-{number}")
+        os.rename(new, metafile.retired_path(new))
     _rename(old, new)
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import itertools
 import os
 from collections.abc import Callable
 
@@ -30,6 +31,12 @@ def metadata_path(state_dir: str, name: str) -> str:
     """Return where the metadata of a volume is kept."""
     assert name and os.sep not in name and not name.startswith("."), name
     return os.path.join(volumes_dir(state_dir), f"{name}.meta")
+
+
+def retired_path(path: str) -> str:
+    """Return the first PATH.retired-<n> that does not exist."""
+    names = (f"{path}.retired-{number}" for number in itertools.count(1))
+    return next(name for name in names if not os.path.lexists(name))
 
 
 class DiskMetadataFile:
@@ -105,10 +112,7 @@ class DiskMetadataFile:
 
     def retire(self) -> str:
         """Rename the file to NAME.meta.retired-<n>, durably, and return the new path."""
-        number = 1
-        while os.path.lexists(f"{self.path}.retired-{number}"):
-            number += 1
-        retired = f"{self.path}.retired-{number}"
+        retired = retired_path(self.path)
         os.rename(self.path, retired)
         sync_dir(os.path.dirname(self.path))
         return retired
