@@ -35,7 +35,7 @@ from pathlib import Path
 from typing import Any
 
 from repl.attach.host.processes import ProcessId
-from repl.config.kinds import UNIX_PATH_BYTES_MAX
+from repl.config.constants import UNIX_PATH_BYTES_MAX
 from repl.vocabulary.errors import DaemonUnreachable, Refused, ReplError
 
 FOLDER_NAME = "attached"

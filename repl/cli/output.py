@@ -11,6 +11,7 @@ import json
 import select
 import sys
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any, TextIO
 
 import click
@@ -108,6 +109,16 @@ def write(stream: TextIO, text: str, *, styled: bool = False) -> None:
     text = text if styled else printable(text)
     encoding = getattr(stream, "encoding", None) or "utf-8"
     stream.write(text.encode(encoding, "replace").decode(encoding) + "\n")
+
+
+def format_time(time_s: object) -> str:
+    """Return local time with its zone: "2026-11-22 09:12:41+01:00"; "" if `time_s` is no time."""
+    if not isinstance(time_s, int | float) or isinstance(time_s, bool):
+        return ""
+    try:
+        return datetime.fromtimestamp(time_s).astimezone().isoformat(" ", "seconds")
+    except (OverflowError, ValueError, OSError):
+        return ""
 
 
 def report(error: ReplError, as_json: bool) -> None:

@@ -14,7 +14,6 @@ import click
 
 from repl.cli.output import write_words
 from repl.config.constants import NAME_PATTERN, NAME_RULE
-from repl.vocabulary import units
 from repl.vocabulary.errors import UsageError
 
 T = TypeVar("T")
@@ -97,7 +96,6 @@ def _directory(path: str) -> str:
 VOLUME = Name("volume")
 NODE = Name("node")
 DIRECTORY = Parsed("directory", _directory)
-DURATION = Parsed("duration", units.parse_duration)
 PATH = click.Path(readable=False, path_type=Path)
 
 volume = click.argument("volume", metavar="VOL", type=VOLUME)

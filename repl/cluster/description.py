@@ -16,6 +16,7 @@ from typing import Any
 
 from repl.config import kinds
 from repl.config.addresses import Address, numeric_host
+from repl.config.constants import NAME_PATTERN, NAME_RULE
 
 FORMAT = 1
 REPLICATION_PORT, VOTER_CLIENT_PORT, VOTER_PEER_PORT = 7790, 7791, 7792
@@ -159,8 +160,8 @@ def check_distinct(what: str, values: list[str]) -> None:
 
 
 def _check_name(name: str) -> None:
-    if not kinds.NAME_PATTERN.fullmatch(name):
-        raise ValueError(f"{name!r} is not usable as a name; a name is {kinds.NAME_RULE}")
+    if not NAME_PATTERN.fullmatch(name):
+        raise ValueError(f"{name!r} is not usable as a name; a name is {NAME_RULE}")
 
 
 def _check_id(text: str) -> None:

@@ -63,9 +63,9 @@ def create(folder: Path, cluster: Cluster, hosts: Sequence[str] = ()) -> None:
                     now, authority_days(CERTIFICATE_DAYS), f"repl {name} {cluster.id}"
                 )
                 made[f"{name}/ca.crt"], made[f"{name}/ca.key"] = authority.pem()
-            _store(folder, made)
+            files.write_all(folder, made)
             everyone = [each.name for each in cluster.machines]
-            _store(folder, _issued(folder, cluster, everyone, hosts))
+            files.write_all(folder, _issued(folder, cluster, everyone, hosts))
 
 
 def replace(folder: Path, name: str, address: str | None) -> tuple[Cluster, bool]:
@@ -85,7 +85,7 @@ def replace(folder: Path, name: str, address: str | None) -> tuple[Cluster, bool
             other = next(each for each in old.machines if each != lost)
             tls = TlsFiles(*files.tls_names(f"{folder}/voters", other.name))
             asyncio.run(replace_member(old, lost, new, tls))
-        _store(folder, issued)
+        files.write_all(folder, issued)
         return cluster, new.address != lost.address
 
 
@@ -104,7 +104,7 @@ def rebuild(folder: Path, addresses: dict[str, str]) -> Cluster:
             cluster = dataclasses.replace(
                 old, serial=old.serial + 1, token=new_id(), machines=machines
             )
-        _store(folder, _issued(folder, cluster, addresses, _hosts_of(folder, old)))
+        files.write_all(folder, _issued(folder, cluster, addresses, _hosts_of(folder, old)))
         return cluster
 
 
@@ -114,7 +114,9 @@ def renew(folder: Path, hosts: Sequence[str], days: int) -> tuple[Cluster, str]:
         _check_hosts(old, hosts)
         cluster = dataclasses.replace(old, serial=old.serial + 1)
         everyone = [each.name for each in cluster.machines]
-        _store(folder, _issued(folder, cluster, everyone, [*_hosts_of(folder, old), *hosts], days))
+        files.write_all(
+            folder, _issued(folder, cluster, everyone, [*_hosts_of(folder, old), *hosts], days)
+        )
         now = datetime.datetime.now(datetime.UTC)
         return cluster, pki.shortened(_signer(folder, "nodes", now), now, days)
 
@@ -135,8 +137,8 @@ def rotate(folder: Path, *, finish: bool) -> Cluster:
             for place in places
         ]
         for place, change in zip(places, changes, strict=True):
-            pki.store(place, change)
-        _store(folder, _issued(folder, cluster, ()))
+            files.write_all(place, change)
+        files.write_all(folder, _issued(folder, cluster, ()))
         return cluster
 
 
@@ -238,8 +240,3 @@ def _issued(
         packed = bundle.pack(bundle.Bundle(cluster, machine, credentials))
         made[bundle_path(folder, machine).name] = packed
     return made | {DESCRIPTION: description.encode(cluster)}
-
-
-def _store(folder: Path, contents: dict[str, bytes]) -> None:
-    for name, data in contents.items():
-        files.write(folder / name, data)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from repl.system.files import opened_folder, replace_file
@@ -40,7 +40,7 @@ def shipped_unit(name: str) -> str:
 
 
 def mode_of(name: str) -> int:
-    if name.endswith((".key", ".tgz")):
+    if name.endswith((".key", "/client-key.pem", ".tgz")):
         return 0o600
     return 0o755 if name.endswith(GENERATOR) else 0o644
 
@@ -56,6 +56,12 @@ def write(path: Path, data: bytes, mode: int | None = None) -> None:
     """Replace a file atomically and durably. Its name decides its mode, unless one is given."""
     path.parent.mkdir(parents=True, exist_ok=True)
     replace_file(path, data, mode_of(str(path)) if mode is None else mode)
+
+
+def write_all(folder: Path, contents: Mapping[str, bytes]) -> None:
+    """Replace the files in their order."""
+    for name, data in contents.items():
+        write(folder / name, data)
 
 
 @contextlib.contextmanager

@@ -142,12 +142,6 @@ def has_expired_authority(folder: Path) -> bool:
     return validity_of_pem(_trusted(folder)[-1])[1] <= datetime.datetime.now(datetime.UTC)
 
 
-def store(folder: Path, contents: Mapping[str, bytes]) -> None:
-    """Write the files in their order."""
-    for name, data in contents.items():
-        files.write(folder / name, data, 0o600 if name.endswith(CLIENT_KEY) else None)
-
-
 def _trusted(folder: Path) -> list[bytes]:
     try:
         return split_pem((folder / CERTIFICATE).read_bytes())

@@ -14,7 +14,7 @@ from repl.config.editing import Table
 from repl.config.files import read_files
 from repl.config.settings import load_config
 from repl.config.text import parse
-from repl.vocabulary.errors import ConfigInvalid, Refused
+from repl.vocabulary.errors import ConfigInvalid, ConfigMistake, Refused
 
 _DAEMON_UNITS = (files.DAEMON_UNIT, "repl-mount@.service", "repl-mounts.target")
 
@@ -180,11 +180,8 @@ def _check_same_pair(path: Path, values: Table, node: str, peer: str) -> None:
     """Refuse to rename a node or its peer, because the volumes refer to those names."""
     for key in ("node", "peers", "volumes", "failover"):
         if not isinstance(values.get(key, {}), dict):
-            raise ConfigInvalid(
-                f"Cannot use the configuration {path}.",
-                f"{key} must be a table",
-                f"correct it, then:  replctl config check {path}",
-            )
+            what = f"Cannot use the configuration {path}."
+            raise ConfigMistake(what, f"{key} must be a table", path)
     name, peers = values.get("node", {}).get("name", node), list(values.get("peers") or [peer])
     if name != node or peer not in peers:
         raise _conflict(

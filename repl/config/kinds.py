@@ -9,9 +9,7 @@ from typing import Any
 
 from nbdserver import limits as nbd_limits
 from repl.config.addresses import Address, parse_address
-from repl.config.constants import NAME_PATTERN as NAME_PATTERN
-from repl.config.constants import NAME_RULE as NAME_RULE
-from repl.config.constants import UNIX_PATH_BYTES_MAX as UNIX_PATH_BYTES_MAX
+from repl.config.constants import NAME_PATTERN, NAME_RULE, UNIX_PATH_BYTES_MAX
 from repl.config.schema import Kind, Place, expect, shown
 from repl.vocabulary import units
 

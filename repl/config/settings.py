@@ -21,7 +21,7 @@ from repl.config import kinds
 from repl.config.addresses import Address
 from repl.config.backing_checks import identities
 from repl.config.both_nodes import narrow_to_node
-from repl.config.constants import CONTROL_DEFAULT as CONTROL_DEFAULT
+from repl.config.constants import CONTROL_DEFAULT
 from repl.config.failover import FailoverSettings, check_failover, check_pacemaker_volume
 from repl.config.files import FileContents, KeyPath, misnamed_files, read_files
 from repl.config.monitoring import HookSettings, read_token, web_context

@@ -237,7 +237,8 @@ class PermissionRefused(ReplError):
 
 
 BY_EXIT_STATUS: dict[int, type[ReplError]] = {
-    family.exit_status: family for family in (ReplError, *ReplError.__subclasses__())
+    ReplError.exit_status: ReplError,
+    **{family.exit_status: family for family in ReplError.__subclasses__()},
 }
 
 

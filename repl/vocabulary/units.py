@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import math
 import re
-from datetime import datetime
 from fractions import Fraction
 
 SIZE_UNITS: dict[str, int] = {
@@ -172,16 +171,6 @@ def describe_duration(duration_s: float) -> str:
             parts.append((count, word))
     shown = [f"{count} {word}" for count, word in parts[:2] if count]
     return " ".join(shown) or "0 s"
-
-
-def format_time(time_s: object) -> str:
-    """Return local time with its zone: "2026-11-22 09:12:41+01:00"; "" if `time_s` is no time."""
-    if not isinstance(time_s, int | float) or isinstance(time_s, bool):
-        return ""
-    try:
-        return datetime.fromtimestamp(time_s).astimezone().isoformat(" ", "seconds")
-    except (OverflowError, ValueError, OSError):
-        return ""
 
 
 def _refuse_negative(amount: float) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from repl.attach.registry import Folder
 from repl.cli.main import cli
-from repl.config.settings import CONTROL_DEFAULT
+from repl.config.constants import CONTROL_DEFAULT
 from repl.node.supervisor.daemon import parse_arguments
 from repl.vocabulary import errors
 from tests.support.daemon import ROOT

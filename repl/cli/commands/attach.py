@@ -23,6 +23,7 @@ from repl.attach.host.host import Host, logs_to_journal
 from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S, listener_pid
 from repl.cli import parameters
 from repl.cli.commands.switch import act_on_services
+from repl.cli.commands.wait import DURATION
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.cli.output import Session, pass_session, write_words
 from repl.system.spawn import own_environment, own_program
@@ -33,7 +34,7 @@ dead_after_option = click.option(
     "--dead-after",
     "dead_after_s",
     metavar="S",
-    type=parameters.DURATION,
+    type=DURATION,
     default=str(DEAD_AFTER_S),
     show_default=True,
     help="Force-detach the device when the daemon has been gone for this long.",

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from repl.cli import parameters
-from repl.cli.commands.tls import DAYS_DEFAULT, DAYS_MAX
+from repl.cli.commands.tls import days_option
 from repl.cli.output import Session, pass_session
 from repl.config import kinds
 from repl.config.failover import FailoverSettings
@@ -235,13 +235,7 @@ def rebuild(session: Session, machines: tuple[str, ...], folder: Path) -> None:
 @cluster.command()
 @_directory
 @_hosts
-@click.option(
-    "--days",
-    type=click.IntRange(1, DAYS_MAX),
-    default=DAYS_DEFAULT,
-    show_default=True,
-    help="How long the certificates are valid. None outlives its CA.",
-)
+@days_option
 @pass_session
 def renew(session: Session, folder: Path, hosts: tuple[str, ...], days: int) -> None:
     """Write bundles with new certificates for all machines.

@@ -14,10 +14,9 @@ from typing import Any
 import click
 
 from repl.cli import parameters
-from repl.cli.output import Session, check_reader, pass_session, write_data
+from repl.cli.output import Session, check_reader, format_time, pass_session, write_data
 from repl.vocabulary.errors import DaemonUnreachable
 from repl.vocabulary.sanitize import one_line
-from repl.vocabulary.units import format_time
 
 #: Shown without --after and --last.
 LAST_SHOWN = 100

@@ -15,7 +15,7 @@ from repl.api.status import failover_blockers, is_worker_silent, read_volume
 from repl.api.usage import dropping
 from repl.cli import parameters
 from repl.cli.confirm import confirm_by_name
-from repl.cli.output import Session, pass_session, write_words
+from repl.cli.output import Session, format_time, pass_session, write_words
 from repl.vocabulary import units
 from repl.vocabulary.errors import NoSuchThing, Refused, ReplError, UsageError
 from repl.vocabulary.sanitize import one_line
@@ -254,9 +254,9 @@ def _known_volume(session: Session, volume: str) -> VolumeStatus:
 
 
 def _time_of(peer: PeerStatus) -> str:
-    if lost := units.format_time(peer.get("contact_lost_time_s")):
+    if lost := format_time(peer.get("contact_lost_time_s")):
         return f" at {lost}"
-    if before := units.format_time(peer.get("contact_lost_before_s")):
+    if before := format_time(peer.get("contact_lost_before_s")):
         return f" (this node does not know when: before {before}, when it started)"
     if peer["connection_state"] in ("connected", "split-brain", "refused"):
         return " (this node has contact with it now)"

@@ -14,7 +14,7 @@ from repl.api.commands import SplitBrainResolve, SplitBrainShow
 from repl.cli import parameters
 from repl.cli.commands.undo import Outlook, undo_outlook
 from repl.cli.confirm import confirm_by_name
-from repl.cli.output import Session, pass_session, write_words
+from repl.cli.output import Session, format_time, pass_session, write_words
 from repl.vocabulary import units
 from repl.vocabulary.errors import NoSuchThing, Refused
 from repl.vocabulary.sanitize import one_line
@@ -219,7 +219,7 @@ def _difference(found: dict[str, Any]) -> str:
 
 
 def _moment(entry: dict[str, Any]) -> str:
-    return units.format_time(entry.get("made_at_s")) or "at an unknown time"
+    return format_time(entry.get("made_at_s")) or "at an unknown time"
 
 
 def _text(fields: dict[str, Any], key: str) -> str:

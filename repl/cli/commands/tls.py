@@ -14,8 +14,8 @@ import click
 
 from repl.cli import parameters
 from repl.cli.output import Session, pass_session
-from repl.config.kinds import NAME_PATTERN, NAME_RULE
-from repl.vocabulary.errors import PermissionRefused, Refused, ReplError, UsageError
+from repl.config.constants import NAME_PATTERN, NAME_RULE
+from repl.vocabulary.errors import PermissionRefused, Refused, UsageError
 
 if TYPE_CHECKING:
     from repl.tls.ca import Authority
@@ -30,7 +30,7 @@ def tls() -> None:
     """Create, renew and inspect the certificates that authenticate nodes and NBD clients."""
 
 
-_days = click.option(
+days_option = click.option(
     "--days",
     type=click.IntRange(1, DAYS_MAX),
     default=DAYS_DEFAULT,
@@ -50,7 +50,7 @@ _hosts = click.option(
 @click.argument("folder", metavar="DIR", type=parameters.PATH)
 @click.argument("nodes", metavar="NODE...", nargs=-1, required=True)
 @_hosts
-@_days
+@days_option
 @pass_session
 def init(
     session: Session, folder: Path, nodes: tuple[str, ...], hosts: tuple[str, ...], days: int
@@ -59,6 +59,8 @@ def init(
 
     If DIR already holds a CA, it signs the new certificates. No existing file is overwritten.
     """
+    from repl.tls.ca import Authority, authority_days
+
     for node in nodes:
         _check_name(node, "a node's name", "replctl tls init DIR alpha beta")
         if f"{node}.crt" == AUTHORITY_CERTIFICATE:
@@ -67,10 +69,19 @@ def init(
                 f"{AUTHORITY_CERTIFICATE} is the CA's certificate",
                 "give the node another name, here and in the configurations",
             )
-    made = _make(session, folder, list(dict.fromkeys(nodes)), _by_node(nodes, hosts), days)
-    session.object({"folder": str(folder), "files": made})
-    for name in made:
-        session.data(str(folder / name))
+    hosts_of, now = _by_node(nodes, hosts), datetime.datetime.now(datetime.UTC)
+    _refuse_taken(folder, [f"{node}.{ending}" for node in nodes for ending in ("crt", "key")])
+    made: dict[str, bytes] = {}
+    if os.path.exists(folder / AUTHORITY_CERTIFICATE):
+        authority = _signer(session, folder, days)
+    else:
+        authority = Authority.new(now, authority_days(days))
+        made[AUTHORITY_CERTIFICATE], made["ca.key"] = authority.pem()
+    for node in dict.fromkeys(nodes):
+        issued = authority.certify(node, now, days, hosts_of.get(node, ()))
+        made[f"{node}.crt"], made[f"{node}.key"] = issued
+    _create(folder, made)
+    _list_files(session, folder, made)
     session.say(
         "Copy ca.crt, and each node's own .crt and .key, to its node; keep ca.key away from all "
         "of them.\nIn its configuration:  [tls]  certificate = …/NODE.crt  key = …/NODE.key  "
@@ -81,7 +92,7 @@ def init(
 @tls.command()
 @click.argument("folder", metavar="DIR", type=parameters.PATH)
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
-@_days
+@days_option
 @pass_session
 def client(session: Session, folder: Path, names: tuple[str, ...], days: int) -> None:
     """Create a certificate and key for each NBD client NAME, signed by the CA in DIR.
@@ -90,12 +101,22 @@ def client(session: Session, folder: Path, names: tuple[str, ...], days: int) ->
     (tls-creds-x509, dir=). To restrict a volume to certain clients, set  clients = ["NAME"]  in its
     configuration.
     """
+    from repl.cluster import pki
+
     for name in names:
         _check_name(name, "a client's name", "replctl tls client DIR backup")
-    made = _make_clients(session, folder, list(dict.fromkeys(names)), days)
-    session.object({"folder": str(folder), "files": made})
-    for path in made:
-        session.data(str(folder / path))
+    authority, now = _signer(session, folder, days), datetime.datetime.now(datetime.UTC)
+    # The software can tell a client from a node of the same name, but an operator might not.
+    _refuse_taken(folder, [taken for name in names for taken in (name, f"{name}.crt")])
+    with _reported(folder):
+        trusted = (folder / AUTHORITY_CERTIFICATE).read_bytes()
+    made: dict[str, bytes] = {}
+    for name in dict.fromkeys(names):
+        made[f"{name}/{pki.CLIENT_AUTHORITY}"] = trusted
+        issued = authority.certify_client(name, now, days)
+        made[f"{name}/{pki.CLIENT_CERTIFICATE}"], made[f"{name}/{pki.CLIENT_KEY}"] = issued
+    _create(folder, made)
+    _list_files(session, folder, made)
     session.say(
         f"Copy the folder {folder / names[0]} to that client only. There, for example:  "
         f"nbdinfo 'nbds://NODE:10809/VOLUME?tls-certificates=…/{names[0]}'"
@@ -106,7 +127,7 @@ def client(session: Session, folder: Path, names: tuple[str, ...], days: int) ->
 @click.argument("folder", metavar="DIR", type=parameters.PATH)
 @click.argument("names", metavar="[NAME]...", nargs=-1)
 @_hosts
-@_days
+@days_option
 @pass_session
 def renew(
     session: Session, folder: Path, names: tuple[str, ...], hosts: tuple[str, ...], days: int
@@ -116,21 +137,19 @@ def renew(
     A certificate keeps its names and addresses, and --host adds one. The old certificate stays
     valid until it expires.
     """
-    from repl.cluster import pki
+    from repl.cluster import files, pki
     from repl.tls.ca import fingerprint_of_pem
 
-    with _changing(folder):
+    with _reported(folder), files.locked(folder):
         known = pki.holders(folder)
         chosen = list(dict.fromkeys(names or known))
         nodes = [name for name, holder in known.items() if not holder.is_client]
         added = _by_node([name for name in nodes if name in chosen], hosts, nodes)
         made = pki.renewed(folder, _signer(session, folder, days), chosen, added, days)
-        pki.store(folder, made)
+        files.write_all(folder, made)
         is_rotating = pki.is_rotating(folder)
     prints = {name: fingerprint_of_pem(made[known[name].certificate]) for name in chosen}
-    session.object({"folder": str(folder), "files": list(made), "fingerprints": prints})
-    for name in made:
-        session.data(str(folder / name))
+    _list_files(session, folder, made, fingerprints=prints)
     for name in filter(prints.__contains__, nodes):
         session.say(f"If its peer pins {name}, first add the fingerprint {prints[name]} there.")
     session.say(
@@ -151,14 +170,12 @@ def rotate(session: Session, folder: Path, finish: bool) -> None:
     At first ca.crt holds both CAs. Install it everywhere, renew and install all certificates, and
     then run this command with --finish. It does not need the old CA's key.
     """
-    from repl.cluster import pki
+    from repl.cluster import files, pki
 
-    with _changing(folder):
+    with _reported(folder), files.locked(folder):
         made = pki.finish_rotation(folder) if finish else pki.begin_rotation(folder, DAYS_DEFAULT)
-        pki.store(folder, made)
-    session.object({"folder": str(folder), "files": list(made)})
-    for name in made:
-        session.data(str(folder / name))
+        files.write_all(folder, made)
+    _list_files(session, folder, made)
     session.say(
         "Copy ca.crt to both nodes, and run on each:  replctl config reload\n"
         "Copy each client's ca-cert.pem to that client."
@@ -167,15 +184,10 @@ def rotate(session: Session, folder: Path, finish: bool) -> None:
         session.say(f"When all have it:  replctl tls renew {quote(str(folder))}")
 
 
-@contextlib.contextmanager
-def _changing(folder: Path) -> Iterator[None]:
-    from repl.cluster.files import locked
-
-    try:
-        with locked(folder):
-            yield
-    except OSError as failure:
-        raise _unusable(failure, folder) from failure
+def _list_files(session: Session, folder: Path, made: dict[str, bytes], **more: object) -> None:
+    session.object({"folder": str(folder), "files": list(made), **more})
+    for name in made:
+        session.data(str(folder / name))
 
 
 def _check_name(name: str, what: str, example: str) -> None:
@@ -246,10 +258,10 @@ class _Shown(NamedTuple):
 def _described(file: Path) -> list[_Shown]:
     from repl.tls.ca import fingerprint_of_pem, names_of_pem, split_pem
 
+    with _reported(file):
+        pem = file.read_bytes()
     try:
-        return [
-            _Shown(*names_of_pem(each), fingerprint_of_pem(each)) for each in split_pem(_read(file))
-        ]
+        return [_Shown(*names_of_pem(each), fingerprint_of_pem(each)) for each in split_pem(pem)]
     except ValueError as failure:
         raise UsageError(
             f"{file} holds no certificate.", str(failure), "replctl tls init DIR NODE..."
@@ -267,48 +279,6 @@ def _show_all(session: Session, folder: Path) -> None:
         session.data(f"{path:{width}}  until {each.until:%F}{each.remark}  {', '.join(each.names)}")
 
 
-def _make(
-    session: Session, folder: Path, nodes: list[str], hosts: dict[str, list[str]], days: int
-) -> list[str]:
-    """Write what is missing; return the names of the files written."""
-    from repl.tls.ca import Authority, authority_days
-
-    now = datetime.datetime.now(datetime.UTC)
-    _refuse_taken(folder, [name for node in nodes for name in _files_of(node)])
-    files: dict[str, tuple[bytes, int]] = {}
-    if os.path.exists(folder / AUTHORITY_CERTIFICATE):
-        authority = _signer(session, folder, days)
-    else:
-        authority = Authority.new(now, authority_days(days))
-        pem, key_pem = authority.pem()
-        files = {AUTHORITY_CERTIFICATE: (pem, 0o644), "ca.key": (key_pem, 0o600)}
-    for node in nodes:
-        pem, key_pem = authority.certify(node, now, days, hosts.get(node, ()))
-        crt, own_key = _files_of(node)
-        files |= {crt: (pem, 0o644), own_key: (key_pem, 0o600)}
-    _write_all(folder, files)
-    return list(files)
-
-
-def _make_clients(session: Session, folder: Path, names: list[str], days: int) -> list[str]:
-    """Write a folder for each client; return the paths of the files written, below `folder`."""
-    authority = _signer(session, folder, days)
-    now = datetime.datetime.now(datetime.UTC)
-    # The software can tell a client from a node of the same name, but an operator might not.
-    _refuse_taken(folder, [taken for name in names for taken in (name, f"{name}.crt")])
-    own = _read(folder / AUTHORITY_CERTIFICATE)
-    files: dict[str, tuple[bytes, int]] = {}
-    for name in names:
-        pem, key_pem = authority.certify_client(name, now, days)
-        files |= {
-            f"{name}/ca-cert.pem": (own, 0o644),
-            f"{name}/client-cert.pem": (pem, 0o644),
-            f"{name}/client-key.pem": (key_pem, 0o600),
-        }
-    _write_all(folder, files)
-    return list(files)
-
-
 def _refuse_taken(folder: Path, names: list[str]) -> None:
     taken = [name for name in names if os.path.exists(folder / name)]
     if taken:
@@ -324,47 +294,36 @@ def _signer(session: Session, folder: Path, days: int) -> Authority:
     from repl.cluster import pki
 
     now = datetime.datetime.now(datetime.UTC)
-    try:
+    with _reported(folder):
         authority = pki.signer(folder, now)
-    except OSError as failure:
-        raise _unusable(failure, folder) from failure
     if warning := pki.shortened(authority, now, days):
         rotate = f"replctl tls rotate {quote(str(folder))}"
         session.say(f"Warning: {warning}. For a new CA:  {rotate}")
     return authority
 
 
-def _write_all(folder: Path, files: dict[str, tuple[bytes, int]]) -> None:
-    try:
-        for name, (data, mode) in files.items():
+def _create(folder: Path, made: dict[str, bytes]) -> None:
+    """Write files that must not exist yet."""
+    from repl.cluster.files import mode_of
+
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+    with _reported(folder):
+        for name, data in made.items():
             (folder / name).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            _write_new(folder / name, data, mode)
-    except OSError as failure:
-        raise _unusable(failure, folder) from failure
+            with open(os.open(folder / name, flags, mode_of(name)), "wb") as stream:
+                stream.write(data)
 
 
-def _files_of(node: str) -> tuple[str, str]:
-    return f"{node}.crt", f"{node}.key"
-
-
-def _write_new(path: Path, data: bytes, mode: int) -> None:
-    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
-    with open(fd, "wb") as stream:
-        stream.write(data)
-
-
-def _read(path: Path) -> bytes:
+@contextlib.contextmanager
+def _reported(path: Path) -> Iterator[None]:
+    """Turn an OSError into an error for the operator. `path` is for one that names no file."""
     try:
-        return path.read_bytes()
+        yield
     except OSError as failure:
-        raise _unusable(failure, path) from failure
-
-
-def _unusable(failure: OSError, path: Path) -> ReplError:
-    where = failure.filename or path
-    family = PermissionRefused if isinstance(failure, PermissionError) else UsageError
-    return family(
-        f"Cannot use {where}.",
-        failure.strerror or str(failure),
-        f"check the path and its permissions:  ls -ld {where}",
-    )
+        where = failure.filename or path
+        family = PermissionRefused if isinstance(failure, PermissionError) else UsageError
+        raise family(
+            f"Cannot use {where}.",
+            failure.strerror or str(failure),
+            f"check the path and its permissions:  ls -ld {where}",
+        ) from failure

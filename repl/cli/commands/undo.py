@@ -20,9 +20,9 @@ import click
 from repl.api.commands import UndoDelete, UndoList
 from repl.cli import parameters
 from repl.cli.confirm import confirm_by_name
-from repl.cli.output import Session, pass_session
+from repl.cli.output import Session, format_time, pass_session
 from repl.vocabulary.errors import NoSuchThing, PermissionRefused, Refused, ReplError
-from repl.vocabulary.units import format_size, format_time
+from repl.vocabulary.units import format_size
 
 if TYPE_CHECKING:
     from repl.undo.version import Version

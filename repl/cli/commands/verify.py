@@ -15,10 +15,9 @@ from repl.api.commands import VerifyRepair, VerifyShow, VerifyStart, VerifyStop
 from repl.api.progress import percent
 from repl.cli import parameters
 from repl.cli.commands.undo import undo_outlook
-from repl.cli.commands.wait import UNREACHABLE_GRACE_S
+from repl.cli.commands.wait import DURATION, UNREACHABLE_GRACE_S
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, report, write_words
-from repl.cli.parameters import Parsed
 from repl.cli.progress_line import ProgressLine
 from repl.cli.render import verify as render
 from repl.config import kinds
@@ -29,7 +28,8 @@ DIFFERENT_EXIT_STATUS = 10
 POLL_INTERVAL_S = 0.1
 _RESTARTING = frozenset({"WORKER_SILENT", "SHUTTING_DOWN"})
 _NEVER: dict[str, Any] = {"ranges": [], "verified_s": None, "run": None}
-_RATE, _SIZE = Parsed("rate", kinds.rate), Parsed("size", units.parse_size)
+_RATE = parameters.Parsed("rate", kinds.rate)
+_SIZE = parameters.Parsed("size", units.parse_size)
 _LIMITS = {"--offset", "--length", "--rate", "--for", "--background"}
 #: For each action, the options that go with it besides --progress.
 _OPTIONS = {
@@ -45,16 +45,14 @@ _OPTIONS = {
 @parameters.optional_volume
 @click.option("--all", is_flag=True, help="Every volume that has a peer, one after the other.")
 @click.option("--rate", type=_RATE, help="Read at most RATE on each node, such as 200M.")
-@click.option(
-    "--for", metavar="TIME", type=parameters.DURATION, help="Stop after TIME, such as 2h."
-)
+@click.option("--for", metavar="TIME", type=DURATION, help="Stop after TIME, such as 2h.")
 @click.option("--offset", type=_SIZE, help="Begin at this byte.")
 @click.option("--length", type=_SIZE, help="Cover only so many bytes.")
 @click.option("--resume", is_flag=True, help="Continue the last verify, if it was stopped.")
 @click.option(
     "--older-than",
     metavar="TIME",
-    type=parameters.DURATION,
+    type=DURATION,
     help="Only if not verified within TIME.",
 )
 @click.option("--stop", is_flag=True, help="Stop the verify or repair that is running.")

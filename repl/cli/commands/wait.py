@@ -27,6 +27,8 @@ UNREACHABLE_GRACE_S = 15.0
 STARTING_GRACE_S = 3.0
 REQUEST_TIMEOUT_MIN_S = 0.5
 
+DURATION = parameters.Parsed("duration", units.parse_duration)
+
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
@@ -46,9 +48,7 @@ class Outcome:
     required=True,
     help="The state to wait for.",
 )
-@click.option(
-    "--timeout", "timeout_s", metavar="S", type=parameters.DURATION, help="Give up after S."
-)
+@click.option("--timeout", "timeout_s", metavar="S", type=DURATION, help="Give up after S.")
 @click.option("--progress", "plain", is_flag=True, help="Print progress even without a terminal.")
 @pass_session
 def wait(session: Session, name: str, state: str, timeout_s: float | None, plain: bool) -> None:
