@@ -82,19 +82,24 @@ def test_killed_primary_resumes_or_is_replaced(lab):
     lab.assert_promises_kept()
 
 
-@slow
-@pytest.mark.parametrize("fault", ["killed", "frozen"])
-def test_primary_claims_before_it_continues_without_its_secondary(lab, fault):
+def lose_the_secondary(lab, fault):
+    claims, sent_bytes = events(lab.alpha).count("CLAIM_GRANTED"), sent_in_resyncs(lab.alpha)
     with lab.writing(depth=1, run_blocks=1) as writers:
         writers.wait_served_by(lab.alpha)
         lab.beta.kill() if fault == "killed" else lab.freeze(lab.beta)
         lab.alpha.wait_alone()
         writers.wait_served_by(lab.alpha)
-        assert "CLAIM_GRANTED" in events(lab.alpha)
+        assert events(lab.alpha).count("CLAIM_GRANTED") > claims
         lab.beta.start() if fault == "killed" else lab.thaw(lab.beta)
     assert lab.assert_promises_kept() is lab.alpha
-    assert 0 < sent_in_resyncs(lab.alpha) < 4 * MIB
+    assert 0 < sent_in_resyncs(lab.alpha) - sent_bytes < 4 * MIB
     assert "CLAIM_GRANTED" not in events(lab.beta)
+
+
+@slow
+def test_primary_claims_before_it_continues_without_its_secondary(lab):
+    lose_the_secondary(lab, "killed")
+    lose_the_secondary(lab, "frozen")
 
 
 @slow
@@ -116,35 +121,36 @@ def test_lone_survivor_dies_and_only_it_may_serve_again(lab):
     assert lab.assert_promises_kept() is lab.alpha
 
 
-@slow
-@pytest.mark.parametrize("ended_by", ["contact", "operator"])
-def test_peer_waits_if_the_primary_dies_between_its_claim_and_its_commit(lab_with_disks, ended_by):
-    lab = lab_with_disks
-    generation = lab.alpha.volume()["generation"]
+def die_between_claim_and_commit(lab, ended_by):
+    primary = lab.wait_ready()
+    secondary = lab.other(primary)
+    generation = primary.volume()["generation"]
     with lab.writing(flush_every=0) as writers:
-        writers.wait_served_by(lab.alpha)
-        lab.alpha.disk.hold("sync")
+        writers.wait_served_by(primary)
+        primary.disk.hold("sync")
         lab.cut_replication()
-        lab.beta.wait_blocker("PEER_HAS_CLAIM")
-        lab.freeze(lab.alpha)
-        lab.alpha.disk.release()
-        lab.power_off(lab.alpha)
+        secondary.wait_blocker("PEER_HAS_CLAIM")
+        lab.freeze(primary)
+        primary.disk.release()
+        lab.power_off(primary)
         lab.mend()
-        assert_does_not_take_over(lab.beta, because="PEER_HAS_CLAIM")
-        assert lab.beta.volume()["generation"] == generation
+        assert_does_not_take_over(secondary, because="PEER_HAS_CLAIM")
+        assert secondary.volume()["generation"] == generation
         if ended_by == "operator":
-            lab.beta.promote("r0", "--peer-dead", "alpha")
-            writers.wait_served_by(lab.beta)
-        lab.boot(lab.alpha)
+            secondary.promote("r0", "--peer-dead", primary.name)
+            writers.wait_served_by(secondary)
+        lab.boot(primary)
         writers.wait_served_by(lab.wait_ready())
     lab.assert_promises_kept()
 
 
 @slow
-@pytest.mark.parametrize("first", ["alpha", "beta"])
-def test_after_a_double_power_cut_the_first_node_waits_for_the_second(lab_with_disks, first):
-    lab = lab_with_disks
-    first = getattr(lab, first)
+def test_peer_waits_if_the_primary_dies_between_its_claim_and_its_commit(lab_with_disks):
+    die_between_claim_and_commit(lab_with_disks, ended_by="contact")
+    die_between_claim_and_commit(lab_with_disks, ended_by="operator")
+
+
+def cut_the_power_of_both(lab, first):
     with lab.writing() as writers:
         writers.wait_served_by(lab.alpha, 200)
         lab.power_off(lab.alpha, lab.beta)
@@ -155,6 +161,12 @@ def test_after_a_double_power_cut_the_first_node_waits_for_the_second(lab_with_d
     lab.boot(lab.other(first))
     assert lab.wait_ready() is lab.alpha
     lab.assert_copies_equal()
+
+
+@slow
+def test_after_a_double_power_cut_the_first_node_waits_for_the_second(lab_with_disks):
+    cut_the_power_of_both(lab_with_disks, first=lab_with_disks.alpha)
+    cut_the_power_of_both(lab_with_disks, first=lab_with_disks.beta)
 
 
 @slow
@@ -170,18 +182,13 @@ def test_flushed_writes_survive_a_double_power_cut_from_which_one_node_returns(l
     judge_over_nbd(lab.ledger, lab.beta.uri())
 
 
-@slow
-@pytest.mark.parametrize(
-    ("failing", "kind"),
-    [("alpha", "write"), ("alpha", "read"), ("beta", "write")],
-)
-def test_node_whose_disk_fails_leaves_the_volume_to_its_peer(lab_with_disks, failing, kind):
-    lab = lab_with_disks
-    failing = getattr(lab, failing)
+def fail_the_disk(lab, role, kind):
+    primary = lab.wait_ready()
+    failing = primary if role == "primary" else lab.other(primary)
     healthy = lab.other(failing)
     with lab.writing() as writers:
-        writers.wait_served_by(lab.alpha)
-        reader = Reader(lab.alpha)
+        writers.wait_served_by(primary)
+        reader = Reader(primary)
         failing.disk.fail(kind)
         if kind == "read":
             reader.send(offset=8 * MIB)
@@ -196,24 +203,40 @@ def test_node_whose_disk_fails_leaves_the_volume_to_its_peer(lab_with_disks, fai
 
 
 @slow
-@pytest.mark.parametrize("restarted", ["worker", "daemon"])
-def test_arming_survives_a_restart_of_the_worker_but_not_of_the_daemon(lab, restarted):
+def test_node_whose_disk_fails_leaves_the_volume_to_its_peer(lab_with_disks):
+    fail_the_disk(lab_with_disks, "primary", "read")
+    fail_the_disk(lab_with_disks, "primary", "write")
+    fail_the_disk(lab_with_disks, "secondary", "write")
+
+
+def restart_beside_a_dead_primary(lab, restarted):
+    primary = lab.wait_ready()
+    secondary = lab.other(primary)
     with lab.writing() as writers:
-        writers.wait_served_by(lab.alpha)
+        writers.wait_served_by(primary)
         lab.kill_voters()
-        lab.power_off(lab.alpha)
+        lab.power_off(primary)
         if restarted == "worker":
-            lab.beta.signal_worker(signal.SIGKILL)
-            lab.beta.wait_volume(lambda v: v["worker_starts_total"] == 2, "has a new worker")
+            starts = secondary.volume()["worker_starts_total"]
+            secondary.signal_worker(signal.SIGKILL)
+            secondary.wait_volume(
+                lambda v: v["worker_starts_total"] == starts + 1, "has a new worker"
+            )
             lab.start_voters()
-            writers.wait_served_by(lab.beta)
+            writers.wait_served_by(secondary)
         else:
-            lab.beta.kill()
-            lab.beta.start()
+            secondary.kill()
+            secondary.start()
             lab.start_voters()
-            assert_does_not_take_over(lab.beta, because="NOT_ARMED")
-        lab.boot(lab.alpha)
+            assert_does_not_take_over(secondary, because="NOT_ARMED")
+        lab.boot(primary)
     lab.assert_promises_kept()
+
+
+@slow
+def test_arming_survives_a_restart_of_the_worker_but_not_of_the_daemon(lab):
+    restart_beside_a_dead_primary(lab, "worker")
+    restart_beside_a_dead_primary(lab, "daemon")
 
 
 @slow

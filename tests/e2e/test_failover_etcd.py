@@ -44,9 +44,7 @@ def test_loss_of_the_witness_is_a_warning_and_a_second_loss_freezes(lab):
     assert {"VOTER_LOST", "VOTER_BACK", "FROZEN", "THAWED"} <= set(events(lab.alpha))
 
 
-@pytest.mark.parametrize("ended_by", ["peer", "operator"])
-@pytest.mark.covers("drbd/fencing")
-def test_outage_of_etcd_stops_nothing_until_the_peer_is_lost_too(lab, ended_by):
+def lose_etcd_and_then_the_peer(lab, ended_by):
     generation = lab.alpha.volume()["generation"]
     with lab.writing() as writers:
         lab.kill_voters()
@@ -70,6 +68,12 @@ def test_outage_of_etcd_stops_nothing_until_the_peer_is_lost_too(lab, ended_by):
     assert lab.assert_promises_kept() is lab.alpha
 
 
+@pytest.mark.covers("drbd/fencing")
+def test_outage_of_etcd_stops_nothing_until_the_peer_is_lost_too(lab):
+    lose_etcd_and_then_the_peer(lab, ended_by="peer")
+    lose_etcd_and_then_the_peer(lab, ended_by="operator")
+
+
 def test_operator_promotes_the_secondary_when_the_primary_and_etcd_are_lost(lab):
     with lab.writing() as writers:
         writers.wait_served_by(lab.alpha)
@@ -83,8 +87,10 @@ def test_operator_promotes_the_secondary_when_the_primary_and_etcd_are_lost(lab)
     assert lab.assert_promises_kept() is lab.beta
 
 
-@pytest.mark.parametrize("loss", ["wiped", "restored", "overwritten"])
-def test_record_is_rebuilt_after_etcd_has_lost_it(lab, loss):
+def lose_the_record_and_fail_over(lab, loss):
+    primary = lab.wait_ready()
+    secondary = lab.other(primary)
+    disarmings = len(primary.events("FAILOVER_DISARMED"))
     witness = lab.voters["witness"]
     with lab.writing() as writers:
         if loss == "overwritten":
@@ -95,24 +101,33 @@ def test_record_is_rebuilt_after_etcd_has_lost_it(lab, loss):
                 shutil.copytree(voter.data_dir, voter.data_dir.with_name("backup"))
             lab.start_voters()
             # Both nodes see a record that is newer than the backup.
-            wait_for(lambda: lab.alpha.ctl("failover", "pause").returncode == 0, what="a pause")
-            lab.beta.ctl_ok("failover", "resume")
+            wait_for(lambda: primary.ctl("failover", "pause").returncode == 0, what="a pause")
+            secondary.ctl_ok("failover", "resume")
             lab.wait_ready()
             lab.wipe_voters()
             for voter in lab.voters.values() if loss == "restored" else ():
                 voter.data_dir.with_name("backup").rename(voter.data_dir)
             lab.start_voters()
-        wait_for(lambda: "FAILOVER_DISARMED" in events(lab.alpha), what="alpha notices the loss")
-        writers.wait_served_by(lab.alpha)
+        wait_for(
+            lambda: len(primary.events("FAILOVER_DISARMED")) > disarmings,
+            what="the primary notices the loss",
+        )
+        writers.wait_served_by(primary)
         # The secondary may not have looked yet, so wait until it has read a new record.
         lab.wait_ready()
-        lab.beta.ctl_ok("failover", "resume")
-        assert lab.wait_ready() is lab.alpha
+        secondary.ctl_ok("failover", "resume")
+        assert lab.wait_ready() is primary
 
-        lab.power_off(lab.alpha)
-        writers.wait_served_by(lab.beta)
-        lab.boot(lab.alpha)
-    assert lab.assert_promises_kept() is lab.beta
+        lab.power_off(primary)
+        writers.wait_served_by(secondary)
+        lab.boot(primary)
+    assert lab.assert_promises_kept() is secondary
+
+
+def test_record_is_rebuilt_after_etcd_has_lost_it(lab):
+    lose_the_record_and_fail_over(lab, "overwritten")
+    lose_the_record_and_fail_over(lab, "restored")
+    lose_the_record_and_fail_over(lab, "wiped")
 
 
 def test_empty_etcd_does_not_let_a_stale_replica_take_over(lab):

@@ -24,6 +24,12 @@ pytestmark = pytest.mark.slow
 def test_primary_wins_a_cut_of_the_replication_network_and_outdates_its_peer(make_lab):
     lab = make_lab(separate_networks=True)
     lab.start()
+    # An idle primary wins too.
+    lab.cut_replication()
+    lab.beta.wait_volume(lambda v: v["disk_state"] == "outdated", "is outdated")
+    lab.mend()
+    assert lab.assert_promises_kept() is lab.alpha
+
     with lab.writing() as writers:
         writers.wait_served_by(lab.alpha)
         lab.cut_replication()
@@ -36,13 +42,6 @@ def test_primary_wins_a_cut_of_the_replication_network_and_outdates_its_peer(mak
         lab.boot(lab.alpha)
         writers.wait_served_by(lab.alpha)
         lab.mend()
-    assert lab.assert_promises_kept() is lab.alpha
-
-
-def test_idle_primary_wins_a_cut_of_the_link_too(lab):
-    lab.cut_replication()
-    lab.beta.wait_volume(lambda v: v["disk_state"] == "outdated", "is outdated")
-    lab.mend()
     assert lab.assert_promises_kept() is lab.alpha
 
 
@@ -65,8 +64,7 @@ def test_isolated_primary_serves_nothing_and_steps_down(lab):
     assert lab.assert_promises_kept() is lab.beta
 
 
-@pytest.mark.parametrize("replication_only", [True, False], ids=["link", "machine"])
-def test_loss_in_one_direction_leaves_one_primary(lab, replication_only):
+def lose_each_direction(lab, replication_only):
     with lab.writing() as writers:
         for is_from_primary in (True, False):
             primary = lab.wait_ready()
@@ -83,6 +81,11 @@ def test_loss_in_one_direction_leaves_one_primary(lab, replication_only):
             assert loser.volume()["role"] == "secondary"
             lab.mend()
     lab.assert_promises_kept()
+
+
+def test_loss_in_one_direction_leaves_one_primary(lab):
+    lose_each_direction(lab, replication_only=True)
+    lose_each_direction(lab, replication_only=False)
 
 
 def test_flapping_link_leaks_nothing(make_lab):

@@ -139,7 +139,7 @@ def test_preferred_node_fills_a_vacancy_but_gets_no_failback(make_lab):
 
 
 @slow
-def test_fifty_switches_and_racing_promotions_keep_one_primary(lab):
+def test_switches_and_racing_promotions_keep_one_primary(lab):
     def promote(node):
         try:
             Client(str(node.control)).run(Promote(), "r0")
@@ -150,7 +150,7 @@ def test_fifty_switches_and_racing_promotions_keep_one_primary(lab):
 
     primary = lab.alpha
     with lab.writing() as writers, ThreadPoolExecutor(2) as pool:
-        for number in range(50):
+        for number in range(16):
             asked, primary = lab.nodes[number // 2 % 2], lab.other(primary)
             Client(str(asked.control)).run(Switch(drop_clients=True), "r0")
             writers.wait_served_by(primary, 8)

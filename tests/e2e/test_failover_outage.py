@@ -41,20 +41,26 @@ def configure(node, *options):
     node.write_config()
 
 
-@pytest.mark.parametrize("ended_by", ["kill", "stop"])
-def test_secondary_that_restarts_beside_a_dead_primary_takes_over(start_lab, ended_by):
-    lab = start_lab(lease_s=3.0)
-    lab.make_leader(lab.alpha)
+def restart_beside_a_dead_primary(lab, ended_by):
+    primary = lab.wait_ready()
+    secondary = lab.other(primary)
+    lab.make_leader(primary)
     with lab.writing() as writers:
-        writers.wait_served_by(lab.alpha)
-        lab.power_off(lab.alpha)
-        getattr(lab.beta, ended_by)()
-        assert "CLAIM_GRANTED" not in lab.beta.log_text()
-        lab.beta.start()
-        writers.wait_served_by(lab.beta)
-        assert "CLAIM_GRANTED" in events(lab.beta)
-        lab.boot(lab.alpha)
-    assert lab.assert_promises_kept() is lab.beta
+        writers.wait_served_by(primary)
+        lab.power_off(primary)
+        getattr(secondary, ended_by)()
+        assert "CLAIM_GRANTED" not in secondary.log_text()
+        secondary.start()
+        writers.wait_served_by(secondary)
+        assert "CLAIM_GRANTED" in events(secondary)
+        lab.boot(primary)
+    assert lab.assert_promises_kept() is secondary
+
+
+def test_secondary_that_restarts_beside_a_dead_primary_takes_over(start_lab):
+    lab = start_lab(lease_s=3.0)
+    restart_beside_a_dead_primary(lab, ended_by="kill")
+    restart_beside_a_dead_primary(lab, ended_by="stop")
 
 
 def test_node_that_dies_between_its_claim_and_its_commit_claims_again(start_lab):
@@ -75,11 +81,7 @@ def test_node_that_dies_between_its_claim_and_its_commit_claims_again(start_lab)
     assert lab.assert_promises_kept() is lab.alpha
 
 
-@pytest.mark.parametrize(
-    ("ended_by", "etcd"), [("kill", "stopped"), ("stop", "stopped"), ("kill", "cut off")]
-)
-def test_restarted_node_never_serves_after_a_promotion_that_etcd_missed(start_lab, ended_by, etcd):
-    lab = start_lab()
+def promote_without_etcd(lab, ended_by, etcd):
     with lab.writing() as writers:
         writers.wait_served_by(lab.alpha)
         if etcd == "stopped":
@@ -99,6 +101,13 @@ def test_restarted_node_never_serves_after_a_promotion_that_etcd_missed(start_la
         lab.mend()
         lab.alpha.start()
     assert lab.assert_promises_kept() is lab.alpha
+
+
+def test_restarted_node_never_serves_after_a_promotion_that_etcd_missed(start_lab):
+    lab = start_lab()
+    promote_without_etcd(lab, ended_by="kill", etcd="cut off")
+    promote_without_etcd(lab, ended_by="kill", etcd="stopped")
+    promote_without_etcd(lab, ended_by="stop", etcd="stopped")
 
 
 def test_forced_promotion_is_in_the_record_before_its_first_write(start_lab):
@@ -137,10 +146,7 @@ def test_restarted_node_does_not_arm_after(start_lab, since):
     assert_does_not_take_over(beta, because="NOT_ARMED")
 
 
-@pytest.mark.parametrize("first", ["alpha", "beta"])
-def test_node_serves_after_a_total_outage_only_if_the_operator_has_chosen_so(start_lab, first):
-    lab = start_lab(failing_disks=True)
-    first = getattr(lab, first)
+def return_from_a_total_outage(lab, first):
     second = lab.other(first)
     with lab.writing(fua_every=1) as writers:
         writers.wait_served_by(lab.alpha, 100)
@@ -166,3 +172,13 @@ def test_node_serves_after_a_total_outage_only_if_the_operator_has_chosen_so(sta
     assert second.backing().read_bytes() == content
     first.ctl_ok("splitbrain", "resolve", "r0", "--keep", first.name, "--confirm", "r0")
     assert lab.assert_promises_kept() is first
+
+
+def test_node_serves_after_a_total_outage_only_if_the_operator_has_chosen_so(start_lab):
+    lab = start_lab(failing_disks=True)
+    return_from_a_total_outage(lab, first=lab.alpha)
+    for node in lab.nodes:
+        configure(node)
+        node.ctl_ok("config", "reload")
+    assert lab.wait_ready() is lab.alpha
+    return_from_a_total_outage(lab, first=lab.beta)

@@ -18,9 +18,9 @@ def restore(lab, snapshot):
     lab.start_voters()
 
 
-@pytest.mark.parametrize("since", ["nothing", "the-log-has-grown", "the-worker-has-restarted"])
-def test_restored_etcd_does_not_let_a_stale_replica_take_over(lab, since):
-    witness, snapshot = lab.voters["witness"], lab.folder / "snapshot"
+def restore_behind_a_stale_replica(lab, since):
+    witness, snapshot = lab.voters["witness"], lab.folder / f"snapshot-{since}"
+    restores = events(lab.beta).count("ARBITER_RESTORED")
     # The etcd of a real installation has seen more than the few writes since this one's start.
     for _ in range(10):
         witness.etcdctl("put", "other", "value")
@@ -45,10 +45,16 @@ def test_restored_etcd_does_not_let_a_stale_replica_take_over(lab, since):
         )
         assert_stays_secondary(lab.beta)
         assert {"ARBITER_RESTORED", "NOT_ARMED"} <= failover_status(lab.beta)[1]
-        assert "ARBITER_RESTORED" in events(lab.beta)
+        assert events(lab.beta).count("ARBITER_RESTORED") > restores
         lab.alpha.start()
         writers.wait_served_by(lab.alpha)
     assert lab.assert_promises_kept() is lab.alpha
+
+
+def test_restored_etcd_does_not_let_a_stale_replica_take_over(lab):
+    restore_behind_a_stale_replica(lab, since="the-log-has-grown")
+    restore_behind_a_stale_replica(lab, since="nothing")
+    restore_behind_a_stale_replica(lab, since="the-worker-has-restarted")
 
 
 def test_pair_in_sync_arms_again_after_a_restore_and_then_fails_over(lab):
