@@ -42,10 +42,9 @@ def assert_mounted_on(lab, node):
     assert lab.run("cat", FILE, on=node) == "kept\n"
 
 
-@pytest.mark.parametrize("load", [load_with_crm, load_with_pcs])
-def test_filesystem_follows_a_move_an_upgrade_and_a_crash_of_the_daemon(make_pacemaker_lab, load):
+def test_filesystem_follows_a_move_an_upgrade_and_a_crash_of_the_daemon(make_pacemaker_lab):
     lab = make_pacemaker_lab()
-    first, second = start(lab, load)
+    first, second = start(lab, load_with_pcs)  # the other tests load the example with crm
 
     lab.run("crm_resource", "--resource=r0-clone", "--move", "--promoted", f"--node={second.name}")
     assert_mounted_on(lab, second)

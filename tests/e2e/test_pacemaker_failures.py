@@ -56,11 +56,9 @@ def test_killed_workers_and_daemons_come_back_without_fencing(make_pacemaker_lab
     assert_recovered(lab)
 
 
-@slow
-@pytest.mark.parametrize("role", ["primary", "secondary"])
-def test_daemon_that_stays_dead_leaves_the_volume_to_its_peer(make_pacemaker_lab, role):
-    lab = make_pacemaker_lab()
-    primary, secondary = start(lab)
+def leave_a_daemon_dead(lab, role):
+    primary = lab.wait_ready()
+    secondary = lab.other(primary)
     dead = primary if role == "primary" else secondary
     survivor = lab.other(dead)
     with lab.writing() as writers:
@@ -74,10 +72,16 @@ def test_daemon_that_stays_dead_leaves_the_volume_to_its_peer(make_pacemaker_lab
 
 
 @slow
-@pytest.mark.parametrize("role", ["primary", "secondary"])
-def test_frozen_machine_is_fenced(make_pacemaker_lab, role):
+def test_daemon_that_stays_dead_leaves_the_volume_to_its_peer(make_pacemaker_lab):
     lab = make_pacemaker_lab()
-    primary, secondary = start(lab)
+    start(lab)
+    leave_a_daemon_dead(lab, "secondary")
+    leave_a_daemon_dead(lab, "primary")
+
+
+def freeze_a_machine(lab, role):
+    primary = lab.wait_ready()
+    secondary = lab.other(primary)
     frozen = primary if role == "primary" else secondary
     survivor = lab.other(frozen)
     with lab.writing() as writers:
@@ -87,6 +91,15 @@ def test_frozen_machine_is_fenced(make_pacemaker_lab, role):
         writers.wait_served_by(survivor)
         lab.boot(frozen)
     assert assert_recovered(lab, fenced=[frozen]) is survivor
+
+
+@slow
+def test_frozen_machine_is_fenced(make_pacemaker_lab):
+    lab = make_pacemaker_lab()
+    start(lab)
+    freeze_a_machine(lab, "secondary")
+    lab.power_switch.fenced.clear()
+    freeze_a_machine(lab, "primary")
 
 
 @slow
@@ -170,11 +183,9 @@ def test_dead_power_switch_holds_the_survivor_until_an_operator_confirms(make_pa
     assert assert_recovered(lab) is survivor
 
 
-@slow
-@pytest.mark.parametrize("role", ["primary", "secondary"])
-def test_node_whose_disk_fails_leaves_the_volume_to_its_peer(make_pacemaker_lab, role):
-    lab = make_pacemaker_lab(failing_disks=True)
-    primary, secondary = start(lab)
+def fail_a_disk(lab, role):
+    primary = lab.wait_ready()
+    secondary = lab.other(primary)
     failing = primary if role == "primary" else secondary
     healthy = lab.other(failing)
     with lab.writing() as writers:
@@ -188,6 +199,14 @@ def test_node_whose_disk_fails_leaves_the_volume_to_its_peer(make_pacemaker_lab,
         failing.start()
         lab.run("crm_resource", "--cleanup", "--resource=r0")
     assert assert_recovered(lab) is healthy
+
+
+@slow
+def test_node_whose_disk_fails_leaves_the_volume_to_its_peer(make_pacemaker_lab):
+    lab = make_pacemaker_lab(failing_disks=True)
+    start(lab)
+    fail_a_disk(lab, "secondary")
+    fail_a_disk(lab, "primary")
 
 
 @slow

@@ -14,7 +14,9 @@ FENCING_DELAY = "property priority-fencing-delay=10s\n"
 CLONE_PRIORITY = "--resource r0-clone --meta --set-parameter priority --parameter-value 1"
 
 
-def test_peer_consents_when_only_the_replication_link_is_cut(make_pacemaker_lab):
+def test_peer_consents_to_a_cut_link_and_is_then_not_promoted_when_the_primary_dies(
+    make_pacemaker_lab,
+):
     lab = make_pacemaker_lab(separate_networks=True)
     primary, secondary = start(lab)
     with lab.writing() as writers:
@@ -29,10 +31,6 @@ def test_peer_consents_when_only_the_replication_link_is_cut(make_pacemaker_lab)
     assert assert_recovered(lab) is primary
     assert lab.failures() == []
 
-
-def test_peer_that_has_consented_is_not_promoted_when_the_primary_dies(make_pacemaker_lab):
-    lab = make_pacemaker_lab()
-    primary, secondary = start(lab)
     with lab.writing() as writers:
         writers.wait_served_by(primary)
         lab.cut_replication()
@@ -49,10 +47,9 @@ def test_peer_that_has_consented_is_not_promoted_when_the_primary_dies(make_pace
     assert assert_recovered(lab, fenced=[primary]) is primary
 
 
-@pytest.mark.parametrize("role", ["primary", "secondary"])
-def test_isolated_machine_is_fenced_by_the_majority(make_pacemaker_lab, role):
-    lab = make_pacemaker_lab()
-    primary, secondary = start(lab)
+def isolate_a_machine(lab, role):
+    primary = lab.wait_ready()
+    secondary = lab.other(primary)
     isolated = primary if role == "primary" else secondary
     survivor = lab.other(isolated)
     with lab.writing() as writers:
@@ -63,6 +60,14 @@ def test_isolated_machine_is_fenced_by_the_majority(make_pacemaker_lab, role):
         lab.mend()
         lab.boot(isolated)
     assert assert_recovered(lab, fenced=[isolated]) is survivor
+
+
+def test_isolated_machine_is_fenced_by_the_majority(make_pacemaker_lab):
+    lab = make_pacemaker_lab()
+    start(lab)
+    isolate_a_machine(lab, "secondary")
+    lab.power_switch.fenced.clear()
+    isolate_a_machine(lab, "primary")
 
 
 def test_divided_cluster_of_two_keeps_its_primary(make_pacemaker_lab):
