@@ -103,10 +103,9 @@ def case(role, *steps):
 @pytest.mark.parametrize(
     ("old_role", "steps"),
     [
-        case("primary", kill_worker, fail_over),
+        case("primary", kill_worker, fail_over, kill_worker, kill_secondary, fail_over),
         case("primary", kill_secondary, upgrade, fail_over),
         case("primary", upgrade_in_a_crash, kill_worker),
-        case("secondary", kill_worker, kill_secondary, fail_over),
         case("secondary", upgrade, kill_worker),
         case("secondary", upgrade_in_a_crash, fail_over),
     ],

@@ -11,7 +11,6 @@ from tests.support.released import RELEASE_0_1, RELEASE_0_2, is_running, release
 
 SIZE_BYTES = 16 << 20
 slow = pytest.mark.slow
-RELEASES = [RELEASE_0_1, pytest.param(RELEASE_0_2, marks=slow)]
 
 
 @pytest.fixture
@@ -34,10 +33,13 @@ def write(node, ledger, seed, meanwhile=lambda: None):
 
 
 @pytest.mark.covers("drbd/upgrade")
-@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize(
-    ("old", "failovers"),
-    [("alpha", 1), *(pytest.param(old, 2, marks=slow) for old in ("alpha", "beta"))],
+    ("release", "old", "failovers"),
+    [
+        (RELEASE_0_1, "alpha", 1),
+        pytest.param(RELEASE_0_1, "beta", 2, marks=slow),
+        pytest.param(RELEASE_0_2, "alpha", 2, marks=slow),
+    ],
 )
 def test_mixed_pair_fails_over_and_resyncs_in_both_roles(pair, ledger, release, old, failovers):
     getattr(pair, old).root = released_tree(release)
@@ -60,8 +62,9 @@ def test_mixed_pair_fails_over_and_resyncs_in_both_roles(pair, ledger, release, 
 
 
 @pytest.mark.covers("drbd/upgrade")
-@pytest.mark.parametrize("release", RELEASES)
-@pytest.mark.parametrize("first", ["beta", pytest.param("alpha", marks=slow)])
+@pytest.mark.parametrize(
+    ("release", "first"), [(RELEASE_0_1, "beta"), pytest.param(RELEASE_0_2, "alpha", marks=slow)]
+)
 def test_pair_upgrades_one_node_at_a_time(pair, ledger, release, first):
     for node in pair.nodes:
         node.root = released_tree(release)

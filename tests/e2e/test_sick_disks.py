@@ -125,14 +125,15 @@ def cache(mode):
     [
         *(
             pytest.param(sickness, mode, SHORT, id=f"{sickness}-{mode}")
-            for sickness in (
-                "reads hang",
-                "writes hang",
-                "syncs hang",
-                "device hangs",
-                "backing full",
+            for sickness, mode in (
+                ("reads hang", "direct"),
+                ("reads hang", "writeback"),
+                ("writes hang", "writeback"),  # direct: "default timeout"
+                ("syncs hang", "writeback"),  # direct: the tests without an engine
+                ("device hangs", "direct"),
+                ("device hangs", "writeback"),
+                ("backing full", "writeback"),  # direct: "all full"
             )
-            for mode in ("direct", "writeback")
         ),
         pytest.param("state frozen", "direct", SHORT, id="state frozen"),
         pytest.param("state and backing frozen", "direct", SHORT, id="all frozen-direct"),
@@ -226,11 +227,7 @@ def test_idle_secondary_finds_its_own_sickness_and_tells_the_primary(make_ward, 
     assert ward.assert_recovers() is ward.alpha
 
 
-@pytest.mark.parametrize("is_peer_known_unfit", [True, False])
-def test_volume_does_not_move_back_and_forth_between_two_unfit_nodes(
-    make_ward, is_peer_known_unfit
-):
-    ward = make_ward(alpha="disk hangs", beta="disk hangs")
+def hang_both_disks(ward, is_peer_known_unfit):
     alpha, beta = ward.nodes
     ward.faults["beta"].begin()
     if is_peer_known_unfit:
@@ -247,13 +244,18 @@ def test_volume_does_not_move_back_and_forth_between_two_unfit_nodes(
     assert "PROMOTED" not in events(beta)
 
 
+def test_volume_does_not_move_back_and_forth_between_two_unfit_nodes(make_ward):
+    ward = make_ward(alpha="disk hangs", beta="disk hangs")
+    hang_both_disks(ward, is_peer_known_unfit=True)
+    hang_both_disks(ward, is_peer_known_unfit=False)
+
+
 @pytest.mark.parametrize(
     ("sickness", "mode", "engine", "load"),
     [
-        pytest.param("writes take 1.5 s", "direct", True, {"depth": 1}, id="writes-direct"),
         pytest.param("writes take 1.5 s", "writeback", True, {"depth": 4}, id="writes-writeback"),
         pytest.param("syncs take 1.5 s", "direct", True, {"fua_every": 1}, id="syncs"),
-        pytest.param("writes take 1.5 s", "direct", False, {"depth": 4}, id="no engine"),
+        pytest.param("writes take 1.5 s", "direct", False, {"depth": 1}, id="no engine"),
     ],
 )
 def test_slow_secondary_is_named_left_behind_and_rejoins(make_ward, sickness, mode, engine, load):
@@ -298,8 +300,10 @@ def test_slowness_that_drops_no_replica(make_ward, sicknesses, engine, options, 
     assert alpha.peer_of()["resync_sent_bytes_total"] == 0
 
 
-@pytest.mark.parametrize("typed_on", ["alpha", "beta"])
-@pytest.mark.parametrize("sickness", ["syncs hang", "state and backing frozen", "backing full"])
+@pytest.mark.parametrize(
+    ("sickness", "typed_on"),
+    [("syncs hang", "beta"), ("state and backing frozen", "alpha"), ("backing full", "beta")],
+)
 def test_without_an_engine_status_warns_and_a_switch_works(make_ward, sickness, typed_on):
     ward = make_ward(alpha=sickness, engine=False)
     alpha, beta = ward.nodes

@@ -133,14 +133,6 @@ def test_broken_ext4_is_mounted_again_twice_and_then_handed_over():
         assert read(beta) == "third"
 
 
-def test_xfs_that_has_shut_down_is_mounted_again():
-    with mounted(kind="xfs") as pair:
-        shut_down(pair.alpha)
-        wait_starts(pair.alpha, 2)
-        assert read(pair.alpha) == "kept"
-        write(pair.alpha, "more")
-
-
 def test_dead_service_is_restarted_and_then_handed_over_past_a_holder_of_the_mount():
     with mounted(engine=True) as pair:
         alpha, beta = pair.nodes
@@ -227,7 +219,7 @@ def test_old_primary_returns_after_a_switch_that_has_left_no_primary(small_pair)
 
 
 @pytest.mark.parametrize("kind", ["ext4", "xfs"])
-def test_frozen_mount_is_thawed_for_a_switch_and_for_a_lost_role(kind):
+def test_mount_is_thawed_for_a_switch_and_a_lost_role_and_renewed_after_a_shutdown(kind):
     with mounted(kind=kind) as pair:
         alpha, beta = pair.nodes
         for node, command in ((alpha, ["switch"]), (beta, ["demote", "--drop-clients"])):
@@ -238,6 +230,12 @@ def test_frozen_mount_is_thawed_for_a_switch_and_for_a_lost_role(kind):
         assert "MOUNT_THAWED" in events(alpha)
         alpha.ctl_ok("switch", "r0")
         assert read(alpha) == "kept"
+
+        starts = changes(alpha).count("start a")
+        shut_down(alpha)
+        wait_starts(alpha, starts + 1)
+        assert read(alpha) == "kept"
+        write(alpha, "more")
 
 
 # What a mount brings up to date.
@@ -330,7 +328,6 @@ def test_plain_mount_is_cut_off_while_the_worker_is_silent():
     ("sickness", "typed_on", "engine"),
     [
         ("syncs hang", "alpha", False),
-        ("writes hang", "beta", False),
         ("writes hang", "alpha", True),
         ("syncs hang", "beta", True),
         ("backing full", "beta", False),

@@ -90,18 +90,17 @@ def test_services_move_with_the_volume_and_come_back_if_they_fail(small_pair):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("frozen", ["alpha", "beta"])
-def test_node_that_was_frozen_does_not_act_on_an_old_switch(small_pair, frozen):
+def test_node_that_was_frozen_does_not_act_on_an_old_switch(small_pair):
     pair = small_pair
-    sleeper = getattr(pair, frozen)
     pair.start_in_sync(primary=pair.alpha)
-    sleeper.freeze()
-    assert switch(pair.other(sleeper)) == "TIMED_OUT"
-    sleeper.thaw()
-    pair.wait_in_sync()
-    assert roles(pair) == ["primary", "secondary"]
-    assert all("SWITCH_STARTED" not in node.log_text() for node in pair.nodes)
-    assert switch(sleeper) == "beta"
+    for sleeper in pair.nodes:
+        sleeper.freeze()
+        assert switch(pair.other(sleeper)) == "TIMED_OUT", sleeper.name
+        sleeper.thaw()
+        pair.wait_in_sync()
+        assert roles(pair) == ["primary", "secondary"], sleeper.name
+        assert all("SWITCH_STARTED" not in node.log_text() for node in pair.nodes), sleeper.name
+    assert [switch(pair.beta), switch(pair.alpha)] == ["beta", "alpha"]
 
 
 @pytest.mark.slow
