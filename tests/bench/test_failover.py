@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from bench import __main__ as commands
 from bench import machine
-from bench.failover import cluster, crashes, lease_cost, plan, saturation, targets
+from bench.failover import cluster, crashes, lease_cost, pacemaker, plan, saturation, targets
 from bench.failover.clients import Writer
 from bench.scale.measuring import Measuring, Planned
 from bench.scale.tables import Point
@@ -95,7 +95,9 @@ def test_every_table_is_measured_on_a_real_cluster(key, tmp_path, monkeypatch):
     monkeypatch.setattr(commands, "prepare", lambda: None)
     monkeypatch.setattr(machine, "LOOK_S", 0.1)
     monkeypatch.setattr(saturation, "FILE_BYTES", 8 << 20)
+    monkeypatch.setattr(lease_cost, "SAMPLE_S", 2)
     monkeypatch.setattr(lease_cost, "WATCH_SAMPLE_S", 2)
+    monkeypatch.setattr(pacemaker, "MONITORED_S", 2)
     for name, value in {"SIZE_BYTES": 1 << 30, "COLD_BYTES": 16 << 20, "WRITES": 1000}.items():
         monkeypatch.setattr(crashes, name, value)
     path = tmp_path / "failover.json"

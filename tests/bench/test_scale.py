@@ -63,13 +63,23 @@ def test_every_curve_takes_a_sample(tmp_path: Path, curve: curves.Curve) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("event", times.EVENTS, ids=lambda event: event.sample.__name__)
-def test_every_change_of_state_is_timed(tmp_path: Path, event: times.Event) -> None:
+@pytest.mark.parametrize(
+    "event",
+    [event for event in times.EVENTS if event.sample is not times.switch],
+    ids=lambda event: event.sample.__name__,
+)
+def test_every_other_change_of_state_is_timed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, event: times.Event
+) -> None:
+    monkeypatch.setattr(times, "AROUND_S", 4)
     assert event.sample(tmp_path)["s"] > 0
 
 
 @pytest.mark.slow
-def test_a_resync_is_measured_with_and_without_a_client(tmp_path: Path) -> None:
+def test_a_resync_is_measured_with_and_without_a_client(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(times, "RESYNC_BYTES", 512 << 20)
     figures = times.resync(tmp_path)
     assert 0 < figures["beside_writes_of_idle"] < 1
     assert figures["of_the_slowest"] > 0

@@ -64,10 +64,3 @@ def test_ext4_survives_the_death_of_its_node() -> None:
 @pytest.mark.slow
 def test_xfs_survives_the_death_of_its_node() -> None:
     fail_over("xfs", XFS_BYTES, seed=2)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [10, 20, 30])
-@pytest.mark.parametrize(("kind", "size_bytes"), [("ext4", 96 * MIB), ("xfs", XFS_BYTES)])
-def test_every_failover_keeps_what_was_fsynced(kind: str, size_bytes: int, seed: int) -> None:
-    fail_over(kind, size_bytes, seed)

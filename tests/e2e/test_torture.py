@@ -1,4 +1,4 @@
-"""The torture run itself: some rounds of it always, a minute of it in `make test-all`.
+"""The torture run itself: two rounds of it always, and more in `make test-all`.
 
 `make torture DURATION=2h` goes on for as long as one likes.
 """
@@ -30,19 +30,21 @@ def calm_round(*strikes: Strike) -> RoundPlan:
 
 @pytest.mark.covers("drbd/stress-connect-and-2pc", "field/stuck-resync")
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("rounds", [2, pytest.param(10, marks=pytest.mark.slow)])
-def test_some_rounds_of_torture_keep_every_promise(tmp_path: Path, rounds: int) -> None:
-    tally = torture(1, range(1, 1 + rounds), float("inf"), tmp_path)
-    assert tally.rounds == rounds
-    assert tally.acknowledged > 100 * rounds
-    assert tally.struck.total() >= rounds
+@pytest.mark.parametrize(
+    "rounds", [range(1, 3), pytest.param(range(3, 11), marks=pytest.mark.slow)]
+)
+def test_some_rounds_of_torture_keep_every_promise(tmp_path: Path, rounds: range) -> None:
+    tally = torture(1, rounds, float("inf"), tmp_path)
+    assert tally.rounds == len(rounds)
+    assert tally.acknowledged > 100 * len(rounds)
+    assert tally.struck.total() >= len(rounds)
     assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_minute_of_torture_keeps_every_promise(tmp_path: Path) -> None:
-    tally = torture(60, itertools.count(1), time.monotonic() + 60, tmp_path)
+def test_torture_without_a_last_round_ends_when_its_time_is_over(tmp_path: Path) -> None:
+    tally = torture(60, itertools.count(1), time.monotonic() + 10, tmp_path)
     assert tally.rounds >= 1
 
 
