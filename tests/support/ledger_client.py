@@ -261,6 +261,28 @@ class PacedClient(LedgerClient):
         return super()._issue(handle, open_versions)
 
 
+class RestingClient(LedgerClient):
+    """A client for a load that only has to be present while the test waits for something else.
+
+    It runs at full speed during `wait_acknowledged` and shortly after, so a fault that follows
+    meets a full queue. Otherwise it rests after each `depth` requests.
+    """
+
+    REST_S = 0.04
+    HURRY_AFTER_S = 0.25
+    _hurries_until = 0.0
+
+    def wait_acknowledged(self, more: int, deadline_s: float = WAIT_DEADLINE_S) -> None:
+        self._hurries_until = time.monotonic() + deadline_s
+        super().wait_acknowledged(more, deadline_s)
+        self._hurries_until = time.monotonic() + self.HURRY_AFTER_S
+
+    def _issue(self, handle: Any, open_versions: set[int]) -> bool:
+        if self._issued % self.depth == 0 and time.monotonic() > self._hurries_until:
+            time.sleep(self.REST_S)
+        return super()._issue(handle, open_versions)
+
+
 def judge_over_nbd(ledger: Ledger, uri: str) -> None:
     """Read every block through the export and judge it. Raises `LedgerViolated`."""
     nbd = libnbd.load()
