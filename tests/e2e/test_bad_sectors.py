@@ -10,7 +10,7 @@ from repl.core.state.sectors import ERRORS_MAX
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.e2e.test_disk_errors import LOAD, Faulty, faulty, has_failed, read_somewhere
 from tests.support import libnbd
-from tests.support.cache_modes import cache_mode  # noqa: F401 (a fixture)
+from tests.support.cache_modes import cache_mode, in_modes  # noqa: F401 (a fixture)
 from tests.support.daemon import MIB
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import LedgerClient
@@ -58,7 +58,7 @@ def test_crash_recovery_rewrites_what_its_target_cannot_read(faulty: Faulty) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("reason", ["no peer", "too many"])
+@in_modes("reason", ("direct", "too many"), ("writeback", "no peer"))
 def test_replica_still_fails(faulty: Faulty, reason: str) -> None:
     pair, disk = faulty
     pair.alpha.promote()

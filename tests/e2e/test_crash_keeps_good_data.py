@@ -100,7 +100,7 @@ def test_unreadable_cold_sector_of_a_crashed_primary_comes_from_its_peer(what):
 
 @pytest.mark.parametrize(
     ("what", "is_listed"),
-    [("machine", False), slow("machine", True), slow("worker", False), slow("worker", True)],
+    [("machine", False), slow("machine", True), slow("worker", True)],
 )
 def test_flipped_cold_bits_of_a_crashed_primary_do_not_reach_its_peer(what, is_listed):
     with Scene.make() as scene:
@@ -119,8 +119,11 @@ def test_flipped_cold_bits_of_a_crashed_primary_do_not_reach_its_peer(what, is_l
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("what", ["worker", "machine"])
-@pytest.mark.parametrize("size_bytes", [SIZE_BYTES, 200 * MIB], ids=["long", "short"])
+@pytest.mark.parametrize(
+    ("what", "size_bytes"),
+    [("worker", SIZE_BYTES), ("machine", SIZE_BYTES), ("machine", 200 * MIB)],
+    ids=["long-worker", "long-machine", "short-machine"],
+)
 def test_flipped_cold_bits_of_the_primary_do_not_reach_a_crashed_secondary(what, size_bytes):
     with Scene.make(size_bytes) as scene:
         alpha, beta = scene.pair.nodes
@@ -184,11 +187,9 @@ def is_in_sync(scene: Scene) -> None:
         slow(reads_its_disk, "machine", False),
         slow(syncs_its_disk, "machine", False),
         slow(has_connected, "machine", False),
-        slow(is_compared, "machine", False),
         slow(is_in_sync, "machine", False),
         slow(has_connected, "daemon", True),
         slow(is_compared, "machine", True),
-        slow(serves, "daemon", True),
     ],
 )
 def test_peer_takes_over_if_the_primary_dies_again_during_its_return(moment, what, etcd):

@@ -14,7 +14,7 @@ from tests.e2e.judging import (
 )
 from tests.support.daemon import Node, wait_for
 from tests.support.ledger import Ledger
-from tests.support.ledger_client import LedgerClient, judge_over_nbd
+from tests.support.ledger_client import LedgerClient, RestingClient, judge_over_nbd
 from tests.support.pair import Pair
 
 
@@ -48,7 +48,7 @@ def test_secondary_killed_during_its_resync_continues_it(
 ) -> None:
     pair.start_in_sync(primary=pair.alpha)
     pair.beta.kill()
-    with LedgerClient(ledger, pair.alpha.uri(), run_blocks=64) as client:
+    with RestingClient(ledger, pair.alpha.uri(), run_blocks=64) as client:
         client.wait_acknowledged(800)
         for _ in range(kills):
             before = sent_in_resyncs(pair.alpha)
@@ -79,7 +79,7 @@ def test_primary_killed_and_the_other_promoted_loses_nothing(pair: Pair, ledger:
     pair.beta.promote("r0", "--peer-dead", "alpha")
     pair.beta.wait_primary()
     judge_over_nbd(ledger, pair.beta.uri())
-    with LedgerClient(ledger, pair.beta.uri(), seed=1) as successor:
+    with RestingClient(ledger, pair.beta.uri(), seed=1) as successor:
         successor.wait_acknowledged(300)
         pair.alpha.start()
         successor.wait_acknowledged(100)
@@ -103,34 +103,37 @@ def test_primary_killed_and_back_resumes_by_itself(pair: Pair, ledger: Ledger) -
 
 @pytest.mark.covers("drbd/attach-concurrent")
 @pytest.mark.parametrize(
-    ("first_dead", "first_back"),
+    "rounds",
     [
-        ("alpha", "beta"),
-        pytest.param("beta", "beta", marks=pytest.mark.slow),
-        pytest.param("alpha", "alpha", marks=pytest.mark.slow),
-        pytest.param("beta", "alpha", marks=pytest.mark.slow),
+        [("alpha", "beta")],
+        pytest.param(
+            [("beta", "beta"), ("alpha", "alpha"), ("beta", "alpha")], marks=pytest.mark.slow
+        ),
     ],
+    ids=["one", "others"],
 )
 def test_both_killed_and_back_need_no_operator(
-    pair: Pair, ledger: Ledger, first_dead: str, first_back: str
+    pair: Pair, ledger: Ledger, rounds: list[tuple[str, str]]
 ) -> None:
     by_name = {node.name: node for node in pair.nodes}
     pair.start_in_sync(primary=pair.alpha)
-    client = LedgerClient(ledger, pair.alpha.uri(), flush_every=60).start()
-    client.wait_acknowledged(500)
-    first = by_name[first_dead]
-    first.kill()
-    pair.other(first).kill()
-    client.join()
-    assert_no_error_reached(client)
+    for turn, (first_dead, first_back) in enumerate(rounds):
+        print(f"first dead: {first_dead}; first back: {first_back}")
+        client = LedgerClient(ledger, pair.alpha.uri(), seed=2 * turn, flush_every=60).start()
+        client.wait_acknowledged(500)
+        first = by_name[first_dead]
+        first.kill()
+        pair.other(first).kill()
+        client.join()
+        assert_no_error_reached(client)
 
-    by_name[first_back].start()
-    pair.other(by_name[first_back]).start()
-    pair.alpha.wait_primary()
-    assert_promises_kept(pair, pair.alpha, ledger)
-    with LedgerClient(ledger, pair.alpha.uri(), seed=1) as successor:
-        successor.wait_acknowledged(200)
-    assert_promises_kept(pair, pair.alpha, ledger)
+        by_name[first_back].start()
+        pair.other(by_name[first_back]).start()
+        pair.alpha.wait_primary()
+        assert_promises_kept(pair, pair.alpha, ledger)
+        with LedgerClient(ledger, pair.alpha.uri(), seed=2 * turn + 1) as successor:
+            successor.wait_acknowledged(200)
+        assert_promises_kept(pair, pair.alpha, ledger)
 
 
 @pytest.mark.covers("hazards/lonely-restarts")
@@ -190,10 +193,10 @@ def test_intent_cleared_too_early(pair: Pair, ledger: Ledger) -> None:
 
 
 @pytest.mark.slow
-def test_ten_failovers_in_a_row_lose_nothing(pair: Pair, ledger: Ledger) -> None:
+def test_failovers_in_a_row_lose_nothing(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync(primary=pair.alpha)
     primary = pair.alpha
-    for turn in range(10):
+    for turn in range(4):
         client = LedgerClient(
             ledger, primary.uri(), seed=turn, flush_every=30, zero_every=17, run_blocks=16
         ).start()

@@ -17,11 +17,11 @@ import pytest
 from repl.node.worker.main import EXIT_METADATA
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept, sent_in_resyncs
 from tests.support import libnbd
-from tests.support.cache_modes import cache_mode  # noqa: F401 (a fixture)
+from tests.support.cache_modes import cache_mode, default_cache_only, in_modes  # noqa: F401 (a fixture)
 from tests.support.daemon import MIB, Json, Node, VolumeSpec, process_group_members, wait_for
 from tests.support.failing_disk import FailingDisk
 from tests.support.ledger import Ledger
-from tests.support.ledger_client import LedgerClient, judge_over_nbd
+from tests.support.ledger_client import LedgerClient, RestingClient, judge_over_nbd
 from tests.support.pair import Pair
 
 Faulty = tuple[Pair, FailingDisk]
@@ -68,9 +68,12 @@ def read_somewhere(node: Node) -> str:
 
 
 @pytest.mark.covers("drbd/io-errors")
-@pytest.mark.parametrize(
+@in_modes(
     "kind",
-    ["write", *(pytest.param(other, marks=pytest.mark.slow) for other in ("sync", "read"))],
+    ("direct", "write"),
+    pytest.param("direct", "read", marks=pytest.mark.slow),
+    pytest.param("writeback", "read", marks=pytest.mark.slow),
+    pytest.param("writeback", "sync", marks=pytest.mark.slow),
 )
 def test_primary_whose_disk_fails_hands_over_without_manual_fencing(
     faulty: Faulty, small_ledger: Ledger, kind: str
@@ -90,7 +93,7 @@ def test_primary_whose_disk_fails_hands_over_without_manual_fencing(
     assert pair.alpha.ctl("promote", "r0").returncode == 5
 
     pair.beta.promote()
-    with LedgerClient(small_ledger, pair.beta.uri(), seed=1, **LOAD) as successor:
+    with RestingClient(small_ledger, pair.beta.uri(), seed=1, **LOAD) as successor:
         successor.wait_acknowledged(100)
         restart_healed(pair.alpha, disk)
         pair.wait_in_sync()
@@ -100,13 +103,13 @@ def test_primary_whose_disk_fails_hands_over_without_manual_fencing(
 
 
 @pytest.mark.covers("drbd/io-errors")
-@pytest.mark.parametrize("kind", [pytest.param("write", marks=pytest.mark.slow), "sync"])
+@in_modes("kind", ("direct", "sync"), pytest.param("writeback", "write", marks=pytest.mark.slow))
 def test_secondary_whose_disk_fails_leaves_and_the_primary_goes_on(
     faulty: Faulty, small_ledger: Ledger, kind: str
 ) -> None:
     pair, disk = faulty
     pair.beta.promote()
-    with LedgerClient(small_ledger, pair.beta.uri(), **LOAD) as client:
+    with RestingClient(small_ledger, pair.beta.uri(), **LOAD) as client:
         client.wait_acknowledged(100)
         disk.fail(kind)
         pair.alpha.wait_volume(has_failed, "says that its disk failed")
@@ -124,7 +127,8 @@ def test_secondary_whose_disk_fails_leaves_and_the_primary_goes_on(
 
 @pytest.mark.covers("hazards/failed-sync-then-crash")
 @pytest.mark.slow
-@pytest.mark.parametrize("role", ["primary", "secondary"])
+# With the two tests above, a write fails in each role and each mode.
+@in_modes("role", ("writeback", "primary"), ("direct", "secondary"))
 def test_failed_replica_stays_marked_when_both_nodes_are_killed(
     faulty: Faulty, small_ledger: Ledger, role: str
 ) -> None:
@@ -155,7 +159,7 @@ def test_hanging_disk_of_the_secondary_costs_the_primary_a_pause(
 ) -> None:
     pair, disk = faulty
     pair.beta.promote()
-    with LedgerClient(small_ledger, pair.beta.uri(), **LOAD) as client:
+    with RestingClient(small_ledger, pair.beta.uri(), **LOAD) as client:
         client.wait_acknowledged(100)
         disk.hang()
         client.wait_acknowledged(100)
@@ -180,7 +184,7 @@ def test_hanging_disk_of_the_primary_is_taken_over_and_released(
     disk.hang()
     pair.beta.wait_alone()
     pair.beta.promote("r0", "--peer-dead", "alpha")
-    with LedgerClient(small_ledger, pair.beta.uri(), seed=1, **LOAD) as successor:
+    with RestingClient(small_ledger, pair.beta.uri(), seed=1, **LOAD) as successor:
         successor.wait_acknowledged(100)
         disk.resume()
         client.join()
@@ -214,7 +218,7 @@ def test_hung_predecessor_writes(faulty: Faulty, small_ledger: Ledger) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("role", ["primary", "secondary"])
+@in_modes("role", ("direct", "primary"), ("writeback", "secondary"))
 def test_metadata_that_cannot_be_synced_stops_that_replica_and_loses_nothing(
     small_pair: Pair, small_ledger: Ledger, role: str
 ) -> None:
@@ -242,6 +246,7 @@ def test_metadata_that_cannot_be_synced_stops_that_replica_and_loses_nothing(
 
 
 @pytest.mark.slow
+@default_cache_only
 def test_hung_disk_of_one_volume_keeps_no_other_from_starting(tmp_path: Path) -> None:
     """Whoever looks at a backing on a filesystem that hangs waits with it: not the whole daemon."""
     node = Node("alpha", tmp_path / "alpha", (VolumeSpec("r0"), VolumeSpec("r1")))
@@ -299,6 +304,7 @@ def announced_in_vain(small_pair: Pair, small_ledger: Ledger) -> Iterator[Pair]:
 
 @pytest.mark.covers("drbd/quorum-lost-uuid", "hazards/interrupted-announcement")
 @pytest.mark.slow
+@default_cache_only
 def test_interrupted_announcement_costs_no_resync(
     announced_in_vain: Pair, small_ledger: Ledger
 ) -> None:
@@ -314,6 +320,7 @@ def test_interrupted_announcement_costs_no_resync(
 
 @pytest.mark.covers("hazards/half-copy-becomes-member")
 @pytest.mark.slow
+@default_cache_only
 def test_half_copy_becomes_member(announced_in_vain: Pair, small_ledger: Ledger) -> None:
     """alpha's stored set names beta, which never joined: a promotion does not take it along."""
     pair = announced_in_vain

@@ -35,7 +35,9 @@ def make_image_with_holes(path: Path, regions: list[tuple[int, int]]) -> None:
 
 
 @pytest.mark.covers("drbd/connect", "drbd/initial-uuid-uptodate")
-def test_two_fresh_volumes_are_in_sync_without_a_resync(pair: Pair) -> None:
+def test_fresh_pair_needs_no_resync_and_mirrors_every_acknowledged_write(
+    pair: Pair, ledger: Ledger
+) -> None:
     pair.start()
     pair.wait_in_sync()
     for node in pair.nodes:
@@ -44,9 +46,8 @@ def test_two_fresh_volumes_are_in_sync_without_a_resync(pair: Pair) -> None:
         assert not node.volume()["serving"]
     assert sum(sent_in_resyncs(node) for node in pair.nodes) == 0
 
-
-def test_fresh_pair_mirrors_every_acknowledged_write(pair: Pair, ledger: Ledger) -> None:
-    pair.start_in_sync(primary=pair.alpha)
+    pair.alpha.promote()
+    pair.wait_in_sync()
     with LedgerClient(
         ledger, pair.alpha.uri(), flush_every=50, fua_every=11, zero_every=13
     ) as client:
@@ -75,9 +76,10 @@ def test_writes_smaller_than_a_block_and_overlapping_leave_equal_replicas(small_
     pair.assert_copies_equal()
 
 
-@pytest.mark.covers("drbd/pre-existing-data")
-def test_image_of_unknown_origin_is_refused_until_adopted(pair: Pair) -> None:
-    make_image_with_holes(pair.alpha.backing(), [(0, MIB)])
+@pytest.mark.covers("drbd/pre-existing-data", "drbd/resync-discard")
+def test_unknown_image_is_refused_until_adopted_and_then_copied_with_its_holes(pair: Pair) -> None:
+    regions = [(0, MIB), (20 * MIB + 8192, 2 * MIB), (DEFAULT_SIZE_BYTES - 65536, 65536)]
+    make_image_with_holes(pair.alpha.backing(), regions)
     before = pair.alpha.backing().read_bytes()
     pair.start()
     volume = pair.alpha.wait_closed()
@@ -88,12 +90,6 @@ def test_image_of_unknown_origin_is_refused_until_adopted(pair: Pair) -> None:
     assert "replctl volume adopt r0" in refused.stderr
     assert pair.alpha.backing().read_bytes() == before
 
-
-@pytest.mark.covers("drbd/resync-discard")
-def test_adopted_image_is_copied_and_its_holes_stay_holes(pair: Pair) -> None:
-    regions = [(0, MIB), (20 * MIB + 8192, 2 * MIB), (DEFAULT_SIZE_BYTES - 65536, 65536)]
-    make_image_with_holes(pair.alpha.backing(), regions)
-    pair.start()
     pair.alpha.ctl_ok("volume", "adopt", "r0")
     pair.wait_in_sync()
     pair.assert_copies_equal()

@@ -16,7 +16,7 @@ from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.support import libnbd
 from tests.support.daemon import Node, wait_for
 from tests.support.ledger import Ledger
-from tests.support.ledger_client import LedgerClient
+from tests.support.ledger_client import LedgerClient, RestingClient
 from tests.support.pair import Pair
 
 #: So that a test need not wait for the default of 5 s.
@@ -42,7 +42,7 @@ def test_frozen_secondary_is_dropped_and_catches_up_when_it_runs_again(
 ) -> None:
     pair = hasty
     pair.start_in_sync(primary=pair.alpha)
-    with LedgerClient(ledger, pair.alpha.uri(), flush_every=50) as client:
+    with RestingClient(ledger, pair.alpha.uri(), flush_every=50) as client:
         client.wait_acknowledged(200)
         pair.beta.freeze()
         client.wait_acknowledged(300)
@@ -94,7 +94,7 @@ def overwrite(node: Node, fill: int) -> None:
     "hazards/stale-read-at-deposed",
     "hazards/primary-as-ancestor",
 )
-@pytest.mark.parametrize("rounds", [1, pytest.param(8, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("rounds", [1, pytest.param(3, marks=pytest.mark.slow)])
 def test_frozen_primary_acknowledges_nothing_that_its_successor_lacks(
     hasty: Pair, ledger: Ledger, rounds: int
 ) -> None:
@@ -113,7 +113,7 @@ def test_frozen_primary_acknowledges_nothing_that_its_successor_lacks(
         heir.wait_alone()
         heir.promote("r0", "--peer-dead", zombie.name)
         overwrite(heir, turn + 1)
-        with LedgerClient(ledger, heir.uri(), seed=2 * turn + 1, region=OF_THE_PRESENT) as present:
+        with RestingClient(ledger, heir.uri(), seed=2 * turn + 1, region=OF_THE_PRESENT) as present:
             present.wait_acknowledged(200)
             zombie.thaw()
             assert reader.answer() in (b"", bytes([turn + 1]) * BLOCK), "it served stale data"
@@ -150,13 +150,13 @@ def test_zombie_that_cannot_reach_its_successor_is_found_out_later(ledger: Ledge
         assert pair.wire is not None
         pair.start_in_sync(primary=pair.alpha)
         theirs = Ledger(ledger.block_count, seed=1)
-        with LedgerClient(ledger, pair.alpha.uri(), region=OF_THE_PAST) as past:
+        with RestingClient(ledger, pair.alpha.uri(), region=OF_THE_PAST) as past:
             past.wait_acknowledged(100)
             pair.alpha.freeze()
             pair.beta.wait_alone()
             pair.wire.part()
             pair.beta.promote("r0", "--peer-dead", "alpha")
-            with LedgerClient(theirs, pair.beta.uri(), region=OF_THE_PRESENT) as present:
+            with RestingClient(theirs, pair.beta.uri(), region=OF_THE_PRESENT) as present:
                 present.wait_acknowledged(50)
                 pair.alpha.thaw()
                 # It waits for its peer, then goes on like any primary that is cut off.

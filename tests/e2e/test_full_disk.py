@@ -11,10 +11,10 @@ import pytest
 
 from tests.e2e.conftest import BLOCK_BYTES
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
-from tests.support.cache_modes import cache_mode  # noqa: F401 (a fixture)
+from tests.support.cache_modes import cache_mode, default_cache_only  # noqa: F401 (a fixture)
 from tests.support.daemon import MIB, Json, Node, VolumeSpec, wait_for
 from tests.support.ledger import Ledger
-from tests.support.ledger_client import LedgerClient, judge_over_nbd
+from tests.support.ledger_client import LedgerClient, RestingClient, judge_over_nbd
 from tests.support.pair import Pair
 from tests.support.small_disk import DISK_BYTES, fill, make_room, small_disk
 
@@ -65,6 +65,8 @@ def test_full_primary_freezes_and_continues_when_there_is_space(pair: Pair, ledg
 
 
 @pytest.mark.covers("drbd/quorum-suspended-cancel")
+@default_cache_only
+@pytest.mark.slow
 def test_full_primary_is_demoted_and_the_peer_promoted_without_manual_fencing(
     pair: Pair, ledger: Ledger
 ) -> None:
@@ -90,7 +92,7 @@ def test_full_primary_is_demoted_and_the_peer_promoted_without_manual_fencing(
 def test_full_secondary_is_left_behind_and_comes_back_by_itself(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync(primary=pair.alpha)
     fill(pair.beta)
-    with LedgerClient(ledger, pair.alpha.uri(), flush_every=50) as client:
+    with RestingClient(ledger, pair.alpha.uri(), flush_every=50) as client:
         pair.beta.wait_volume(is_full, "is full")
         wait_for(lambda: refuses(pair.alpha, "DISK_FULL"), what="alpha says that beta is full")
         before = client.acknowledged
@@ -104,6 +106,7 @@ def test_full_secondary_is_left_behind_and_comes_back_by_itself(pair: Pair, ledg
     assert_promises_kept(pair, pair.alpha, ledger)
 
 
+@pytest.mark.slow
 def test_reserved_backing_never_runs_out_of_space(pair: Pair, ledger: Ledger) -> None:
     for node in pair.nodes:
         node.write_config(node.config_text() + "preallocate = true\n")
@@ -116,6 +119,7 @@ def test_reserved_backing_never_runs_out_of_space(pair: Pair, ledger: Ledger) ->
     assert_promises_kept(pair, pair.alpha, ledger)
 
 
+@default_cache_only
 def test_little_space_is_said_before_it_is_gone(pair: Pair) -> None:
     pair.start_in_sync(primary=pair.alpha)
     assert pair.alpha.ctl("status", "--check").returncode == 0
@@ -126,11 +130,12 @@ def test_little_space_is_said_before_it_is_gone(pair: Pair) -> None:
 
 
 @pytest.mark.slow
+@default_cache_only
 def test_both_disks_full_at_once_lose_nothing(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync(primary=pair.alpha)
     for node in pair.nodes:
         fill(node)
-    with LedgerClient(ledger, pair.alpha.uri(), flush_every=50) as client:
+    with RestingClient(ledger, pair.alpha.uri(), flush_every=50) as client:
         for node in pair.nodes:
             node.wait_volume(is_full, "is full")
         make_room(pair.alpha)
@@ -164,6 +169,7 @@ def test_full_primary_killed_with_writes_waiting_resyncs_on_return(
 
 
 @pytest.mark.slow
+@default_cache_only
 def test_full_primary_can_be_stopped_and_resumes(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync(primary=pair.alpha)
     fill(pair.alpha)

@@ -16,7 +16,7 @@ from tests.support import libnbd
 from tests.support.attached import refusal
 from tests.support.daemon import MIB, ROOT, VolumeSpec
 from tests.support.ledger import Ledger
-from tests.support.ledger_client import LedgerClient
+from tests.support.ledger_client import LedgerClient, RestingClient
 from tests.support.pair import Pair
 from tests.support.released import released_tree
 from tests.support.small_disk import needs_loop
@@ -145,7 +145,7 @@ def test_repeating_the_command_finishes_a_grow_after_a_crash(small_pair, ledger,
 def test_forwarded_clients_ride_through_a_grow_and_new_ones_get_the_size(ledger):
     with Pair.make((VolumeSpec("r0", SMALL_BYTES, ('export = "any"',)),)) as pair:
         pair.start_in_sync(primary=pair.alpha)
-        with LedgerClient(ledger, pair.beta.uri(), region=OLD_SPACE) as client:
+        with RestingClient(ledger, pair.beta.uri(), region=OLD_SPACE) as client:
             client.wait_acknowledged(200)
             grow(pair.alpha, GROWN_BYTES)
             client.wait_acknowledged(200)

@@ -14,7 +14,7 @@ import pytest
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.support.daemon import Json, Node, wait_for
 from tests.support.ledger import Ledger
-from tests.support.ledger_client import LedgerClient
+from tests.support.ledger_client import LedgerClient, RestingClient
 from tests.support.pair import Pair
 
 LOAD = range(2048)
@@ -73,7 +73,7 @@ def test_empty_node_under_a_known_name_is_filled_under_load(
 ) -> None:
     pair = small_pair
     pair.start_in_sync(primary=pair.alpha)
-    with LedgerClient(small_ledger, pair.alpha.uri(), region=LOAD) as client:
+    with RestingClient(small_ledger, pair.alpha.uri(), region=LOAD) as client:
         client.wait_acknowledged(200)
         pair.beta.kill()
         client.wait_acknowledged(50)
@@ -92,7 +92,7 @@ def test_clone_of_the_peer_is_refused_until_it_is_discarded(
 ) -> None:
     pair = small_pair
     pair.start_in_sync(primary=pair.alpha)
-    with LedgerClient(small_ledger, pair.alpha.uri(), region=LOAD) as client:
+    with RestingClient(small_ledger, pair.alpha.uri(), region=LOAD) as client:
         client.wait_acknowledged(100)
     assert [node.stop() for node in (pair.beta, pair.alpha)] == [0, 0]
     # The whole machine was copied: what was beta shows alpha's identity.
@@ -102,7 +102,7 @@ def test_clone_of_the_peer_is_refused_until_it_is_discarded(
     for node in pair.nodes:
         assert wait_refused(node, "cloned-node")["why"]
     pair.alpha.promote()
-    with LedgerClient(small_ledger, pair.alpha.uri(), seed=1, region=LOAD) as client:
+    with RestingClient(small_ledger, pair.alpha.uri(), seed=1, region=LOAD) as client:
         client.wait_acknowledged(100)
         discard(pair.beta)
         pair.wait_in_sync()
@@ -116,7 +116,7 @@ def test_copied_state_directory_does_not_fit_another_disk(
 ) -> None:
     pair = small_pair
     pair.start_in_sync(primary=pair.alpha)
-    with LedgerClient(small_ledger, pair.alpha.uri(), region=LOAD) as client:
+    with RestingClient(small_ledger, pair.alpha.uri(), region=LOAD) as client:
         client.wait_acknowledged(100)
         assert pair.beta.stop() == 0
         copy_exactly(pair.alpha.state_dir, pair.beta.state_dir)
@@ -145,7 +145,7 @@ def test_backup_of_an_earlier_contact_is_refused_with_the_reason(
     copy_exactly(pair.beta.backing(), backup / "image")
     pair.beta.start()
     pair.wait_in_sync()
-    with LedgerClient(small_ledger, pair.alpha.uri(), region=LOAD, flush_every=20) as client:
+    with RestingClient(small_ledger, pair.alpha.uri(), region=LOAD, flush_every=20) as client:
         client.wait_acknowledged(200)
         pair.beta.kill()
         copy_exactly(backup / "state", pair.beta.state_dir)

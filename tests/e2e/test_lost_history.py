@@ -63,6 +63,7 @@ def test_blank_peer_is_no_evidence_and_its_old_disk_is_welcome_back(
     assert_promises_kept(pair, pair.beta, small_ledger)
 
 
+@pytest.mark.slow
 def test_operator_can_confirm_that_the_old_disk_is_gone(small_pair, small_ledger):
     pair = small_pair
     stale_beta_meets_blank_alpha(pair, small_ledger, "kill")

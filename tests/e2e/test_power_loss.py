@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
-from tests.support.cache_modes import cache_mode  # noqa: F401 (a fixture)
+from tests.support.cache_modes import cache_mode, default_cache_only  # noqa: F401 (a fixture)
 from tests.support.daemon import Json, Node, wait_for
 from tests.support.failing_disk import FailingDisk
 from tests.support.ledger import Ledger
@@ -103,6 +103,7 @@ def test_wrong_crash_mark(powered: Powered, small_ledger: Ledger) -> None:
 
 @pytest.mark.covers("hazards/mark-lost-by-clean-stop")
 @pytest.mark.slow
+@default_cache_only
 def test_mark_lost_by_clean_stop(powered: Powered, small_ledger: Ledger) -> None:
     """However often it is stopped in order, the copy that lacks writes is not served."""
     pair, alpha, beta = powered
@@ -121,6 +122,7 @@ def test_mark_lost_by_clean_stop(powered: Powered, small_ledger: Ledger) -> None
 
 @pytest.mark.covers("hazards/promoted-mid-settle")
 @pytest.mark.slow
+@default_cache_only
 def test_promoted_mid_settle(powered: Powered, small_ledger: Ledger) -> None:
     """The target of a settle lacks writes until that has ended, and is not promoted before."""
     pair, alpha, beta = powered

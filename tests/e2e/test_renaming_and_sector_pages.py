@@ -13,7 +13,7 @@ from tests.e2e.readme_blocks import Step, steps_in
 from tests.e2e.test_disk_errors import Faulty, faulty
 from tests.e2e.test_undo import write
 from tests.support import libnbd
-from tests.support.cache_modes import cache_mode  # noqa: F401 (a fixture)
+from tests.support.cache_modes import cache_mode, default_cache_only  # noqa: F401 (a fixture)
 from tests.support.daemon import COMMAND_DEADLINE_S, MIB, ROOT
 from tests.support.pair import Pair
 
@@ -39,6 +39,7 @@ def follow(steps: list[Step], pair: Pair) -> None:
 
 @pytest.mark.slow
 @pytest.mark.covers("field/renamed-node", "drbd/rename")
+@default_cache_only
 def test_renaming_copies_nothing(small_pair: Pair) -> None:
     pair = small_pair
     pair.start_in_sync(primary=pair.alpha)
@@ -60,6 +61,7 @@ def test_renaming_copies_nothing(small_pair: Pair) -> None:
 
 
 @pytest.mark.slow
+@default_cache_only
 def test_renamed_peer_gets_only_the_writes_that_it_missed(small_pair: Pair) -> None:
     pair, alpha, beta = small_pair, small_pair.alpha, small_pair.beta
     pair.start_in_sync(primary=alpha)

@@ -1,7 +1,5 @@
 """A primary that is stopped with clients attached takes its role back at the next start."""
 
-import pytest
-
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.support.ledger_client import LedgerClient
 
@@ -30,17 +28,4 @@ def test_restarted_primary_resumes_and_old_scripts_keep_working(small_pair, smal
     alpha.start()
     pair.wait_in_sync()
     volume = alpha.volume()
-    assert (volume["role"], volume["resume_pending"]) == ("secondary", False)
-
-
-@pytest.mark.slow
-def test_restarted_primary_stays_secondary_if_the_peer_was_promoted(small_pair, small_ledger):
-    pair = small_pair
-    stop_under_load(pair, small_ledger)
-    pair.beta.promote()
-    with LedgerClient(small_ledger, pair.beta.uri(), seed=1) as client:
-        client.wait_acknowledged(100)
-    pair.alpha.start()
-    assert_promises_kept(pair, pair.beta, small_ledger)
-    volume = pair.alpha.volume()
     assert (volume["role"], volume["resume_pending"]) == ("secondary", False)

@@ -7,7 +7,6 @@ block in both copies afterwards; of the other one's, what was promised before th
 from __future__ import annotations
 
 import contextlib
-import itertools
 import json
 import os
 import random
@@ -21,7 +20,7 @@ import pytest
 from tests.e2e.judging import WIRE_OVERHEAD, assert_no_error_reached, assert_promises_kept
 from tests.support.daemon import ROOT, Json, Node, wait_for
 from tests.support.ledger import Ledger
-from tests.support.ledger_client import LedgerClient
+from tests.support.ledger_client import LedgerClient, RestingClient
 from tests.support.libnbd import load
 from tests.support.pair import Pair
 from tests.support.wire import CountingProxy
@@ -166,45 +165,31 @@ def test_both_promoted_while_cut_off_and_one_is_kept(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("keep", "ordered_on"), list(itertools.product(("alpha", "beta"), ("alpha", "beta")))
-)
-def test_either_side_is_kept_by_a_command_on_either_node(
-    parted: tuple[Pair, CountingProxy], ledger: Ledger, keep: str, ordered_on: str
-) -> None:
-    pair, wire = parted
-    pair.start_in_sync(primary=pair.alpha)
-    books = write_apart(pair, wire, ledger)
-    demote(pair.other(named(pair, keep)))
-    # The kept side goes on serving while the other one is brought up to it.
-    with LedgerClient(
-        books[keep], named(pair, keep).uri(), region=range(2000, 2500), run_blocks=4
-    ) as client:
-        client.wait_acknowledged(20)
-        resolve(named(pair, ordered_on), keep)
-        client.wait_acknowledged(50)
-        pair.wait_in_sync()
-    assert_no_error_reached(client)
-    assert client.connection_losses == []
-    assert_kept(pair, keep, books)
-
-
-@pytest.mark.slow
-def test_split_brains_are_resolved_again_and_again(
+def test_either_side_is_kept_by_a_command_on_either_node_again_and_again(
     parted: tuple[Pair, CountingProxy], ledger: Ledger
 ) -> None:
     pair, wire = parted
     pair.start_in_sync(primary=pair.alpha)
-    for keep in ("beta", "alpha", "beta"):
+    rounds = (("beta", "alpha"), ("alpha", "beta"), ("beta", "beta"), ("alpha", "alpha"))
+    for keep, ordered_on in rounds:
+        print(f"kept: {keep}; ordered on: {ordered_on}")
         books = write_apart(pair, wire, ledger)
-        demote(pair.other(named(pair, keep)))
-        resolve(pair.alpha, keep)
+        ledger, kept = books[keep], named(pair, keep)
+        demote(pair.other(kept))
+        # The kept side goes on serving while the other one is brought up to it.
+        with RestingClient(ledger, kept.uri(), region=range(2000, 2500), run_blocks=4) as client:
+            client.wait_acknowledged(20)
+            resolve(named(pair, ordered_on), keep)
+            client.wait_acknowledged(50)
+            pair.wait_in_sync()
+        assert_no_error_reached(client)
+        assert client.connection_losses == []
         assert_kept(pair, keep, books)
-        ledger = books[keep]
         if keep == "beta":
             demote(pair.beta)
             pair.alpha.promote()
             pair.alpha.wait_primary()
+            pair.wait_in_sync()
 
 
 @pytest.mark.slow
@@ -237,8 +222,11 @@ def test_a_forced_stale_replica_is_kept_or_discarded_whole(
 
 @pytest.mark.covers("hazards/resolve-interrupted")
 @pytest.mark.slow
-@pytest.mark.parametrize("keep", ["alpha", "beta"])
-@pytest.mark.parametrize("victims", [("alpha",), ("beta",), ("alpha", "beta")])
+@pytest.mark.parametrize(
+    ("keep", "victims"),
+    [("beta", ("alpha",)), ("beta", ("beta",)), ("alpha", ("alpha", "beta"))],
+    ids=["the discarded side", "the kept side", "both"],
+)
 def test_daemons_killed_in_the_middle_of_resolving_keep_the_chosen_replica(
     parted: tuple[Pair, CountingProxy], ledger: Ledger, keep: str, victims: tuple[str, ...]
 ) -> None:

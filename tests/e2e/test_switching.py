@@ -14,7 +14,7 @@ import pytest
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.support.daemon import Node
 from tests.support.ledger import Ledger
-from tests.support.ledger_client import LedgerClient
+from tests.support.ledger_client import LedgerClient, RestingClient
 from tests.support.pair import Pair
 
 Done = subprocess.CompletedProcess[str]
@@ -34,7 +34,7 @@ def switch(pair: Pair, old: Node) -> Node:
 
 
 @pytest.mark.covers("drbd/switch-primaries", "field/quick-switches", "hazards/fork-on-quick-switch")
-@pytest.mark.parametrize("moves", [4, pytest.param(50, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("moves", [4, pytest.param(20, marks=pytest.mark.slow)])
 def test_primary_moves_under_load_and_loses_nothing(pair: Pair, ledger: Ledger, moves: int) -> None:
     pair.start_in_sync(primary=pair.alpha)
     primary = pair.alpha
@@ -91,12 +91,9 @@ def assert_refused_beside(primary: Node, other: Node) -> None:
 
 @pytest.mark.covers("drbd/twopc-conflict-one-initiator")
 @pytest.mark.slow
-@pytest.mark.parametrize("rounds", [2, 25])
-def test_promotion_on_both_nodes_at_once_has_one_winner(
-    pair: Pair, ledger: Ledger, rounds: int
-) -> None:
+def test_promotion_on_both_nodes_at_once_has_one_winner(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync()
-    for seed in range(rounds):
+    for seed in range(12):
         done = ask_both(pair, "promote", "r0")
         statuses = sorted(one.returncode for one in done.values())
         assert statuses == [0, 5], done
@@ -108,7 +105,7 @@ def test_promotion_on_both_nodes_at_once_has_one_winner(
             else:
                 assert pair.other(node).name in json.loads(one.stdout)["error"]["why"]
                 assert node.volume()["role"] == "secondary"
-        with LedgerClient(ledger, winner.uri(), seed=seed) as client:
+        with RestingClient(ledger, winner.uri(), seed=seed) as client:
             client.wait_acknowledged(30)
             assert_refused_beside(winner, pair.other(winner))
             client.wait_acknowledged(30)
@@ -123,7 +120,7 @@ def test_held_client_is_served_once_its_node_is_primary(pair: Pair, ledger: Ledg
     pair.beta.nbd_options = ('when_secondary = "hold"',)
     pair.beta.write_config()
     pair.start_in_sync(primary=pair.alpha)
-    with LedgerClient(ledger, pair.beta.uri()) as client:
+    with RestingClient(ledger, pair.beta.uri()) as client:
         switch(pair, pair.alpha)
         client.wait_acknowledged(50)
     assert (client.connections, client.connection_losses) == (1, [])

@@ -13,7 +13,7 @@ import pytest
 
 from tests.e2e.test_split_brain import demote, resolve, wait_split
 from tests.support import libnbd
-from tests.support.cache_modes import cache_mode  # noqa: F401 (a fixture)
+from tests.support.cache_modes import cache_mode, default_cache_only, in_modes  # noqa: F401 (a fixture)
 from tests.support.daemon import MIB, Json, Node, VolumeSpec, wait_for
 from tests.support.pair import Pair
 
@@ -114,6 +114,7 @@ def test_discarded_version_survives_a_crash_in_the_resync(split: tuple[Pair, byt
 
 @pytest.mark.slow
 @pytest.mark.parametrize("split", [('undo_size = "2MiB"',)], indirect=True, ids=["2MiB"])
+@default_cache_only
 def test_full_undo_area_is_announced_and_costs_only_the_undo(
     split: tuple[Pair, bytes], tmp_path: Path
 ) -> None:
@@ -138,6 +139,7 @@ def test_full_undo_area_is_announced_and_costs_only_the_undo(
 
 
 @pytest.mark.slow
+@default_cache_only
 def test_version_is_whole_after_a_grow_in_the_split_brain_and_a_rename(
     split: tuple[Pair, bytes],
 ) -> None:
@@ -162,7 +164,7 @@ def test_version_is_whole_after_a_grow_in_the_split_brain_and_a_rename(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("restored", [False, True])
+@in_modes("restored", ("direct", True), ("writeback", False))
 def test_full_resync_keeps_what_it_overwrites(restored: bool) -> None:
     with Pair.make((VolumeSpec("r0", SIZE_BYTES),)) as pair:
         alpha, beta = pair.nodes

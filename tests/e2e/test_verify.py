@@ -12,7 +12,7 @@ import pytest
 from tests.e2e.conftest import SMALL_BYTES
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.e2e.test_operators import fill
-from tests.support.cache_modes import cache_mode  # noqa: F401
+from tests.support.cache_modes import cache_mode, default_cache_only, in_modes  # noqa: F401 (a fixture)
 from tests.support.daemon import MIB, Json, Node, VolumeSpec
 from tests.support.failing_disk import FailingDisk
 from tests.support.ledger import Ledger
@@ -58,7 +58,7 @@ def start_filled(pair: Pair) -> None:
 
 
 @pytest.mark.covers("drbd/verify", "field/false-verify")
-@pytest.mark.parametrize("damaged", ["alpha", pytest.param("beta", marks=pytest.mark.slow)])
+@in_modes("damaged", ("direct", "alpha"), pytest.param("writeback", "beta", marks=pytest.mark.slow))
 def test_verify_finds_only_the_damage_under_writes_and_repair_ends_it(
     small_pair: Pair, small_ledger: Ledger, damaged: str
 ) -> None:
@@ -85,6 +85,7 @@ def test_verify_finds_only_the_damage_under_writes_and_repair_ends_it(
 
 
 @pytest.mark.slow
+@default_cache_only
 def test_difference_survives_restarts_and_a_repair_of_sampled_blocks_opens(
     small_pair: Pair,
 ) -> None:
@@ -118,6 +119,7 @@ def test_difference_survives_restarts_and_a_repair_of_sampled_blocks_opens(
 
 
 @pytest.mark.slow
+@default_cache_only
 def test_verify_is_limited_stopped_and_resumed_and_outlives_faults(small_pair: Pair) -> None:
     pair, alpha, beta = small_pair, *small_pair.nodes
     start_filled(pair)
@@ -163,6 +165,7 @@ def test_timers_on_both_nodes_verify_a_huge_sparse_volume_once() -> None:
 
 
 @pytest.mark.slow
+@default_cache_only
 def test_very_many_differences_are_counted_exactly_and_listed_in_bounds(small_pair: Pair) -> None:
     small_pair.start_in_sync(primary=small_pair.alpha)
     damage(small_pair.beta, 2 * MIB, (b"x" * 4096 + bytes(4096)) * 1500)
@@ -175,7 +178,7 @@ def test_very_many_differences_are_counted_exactly_and_listed_in_bounds(small_pa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("damaged", ["alpha", "beta"])
+@in_modes("damaged", ("direct", "beta"), ("writeback", "alpha"))
 def test_unreadable_sector_is_rewritten_and_the_replica_stays(damaged: str) -> None:
     with Pair.make((VolumeSpec("r0", SMALL_BYTES),)) as pair:
         bad = getattr(pair, damaged)
@@ -193,6 +196,7 @@ def test_unreadable_sector_is_rewritten_and_the_replica_stays(damaged: str) -> N
 
 
 @pytest.mark.slow
+@default_cache_only
 def test_peer_of_the_last_release_is_refused_and_stays_connected(small_pair: Pair) -> None:
     config = small_pair.beta.config_text().splitlines(keepends=True)
     small_pair.beta.write_config("".join(line for line in config if not line.startswith("cache")))
@@ -205,6 +209,7 @@ def test_peer_of_the_last_release_is_refused_and_stays_connected(small_pair: Pai
 @pytest.mark.covers("drbd/verify-target-becomes-inconsistent")
 @pytest.mark.slow
 @pytest.mark.covers("field/silent-overwrite")
+@default_cache_only
 def test_full_resync_ends_a_verify_and_reports_what_differed(small_pair: Pair) -> None:
     pair, alpha, beta = small_pair, *small_pair.nodes
     start_filled(pair)
@@ -222,6 +227,7 @@ def test_full_resync_ends_a_verify_and_reports_what_differed(small_pair: Pair) -
 
 
 @pytest.mark.slow
+@default_cache_only
 def test_verify_of_the_whole_volume_covers_what_it_grows_by(small_pair: Pair) -> None:
     alpha, beta = small_pair.nodes
     small_pair.start_in_sync(primary=alpha)

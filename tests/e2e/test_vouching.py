@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.support.daemon import Json, Node
 from tests.support.ledger import Ledger
-from tests.support.ledger_client import LedgerClient, judge_over_nbd
+from tests.support.ledger_client import LedgerClient, RestingClient, judge_over_nbd
 from tests.support.pair import Pair
 
 LOAD = range(2048)
@@ -69,7 +69,7 @@ def test_replica_left_behind_is_served_only_for_the_loss_of_data_by_name(
     pair: Pair, ledger: Ledger
 ) -> None:
     pair.start_in_sync(primary=pair.alpha)
-    with LedgerClient(ledger, pair.alpha.uri(), region=LOAD) as client:
+    with RestingClient(ledger, pair.alpha.uri(), region=LOAD) as client:
         client.wait_acknowledged(100)
         # beta leaves while alpha is primary: it knows that it is outdated.
         assert pair.beta.stop() == 0
@@ -85,7 +85,7 @@ def test_replica_left_behind_is_served_only_for_the_loss_of_data_by_name(
 
     # What was given up is not lost yet: alpha keeps it, and a person chooses.
     theirs = Ledger(ledger.block_count, seed=1)
-    with LedgerClient(theirs, pair.beta.uri(), region=range(4096, 4200)) as client:
+    with RestingClient(theirs, pair.beta.uri(), region=range(4096, 4200)) as client:
         client.wait_acknowledged(50)
     pair.alpha.start()
     for node in pair.nodes:
@@ -109,7 +109,7 @@ def test_false_peer_dead_is_detected_at_the_next_handshake_and_both_replicas_are
     with Pair.make(counted=True) as pair:
         assert pair.wire is not None
         pair.start_in_sync(primary=pair.alpha)
-        with LedgerClient(ledger, pair.alpha.uri(), region=LOAD) as client:
+        with RestingClient(ledger, pair.alpha.uri(), region=LOAD) as client:
             client.wait_acknowledged(100)
             pair.wire.part()
             client.wait_acknowledged(100)
@@ -117,7 +117,7 @@ def test_false_peer_dead_is_detected_at_the_next_handshake_and_both_replicas_are
             # alpha is not dead at all.
             pair.beta.promote("r0", "--peer-dead", "alpha")
             theirs = Ledger(ledger.block_count, seed=1)
-            with LedgerClient(theirs, pair.beta.uri(), region=range(4096, 4200)) as other:
+            with RestingClient(theirs, pair.beta.uri(), region=range(4096, 4200)) as other:
                 other.wait_acknowledged(50)
                 pair.wire.heal()
                 for node in pair.nodes:

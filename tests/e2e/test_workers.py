@@ -12,7 +12,7 @@ import pytest
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.support.daemon import DEFAULT_SIZE_BYTES, VolumeSpec, wait_for
 from tests.support.ledger import Ledger
-from tests.support.ledger_client import LedgerClient
+from tests.support.ledger_client import LedgerClient, RestingClient
 from tests.support.pair import Pair
 
 #: Short, so that a stopped worker is replaced soon; the configuration takes 2 at least.
@@ -44,9 +44,10 @@ def test_worker_killed_under_a_client_resumes_by_itself(pair: Pair, ledger: Ledg
     assert_promises_kept(pair, pair.alpha, ledger)
 
 
+@pytest.mark.slow
 def test_secondary_worker_killed_costs_the_client_no_connection(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync(primary=pair.alpha)
-    with LedgerClient(ledger, pair.alpha.uri()) as client:
+    with RestingClient(ledger, pair.alpha.uri()) as client:
         client.wait_acknowledged(300)
         pair.beta.signal_worker(signal.SIGKILL)
         client.wait_acknowledged(300)
@@ -64,8 +65,8 @@ def test_killed_worker_of_one_volume_leaves_the_other_undisturbed(two_volumes: P
     pair.start_in_sync(primary=pair.alpha, volumes=("r0", "r1"))
     books = {"r0": book(30), "r1": book(31)}
     with (
-        LedgerClient(books["r0"], pair.alpha.uri("r0"), reconnect=True) as disturbed,
-        LedgerClient(books["r1"], pair.alpha.uri("r1")) as other,
+        RestingClient(books["r0"], pair.alpha.uri("r0"), reconnect=True) as disturbed,
+        RestingClient(books["r1"], pair.alpha.uri("r1")) as other,
     ):
         disturbed.wait_acknowledged(200)
         other.wait_acknowledged(200)
@@ -90,8 +91,8 @@ def test_stopped_worker_of_one_volume_leaves_the_other_undisturbed(
     books = {"r0": book(32), "r1": book(33)}
     victim = pair.alpha if role == "primary" else pair.beta
     with (
-        LedgerClient(books["r0"], pair.alpha.uri("r0"), reconnect=True) as disturbed,
-        LedgerClient(books["r1"], pair.alpha.uri("r1")) as other,
+        RestingClient(books["r0"], pair.alpha.uri("r0"), reconnect=True) as disturbed,
+        RestingClient(books["r1"], pair.alpha.uri("r1")) as other,
     ):
         disturbed.wait_acknowledged(200)
         other.wait_acknowledged(200)
@@ -112,6 +113,7 @@ def test_stopped_worker_of_one_volume_leaves_the_other_undisturbed(
         assert_promises_kept(pair, pair.alpha, ledger, name)
 
 
+@pytest.mark.slow
 def test_control_commands_are_answered_while_a_worker_hangs(two_volumes: Pair) -> None:
     pair = two_volumes
     pair.start_in_sync(primary=pair.alpha, volumes=("r0", "r1"))

@@ -230,26 +230,25 @@ def bring_small_image(node):
 
 
 @slow
-@pytest.mark.parametrize(
-    ("mishap", "code"),
-    [
+def test_the_advice_to_keep_the_data_works_as_printed(alone):
+    alone.start()
+    alone.wait_volume(lambda v: v["promotable"]["ok"], "can be promoted")
+    alone.promote()
+    cases = (
         (lose_metadata, "BACKING_UNKNOWN"),
         (damage_metadata, "METADATA_CORRUPT"),
         (copy_without_attributes, "BACKING_FOREIGN"),
         (bring_small_image, "BACKING_UNKNOWN"),
-    ],
-)
-def test_the_advice_to_keep_the_data_works_as_printed(alone, mishap, code):
-    alone.start()
-    alone.wait_volume(lambda v: v["promotable"]["ok"], "can be promoted")
-    alone.promote()
-    qemu_io(alone, "write -P 7 0 4096")
-    assert alone.stop() == 0
-    mishap(alone)
-    alone.start()
-    follow_advice(alone, code, KEEP)
-    alone.promote()
-    qemu_io(alone, "read -P 7 0 4096")
+    )
+    for pattern, (mishap, code) in enumerate(cases, start=7):
+        print(mishap.__name__)
+        qemu_io(alone, f"write -P {pattern} 0 4096")
+        assert alone.stop() == 0
+        mishap(alone)
+        alone.start()
+        follow_advice(alone, code, KEEP)
+        alone.promote()
+        qemu_io(alone, f"read -P {pattern} 0 4096")
 
 
 @slow

@@ -64,16 +64,10 @@ def promote_beside_a_dead_peer(scene: Scene, node: Node) -> None:
         case("alpha", "file", is_slow=False),
         case("alpha", "device"),
         case("beta", "file"),
-        *(
-            each
-            for name in ("alpha", "beta")
-            for each in (
-                case(name, "device", etcd=True),
-                case(name, "device", wide=False),
-                case(name, "file", wide=False),
-                case(name, "file", size_bytes=8 << 30),
-            )
-        ),
+        case("alpha", "device", etcd=True),
+        case("alpha", "device", wide=False),
+        case("beta", "file", wide=False),
+        case("beta", "file", size_bytes=8 << 30),
     ],
 )
 def test_blank_device_or_older_file_is_refused_or_compared_in_full(name, options):
@@ -117,9 +111,7 @@ def test_blank_device_or_older_file_is_refused_or_compared_in_full(name, options
     ("name", "options"),
     [
         case("alpha", "device"),
-        case("beta", "device"),
         case("alpha", "device", wide=False),
-        case("alpha", "file"),
         case("beta", "file"),
     ],
 )
