@@ -23,7 +23,7 @@ INTERPRETED_TESTS := tests/core/test_scripts.py tests/core/test_wire.py tests/co
   tests/e2e/test_crashes.py::test_primary_killed_and_the_other_promoted_loses_nothing
 # These meet little of the hot path, so `make test` runs them only while it waits for the compiler.
 COLD_TESTS := tests/api tests/attach tests/cli tests/cluster tests/config tests/control tests/deploy \
-  tests/etcd tests/meta tests/pacemaker tests/store tests/undo
+  tests/etcd tests/meta tests/pacemaker tests/store tests/undo tests/wording
 ALL_INTERPRETED_TESTS := tests/core tests/link tests/node/worker/datapath/test_peer_writes.py tests/node/worker/datapath/test_client_writes.py \
   tests/e2e/test_crashes.py::test_primary_killed_and_the_other_promoted_loses_nothing \
   tests/e2e/test_crashes.py::test_secondary_killed_during_its_resync_continues_it
