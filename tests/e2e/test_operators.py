@@ -18,7 +18,7 @@ import pytest
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept, sent_in_resyncs
 from tests.support.daemon import MIB, ROOT, Json, Node, VolumeSpec, wait_for
 from tests.support.ledger import Ledger
-from tests.support.ledger_client import PacedClient
+from tests.support.ledger_client import RestingClient
 from tests.support.pair import Pair
 
 ASKING = VolumeSpec(options=('alone = "ask"',))
@@ -61,7 +61,7 @@ def test_nothing_is_acknowledged_alone_until_an_operator_continues(
 ) -> None:
     pair, alpha = asking_pair, asking_pair.alpha
     pair.start_in_sync(primary=alpha)
-    with PacedClient(ledger, alpha.uri(), depth=4, flush_every=20) as client:
+    with RestingClient(ledger, alpha.uri(), depth=4, flush_every=20) as client:
         client.wait_acknowledged(200)
         pair.beta.kill()
         frozen = alpha.wait_volume(lambda v: v["alone"], "waits for leave to go on alone")

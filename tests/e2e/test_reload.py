@@ -14,7 +14,7 @@ from repl.vocabulary.errors import ReplError
 from tests.e2e.judging import assert_promises_kept
 from tests.support.daemon import MIB, PORTS, ROOT, VolumeSpec, wait_for
 from tests.support.ledger import Ledger
-from tests.support.ledger_client import LedgerClient, PacedClient
+from tests.support.ledger_client import LedgerClient, RestingClient
 from tests.support.released import released_tree
 
 slow = pytest.mark.slow
@@ -54,7 +54,7 @@ def r1_ledger():
 def undisturbed(pair, ledger):
     """Write to r0 meanwhile. Its client, its workers and its link must notice nothing."""
     pair.start_in_sync(pair.alpha)
-    with PacedClient(ledger, pair.alpha.tcp_uri(), depth=2) as client:
+    with RestingClient(ledger, pair.alpha.tcp_uri(), depth=2) as client:
         client.wait_acknowledged(20)
         losses = [events(node, "r0").count("PEER_DISCONNECTED") for node in pair.nodes]
         yield
@@ -76,7 +76,7 @@ def test_a_volume_comes_and_goes_while_another_is_written(small_pair, small_ledg
         beta.ctl_ok(*on_peer.split()[1:])
         pair.wait_in_sync("r1")
         alpha.promote("r1")
-        with PacedClient(ledger, alpha.uri("r1"), depth=2) as client:
+        with RestingClient(ledger, alpha.uri("r1"), depth=2) as client:
             client.wait_acknowledged(20)
             assert ctl(alpha, "volume", "remove", "r1", "--confirm", "r1") == "VOLUME_IN_USE"
             text = file.read_text()

@@ -10,7 +10,7 @@ from tests.e2e.judging import assert_promises_kept
 from tests.support.attached import refusal
 from tests.support.daemon import VolumeSpec
 from tests.support.ledger import Ledger
-from tests.support.ledger_client import LedgerClient, PacedClient
+from tests.support.ledger_client import LedgerClient, RestingClient
 from tests.support.pair import Pair
 from tests.support.services import scripted_pair, wait_services
 
@@ -22,7 +22,7 @@ def test_stopped_primary_hands_over_refuses_everything_and_returns_as_secondary(
     alpha, beta = small_pair.nodes
     ledger = Ledger(alpha.volumes[0].size_bytes // 4096, seed=3)
     small_pair.start_in_sync(primary=alpha)
-    with PacedClient(ledger, alpha.uri(), depth=4, seed=1, reconnect=True) as client:
+    with RestingClient(ledger, alpha.uri(), depth=4, seed=1, reconnect=True) as client:
         client.wait_acknowledged(20)
         assert refusal(alpha, "volume", "stop", "r0")["code"] == "DEMOTE_CLIENTS"
         client.wait_acknowledged(20)

@@ -30,7 +30,7 @@ from tests.support.etcd import ETCD
 from tests.support.failing_disk import FailingDisk
 from tests.support.lab_machine import NETWORKS, LabMachine, Switch
 from tests.support.ledger import Ledger
-from tests.support.ledger_client import LedgerClient, PacedClient
+from tests.support.ledger_client import LedgerClient, RestingClient
 from tests.support.pair import Pair
 
 NAMES = ("alpha", "beta", "witness")
@@ -318,7 +318,7 @@ class BaseLab(Pair):
                     node.uri(node.volumes[0].name),
                 )
                 seed = self.ledger.last_version + index
-                client = PacedClient(
+                client = RestingClient(
                     self.ledger, uri, seed=seed, region=region, reconnect=True, **options
                 )
                 clients[node.name] = stack.enter_context(client)

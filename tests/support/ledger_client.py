@@ -252,15 +252,6 @@ class LedgerClient:
         return None
 
 
-class PacedClient(LedgerClient):
-    """A client that leaves the processors to the daemons and the voters."""
-
-    def _issue(self, handle, open_versions):
-        if self._open_requests == 0 or self._issued % self.depth == 0:
-            time.sleep(0.005)
-        return super()._issue(handle, open_versions)
-
-
 class RestingClient(LedgerClient):
     """A client for a load that only has to be present while the test waits for something else.
 

@@ -7,7 +7,7 @@ from repl.api.commands import COMMANDS
 from tests.support import libnbd
 from tests.support.daemon import MIB, VolumeSpec
 from tests.support.ledger import Ledger
-from tests.support.ledger_client import LedgerClient, PacedClient
+from tests.support.ledger_client import LedgerClient, RestingClient
 
 SIZE_BYTES = 16 * MIB
 BLOCKS = SIZE_BYTES // 4096
@@ -25,7 +25,7 @@ def riding(node, ledger, *, paced=False, **options):
     """Write on the node's half, over one connection that must last and must get no error."""
     options = {"flush_every": 50, "fua_every": 23, "zero_every": 17, "depth": 16} | options
     options.setdefault("region", HALVES[node.name])
-    kind = PacedClient if paced else LedgerClient
+    kind = RestingClient if paced else LedgerClient
     with kind(ledger, node.uri(), seed=ledger.last_version, **options) as client:
         client.wait_acknowledged(50)
         yield client

@@ -15,7 +15,7 @@ from tests.e2e.web.browser import DESKTOP, PHONE, chromium, opened, sees
 from tests.support.certificates import make_certificates
 from tests.support.daemon import VolumeSpec, wait_for
 from tests.support.etcd import Voters
-from tests.support.ledger_client import PacedClient
+from tests.support.ledger_client import RestingClient
 from tests.support.pair import Pair
 from tests.support.web import with_page
 
@@ -56,7 +56,9 @@ def test_page_follows_a_failover_and_the_resync_after_it(browser, ledger):
         with (
             opened(browser, urls[0]) as at_alpha,
             opened(browser, urls[1]) as at_beta,
-            PacedClient(ledger, [alpha.uri(), beta.uri()], depth=1, flush_every=9, reconnect=True),
+            RestingClient(
+                ledger, [alpha.uri(), beta.uri()], depth=1, flush_every=9, reconnect=True
+            ),
         ):
             for page in (at_alpha, at_beta):
                 sees(page, "h1", "Healthy")
