@@ -95,7 +95,11 @@ def promote_without_etcd(lab, ended_by, etcd):
         lab.alpha.promote("r0", "--peer-dead", "beta")
         writers.wait_served_by(lab.alpha)
         lab.alpha.kill()
-        lab.start_voters()
+        if etcd == "stopped":
+            # Should alpha's voter win the election, beta's could not join it across the cut.
+            lab.mend()
+            lab.cut_replication()
+            lab.start_voters()
         lab.beta.start()
         assert_does_not_take_over(lab.beta, because="OUTAGE_UNPROVEN")
         lab.mend()
