@@ -286,7 +286,7 @@ def test_link_that_keeps_failing_is_named_while_it_is_up(code):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("code", ["LINK_SILENT", "LINK_PEER_DISK"])
+@pytest.mark.parametrize("code", ["LINK_PEER_SLOW", "LINK_PEER_DISK"])
 def test_primary_points_to_its_peers_disk(ledger, code):
     with Pair.make(timeouts=QUICK) as pair:
         disk = pair.mounts.enter_context(FailingDisk.make(pair.beta.folder / "disk"))
@@ -295,7 +295,7 @@ def test_primary_points_to_its_peers_disk(ledger, code):
         pair.start_in_sync(primary=pair.alpha)
         with LedgerClient(ledger, pair.alpha.uri(), region=range(64), flush_every=10) as client:
             client.wait_acknowledged(50)
-            if code == "LINK_SILENT":
+            if code == "LINK_PEER_SLOW":
                 disk.hold("write")
             else:
                 disk.fail("write")
