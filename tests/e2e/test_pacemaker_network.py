@@ -114,7 +114,11 @@ def test_without_fencing_neither_half_of_a_divided_cluster_serves(make_pacemaker
         assert writers.acknowledged(secondary) == 0
 
         lab.mend()
-        wait_for(lambda: len(lab.online()) == 2, what="the halves are joined")
+        for node in lab.nodes:
+            wait_for(lambda node=node: len(lab.online(on=node)) == 2, what="the halves are joined")
+        # A cleanup during the election of one controller waits for an answer that never comes.
+        for node in lab.nodes:
+            lab.wait_idle(on=node)
         lab.run("crm_resource", "--cleanup")
         lab.wait_in_sync()
         lab.wait_idle()
