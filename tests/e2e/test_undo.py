@@ -146,7 +146,7 @@ def test_version_is_whole_after_a_grow_in_the_split_brain_and_a_rename(
     pair, discarded = split
     alpha, beta = pair.nodes
     advice = json.loads(alpha.ctl("--json", "verify", "r0").stdout)["error"]["next"]
-    assert advice.split()[:2] == ["replctl", "splitbrain"]
+    assert advice.endswith("replctl splitbrain show r0")
     alpha.ctl_ok("volume", "grow", "r0", "+4M")
     write(alpha, SIZE_BYTES, MIB)
     wait_for(lambda: "REPLICA_RESIZED" in beta.log_text(), what="beta follows in the split-brain")

@@ -116,6 +116,7 @@ def test_client_behind_a_hung_disk_is_degraded(pair):
     node = pair.alpha
     disk = pair.mounts.enter_context(FailingDisk.make(pair.folder / "disk"))
     node.peer, node.disk_folder = None, disk.mount
+    node.timeouts = {"disk_timeout_s": 0}  # or the check would name the slow disk instead
     node.write_config()
     node.start()
     node.wait_volume(lambda v: v["promotable"]["ok"], "can be promoted")

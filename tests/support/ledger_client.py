@@ -166,7 +166,7 @@ class LedgerClient:
                     if not self._issue(handle, open_versions):
                         break
                 if handle.aio_is_dead() or handle.aio_is_closed():
-                    raise self._nbd.Error("connection closed by the server")
+                    raise self._nbd.Error("connection closed by the server", errno.ENOTCONN)
                 handle.poll(100)
             handle.shutdown()
         except self._nbd.Error as error:
