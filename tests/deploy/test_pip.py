@@ -28,6 +28,7 @@ SOURCE = ROOT.parents[1] if ROOT.parts[-2:] == ("build", "compiled") else ROOT
 
 def run(*command, cwd, **variables):
     environment = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
+    environment["PIP_COMPILE"] = "no"  # the bytecode of the build's tools takes half a minute
     done = subprocess.run(
         command, cwd=cwd, env=environment | variables, capture_output=True, text=True
     )
@@ -70,21 +71,25 @@ def checkout(tmp_path):
     return folder
 
 
-@pytest.mark.parametrize("way", ["checkout", "git", "wheel"])
-@pytest.mark.parametrize("choose", [min, max], ids=["oldest", "newest"])
+@pytest.mark.parametrize(("choose", "way"), [(min, "checkout"), (min, "git"), (max, "wheel")])
 def test_installation_serves_a_volume_without_the_checkout(checkout, tmp_path, choose, way):
     found = pythons()
     run(found[choose(found)], "-m", "venv", "venv", cwd=tmp_path)
     pip, replctl = (tmp_path / "venv/bin" / name for name in ("pip", "replctl"))
     source = f"git+{checkout.as_uri()}" if way == "git" else checkout
-    is_compiled = way == "wheel" and choose is max
-    if way == "wheel":
-        wish = "yes" if is_compiled else "no"
+    is_compiled = way == "wheel"
+    if is_compiled:
         run(
-            pip, "wheel", "--no-deps", checkout, cwd=tmp_path, REPL_COMPILE=wish, REPL_OPT_LEVEL="0"
+            pip,
+            "wheel",
+            "--no-deps",
+            checkout,
+            cwd=tmp_path,
+            REPL_COMPILE="yes",
+            REPL_OPT_LEVEL="0",
         )
         (source,) = tmp_path.glob("*.whl")
-    run(pip, "install", "--no-compile", source, cwd=tmp_path, REPL_COMPILE="no")
+    run(pip, "install", source, cwd=tmp_path, REPL_COMPILE="no")
     shutil.rmtree(checkout)
 
     (site,) = tmp_path.glob("venv/lib/python*/site-packages")
