@@ -80,8 +80,13 @@ class Authority:
         `hosts` are the additional names and IP addresses by which NBD clients reach the node.
         """
         alternatives = list(dict.fromkeys(map(_host, (node, *hosts))))
-        uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-        return self._issue(node, now, days, uses, alternatives)
+        return self._issue(
+            node,
+            now,
+            days,
+            [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH],
+            [x509.SubjectAlternativeName(alternatives)],
+        )
 
     def certify_client(self, client: str, now: datetime.datetime, days: int) -> tuple[bytes, bytes]:
         """Issue an NBD client's (certificate, key).
@@ -109,15 +114,13 @@ class Authority:
         now: datetime.datetime,
         days: int,
         uses: list[x509.ObjectIdentifier],
-        alternatives: list[x509.GeneralName],
+        alternatives: Sequence[x509.SubjectAlternativeName],
     ) -> tuple[bytes, bytes]:
         key = ec.generate_private_key(ec.SECP256R1())
         until = min(now + datetime.timedelta(days=days), self.expires)
         builder = _builder(_name(name), self._certificate.subject, key.public_key(), now, until)
-        if alternatives:
-            builder = builder.add_extension(
-                x509.SubjectAlternativeName(alternatives), critical=False
-            )
+        for each in alternatives:
+            builder = builder.add_extension(each, critical=False)
         certificate = (
             builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(self._key_identifier(), critical=False)
