@@ -18,7 +18,7 @@ PYTEST := $(ONE_PYTEST) -n $(TEST_WORKERS) --dist worksteal
 IN_COMPILED := cd build/compiled && ../../
 # Collecting only these files takes a fraction of the time.
 FILES_WITH_INTERPRETED_MARK = $(shell grep -rlw --include='test_*.py' interpreted tests | sort)
-INTERPRETED_TESTS := tests/core/test_scripts.py tests/core/test_wire.py tests/core/replication/test_writes.py \
+INTERPRETED_TESTS := tests/core/test_scripts.py tests/core/replication/test_writes.py \
   tests/link tests/node/worker/datapath/test_peer_writes.py tests/node/worker/datapath/test_client_writes.py \
   tests/e2e/test_crashes.py::test_primary_killed_and_the_other_promoted_loses_nothing
 # These meet little of the hot path, so `make test` runs them only while it waits for the compiler.

@@ -75,6 +75,7 @@ def test_restarts_of_worker_and_daemon_are_only_a_pause(way: str) -> None:
         pair.assert_copies_equal()
 
 
+@pytest.mark.slow
 def test_device_of_a_volume_taken_over_elsewhere_is_force_detached() -> None:
     with attaching_pair() as pair:
         alpha, beta = pair.nodes

@@ -54,7 +54,8 @@ def patient() -> Iterator[Networked]:
         yield both
 
 
-@pytest.mark.parametrize("deaf", ["beta", pytest.param("alpha", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("deaf", ["beta", "alpha"])
 def test_one_way_loss_ends_in_a_timeout_and_a_resync(
     networked: Networked, ledger: Ledger, deaf: str
 ) -> None:

@@ -77,6 +77,7 @@ def test_stopping_both_costs_at_most_a_plain_promote(
         assert_promises_kept(pair, primary, ledger)
 
 
+@pytest.mark.slow
 def test_stopped_primary_hands_over_without_manual_fencing(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync(primary=pair.alpha)
     client = LedgerClient(ledger, pair.alpha.uri(), flush_every=20).start()

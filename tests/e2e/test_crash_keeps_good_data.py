@@ -83,7 +83,8 @@ def test_recovery_of_a_primary_compares_only_recent_writes(what, size_bytes, col
         scene.assert_whole(alpha)
 
 
-@pytest.mark.parametrize("what", ["worker", slow("machine")])
+@pytest.mark.slow
+@pytest.mark.parametrize("what", ["worker", "machine"])
 def test_unreadable_cold_sector_of_a_crashed_primary_comes_from_its_peer(what):
     with Scene.make(failing=["alpha"]) as scene:
         alpha, beta = scene.pair.nodes

@@ -77,13 +77,14 @@ def test_demo_keeps_every_promise_and_leaves_nothing(short_folder, wrapper, clai
         assert [claim for claim in (*STORY, *claims) if claim not in said] == [], said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("after", "number"),
     [
         ("files written and fsynced", signal.SIGINT),
-        pytest.param("three etcd voters", signal.SIGINT, marks=pytest.mark.slow),
-        pytest.param("SIGKILL to alpha", signal.SIGTERM, marks=pytest.mark.slow),
-        pytest.param("alpha starts again", signal.SIGHUP, marks=pytest.mark.slow),
+        ("three etcd voters", signal.SIGINT),
+        ("SIGKILL to alpha", signal.SIGTERM),
+        ("alpha starts again", signal.SIGHUP),
     ],
 )
 def test_interrupted_demo_takes_everything_down(short_folder, after, number):

@@ -102,8 +102,9 @@ def test_primary_whose_disk_fails_hands_over_without_manual_fencing(
     assert_promises_kept(pair, pair.beta, small_ledger)
 
 
+@pytest.mark.slow
 @pytest.mark.covers("drbd/io-errors")
-@in_modes("kind", ("direct", "sync"), pytest.param("writeback", "write", marks=pytest.mark.slow))
+@in_modes("kind", ("direct", "sync"), ("writeback", "write"))
 def test_secondary_whose_disk_fails_leaves_and_the_primary_goes_on(
     faulty: Faulty, small_ledger: Ledger, kind: str
 ) -> None:

@@ -121,6 +121,7 @@ def assert_holds_data_at(node: Node, offset: int) -> None:
         assert image.read(BLOCK_BYTES) != bytes(BLOCK_BYTES)
 
 
+@pytest.mark.slow
 @pytest.mark.covers("drbd/invalidate", "drbd/recreate-node-day0", "drbd/toggle-disk")
 def test_replaced_disk_gets_the_data_once(pair: Pair, ledger: Ledger) -> None:
     pair.start_in_sync(primary=pair.alpha)

@@ -36,6 +36,7 @@ def hasty() -> Iterator[Pair]:
         yield pair
 
 
+@pytest.mark.slow
 @pytest.mark.covers("drbd/quorum-suspend-timeout")
 def test_frozen_secondary_is_dropped_and_catches_up_when_it_runs_again(
     hasty: Pair, ledger: Ledger

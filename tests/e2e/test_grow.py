@@ -85,6 +85,7 @@ def test_a_volume_grows_under_writes_and_keeps_its_connections(small_pair, ledge
     assert refusal(pair.beta, "volume", "grow", "r0", "17M")["code"] == "GROW_SMALLER"
 
 
+@pytest.mark.slow
 @pytest.mark.covers("drbd/attach-while-connected-resize")
 def test_a_peer_that_was_away_catches_up_and_the_size_outlives_a_restart(small_pair, ledger):
     pair, (alpha, beta) = small_pair, small_pair.nodes

@@ -27,7 +27,8 @@ def filesystem_bytes(folder):
     return found.f_blocks * found.f_frsize
 
 
-@pytest.mark.parametrize("driver", ["fuse", pytest.param("nbdfuse", marks=slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("driver", ["fuse", "nbdfuse"])
 def test_a_mounted_xfs_grows_from_the_secondary_while_it_is_written(driver):
     with attaching_pair(SIZE_BYTES) as pair:
         alpha, beta = pair.nodes

@@ -44,7 +44,8 @@ def stale_beta_meets_blank_alpha(pair, ledger, beta_ends):
     return away
 
 
-@pytest.mark.parametrize("beta_ends", ["kill", pytest.param("stop", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("beta_ends", ["kill", "stop"])
 def test_blank_peer_is_no_evidence_and_its_old_disk_is_welcome_back(
     small_pair, small_ledger, beta_ends
 ):

@@ -94,6 +94,7 @@ def start_promoted(pair):
     assert repl(pair.alpha, "promote").status == 0
 
 
+@pytest.mark.slow
 def test_volume_runs_only_from_start_to_stop_and_a_restarted_daemon_has_stopped_it(
     small_pair, tools
 ):

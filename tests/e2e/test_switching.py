@@ -34,7 +34,7 @@ def switch(pair: Pair, old: Node) -> Node:
 
 
 @pytest.mark.covers("drbd/switch-primaries", "field/quick-switches", "hazards/fork-on-quick-switch")
-@pytest.mark.parametrize("moves", [4, pytest.param(20, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("moves", [2, pytest.param(20, marks=pytest.mark.slow)])
 def test_primary_moves_under_load_and_loses_nothing(pair: Pair, ledger: Ledger, moves: int) -> None:
     pair.start_in_sync(primary=pair.alpha)
     primary = pair.alpha

@@ -19,9 +19,10 @@ def without_size(pair):
         node.write_config(node.config_text().replace(f"size = {SMALL_BYTES}\n", ""))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sizes",
-    [(20 * MIB, SMALL_BYTES + 1536), pytest.param((SMALL_BYTES, 20 * MIB), marks=slow)],
+    [(20 * MIB, SMALL_BYTES + 1536), (SMALL_BYTES, 20 * MIB)],
     ids=["adopted-is-larger", "adopted-is-smaller"],
 )
 @pytest.mark.covers("field/no-size")

@@ -82,7 +82,8 @@ def test_killed_worker_of_one_volume_leaves_the_other_undisturbed(two_volumes: P
         assert_promises_kept(pair, pair.alpha, ledger, name)
 
 
-@pytest.mark.parametrize("role", ["primary", pytest.param("secondary", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("role", ["primary", "secondary"])
 def test_stopped_worker_of_one_volume_leaves_the_other_undisturbed(
     two_volumes: Pair, role: str
 ) -> None:

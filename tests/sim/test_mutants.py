@@ -52,6 +52,7 @@ def test_a_bug_that_does_not_apply_is_an_error() -> None:
         replace(MUTANTS[0], function="Volume.take").apply(ROOT)
 
 
+@pytest.mark.slow
 def test_the_product_as_it_is_survives_the_hunt() -> None:
     """Without this, a checker that always cries would kill every mutant."""
     same = Mutant("none", "Volume.take", "def take", "def take", frozenset())

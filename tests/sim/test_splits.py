@@ -11,7 +11,7 @@ import pytest
 from tests.sim.plan import FORCED_SEEDS
 from tests.sim.scenario import run_seed
 
-FAST_SEEDS = 6
+FAST_SEEDS = 2
 SLOW_SEEDS = 40
 
 

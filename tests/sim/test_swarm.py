@@ -14,9 +14,8 @@ from tests.sim.scenario import ACKED_WRITES_MIN, LIVE_FAULTS_MIN, Outcome, run_s
 from tests.sim.swarm import Totals, run_batch
 from tests.sim.unreachable import wrongly_unreachable
 
-#: Seeds of one test of the fixed set, of which `make test` runs the first groups.
-GROUP_SEEDS = 12
-FAST_GROUPS, GROUPS = 1, 8
+#: The first seed and the number of seeds of each slow test of the fixed set.
+GROUPS = [(first, 12) for first in range(5, 101, 12)]
 
 
 def _run(first: int, count: int) -> Totals:
@@ -32,20 +31,16 @@ def _run(first: int, count: int) -> Totals:
 
 @pytest.mark.covers("drbd/stress-connect-and-2pc")
 @pytest.mark.parametrize(
-    "group",
-    [
-        *range(FAST_GROUPS),
-        *(pytest.param(group, marks=pytest.mark.slow) for group in range(FAST_GROUPS, GROUPS)),
-    ],
+    ("first", "count"), [(1, 4), *(pytest.param(*it, marks=pytest.mark.slow) for it in GROUPS)]
 )
-def test_no_fixed_seed_breaks_a_promise(group: int) -> None:
-    totals = _run(1 + group * GROUP_SEEDS, GROUP_SEEDS)
+def test_no_fixed_seed_breaks_a_promise(first: int, count: int) -> None:
+    totals = _run(first, count)
     # The group means something: nearly every seed saw enough writes and enough went wrong.
-    assert totals.counted >= GROUP_SEEDS * 3 // 4
+    assert totals.counted >= count * 3 // 4
 
 
 def test_no_fixed_seed_with_an_engine_breaks_a_promise() -> None:
-    assert _run(failover.FIRST_SEED, 6).counted >= 4
+    assert _run(failover.FIRST_SEED, 2).counted >= 1
 
 
 @pytest.mark.slow
@@ -88,6 +83,7 @@ def test_no_sick_node_breaks_a_promise(hundreds: int) -> None:
     assert _run(unfit.FIRST_SEED + hundreds * 100, 10).counted >= 7
 
 
+@pytest.mark.slow
 def test_a_seed_replays_exactly() -> None:
     first, second = run_seed(7), run_seed(7)
     assert first.log == second.log

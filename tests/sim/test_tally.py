@@ -19,6 +19,7 @@ from tests.sim.swarm import SUMMED, Totals, run_batch
 from tests.sim.tally import Tally, TallyError, counted_sources, digest_of_sources
 
 
+@pytest.mark.slow
 def test_two_sittings_are_one_swarm(tmp_path: Path) -> None:
     path = tmp_path / "swarm.json"
     whole = run_batch([4, 5])

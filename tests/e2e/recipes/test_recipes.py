@@ -45,9 +45,10 @@ def test_clients_of_the_nas_end_with_whole_files(clients):
             cluster.site.run(victim.name, "replctl switch nas")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind",
-    [EtcdCluster, pytest.param(PacemakerCluster, marks=pytest.mark.slow)],
+    [EtcdCluster, PacemakerCluster],
     ids=["etcd", "pacemaker"],
 )
 def test_iscsi_initiator_finds_every_acknowledged_write(kind):

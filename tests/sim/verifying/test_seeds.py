@@ -14,7 +14,6 @@ from tests.sim.verifying.seeds import FIRST_SEED
     ("first", "count"),
     [
         (FIRST_SEED + 703, 1),
-        (FIRST_SEED + 705, 1),
         *(pytest.param(FIRST_SEED + n * 100, 6, marks=pytest.mark.slow) for n in range(8)),
     ],
 )

@@ -141,6 +141,7 @@ def test_a_power_cut_at_any_step_loses_nothing_promised(recording: Recording) ->
     Judge(recording).judge()
 
 
+@pytest.mark.slow
 @pytest.mark.covers("field/local-flush", "field/failed-flush")
 def test_no_sync_can_be_left_out_unnoticed(recording: Recording) -> None:
     needed = {place for place, proof in PROOFS.items() if proof == RECORDED}
