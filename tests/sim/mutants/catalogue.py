@@ -1120,8 +1120,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "first-write-without-asking-the-peer",
         "Gateway.request",
-        "True, self._random_id()",
-        "True, 0",
+        "if writes and not client.writer:",
+        "client.writer |= writes\n        if False:",
         Rule.REPLAY,
         script="forward-client-moves-on-a-slow-link",
     ),
