@@ -78,7 +78,7 @@ STATIC_STEPS := "format" "ruff format --check ." "lint" "ruff check ." \
 lint: setup ## format, lint, import layers and types
 	@deploy/setup/run-steps.sh "make lint" $(STATIC_STEPS)
 
-test: setup ## lint, types and the tests: 10 to 15 minutes on two cores
+test: setup ## lint, types and the tests: about 15 minutes on two cores
 	@deploy/setup/run-steps.sh "make test" \
 	  "beside: compile" "REPL_OPT_LEVEL=0 deploy/setup/compile.sh" \
 	  $(STATIC_STEPS) \

@@ -4,7 +4,7 @@
 # tree itself is never compiled, so that what is edited is what runs.
 #
 # Costs about five minutes where a source file has changed, else a copy. With REPL_OPT_LEVEL=0 it
-# costs a third of that, and an optimized build of the same sources is kept.
+# costs about half of that, and an optimized build of the same sources is kept.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 readonly TREE=build/compiled PYTHON=$PWD/.venv/bin/python LEVEL=${REPL_OPT_LEVEL:-2}
@@ -33,7 +33,7 @@ compile() {
     local wanted log
     wanted=$(wanted_stamp)
     grep -qsx "$wanted [$LEVEL-3]" "$TREE/compiled-stamp" && return 0
-    say "compiling the hot path (two to five minutes)"
+    say "compiling the hot path (three to five minutes)"
     rm -f "$TREE/compiled-stamp" # first: it must not outlive the modules if this is interrupted
     find "$TREE" -name '*.so' -delete
     log=$(mktemp)
