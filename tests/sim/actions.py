@@ -222,6 +222,7 @@ def freeze(scenario: Scenario, node: Node, values: Values) -> None:
         world.promote(other, PromoteRequest(peer_dead=node.name))
         scenario.run(cast(float, values[2]))
     scenario.heal()
+    world.may_replicate = True  # behind a cut, `--peer-dead` of a node that runs on is a lie
     node.say("runs on")
     node.backlog.thaw()
     scenario.run_until(CONTACT_S, lambda: node.volume is None or not node.volume.is_revalidating)

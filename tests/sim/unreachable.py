@@ -203,11 +203,6 @@ _NEVER: tuple[tuple[Iterable[Row], Iterable[Column], str], ...] = (
         (Event.CLIENT_GONE,),
         "whoever leaves closes the connections of its clients first",
     ),
-    (
-        _rows(_PRIMARY, Phase.DOWN),
-        (Event.DROPS,),
-        "only a copy that failed, or a secondary without room, ends a connection as it comes up",
-    ),
 )
 
 #: (states, events, by what coincidence they meet): neither demanded nor forbidden.
@@ -256,6 +251,16 @@ _RARE: tuple[tuple[Iterable[Row], Iterable[Column], str], ...] = (
         _both(Phase.SOURCE_STARTING),
         (Type.GOODBYE,),
         "the target's copy fails in the same moment",
+    ),
+    (
+        _rows(_PRIMARY, Phase.DOWN),
+        (Event.DROPS,),
+        "a primary refuses a peer that it has left behind as slow, as the connection comes up",
+    ),
+    (
+        _TARGET,
+        (Type.GOODBYE,),
+        "the source's disk is stuck or fails during the resync",
     ),
     (
         _rows(_PRIMARY, Phase.ESTABLISHED),
