@@ -73,4 +73,5 @@ def test_the_proof_of_a_sync_fails_without_it(copy: Path, place: Place) -> None:
         said = run(copy, [PROOFS[place.name]])
     finally:
         source.write_text(whole)
-    assert re.search(r"^\d+ failed in", said, re.MULTILINE), said
+    # A proof may be a table, of which only the row for the sync fails.
+    assert re.search(r"^\d+ failed(, \d+ passed)? in", said, re.MULTILINE), said

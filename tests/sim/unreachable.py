@@ -258,7 +258,7 @@ _RARE: tuple[tuple[Iterable[Row], Iterable[Column], str], ...] = (
         "a primary refuses a peer that it has left behind as slow, as the connection comes up",
     ),
     (
-        _TARGET,
+        _rows(_SECONDARY, Phase.TARGET_STARTING, Phase.TARGET),
         (Type.GOODBYE,),
         "the source's disk is stuck or fails during the resync",
     ),
