@@ -95,13 +95,13 @@ test-guards: setup ## the slow tests that CI adds: failover, power loss, wrong d
 test-all: ## every test, or a share of them: PART=2/6
 	@deploy/setup/setup.sh slow
 	@deploy/setup/run-steps.sh "make test-all" \
+	  "init system" "$(ONE_PYTEST) $(INIT_SYSTEM_TESTS)" \
 	  "beside: compile" "deploy/setup/compile.sh" \
 	  $(if $(filter 1/%,$(or $(PART),1/1)),$(STATIC_STEPS)) \
 	  "interpreted" "$(PYTEST) -m interpreted tests" \
 	  "sources" "$(PYTEST) -m 'not slow and not interpreted' $(ALL_INTERPRETED_TESTS)" \
 	  "wait for: compile" "" \
 	  "tests" "$(IN_COMPILED)$(PYTEST) -m 'not interpreted' $(INIT_SYSTEM_TESTS:%=--ignore %)" \
-	  "init system" "$(ONE_PYTEST) $(INIT_SYSTEM_TESTS)" \
 	  "asyncio" "export REPL_EVENT_LOOP=asyncio; $(IN_COMPILED)$(PYTEST) -m \
 	    'not slow and not interpreted' $(LOOP_TESTS)"
 
