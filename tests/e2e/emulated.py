@@ -24,6 +24,8 @@ from tests.e2e import guest_image
 
 HOST = "10.0.2.2"
 MEMORY_MIB = 256
+#: Kernel options. With random addresses, QEMU translates a program's code anew at each start.
+FAST_EMULATION = ("mitigations=off", "norandmaps")
 BOOT_DEADLINE_S = 120.0
 ANSWER_DEADLINE_S = 120.0
 LOG_TAIL_LINES = 60
@@ -133,7 +135,7 @@ def _command(kernel: Path, folder: Path) -> list[str]:
         raise FileNotFoundError("qemu-system-x86_64 is not installed here: make setup")
     # What does not name a module's parameter goes to the first process, `=` into its environment.
     variables = [f"{name}={value}" for name, value in guest_image.environment().items()]
-    kernel_line = ["console=ttyS0", "quiet", "panic=-1", "mitigations=off", *variables]
+    kernel_line = ["console=ttyS0", "quiet", "panic=-1", *FAST_EMULATION, *variables]
     command = [qemu, "-machine", "q35", "-accel", "tcg", "-cpu", "max", "-m", str(MEMORY_MIB)]
     command += ["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"]
     command += ["-kernel", str(kernel), "-initrd", str(image), "-append", " ".join(kernel_line)]

@@ -20,7 +20,7 @@ import tarfile
 import time
 from contextlib import contextmanager
 
-from tests.e2e.emulated import GuestFailed, connect_to_guest
+from tests.e2e.emulated import FAST_EMULATION, GuestFailed, connect_to_guest
 from tests.support.daemon import ROOT
 
 SUITE = os.environ.get("REPL_GUEST_SUITE", "trixie")
@@ -194,8 +194,8 @@ def _lay_out(tree, package):
 
 def _qemu_command(folder):
     # The kernel has NVMe and ext4 built in, so it needs no initramfs.
-    kernel_line = "root=/dev/nvme0n1 rw console=ttyS0 quiet mitigations=off apparmor=0 audit=0"
-    kernel_line += " cryptomgr.notests systemd.show_status=yes"
+    kernel_line = "root=/dev/nvme0n1 rw console=ttyS0 quiet apparmor=0 audit=0 cryptomgr.notests"
+    kernel_line += " ".join([" systemd.show_status=yes", *FAST_EMULATION])
     command = ["qemu-system-x86_64", "-machine", "q35", "-accel", "tcg", "-cpu", "Westmere"]
     command += ["-smp", "2", "-m", "1536", "-nodefaults", "-no-user-config", "-display", "none"]
     command += ["-kernel", IMAGE / "vmlinuz", "-append", kernel_line]
