@@ -132,17 +132,22 @@ def _doubt(volume: VolumeStatus) -> str:
 def _manual_failover(volume: VolumeStatus) -> str:
     """Return whether an operator could promote the secondary without losing a write."""
     is_primary, promotable = volume["role"] == "primary", volume["promotable"]
-    standby = volume["peers"][0]["name"] if is_primary else "this node"
+    peer, disk, code = volume["peers"][0], volume["disk_state"], promotable["code"]
+    standby = peer["name"] if is_primary else "this node"
     if is_in_sync(volume):
         return f"ready: {standby} has every write{_doubt(volume)}"
     if has_diverged(volume):
         return "not ready: the replicas have diverged"
     if not is_primary and promotable["ok"]:
         return "ready: this node can be promoted"
-    if not is_primary and promotable["code"] == "PROMOTE_NO_EVIDENCE":
-        peer = volume["peers"][0]["name"]
-        return f"ready only if {peer} is down, and acknowledged no write after contact was lost"
-    return f"not ready: {standby} is not in sync"
+    if is_primary or disk not in ("consistent", "up-to-date"):
+        return f"not ready: {standby} is not in sync"
+    # The kernel of a hung primary accepts each new connection, so a handshake is mostly pending.
+    is_redialling = code == "PROMOTE_HANDSHAKE" and disk == "consistent" and not is_connected(peer)
+    if code == "PROMOTE_NO_EVIDENCE" or is_redialling:
+        condition = f"{peer['name']} is down, and acknowledged no write after contact was lost"
+        return f"ready only if {condition}"
+    return f"not ready: {promotable['reason'] or 'this node cannot be promoted'}"
 
 
 def verified(volume: VolumeStatus) -> str:

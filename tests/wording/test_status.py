@@ -36,6 +36,11 @@ def with_peer(fields, **changed):
     return fields | {"peers": [fields["peers"][0] | changed]}
 
 
+def unpromotable(code, disk_state="consistent"):
+    promotable = {"code": code, "reason": "the cause"}
+    return cut_off() | {"disk_state": disk_state, "promotable": promotable}
+
+
 def etcd(*codes, **changed):
     blockers = [PROBLEM | {"code": code} for code in codes]
     return {"engine": "etcd", "blockers": blockers, **changed}
@@ -200,9 +205,22 @@ TEXTS = {
         "Failover manual, ready: this node can be promoted",
     ),
     "outdated": (
-        status(cut_off() | {"promotable": {"code": "PROMOTE_OUTDATED"}}),
+        status(unpromotable("PROMOTE_OUTDATED", "outdated")),
         "Failover manual, not ready: this node is not in sync",
     ),
+    "redialling a primary that hangs": (
+        status(unpromotable("PROMOTE_HANDSHAKE")),
+        "Failover manual, ready only if beta is down, and acknowledged no write after contact",
+    ),
+    "outdated, and redialling": (
+        status(unpromotable("PROMOTE_HANDSHAKE", "outdated")),
+        "Failover manual, not ready: this node is not in sync",
+    ),
+    "the last primary has just started": (
+        status(unpromotable("PROMOTE_HANDSHAKE", "up-to-date")),
+        "Failover manual, not ready: the cause",
+    ),
+    "released": (status(unpromotable("PROMOTE_RELEASED")), "Failover manual, not ready: the cause"),
     "no evidence": (
         status(cut_off() | {"promotable": {"code": "PROMOTE_NO_EVIDENCE"}}),
         "Failover manual, ready only if beta is down, and acknowledged no write after contact",
