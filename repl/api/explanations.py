@@ -99,7 +99,11 @@ def _told(volume: VolumeStatus, now_s: float | None) -> list[Statement]:
         label = "Why" if why else "Note"
         found += [each._replace(label=label) for each in remarks.remarks(volume, finding, now_s)]
         found += remarks.permits(volume, now_s)
-    return [*found, Statement("Next", next_step)] if next_step else found
+    # A step such as "if it runs, ..." means the same only after the same steps.
+    steps = list(filter(None, _BREAK.split(next_step)))
+    return found + [
+        Statement("Next", step, "; ".join(steps[:count])) for count, step in enumerate(steps, 1)
+    ]
 
 
 def _why_and_next(volume: VolumeStatus, finding: Finding) -> tuple[str, str]:
@@ -187,6 +191,26 @@ def _groups(told: dict[str, list[Statement]]) -> list[list[str]]:
 def _take_shared(group: list[str], told: dict[str, list[Statement]]) -> list[Line]:
     """Remove from `told` what holds for two or more volumes of `group`, and return its lines."""
     shared, title = [], remarks.listed(group)
+    for names, label, own_text in _take_matches(group, told):
+        text = _for_any_volume(own_text, names[0])
+        hint = "" if text == own_text else f" ({ANY_VOLUME} is each of them)"
+        if len(names) < len(group):
+            text = f"only for {remarks.listed(names)}{hint}: {text}"
+        elif hint:
+            title = remarks.listed(group) + hint
+        shared.append(Statement(label, text))
+    shared.sort(key=lambda statement: _ORDER.index(statement.label))
+    return [("Volumes", title), *_laid_out(shared)]
+
+
+def _take_matches(
+    group: list[str], told: dict[str, list[Statement]]
+) -> list[tuple[list[str], str, str]]:
+    """Remove each match from `told`. Return its volumes, its label and the first volume's text.
+
+    Consecutive steps for the same volumes are joined.
+    """
+    matches: list[tuple[list[str], str, str]] = []
     for name in group:
         for statement in list(told[name]):
             same = {
@@ -196,15 +220,11 @@ def _take_shared(group: list[str], told: dict[str, list[Statement]]) -> list[Lin
                 continue
             for other, found in same.items():
                 told[other].remove(found)
-            text = _for_any_volume(statement.text, name)
-            hint = "" if text == statement.text else f" ({ANY_VOLUME} is each of them)"
-            if len(same) < len(group):
-                text = f"only for {remarks.listed(list(same))}{hint}: {text}"
-            elif hint:
-                title = remarks.listed(group) + hint
-            shared.append(Statement(statement.label, text))
-    shared.sort(key=lambda statement: _ORDER.index(statement.label))
-    return [("Volumes", title), *_laid_out(shared)]
+            names, text = [name, *(other for other in same if other != name)], statement.text
+            if statement.label == "Next" and matches and matches[-1][:2] == (names, "Next"):
+                text = f"{matches.pop()[2]}; {text}"
+            matches.append((names, statement.label, text))
+    return matches
 
 
 def _match(

@@ -28,7 +28,8 @@ class Statement(NamedTuple):
 
     label: str
     text: str
-    #: If `text` tells a time: what happened, without the time, and when.
+    #: If `text` tells a time: what happened, without the time, and when. For a step: all steps up
+    #: to this one. Two volumes' statements are compared by `event`, if they have one.
     event: str = ""
     at_s: float = 0.0
 

@@ -56,6 +56,9 @@ def test_each_sentence_and_each_step_has_a_line(why, next_step, lines):
         ([("x", "B. A"), ("y", "A")], [["A."]], [["B."], []]),
         ([("x", "A", "N"), ("y", "B", "N")], [], [["A.", "N"], ["B.", "N"]]),
         ([("w", "A"), ("x", "B"), ("y", "A"), ("z", "B")], [["A."], ["B."]], [[]] * 4),
+        # Only the first steps are shared, because a step may depend on those before it.
+        ([("x", "A", "N; O; P x"), ("y", "A", "N; O")], [["A.", "N", "O"]], [["P x"], []]),
+        ([("x", "A", "M; O"), ("y", "A", "N; O")], [["A."]], [["M", "O"], ["N", "O"]]),
         # A name that is also a word of the text must not turn that word into VOL.
         ([("it", "A", "N it it"), ("y", "A", "N it y")], [["A."]], [["N it it"], ["N it y"]]),
     ],
@@ -72,6 +75,15 @@ def test_a_line_for_some_of_the_volumes_names_them():
     assert [name in header for name in found.own] == [True, True, True]
     assert [name in step for name in found.own] == [True, False, True]
     assert found.own["x2"] == [("Next", "M")]
+
+
+def test_steps_for_all_volumes_come_before_those_for_some():
+    steps = {"x1": "N; O; P x1", "x2": "N", "x3": "N; O; P x3"}
+    found = explain(*(told(name, "A", step) for name, step in steps.items()))
+    ((_header, _why, for_all, for_some, last),) = map(texts, found.shared.values())
+    assert (for_all, last) == ("N", "P VOL")
+    assert [word in for_some for word in (*steps, "VOL")] == [True, False, True, True]
+    assert not any(found.own.values())
 
 
 @pytest.mark.parametrize(("ago_s", "own_lines"), [(7, 0), (3600, 1)])
