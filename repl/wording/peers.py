@@ -46,15 +46,15 @@ TEMPLATES = {
     "ancestor-without-base": "{node} missed writes at unknown offsets: every block is compared.",
     "unrelated": "The two replicas of the volume have no common history, as after the promotion of "
     "one whose disk had failed. → {advice:next}",
-    "not-a-member": "Both replicas show the same generation, but one of them was never in its "
+    "not-a-member": "Both replicas show the same history, but one of them was never in the "
     "in-sync set. → {advice:next}",
-    "two-primaries": "Both nodes claim to be primary of one generation. "
+    "two-primaries": "Both nodes are primary, although their replicas show the same history. "
     "→ on the node whose clients can be stopped: replctl demote {volume}",
     "equal-unsettled": "Both replicas have the same writes but for some in flight: those blocks "
     "are compared.",
     "equal": "Both replicas have the same writes.",
-    "split-brain": "Both replicas acknowledged writes that the other lacks, since generation "
-    "{counter}. → replctl splitbrain show {volume}",
+    "split-brain": "Both replicas acknowledged writes that the other lacks. "
+    "→ replctl splitbrain show {volume}",
     "unanswered-fork": "{node} acknowledged no write by itself, and follows its peer.",
     # The advice of those rules.
     "overwrite-older": "→ {older}'s replica is the older one; copy what you need of it, then "

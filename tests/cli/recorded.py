@@ -160,7 +160,7 @@ def split_brain_shown(**changed: Any) -> dict[str, Any]:
         "size_bytes": 40 * GIB,
         "split_brain": True,
         "step": "none",
-        "why": "Both replicas acknowledged writes that the other lacks, since generation 2.",
+        "why": "Both replicas acknowledged writes that the other lacks.",
         "next": "replctl splitbrain show r0",
         "fork": generation(2, "promoted"),
         "sides": [

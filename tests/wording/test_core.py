@@ -126,3 +126,8 @@ def test_events_of_a_failover_speak_of_no_generation_and_no_claim(monkeypatch) -
     assert "CLAIM_GRANTED: beta continues without alpha, which does not answer" in events
     assert "PEER_IN_SYNC: alpha has every write" in events
     assert [line for line in events if re.search("generation|claim", line.partition(" ")[2])] == []
+
+
+@pytest.mark.parametrize("rule", ["split-brain", "not-a-member", "two-primaries"])
+def test_fruitless_handshake_speaks_of_no_generation_and_no_claim(rule: str) -> None:
+    assert not re.search("generation|claim", TEMPLATES[rule])

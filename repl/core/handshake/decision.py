@@ -317,8 +317,7 @@ def _fork(mine: Hello, theirs: Hello) -> Decision:
     i_answered = _answered_since(mine, theirs, ancestor)
     they_answered = _answered_since(theirs, mine, ancestor)
     if i_answered and they_answered:
-        cause = reason("split-brain", volume=mine.volume, counter=ancestor.counter)
-        return Decision(Action.SPLIT_BRAIN, cause)
+        return Decision(Action.SPLIT_BRAIN, reason("split-brain", volume=mine.volume))
     if i_answered != they_answered:
         i_yield = they_answered
     elif mine.is_primary != theirs.is_primary:
