@@ -14,7 +14,7 @@ from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
 from repl.config.editing import edited
 from repl.config.files import files_of
-from repl.config.text import parse
+from repl.config.text import decode, parse
 from repl.vocabulary.errors import Refused
 from repl.vocabulary.sanitize import one_line
 
@@ -65,7 +65,7 @@ def _stake(volume: VolumeStatus, delete_data: bool) -> str:
 
 
 def _edits(main: Path, name: str) -> config_edits.Edits:
-    """Return the files without the volume. A file of `conf.d` with nothing else is deleted."""
+    """Return the files without the volume. One of `conf.d` goes if no key or comment is left."""
     edits: dict[Path, bytes | None] = {}
     for path in map(Path, files_of(str(main))):
         data = path.read_bytes()
@@ -74,8 +74,9 @@ def _edits(main: Path, name: str) -> config_edits.Edits:
             if name not in table.get("volumes", {}):
                 continue
             del table["volumes"][name]
-            is_empty = path != main and table == {"volumes": {}}
-            edits[path] = None if is_empty else edited(data, table)
+            rest = edited(data, table)
+            is_empty = table == {"volumes": {}} and "#" not in decode(rest)
+            edits[path] = None if is_empty and path != main else rest
         except ValueError as problem:
             raise Refused(
                 f"Cannot remove {name} from {path}.",
