@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import os
 
 from repl.cluster import files
 from repl.cluster.description import REPLICATION_PORT, Cluster, Machine, Volume
 from repl.config.addresses import Address, parse_address
-from repl.config.editing import Table, edited, to_toml
+from repl.config.editing import Table, to_toml
 
 _HEADER = """\
 # `replctl cluster join` sets the node's name and address, its peer, [tls] and [failover].
@@ -67,12 +66,8 @@ def initial(prefix: str = "") -> Table:
     }
 
 
-def main_file(table: Table, present: bytes | None = None) -> bytes:
-    """Return the main file with these keys. It keeps the comments and layout of the present one."""
-    if present is not None:
-        # A form that cannot be edited is replaced. The join keeps a copy of it.
-        with contextlib.suppress(ValueError):
-            return edited(present, table)
+def main_file(table: Table) -> bytes:
+    """Return a new main file with these keys."""
     return (_HEADER + to_toml(table)).encode()
 
 

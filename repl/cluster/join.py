@@ -43,6 +43,7 @@ class Joined:
     #: What the operator still has to run.
     commands: list[str]
     volumes: list[str]
+    warnings: list[str]
 
 
 def join(bundle: Bundle, root: Path, *, overwrite: bool, start: bool) -> Joined:
@@ -79,6 +80,7 @@ def join(bundle: Bundle, root: Path, *, overwrite: bool, start: bool) -> Joined:
         started=list(plan.units) if is_started else [],
         commands=[] if is_started else _commands_left(plan, is_managed),
         volumes=plan.volumes,
+        warnings=plan.warnings,
     )
 
 

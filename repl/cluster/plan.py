@@ -10,7 +10,7 @@ from pathlib import Path
 from repl.cluster import configuration, description, files, host, voter
 from repl.cluster.bundle import Bundle
 from repl.cluster.description import Cluster
-from repl.config.editing import Table
+from repl.config.editing import Table, edited
 from repl.config.files import read_files
 from repl.config.settings import load_config
 from repl.config.text import parse
@@ -42,6 +42,7 @@ class Plan:
     #: Whether the voter starts without data.
     is_voter_new: bool = False
     volumes: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
 
     @property
     def image(self) -> Path | None:
@@ -163,7 +164,7 @@ def _plan_configuration(plan: Plan) -> bool:
     contents = {}
     if configuration.merged(everything, cluster, node) != everything:
         table = configuration.merged(existing, cluster, node)
-        contents[files.CONFIGURATION] = configuration.main_file(table, present)
+        contents[files.CONFIGURATION] = _main_file(plan, table, present)
     plan.folders += [files.FRAGMENTS, files.BACKINGS]
     if plan.prefix:
         plan.folders += ["run/repl", "var/lib/repl"]
@@ -174,6 +175,17 @@ def _plan_configuration(plan: Plan) -> bool:
             contents[name] = configuration.fragment_text(volume, peer, plan.prefix).encode()
             plan.folders += [volume.mount.lstrip("/")] if volume.mount else []
     return plan.want(contents)
+
+
+def _main_file(plan: Plan, table: Table, present: bytes | None) -> bytes:
+    """Return the main file with these keys. Warn if the present one's comments cannot be kept."""
+    if present is not None:
+        try:
+            return edited(present, table)
+        except ValueError as problem:
+            path = plan.root / files.CONFIGURATION
+            plan.warnings.append(f"{path} has lost its comments and layout, because {problem}.")
+    return configuration.main_file(table)
 
 
 def _check_same_pair(path: Path, values: Table, node: str, peer: str) -> None:

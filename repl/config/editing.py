@@ -83,6 +83,18 @@ def _remove(document: Container, path: KeyPath) -> None:
         for index, tail in tails.items():
             if tail:
                 part.body[index] = (None, Whitespace(tail))
+    _remove_emptied(document, path[:-1])
+
+
+def _remove_emptied(part: Container, path: KeyPath) -> None:
+    """Remove what is left of a dotted key. In an inline table, `a.b = 1` would leave `a = {}`."""
+    from tomlkit.items import Null
+
+    for index, item in _entries(part, path[0]) if path else ():
+        _remove_emptied(item.value, path[1:])
+        key = part.body[index][0]
+        if key is not None and key.is_dotted() and not item.value.as_string():
+            part.body[index] = (None, Null())
 
 
 def _parts(document: Container, path: KeyPath) -> list[Container]:

@@ -138,6 +138,19 @@ def test_join_keeps_the_operators_comments_and_encoding(folder, root, encoding):
     assert load_config(root / files.CONFIGURATION).failover.engine == "etcd"
 
 
+@pytest.mark.parametrize("is_editable", [True, False])
+def test_join_warns_if_it_cannot_keep_the_comments(folder, root, monkeypatch, is_editable):
+    text = EXISTING.replace('[peers.beta]\naddresses = ["10.0.0.2:7790"]\n', "")
+    configure(root, 'peers = { beta.addresses = ["10.0.9.2", "10.0.1.2"] }' + text)
+    if not is_editable:
+        monkeypatch.setattr("repl.config.editing._remove", lambda *_: None)
+    joined = done("join", folder / "alpha.tgz", "--root", root, "--overwrite")
+    assert ("# a comment" in (root / files.CONFIGURATION).read_text()) == is_editable
+    assert len(joined["warnings"]) == (0 if is_editable else 1)
+    (address,) = load_config(root / files.CONFIGURATION).peers["beta"].addresses
+    assert address.host == "10.0.0.2"
+
+
 @pytest.mark.parametrize(
     ("engine", "links", "are_kept"),
     [("pacemaker", '"10.0.0.2", "10.0.1.2"', True), ("etcd", '"10.0.9.2", "10.0.1.2"', False)],

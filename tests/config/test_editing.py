@@ -53,6 +53,11 @@ EDITS = {
 -peers = { beta = { address = "b" } }
 +peers = { beta = { address = "c" } }
 """,
+    "dotted keys inside an inline table": """
+ # top
+-peers = { beta.addresses = ["a", "b"], beta.fingerprint = "x" }  # one
++peers = {  beta.address = "c"  }  # one
+""",
     "dotted keys": """
  # top
 -volumes.r1.size = "1G"

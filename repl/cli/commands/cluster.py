@@ -158,6 +158,8 @@ def join(session: Session, file: str, overwrite: bool, no_start: bool, root: Pat
         ) from failure
     joined = install(bundle, Path(os.path.abspath(root)), overwrite=overwrite, start=not no_start)
     session.object(dataclasses.asdict(joined))
+    for warning in joined.warnings:
+        session.say(f"Warning: {warning}")
     if joined.backups:
         session.say(f"The replaced files are kept in {os.path.dirname(joined.backups[0])}.")
     if joined.started:
