@@ -6,6 +6,7 @@ Each function imports tomlkit itself, because only a few commands need it.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from difflib import SequenceMatcher
 from typing import TYPE_CHECKING, Any
 
 from repl.config.files import KeyPath
@@ -13,7 +14,7 @@ from repl.config.text import decode, encode_like, parse
 
 if TYPE_CHECKING:
     from tomlkit.container import Container
-    from tomlkit.items import Item
+    from tomlkit.items import Array, Item
 
 Table = dict[str, Any]
 
@@ -61,7 +62,7 @@ def _changes(old: Table, new: Table, path: KeyPath) -> Iterator[tuple[KeyPath, A
 
 
 def _assign(document: Container, path: KeyPath, value: Any) -> None:
-    from tomlkit.items import Whitespace
+    from tomlkit.items import Array, Whitespace
 
     # tomlkit adds a key behind a table's last comment, but before its last blank lines.
     for part in _parts(document, path[:-1]) if path[:-1] else ():
@@ -70,7 +71,26 @@ def _assign(document: Container, path: KeyPath, value: Any) -> None:
     table: Any = document
     for key in path[:-1]:
         table = table[key]
-    table[path[-1]] = value
+    if isinstance(present := table.get(path[-1]), Array) and isinstance(value, list):
+        _assign_entries(present, value)
+    else:
+        table[path[-1]] = value
+
+
+def _assign_entries(array: Array, wanted: list[Any]) -> None:
+    """Change only the entries that differ. An entry that is replaced keeps its comment."""
+    matcher = SequenceMatcher(None, [*map(repr, array.unwrap())], [*map(repr, wanted)])
+    # From the end, so that the earlier indexes stay valid.
+    for kind, start, end, new_start, new_end in reversed(matcher.get_opcodes()):
+        if kind == "equal":
+            continue
+        for index, value in enumerate(wanted[new_start:new_end], start):
+            if index < end:
+                array[index] = value
+            else:
+                array.insert(index, value)
+        for index in reversed(range(start + new_end - new_start, end)):
+            del array[index]
 
 
 def _remove(document: Container, path: KeyPath) -> None:

@@ -102,6 +102,24 @@ EDITS = {
 +authority = "a"
  # No more.
 """,
+    "an entry of an array changes": """
+ endpoints = [  # three
+   "a",  # alpha
+   # In the other rack.
+-  "b",  # beta
++  "x",  # beta
+   'c',  # witness
+ ]
+""",
+    "entries of an array come and go": """
+ endpoints = [
+-  "a",  # alpha
+   "b",  # beta
++  "x",
++  "y",
+   "c",  # witness
+ ]
+""",
     "a new table": """
  [node]
  name = "alpha"
