@@ -123,8 +123,9 @@ def _why_and_next(volume: VolumeStatus, finding: Finding) -> tuple[str, str]:
     if finding.level is Level.OK:
         return volume["why"], volume["next"]
     why = volume["why"] or finding.sentence
-    if volume["why"] and finding.cause in health.OF_FAILOVER:
-        why = f"{finding.sentence}. {why}"
+    if verdict := health.OF_FAILOVER.get(finding.cause):
+        blocker = finding.sentence.removeprefix(verdict).removeprefix(": ")
+        why = "; ".join(filter(None, (verdict, blocker, volume["why"])))
     return why, volume["next"] or _default_next_step(volume)
 
 

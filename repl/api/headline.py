@@ -14,10 +14,18 @@ from repl.api import health
 from repl.api.health import Finding, Level, judge_volume
 from repl.api.remarks import ago, listed
 from repl.api.schema import NodeStatus, VolumeStatus
-from repl.api.status import is_connected, is_forwarding, node_problems
+from repl.api.status import failover_blockers, is_connected, is_forwarding, node_problems
 
 #: The headline names no more volumes than this.
 _NAMES_MAX = 3
+#: Words for the failover blockers whose own reason is too long, or differs between volumes.
+_BLOCKERS = {
+    "PAUSED": "an operator has paused failover",
+    "ARBITER_UNREACHABLE": "a node cannot use the arbiter",
+    "VOTER_DOWN": "a voter of etcd is down",
+    "VOTER_BEHIND": "a voter of etcd falls behind",
+    "VOTER_ALARM": "etcd has raised an alarm",
+}
 
 
 class _Event(NamedTuple):
@@ -45,6 +53,9 @@ def judge_node(node: NodeStatus, now_s: float | None = None) -> Finding:
         alike = [volume["name"] for volume, found in unhealthy if _is_alike(found, worst)]
         what = health.OF_FAILOVER.get(worst.cause, worst.sentence)
         sentence = f"{_named(alike, total)}: {what}{_more(len(unhealthy) - len(alike))}."
+        if worst.cause == "no-failover":
+            blocked = [pair for pair in unhealthy if _is_alike(pair[1], worst)]
+            sentence = f"{_what_happened(blocked, node['node'], total, now_s)}. {sentence}"
         return Finding(worst.level, worst.cause, sentence)
     noun = "volume" if total == 1 else "volumes"
     verb = "has" if len(exposed) == 1 else "have"
@@ -82,7 +93,7 @@ def _is_alike(finding: Finding, other: Finding) -> bool:
 def _what_happened(
     exposed: Sequence[tuple[VolumeStatus, Finding]], node: str, total: int, now_s: float | None
 ) -> str:
-    """Tell a takeover, or else what has cost the first volume its redundancy."""
+    """Tell a takeover, or else what has cost the first volume its redundancy or its failover."""
     events = {volume["name"]: _event(volume, finding, node) for volume, finding in exposed}
     first = max(events.values(), key=lambda event: event.is_takeover)
     names = [name for name, event in events.items() if event.words == first.words]
@@ -92,6 +103,9 @@ def _what_happened(
 
 
 def _event(volume: VolumeStatus, finding: Finding, node: str) -> _Event:
+    if finding.cause == "no-failover":
+        blocker = failover_blockers(volume)[0]
+        return _Event(_BLOCKERS.get(blocker["code"], blocker["why"].rstrip(".")))
     peer, takeover = volume["peers"][0], volume.get("takeover")
     name, roles = peer["name"], {node: volume["role"], peer["name"]: peer["role"]}
     if takeover and roles.get(takeover["primary"]) == "primary":

@@ -184,7 +184,7 @@ class VoterWatch:
             effect = "the loss of a machine would take etcd's majority"
         else:
             effect = "this node cannot use a majority of the voters"
-        return f"{effect}: {causes.joined(errors)}"
+        return f"voter {causes.joined(errors)}; {effect}"
 
     def _hosts_of(self, endpoints: Iterable[str]) -> str:
         return " and ".join(dict.fromkeys(self._hosts[each] for each in endpoints))

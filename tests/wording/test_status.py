@@ -228,15 +228,23 @@ TEXTS = {
     "etcd": (status(volume(failover=etcd())), "Failover etcd, ready"),
     "blocked": (
         status(volume(failover=etcd("PAUSED", "NOT_ARMED"))),
-        "DEGRADED r0: no failover now.\n"
+        "DEGRADED an operator has paused failover.\nr0: no failover now.\n"
         "Failover etcd, not ready [PAUSED]; for all 2 reasons: replctl failover status r0\n"
-        "Why no failover now: the cause.\nNext the step",
+        "Why no failover now.\nthe cause.\nNext the step",
+    ),
+    "a voter is down": (
+        status(*(volume(name, failover=etcd("VOTER_DOWN")) for name in "abc")),
+        "DEGRADED a voter of etcd is down.\nall 3 volumes: no failover now.",
+    ),
+    "different blockers": (
+        status(volume("a", failover=etcd("NOT_ARMED")), volume("b", failover=etcd("PAUSED"))),
+        "DEGRADED a: the cause.\na and b: no failover now.",
     ),
     "stranded": (
         status(cut_off() | {"failover": etcd("PAUSED", stranded=True), "why": "beta is away"}),
         "CRITICAL r0: no primary is known, and this node cannot take over.\n"
         "Failover etcd, not ready: the cause [PAUSED]\n"
-        "Why no primary is known, and this node cannot take over: the cause.\nbeta is away.",
+        "Why no primary is known, and this node cannot take over.\nthe cause.\nbeta is away.",
     ),
     "held services": (
         status(volume(services=services("held", "stopped"))),
