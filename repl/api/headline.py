@@ -120,10 +120,13 @@ def _event(volume: VolumeStatus, finding: Finding, node: str) -> _Event:
         return _Event(f"{by} disconnected {node} from {name}", lost_s)
     if finding.cause == "peer-away" and peer["connection_state"] == "refused":
         return _Event(f"the connection between {node} and {name} is refused")
+    # A new replica is inconsistent too, but lacks nothing.
+    disk, is_new = volume["disk_state"], volume["generation"]["counter"] == 0
+    who = f"{node} is {disk}, and" if disk in ("outdated", "inconsistent") and not is_new else node
     if finding.cause == "peer-away" and lost_s:
-        return _Event(f"{node} lost contact with {name}", lost_s)
+        return _Event(f"{who} lost contact with {name}", lost_s)
     if finding.cause == "peer-away":
-        return _Event(f"{node} has no contact with {name}")
+        return _Event(f"{who} has no contact with {name}")
     resync = {
         "sync-source": f"{name} is being resynced from {node}",
         "sync-target": f"{node} is being resynced from {name}",

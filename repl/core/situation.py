@@ -234,6 +234,8 @@ def _away(peer: Peer, cut_by: str, link: LinkAdvice) -> list[Reason]:
         return [*found, peer.reason("degraded")] if is_degraded else found
     if here := _serve_here(volume):
         return found + here
+    if not volume.record.fresh and (lack := promotion.join_refusal(volume)) is not None:
+        found.append(peer.reason("needs-peer", cause=lack.cause))
     resort = last_resort(volume)
     if promotion.peer_dead_would_help(volume):
         if not is_split:

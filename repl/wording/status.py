@@ -16,6 +16,7 @@ TEMPLATES = {
     "was-split": "at the last contact this replica and that on {peer} were in a split-brain "
     "→ then, to keep one of the two: replctl splitbrain show {volume}",
     "degraded": "{node} continues without {peer}",
+    "needs-peer": "{cause}. {node} cannot serve without {peer}",
     "link-check": "→ {check}",
     "check-network": "→ look at the network",
     "check-hang": "→ see whether repld on {peer} hangs and needs a restart, or look at the network",

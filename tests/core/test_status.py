@@ -269,6 +269,14 @@ def test_a_copy_that_vouching_does_not_help_is_not_offered_it() -> None:
     assert "--peer-dead" not in snapshot(target)["next"]
 
 
+@pytest.mark.parametrize(
+    ("stage", "lack"),
+    [(outdated, "outdated"), (cache_lost, "cache-lost"), (half_copied, "inconsistent")],
+)
+def test_a_copy_that_may_lack_writes_says_so_while_its_peer_is_away(stage, lack) -> None:
+    assert stage().situation()["needs-peer"].fields["cause"].name == lack
+
+
 def test_a_volume_that_an_operator_disconnected_says_so_and_how_to_connect_it() -> None:
     pair = cut_off_pair()
     shown = snapshot(pair.beta, "an operator (uid 0)")

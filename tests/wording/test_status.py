@@ -134,6 +134,10 @@ TEXTS = {
         status(away(connection_state="refused")),
         "DEGRADED the connection between alpha and beta is refused.",
     ),
+    "an outdated node without its peer": (
+        status(away() | {"role": "secondary", "serving": False, "disk_state": "outdated"}),
+        "DEGRADED alpha is outdated, and has no contact with beta.",
+    ),
     "a failed disk": (
         status(cut_off() | {"disk_state": "failed"}),
         "DEGRADED the replica on alpha has failed.",
