@@ -120,6 +120,8 @@ def _event(volume: VolumeStatus, finding: Finding, node: str) -> _Event:
         return _Event(f"{by} disconnected {node} from {name}", lost_s)
     if finding.cause == "peer-away" and peer["connection_state"] == "refused":
         return _Event(f"the connection between {node} and {name} is refused")
+    if finding.cause == "peer-away" and peer.get("stopped"):
+        return _Event(f"{name} was stopped", lost_s)
     # A new replica is inconsistent too, but lacks nothing.
     disk, is_new = volume["disk_state"], volume["generation"]["counter"] == 0
     who = f"{node} is {disk}, and" if disk in ("outdated", "inconsistent") and not is_new else node

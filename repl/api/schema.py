@@ -189,6 +189,9 @@ class PeerStatus(TypedDict):
         Annotated[bool, "True while a split-brain is unresolved, even if it is disconnected."]
     ]
     member: NotRequired[Annotated[bool, "True while it is in the in-sync set."]]
+    stopped: NotRequired[
+        Annotated[bool, "True if this node saw it stop cleanly, and it has not connected since."]
+    ]
     slow_s: NotRequired[Annotated[float | None, "While it is slow: how long a request has waited."]]
     slow_why: NotRequired[Annotated[str, "While it is slow: which request is outstanding."]]
     dropped_after_s: NotRequired[

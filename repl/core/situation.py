@@ -255,6 +255,8 @@ def _reach(peer: Peer, link: LinkAdvice) -> Reason:
         return peer.reason("start-grant-holder", start=start)
     if not link.may_be_down:
         return check
+    if peer.has_stopped:
+        check = peer.reason("ask-peer")
     return peer.reason("check-resource" if is_managed else "start-peer", check=check)
 
 

@@ -230,6 +230,7 @@ def _peer_status(peer: Peer) -> dict[str, Any]:
         "in_sync": peer.is_established,
         "split_brain": is_in_split_brain(peer),
         "member": peer.is_member,
+        "stopped": peer.has_stopped,
         "slow_s": None if slow is None else round(slow.for_s, 1),
         "slow_why": "" if slow is None else slow.what.why,
         "dropped_after_s": None if slow is None else slow.limit_s,

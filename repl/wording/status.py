@@ -1,6 +1,6 @@
 """The `why` and `next` of a volume's status: one sentence or one step for each part."""
 
-from repl.wording import WAIT_IN_SYNC
+from repl.wording import PEER_STATUS, WAIT_IN_SYNC
 
 TEMPLATES = {
     # Words of the peer, the supervisor or the link, as a sentence among others.
@@ -18,6 +18,7 @@ TEMPLATES = {
     "degraded": "{node} continues without {peer}",
     "needs-peer": "{cause}. {node} cannot serve without {peer}",
     "link-check": "→ {check}",
+    "ask-peer": f"→ see why it does not connect, {PEER_STATUS}",
     "check-network": "→ look at the network",
     "check-hang": "→ see whether repld on {peer} hangs and needs a restart, or look at the network",
     "otherwise": "→ otherwise:",

@@ -277,6 +277,25 @@ def test_a_copy_that_may_lack_writes_says_so_while_its_peer_is_away(stage, lack)
     assert stage().situation()["needs-peer"].fields["cause"].name == lack
 
 
+@pytest.mark.parametrize("name", ["alpha", "beta"])
+def test_a_peer_counts_as_stopped_from_its_handover_until_it_is_back(name: str) -> None:
+    pair = established_pair()
+    node, link = getattr(pair, name), LinkAdvice("a check")
+
+    def shown() -> tuple[bool, str]:
+        check = node.other.situation(link=link)["start-peer"].fields["check"]
+        return snapshot(node.other)["peers"][0]["stopped"], check.name
+
+    left(pair, node)
+    pair.restart(node)
+    pair.run()
+    assert shown() == (True, "ask-peer")
+    pair.connect()
+    pair.run()
+    pair.cut()
+    assert shown() == (False, "link-check")
+
+
 def test_a_volume_that_an_operator_disconnected_says_so_and_how_to_connect_it() -> None:
     pair = cut_off_pair()
     shown = snapshot(pair.beta, "an operator (uid 0)")

@@ -138,6 +138,10 @@ TEXTS = {
         status(away() | {"role": "secondary", "serving": False, "disk_state": "outdated"}),
         "DEGRADED alpha is outdated, and has no contact with beta.",
     ),
+    "a clean stop": (
+        status(away(contact_lost_time_s=NOW_S - 5, stopped=True)),
+        "DEGRADED beta was stopped 5 s ago.",
+    ),
     "a failed disk": (
         status(cut_off() | {"disk_state": "failed"}),
         "DEGRADED the replica on alpha has failed.",

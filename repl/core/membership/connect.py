@@ -248,6 +248,7 @@ class Session:
         if peer.phase is not Phase.HANDSHAKE or peer.their_hello is not None:
             raise PeerError("HELLO: not expected now")
         peer.refusal = peer.refusal_code = ""
+        self._roles.handover.on_hello(peer)
         peer.their_hello = hellos.from_json(body)
         if peer.their_hello.volume != self._volume.name:
             raise PeerError(f"HELLO: it is about the volume {peer.their_hello.volume!r}")

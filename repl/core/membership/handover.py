@@ -36,6 +36,8 @@ class Handover:
         if peer.phase is not Phase.ESTABLISHED:
             raise PeerError("LEAVE: the replicas are not established")
         peer.is_leaving = True
+        # A peer whose disk has failed leaves too, and omits `compares`.
+        peer.has_stopped = fields.has("compares") and not compares
         peer.will_resume = fields.has("resumes") and fields.flag("resumes")
         leaves = peer.on_this_connection(lambda: self._leaves(peer, outdated, compares))
         if self._volume.role_task is Task.PROMOTING:
@@ -44,6 +46,10 @@ class Handover:
             self._held = leaves
         else:
             leaves()
+
+    def on_hello(self, peer: Peer) -> None:
+        """Note that the peer runs again, whatever the handshake decides."""
+        peer.has_stopped = False
 
     def on_handshake_agreed(self, peer: Peer) -> None:
         """Forget what the peer announced when it stopped, because it is back."""

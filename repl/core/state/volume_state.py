@@ -558,6 +558,8 @@ class Peer:
         # Owner: membership/handover.py
         #: The peer was stopped as a primary with clients, and will ask for that role again.
         self.will_resume = False
+        #: The peer has announced a clean stop, and sent no HELLO since. For display only.
+        self.has_stopped = False
 
         # Owner: membership/growth.py
         #: The stored size that the peer showed last, or 0 if this process has not met it.
