@@ -16,7 +16,7 @@ TEMPLATES = {
     "was-split": "at the last contact this replica and that on {peer} were in a split-brain "
     "→ then, to keep one of the two: replctl splitbrain show {volume}",
     "degraded": "{node} continues without {peer}",
-    "needs-peer": "{cause}. {node} cannot serve without {peer}",
+    "needs-peer": "{cause}. So {node} may not be promoted now",
     "link-check": "→ {check}",
     "ask-peer": f"→ see why it does not connect, {PEER_STATUS}",
     "check-network": "→ look at the network",
