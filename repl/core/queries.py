@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from repl.core import status
+from repl.core.handshake.decision import Action
 from repl.core.membership import adopt, full_resync, promotion
 from repl.core.model.differences import RANGES_MAX
 from repl.core.model.throttle import ThrottleSettings
@@ -53,6 +54,18 @@ def throttle_settings(parts: Parts) -> ThrottleSettings:
 
 def split_brain(parts: Parts, cut_by: str = "") -> dict[str, Any]:
     return status.split_brain_status(parts, cut_by)
+
+
+def has_lost_split_brain(parts: Parts) -> bool:
+    """Return whether the last handshake found a split-brain, and this replica was rolled back."""
+    decisions = (peer.decision for peer in parts.state.peers.values())
+    was_split = any(each and each.action is Action.SPLIT_BRAIN for each in decisions)
+    return was_split and parts.state.record.inconsistent
+
+
+def refusal_code(parts: Parts, peer: str) -> str:
+    """Return the code with which the peer refuses connections; "" if it does not."""
+    return parts.state.peers[peer].refusal_code
 
 
 def findings(parts: Parts) -> dict[str, Any] | None:

@@ -26,6 +26,8 @@ _SERIES: Final = {
     "LINK_CLOSED": (3, "LINK_DROPS", "keeps dropping"),
 }
 _ENDS_KEPT: Final = 64
+#: The refusals of a peer that has closed the connection on an operator's order.
+_ORDERED: Final = ("LINK_DISABLED", "LINK_PEER_STOPPED")
 
 
 class Diagnosis:
@@ -42,6 +44,14 @@ class Diagnosis:
     def on_failed(self, source: str, cause: Cause, now_s: float) -> None:
         """Record a failed attempt. `source` is the address that was dialled, or `INCOMING`."""
         self._last[source] = cause, now_s
+        self.on_refused(cause.code)
+
+    def on_refused(self, code: str) -> None:
+        """Forget the closed connections, if `code` shows that an operator keeps the peer away."""
+        if code in _ORDERED:
+            # A connection ends without a reason. Only this refusal shows that an operator ended it.
+            others = [end for end in self._ends if end[0].code != "LINK_CLOSED"]
+            self._ends = deque(others, maxlen=_ENDS_KEPT)
 
     def on_reached(self) -> None:
         """Forget the failed dials, because one has succeeded or the addresses have changed."""

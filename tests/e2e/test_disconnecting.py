@@ -82,3 +82,44 @@ def test_what_an_operator_disconnected_stays_so_without_its_worker_and_says_so(p
         "says no more what a node that is gone said",
     )
     assert "beta" in gone["next"] and "replctl connect" not in gone["next"]
+
+
+@pytest.mark.slow
+def test_a_disconnect_and_a_resolution_are_no_drops_of_the_link(pair: Pair, ledger: Ledger) -> None:
+    alpha, beta = pair.nodes
+
+    def wait_split() -> None:
+        for node in pair.nodes:
+            node.wait_volume(lambda v: v["peers"][0].get("phase") == "split-brain", "is split")
+
+    pair.start_in_sync(primary=alpha)
+    alpha.ctl_ok("disconnect", "r0")
+    wait_for(lambda: beta.link_code() == "LINK_DISABLED", what="beta knows the cause")
+    beta.promote("r0", "--peer-dead", "alpha")
+    for node, book in ((alpha, ledger), (beta, Ledger(ledger.block_count, seed=21))):
+        with LedgerClient(book, node.uri()) as client:
+            client.wait_acknowledged(1)
+    beta.ctl_ok("demote", "r0", "--drop-clients")
+    alpha.ctl_ok("connect", "r0")
+    wait_split()
+    # Two real drops are one short of a series.
+    for _ in range(2):
+        alpha.kill()
+        alpha.start()
+        wait_split()
+    alpha.ctl_ok("splitbrain", "resolve", "r0", "--keep", "alpha", "--confirm", "r0")
+    pair.wait_in_sync()
+    assert beta.link_code() is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["alpha", "beta"])
+def test_repeated_disconnects_are_no_drops_of_the_link(pair: Pair, name: str) -> None:
+    node = getattr(pair, name)
+    pair.start_in_sync(primary=pair.alpha)
+    for _ in range(3):
+        node.ctl_ok("disconnect", "r0")
+        wait_for(lambda: pair.other(node).link_code() == "LINK_DISABLED", what="it knows the cause")
+        node.ctl_ok("connect", "r0")
+        pair.wait_in_sync()
+    assert [each.link_code() for each in pair.nodes] == [None, None]

@@ -12,6 +12,8 @@ from tests.support.daemon import ROOT
 
 SILENT, CLOSED, PORT = "LINK_SILENT", "LINK_CLOSED", "LINK_PORT_CLOSED"
 SLOW = "LINK_PEER_SLOW"
+DROPS = [(at_s, ENDED, CLOSED) for at_s in range(3)]
+STALLS = [(0, ENDED, SILENT), (6, ENDED, SILENT)]
 
 
 def after(history):
@@ -36,13 +38,17 @@ def after(history):
         ([(0, ENDED, "LINK_CORRUPT"), (99, "a", PORT)], 100, PORT, None),
         ([(0, INCOMING, "LINK_TLS_PIN"), (1, "a", PORT)], 2, "LINK_TLS_PIN", None),
         ([(0, INCOMING, "LINK_TLS_PIN"), (99, "a", PORT)], 100, PORT, None),
-        ([(0, ENDED, SILENT), (6, ENDED, SILENT)], 7, "LINK_STALLS", "LINK_STALLS"),
+        (STALLS, 7, "LINK_STALLS", "LINK_STALLS"),
         ([(0, ENDED, SILENT), (6, ENDED, SILENT)], 100, SILENT, None),
         ([(0, ENDED, SILENT), (100, ENDED, SILENT)], 101, SILENT, None),
         ([(0, ENDED, SILENT), (6, ENDED, SILENT), (11, "a", PORT)], 12, PORT, "LINK_STALLS"),
         ([(0, ENDED, SLOW), (1, ENDED, "LINK_RESTARTED"), (6, ENDED, SILENT)], 7, SLOW, None),
         ([(0, ENDED, CLOSED), (1, ENDED, CLOSED)], 2, CLOSED, None),
-        ([(at_s, ENDED, CLOSED) for at_s in range(3)], 3, "LINK_DROPS", "LINK_DROPS"),
+        (DROPS, 3, "LINK_DROPS", "LINK_DROPS"),
+        ([*DROPS, (2.1, "a", "LINK_DISABLED")], 3, "LINK_DISABLED", None),
+        ([*DROPS, (2.1, "a", "LINK_PEER_STOPPED")], 3, "LINK_PEER_STOPPED", None),
+        ([*DROPS[:2], (1.1, "a", "LINK_DISABLED"), DROPS[2]], 3, CLOSED, None),
+        ([*STALLS, (6.1, "a", "LINK_DISABLED")], 7, "LINK_DISABLED", "LINK_STALLS"),
         ([(at_s, ENDED, "LINK_RESTARTED") for at_s in range(9)], 9, "LINK_RESTARTED", None),
     ],
 )

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final
 
 from repl.api.schema import PeerStatus, VolumeStatus
+from repl.core import queries
 from repl.core.model.liveness import LinkAdvice
 from repl.core.model.states import Ending
 from repl.link import causes, tcp_state
@@ -149,7 +150,18 @@ class PeerLink:
             cause = Cause("LINK_NOT_A_PEER", f"the answer is not that of repld: {reason}")
         elif cause.code == "LINK_CLOSED" and not connection.received_bytes:
             cause = causes.UNANSWERED
+        elif cause.code == "LINK_CLOSED" and self._has_lost_split_brain():
+            cause = Cause("LINK_RESTARTED", "the split-brain is resolved, and the nodes reconnect")
         self._diagnosis.on_ended(cause, self._loop.time(), was_answered=self._is_answered)
+        if self._engine is not None:
+            # The chooser uses a connection at once, so its core gets the refusal, not its dialer.
+            code = self._engine.volume.query(queries.refusal_code, self._peer.name)
+            self._diagnosis.on_refused(causes.code_of_refusal(code))
+
+    def _has_lost_split_brain(self) -> bool:
+        """Return whether the peer is due to close the connection, as a resolution's last step."""
+        engine = self._engine
+        return engine is not None and engine.volume.query(queries.has_lost_split_brain)
 
     def _on_failed(self, source: str, cause: Cause) -> None:
         # Only the chooser's dials tell the core anything. After a failed offer the chooser may
