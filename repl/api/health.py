@@ -213,10 +213,10 @@ def describe_slow(peer: PeerStatus) -> str:
     if (slow_s := peer.get("slow_s")) is None:
         return ""
     what = peer.get("slow_why") or "no reply"
-    text = f"{peer['name']} is slow: {what} for {units.format_duration(slow_s)}"
+    text = f"{peer['name']} is slow: {what} for {slow_s:.1f} s"
     if (limit_s := peer.get("dropped_after_s")) is None:
         return text
-    return f"{text}; it is dropped after {units.format_duration(limit_s)}"
+    return f"{text}; it is dropped after {limit_s:g} s"
 
 
 def _describe_peer(peer: PeerStatus) -> str:

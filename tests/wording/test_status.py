@@ -186,7 +186,7 @@ TEXTS = {
     ),
     "a slow peer": (
         status(*(with_peer(volume(name), slow_s=2.0, dropped_after_s=5.0) for name in "abc")),
-        "DEGRADED all 3 volumes: beta is slow: no reply for 2s; it is dropped after 5s.\n"
+        "DEGRADED all 3 volumes: beta is slow: no reply for 2.0 s; it is dropped after 5 s.\n"
         "Link slow 2.0 s",
     ),
     # What this node does for the clients.
