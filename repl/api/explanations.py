@@ -193,7 +193,7 @@ def _take_shared(group: list[str], told: dict[str, list[Statement]]) -> list[Lin
     """Remove from `told` what holds for two or more volumes of `group`, and return its lines."""
     shared, title = [], remarks.listed(group)
     for names, label, own_text in _take_matches(group, told):
-        text = _for_any_volume(own_text, names[0])
+        text = for_any_volume(own_text, names[0])
         hint = "" if text == own_text else f" ({ANY_VOLUME} is each of them)"
         if len(names) < len(group):
             text = f"only for {remarks.listed(names)}{hint}: {text}"
@@ -240,11 +240,12 @@ def _match(
 @lru_cache(maxsize=4096)
 def _gist(statement: Statement, name: str) -> tuple[str, str]:
     """Return a statement without the volume's name and without the seconds that it has counted."""
-    text = _for_any_volume(statement.event or statement.text, name)
+    text = for_any_volume(statement.event or statement.text, name)
     return statement.label, _SECONDS.sub("", text)
 
 
-def _for_any_volume(text: str, name: str) -> str:
+def for_any_volume(text: str, name: str) -> str:
+    """Return a text with `ANY_VOLUME` in place of the volume's name."""
     return re.sub(rf"(?<![\w-]){re.escape(name)}(?![\w-])", ANY_VOLUME, text)
 
 

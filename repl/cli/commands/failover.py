@@ -8,6 +8,7 @@ import click
 
 from repl.api.blockers import blockers_of
 from repl.api.commands import FailoverPause, FailoverResume
+from repl.api.explanations import for_any_volume
 from repl.api.health import Level
 from repl.api.schema import VolumeStatus
 from repl.cli import parameters
@@ -36,7 +37,10 @@ def status(session: Session, volume: str | None) -> int:
     reports = [_report(each, node) for each in volumes]
     is_ready = bool(reports) and all(report["ready"] for report in reports)
     session.object({"node": node, "ready": is_ready, "volumes": reports})
-    session.data("\n\n".join(map(_render, reports)) or "No volumes are configured.")
+    told: dict[tuple[str, ...], str] = {}
+    session.data(
+        "\n\n".join(_render(each, told) for each in reports) or "No volumes are configured."
+    )
     return 0 if is_ready else Level.DEGRADED.value
 
 
@@ -89,7 +93,8 @@ def _report(volume: VolumeStatus, node: str) -> dict[str, Any]:
     }
 
 
-def _render(report: dict[str, Any]) -> str:
+def _render(report: dict[str, Any], told: dict[tuple[str, ...], str]) -> str:
+    """Return a volume's lines. `told` collects the first volume that has each blocker."""
     facts = [f"primary {report['primary'] or 'unknown'}"]
     if report["lease_s"] is not None:
         facts += [f"engine {report['engine']}", f"lease {report['lease_s']:g} s"]
@@ -102,7 +107,12 @@ def _render(report: dict[str, Any]) -> str:
         verdict = "no automatic failover if a machine is lost"
     lines = [f"{report['name']}: {verdict} ({', '.join(facts)})"]
     for blocker in report["blockers"]:
-        lines.append(f"  {one_line(blocker['code'])} on {one_line(blocker['node'])}")
+        title = f"  {one_line(blocker['code'])} on {one_line(blocker['node'])}"
+        gist = (title, *(for_any_volume(blocker[key], report["name"]) for key in ("why", "next")))
+        if (first := told.setdefault(gist, report["name"])) != report["name"]:
+            lines.append(f"{title}, as for {first}")
+            continue
+        lines.append(title)
         lines.append(f"    Why   {one_line(blocker['why'])}")
         lines.append(f"    Next  {one_line(blocker['next'])}")
     return "\n".join(lines)

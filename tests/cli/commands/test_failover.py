@@ -50,6 +50,17 @@ def test_status_lists_every_blocker(daemon, replctl, volumes, exit_status, codes
     assert as_text.out and "\x1b" not in as_text.out
 
 
+def test_status_explains_once_a_blocker_that_several_volumes_have(daemon, replctl):
+    volumes = [with_engine(name, "PAUSED", "VOTER_DOWN") for name in ("r0", "r1", "r2")]
+    for volume in volumes:
+        volume["failover"]["blockers"][0]["next"] = f"resume {volume['name']}"
+    volumes[2]["failover"]["blockers"][1]["why"] = "another voter"
+    daemon.serve_status(recorded.status(*volumes))
+    text = replctl("failover", "status").out
+    counts = {"PAUSED on": 3, "why PAUSED": 1, "why VOTER_DOWN": 1, "another voter": 1}
+    assert {words: text.count(words) for words in counts} == counts
+
+
 def test_status_of_one_volume_ignores_the_others(daemon, replctl):
     daemon.serve_status(recorded.status(with_engine(), with_engine("r1", "PAUSED")))
     daemon.on("GET", "/v1/volumes/r2", (404, {"error": NoSuchThing("No r2.").to_json()}))
