@@ -101,11 +101,12 @@ def test_name_is_followed_when_it_resolves_late_and_when_it_changes():
         run(pair, beta, "ip address add fd00::2/64 dev eth0 nodad")
         configure(pair.alpha, "10.0.0.1", "db_2.test.")
         configure(pair.beta, "db_2.test.", "10.0.0.1")
-        pair.start()
-        assert len(waiting(pair.beta)) == 3
-        # Only the event lasts, for beta soon dials alpha.
+        # Alpha starts first, because it does not dial once beta has reached it.
+        pair.alpha.start()
         (first, *_) = wait_for(lambda: pair.alpha.events("PEER_UNREACHABLE"), what="alpha dials")
         assert first["cause"] == "LINK_ADDRESS" and "db_2.test." in pair.alpha.log_text()
+        pair.beta.start()
+        assert len(waiting(pair.beta)) == 3
 
         publish("10.0.0.9", "10.0.0.2", "fd00::2")
         pair.wait_in_sync()

@@ -288,6 +288,8 @@ def announced_in_vain(small_pair: Pair, small_ledger: Ledger) -> Iterator[Pair]:
         alpha.ctl_ok("resync", "r0", "pause")
         beta.start()
         alpha.wait_volume(lambda v: v["peers"][0]["replication_state"] == "paused", "is to copy")
+        # The sync with which a resync begins must not be the one that is held.
+        beta.wait_volume(lambda v: v["disk_state"] == "inconsistent", "is the target")
         disk.hold("sync")
         alpha.ctl_ok("resync", "r0", "resume")
         wait_for(pair.copies_equal, what="all is copied")

@@ -20,7 +20,9 @@ def load_with_crm(lab):
 
 def load_with_pcs(lab):
     steps = f"pcs cluster cib cib.xml && sh -e {EXAMPLES}/example.pcs"
-    lab.run("sh", "-c", f"cd /run && {steps} && pcs cluster cib-push cib.xml --config")
+    # Each pcs command starts Python and runs the agents, which takes seconds on a busy machine.
+    script = f"cd /run && {steps} && pcs cluster cib-push cib.xml --config"
+    lab.run("sh", "-c", script, timeout=240.0)
 
 
 def start(lab, load=load_with_crm):

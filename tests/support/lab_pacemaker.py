@@ -220,14 +220,14 @@ class PacemakerLab(BaseLab):
 
     # The operator.
 
-    def run(self, *command, on=None):
+    def run(self, *command, on=None, timeout=60.0):
         """Run a command that must succeed, and return its output.
 
         on: the machine. By default it is the last one that has power: the witness, if there is one.
         """
         powered = [machine for machine in self.machines.values() if machine.is_on]
         machine = self.machine(on) if on else powered[-1]
-        done = machine.call(*self._environment(), *command)
+        done = machine.call(*self._environment(), *command, timeout=timeout)
         assert done.returncode == 0, f"on {machine.name}: {done}"
         return done.stdout
 
