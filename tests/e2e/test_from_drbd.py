@@ -179,6 +179,7 @@ def fill_with_drbd(alpha, beta):
     return int(alpha.run_in_guest("blockdev --getsize64 /dev/drbd0"))
 
 
+@pytest.mark.timeout(900)  # two emulated machines, beside three other tests
 @pytest.mark.parametrize("layout", ["internal", "external"])
 def test_drbd_resource_becomes_a_volume_and_a_resource_again(hosts, layout):
     alpha, beta = hosts
