@@ -40,7 +40,7 @@ class IoThreads:
         self._finished: deque[tuple[Done[Any], Any, Exception | None]] = deque()
         self._wake_lock = threading.Lock()
         self._wake_sent = False
-        self._closed = False
+        self._closed = self._is_abandoned = False
         self._use = use
         self._threads: list[threading.Thread] = []
         self._unstarted = threads
@@ -81,6 +81,13 @@ class IoThreads:
         self._deliver()
         assert self.pending == 0
 
+    def abandon(self) -> None:
+        """Close without waiting. The calls still run, but none is reported."""
+        if not self._closed:
+            self._closed = self._is_abandoned = True
+            for _ in self._threads:
+                self._calls.put(None)
+
     def _work(self) -> None:
         while (entry := self._calls.get()) is not None:
             call, args, done = entry
@@ -112,7 +119,7 @@ class IoThreads:
             # Clear the flag before draining, so that a later completion sends its own wake-up.
             self._wake_sent = False
         finished = self._finished
-        while finished:
+        while finished and not self._is_abandoned:
             done, result, error = finished.popleft()
             self.pending -= 1
             try:

@@ -193,6 +193,70 @@ class GrowStop(Command, verb="grow-stop"):
     """Stop a grow that is still checking the new space."""
 
 
+# Snapshots.
+
+SnapshotName = Annotated[str, "the snapshot's name"]
+
+
+class SnapshotCreate(
+    Command, verb="snapshot-create", result="name volumes reason", runs_in=SUPERVISOR, timeout_s=360
+):
+    """Take a snapshot on both nodes. If the peer is primary, it does the work."""
+
+    name: SnapshotName = ""
+    together: Annotated[str, "further volumes to take at the same instant, joined by commas"] = ""
+
+
+class SnapshotList(
+    Command,
+    verb="snapshots",
+    route="GET /v1/volumes/NAME/snapshots",
+    result="volume node summary snapshots",
+    timeout_s=30,
+):
+    """List the snapshots, oldest first, each a [SnapshotEntry](#snapshotentry)."""
+
+
+class SnapshotDelete(Command, verb="snapshot-delete", timeout_s=20):
+    """Delete a snapshot on both nodes."""
+
+    name: SnapshotName = ""
+
+
+class SnapshotRollback(
+    Command,
+    verb="snapshot-rollback",
+    result="done undo reason rollback",
+    runs_in=BOTH,
+    timeout_s=20,
+):
+    """Roll back to a snapshot. While `done` is false, the caller repeats the request."""
+
+    name: SnapshotName = ""
+    abandon: Annotated[bool, "true to end a rollback that cannot go on"] = False
+
+
+class SnapshotHold(Command, verb="snapshot-hold", route="", result="reason", timeout_s=55):
+    """Hold the volume's requests for a snapshot, which `SnapshotRelease` then cuts."""
+
+    name: str
+    kind: str
+    dry_run: bool = False
+
+
+class SnapshotRelease(Command, verb="snapshot-release", route="", result="reason", timeout_s=55):
+    """Cut the snapshot for which requests are held, or cancel it."""
+
+    name: str
+    cancels: bool = False
+
+
+class SnapshotExport(Command, verb="snapshot-export", route="", result="id size_bytes older"):
+    """Describe a snapshot that this node can serve."""
+
+    name: str
+
+
 # Resyncs and verifies.
 
 

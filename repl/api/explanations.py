@@ -118,6 +118,8 @@ def _why_and_next(volume: VolumeStatus, finding: Finding) -> tuple[str, str]:
         return problem["why"], wait if is_absent else problem["next"] or volume["next"]
     if finding.cause == "services" and (trouble := health.services_trouble(volume)):
         return f"{trouble[0]}. {volume['why']}".strip(), trouble[1]
+    if finding.cause in ("snapshots", "rollback") and (trouble := health.snapshots_trouble(volume)):
+        return trouble
     if (growth := volume.get("growth")) and growth["problem"]:
         return growth["problem"]["why"], growth["problem"]["next"]
     if finding.level is Level.OK:

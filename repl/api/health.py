@@ -92,6 +92,10 @@ def _critical(volume: VolumeStatus) -> Iterator[tuple[str, str]]:
         waited = units.describe_duration(wait["for_s"])
         what = f"frozen for {waited}: {wait['peer']} did not respond"
         yield "no-permit", f"{what}, and there is no permit to continue degraded"
+    rollback = volume["snapshots"]["rollback"] if "snapshots" in volume else None
+    if rollback is not None and is_primary:
+        stuck = rollback["problem"]
+        yield "rollback", stuck["why"] if stuck else "being rolled back; clients wait"
     if is_primary and not volume["serving"]:
         yield "not-serving", f"primary, but {_absent_worker(volume) or 'it does not serve'}"
     if (failover := volume.get("failover")) and failover["stranded"]:
@@ -144,6 +148,37 @@ def _degraded(volume: VolumeStatus) -> Iterator[tuple[str, str]]:
         yield "no-failover", f"{OF_FAILOVER['no-failover']}: {blockers[0]['why']}"
     if (forwarding := volume.get("forwarding")) and forwarding["refusal"]:
         yield "no-forwarding", f"no forwarding: {forwarding['refusal']['why']}"
+    if trouble := snapshots_trouble(volume):
+        yield "snapshots", trouble[0]
+
+
+def snapshots_trouble(volume: VolumeStatus) -> tuple[str, str] | None:
+    """Return what is wrong with the snapshots on this node, and what to run."""
+    if (found := volume.get("snapshots")) is None:
+        return None
+    listing = f"replctl snapshot list {volume['name']}"
+    if (rollback := found["rollback"]) is not None:
+        problem = rollback["problem"]
+        wait = "wait; if no node is primary, promote one, which finishes it"
+        return (problem["why"], problem["next"]) if problem else ("a rollback has not ended", wait)
+    if found["damaged"]:
+        return (
+            "a snapshot is damaged on this node",
+            f"delete it if its peer has no copy:  {listing}",
+        )
+    if (loss := found["loss"]) is not None:
+        return loss["why"], loss["next"]
+    if found["low"]:
+        used, limit = (
+            units.format_size(found["used_bytes"]),
+            units.format_size(found["limit_bytes"]),
+        )
+        why = f"its snapshots take {used} of {limit}, and at the limit the oldest is given up"
+        return (
+            why,
+            f"delete snapshots, free space in snapshot_dir, or raise snapshot_size:  {listing}",
+        )
+    return None
 
 
 def _ailments(volume: VolumeStatus) -> list[ProblemStatus]:

@@ -260,6 +260,46 @@ class UndoStatus(TypedDict):
     used_bytes: Annotated[int, "The space that they take in `state_dir`."]
 
 
+class RollbackStatus(TypedDict):
+    """A rollback to a snapshot that has not ended. No client is served meanwhile."""
+
+    name: Annotated[str, "The snapshot; empty for the image from before a resync."]
+    done_bytes: Annotated[int, "What the primary has written."]
+    total_bytes: Annotated[int, "What it has to write; 0 until that is known."]
+    problem: Annotated[ProblemStatus | None, "Why it cannot go on."]
+
+
+class SnapshotsStatus(TypedDict):
+    """The snapshots of a volume."""
+
+    count: Annotated[int, "How many this node or its connected peer holds."]
+    newest_s: Annotated[int | None, "When the newest was taken."]
+    used_bytes: Annotated[int, "The space that they take on this node."]
+    limit_bytes: Annotated[int, "`snapshot_size`, or less if their filesystem has less room."]
+    low: Annotated[bool, "Whether they take 80 % of that."]
+    lacking_here: Annotated[int, "How many only the peer holds."]
+    lacking_there: Annotated[int | None, "How many only this node holds; null without a peer."]
+    fetching: Annotated[str | None, "The one that this node is copying from its peer."]
+    damaged: Annotated[int, "In how many a read has failed on this node."]
+    loss: Annotated[ProblemStatus | None, "Why this node has given some up, until the next one."]
+    has_image: Annotated[bool, "Whether a resync target keeps its last whole image."]
+    rollback: Annotated[RollbackStatus | None, "The rollback that is under way."]
+
+
+class SnapshotEntry(TypedDict):
+    """One snapshot, in the result of the command `snapshots`."""
+
+    name: Annotated[str, "Its name."]
+    id: Annotated[str, "Tells it from an earlier one of the same name."]
+    kind: Annotated[str, "`operator`, `rollback`, or the schedule's period."]
+    made_at_s: Annotated[int, "When it was taken."]
+    size_bytes: Annotated[int, "The volume's size then."]
+    nodes: Annotated[list[str], "The nodes that hold it. A peer counts only while it is connected."]
+    damaged: Annotated[bool, "Whether a read of it has failed on this node."]
+    used_bytes: Annotated[int | None, "The space that it takes on this node."]
+    freed_bytes: Annotated[int | None, "What deleting it would free there."]
+
+
 class VolumeNbdStatus(TypedDict):
     """The counters of a volume's NBD clients. They restart at zero with the worker."""
 
@@ -512,6 +552,7 @@ class VolumeStatus(TypedDict):
     fitness: NotRequired[Annotated[FitnessStatus, "Whether the nodes can serve it."]]
     space: NotRequired[Annotated[SpaceStatus | None, "The free space; null for a block device."]]
     repaired_sectors: NotRequired[Annotated[RepairedSectorsStatus, "Its unreadable sectors."]]
+    snapshots: NotRequired[Annotated[SnapshotsStatus, "Its snapshots."]]
     undo: NotRequired[Annotated[UndoStatus, "Its discarded versions."]]
     disk_io: NotRequired[Annotated[DiskIoStatus, "How the worker reads and writes the backing."]]
     slow_turns: NotRequired[Annotated[int, "Turns of the worker that took unusually long."]]

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from repl.api import health, remarks
-from repl.api.schema import PeerStatus, VolumeStatus
+from repl.api.schema import PeerStatus, RollbackStatus, SnapshotsStatus, VolumeStatus
 from repl.api.status import (
     has_diverged,
     is_connected,
@@ -184,6 +184,39 @@ def undo(volume: VolumeStatus) -> str:
     return f"{versions}, {size}:  replctl undo list {volume['name']}"
 
 
+def snapshots(volume: VolumeStatus) -> str:
+    """Return the number of snapshots, their space, and who lacks any; "" for none."""
+    if (found := volume.get("snapshots")) is None or not found["count"]:
+        return ""
+    parts = [
+        f"{found['count']}, the newest of {remarks.moment(found['newest_s'])}",
+        snapshot_space(found),
+    ]
+    if found["lacking_here"]:
+        fetching = f", fetching {found['fetching']}" if found["fetching"] else ""
+        parts.append(f"{found['lacking_here']} not on this node{fetching}")
+    if found["lacking_there"]:
+        parts.append(f"{found['lacking_there']} not on {volume['peers'][0]['name']}")
+    return "; ".join(parts)
+
+
+def snapshot_space(found: SnapshotsStatus) -> str:
+    used, limit = units.format_size(found["used_bytes"]), units.format_size(found["limit_bytes"])
+    return f"{used} of {limit} used"
+
+
+def rollback(found: RollbackStatus) -> str:
+    """Return the target and the progress of a rollback."""
+    done, total = units.format_size(found["done_bytes"]), units.format_size(found["total_bytes"])
+    target = found["name"] or "the image from before its resync"
+    return f"to {target}" + (f", {done} of {total}" if found["total_bytes"] else "")
+
+
+def _rollback(volume: VolumeStatus) -> str:
+    found = volume["snapshots"]["rollback"] if "snapshots" in volume else None
+    return "" if found is None else rollback(found)
+
+
 def services(volume: VolumeStatus) -> str:
     """Return the state of the services on both nodes; "" if the volume has none."""
     if (found := volume.get("services")) is None:
@@ -228,6 +261,8 @@ def lines(volume: VolumeStatus) -> Iterator[Line]:
         ("Device", device),
         ("Growing", growth),
         ("Verified", verified),
+        ("Snapshot", snapshots),
+        ("Rollback", _rollback),
         ("Undo", undo),
         ("Failover", failover),
         ("Services", services),

@@ -23,6 +23,7 @@ VERBS = {
     "connect": "peer:connect",
     "disconnect": "peer:disconnect",
     "splitbrain": "splitbrain:splitbrain",
+    "snapshot": "snapshot:snapshot",
     "undo": "undo:undo",
     "attach": "attach:attach",
     "detach": "attach:detach",

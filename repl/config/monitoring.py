@@ -27,6 +27,9 @@ def _command(value: Any, place: Place) -> tuple[str, ...]:
     return words
 
 
+COMMAND = Kind("a list of texts", _command, placeholder=())
+
+
 def _event_codes(value: Any, place: Place) -> tuple[str, ...]:
     codes: tuple[str, ...] = kinds.NAMES.parse(value, place)
     for code in codes:
@@ -40,7 +43,7 @@ def _event_codes(value: Any, place: Place) -> tuple[str, ...]:
 @dataclass(frozen=True, slots=True)
 class HookSettings:
     command: tuple[str, ...] = setting(
-        Kind("a list of texts", _command, placeholder=()),
+        COMMAND,
         "The absolute path of the program, and its arguments. No shell interprets them.",
         example='command = ["/usr/local/bin/notify"]',
     )

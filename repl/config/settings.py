@@ -24,9 +24,10 @@ from repl.config.both_nodes import narrow_to_node
 from repl.config.constants import CONTROL_DEFAULT
 from repl.config.failover import FailoverSettings, check_failover, check_pacemaker_volume
 from repl.config.files import FileContents, KeyPath, misnamed_files, read_files
-from repl.config.monitoring import HookSettings, read_token, web_context
+from repl.config.monitoring import COMMAND, HookSettings, read_token, web_context
 from repl.config.schema import Key, NamedTables, Place, Table, did_you_mean, setting
 from repl.config.services import SERVICES, ServiceSettings, check_services
+from repl.config.snapshots import SCHEDULE, Schedule
 from repl.config.watchdog import WatchdogSettings
 from repl.tls.files import TlsFiles, problem_of
 from repl.vocabulary.errors import ConfigMistake
@@ -230,6 +231,40 @@ class VolumeSettings:
         name="undo_size",
         default=4 << 30,
         default_text='`"4GiB"`',
+    )
+    snapshots: Schedule = setting(
+        SCHEDULE,
+        "How many snapshots the primary takes and keeps for each period: `minutely`, `hourly`, "
+        "`daily`, `weekly` or `monthly`, by UTC.",
+        default=(),
+        default_text="none",
+    )
+    snapshot_bytes_max: int | None = setting(
+        kinds.SPACE,
+        "The most space for the snapshots on this node. At the limit, the oldest is given up. "
+        "0 keeps none, and no image during a resync.",
+        name="snapshot_size",
+        default=None,
+        default_text="twice the volume's size, and at least 4 GiB",
+    )
+    snapshot_dir: str = setting(
+        kinds.PATH,
+        "The directory for the snapshots, which must exist. Several volumes can share it.",
+        default="",
+        default_text="`STATE_DIR/snapshots`",
+    )
+    snapshot_before: tuple[str, ...] = setting(
+        COMMAND,
+        "A program, by its absolute path, and its arguments. The primary runs it before each "
+        "snapshot, and takes none if it fails.",
+        default=(),
+        default_text="none",
+    )
+    snapshot_after: tuple[str, ...] = setting(
+        COMMAND,
+        "The same for afterwards. It also runs if `snapshot_before` or the snapshot has failed.",
+        default=(),
+        default_text="none",
     )
     clients: tuple[str, ...] = setting(
         kinds.NAMES,

@@ -42,6 +42,7 @@ from repl.api.schema import (
     NodeStatus,
     PeerStatus,
     ServicesStatus,
+    SnapshotsStatus,
     SpaceStatus,
     UndoStatus,
     VerifyStatus,
@@ -192,6 +193,7 @@ _FORWARDING: Scope[ForwardingStatus] = _of_volumes(lambda volume: volume.get("fo
 _LATENCY: Scope[LatencyStatus] = _of_volumes(lambda volume: volume.get("latency"))
 _SERVICES: Scope[ServicesStatus] = _of_volumes(lambda volume: volume.get("services"))
 _SPACE: Scope[SpaceStatus] = _of_volumes(lambda volume: volume.get("space"))
+_SNAPSHOTS: Scope[SnapshotsStatus] = _of_volumes(lambda volume: volume.get("snapshots"))
 _UNDO: Scope[UndoStatus] = _of_volumes(lambda volume: volume.get("undo"))
 _VERIFY: Scope[VerifyStatus] = _of_volumes(lambda volume: volume.get("verify"))
 # During a renewal, two certificates have the same use and name.
@@ -328,6 +330,31 @@ METRICS: Final = (
         "repl_verify_completed_timestamp_seconds",
         "When the last verify of the whole volume finished.",
         lambda verify: verify["verified_s"],
+    ),
+    _SNAPSHOTS.metric(
+        "repl_snapshots",
+        "Snapshots that this node or its connected peer holds.",
+        lambda snapshots: snapshots["count"],
+    ),
+    _SNAPSHOTS.metric(
+        "repl_snapshots_lacking",
+        "Those of them that this node does not hold, or that are damaged here.",
+        lambda snapshots: snapshots["lacking_here"] + snapshots["damaged"],
+    ),
+    _SNAPSHOTS.metric(
+        "repl_snapshots_used_bytes",
+        "Their space on this node.",
+        lambda snapshots: snapshots["used_bytes"],
+    ),
+    _SNAPSHOTS.metric(
+        "repl_snapshots_limit_bytes",
+        "The space at which the oldest is given up.",
+        lambda snapshots: snapshots["limit_bytes"],
+    ),
+    _SNAPSHOTS.metric(
+        "repl_snapshots_newest_timestamp_seconds",
+        "When the newest was taken. Absent without snapshots.",
+        lambda snapshots: snapshots["newest_s"],
     ),
     _UNDO.metric(
         "repl_undo_versions",

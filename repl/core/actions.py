@@ -6,10 +6,12 @@ An action only names the part that decides. Its verdict appears in `Outbox.answe
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, Protocol
 
 from repl.core.membership import adopt, full_resync, splitbrain
 from repl.core.membership.promotion import PromoteRequest
+from repl.core.model.catalogue import OPERATOR
 from repl.core.model.failover import NOTICE_CHARACTERS_MAX
 from repl.core.model.growth import GrowOrder
 from repl.core.model.states import AGREED
@@ -18,6 +20,7 @@ from repl.core.model.undo import Cause
 from repl.core.model.verdict import granted, refused
 from repl.core.parts import Parts
 from repl.core.resync import throttling
+from repl.core.snapshots import cuts
 from repl.core.state import undo
 from repl.core.verify.orders import Order
 
@@ -195,6 +198,63 @@ class Grow:
 class StopGrow:
     def apply(self, parts: Parts, number: int) -> None:
         parts.growth.stop(number)
+
+
+# Snapshots.
+
+
+@dataclass
+class TakeSnapshot:
+    """With `waits`, the verdict comes once requests are held, and `ReleaseSnapshot` must follow."""
+
+    name: str
+    kind: str = OPERATOR
+    waits: bool = False
+    #: Only tell whether it could begin.
+    dry_run: bool = False
+
+    def apply(self, parts: Parts, number: int) -> None:
+        then = partial(parts.state.answer, number)
+        if self.dry_run:
+            then(parts.snapshots.cuts.judge(self.name, self.kind))
+        else:
+            parts.snapshots.cuts.take(cuts.Order(self.name, self.kind, then, self.waits))
+
+
+@dataclass
+class ReleaseSnapshot:
+    """Cut the snapshot that waits. With `cancels`, let the requests go on without it."""
+
+    name: str
+    cancels: bool = False
+
+    def apply(self, parts: Parts, number: int) -> None:
+        then = partial(parts.state.answer, number)
+        parts.snapshots.cuts.release(self.name, None if self.cancels else then)
+        if self.cancels:
+            then(granted())
+
+
+@dataclass
+class DeleteSnapshot:
+    name: str
+
+    def apply(self, parts: Parts, number: int) -> None:
+        parts.snapshots.delete(number, self.name)
+
+
+@dataclass(frozen=True)
+class RollBack:
+    """The caller must first check that the volume has no client."""
+
+    name: str
+    abandons: bool = False
+
+    def apply(self, parts: Parts, number: int) -> None:
+        if self.abandons:
+            parts.snapshots.rollback.abandon(number)
+        else:
+            parts.snapshots.rollback.start(number, self.name)
 
 
 # Forwarding.

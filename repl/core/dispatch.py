@@ -27,10 +27,11 @@ _STREAM = frozenset(
         Type.START,
         Type.PROMOTE_ASK,
         Type.LEAVE,
+        Type.CUT,
     }
 )
 #: The stream frames whose payload is a JSON object.
-_STREAM_OBJECTS = frozenset({Type.START, Type.GENERATION, Type.PROMOTE_ASK, Type.LEAVE})
+_STREAM_OBJECTS = frozenset({Type.START, Type.GENERATION, Type.PROMOTE_ASK, Type.LEAVE, Type.CUT})
 
 
 def route(parts: Parts, peer_name: str, frames: list[Frame]) -> None:
@@ -76,6 +77,8 @@ def _route(parts: Parts, session: Session, frame: Frame) -> None:
         session.source.different(seq, bytes(payload))  # type: ignore[call-overload]
     elif kind in _VERIFY:
         parts.verification.on_frame(frame)
+    elif kind in _SNAPSHOTS:
+        parts.snapshots.on_frame(session.peer, frame)
     elif kind is Type.PINNED:
         session.on_pinned(seq, offset, flags)
     elif kind is Type.RESIZED:
@@ -89,6 +92,7 @@ def _route(parts: Parts, session: Session, frame: Frame) -> None:
 
 
 _VERIFY = frozenset({Type.VERIFY_STATE, Type.VERIFY_ASK, Type.VERIFY_ANSWER, Type.VERIFY_CANCEL})
+_SNAPSHOTS = frozenset({Type.SNAPSHOTS, Type.CUT_ANSWER, Type.SNAPSHOT_ASK, Type.SNAPSHOT_DATA})
 _BARE = frozenset({Type.PING, Type.PONG, Type.GENERATION_STORED, Type.LEAVE_STORED})
 #: These frames are valid only while both nodes know that they are in a split-brain.
 _SPLIT_BARE = frozenset({Type.DISCARD, Type.DISCARDED})

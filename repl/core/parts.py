@@ -26,7 +26,9 @@ from repl.core.model.record import VolumeRecord
 from repl.core.replication.checkpoint import Checkpoints
 from repl.core.replication.eager import Eagerness
 from repl.core.replication.pinning import Pinning
+from repl.core.replication.receiver import Receiver
 from repl.core.replication.writes import ClientWrites
+from repl.core.snapshots.snapshots import Snapshots
 from repl.core.state import events
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify.verification import Verification
@@ -57,7 +59,8 @@ class Parts:
             )
             for name, peer in state.peers.items()
         }
-        self.pinning = Pinning(state, self.writes, lambda peer: self.sessions[peer.name].receiver)
+        self.pinning = Pinning(state, self.writes, self._receiver_of)
+        self.snapshots = Snapshots(state, self.writes, self.generations, self._receiver_of)
         self.lease = Lease(state, self.writes, always=isinstance(provider, AskOperator))
         #: Both are None for manual failover.
         self.failover: Failover | None = None
@@ -80,6 +83,9 @@ class Parts:
         self.slow_peers = SlowPeers(state, self.permits, self.failover)
         state.hooks = self
 
+    def _receiver_of(self, peer: Peer) -> Receiver:
+        return self.sessions[peer.name].receiver
+
     @property
     def splits(self) -> dict[str, SplitBrain]:
         """The open split-brains, by peer name."""
@@ -93,6 +99,7 @@ class Parts:
             for session in self.sessions.values():
                 session.on_resized()
         self.growth.update()
+        self.snapshots.on_record_stored()
         self.lease.update()
         if self.failover is not None and new.released:
             # LEAVE follows this commit. The peer then continues without asking the arbiter.
@@ -102,6 +109,7 @@ class Parts:
 
     def on_handshake_agreed(self, peer: Peer) -> None:
         self.verification.on_handshake_agreed(peer)
+        self.snapshots.on_handshake_agreed(peer)
         self.lease.ping(peer)
         self.lease.update()
         if self.failover is not None and not peer.shares_arbiter:
@@ -121,11 +129,16 @@ class Parts:
             self.roles.on_ask(peer, _fields(frame))
         elif kind is Type.LEAVE:
             self.roles.handover.on_leave(peer, _fields(frame))
+        elif kind is Type.CUT:
+            self.snapshots.on_frame(peer, frame)
         else:
             raise PeerError(f"{kind.name}: not a frame of the stream")
 
     def on_resync_started(self, peer: Peer) -> None:
         self.roles.try_resume(peer)
+
+    def on_becoming_target(self) -> None:
+        self.snapshots.keep_image()
 
     def on_resync_done(self, peer: Peer) -> None:
         self.generations.join(peer)

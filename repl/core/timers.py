@@ -47,6 +47,7 @@ class Timers:
         parts.pinning.tick()
         parts.eagerness.tick()
         parts.verification.tick()
+        parts.snapshots.tick()
 
     def _tick_peer(self, session: Session) -> None:
         peer = session.peer

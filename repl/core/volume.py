@@ -115,11 +115,15 @@ class Volume:
         self.verification = self.parts.verification
         self.verification.count_client_reads = lambda: self._client_reads
         self._client_reads = 0
+        #: Snapshots. The data path gives it the limit, and the results of its jobs.
+        self.snapshots = self.parts.snapshots
         self._open(boot_id, trust)
 
     def _open(self, boot_id: str, trust: Trust) -> None:
         state = self.state
         was_eager = state.record.is_eager
+        has_crashed, is_doubted = not state.record.clean, trust is Trust.UNPROVEN
+        self.snapshots.keeper.open(has_crashed=has_crashed, is_doubted=is_doubted)
         # A few blocks that are rewritten all the time make the right disk dated too. That must not
         # cost a comparison of wide intents.
         is_few = state.intents.suspect.set_bytes <= DATED_BYTES_MAX
@@ -180,6 +184,10 @@ class Volume:
             if session.peer.phase is not _DOWN and not state.failed:
                 # A failed replica sends no ACK: its last writes and syncs cannot be trusted.
                 session.receiver.acknowledge()
+        if self.snapshots.is_due:
+            self.snapshots.poll()
+        if state.gate.is_wanted:
+            self.snapshots.keeper.start_save()
         if self._writes.slots.waiting:
             self.parts.checkpoints.free_slots()
         if state.syncs.unsynced.is_sync_due:
@@ -224,11 +232,12 @@ class Volume:
     @property
     def serving(self) -> bool:
         """Whether client requests are accepted. They still wait while the volume is frozen."""
-        return self.state.is_primary and not self.state.failed
+        state = self.state
+        return state.is_primary and not state.failed and not state.is_rolling_back
 
     def client_write(self, op: Op, kind: WriteKind, offset: int, length: int, fua: bool) -> None:
         """Accept a write, trim or zeroing. It must be in bounds and have its whole payload."""
-        if self.state.is_primary and not self.state.failed:
+        if self.serving:
             self._writes.write(op, kind, offset, length, fua)
         else:
             self._writes.refuse(op)
@@ -508,6 +517,7 @@ class Volume:
 
     def command(self, number: int, action: Action) -> None:
         """Begin an action. Its verdict appears in `Outbox.answers` under `number`, unless 0."""
+        self.snapshots.is_due = True
         action.apply(self.parts, number)
 
     def query(self, read: Callable[..., T], *arguments: str) -> T:
@@ -548,6 +558,7 @@ class Volume:
         # The next start reads `is_primary` as after a crash: it resumes if the peer agrees.
         resume = state.record.is_primary or state.resume_pending
         self._writes.mark_unwritten()
+        self.snapshots.keeper.note_progress()
         # A connection's logs become dirty bits only when it ends.
         exact = [name for name, p in state.peers.items() if p.is_exact and not p.connected]
         state.change_record(state.record.close(resume=resume, exact_peers=exact))

@@ -93,6 +93,11 @@ class Type(enum.IntEnum):
     VERIFY_ANSWER = 37
     VERIFY_CANCEL = 38
     PINNED = 39
+    SNAPSHOTS = 40
+    CUT = 41
+    CUT_ANSWER = 42
+    SNAPSHOT_ASK = 43
+    SNAPSHOT_DATA = 44
 
 
 _JSON_TYPES = frozenset(
@@ -113,6 +118,10 @@ _JSON_TYPES = frozenset(
         Type.GROW,
         Type.GROW_ANSWER,
         Type.VERIFY_STATE,
+        Type.SNAPSHOTS,
+        Type.CUT,
+        Type.CUT_ANSWER,
+        Type.SNAPSHOT_ASK,
     }
 )
 _WRITE: Final = Type.WRITE

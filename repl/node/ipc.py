@@ -1,8 +1,9 @@
 """The message channel between the supervisor and one volume's worker. Both ends use `Channel`.
 
 A channel is a non-blocking `AF_UNIX`/`SOCK_SEQPACKET` socket with an outgoing queue. Each datagram
-is one UTF-8 JSON object of at most `MESSAGE_BYTES_MAX`, with up to four file descriptors
-(SCM_RIGHTS). This module does not interpret messages.
+is one UTF-8 JSON object, with up to four file descriptors (SCM_RIGHTS). An object that is longer
+than `MESSAGE_BYTES_MAX`, such as a full list of snapshots, is compressed. This module does not
+interpret messages.
 
 - It must never block. If a worker stops reading (SIGSTOP), its channel fills up without delaying
   the supervisor.
@@ -23,6 +24,7 @@ import errno
 import json
 import os
 import socket
+import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
@@ -35,6 +37,7 @@ OUTGOING_MESSAGES_MAX: Final = 4096
 MESSAGES_PER_WAKEUP_MAX: Final = 64
 SEND_BUFFER_BYTES: Final = 1 << 20
 
+_COMPRESSED: Final = b"Z"
 _FDS_PER_MESSAGE_MAX: Final = 4
 _FD_BYTES: Final = array.array("i").itemsize
 #: Errors which mean that too many descriptors are in flight, or that the kernel is out of memory.
@@ -46,7 +49,7 @@ OnClose = Callable[[str], None]
 
 
 class MessageTooBig(ValueError):
-    """A message whose JSON is longer than `MESSAGE_BYTES_MAX`: a bug of the sender."""
+    """A message that is, even compressed, longer than `MESSAGE_BYTES_MAX`: a bug of the sender."""
 
 
 def channel_pair() -> tuple[socket.socket, socket.socket]:
@@ -63,6 +66,8 @@ def encode(message: Message) -> bytes:
     text = json.dumps(message, separators=(",", ":"), ensure_ascii=False)
     # A file name that is not UTF-8 holds surrogates; `json.loads` decodes them the same way.
     data = text.encode(errors="surrogatepass")
+    if len(data) > MESSAGE_BYTES_MAX:
+        data = _COMPRESSED + zlib.compress(data)
     if len(data) > MESSAGE_BYTES_MAX:
         raise MessageTooBig(
             f"a {message.get('kind')!r} message of {len(data)} bytes exceeds {MESSAGE_BYTES_MAX}"
@@ -242,8 +247,8 @@ def _unpacked(ancillary: list[tuple[int, int, bytes]]) -> list[int]:
 def _decoded(data: bytes, flags: int) -> Message | None:
     if flags & socket.MSG_TRUNC:
         return None
-    with contextlib.suppress(ValueError):
-        message = json.loads(data)
+    with contextlib.suppress(ValueError, zlib.error):
+        message = json.loads(zlib.decompress(data[1:]) if data.startswith(_COMPRESSED) else data)
         if isinstance(message, dict):
             return message
     return None

@@ -39,6 +39,9 @@ class WorkerVolume:
     resync_rate_bytes_max: int = 0
     export: str = "primary"
     undo_bytes_max: int = 4 << 30
+    snapshot_dir: str = ""
+    #: None for the default, which depends on the stored size.
+    snapshot_bytes_max: int | None = None
 
     # Each of these is None until an earlier worker has left it.
     #: The resync pause and rate limit that an operator has set.
@@ -124,6 +127,8 @@ class WorkerSettings:
                 resync_rate_bytes_max=volume.resync_rate_bytes_max,
                 export=volume.export,
                 undo_bytes_max=volume.undo_bytes_max,
+                snapshot_dir=volume.snapshot_dir,
+                snapshot_bytes_max=volume.snapshot_bytes_max,
             ),
             state_dir=config.node.state_dir,
             run_dir=os.path.dirname(config.node.control),

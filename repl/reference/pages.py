@@ -23,7 +23,7 @@ import click
 from repl.api.codes import all_uses
 from repl.api.commands import COMMANDS
 from repl.api.declaration import Command, arguments_of
-from repl.api.schema import NodeStatus, ReloadResult
+from repl.api.schema import NodeStatus, ReloadResult, SnapshotEntry
 from repl.cli.main import cli
 from repl.config.schema import Key, Kind, NamedTables, Table
 from repl.config.settings import SCHEMA
@@ -176,7 +176,7 @@ def _verbs() -> Iterator[str]:
 
 def _status() -> Iterator[str]:
     # `_json_type` appends each object that it meets to this list.
-    objects: list[Any] = [NodeStatus, ReloadResult]
+    objects: list[Any] = [NodeStatus, ReloadResult, SnapshotEntry]
     for schema in objects:
         rows = []
         for name, hint in get_type_hints(schema, include_extras=True).items():

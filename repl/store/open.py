@@ -34,7 +34,7 @@ from repl.store.backing import Backing
 from repl.store.block_identity import attachment_of
 from repl.store.metadata import file as metafile
 from repl.store.metadata.commit import OPENING_COMMIT, Loaded, Metadata
-from repl.store.metadata.format import PEER_SLOTS, Layout
+from repl.store.metadata.format import CHANGED_ID, PEER_SLOTS, Layout
 from repl.store.renaming import take_metadata
 from repl.store.samples import Sampler
 from repl.store.stamp import BackingKind, Stamp, difference
@@ -81,6 +81,10 @@ class Store:
         """The metadata file's path."""
         return self._file.path
 
+    @property
+    def state_dir(self) -> str:
+        return os.path.dirname(os.path.dirname(self.metadata_path))
+
     def commit(self, commit: Commit, idle: bool = False) -> PinTable:
         """Make a commit durable, together with the samples of the backing that it needs. Blocks.
 
@@ -110,6 +114,7 @@ class Store:
         layout = Layout.for_volume(size_bytes)
         reserved_bytes = layout.used_bytes(len(self._dirty))
         self._successor = size_bytes, self._file.make_successor(layout.file_bytes, reserved_bytes)
+        _make_room_for_changes(self._successor[1], size_bytes)
 
     def _commit_new_size(self, commit: Commit, record: VolumeRecord, idle: bool) -> None:
         """Write everything into the prepared metadata file, which then replaces the old one."""
@@ -365,6 +370,7 @@ def _open_with(
     except OSError as error:
         raise errors.corrupt_metadata(name, file.path, f"reading it failed: {error}") from error
     file.remove_successor()
+    _make_room_for_changes(file, loaded.record.size_bytes)
     size_warnings = _size_warnings(request, loaded.record.size_bytes)
     request = replace(request, size_bytes=loaded.record.size_bytes)
     recorded = loaded.metadata.stamp
@@ -408,6 +414,12 @@ def _open_with(
         sampler,
         file,
     )
+
+
+def _make_room_for_changes(file: metafile.DiskMetadataFile, size_bytes: int) -> None:
+    """The change map ends the file. One of format 4 or older lacks it."""
+    region = Layout.for_volume(size_bytes).region(CHANGED_ID)
+    file.extend(region.offset, region.end)
 
 
 def _size_warnings(request: _Request, stored_bytes: int) -> list[tuple[str, str]]:

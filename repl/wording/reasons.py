@@ -16,9 +16,31 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from repl.vocabulary.units import format_rate, format_size
-from repl.wording import failover, fitness, grow, peers, resync, roles, splitbrain, status, verify
+from repl.wording import (
+    failover,
+    fitness,
+    grow,
+    peers,
+    resync,
+    roles,
+    snapshots,
+    splitbrain,
+    status,
+    verify,
+)
 
-_SUBJECTS: Final = (failover, fitness, grow, peers, resync, roles, splitbrain, status, verify)
+_SUBJECTS: Final = (
+    failover,
+    fitness,
+    grow,
+    peers,
+    resync,
+    roles,
+    snapshots,
+    splitbrain,
+    status,
+    verify,
+)
 TEMPLATES: Final[dict[str, str]] = {
     **{name: text for subject in _SUBJECTS for name, text in subject.TEMPLATES.items()},
     "quoted": "{why} → {next_step}",
@@ -53,7 +75,7 @@ def fill(text: str, fields: Mapping[str, Any]) -> str:
     return _FORMATTER.vformat(text, (), fields)
 
 
-def reason(name: str, **fields: Any) -> Reason:
+def reason(name: str, /, **fields: Any) -> Reason:
     """Return the reason with this name in `TEMPLATES`."""
     return Reason(name, fields)
 

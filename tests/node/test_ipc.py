@@ -107,10 +107,12 @@ def test_message_of_the_largest_size_arrives_and_a_larger_one_raises(loop_factor
             overhead = len(json.dumps({"t": ""}, separators=(",", ":")))
             largest = {"t": "x" * (MESSAGE_BYTES_MAX - overhead)}
             assert left.send(largest)
+            compressible = {"t": largest["t"] * 4}
+            assert left.send(compressible)
             with pytest.raises(MessageTooBig):
-                left.send({"t": largest["t"] + "x"})
-            await inbox.until(lambda: bool(inbox.messages))
-            assert inbox.messages == [largest]
+                left.send({"t": os.urandom(MESSAGE_BYTES_MAX).hex()})
+            await inbox.until(lambda: len(inbox.messages) == 2)
+            assert inbox.messages == [largest, compressible]
 
     run(loop_factory, scenario)
 
@@ -251,7 +253,7 @@ def test_close_of_one_end_is_told_once_to_the_other_after_all_messages(loop_fact
     run(loop_factory, scenario)
 
 
-@pytest.mark.parametrize("datagram", [b"{", b"[1]", b"\xff", b"x" * (MESSAGE_BYTES_MAX + 1)])
+@pytest.mark.parametrize("datagram", [b"{", b"[1]", b"\xff", b"Zx", b"x" * (MESSAGE_BYTES_MAX + 1)])
 def test_datagram_that_is_no_message_closes_the_channel(
     loop_factory: Loop, datagram: bytes
 ) -> None:

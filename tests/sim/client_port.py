@@ -85,10 +85,11 @@ class ClientPort:
 
     def submit(self, op: Op) -> None:
         """A request of a client that is attached here."""
-        self._enter(op)
+        self.enter(op)
         self._node.backlog.unless_frozen(lambda: self._take(op))
 
-    def _enter(self, op: Op) -> None:
+    def enter(self, op: Op) -> None:
+        """The request is in flight from now on."""
         self._in_flight.add(op)
         self._node.ledger.submitted(op)
         if op.kind in WRITES and self._node.running:

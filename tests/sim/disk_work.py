@@ -186,7 +186,7 @@ class DiskWork:
         self._backing = _Backing(node)
         backing = cast(Backing, self._backing)
         direct = node.world.dice.disks.random() < 0.5
-        self._disk = DiskQueue(
+        self.disk = DiskQueue(
             cast("asyncio.AbstractEventLoop", None),
             backing,
             4096 if direct else 1,
@@ -194,12 +194,12 @@ class DiskWork:
             cast(IoThreads, _Threads(node, "transfers", 4)),
             lambda deliver: deliver(),
         )
-        cached = None if direct else CachedWrites(self._disk.order, lambda: node.world.clock.now_s)
-        self._applier = Applier(volume, backing, self._disk, cached, node.disk_failed)
+        cached = None if direct else CachedWrites(self.disk.order, lambda: node.world.clock.now_s)
+        self._applier = Applier(volume, backing, self.disk, cached, node.disk_failed)
         #: Number of a sync that waits until the frames before it are started, or 0.
         self._sync_waiting = 0
         background = cast(IoThreads, _Threads(node, "zeroings", 4))
-        self._writer = Writer(volume, backing, self._disk, cached, background, node.disk_failed)
+        self._writer = Writer(volume, backing, self.disk, cached, background, node.disk_failed)
         #: Only what writes made hot was under an intent when the last commit began.
         self._bounded = False
         self._doublings = 0
@@ -331,6 +331,8 @@ class DiskWork:
         after = node.laws.record
         node.world.lines.stored(node, before, after)
         node.world.exactness.on_stored(node)
+        if node.snapshots is not None and before.lineage and after.lineage:
+            node.world.snapshots.on_stored(node, before.generation.rollback_to)
         if after.lineage and (not before.lineage or before.generation != after.generation):
             generation = after.generation
             if generation.id in {entry.id for entry in before.lineage}:
@@ -374,11 +376,11 @@ class DiskWork:
         """At a turn's end: begin the sync that was asked for, if nothing of before is missing."""
         if self._sync_waiting and not self._applier.sync_waits:
             number, self._sync_waiting = self._sync_waiting, 0
-            self._disk.sync(self._on_sync_begun, number)
+            self.disk.sync(self._on_sync_begun, number)
 
     def watch(self, volume: Volume) -> None:
         """As the engine does before each tick."""
-        volume.watch_disk(self._disk.running(), self._disk.ended)
+        volume.watch_disk(self.disk.running(), self.disk.ended)
 
     def look_for_room(self) -> None:
         """As the engine does at its ticks."""

@@ -38,6 +38,7 @@ from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
     from tests.sim.client import Client
+    from tests.sim.snapshots.work import SnapshotWork
     from tests.sim.world import World
 
 VOLUME = "r0"
@@ -85,6 +86,8 @@ class Node:
         self.port = PeerPort(self)
         self.client_port = ClientPort(self)
         self.health = Health(self)
+        #: Set in a seed with snapshots.
+        self.snapshots: SnapshotWork | None = None
         #: What is held back for now: "commits", "syncs", "reads", "zeroings"; and the
         #: events that wait.
         self.held: set[str] = set()
@@ -246,6 +249,8 @@ class Node:
             self.client_port = GatewayPort(self) if self.exports_any else ClientPort(self)
         self.discarded_id = 0
         self.work = DiskWork(self, self.volume, loaded.metadata, trust)
+        if self.snapshots is not None:
+            self.snapshots.on_start()
         for listener in self.world.on_start:
             listener(self)
         self.turn(lambda: None)
@@ -317,6 +322,8 @@ class Node:
         self.without_cache = True
         self.data.lose_power(loss, choice)
         self.meta.lose_power(loss, choice, tear=TEAR)
+        if self.snapshots is not None:
+            self.snapshots.place.lose_power(choice)
         self.world.cache_lost(self)
 
     @property
@@ -348,6 +355,8 @@ class Node:
         self.incarnation += 1
         self.port.end(silent=silent)
         self.client_port.end(silent=silent)
+        if self.snapshots is not None:
+            self.snapshots.port.end(silent=silent)
         if was_running:
             self.contact_lost_step = self.world.clock.step
             self.world.lines.ended(self, died=died)
@@ -469,6 +478,8 @@ class Node:
             if served != self._served:
                 self._served = served
                 growth_work.check_served(self)
+        if self.snapshots is not None:
+            self.snapshots.look()
         session = volume.state.peers[self.peer]
         seen = (
             volume.is_primary,
@@ -521,6 +532,9 @@ class Node:
                 self.world.register.request(self, message)
         if box.verify is not None:
             self.world.on_verify_jobs(self, box.verify)
+        if box.snapshots is not None:
+            assert self.snapshots is not None
+            self.snapshots.carry_out(box.snapshots)
         self.keeps_version |= box.keep is not None
         if box.commit is not None:
             self.effect()
@@ -530,11 +544,13 @@ class Node:
         self.core.before_replies(box.replies)
         for op in box.replies:
             self.effect()
-            self.client_port.reply(cast(Op, op))
+            (self.snapshots.port if self._is_own(op) else self.client_port).reply(cast(Op, op))
         for op in box.reads:
             self.client_port.read(cast(Op, op))
         if box.disk:
-            self.client_port.before_writes([cast(Op, job[0]) for job in box.disk])
+            self.client_port.before_writes(
+                [cast(Op, job[0]) for job in box.disk if not self._is_own(job[0])]
+            )
             self.work.write(box.disk)
         if box.apply:
             for look in self.world.on_apply:
@@ -551,11 +567,13 @@ class Node:
         if box.abandon_clients:
             self.client_port.abandon()
         for op in box.forget:
-            self.client_port.forget(cast(Op, op))
+            (self.snapshots if self._is_own(op) else self.client_port).forget(cast(Op, op))
         for _peer, reason, _ending in box.drop:
             self.port.drop(reason)
         for note in box.notes:
             self.say(f"{note.code or note.level}: {note.text}")
+            if self.snapshots is not None:
+                self.world.snapshots.on_note(self, note)
         for number, verdict in box.answers:
             answer = self._answers.pop(number, None)
             if answer is None:
@@ -563,6 +581,10 @@ class Node:
                 raise Violation(Rule.OPS, text)
             self.say(f"answer: {verdict.reason} [{verdict.code}]")
             answer(verdict)
+
+    def _is_own(self, op: object) -> bool:
+        """Whether a request is a write of a rollback."""
+        return self.snapshots is not None and cast(Op, op).owner is self.snapshots
 
     # Clients.
 

@@ -15,6 +15,7 @@ from repl.core.membership.promotion import PromoteRequest, join_refusal
 from repl.core.model.states import Phase
 from tests.sim import growth_work
 from tests.sim.node import Node
+from tests.sim.snapshots import seeds as snapshots
 from tests.sim.splits import is_unheard
 from tests.sim.violation import Rule, Violation
 
@@ -85,6 +86,8 @@ class Operators:
                 node.say("starts")
                 node.start()
             growth_work.confirm_if_asked(node)
+        if self._world.alpha.snapshots is not None:
+            snapshots.mend(self._world)
         nodes = self._world.nodes.values()
         if self._world.excuses or any(map(_awaits_confirmation, nodes)):
             self._resolve()

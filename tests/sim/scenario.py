@@ -22,6 +22,7 @@ from tests.sim.network import Link
 from tests.sim.node import Node
 from tests.sim.operators import Operators
 from tests.sim.plan import FORCED_SEEDS, Plan, Step, make_plan
+from tests.sim.snapshots import seeds as snapshots
 from tests.sim.splits import forced
 from tests.sim.verifying import seeds as verifying
 from tests.sim.verifying.damage import Damage
@@ -29,7 +30,7 @@ from tests.sim.violation import Rule, Violation
 from tests.sim.world import World
 
 #: Where the kinds of steps are.
-KINDS = (actions, failover, forwarding, growth, orders, unfit, unmounted, verifying)
+KINDS = (actions, failover, forwarding, growth, orders, snapshots, unfit, unmounted, verifying)
 #: Virtual time in which everything must be well again once the faults stop; longer where a person
 #: has to find out and act.
 CONVERGENCE_S = 60.0
@@ -97,6 +98,10 @@ class Scenario:
             self.damage = Damage(world)
         if plan.bad_sectors:
             self.bad_sectors = BadSectors(self)
+        if plan.snapshot_bytes:
+            checker = snapshots.enable(world, plan.snapshot_bytes)
+            if plan.verifies:
+                checker.excused.update(world.nodes)  # a sector that cannot be read is not saved
         self.clients = [Client(world, plan.load) for _ in range(plan.clients)]
         self.operators = Operators(self)
         self._cover = Cover(world)
@@ -131,6 +136,8 @@ class Scenario:
             if self.plan.load.rides:
                 forwarding.drill(self)
                 self.calm()
+            if self.plan.snapshot_bytes:
+                snapshots.drill(self)
         except Violation as error:
             outcome.rule, outcome.failure = error.rule.value, str(error)
         except Exception as error:
@@ -214,6 +221,8 @@ class Scenario:
             if choice.random() < 0.3:
                 self.heal()
             self._cover.check_apart()
+            if plan.snapshot_bytes:
+                world.snapshots.check()
 
     def calm(self) -> None:
         """End all faults, wait until the pair is well, and compare the replicas."""
@@ -229,7 +238,11 @@ class Scenario:
         self.operators.repair()
         self._wait_until_well()
         self._until_primary()
+        if self.plan.snapshot_bytes:
+            self._wait_until_well()  # the new primary may have a rollback to finish
         self._quiet()
+        if self.plan.snapshot_bytes:
+            snapshots.settle(self)
 
     # covers: field/stuck-resync
     def _drill(self, name: str, drills: dict[str, Callable[[Scenario, Node, Node], None]]) -> None:
@@ -279,6 +292,7 @@ class Scenario:
             or node.unanswered
             or node.core.state.fitness.ailments
             or node.core.state.is_changing_role
+            or (node.core.state.is_rolling_back and node.core.is_primary)
             or node.core.state.is_changing_generation
             for node in world.nodes.values()
         )
@@ -426,12 +440,12 @@ def plan_of(seed: int) -> Plan:
         plan = forwarding.with_forwarding(plan)
     if verifying.has_verify(seed):
         plan = sick_disks.with_sick_disks(with_bad_sectors(verifying.with_verify(plan)))
-    return unfit.with_fitness(plan)
+    return snapshots.with_snapshots(unfit.with_fitness(plan))
 
 
 def run_plan(plan: Plan, *, verbose: bool = False) -> Outcome:
     """Run one plan to its end."""
-    with applied(plan.geometry), verifying.small_units(plan):
+    with applied(plan.geometry), verifying.small_units(plan), snapshots.small_steps():
         return Scenario(plan, verbose=verbose).execute()
 
 

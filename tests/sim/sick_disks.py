@@ -78,6 +78,8 @@ class Drill:
         world, choice = self._world, self._choice
         self._scatter()
         self._scenario.run(choice.choice((0.0, 3.0)))
+        if victim.snapshots is not None:
+            victim.world.snapshots.tampered.add(victim.name)
         older = victim.data.durable(0, victim.data.size_bytes)
         self._scatter()
         self._kill(victim)

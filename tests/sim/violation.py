@@ -73,6 +73,14 @@ class Rule(enum.Enum):
     LISTED = "listed-difference"
     #: A sick node keeps or takes the volume beside a fit peer, or a fit node is given up.
     FITNESS = "fitness"
+    #: A snapshot lacks an acknowledged write, differs between the nodes, or changes later.
+    SNAPSHOT = "snapshot-content"
+    #: A snapshot is lost without a cause, stays on one node, or returns after its deletion.
+    SNAPSHOT_KEPT = "snapshot-kept"
+    #: Two snapshots differ where their change map has no mark.
+    CHANGES = "change-map"
+    #: A client is served during a rollback, or a member differs from the snapshot at its end.
+    ROLLBACK = "rollback"
 
 
 class Violation(AssertionError):

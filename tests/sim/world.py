@@ -35,6 +35,7 @@ from tests.sim.lines import Lines
 from tests.sim.network import Link, Network, Socket
 from tests.sim.node import Node
 from tests.sim.pacemaker import Pacemaker
+from tests.sim.snapshots.checker import Checker as SnapshotChecker
 from tests.sim.violation import Rule, Violation
 
 NODE_IDS = {"alpha": 11, "beta": 22}
@@ -68,6 +69,8 @@ class World:
         self.fencing = Fencing(self)
         self.exactness = Exactness(self)
         self.history = History()
+        #: Set in a seed with snapshots.
+        self.snapshots: SnapshotChecker
         #: Set once a node has `export = "any"`.
         self.dialer: Dialer | None = None
         #: False while only the gateways can connect.
@@ -252,6 +255,8 @@ class World:
 
     def new_identity(self, node: Node) -> None:
         node.node_id = 1000 + self.next_version()
+        if node.snapshots is not None:
+            self.snapshots.on_loss()
         self._names[node.node_id] = node.name
 
     def process_ended(self, node: Node) -> None:
@@ -305,6 +310,8 @@ class World:
     # covers: drbd/two-primaries-reject
     def check_serves(self, node: Node, op: Op) -> None:
         """The node replies to a request, or performs a read: it must have the right to."""
+        if node.laws.record.generation.rollback_to and op.owner is not node.snapshots:
+            raise Violation(Rule.ROLLBACK, f"{node.name} serves {op} during a rollback")
         self.check_lone_primary(node, op)
         if node.policy.arbiter_id:
             self.fencing.check_alone(node)

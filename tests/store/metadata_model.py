@@ -66,6 +66,7 @@ def copy_maps(maps: Bitmaps) -> Bitmaps:
     return Bitmaps(
         maps.intents.copy(),
         maps.remaining.copy(),
+        maps.changed.copy(),
         {peer: bitmap.copy() for peer, bitmap in maps.dirty.items()},
     )
 

@@ -15,6 +15,8 @@ class Reason(enum.Enum):
     DATA_LOST = "data-lost"
     #: The primary lacks a generation under which the client was served.
     HISTORY_LOST = "history-lost"
+    #: An operator has rolled the volume back to a snapshot.
+    ROLLED_BACK = "rolled-back"
     #: A client may have begun to write on the other node while the two were apart.
     SUPERSEDED = "superseded"
     #: The other node may have written over an unanswered write of this client.

@@ -40,6 +40,8 @@ class History:
         """Return why a primary with this lineage may lack data that a client has seen, or None."""
         if any(entry.origin is Origin.DATA_LOST for entry in self._news(lineage)):
             return Reason.DATA_LOST
+        if any(entry.rollback_to for entry in self._news(lineage)):
+            return Reason.ROLLED_BACK
         if self._seen and all(entry.id != self._seen for entry in lineage):
             return Reason.HISTORY_LOST
         return None

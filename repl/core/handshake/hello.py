@@ -72,6 +72,8 @@ class Hello:
     is_exact: bool | None = None
     #: How much evidence the sender's backing lacks (`Trust.doubt`).
     doubt: int = 0
+    #: Whether the sender knows the frames of snapshots, and the mark of a rollback.
+    snapshots: bool = False
 
     @property
     def fresh(self) -> bool:
@@ -95,6 +97,7 @@ def build(
     verifies: bool = False,
     is_exact: bool = False,
     doubt: int = 0,
+    snapshots: bool = False,
 ) -> Hello:
     """Build this node's hello for `peer`. `primary` is the active role, not the stored one."""
     known = record.peer(peer)
@@ -128,6 +131,7 @@ def build(
         verifies=verifies,
         is_exact=is_exact,
         doubt=doubt,
+        snapshots=snapshots,
     )
 
 
@@ -142,7 +146,7 @@ def generation_to_json(generation: Generation) -> dict[str, Any]:
         "origin": generation.origin.value,
         "made_at_s": generation.made_at_s,
         "permit": generation.permit,
-    }
+    } | ({"rollback_to": generation.rollback_to} if generation.rollback_to else {})
 
 
 def generation_from_fields(fields: Fields) -> Generation:
@@ -165,6 +169,7 @@ def generation_from_fields(fields: Fields) -> Generation:
         origin=Origin(origin),
         made_at_s=fields.number("made_at_s"),
         permit=fields.text("permit", 400),
+        rollback_to=fields.number("rollback_to") if fields.has("rollback_to") else 0,
     )
 
 
@@ -220,6 +225,8 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["exact"] = hello.is_exact
     if hello.doubt:
         body["doubt"] = hello.doubt
+    if hello.snapshots:
+        body["snapshots"] = True
     return body if hello.crashed is None else body | {"crashed": hello.crashed}
 
 
@@ -256,6 +263,7 @@ def from_json(body: dict[str, Any]) -> Hello:
         verifies=fields.has("verifies") and fields.flag("verifies"),
         is_exact=fields.flag("exact") if fields.has("exact") else None,
         doubt=fields.number("doubt") if fields.has("doubt") else 0,
+        snapshots=fields.has("snapshots") and fields.flag("snapshots"),
     )
     if (hello.lease_ms or hello.arbiter) and not LEASE_MS_MIN <= hello.lease_ms <= LEASE_MS_MAX:
         raise PeerError(f"HELLO: a lease of {hello.lease_ms} ms is out of range")

@@ -240,6 +240,7 @@ class Session:
             verifies=volume.verifies,
             is_exact=self.peer.is_exact,
             doubt=volume.trust.doubt,
+            snapshots=volume.keeps_snapshots,
         )
 
     def on_hello(self, body: dict[str, Any]) -> None:

@@ -27,6 +27,9 @@ from repl.core.wire import PeerError
 
 Step = Callable[[], None]
 
+#: The phases of a peer outside the in-sync set in which the primary's generation may change.
+_APART = frozenset({Phase.DOWN, Phase.REFUSED, Phase.SOURCE})
+
 
 class Generations:
     """The generation change in progress, if any."""
@@ -38,6 +41,8 @@ class Generations:
         self._step: Step | None = None
         #: The value of `Syncs.ended` when this change requested its sync.
         self._syncs_before = 0
+        #: The mark of a rollback for this change's generation. None: that of its parent.
+        self._rollback_to: int | None = None
 
     def poll(self) -> None:
         """Run the pending step if its condition is now met. Called once a turn."""
@@ -171,6 +176,8 @@ class Generations:
             return
         if not volume.is_primary and promotion.join_refusal(volume) is not None:
             return  # an operator must first confirm, by promoting, that no newer replica is left
+        if volume.is_rolling_back and not (peer.their_hello and peer.their_hello.snapshots):
+            return  # its release would ignore the mark, and serve the unfinished rollback
         if volume.full:
             return  # disk full: writes cannot drain, and a freeze would block all other requests
         self._begin(ChangeKind.JOIN)
@@ -286,12 +293,17 @@ class Generations:
 
     # The promotion-set rule. `Roles` has already checked that the promotion is allowed.
 
-    def promote(self, origin: Origin, permit: str, then: Step, asked: Peer | None = None) -> None:
+    def promote(
+        self, origin: Origin, permit: str, then: Step, asked: Peer | None = None, image_id: int = 0
+    ) -> None:
         """Create the generation that names this node as primary, then call `then`.
 
-        `asked` is the peer that agreed to the promotion, if any.
+        `asked` is the peer that agreed to the promotion, if any. With `image_id`, the replica is to
+        be rolled back to that image.
         """
         self._begin(ChangeKind.PROMOTE)
+        # A rollback that was unfinished before the resync makes the replica whole too.
+        self._rollback_to = self._volume.record.generation.rollback_to or image_id
         self._sync(lambda: self._promote_synced(origin, permit, then, asked))
 
     def _promote_synced(self, origin: Origin, permit: str, then: Step, asked: Peer | None) -> None:
@@ -348,6 +360,45 @@ class Generations:
                 self.announce(peer)
         self._end(then)
 
+    # The rollback rule: a generation that only sets or removes the mark of a rollback.
+
+    @property
+    def may_renew(self) -> bool:
+        """Whether this node is primary, and each peer can follow a new generation or is away."""
+        volume = self._volume
+        is_busy = volume.is_changing_generation or volume.is_changing_role or volume.failed
+        return (volume.is_primary and not (is_busy or volume.unconfirmed_peers)) and all(
+            peer.is_established and peer.confirmed if peer.is_member else peer.phase in _APART
+            for peer in volume.peers.values()
+        )
+
+    def renew(self, rollback_to: int, then: Step) -> None:
+        """Start a generation with the same set and this mark. No write may be in flight.
+
+        `then` is also called if this node has ceased to be primary, and nothing was changed.
+        """
+        assert self.may_renew
+        self._begin(ChangeKind.RENEW)
+        self._rollback_to = rollback_to
+        self._sync(lambda: self._renew_synced(then))
+
+    def _renew_synced(self, then: Step) -> None:
+        volume = self._volume
+        current, members = volume.record.generation, volume.members()
+        if not volume.is_primary or volume.unconfirmed_peers:
+            self._end(then)
+            return
+        self._extend(current.members, current.primary, Origin.PROMOTED, current.permit, False)
+        for peer in members:
+            volume.offer(peer.name)
+        volume.commits.request(lambda: self._renew_stored(then), with_maps=True)
+
+    def _renew_stored(self, then: Step) -> None:
+        for peer in self._volume.peers.values():
+            if peer.mirroring:
+                self.announce(peer)
+        self._end(then)
+
     # Shared steps.
 
     def _begin(self, kind: ChangeKind) -> None:
@@ -381,6 +432,9 @@ class Generations:
             origin=origin,
             made_at_s=volume.wall_clock_s,
             permit=permit,
+            rollback_to=(
+                record.generation.rollback_to if self._rollback_to is None else self._rollback_to
+            ),
         )
         keep = [
             identifier for peer in record.peers for identifier in (peer.base_from, peer.base_to)
@@ -399,7 +453,7 @@ class Generations:
         `then` runs first because it may make this node primary, which changes how a handshake is
         decided.
         """
-        self._volume.generation_change = None
+        self._volume.generation_change = self._rollback_to = None
         self._step = None
         then()
         self._volume.hooks.on_handshakes_unblocked()

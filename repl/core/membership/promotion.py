@@ -150,14 +150,14 @@ def last_resort(volume: VolumeState) -> Reason | None:
     record = volume.record
     if record.fresh:
         return volume.reason("adopt-anew" if record.inconsistent else "adopt")
-    if record.inconsistent:
+    if record.inconsistent and not volume.image_id:
         return volume.reason("lose-data-half-copied")
-    lacks = record.outdated or (record.cache_lost and not record.alone)
+    lacks = record.inconsistent or record.outdated or (record.cache_lost and not record.alone)
     return volume.reason("lose-data") if lacks else None
 
 
 def _lost_data_refusal(volume: VolumeState, request: PromoteRequest) -> Verdict | None:
-    if volume.record.inconsistent and not request.accept_half_copied:
+    if volume.record.inconsistent and not (request.accept_half_copied or volume.image_id):
         return refused("PROMOTE_INCONSISTENT", reason("half-copied", resort=last_resort(volume)))
     return None
 

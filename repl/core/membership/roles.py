@@ -200,7 +200,12 @@ class Roles:
             self._step = lambda: self._start_promotion(origin, permit, asked)
             return
         self._step = None
-        self._generations.promote(origin, permit, self._during(self._promoted), asked)
+        restores = volume.record.inconsistent and not self._request.accept_half_copied
+        image_id = volume.image_id if restores else 0
+        if restores and not image_id:
+            self.fail_task("its image from before the resync was given up")
+            return
+        self._generations.promote(origin, permit, self._during(self._promoted), asked, image_id)
 
     def _promoted(self) -> None:
         number, self._number = self._number, 0

@@ -87,10 +87,19 @@ class Bitmap:
 
         A partial last block is cleared if the range covers it up to the end of the volume.
         """
+        first, last = self._whole_blocks(offset, length)
+        return self.clear_blocks(first, last)
+
+    def mark_whole(self, offset: int, length: int) -> None:
+        """Set the blocks that `clear` would clear."""
+        first, last = self._whole_blocks(offset, length)
+        if first < last:
+            self.mark_blocks(first, last)
+
+    def _whole_blocks(self, offset: int, length: int) -> tuple[int, int]:
         end = offset + length
         last = self.bits if end >= self.size_bytes else end >> self.block_shift
-        first = (offset + (1 << self.block_shift) - 1) >> self.block_shift
-        return self.clear_blocks(first, last)
+        return (offset + (1 << self.block_shift) - 1) >> self.block_shift, last
 
     def mark_blocks(self, first: int, last: int) -> int:
         """Set the blocks `first` (inclusive) to `last` (exclusive); return how many were new."""
@@ -155,6 +164,19 @@ class Bitmap:
             return False
         run = self.next_run(offset >> self.block_shift)
         return run is not None and run[0] << self.block_shift < offset + length
+
+    def all_in(self, offset: int, length: int) -> bool:
+        """Whether every block that the byte range touches is set. One beyond the end is not."""
+        if offset + length > self.size_bytes:
+            return False
+        block, last = offset >> self.block_shift, (offset + length - 1) >> self.block_shift
+        bits_per_page = self.page_bytes * 8
+        while block <= last:
+            page, bit = self._pages.get(block // bits_per_page), block % bits_per_page
+            if page is None or not page[bit >> 3] >> (bit & 7) & 1:
+                return False
+            block += 8 - (bit & 7) if page[bit >> 3] == 0xFF else 1
+        return True
 
     def next_run(self, start: int, longest: int = 1 << 62) -> tuple[int, int] | None:
         """Return the first run (first, last exclusive) of set blocks at or after `start`.

@@ -48,6 +48,8 @@ class Intents:
     """
 
     def __init__(self, bitmap: Bitmap) -> None:
+        #: Whether the next commit clears a bit.
+        self.has_cleared = False
         self.bitmap = bitmap
         #: Log2 of a region's size, in extents and in bytes.
         self.doublings = 0
@@ -163,6 +165,7 @@ class Intents:
             if self._scatter_commits >= SCATTER_COMMITS and len(self.hot) > SCATTER_REGIONS:
                 self._widen()
         self._storing = set(self.coming)
+        self.has_cleared = False
 
     def on_commit_done(self) -> None:
         """Record that the bits which the running commit took are durable."""
@@ -302,6 +305,7 @@ class Intents:
                     bits += self.bitmap.clear(offset, piece_bytes)
                 offset += piece_bytes
             cleared += bits > 0
+            self.has_cleared = True
         return cleared
 
     # Suspect intents.
@@ -324,6 +328,7 @@ class Intents:
             self.suspect.clear_blocks(first, end)
         for first, end in self.suspect.runs():
             self.bitmap.clear_blocks(first, end)
+            self.has_cleared = True
         self.suspect.clear_all()
 
     def mark_suspects_in(self, blocks: Bitmap) -> None:

@@ -48,6 +48,8 @@ class Generation:
     made_at_s: int
     #: Who permitted this generation and why, as text for display.
     permit: str = ""
+    #: The id of the snapshot that the volume is being rolled back to, or 0.
+    rollback_to: int = 0
 
     def __post_init__(self) -> None:
         assert self.id > 0 and self.counter > 0, self

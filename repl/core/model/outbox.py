@@ -22,6 +22,7 @@ from repl.core.model.fitness import Probe
 from repl.core.model.growth import GrowthJob
 from repl.core.model.pins import PinTable
 from repl.core.model.record import VolumeRecord
+from repl.core.model.snapshot_jobs import SnapshotJob
 from repl.core.model.states import Ending
 from repl.core.model.undo import Cause
 from repl.core.model.verdict import Verdict
@@ -42,6 +43,7 @@ class MapName(enum.Enum):
     INTENTS = "intents"
     REMAINING = "remaining"
     DIRTY = "dirty"
+    CHANGED = "changed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +60,7 @@ class MapPage:
 class Commit:
     """One metadata transaction, in three steps that become durable in order.
 
-    1. The `pages` of the dirty bitmaps and the resync bitmap.
+    1. The `pages` of the dirty bitmaps, the resync bitmap and the change map.
     2. The superblock, if `record` or `pins` is given, with a new epoch for each `emptied` bitmap.
     3. The `pages` of the intent bitmap.
 
@@ -127,6 +129,7 @@ class Outbox:
         "replies",
         "resized",
         "send",
+        "snapshots",
         "sync",
         "verify",
     )
@@ -138,6 +141,8 @@ class Outbox:
         self.messages: list[FailoverMessage] | None = None
         #: The jobs of a verify or a repair. None while there is none, like `messages`.
         self.verify: list[VerifyJob] | None = None
+        #: The jobs of snapshots. None while there is none.
+        self.snapshots: list[SnapshotJob] | None = None
         #: Keep the replica's content as an undo version, before this and any later commit.
         self.keep: Cause | None = None
         self.commit: Commit | None = None
@@ -180,6 +185,10 @@ class Outbox:
         """Queue a job of a verify or a repair."""
         self.verify = [*(self.verify or ()), job]
 
+    def add_snapshot_job(self, job: SnapshotJob) -> None:
+        """Queue a job of snapshots."""
+        self.snapshots = [*(self.snapshots or ()), job]
+
     def add_growth(self, job: GrowthJob) -> None:
         """Queue a step of a grow."""
         self.growth = [*(self.growth or ()), job]
@@ -204,6 +213,7 @@ class Outbox:
             or self.changed
             or self.messages
             or self.verify
+            or self.snapshots
             or self.keep is not None
             or self.growth
             or self.probe is not None

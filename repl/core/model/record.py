@@ -20,6 +20,8 @@ BLOCK_SHIFT_MIN = 12
 #: Write-intent extents are 1 MiB for volumes up to this size, and 4 MiB for larger ones.
 LARGE_VOLUME_BYTES = 1 << 40
 TOKENS_KEPT = 2
+#: A bit of the change map covers 16 blocks.
+CHANGE_SHIFT = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +92,11 @@ class VolumeRecord:
     size_is_open: bool = False
     #: The primary may write without a receipt, so after a crash its write intents count.
     is_eager: bool = False
+    #: The id of the snapshot area, or 0. The files of any other area are void.
+    snapshots_id: int = 0
+    #: A serial that the area's catalogue has had, and a length of the live log at that serial.
+    snapshots_serial: int = 0
+    snapshots_length: int = 0
 
     @property
     def fresh(self) -> bool:
@@ -163,6 +170,16 @@ class VolumeRecord:
         """Replace the record of one peer."""
         peers = tuple(known if old.name == known.name else old for old in self.peers)
         return replace(self, peers=peers)
+
+    def with_snapshots(self, area_id: int, serial: int, length: int) -> VolumeRecord:
+        """Name the snapshot area, and record how far it has come."""
+        if (area_id, serial, length) == (
+            self.snapshots_id,
+            self.snapshots_serial,
+            self.snapshots_length,
+        ):
+            return self
+        return replace(self, snapshots_id=area_id, snapshots_serial=serial, snapshots_length=length)
 
     # The size.
 
@@ -337,6 +354,8 @@ class Bitmaps:
     intents: Bitmap
     #: The resync bitmap: blocks of this replica that an unfinished resync may still have to copy.
     remaining: Bitmap
+    #: The change map: what has changed since the newest bookmark. It needs a snapshot area.
+    changed: Bitmap
     #: The dirty bitmaps, by peer name: blocks that the peer may lack.
     dirty: dict[str, Bitmap] = field(default_factory=dict)
 
@@ -351,5 +370,6 @@ class Bitmaps:
         return cls(
             intents=Bitmap(size_bytes, extent_shift_for(size_bytes), INTENT_PAGE_BYTES),
             remaining=blank(),
+            changed=Bitmap(size_bytes, block_shift + CHANGE_SHIFT, DIRTY_PAGE_BYTES),
             dirty={name: blank() for name in peers},
         )

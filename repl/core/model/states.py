@@ -75,6 +75,7 @@ class ChangeKind(enum.Enum):
     JOIN = "adding a peer"
     PROMOTE = "promotion"
     CREATE = "first generation"
+    RENEW = "marking a rollback"
 
 
 class Phase(enum.Enum):

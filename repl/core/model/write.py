@@ -14,8 +14,8 @@ class Write:
     soon as they have applied it, because a flush is certain or likely to follow.
 
     `holds` counts the members that must learn of a launched write before it may go to the local
-    disk (the receipt rule). `is_issued` means that it has gone there. No frame up to `after_seq`
-    belongs to it.
+    disk (the receipt rule), and its ticket at the gate. `is_issued` means that it has gone there.
+    No frame up to `after_seq` belongs to it.
 
     `changes` is None unless the write is a trim of a range with holes. It then lists the parts
     (offset, length) that hold data. Intents must cover `intent_bytes` from `intent_offset`.

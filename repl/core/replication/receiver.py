@@ -2,7 +2,8 @@
 
 Frames are processed strictly in arrival order. Some frames need a metadata commit first: a write to
 an extent without a write intent or to a pinned block, a new generation, or the start of a resync.
-Such a frame holds back all later ones until the commit is durable.
+Such a frame holds back all later ones until the commit is durable. So does one that waits at the
+gate until the snapshots have saved its blocks.
 
 The receiver logs each client write before it sends the receipt, and until the primary reports it
 as durable and pinned. When the connection ends, the log becomes dirty bits for the primary.
@@ -84,6 +85,9 @@ class Receiver:
         self._log = WriteLog(peer.volume.maps.remaining)
         #: The frame up to which the sender has reported, while the log still has some of those.
         self._reported_seq = 0
+        #: The gate's tickets for the frames that were announced ahead of their turn, by number.
+        self._tickets: dict[int, int] = {}
+        self._announced_seq = 0
         self._ended = False
 
     # Input.
@@ -132,6 +136,8 @@ class Receiver:
             job = (name, _WRITE, seq, offset, length, flags, payload)
             if not intents.touch(offset, length, seq):
                 self._hold_for_intents(job)
+                break
+            if volume.gate.is_on and not self._passes_gate(job):
                 break
             if not pins.admits(offset, length, payload):
                 self._hold_for_pin(job)
@@ -184,6 +190,16 @@ class Receiver:
         return not (self._ended or self._volume.failed)
 
     @property
+    def has_applied_all(self) -> bool:
+        """Whether every frame that has been processed is in the backing."""
+        return self.applied_seq == self._last_seq
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether that holds, and no frame waits to be processed."""
+        return self.has_applied_all and not self.backlog
+
+    @property
     def backlog(self) -> int:
         """The number of frames whose payloads are still needed: a held frame and all later ones."""
         return len(self._inbox) + self._held
@@ -195,6 +211,8 @@ class Receiver:
 
         Called at the end of each turn. It also requests the intent commit for a held frame.
         """
+        if self._held and self._volume.gate.is_on:
+            self._announce_ahead()
         if self._awaits_intents:
             self._commit_intents()
         self._log.bound()
@@ -323,6 +341,42 @@ class Receiver:
         self.hold()
         self._volume.commits.request(lambda: self._proceed(job))
 
+    def _passes_gate(self, job: ApplyJob) -> bool:
+        """Return whether a frame may change the backing. If not, hold it and all later ones."""
+        gate, seq = self._volume.gate, job[2]
+        ticket = self._tickets.pop(seq, 0) or self._announce(job[1], job[3], job[4], job[5])
+        if ticket <= gate.passed:
+            return True
+        self._hold_for_ticket(job, ticket)
+        return False
+
+    def _hold_for_ticket(self, job: ApplyJob, ticket: int) -> None:
+        self._tickets[job[2]] = ticket
+        self.hold()
+        self._volume.gate.after(ticket, lambda: self._proceed(job))
+
+    def _announce(self, kind: Type, offset: int, length: int, flags: int) -> int:
+        if self._changes_nothing(kind, flags):
+            return 0
+        return self._volume.gate.request(offset, length, kind in _ZEROING)
+
+    def _announce_ahead(self) -> None:
+        """Announce the waiting frames to the gate, so that their blocks are saved together.
+
+        A frame behind a CUT or a START changes another delta.
+        """
+        if (cold := self._cold) is not None and cold[2] not in self._tickets:
+            self._tickets[cold[2]] = self._announce(cold[1], cold[3], cold[4], cold[5])
+        for kind, seq, offset, length, _generation, flags, _payload in self._inbox:
+            if kind is Type.CUT or kind is Type.START:
+                return
+            is_change = kind in _WITH_PAYLOAD or kind in _ZEROING
+            # The frame is validated later, when `_process` reaches it.
+            if is_change and seq > self._announced_seq:
+                self._announced_seq = seq
+                if 0 < length <= self._volume.size_bytes - offset:
+                    self._tickets[seq] = self._announce(kind, offset, length, flags)
+
     def _commit_intents(self) -> None:
         """Request one commit for the intents of the held frame and of all frames behind it.
 
@@ -376,9 +430,11 @@ class Receiver:
                 raise PeerError("DIGEST: the digests do not fit the range")
 
     def _queue(self, job: ApplyJob) -> bool:
-        """Give a frame to the data path, and return True. Hold it instead if it touches a pin."""
+        """Give a frame to the data path, and return True. Hold it if the gate or a pin must."""
         _name, kind, seq, offset, length, _flags, payload = job
         if kind is not Type.DIGEST:
+            if self._volume.gate.is_on and not self._passes_gate(job):
+                return False
             pins = self._volume.pins
             if not pins.admits(offset, length, payload if kind is _WRITE else None):
                 self._hold_for_pin(job)

@@ -6,7 +6,7 @@ A write passes through four stages:
    its range surveyed, because its holes need neither intents nor dirty bits.
 2. Launched: the write intents of its extents are durable, so it goes to the peers. It goes to the
    local disk when every member has received it, or has stored dirty bits for it (the receipt rule).
-   An eager primary does not wait for that.
+   An eager primary does not wait for that. It also waits until the snapshots have saved its blocks.
 3. Complete: this node and every member of the in-sync set have applied it.
 4. Acknowledged: its generation's `answered` mark is durable. A FUA write must also be durable on
    every member.
@@ -303,7 +303,7 @@ class ClientWrites:
         for op in replies:
             self.reply(op)
         for op in reads:
-            if volume.is_primary and not volume.failed:
+            if volume.is_primary and not (volume.failed or volume.is_rolling_back):
                 self.read(op)
             else:
                 self.refuse(op)
@@ -600,8 +600,27 @@ class ClientWrites:
         if write.intent_bytes:
             is_marked = volume.intents.durable(write.intent_offset, write.intent_bytes)
             assert is_marked, "data before its intent"
+        if volume.gate.is_on:
+            self._pass_gate(write)
         if not write.holds:
             self._issue(write)
+
+    def _pass_gate(self, write: Write) -> None:
+        """Keep the write from the local disk until the snapshots have the blocks' old content."""
+        gate, ticket = self._volume.gate, 0
+        if write.changes is None:
+            ticket = gate.request(write.offset, write.length, write.kind is not _WRITE)
+        else:
+            for offset, length in write.changes:
+                ticket = max(ticket, gate.request(offset, length, True))
+        if ticket:
+            self._await_ticket(write, ticket)
+
+    def _await_ticket(self, write: Write, ticket: int) -> None:
+        epoch, write.holds = self._epoch, write.holds + 1
+        self._volume.gate.after(
+            ticket, lambda: self._on_known(write) if epoch == self._epoch else None
+        )
 
     def _await_dirty_bits(self, write: Write) -> None:
         epoch = self._epoch
@@ -610,7 +629,7 @@ class ClientWrites:
         )
 
     def _on_known(self, write: Write) -> None:
-        """Count one member that would learn of the write after a crash of this node."""
+        """Count one of the write's `holds` as ended."""
         write.holds -= 1
         if not write.holds:
             self._issue(write)

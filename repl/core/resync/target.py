@@ -68,6 +68,7 @@ class Target:
         if not settle and source_generation:
             # The replica is inconsistent from now on, and that must be durable before any frame is
             # applied. At first contact START names no generation: both replicas are new and equal.
+            volume.hooks.on_becoming_target()
             volume.change_record(volume.record.become_target(source_generation))
         volume.commits.request(self._ready, with_maps=True)
 

@@ -19,7 +19,13 @@ from repl.core.model.bitmap import Bitmap
 from repl.core.model.intents import Intents
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.pins import Pins, PinTable
-from repl.core.model.record import Bitmaps, VolumeRecord, block_shift_for, extent_shift_for
+from repl.core.model.record import (
+    CHANGE_SHIFT,
+    Bitmaps,
+    VolumeRecord,
+    block_shift_for,
+    extent_shift_for,
+)
 from repl.core.state.invariants import record_may_follow
 
 Then = Callable[[], None]
@@ -117,6 +123,9 @@ class Commits:
             self._take_pages(commit, MapName.REMAINING, "")
             for peer in self._maps.dirty:
                 self._take_pages(commit, MapName.DIRTY, peer)
+        if self._with_maps or self._emptied or self._intents.has_cleared:
+            # After a crash, only the intents tell of changes that the stored map lacks.
+            self._take_pages(commit, MapName.CHANGED, "")
         self._intents.on_commit_begins()
         commit.pins = self.pins.on_commit_begins()
         self._take_pages(commit, MapName.INTENTS, "")
@@ -149,7 +158,8 @@ class Commits:
         self._intents.resize(size_bytes, extent_shift_for(size_bytes))
         for bitmap in (self._maps.remaining, *self._maps.dirty.values()):
             bitmap.resize(size_bytes, block_shift_for(size_bytes))
-        self._emptied = [(MapName.INTENTS, ""), (MapName.REMAINING, "")]
+        self._maps.changed.resize(size_bytes, block_shift_for(size_bytes) + CHANGE_SHIFT)
+        self._emptied = [(MapName.INTENTS, ""), (MapName.REMAINING, ""), (MapName.CHANGED, "")]
         self._emptied += [(MapName.DIRTY, peer) for peer in self._maps.dirty]
 
     def _take_pages(self, commit: Commit, name: MapName, peer: str) -> None:
@@ -163,6 +173,8 @@ class Commits:
     def _bitmap(self, name: MapName, peer: str) -> Bitmap:
         if name is MapName.INTENTS:
             return self._maps.intents
+        if name is MapName.CHANGED:
+            return self._maps.changed
         return self._maps.remaining if name is MapName.REMAINING else self._maps.dirty[peer]
 
 

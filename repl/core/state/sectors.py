@@ -20,7 +20,7 @@ class Owner(Protocol):
 
     now: float
 
-    def emit(self, code: str, *, offset: int, length: int, peer: str) -> None: ...
+    def emit(self, code: str, /, *, offset: int, length: int, peer: str) -> None: ...
 
 
 class Sectors:

@@ -25,6 +25,7 @@ from repl.core.model.bitmap import Bitmap
 from repl.core.model.differences import Differences
 from repl.core.model.disk_watch import STALL_S, DiskWatch
 from repl.core.model.fitness import Report, Withdrawal
+from repl.core.model.gate import Gate
 from repl.core.model.intents import Intents
 from repl.core.model.lineage import sole_and_answered
 from repl.core.model.liveness import Liveness, RejoinBackoff
@@ -73,6 +74,9 @@ class Hooks(Protocol):
 
     def on_resync_started(self, peer: Peer) -> None:
         """This node has begun to send a resync to the peer."""
+
+    def on_becoming_target(self) -> None:
+        """A resync is about to make this replica inconsistent."""
 
     def on_resync_done(self, peer: Peer) -> None:
         """The resync to the peer is durable on both nodes, so the peer may join."""
@@ -157,6 +161,7 @@ class VolumeState:
         self.intents.may_widen = wide_intents
         self.commits = Commits(record, maps, self.intents, self._on_record_stored)
         self.pins = self.commits.pins
+        self.gate = Gate(maps.changed, maps.remaining)
         self.syncs = Syncs()
         self.throttle = Throttle(throttle_settings, now_s)
         self.sectors = Sectors(self)
@@ -206,6 +211,16 @@ class VolumeState:
         # Owner: state/undo.py
         #: The room in this node's undo area; None until the caller has reported it.
         self.undo_room: Room | None = None
+
+        # Owner: snapshots/keeper.py
+        #: Whether this node knows the frames of snapshots. Its hello says so.
+        self.keeps_snapshots = False
+        #: The id of the snapshot with this replica's content from before its resync, or 0.
+        self.image_id = 0
+
+        # Owner: snapshots/rollback.py
+        #: No client may be served, because a rollback to a snapshot has not ended.
+        self.is_rolling_back = False
 
         # Owner: replication/writes.py
         #: Abandoned writes that the local disk still works on. No handshake starts meanwhile,
@@ -467,11 +482,11 @@ class VolumeState:
         """Queue a log message."""
         self.outbox.notes.append(Note(level, text))
 
-    def emit(self, code: str, cause: Reason | None = None, **fields: Any) -> None:
+    def emit(self, code: str, cause: Reason | None = None, /, **fields: Any) -> None:
         """Emit an event. Its message words `cause`, or else the code with the fields."""
         self.outbox.notes.append(event(code, (cause or self.reason(code, **fields)).why, fields))
 
-    def reason(self, name: str, **fields: Any) -> Reason:
+    def reason(self, name: str, /, **fields: Any) -> Reason:
         """Return a reason with the fields `volume`, `node` and `peer`, and the given ones."""
         names = {"volume": self.name, "node": self.node, "peer": ", ".join(self.peers)}
         return Reason(name, names | fields)
@@ -754,7 +769,7 @@ class Peer:
         self.volume.outbox.drop.append((self.name, reason, ending))
         self.volume.hooks.on_peer_dropped(self, reason, ending is Ending.BROKEN)
 
-    def reason(self, name: str, **fields: Any) -> Reason:
+    def reason(self, name: str, /, **fields: Any) -> Reason:
         """Return a reason about this peer; see `VolumeState.reason`."""
         return self.volume.reason(name, peer=self.name, **fields)
 

@@ -89,4 +89,6 @@ class Replica:
 
         self._changing += spans
         volume.outbox.add_verify_job(jobs.Exempt(list(self._changing)))
-        volume.commits.request(write)
+        for offset, length in () if is_mend else spans:
+            volume.gate.mark_only(offset, length)
+        volume.commits.request(write, with_maps=volume.gate.is_on)

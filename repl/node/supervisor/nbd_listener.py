@@ -15,8 +15,10 @@ worker has decided, or is disconnected so that it reconnects.
 | has a worker that is being restarted or hangs | held up to `WORKER_WAIT_S`, then disconnected |
 | is secondary, or cannot be opened | refused with the reason; held if when_secondary = "hold" |
 | is stopped | the same, but a block device is never held |
+| is being rolled back | held |
 
-For a block device (`DEVICE_SIGNATURE`), the row for `export = "any"` does not apply.
+For a block device (`DEVICE_SIGNATURE`), the row for `export = "any"` does not apply. A snapshot,
+`VOLUME@NAME`, is granted if this node holds it.
 """
 
 from __future__ import annotations
@@ -37,12 +39,14 @@ from nbdserver.limits import Limits
 from nbdserver.protocol import Info, Option, Reply
 from nbdserver.server import Server
 from nbdserver.tls import TlsServerFiles
+from repl.api.commands import SnapshotExport
 from repl.api.schema import NegotiationStatus, VolumeStatus
 from repl.config.settings import Config
-from repl.node.contexts import contexts_of
+from repl.node.contexts import contexts_of, contexts_of_snapshot
 from repl.node.logs import logger
 from repl.node.supervisor.waiting_clients import Refusals
 from repl.node.supervisor.worker_process import WorkerProcess
+from repl.vocabulary.errors import ReplError
 
 #: How long a client is held for a restarting or hung worker before it is disconnected.
 WORKER_WAIT_S: Final = 10.0
@@ -145,6 +149,7 @@ class NbdListener:
 
         Raises TimeoutError if the worker does not respond for `WORKER_WAIT_S`.
         """
+        name, at, snapshot = name.partition("@")
         worker = self._worker(name)
         if worker is None:
             return Refusal(
@@ -153,6 +158,8 @@ class NbdListener:
         refused = refusal(client, self._config.volumes[worker.name].clients)
         if refused is not None:
             return refused
+        if at:
+            return await _snapshot_export(worker, snapshot)
         self._on_client(client)
         begins = option in (Option.GO, Option.EXPORT_NAME)
         is_device = client.signature == DEVICE_SIGNATURE
@@ -263,14 +270,16 @@ class NbdListener:
     ) -> None:
         # From here on the worker counts and limits its clients.
         self._server.client_gone()
+        # A snapshot offers hundreds of contexts, and only the chosen ones matter now.
+        export = dataclasses.replace(agreed.export, contexts=agreed.terms.contexts)
         message = {
             "kind": "client",
             "peer_name": client,
             "leftover": base64.b64encode(agreed.leftover).decode(),
-            "agreed": terms.to_json(agreed.export, agreed.terms),
+            "agreed": terms.to_json(export, agreed.terms),
             "primary_only": agreed.signature == DEVICE_SIGNATURE,
         }
-        name = agreed.export.name
+        name = export.name.partition("@")[0]
         with sock, wire or contextlib.nullcontext():
             sockets = [sock] if wire is None else [sock, wire]
             worker = self._workers.get(name)
@@ -280,6 +289,22 @@ class NbdListener:
                     volume=name,
                     client=client,
                 )
+
+
+async def _snapshot_export(worker: WorkerProcess, name: str) -> ExportInfo | Refusal:
+    """Describe `VOLUME@name`, whatever this node's role."""
+    try:
+        found = await worker.run(SnapshotExport(name=name))
+    except ReplError as error:
+        return Refusal(Reply.ERR_UNKNOWN, f"{error.what.rstrip('.')}: {error.why}"[:1000])
+    return ExportInfo(
+        name=f"{worker.name}@{name}",
+        size_bytes=found["size_bytes"],
+        read_only=True,
+        can_multi_conn=True,
+        description=f"snapshot {found['id']}",
+        contexts=contexts_of_snapshot(found["older"]),
+    )
 
 
 def _negotiation_limits(config: Config) -> Limits:

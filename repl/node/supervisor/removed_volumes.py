@@ -19,6 +19,7 @@ from repl.config.settings import VolumeSettings
 from repl.store.findings_file import FindingsFile
 from repl.store.metadata import file as metafile
 from repl.store.open import Store, open_store
+from repl.store.snapshots.place import DiskPlace
 from repl.store.stamp import BackingKind
 from repl.undo.file import folder_of
 from repl.vocabulary.errors import ReplError
@@ -40,8 +41,8 @@ def mark_removed(state_dir: str, volume: VolumeSettings) -> str:
     return ""
 
 
-def delete_data(state_dir: str, volume: VolumeSettings) -> str:
-    """Delete a stopped volume's backing file and its files in the state directory. Return a note.
+def delete_data(state_dir: str, volume: VolumeSettings, node: str) -> str:
+    """Delete a stopped volume's backing file, its snapshots and its state. Return a note.
 
     It deletes only a file that the metadata identifies as the volume's. Raises OSError.
     """
@@ -58,6 +59,7 @@ def delete_data(state_dir: str, volume: VolumeSettings) -> str:
             os.unlink(os.path.realpath(backing))
             if os.path.islink(backing):
                 os.unlink(backing)
+        DiskPlace(volume.snapshot_dir, name, node, state_dir, store.backing).purge()
         os.unlink(metafile.metadata_path(state_dir, name))
     _marker(state_dir, name).unlink()
     Path(FindingsFile(state_dir, store.record.node_id).path).unlink(missing_ok=True)

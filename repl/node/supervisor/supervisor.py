@@ -185,6 +185,7 @@ class Supervisor:
         self._stack.push_async_callback(self._volumes.stop_services)
         for volume in self._volumes:
             volume.lifecycle.services.open()
+        self._volumes.snapshots.open()
         self._watchdog.open()
         self._stack.push_async_callback(self.reloader.close)
         self.reloader.open()

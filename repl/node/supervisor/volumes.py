@@ -20,6 +20,8 @@ from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.lifecycle import Lifecycle, is_opening
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.services.volume_services import VolumeServices
+from repl.node.supervisor.snapshots.snapshots import Snapshots
+from repl.node.supervisor.snapshots.taking import Subject
 from repl.node.supervisor.worker_process import WorkerProcess, WorkerTimes
 from repl.node.worker_settings import WorkerSettings
 from repl.vocabulary.errors import ReplError
@@ -61,6 +63,8 @@ class Volumes:
         self.arbiter: EtcdArbiter | PacemakerLink | None = None
         #: Returns the configuration with which the named volume starts now.
         self.config_for_start: Callable[[str], Config] = lambda _name: config
+        self._config = config
+        self.snapshots = Snapshots(self._volumes, self._subject_of)
         for name in config.volumes:
             self._make(config, name)
 
@@ -69,6 +73,11 @@ class Volumes:
 
     def __iter__(self) -> Iterator[Volume]:
         return iter(self._volumes.values())
+
+    def _subject_of(self, name: str) -> Subject:
+        volume = self[name]
+        settings = self._config.volumes.get(name, volume.settings)
+        return Subject(settings, volume.worker, volume.lifecycle.services)
 
     # With the daemon.
 
@@ -84,6 +93,7 @@ class Volumes:
             await services.close()
             await services.sync_device()
 
+        await self.snapshots.close()
         await asyncio.gather(*(stop(volume.lifecycle.services) for volume in self))
 
     async def stop_workers(self) -> None:
@@ -107,6 +117,7 @@ class Volumes:
 
     def reconfigure(self, config: Config) -> None:
         """Give each worker the settings that can change while it runs."""
+        self._config = config
         for name, worker in self.workers.items():
             settings = WorkerSettings.of(config, config.volumes[name])
             worker.reconfigure(settings, self._times_of(config))
@@ -138,7 +149,9 @@ class Volumes:
         settings, emit = config.volumes[name], partial(self.emit, name)
         times, record = self._times_of(config), partial(self._record, name)
         worker = WorkerProcess(WorkerSettings.of(config, settings), self._command, times, record)
-        services = VolumeServices(config, settings, worker, emit)
+        services = VolumeServices(
+            config, settings, worker, emit, self.snapshots.peer_handlers(name)
+        )
         lifecycle = Lifecycle(config, worker, services, emit, partial(self._before_start, name))
         self.workers[name] = worker
         self._volumes[name] = Volume(settings, worker, lifecycle)
@@ -153,7 +166,8 @@ class Volumes:
         config = self.config_for_start(name)
         volume.settings = settings = config.volumes[name]
         volume.worker.reconfigure(WorkerSettings.of(config, settings), self._times_of(config))
-        services = VolumeServices(config, settings, volume.worker, partial(self.emit, name))
+        emit, handlers = partial(self.emit, name), self.snapshots.peer_handlers(name)
+        services = VolumeServices(config, settings, volume.worker, emit, handlers)
         volume.lifecycle.services = services
         services.open()
         if self.arbiter is not None:
@@ -210,8 +224,12 @@ class Volumes:
         if isinstance(self.arbiter, PacemakerLink):
             await self.arbiter.remove(name)
         del self._volumes[name], self.workers[name]
-        finish = removed_volumes.delete_data if delete_data else removed_volumes.mark_removed
-        note = await self._in_state_dir(finish, volume.settings)
+        if delete_data:
+            note = await self._in_state_dir(
+                removed_volumes.delete_data, volume.settings, self._node
+            )
+        else:
+            note = await self._in_state_dir(removed_volumes.mark_removed, volume.settings)
         self.emit(name, "VOLUME_REMOVED", f"{by} removed {name} from {self._node}. {note}", by=by)
         return note
 

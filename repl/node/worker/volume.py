@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from nbdserver.connection import Connection
 from repl.api.placeholders import closed_volume
-from repl.api.schema import SpaceStatus, UndoStatus, VolumeStatus
+from repl.api.schema import SnapshotsStatus, SpaceStatus, UndoStatus, VolumeStatus
 from repl.core import actions, queries
 from repl.core.membership.permits import AskOperator, Manual
 from repl.core.model.fitness import Ailment
@@ -38,6 +38,7 @@ from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.failover_link import FailoverLink
 from repl.node.worker.live_timeouts import LiveTimeouts
 from repl.node.worker.peer_link import PeerLink
+from repl.node.worker.snapshot_exports import SnapshotExports
 from repl.node.worker_settings import WorkerSettings, WorkerVolume
 from repl.node.writeback_watch import WritebackGuard
 from repl.store.backing import is_in_use
@@ -56,6 +57,9 @@ if TYPE_CHECKING:
 HANDOVER_TIMEOUT_S = 6.0
 #: The peer hears of the room in the undo area in steps of this size.
 ROOM_STEP_BYTES = 1 << 20
+#: Without `snapshot_size`, snapshots may take this many times the volume's size, or this much.
+SNAPSHOT_VOLUMES = 2
+SNAPSHOT_BYTES_MIN = 4 << 30
 
 
 class ServedVolume:
@@ -84,6 +88,7 @@ class ServedVolume:
         if settings.peer is not None:
             self._link = PeerLink(loop, settings, on_change=on_change, on_event=on_event)
         self._engine: DataPath | None = None
+        self._exports: SnapshotExports | None = None
         #: Set once a volume with `export = "any"` has been opened. It then has all clients.
         self.forwarding: Forwarding | None = None
         self._problem: ReplError | None = None
@@ -165,7 +170,10 @@ class ServedVolume:
             limits=self._clients.limits,
             spin=self.settings.volume.spin,
             direct=self.settings.volume.cache == "direct",
+            snapshot_dir=self.settings.volume.snapshot_dir,
         )
+        self._exports = SnapshotExports(self._engine)
+        self._limit_snapshots(core)
         self._engine.grower.run_dir = self.settings.run_dir
         self.jobs = {}
         self._writeback_guard.open(core, store.backing.path)
@@ -188,9 +196,16 @@ class ServedVolume:
             return
         core, rate = self._engine.volume, settings.volume.resync_rate_bytes_max
         core.set_failover_policy(settings.failover)
+        self._limit_snapshots(core)
         if rate != before.volume.resync_rate_bytes_max:
             throttle = replace(core.query(queries.throttle_settings), rate_bytes_per_s=rate)
             self._engine.command(actions.SetThrottle(throttle))
+
+    def _limit_snapshots(self, core: Volume) -> None:
+        """Give the core the limit on the snapshots' space, whose default follows the size."""
+        configured = self.settings.volume.snapshot_bytes_max
+        default = max(SNAPSHOT_BYTES_MIN, SNAPSHOT_VOLUMES * core.size_bytes)
+        core.snapshots.configure(default if configured is None else configured)
 
     def _set_timeouts(self, timeouts: Timeouts) -> None:
         if self._engine is not None:
@@ -265,6 +280,8 @@ class ServedVolume:
         if self._engine is not None:
             if self.forwarding is not None:
                 self.forwarding.use(None)
+            assert self._exports is not None
+            self._exports.close()
             self._engine.close()
             self._engine.store.close()
             self._engine = None
@@ -322,6 +339,9 @@ class ServedVolume:
         if engine is None or self._stopping:
             client.close()
             return
+        if snapshot := client.agreed[0].name.partition("@")[2]:
+            self._take_reader(client, snapshot)
+            return
         backend = None if self.forwarding is None else self.forwarding.backend
         others = self._connections()
         connection = self._clients.connection(client, backend or engine, others)
@@ -337,6 +357,13 @@ class ServedVolume:
             engine.add_client(connection)
         else:
             backend.add_client(connection, client.primary_only)
+
+    def _take_reader(self, client: NegotiatedClient, snapshot: str) -> None:
+        exports = self._exports
+        if exports is None or (export := exports.open(snapshot)) is None:
+            client.close()
+        elif (connection := self._clients.connection(client, export, exports.clients)) is not None:
+            exports.add(connection, export)
 
     def _connections(self) -> Collection[Connection]:
         if self.forwarding is not None:
@@ -404,6 +431,7 @@ class ServedVolume:
         if self._engine is not None:
             self._writeback_guard.check(self._engine.volume)
             self._poll_undo(self._engine.volume, self._engine.store)
+            self._limit_snapshots(self._engine.volume)
         if self._link is not None:
             self._link.poll()
         self._tally.report(self.client_names(), time.monotonic())
@@ -451,7 +479,7 @@ class ServedVolume:
             "forwarding": None if forwarding is None else forwarding.report.status(self._stopping),
             "export": {
                 "serving": core.serving and not self._stopping,
-                "pending": core.resume_pending,
+                "pending": core.resume_pending or (core.is_primary and not core.serving),
                 "reason": status["why"] or f"{self.name} is {status['role']} on {self.node}",
                 "primary": primary,
                 "read_only": False,
@@ -461,6 +489,7 @@ class ServedVolume:
             "space": None if space is None else cast(SpaceStatus, space.to_json()),
             "worker_pid": os.getpid(),
             "undo": cast(UndoStatus, self._engine.store.undo.summary()),
+            "snapshots": cast(SnapshotsStatus, core.snapshots.status()),
             "disk_io": {
                 "cache": self._engine.cache,
                 "engine": self._engine.disk.engine,

@@ -21,6 +21,7 @@ from repl.core.model.outbox import Commit, MapName
 from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.store import errors
 from repl.store.metadata.format import (
+    CHANGED_ID,
     DIRTY_ID,
     FORMAT_VERSION,
     INTENTS_ID,
@@ -162,7 +163,8 @@ class Metadata:
         maps = Bitmaps.empty(body.facts.size_bytes, peers)
         state = _State(body, choice.superblock.serial)
         reports = list(choice.reports)
-        for map_id in range(MAP_COUNT):
+        # Without a snapshot area the change map means nothing, and an older file ends before it.
+        for map_id in range(MAP_COUNT if body.facts.snapshots_id else CHANGED_ID):
             bitmap = _bitmap(maps, body.slot_names, map_id)
             region = body.layout.region(map_id)
             epoch = body.epochs[map_id]
@@ -440,6 +442,8 @@ def _map_id(slot_names: tuple[str, ...], map_name: MapName, peer: str) -> int:
     if map_name is MapName.DIRTY:
         return DIRTY_ID + slot_names.index(peer)
     assert not peer, f"{map_name} has no peer"
+    if map_name is MapName.CHANGED:
+        return CHANGED_ID
     return INTENTS_ID if map_name is MapName.INTENTS else REMAINING_ID
 
 
@@ -448,6 +452,8 @@ def _bitmap(maps: Bitmaps, slot_names: tuple[str, ...], map_id: int) -> Bitmap |
         return maps.intents
     if map_id == REMAINING_ID:
         return maps.remaining
+    if map_id == CHANGED_ID:
+        return maps.changed
     return maps.dirty.get(slot_names[map_id - DIRTY_ID])
 
 
@@ -456,6 +462,8 @@ def _map_title(slot_names: tuple[str, ...], map_id: int) -> str:
         return "write intents"
     if map_id == REMAINING_ID:
         return "remaining map"
+    if map_id == CHANGED_ID:
+        return "change map"
     return f"dirty map of {slot_names[map_id - DIRTY_ID]}"
 
 

@@ -83,6 +83,13 @@ class DiskMetadataFile:
         """Close the descriptor and release the lock."""
         os.close(self._fd)
 
+    def extend(self, offset: int, end: int) -> None:
+        """Let the file reach to `end`, and reserve its part from `offset` on if there is room."""
+        if os.fstat(self._fd).st_size < end:
+            os.ftruncate(self._fd, end)
+        with contextlib.suppress(OSError):
+            fallocate.reserve(self._fd, offset, end - offset)
+
     def make_successor(self, file_bytes: int, reserved_bytes: int) -> DiskMetadataFile:
         """Create and lock the empty file NAME.meta.next, for `hand_over`. Raises OSError."""
         self.remove_successor()

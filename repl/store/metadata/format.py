@@ -18,11 +18,11 @@ from crc32c import crc32c
 
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES
 from repl.core.model.pins import PIN_BYTES
-from repl.core.model.record import VolumeRecord, block_shift_for, extent_shift_for
+from repl.core.model.record import CHANGE_SHIFT, VolumeRecord, block_shift_for, extent_shift_for
 from repl.store.metadata.record_json import FormatError, from_json, to_json
 from repl.store.stamp import Stamp
 
-FORMAT_VERSION = 4
+FORMAT_VERSION = 5
 #: Older versions are read too; see `_migrate`.
 FORMAT_VERSION_MIN = 1
 #: The size of a sampled piece. It divides every extent size, so one write intent covers a piece.
@@ -43,7 +43,8 @@ REGION_ALIGNMENT_BYTES = 4096
 INTENTS_ID = 0
 REMAINING_ID = 1
 DIRTY_ID = 2
-MAP_COUNT = DIRTY_ID + PEER_SLOTS
+CHANGED_ID = DIRTY_ID + PEER_SLOTS
+MAP_COUNT = CHANGED_ID + 1
 
 _MARKER_MAGIC = b"REPLMARK"
 _SUPERBLOCK_MAGIC = b"REPLMETA"
@@ -106,8 +107,8 @@ class Layout:
         return cls(size_bytes, block_shift, extent_shift, PEER_SLOTS)
 
     def region(self, map_id: int) -> Region:
-        """Return a bitmap's region. The order is intents, resync bitmap, then the peer slots."""
-        assert 0 <= map_id < DIRTY_ID + self.peer_slots
+        """Return a bitmap's region. The regions lie in the order of their ids."""
+        assert 0 <= map_id < MAP_COUNT
         intents = Region(
             MAPS_OFFSET,
             _page_count(self.size_bytes, self.extent_shift, INTENT_PAGE_BYTES),
@@ -118,12 +119,15 @@ class Layout:
         first = -(-intents.end // REGION_ALIGNMENT_BYTES) * REGION_ALIGNMENT_BYTES
         pages = _page_count(self.size_bytes, self.block_shift, DIRTY_PAGE_BYTES)
         page_bytes = PAGE_HEADER_BYTES + DIRTY_PAGE_BYTES
-        return Region(first + (map_id - REMAINING_ID) * pages * page_bytes, pages, page_bytes)
+        offset = first + (map_id - REMAINING_ID) * pages * page_bytes
+        if map_id == CHANGED_ID:
+            pages = _page_count(self.size_bytes, self.block_shift + CHANGE_SHIFT, DIRTY_PAGE_BYTES)
+        return Region(offset, pages, page_bytes)
 
     @property
     def file_bytes(self) -> int:
         """Length of the whole metadata file."""
-        return self.region(DIRTY_ID + self.peer_slots - 1).end
+        return self.region(CHANGED_ID).end
 
     def used_bytes(self, peers: int) -> int:
         """Return the length of the file's part that a volume with this many peers can write."""
@@ -244,20 +248,25 @@ def _migrate(fields: Any, version: int) -> None:
         fields["samples"] = to_json(NO_SAMPLES)
     if version < 3 and isinstance(record := fields.get("facts"), dict):
         record["size_is_open"] = False
-        _add_to_peers(record, {"heir_of": 0})
+        _add_to_each(record.get("peers"), {"heir_of": 0})
     if version < 4:
         if isinstance(record := fields.get("facts"), dict):
             record["is_eager"] = False
-            _add_to_peers(record, {"is_exact": False})
+            _add_to_each(record.get("peers"), {"is_exact": False})
         if isinstance(samples := fields.get("samples"), dict):
             samples |= {"pins": [], "newest": [], "spent": [], "exhausted": False}
+    if version < 5:
+        if isinstance(record := fields.get("facts"), dict):
+            record |= {"snapshots_id": 0, "snapshots_serial": 0, "snapshots_length": 0}
+            _add_to_each(record.get("lineage"), {"rollback_to": 0})
+        if isinstance(epochs := fields.get("epochs"), list):
+            epochs.append(1)
 
 
-def _add_to_peers(record: dict[str, Any], keys: dict[str, Any]) -> None:
-    peers = record.get("peers")
-    for peer in peers if isinstance(peers, list) else ():
-        if isinstance(peer, dict):
-            peer |= keys
+def _add_to_each(objects: Any, keys: dict[str, Any]) -> None:
+    for each in objects if isinstance(objects, list) else ():
+        if isinstance(each, dict):
+            each |= keys
 
 
 def _check_body(body: Body) -> None:

@@ -72,6 +72,8 @@ class History:
         #: By sector: its writes, in the order in which they began.
         self._writes: defaultdict[int, list[Request]] = defaultdict(list)
         self._versions: dict[int, Request] = {}
+        #: By sector: the writes of rollbacks, each with its moment.
+        self._restored: defaultdict[int, list[tuple[int, Op]]] = defaultdict(list)
 
     def now(self) -> int:
         self.moment += 1
@@ -93,6 +95,11 @@ class History:
         if op.kind is OpKind.WRITE:
             self._versions[op.number] = request
         return request
+
+    def on_restoring(self, op: Op) -> None:
+        """A rollback may put old data back. Only a client that connects later may see that."""
+        for sector in _sectors(op):
+            self._restored[sector].append((self.now(), op))
 
     def check_landing(self, request: Request, node: str, image) -> None:
         """A primary is about to write `request` over `image`. It must not replace newer data."""
@@ -135,6 +142,10 @@ class History:
     def _check_read(self, read: Request, sector: int, found) -> None:
         assert read.answered_by is not None
         line = read.answered_by.ledger
+        if any(op.sector(sector) == found for _moment, op in self._restored.get(sector, ())):
+            seen = read.session.seen.get(sector)
+            if seen is None or not seen.precedes(read) or self._may_follow(seen, sector, found):
+                return
         earlier = [write for write in self._writes.get(sector, ())[-16:] if write.precedes(read)]
         seen = read.session.seen.get(sector)
         if seen is not None and seen.precedes(read) and not self._may_follow(seen, sector, found):

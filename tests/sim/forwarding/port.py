@@ -172,7 +172,7 @@ class GatewayPort(ClientPort):
         request = job.op
         op = Op(0, OpKind.FLUSH, 0, 0, False) if request is None else request.op.again()
         op.owner = self._attempts[op] = Attempt(self, job, op, self.term)
-        self._enter(op)
+        self.enter(op)
         if self._must_stall:
             self._stalled.append(op)
         else:

@@ -182,7 +182,7 @@ class _Disk:
     def on_start(self) -> None:
         node, verification = self._node, self._node.core.verification
         backing, done = cast(Backing, self), verification.job_done
-        self.jobs = VerifyJobs(self, backing, node.work._disk, done, node.disk_failed)
+        self.jobs = VerifyJobs(self, backing, node.work.disk, done, node.disk_failed)
         verification.open(self._damage.files.get(node.node_id, Findings()))
         self._is_preparing, self._exempt_spans = False, 0
         commit_step = node.work._commit_step

@@ -62,21 +62,25 @@ async def force_off(site: Site) -> None:
                 await replctl(site, "detach", site.volume, "--force")
 
 
-async def thaw(site: Site) -> None:
+async def thaw(site: Site, why: str = "its services stop") -> None:
     """End an `fsfreeze` of the device's filesystems, in bounded time.
 
     A service that writes would hang in its stop. And a frozen filesystem keeps its device when it
     is unmounted, with no directory left through which to thaw it.
     """
-    attachment = attachment_of(site.run, site.volume)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(THAW_TIMEOUT_S):
-            for point in await _mount_points(attachment):
+            for point in await mount_points(site):
                 # The kernel has no query for this state. The call fails unless it was frozen.
                 command = ["fsfreeze", "--unfreeze", "--", point]
                 if not (await programs.run(command)).status:
-                    text = f"{point} was frozen, and is thawed because its services stop"
+                    text = f"{point} was frozen, and is thawed because {why}"
                     site.emit("MOUNT_THAWED", text)
+
+
+async def mount_points(site: Site) -> list[str]:
+    """Return one mount point of each filesystem on the volume's local device."""
+    return await _mount_points(attachment_of(site.run, site.volume))
 
 
 async def _mount_points(attachment: AttachmentStatus | None) -> list[str]:

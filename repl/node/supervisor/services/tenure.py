@@ -68,7 +68,7 @@ class Tenure:
         duty = _duty_of(status)
         if status["problem"] is None and all("member" in peer for peer in status["peers"]):
             self._is_sole_survivor = not any(peer["member"] for peer in status["peers"])
-        self._time_absence(status["serving"])
+        self._time_absence(status["serving"] or _is_rolling_back(status))
         why = self._why_lost(status)
         if why and duty is not Duty.LEAVE:
             duty = Duty.YIELD
@@ -126,4 +126,9 @@ def _duty_of(status: VolumeStatus) -> Duty:
         return Duty.WAIT if problem["code"] in _UNDECIDED_CODES else Duty.LEAVE
     if status["serving"]:
         return Duty.RUN
-    return Duty.WAIT if status.get("resume_pending") else Duty.LEAVE
+    return Duty.WAIT if status.get("resume_pending") or _is_rolling_back(status) else Duty.LEAVE
+
+
+def _is_rolling_back(status: VolumeStatus) -> bool:
+    snapshots = status.get("snapshots")
+    return status["role"] == "primary" and snapshots is not None and bool(snapshots["rollback"])

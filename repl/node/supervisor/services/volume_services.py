@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -25,7 +25,7 @@ from repl.node.supervisor.services import local_device, reports
 from repl.node.supervisor.services.backoff import Backoff
 from repl.node.supervisor.services.kinds.attached import AttachedService
 from repl.node.supervisor.services.kinds.service import then_repeat
-from repl.node.supervisor.services.peer_calls import PeerCalls
+from repl.node.supervisor.services.peer_calls import Handler, PeerCalls
 from repl.node.supervisor.services.reports import Report
 from repl.node.supervisor.services.runner import Duty, Hold, Runner, State
 from repl.node.supervisor.services.site import Site
@@ -59,7 +59,9 @@ class VolumeServices:
         volume: VolumeSettings,
         worker: WorkerProcess,
         emit: Callable[..., None],
+        more_handlers: Mapping[str, Handler] | None = None,
     ) -> None:
+        self._more_handlers = more_handlers or {}
         self._worker = worker
         self._peer = volume.peers[0] if volume.peers else ""
         #: Under Pacemaker, a mount without a `start` list may be one of its resources.
@@ -102,6 +104,7 @@ class VolumeServices:
             "give": self._switch.on_give,
             "take": self._switch.on_peer_take,
             "retry": self._on_retry,
+            **self._more_handlers,
         }
         self._calls.on_report = self._on_report
         self._worker.on_notice = self._calls.on_notice
@@ -149,6 +152,14 @@ class VolumeServices:
                 blockers += reports.hand_mounts(self._runner, self._site, self._peer, self._theirs)
             volume = volume | {"failover": failover | {"blockers": blockers}}
         return volume | {"services": status}
+
+    @property
+    def site(self) -> Site:
+        return self._site
+
+    async def call_peer(self, verb: str, args: Message) -> Message:
+        """Run one of the peer's `more_handlers`; see `PeerCalls.call`."""
+        return await self._calls.call(verb, args)
 
     # The local device.
 

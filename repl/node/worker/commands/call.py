@@ -103,9 +103,9 @@ async def retry(
 
 
 def require_granted(what: str, verdict: Verdict) -> JsonObject:
-    """Return the result of a granted command. Else raise Refused, or NoSuchThing for a peer."""
+    """Return the result of a granted command. Else raise Refused, or NoSuchThing."""
     if not verdict.ok:
-        family = NoSuchThing if verdict.code == "NO_SUCH_PEER" else Refused
+        family = NoSuchThing if verdict.code.startswith("NO_SUCH_") else Refused
         # The reason goes only in the "Why" line. It can be long, and is hard to read if repeated.
         next_step = verdict.next_step or "replctl status"
         raise family(f"{what}.", verdict.reason, next_step, code=verdict.code)

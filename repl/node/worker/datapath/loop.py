@@ -57,12 +57,15 @@ from repl.node.worker.datapath.client_reads import Reader
 from repl.node.worker.datapath.client_writes import Writer
 from repl.node.worker.datapath.growth import Grower
 from repl.node.worker.datapath.latency import ReplicaLatency
+from repl.node.worker.datapath.own_writes import OwnWrites
 from repl.node.worker.datapath.peer_writes import Applier
 from repl.node.worker.datapath.probes import Prober
 from repl.node.worker.datapath.resync_reads import ResyncReader
+from repl.node.worker.datapath.snapshot_jobs import SnapshotJobs
 from repl.node.worker.datapath.verify_host import VerifyHost
 from repl.node.worker.datapath.verify_jobs import VerifyJobs
 from repl.store.open import Store
+from repl.store.snapshots.place import DiskPlace
 from repl.store.space import space_of
 from repl.vocabulary.events import Note
 
@@ -96,6 +99,7 @@ class DataPath:
         spin: bool = False,
         direct: bool = False,
         ring_for: OpenRing = open_ring,
+        snapshot_dir: str = "",
     ) -> None:
         self.volume = volume
         volume.set_zeroes_test(_is_zeroes)
@@ -146,6 +150,20 @@ class DataPath:
         self._verify_jobs = VerifyJobs(self.verify_host, backing, disk, verified, failed)
         self.grower = Grower(loop, volume, store, self._run_again)
         self._prober = Prober(store, self._commit_threads, self._disk_threads, self._on_probed)
+        # Nothing waits for these two pools at the end, because their disk may hang.
+        snapshot_threads = (
+            IoThreads(loop, "snapshots", 1, on_demand=True),
+            IoThreads(loop, "snapshot-reads", 4, on_demand=True),
+        )
+        self.snapshot_jobs = SnapshotJobs(
+            volume.snapshots,
+            DiskPlace(snapshot_dir, volume.name, volume.node, store.state_dir, backing),
+            backing,
+            disk,
+            snapshot_threads,
+            OwnWrites().request,
+            self._run_again,
+        )
         #: The free space, as last seen by a thread: the filesystem may hang.
         self.space = space_of(backing)
         #: The number of the sync that is waiting for earlier frames to be started, or 0.
@@ -261,6 +279,7 @@ class DataPath:
         for peer in [*self._peers.values(), *self._arrived.values()]:
             peer.close()
         self._prober.close()
+        self.snapshot_jobs.close()
         self.grower.close()
         self.disk.close()
         self._reader.close()
@@ -492,6 +511,8 @@ class DataPath:
                 self._on_message(message)
         if box.verify is not None:
             self._verify_jobs.carry_out(box.verify)
+        if box.snapshots is not None:
+            self.snapshot_jobs.carry_out(box.snapshots)
         if box.keep is not None:
             # The single commit thread puts this before every later commit.
             begin = self.store.undo.begin

@@ -22,6 +22,7 @@ CLIENTS_SHOWN: Final = 32
 
 _WHY_CLOSED: Final[Mapping[Reason, str]] = {
     Reason.DATA_LOST: "a replica was promoted with --lose-data, and may lack data that they saw",
+    Reason.ROLLED_BACK: "the volume was rolled back to a snapshot",
     Reason.HISTORY_LOST: "the primary lacks writes that they saw, as after a split-brain",
     Reason.SUPERSEDED: (
         "another client may have begun to write on {peer} while the nodes were apart, "

@@ -1,0 +1,130 @@
+"""`replctl snapshot`: take, list, mount, roll back to and delete snapshots."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from repl.api import summaries
+from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, SnapshotRollback
+from repl.cli import parameters
+from repl.cli.confirm import confirm_by_name
+from repl.cli.output import Session, format_time, pass_session
+from repl.cli.progress_line import ProgressLine
+from repl.vocabulary.errors import NoSuchThing, UsageError
+from repl.vocabulary.units import format_size
+
+_NAME = click.argument("name", metavar="NAME")
+
+
+@click.group()
+def snapshot() -> None:
+    """Keep a volume as it is now, on both nodes, and get that data back later."""
+
+
+@snapshot.command()
+@click.argument("volumes", metavar="VOL[,VOL]…")
+@_NAME
+@pass_session
+def create(session: Session, volumes: str, name: str) -> None:
+    """Take the snapshot NAME. Several volumes are taken at one instant. Run it on either node."""
+    first, *others = (parameters.VOLUME.convert(each, None, None) for each in volumes.split(","))
+    reply = session.client.run(SnapshotCreate(name=name, together=",".join(others)), first)
+    session.object(reply)
+    session.say(f"Snapshot {name} of {', '.join(reply['volumes'])} is taken.")
+    if reply["reason"]:
+        session.say(f"Note: {reply['reason']}.")
+
+
+@snapshot.command("list")
+@parameters.volume
+@pass_session
+def list_(session: Session, volume: str) -> None:
+    """List the snapshots of VOL, oldest first.
+
+    HOLDS is the space that a snapshot takes on this node, and FREES what deleting it would free.
+    """
+    found = session.client.run(SnapshotList(), volume)
+    session.object(found)
+    if not found["snapshots"]:
+        session.say(
+            f"{volume} has no snapshots. To take one:  replctl snapshot create {volume} NAME"
+        )
+        return
+    rows = [("NAME", "TAKEN", "NODES", "HOLDS", "FREES"), *map(_row, found["snapshots"])]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        session.data("  ".join(map(str.ljust, row, widths)).rstrip())
+    session.say(f"On {found['node']}: {summaries.snapshot_space(found['summary'])}")
+
+
+def _row(each: dict[str, Any]) -> tuple[str, ...]:
+    nodes = ", ".join(each["nodes"]) + (" (damaged here)" if each["damaged"] else "")
+    sizes = (each["used_bytes"], each["freed_bytes"])
+    shown = ("-" if size is None else format_size(size) for size in sizes)
+    return each["name"], format_time(each["made_at_s"]), nodes, *shown
+
+
+@snapshot.command()
+@parameters.volume
+@_NAME
+@pass_session
+def delete(session: Session, volume: str, name: str) -> None:
+    """Delete the snapshot NAME on both nodes. Its space is freed in the background."""
+    reply = session.client.run(SnapshotDelete(name=name), volume)
+    session.object(reply)
+    session.say(f"Snapshot {name} of {volume} is deleted. {reply['reason']}".rstrip())
+
+
+@snapshot.command()
+@parameters.volume
+@click.argument("name", metavar="NAME", required=False)
+@click.option("--confirm", metavar="VOL", help="The volume's name, repeated.")
+@click.option(
+    "--abandon",
+    is_flag=True,
+    help="In place of NAME: end a rollback that cannot go on, and serve its mixture of two states.",
+)
+@pass_session
+def rollback(
+    session: Session, volume: str, name: str | None, confirm: str | None, abandon: bool
+) -> None:
+    """Give VOL the data of the snapshot NAME, on both nodes.
+
+    First stop the volume's services and clients. All snapshots stay, and a new one keeps the
+    present data, so the rollback can be undone. It goes on if this command is interrupted.
+    """
+    if abandon == (name is not None):
+        why = "it needs either the name of a snapshot or --abandon"
+        raise UsageError(f"Cannot roll {volume} back.", why, f"replctl snapshot list {volume}")
+    if abandon:
+        loss = "the volume keeps parts of two states, which may damage its files"
+    else:
+        taken = format_time(_find(session, volume, name)["made_at_s"])
+        loss = f"all that was written since {taken} leaves the volume, and stays only in a snapshot"
+    command = f"replctl snapshot rollback {volume} {name or '--abandon'} --confirm {volume}"
+    confirm_by_name(volume, confirm, command, lambda: f"If you go on, {loss}.", loss)
+    request = SnapshotRollback(name=name or "", abandon=abandon)
+    with ProgressLine(plain=True) as line:
+        while not (reply := session.client.run(request, volume))["done"]:
+            if (state := reply["rollback"]) and state["total_bytes"]:
+                share = state["done_bytes"] / state["total_bytes"]
+                line.show(volume, summaries.rollback(state), 100 * share)
+    session.object(reply)
+    session.say(f"{volume} is rolled back to {name}." if name else f"{volume} is served as it is.")
+    if reply["undo"]:
+        session.say(f"To undo that:  replctl snapshot rollback {volume} {reply['undo']}")
+
+
+def _find(session: Session, volume: str, name: str | None) -> dict[str, Any]:
+    listed: list[dict[str, Any]] = session.client.run(SnapshotList(), volume)["snapshots"]
+    for each in listed:
+        if each["name"] == name:
+            return each
+    raise NoSuchThing(
+        f"{volume} has no snapshot named {name!r}.",
+        f"its newest are: {', '.join(each['name'] for each in listed[-5:]) or 'none'}",
+        f"replctl snapshot list {volume}",
+        code="NO_SUCH_SNAPSHOT",
+    )

@@ -1,0 +1,131 @@
+"""The gate that every change of the backing passes while a volume has snapshots or bookmarks.
+
+It marks the change map, and keeps the save-first rule: a block changes only when the live delta has
+its old content durably. A change that must wait gets a **ticket**. Tickets end in their order.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from repl.core.model.bitmap import Bitmap
+from repl.core.model.snapshot_jobs import Save, Span
+
+
+class Gate:
+    """`changed` is the change map. `blocks` is any bitmap with the volume's present geometry."""
+
+    def __init__(self, changed: Bitmap, blocks: Bitmap) -> None:
+        self._changed = changed
+        self._blocks = blocks
+        #: Whether changes must call `request`.
+        self.is_on = False
+        #: While it is closed, every change waits, and no save begins.
+        self.is_closed = False
+        #: The blocks that the live delta is known to have. None while there is no live delta.
+        self._saved: Bitmap | None = None
+        #: Whether a change waits for a save that has not been taken.
+        self.is_wanted = False
+        #: The last ticket that has ended.
+        self.passed = 0
+        self._writes: list[Span] = []
+        self._zeroings: list[Span] = []
+        #: The changes that were marked while the gate was closed, and do not wait.
+        self._unsaved: list[Span] = []
+        self._running: deque[Save] = deque()
+        self._waiters: dict[int, list[Callable[[], None]]] = {}
+
+    def request(self, offset: int, length: int, is_zeroing: bool) -> int:
+        """Announce a change. Return its ticket, or 0 if it may go to the backing at once."""
+        if not self._changed.all_in(offset, length):
+            self._changed.mark(offset, length)
+        saved = self._saved
+        if not self.is_closed and (saved is None or saved.all_in(offset, length)):
+            return 0
+        (self._zeroings if is_zeroing else self._writes).append((offset, length))
+        self.is_wanted = True
+        return self.passed + len(self._running) + 1
+
+    def mark_only(self, offset: int, length: int) -> None:
+        """Announce a change that the snapshots are to share, because it undoes damage."""
+        if self.is_on:
+            self._changed.mark(offset, length)
+            if self.is_closed:
+                self._unsaved.append((offset, length))
+
+    def after(self, ticket: int, then: Callable[[], None]) -> None:
+        """Call `then` when a ticket, which has not ended yet, does."""
+        assert ticket > self.passed
+        self._waiters.setdefault(ticket, []).append(then)
+
+    @property
+    def is_saving(self) -> bool:
+        """Whether a save has been taken and has not ended."""
+        return bool(self._running)
+
+    def take(self) -> Save | None:
+        """Return the save for the changes of this turn, in whole blocks, or None."""
+        if self.is_closed or not self.is_wanted:
+            return None
+        save = Save(self._whole_blocks(self._writes), self._whole_blocks(self._zeroings))
+        self._writes, self._zeroings, self.is_wanted = [], [], False
+        self._running.append(save)
+        return save
+
+    def _whole_blocks(self, spans: list[Span]) -> list[Span]:
+        """Round the spans outwards, and join those that continue each other."""
+        mask, size_bytes = (1 << self._blocks.block_shift) - 1, self._blocks.size_bytes
+        joined: list[Span] = []
+        for offset, length in spans:
+            start, end = offset & ~mask, min((offset + length + mask) & ~mask, size_bytes)
+            if joined and joined[-1][0] <= start <= joined[-1][0] + joined[-1][1]:
+                start, before = joined.pop()
+                end = max(end, start + before)
+            joined.append((start, end - start))
+        return joined
+
+    def on_saved(self) -> None:
+        """Record that the oldest running save is durable."""
+        save, saved = self._running.popleft(), self._saved
+        if saved is not None:
+            if saved.size_bytes != self._blocks.size_bytes:
+                saved = self._saved = self._blank()
+            for offset, length in save.writes:
+                saved.mark_whole(offset, length)
+        self.passed += 1
+        for then in self._waiters.pop(self.passed, ()):
+            then()
+
+    def close(self) -> None:
+        """Let every change wait until `open`."""
+        self.is_on = self.is_closed = True
+
+    def stop_saving(self) -> None:
+        """Record that no delta is live any more."""
+        self._saved = None
+
+    def mark_again(self) -> None:
+        """Mark the changes that have not happened yet, after the change map was emptied."""
+        for offset, length in [*self._writes, *self._zeroings, *self._unsaved]:
+            self._changed.mark(offset, length)
+
+    def forget_saves(self) -> None:
+        """End the tickets of the running saves, which no snapshot needs any more."""
+        assert self.is_closed
+        self._saved = None
+        while self._running:
+            self.on_saved()
+
+    def open(self, *, tracks: bool, saves: bool) -> None:
+        """Go on, with a live delta of which nothing is known, or without one."""
+        assert tracks or not saves
+        assert not self._running, "a save would end in another delta"
+        self.is_closed, self.is_on, self._unsaved = False, tracks, []
+        self._saved = self._blank() if saves else None
+        if not saves and self.take() is not None:
+            self.on_saved()
+
+    def _blank(self) -> Bitmap:
+        blocks = self._blocks
+        return Bitmap(blocks.size_bytes, blocks.block_shift, blocks.page_bytes)

@@ -1,0 +1,151 @@
+"""The work that snapshots ask of the data path, in `Outbox.snapshots`, and its results.
+
+The **area** is the directory with one node's snapshots of a volume. The data path carries out the
+jobs that change it one at a time and in their order. It reports each job with
+`Snapshots.job_done`. The core passes data along, and never looks at it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+
+from repl.core.model.bitmap import Bitmap
+from repl.core.model.catalogue import Catalogue, Snapshot
+
+#: (offset, length).
+Span = tuple[int, int]
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """Open the area. It must be at least as new as the volume record says."""
+
+    serial: int
+    length: int
+    #: The backing may have lost data, which the snapshots share.
+    is_doubted: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Purge:
+    """Fail all reads of the open area before any later write, and remove every area's files."""
+
+
+@dataclass(frozen=True, slots=True)
+class Cut:
+    """Add a snapshot that equals the backing. The first one creates the area."""
+
+    snapshot: Snapshot
+    #: What has changed since the newest bookmark.
+    changes: Bitmap
+
+
+@dataclass(frozen=True, slots=True)
+class Save:
+    """Put the blocks of these spans into the live delta, durably, unless it has them."""
+
+    writes: list[Span]
+    #: Zeroing does not change a hole, so the holes in these need not be saved.
+    zeroings: list[Span]
+
+
+@dataclass(frozen=True, slots=True)
+class Edit:
+    """Change the catalogue."""
+
+    dropped: frozenset[int]
+    doubted: frozenset[int]
+    deleted: tuple[int, ...]
+    renamed: tuple[tuple[int, str], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Tidy:
+    """Do one step of the background work, and keep the limit."""
+
+    #: A write waits for free space under the backing.
+    is_backing_full: bool
+    #: If false, an unfinished fetch is discarded.
+    is_fetching: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Receive:
+    """Store the payload of the peer's `Send`. The last one adds the snapshot."""
+
+    snapshot: Snapshot
+    base_id: int
+    payload: bytes
+    is_first: bool
+    is_last: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Send:
+    """Read the next blocks, from `cursor` on, in which a snapshot may differ from another."""
+
+    snapshot_id: int
+    base_id: int
+    cursor: int
+    payload_bytes_max: int
+
+
+@dataclass(frozen=True, slots=True)
+class Restore:
+    """Read the next blocks in which a snapshot may differ from the backing, as `Result.writes`."""
+
+    snapshot_id: int
+    cursor: int
+
+
+@dataclass(frozen=True, slots=True)
+class Measure:
+    """Count the bytes of all those blocks, into `Result.count_bytes`."""
+
+    snapshot_id: int
+
+
+#: The last three only read, and may run beside the others.
+Work = Load | Purge | Cut | Save | Edit | Tidy | Receive | Send | Restore | Measure
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotJob:
+    number: int
+    area_id: int
+    work: Work
+    #: The limit on the area's space. The oldest snapshots are given up to keep it.
+    bytes_max: int
+    #: The target of a rollback, or 0. It stays, and the limit does not apply meanwhile.
+    pinned_id: int
+
+
+@dataclass(frozen=True, slots=True)
+class Holdings:
+    """The durable state of the area after a job."""
+
+    catalogue: Catalogue = field(default_factory=Catalogue)
+    used_bytes: int = 0
+    #: How much more the area's filesystem has for it.
+    free_bytes: int = 0
+    #: The length of the live delta's log.
+    length: int = 0
+    #: Another `Tidy` has work at once.
+    has_work: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    #: None if the job only reads, or if its error leaves the area unusable.
+    holdings: Holdings | None = None
+    error: str = ""
+    is_damaged: bool = False
+    #: The snapshots that the job has given up, each with the damage found, or "" for lack of room.
+    given_up: tuple[tuple[Snapshot, str], ...] = ()
+    payload: bytes = b""
+    #: (request, offset, length, whether it zeroes). The core submits each like a client's.
+    writes: tuple[tuple[Hashable, int, int, bool], ...] = ()
+    #: Where the next `Send` or `Restore` goes on; None at the end.
+    cursor: int | None = None
+    count_bytes: int = 0

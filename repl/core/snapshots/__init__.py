@@ -1,0 +1,1 @@
+"""Taking snapshots, keeping them on both nodes, and rolling back (docs/internals/snapshots.md)."""

@@ -1,0 +1,360 @@
+"""Keeping the same snapshots on both nodes: their listings, deletions, and fetching.
+
+A node never drops a snapshot because its peer lacks it. It drops one that either node lists as
+deleted, and fetches the others. A fetch copies the blocks in which a snapshot differs from a newer
+one that both hold. If there is none, the nodes first take an **anchor**.
+"""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import replace
+from typing import Any, Final
+
+from repl.core import wire
+from repl.core.model import snapshot_jobs as jobs
+from repl.core.model.catalogue import ANCHOR, DELETED_MAX, IMAGE, Snapshot
+from repl.core.model.snapshot_jobs import Result
+from repl.core.model.states import AGREED
+from repl.core.snapshots.keeper import Keeper
+from repl.core.snapshots.listing import LISTED_MAX, Listing, listing_from
+from repl.core.snapshots.procedure import Awaited, Procedure, Steps
+from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.wire import Fields, Frame, PeerError, Type
+
+#: The wait after a fetch that has failed, or a loss. It doubles, until a fetch or a connection.
+RETRY_S = 5.0
+RETRY_S_MAX = 3600.0
+#: How long the peer may take for one answer.
+ANSWER_S: Final = 60.0
+#: The peer hears of the room in steps of this size.
+ROOM_STEP_BYTES = 1 << 20
+
+
+class Answer(enum.IntEnum):
+    """The `flags` of SNAPSHOT_DATA."""
+
+    MORE = 0
+    LAST = 1
+    FAILED = 2
+
+
+class Exchange:
+    """This node's knowledge of its peer's snapshots, and what follows from it."""
+
+    def __init__(self, volume: VolumeState, keeper: Keeper) -> None:
+        self._volume = volume
+        self._keeper = keeper
+        self.peer: Peer | None = next(iter(volume.peers.values()), None)
+        #: The last listing of the peer. It is current only while `is_current`.
+        self.theirs = Listing()
+        self._heard_on = 0
+        self.their_room_bytes = 0
+        #: The peer's last HELLO was from a release without snapshots.
+        self.is_peer_old = False
+        #: The ids of the snapshots that NBD clients have open here.
+        self.in_use: tuple[int, ...] = ()
+        #: The ids of the snapshots in which a read has found damage.
+        self.damaged: set[int] = set()
+        self._deleted: tuple[int, ...] = ()
+        #: The connection, the listing and the room that the peer was last told.
+        self._told: tuple[int, Listing, int] = (0, Listing(), 0)
+        self._fetch = Procedure()
+        #: The snapshot that is being fetched.
+        self.fetched: Snapshot | None = None
+        self._asked: tuple[int, Awaited[Frame]] = (0, Awaited())
+        self._sends = 0
+        self._retry_at_s, self._retry_s = 0.0, RETRY_S
+        self._losses = 0
+        self.needs_anchor = False
+
+    # Queries.
+
+    @property
+    def is_expected(self) -> bool:
+        """Whether a peer is connected that sends listings."""
+        is_agreed = self.peer is not None and self.peer.phase in AGREED
+        return is_agreed and self._volume.keeps_snapshots and not self.is_peer_old
+
+    @property
+    def is_current(self) -> bool:
+        """Whether `theirs` is from the present connection."""
+        return self.peer is not None and self._heard_on == self.peer.connection_number
+
+    def known(self, *, also_stale: bool = False) -> list[Snapshot]:
+        """Return the named snapshots that either node holds, oldest first."""
+        theirs = self.theirs.snapshots if self.is_current or also_stale else ()
+        by_id = {each.id: each for each in (*theirs, *self._keeper.catalogue.snapshots)}
+        gone = {*self._deleted, *self.theirs.deleted} - {self._keeper.pinned_id}
+        found = (each for each in by_id.values() if each.name and each.id not in gone)
+        return sorted(found, key=lambda each: each.rank)
+
+    def find(self, name: str) -> Snapshot | None:
+        return next((each for each in reversed(self.known()) if each.name == name), None)
+
+    def holders(self, snapshot_id: int) -> list[str]:
+        """Return the nodes that are known to hold a snapshot now."""
+        nodes = [self._volume.node] if self._keeper.catalogue.find(snapshot_id) else []
+        if self.is_current and any(each.id == snapshot_id for each in self.theirs.snapshots):
+            assert self.peer is not None
+            nodes.append(self.peer.name)
+        return sorted(nodes)
+
+    def next_order(self) -> int:
+        everything = (*self.theirs.snapshots, *self._keeper.catalogue.snapshots)
+        return max((each.order for each in everything), default=0) + 1
+
+    # Inputs.
+
+    def delete(self, snapshot_id: int) -> None:
+        """Drop a snapshot here, and on the peer as soon as that hears of it."""
+        self._remember_deleted((snapshot_id,))
+
+    def _remember_deleted(self, ids: tuple[int, ...]) -> None:
+        self._deleted = tuple(dict.fromkeys((*self._deleted, *ids)))[-DELETED_MAX:]
+
+    def on_damage(self, snapshot_id: int, error: str) -> None:
+        """Record that a read of a snapshot has failed, so that the peer's replaces it."""
+        snapshot = self._keeper.catalogue.find(snapshot_id)
+        if snapshot is not None and snapshot_id not in self.damaged:
+            self.damaged.add(snapshot_id)
+            self._volume.emit("SNAPSHOT_DAMAGED", name=snapshot.name or snapshot.kind, error=error)
+            self._volume.outbox.changed = True
+
+    def on_handshake_agreed(self, peer: Peer) -> None:
+        assert peer.their_hello is not None
+        self.is_peer_old = not peer.their_hello.snapshots
+        self.retry_now()
+
+    def retry_now(self) -> None:
+        """End the wait after a failed fetch, because its cause may be gone."""
+        self._retry_at_s, self._retry_s = 0.0, RETRY_S
+
+    def on_listing(self, peer: Peer, body: dict[str, Any]) -> None:
+        """Handle SNAPSHOTS. Raises `PeerError`."""
+        self.their_room_bytes = Fields("SNAPSHOTS", body).number("room_bytes")
+        if "snapshots" in body and peer.phase in AGREED:
+            self.theirs, self._heard_on = listing_from(body), peer.connection_number
+            self._volume.outbox.changed = True
+
+    def on_ask(self, peer: Peer, number: int, cursor: int, fields: Fields) -> None:
+        """Handle SNAPSHOT_ASK: send the next blocks of a snapshot."""
+        ids = fields.number("id"), fields.number("base")
+        catalogue = self._keeper.catalogue
+        is_held = all(catalogue.find(each) and each not in catalogue.doubted for each in ids)
+
+        def read(result: Result) -> None:
+            self._sends -= 1
+            if result.is_damaged:
+                self.on_damage(ids[0], result.error)
+            flags = Answer.MORE if result.cursor is not None else Answer.LAST
+            flags = Answer.FAILED if result.error else flags
+            if peer.connection_number == connection:
+                peer.send(
+                    Type.SNAPSHOT_DATA, number, result.cursor or 0, 0, int(flags), result.payload
+                )
+
+        connection = peer.connection_number
+        self._sends += 1
+        if is_held and self._sends <= 4:
+            self._keeper.submit(jobs.Send(*ids, cursor, wire.PAYLOAD_BYTES_MAX), read)
+        else:
+            read(Result(error="not held"))
+
+    def on_data(self, frame: Frame) -> None:
+        """Handle SNAPSHOT_DATA. Raises `PeerError`."""
+        kind, number, cursor, _length, _generation, flags, payload = frame
+        if number > self._asked[0] or flags > Answer.FAILED:
+            raise PeerError("SNAPSHOT_DATA: it answers no request")
+        if number == self._asked[0]:
+            data = bytes(payload)  # type: ignore[call-overload]
+            self._asked[1].set((kind, number, cursor, 0, 0, flags, data))
+
+    # Each turn in which something may have changed.
+
+    def poll(self, *, is_cutting: bool) -> None:
+        """Edit the catalogue, go on fetching, and tell the peer.
+
+        is_cutting: the two catalogues may differ only because one node is still storing a cut.
+        """
+        keeper = self._keeper
+        if keeper.losses != self._losses:
+            self._losses = keeper.losses
+            self._wait()
+        self._fetch.advance()
+        if keeper.is_loading:
+            return
+        if not keeper.is_busy and not is_cutting:
+            self._start_fetch()
+            self._edit()
+        self._tell()
+
+    def _edit(self) -> None:
+        volume, keeper, catalogue = self._volume, self._keeper, self._keeper.catalogue
+        if not set(catalogue.deleted) <= set(self._deleted) and len(self._deleted) < DELETED_MAX:
+            self._deleted, newer = catalogue.deleted, self._deleted
+            self._remember_deleted(newer)
+        self.damaged &= {each.id for each in catalogue.snapshots}
+        if not keeper.has_area or keeper.is_running(jobs.Edit):
+            return
+        deleted, unnamed = {*self._deleted, *self.theirs.deleted}, {volume.image_id}
+        if self.is_current and (keeper.is_fetching or self.theirs.is_fetching):
+            anchors = [each.id for each in catalogue.snapshots if each.kind == ANCHOR]
+            unnamed.update(anchors[-1:])
+        dropped = [
+            each
+            for each in catalogue.snapshots
+            if (each.id in deleted or not (each.name or each.id in unnamed))
+            and each.id != keeper.pinned_id
+        ]
+        doubted, renamed = self.damaged - set(catalogue.doubted), self._renamed(deleted)
+        if not (dropped or doubted or renamed or self._deleted != catalogue.deleted):
+            return
+
+        def edited(result: Result) -> None:
+            for each in () if result.error else dropped:
+                if each.name:
+                    volume.emit("SNAPSHOT_DELETED", name=each.name)
+            for each, name in () if result.error else renamed:
+                volume.emit("SNAPSHOT_RENAMED", name=name, before=each.name)
+
+        ids, names = frozenset(e.id for e in dropped), tuple((e.id, name) for e, name in renamed)
+        keeper.submit(jobs.Edit(ids, frozenset(doubted), self._deleted, names), edited)
+
+    def _renamed(self, deleted: set[int]) -> list[tuple[Snapshot, str]]:
+        """Return new names for this node's snapshots. Of two with one name, the newer keeps it."""
+        theirs = {e.name: e for e in self.theirs.snapshots if e.name and e.id not in deleted}
+        renamed = []
+        for mine in self._keeper.catalogue.snapshots:
+            name = f"{mine.name[:55]}.{mine.id & 0xFFFFFFFF:08x}"
+            rival, twin = theirs.get(mine.name, mine), theirs.get(name)
+            is_older = (mine.made_at_s, mine.id) < (rival.made_at_s, rival.id)
+            if is_older or (twin is not None and twin.id == mine.id and name != mine.name):
+                renamed.append((mine, name))
+        return renamed
+
+    def _tell(self) -> None:
+        peer, keeper, catalogue = self.peer, self._keeper, self._keeper.catalogue
+        if peer is None or not self.is_expected:
+            return
+        mine = Listing(
+            tuple(each for each in catalogue.snapshots if each.kind != IMAGE)[-LISTED_MAX:],
+            catalogue.doubted[-LISTED_MAX:],
+            self._deleted,
+            self.in_use,
+            keeper.is_fetching,
+            self.needs_anchor,
+        )
+        room_bytes = max(0, keeper.limit_bytes - keeper.holdings.used_bytes)
+        room_bytes -= room_bytes % ROOM_STEP_BYTES
+        before, self._told = self._told, (peer.connection_number, mine, room_bytes)
+        if self._told != before:
+            body = {} if before[:2] == self._told[:2] else mine.to_json()
+            peer.send_control(Type.SNAPSHOTS, body | {"room_bytes": room_bytes})
+
+    # Fetching.
+
+    def _start_fetch(self) -> None:
+        if self._fetch.is_running:
+            return
+        keeper, wanted = self._keeper, self._wanted()
+        keeper.is_fetching, self.needs_anchor = wanted is not None, False
+        if wanted is None:
+            return
+        for base in self._clean(keeper.catalogue.snapshots):
+            is_newer = base.rank > wanted.rank and base.size_bytes >= wanted.size_bytes
+            if is_newer and base.id not in keeper.catalogue.doubted and self._is_offered(base):
+                self._fetch.start(self._copy(wanted, base))
+                self._fetch.advance()
+                return
+        self.needs_anchor = True
+
+    def _clean(self, snapshots: tuple[Snapshot, ...]) -> list[Snapshot]:
+        """Return those that are not deleted, and that the peer does not doubt."""
+        unwanted = {*self._deleted, *self.theirs.deleted, *self.theirs.doubted}
+        unwanted -= {self._keeper.pinned_id} - set(self.theirs.doubted)
+        return [each for each in snapshots if each.id not in unwanted]
+
+    def _is_offered(self, snapshot: Snapshot) -> bool:
+        return any(each.id == snapshot.id for each in self.theirs.snapshots)
+
+    def _wanted(self) -> Snapshot | None:
+        """Return the snapshot to fetch next: the target of a rollback, or else the newest."""
+        volume, keeper, catalogue = self._volume, self._keeper, self._keeper.catalogue
+        if not (self.peer is not None and self.peer.is_established and self.is_current):
+            return None
+        if (
+            volume.failed
+            or not keeper.bytes_max
+            or keeper.is_stuck
+            or volume.now < self._retry_at_s
+        ):
+            return None
+        ids = {each.name: each.id for each in catalogue.snapshots}
+        good = {each.id for each in catalogue.snapshots} - set(catalogue.doubted)
+        wanted = [
+            each
+            for each in self._clean(self.theirs.snapshots)
+            if each.name and each.id not in good and each.size_bytes <= volume.served_bytes
+            if ids.get(each.name, each.id) == each.id
+        ]
+        pinned = [each for each in wanted if each.id == keeper.pinned_id]
+        has_room = not keeper.is_low and len(catalogue.snapshots) < LISTED_MAX - 8
+        return next(reversed(pinned or (wanted if has_room else [])), None)
+
+    def _copy(self, snapshot: Snapshot, base: Snapshot) -> Steps:
+        self.fetched, self._volume.outbox.changed = snapshot, True
+        error: Awaited[str] = Awaited()
+        yield from self._copy_blocks(snapshot, base, error)
+        self.fetched, self._volume.outbox.changed = None, True
+        if not error():
+            self.damaged.discard(snapshot.id)
+            self._volume.emit("SNAPSHOT_FETCHED", name=snapshot.name)
+            self._retry_s = RETRY_S
+        elif error.value:
+            self._volume.emit("SNAPSHOT_MISSED", name=snapshot.name, error=error.value)
+            self._wait()
+
+    def _copy_blocks(self, snapshot: Snapshot, base: Snapshot, error: Awaited[str]) -> Steps:
+        """Set `error` unless the snapshot is added. It is "" if the next attempt need not wait."""
+        volume, peer = self._volume, self.peer
+        assert peer is not None
+        connection, cursor, is_first = peer.connection_number, 0, True
+
+        def is_pointless() -> bool:
+            is_held = self._keeper.catalogue.find(base.id) is not None and self._is_offered(base)
+            is_wanted = bool(self._clean((snapshot,))) and self._is_offered(snapshot)
+            return peer.connection_number != connection or not (is_held and is_wanted)
+
+        while not is_pointless():
+            answer: Awaited[Frame] = Awaited()
+            self._asked, until_s = (self._asked[0] + 1, answer), volume.now + ANSWER_S
+            body = wire.encode_body({"id": snapshot.id, "base": base.id})
+            peer.send(Type.SNAPSHOT_ASK, self._asked[0], cursor, source=body)
+            yield lambda: answer() or is_pointless() or volume.now > until_s  # noqa: B023
+            # The catalogue must not change between a cut and its commit.
+            yield lambda: not self._keeper.is_busy
+            if is_pointless():
+                break
+            if not answer() or answer.value[5] == Answer.FAILED:
+                error.set(peer.reason("snapshot-not-sent").why)
+                return
+            _kind, _number, cursor, _length, _generation, flags, payload = answer.value
+            assert isinstance(payload, bytes)
+            stored: Awaited[Result] = Awaited()
+            is_last = flags == Answer.LAST
+            # The peer may have renamed it meanwhile.
+            name = next(each.name for each in self.theirs.snapshots if each.id == snapshot.id)
+            work = jobs.Receive(replace(snapshot, name=name), base.id, payload, is_first, is_last)
+            self._keeper.submit(work, stored.set)
+            yield stored
+            if stored.value.error:
+                error.set(stored.value.error)
+            if stored.value.error or is_last:
+                return
+            is_first = False
+        error.set("")
+
+    def _wait(self) -> None:
+        self._retry_at_s = self._volume.now + self._retry_s
+        self._retry_s = min(2 * self._retry_s, RETRY_S_MAX)

@@ -1,0 +1,280 @@
+"""Rolling a volume back to a snapshot, by replicated writes of the blocks that differ.
+
+The rollback rule: while the current generation has `rollback_to`, no client is served, and the
+primary goes on with the rollback. The mark is part of the lineage, so it reaches every replica that
+gets one of those writes, and survives what the data survives.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any, Final
+
+from repl.core.membership.generations import Generations
+from repl.core.model import snapshot_jobs as jobs
+from repl.core.model.catalogue import ROLLBACK, Snapshot
+from repl.core.model.outbox import WriteKind
+from repl.core.model.record import VolumeRecord
+from repl.core.model.snapshot_jobs import Result
+from repl.core.model.verdict import Verdict, granted, refused
+from repl.core.replication.writes import ClientWrites
+from repl.core.snapshots.cuts import Cuts, Order
+from repl.core.snapshots.exchange import Exchange
+from repl.core.snapshots.keeper import Keeper
+from repl.core.snapshots.procedure import Awaited, Procedure, Steps
+from repl.core.state.durability import Waiter
+from repl.core.state.volume_state import VolumeState
+from repl.wording.reasons import Reason, reason
+
+#: The wait before a snapshot that could not be read is tried again.
+RETRY_S: Final = 5.0
+#: The old content of each block is saved, with this much on top for the log and the index.
+_OVERHEAD: Final = 1.02
+
+
+class Rollback:
+    """The rollback of one volume, if one is being prepared or has not ended."""
+
+    def __init__(
+        self,
+        volume: VolumeState,
+        writes: ClientWrites,
+        generations: Generations,
+        keeper: Keeper,
+        exchange: Exchange,
+        cuts: Cuts,
+    ) -> None:
+        self._volume = volume
+        self._writes = writes
+        self._generations = generations
+        self._keeper = keeper
+        self._exchange = exchange
+        self._cuts = cuts
+        self._procedure = Procedure()
+        #: The command that waits for the end, or 0.
+        self._number = 0
+        #: The target, until the generation names it.
+        self._preparing_id = 0
+        self._retry_at_s = 0.0
+        self._problem: Reason | None = None
+        self._done_bytes = self._total_bytes = 0
+        self.update()
+
+    @property
+    def is_running(self) -> bool:
+        return self._procedure.is_running
+
+    def update(self) -> None:
+        """Derive from the records whether clients must stay out, and which snapshot must stay."""
+        volume = self._volume
+        target_id = self._preparing_id or _mark(volume.record) or _mark(volume.commits.stored)
+        self._keeper.pinned_id = target_id
+        if volume.is_rolling_back != bool(target_id):
+            volume.is_rolling_back, volume.outbox.changed = bool(target_id), True
+            self._problem, self._retry_at_s = None, 0.0
+
+    def status(self) -> dict[str, Any] | None:
+        if not self._volume.is_rolling_back:
+            return None
+        problem = self._problem if self._volume.is_primary else None
+        return {
+            "name": self._name(self._keeper.pinned_id),
+            "done_bytes": min(self._done_bytes, self._total_bytes),
+            "total_bytes": self._total_bytes,
+            "problem": problem_status(problem),
+        }
+
+    def _name(self, snapshot_id: int) -> str:
+        known = self._exchange.known(also_stale=True)
+        return next((each.name for each in known if each.id == snapshot_id), "")
+
+    # Commands.
+
+    def start(self, number: int, name: str) -> None:
+        """Roll back to a snapshot. The caller must first check that the volume has no client."""
+        volume, snapshot = self._volume, self._exchange.find(name)
+        verdict = self._judge()
+        if verdict.ok:
+            verdict = self._cuts.judge(self._name_for_undo(), ROLLBACK)
+        if verdict.ok and snapshot is None:
+            verdict = refused("NO_SUCH_SNAPSHOT", volume.reason("no-such-snapshot", name=name))
+        if not verdict.ok or snapshot is None:
+            volume.answer(number, verdict)
+            return
+        self._number, self._preparing_id = number, snapshot.id
+        self.update()
+        volume.outbox.abandon_clients = True  # any that has connected since the caller's check
+        self._procedure.start(self._prepare(snapshot))
+
+    def abandon(self, number: int) -> None:
+        """Serve the volume as a rollback that cannot go on has left it."""
+        volume, verdict = self._volume, self._judge()
+        if verdict.ok and not volume.is_rolling_back:
+            verdict = refused("NO_SUCH_SNAPSHOT", volume.reason("not-rolling-back"))
+        if verdict.ok:
+            self._number = number
+            self._procedure.start(self._finish(None))
+        else:
+            volume.answer(number, verdict)
+
+    def _judge(self) -> Verdict:
+        volume = self._volume
+        if not volume.is_primary:
+            return refused("NOT_PRIMARY", volume.reason("rollback-on-primary"))
+        if self.is_running:
+            return refused("ROLLBACK_UNFINISHED", volume.reason("rolling-back"))
+        if volume.is_changing_role or self._writes.pending:
+            return refused("VOLUME_BUSY", reason("changing"))
+        return granted()
+
+    def _name_for_undo(self) -> str:
+        stem = time.strftime(
+            "before-rollback-%Y%m%d-%H%M%S", time.gmtime(self._volume.wall_clock_s)
+        )
+        names = {each.name for each in self._exchange.known(also_stale=True)}
+        numbered = (f"{stem}-{number}" for number in range(2, len(names) + 3))
+        return next(name for name in (stem, *numbered) if name not in names)
+
+    # The steps.
+
+    def _prepare(self, snapshot: Snapshot) -> Steps:
+        volume = self._volume
+        if (refusal := self._refusal_of_members(snapshot, 0)) is not None:
+            self._stop(refusal)
+            return
+        measured: Awaited[Result] = Awaited()
+        self._keeper.submit(jobs.Measure(snapshot.id), measured.set)
+        yield measured
+        if measured.value.error:
+            self._stop(refused("SNAPSHOT_FAILED", self._unreadable(snapshot.id, measured.value)))
+            return
+        if (refusal := self._refusal_of_members(snapshot, measured.value.count_bytes)) is not None:
+            self._stop(refusal)
+            return
+        undo_name, taken = self._name_for_undo(), Awaited[Verdict]()
+        self._cuts.take(Order(undo_name, ROLLBACK, taken.set))
+        yield taken
+        if not taken.value.ok:
+            self._stop(taken.value)
+            return
+        yield from self._renew(snapshot.id)
+        self._preparing_id = 0
+        volume.emit("ROLLBACK_STARTED", name=snapshot.name, undo=undo_name)
+        yield from self._restore(snapshot.id, undo_name)
+
+    def _refusal_of_members(self, snapshot: Snapshot, changed_bytes: int) -> Verdict | None:
+        """Every member must be able to finish the rollback by itself, and to keep the undo."""
+        volume, keeper, exchange = self._volume, self._keeper, self._exchange
+        rooms = {volume.node: keeper.limit_bytes - keeper.holdings.used_bytes}
+        rooms |= {peer.name: exchange.their_room_bytes for peer in volume.established_members()}
+        needed_bytes = int(changed_bytes * _OVERHEAD)
+        for node, room_bytes in rooms.items():
+            if node not in exchange.holders(snapshot.id):
+                cause = volume.reason("snapshot-not-there", name=snapshot.name, lacking=node)
+                return refused("SNAPSHOT_NOT_HELD", cause)
+            if needed_bytes > max(0, room_bytes):
+                sizes = {"needed_bytes": needed_bytes, "room_bytes": max(0, room_bytes)}
+                cause = volume.reason("no-room-for-rollback", lacking=node, **sizes)
+                return refused("SNAPSHOT_FAILED", cause)
+        return None
+
+    def _restore(self, snapshot_id: int, undo_name: str = "") -> Steps:
+        volume, writes, name = self._volume, self._writes, self._name(snapshot_id)
+        assert _mark(volume.commits.stored) == snapshot_id, "rollback rule: no mark is stored"
+        yield lambda: not self._keeper.is_loading
+        read: Awaited[Result] = Awaited()
+        self._keeper.submit(jobs.Measure(snapshot_id), read.set)
+        yield read
+        self._done_bytes, self._total_bytes = 0, read.value.count_bytes
+        cursor: int | None = 0
+        while cursor is not None and not read.value.error:
+            read = Awaited()
+            self._keeper.submit(jobs.Restore(snapshot_id, cursor), read.set)
+            # The next blocks are read while the last ones are written.
+            yield lambda: read() and not writes.pending  # noqa: B023
+            for op, offset, length, is_zeroing in read.value.writes:
+                kind = WriteKind.TRIM if is_zeroing else WriteKind.WRITE
+                writes.write(op, kind, offset, length, False)
+                self._done_bytes += length
+            cursor = read.value.cursor
+        if read.value.error:
+            self._get_stuck(self._unreadable(snapshot_id, read.value))
+            return
+        self._problem = None
+        yield from self._finish(name or reason("image-before-resync").why, undo_name)
+
+    def _finish(self, name: str | None, undo_name: str = "") -> Steps:
+        """Remove the mark. `name` is None if the rollback is abandoned."""
+        volume = self._volume
+        yield lambda: not self._writes.pending
+        yield from self._renew(0)
+        if name is None:
+            volume.emit("ROLLBACK_ABANDONED")
+        else:
+            volume.emit("ROLLBACK_FINISHED", name=name)
+        yield self._flush()
+        self._stop(granted(reason("rolled-back", undo=undo_name)))
+
+    def _renew(self, target_id: int) -> Steps:
+        """Store a generation with this mark, once all writes are durable on every member."""
+        volume, generations = self._volume, self._generations
+        while _mark(volume.commits.stored) != target_id:
+            yield self._flush()
+            since_s = volume.now
+            if generations.may_renew:
+                renewed: Awaited[None] = Awaited()
+                generations.renew(target_id, renewed.end)
+                yield renewed
+            else:
+                yield lambda: volume.now > since_s  # noqa: B023
+
+    def _flush(self) -> Awaited[None]:
+        flushed: Awaited[None] = Awaited()
+        self._writes.barrier(Waiter.FLUSH, flushed.end)
+        return flushed
+
+    def _unreadable(self, snapshot_id: int, result: Result) -> Reason:
+        if result.is_damaged:
+            self._exchange.on_damage(snapshot_id, result.error)
+        return self._volume.reason("target-unreadable", error=result.error)
+
+    def _get_stuck(self, cause: Reason) -> None:
+        volume = self._volume
+        if self._problem is None:
+            volume.emit("ROLLBACK_UNFINISHED", why=cause.why)
+        self._problem = volume.reason("ROLLBACK_UNFINISHED", why=cause)
+        self._retry_at_s = volume.now + RETRY_S
+        self._stop(refused("ROLLBACK_UNFINISHED", self._problem))
+
+    def _stop(self, verdict: Verdict) -> None:
+        number, self._number, self._preparing_id = self._number, 0, 0
+        self._volume.answer(number, verdict)
+        self._volume.outbox.changed = True
+        self.update()
+
+    def poll(self) -> None:
+        volume = self._volume
+        may_write = volume.is_primary and not (volume.is_changing_role or volume.failed)
+        if self.is_running and not may_write:
+            self._procedure.abort()
+            is_marked = _mark(volume.record) or _mark(volume.commits.stored)
+            if is_marked or volume.is_changing_generation:
+                self._stop(refused("ROLLBACK_UNFINISHED", volume.reason("rollback-interrupted")))
+            else:
+                self._stop(refused("SNAPSHOT_FAILED", volume.reason("role-has-changed")))
+        elif may_write and not self.is_running:
+            target_id = _mark(volume.commits.stored)
+            if target_id and volume.now >= self._retry_at_s:
+                self._procedure.start(self._restore(target_id))
+        self._procedure.advance()
+
+
+def problem_status(cause: Reason | None) -> dict[str, str] | None:
+    """Return the `ProblemStatus` for a reason that is named after its event."""
+    if cause is None:
+        return None
+    return {"code": cause.name, "why": cause.why, "next": cause.next_step}
+
+
+def _mark(record: VolumeRecord) -> int:
+    return record.generation.rollback_to if record.lineage else 0

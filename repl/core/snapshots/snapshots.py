@@ -1,0 +1,216 @@
+"""The snapshots of one volume, as the rest of the core and the data path see them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+from repl.core.membership.generations import Generations
+from repl.core.model import snapshot_jobs as jobs
+from repl.core.model.catalogue import Snapshot
+from repl.core.model.snapshot_jobs import Result
+from repl.core.model.verdict import Verdict, granted, refused
+from repl.core.replication.receiver import Receiver
+from repl.core.replication.writes import ClientWrites
+from repl.core.snapshots.cuts import Cuts
+from repl.core.snapshots.exchange import Exchange
+from repl.core.snapshots.keeper import Keeper
+from repl.core.snapshots.rollback import Rollback, problem_status
+from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.wire import Fields, Frame, PeerError, Type, decode_body
+
+#: How long a deletion waits for the two disks. It takes effect later in any case.
+DELETE_S: Final = 10.0
+
+
+class Snapshots:
+    """The parts of `repl.core.snapshots`, wired together."""
+
+    def __init__(
+        self,
+        volume: VolumeState,
+        writes: ClientWrites,
+        generations: Generations,
+        receiver_of: Callable[[Peer], Receiver],
+    ) -> None:
+        self._volume = volume
+        self.keeper = Keeper(volume)
+        self.exchange = Exchange(volume, self.keeper)
+        self.cuts = Cuts(volume, writes, self.keeper, self.exchange, receiver_of)
+        self.rollback = Rollback(volume, writes, generations, self.keeper, self.exchange, self.cuts)
+        #: Whether `poll` has anything to do. A save alone does not set it.
+        self.is_due = True
+        #: The commands that wait until a snapshot is gone: (number, snapshot, deadline).
+        self._deletions: list[tuple[int, Snapshot, float]] = []
+
+    # For the data path.
+
+    def configure(self, bytes_max: int) -> None:
+        """Take the limit on the area's space. Until the first call, the peer sees no support."""
+        self.is_due = True
+        if bytes_max != self.keeper.bytes_max:
+            self.exchange.retry_now()
+        self.keeper.configure(bytes_max)
+
+    def job_done(self, number: int, result: Result) -> None:
+        """Report the end of a `SnapshotJob`."""
+        is_save = self.keeper.is_save(number)
+        self.keeper.on_job_done(number, result)
+        self.is_due |= not is_save or bool(result.error or result.given_up)
+
+    def job_moved(self, number: int, result: Result) -> None:
+        """Report a step of a long save, which goes on."""
+        self.keeper.on_job_moved(number, result)
+        self.is_due = True
+
+    def set_in_use(self, ids: Iterable[int]) -> None:
+        """Report the snapshots that NBD clients have open. They cannot be deleted."""
+        self.exchange.in_use, self.is_due = tuple(sorted(set(ids))), True
+
+    def on_damage(self, snapshot_id: int, error: str) -> None:
+        """Report that a client's read of a snapshot has failed."""
+        self.exchange.on_damage(snapshot_id, error)
+        self.is_due = True
+
+    # For the core.
+
+    def poll(self) -> None:
+        """Run the steps that wait. Call it at the end of a turn, if `is_due`."""
+        keeper, cuts, rollback = self.keeper, self.cuts, self.rollback
+        self.is_due = False
+        keeper.poll()
+        cuts.poll()
+        rollback.poll()
+        cuts.poll()
+        keeper.poll()
+        self.exchange.poll(is_cutting=cuts.is_running)
+        if self._deletions:
+            self._deletions = [each for each in self._deletions if not self._end_deletion(*each)]
+        self.is_due |= keeper.is_busy or cuts.is_running or rollback.is_running
+
+    def tick(self) -> None:
+        self.keeper.tick()
+        self.is_due = True
+
+    def on_record_stored(self) -> None:
+        self.rollback.update()
+        self.is_due |= self._volume.is_rolling_back or self._volume.record.everything_suspect
+
+    def on_handshake_agreed(self, peer: Peer) -> None:
+        self.exchange.on_handshake_agreed(peer)
+        self.is_due = True
+
+    def keep_image(self) -> None:
+        self.keeper.keep_image()
+        self.is_due = True
+
+    def on_frame(self, peer: Peer, frame: Frame) -> None:
+        """Handle one of the frames of snapshots. Raises `PeerError`."""
+        kind, seq, offset, _length, _generation, _flags, payload = frame
+        if not self._volume.keeps_snapshots:
+            raise PeerError(f"{kind.name}: this node keeps no snapshots")
+        self.is_due = True
+        if kind is Type.SNAPSHOT_DATA:
+            self.exchange.on_data(frame)
+            return
+        body = payload if isinstance(payload, dict) else decode_body(kind, payload)  # type: ignore[arg-type]
+        if kind is Type.SNAPSHOTS:
+            self.exchange.on_listing(peer, body)
+        elif kind is Type.SNAPSHOT_ASK:
+            self.exchange.on_ask(peer, seq, offset, Fields(kind.name, body))
+        elif kind is Type.CUT:
+            self.cuts.on_cut(peer, Fields(kind.name, body))
+        else:
+            self.cuts.on_answer(Fields(kind.name, body))
+
+    # Deleting.
+
+    def delete(self, number: int, name: str) -> None:
+        """Delete a snapshot on both nodes. A peer that is away deletes it when it returns."""
+        snapshot = self.exchange.find(name)
+        if not (verdict := self._judge_deletion(name, snapshot)).ok or snapshot is None:
+            self._volume.answer(number, verdict)
+            return
+        self.exchange.delete(snapshot.id)
+        self._deletions.append((number, snapshot, self._volume.now + DELETE_S))
+
+    def _judge_deletion(self, name: str, snapshot: Snapshot | None) -> Verdict:
+        volume, exchange = self._volume, self.exchange
+        if not self.is_known:
+            return refused("VOLUME_BUSY", volume.reason("changing"))
+        if snapshot is None:
+            return refused("NO_SUCH_SNAPSHOT", volume.reason("no-such-snapshot", name=name))
+        if snapshot.id == self.keeper.pinned_id:
+            return refused("ROLLBACK_UNFINISHED", volume.reason("rolling-back"))
+        users = [volume.node] if snapshot.id in exchange.in_use else []
+        if exchange.is_current and snapshot.id in exchange.theirs.in_use:
+            users += volume.peers
+        if users:
+            return refused(
+                "SNAPSHOT_IN_USE", volume.reason("snapshot-open", name=name, nodes=users)
+            )
+        return granted()
+
+    def _end_deletion(self, number: int, snapshot: Snapshot, until_s: float) -> bool:
+        volume, exchange = self._volume, self.exchange
+        holders = exchange.holders(snapshot.id)
+        if (holders or self.keeper.is_running(jobs.Edit)) and volume.now < until_s:
+            return False
+        if volume.node in holders:
+            verdict = refused("SNAPSHOT_FAILED", volume.reason("area-stuck"))
+        elif holders or (exchange.peer is not None and not exchange.is_current):
+            verdict = granted(volume.reason("deleted-later"))
+        else:
+            verdict = granted()
+        volume.answer(number, verdict)
+        return True
+
+    # Status.
+
+    @property
+    def is_known(self) -> bool:
+        """Whether the area is loaded, and a connected peer has listed its snapshots."""
+        return not self.keeper.is_loading and (
+            self.exchange.is_current or not self.exchange.is_expected
+        )
+
+    def listing(self) -> list[dict[str, Any]]:
+        """Return an object for each snapshot that either node holds, oldest first."""
+        exchange = self.exchange
+        here = {each.id for each in self.keeper.catalogue.snapshots}
+        there = {each.id for each in exchange.theirs.snapshots} if exchange.is_current else set()
+        holders = [(self._volume.node, here), *((name, there) for name in self._volume.peers)]
+        return [
+            {
+                "name": each.name,
+                "id": f"{each.id:016x}",
+                "kind": each.kind,
+                "made_at_s": each.made_at_s,
+                "size_bytes": each.size_bytes,
+                "nodes": sorted(node for node, ids in holders if each.id in ids),
+                "damaged": each.id in exchange.damaged,
+            }
+            for each in exchange.known()
+        ]
+
+    def status(self) -> dict[str, Any]:
+        """Return the object `snapshots` of the volume's status."""
+        keeper, exchange, known = self.keeper, self.exchange, self.exchange.known()
+        here = {each.id for each in keeper.catalogue.snapshots}
+        there = {each.id for each in exchange.theirs.snapshots}
+        return {
+            "count": len(known),
+            "newest_s": max((each.made_at_s for each in known), default=None),
+            "used_bytes": keeper.holdings.used_bytes,
+            "limit_bytes": keeper.limit_bytes,
+            "low": keeper.is_low,
+            "lacking_here": sum(each.id not in here for each in known),
+            "lacking_there": sum(each.id not in there for each in known)
+            if exchange.is_current
+            else None,
+            "fetching": None if exchange.fetched is None else exchange.fetched.name,
+            "damaged": sum(each.id in exchange.damaged for each in known),
+            "loss": problem_status(keeper.last_loss),
+            "has_image": bool(self._volume.image_id),
+            "rollback": self.rollback.status(),
+        }

@@ -1,0 +1,18 @@
+"""The commands of `replctl snapshot` that need the services, the device or the peer."""
+
+from __future__ import annotations
+
+from repl.api.commands import JsonObject, SnapshotCreate, SnapshotRollback
+from repl.node.supervisor.commands.call import Call, handles
+
+
+@handles(SnapshotCreate)
+async def create(call: Call, command: SnapshotCreate) -> JsonObject:
+    call.require_up(command)
+    return await call.volumes.snapshots.create(call.name, command)
+
+
+@handles(SnapshotRollback)
+async def roll_back(call: Call, command: SnapshotRollback) -> JsonObject:
+    call.require_up(command)
+    return await call.volumes.snapshots.roll_back(call.name, command)

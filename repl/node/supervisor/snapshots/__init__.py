@@ -1,0 +1,1 @@
+"""The supervisor's part of snapshots: filesystems, programs, several volumes, the schedule."""

@@ -1,0 +1,205 @@
+"""The commands and the schedule that take snapshots, on whichever node is primary."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Collection, Iterator
+from functools import partial
+from typing import Final
+
+from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, SnapshotRollback
+from repl.api.schema import VolumeStatus
+from repl.core.model.catalogue import NAME, OPERATOR
+from repl.node.ipc import Message
+from repl.node.supervisor.attachment_status import attachment_of
+from repl.node.supervisor.services import local_device
+from repl.node.supervisor.services.peer_calls import Handler, shortened
+from repl.node.supervisor.snapshots import freezing, schedule, taking
+from repl.node.supervisor.snapshots.taking import Subject
+from repl.node.tasks import Tasks
+from repl.vocabulary.errors import NoSuchThing, Refused, ReplError, UsageError
+from repl.wording.reasons import reason
+
+#: The most volumes in one snapshot.
+VOLUMES_MAX: Final = 16
+#: How often the schedule looks at the clock, and how long it waits after a failure.
+LOOK_S = 2.0
+RETRY_S = 60.0
+
+
+class Snapshots:
+    """`names` are this node's volumes at any time, and `subject_of` describes one of them."""
+
+    def __init__(self, names: Collection[str], subject_of: Callable[[str], Subject]) -> None:
+        self._names = names
+        self._subject_of = subject_of
+        #: One snapshot is taken at a time, because two would thaw each other's filesystems.
+        self._taking = asyncio.Lock()
+        self._tasks = Tasks()
+        #: By volume: the schedule and the names that it has dealt with, or when to try again.
+        self._done: dict[str, tuple[object, ...]] = {}
+        self._retry_at_s: dict[str, float] = {}
+
+    def open(self) -> None:
+        self._tasks.start(self._follow_schedules(), "follow the schedules of snapshots")
+
+    async def close(self) -> None:
+        await self._tasks.close()
+
+    def peer_handlers(self, volume: str) -> dict[str, Handler]:
+        """Return the handlers of the peer's calls about a volume."""
+        return {
+            SnapshotCreate.verb: partial(self._on_peer_create, volume),
+            SnapshotRollback.verb: partial(self._on_peer_rollback, volume),
+        }
+
+    # Creating.
+
+    async def create(self, volume: str, command: SnapshotCreate) -> Message:
+        """Take the snapshot here, or have the peer take it if that is primary."""
+        subjects = self._subjects(volume, command)
+        statuses = await asyncio.gather(*(each.worker.ask_volume() for each in subjects))
+        there = [each["name"] for each in statuses if _is_primary_on_peer(each)]
+        if not there:
+            return await self._take(subjects, command.name, OPERATOR)
+        if here := [each["name"] for each in statuses if each["role"] == "primary"]:
+            raise Refused(
+                "Cannot take one snapshot of these volumes.",
+                f"{here[0]} is primary on this node, and {there[0]} on the other",
+                f"replctl switch {there[0]}",
+                code="NOT_PRIMARY",
+            )
+        names = [each.settings.name for each in subjects if each.settings.name != there[0]]
+        arguments = {"name": command.name, "together": ",".join(names)}
+        result = await self._subject_of(there[0]).services.call_peer(command.verb, arguments)
+        return {
+            "name": command.name,
+            "volumes": _names(subjects),
+            "reason": str(result.get("reason", "")),
+        }
+
+    async def _on_peer_create(self, volume: str, args: Message) -> Message:
+        command = SnapshotCreate(name=str(args.get("name")), together=str(args.get("together")))
+        result = await self._take(self._subjects(volume, command), command.name, OPERATOR)
+        return shortened({"reason": result["reason"]})
+
+    def _subjects(self, volume: str, command: SnapshotCreate) -> list[Subject]:
+        what = f"Cannot take a snapshot of {volume}."
+        if not NAME.fullmatch(command.name):
+            raise Refused(what, *reason("bad-snapshot-name").words, code="SNAPSHOT_NAME")
+        names = list(dict.fromkeys(filter(None, (volume, *command.together.split(",")))))
+        if len(names) > VOLUMES_MAX:
+            raise UsageError(what, f"one snapshot has at most {VOLUMES_MAX} volumes", "name fewer")
+        for name in names:
+            if name not in self._names:
+                why = f"this node has no volume {name[:64]}"
+                raise NoSuchThing(what, why, "replctl status", code="NO_SUCH_VOLUME")
+        return [self._subject_of(name) for name in names]
+
+    async def _take(self, subjects: list[Subject], name: str, kind: str) -> Message:
+        """Run to the end even if the caller leaves, so that the programs afterwards run."""
+        outcome: asyncio.Future[list[str] | ReplError] = asyncio.get_running_loop().create_future()
+
+        async def work() -> None:
+            async with self._taking:
+                try:
+                    outcome.set_result(await taking.take(subjects, name, kind))
+                except ReplError as error:
+                    outcome.set_result(error)
+
+        self._tasks.start(work(), "take a snapshot")
+        if isinstance(remarks := await asyncio.shield(outcome), ReplError):
+            raise remarks
+        return {"name": name, "volumes": _names(subjects), "reason": "; ".join(remarks)}
+
+    # Rolling back.
+
+    async def roll_back(self, volume: str, command: SnapshotRollback) -> Message:
+        subject = self._subject_of(volume)
+        if not _is_primary_on_peer(await subject.worker.ask_volume()):
+            return await self._roll_back_here(subject, command)
+        arguments = {"name": command.name[:65], "abandon": command.abandon}
+        result = await subject.services.call_peer(command.verb, arguments)
+        return {key: result.get(key) for key in command.result}
+
+    async def _on_peer_rollback(self, volume: str, args: Message) -> Message:
+        command = SnapshotRollback(name=str(args.get("name")), abandon=args.get("abandon") is True)
+        return shortened(await self._roll_back_here(self._subject_of(volume), command))
+
+    async def _roll_back_here(self, subject: Subject, command: SnapshotRollback) -> Message:
+        site, why, advice = subject.services.site, "", ""
+        if subject.services.has_started:
+            why, advice = "its services are running", f"replctl services stop {site.volume}"
+        elif (attachment := attachment_of(site.run, site.volume)) is not None:
+            verb = "umount" if await local_device.mount_points(site) else "detach"
+            why = f"it is attached on {site.node} as {attachment['device']}"
+            advice = f"on {site.node}: replctl {verb} {site.volume}"
+        # A device that has outlived a primary waits for the end of that one's rollback.
+        if why and (await subject.worker.ask_volume())["serving"]:
+            raise Refused(f"Cannot roll {site.volume} back.", why, advice, code="ROLLBACK_CLIENTS")
+        return await subject.worker.run(command)
+
+    # The schedule.
+
+    async def _follow_schedules(self) -> None:
+        while True:
+            for name in list(self._names):
+                if name in self._names:
+                    await self._look_at(self._subject_of(name))
+            await asyncio.sleep(LOOK_S)
+
+    async def _look_at(self, subject: Subject) -> None:
+        volume, wanted = subject.settings.name, subject.settings.snapshots
+        if not subject.worker.last_volume()["serving"]:
+            return
+        if not self._taking.locked():
+            async with self._taking:
+                await freezing.thaw_leftovers(subject.services.site)
+        names = schedule.names_at(wanted, time.time())
+        state = (wanted, *names.values())
+        if not wanted or self._done.get(volume) == state:
+            return
+        if time.monotonic() < self._retry_at_s.get(volume, 0.0):
+            return
+        try:
+            await self._catch_up(subject, names)
+        except ReplError as error:
+            self._retry_at_s[volume] = time.monotonic() + RETRY_S
+            text = f"the schedule tries again in {RETRY_S:g} s. {error.what} Why: {error.why}"
+            subject.services.site.emit("SCHEDULE_FAILED", text, error=error.code)
+        else:
+            self._done[volume] = state
+
+    async def _catch_up(self, subject: Subject, names: dict[str, str]) -> None:
+        """Take the snapshots that are due, and then delete the surplus, also after a failure."""
+        worker, done = subject.worker, self._done.get(subject.settings.name, ())
+        try:
+            for period, name in names.items():
+                with _unless("SNAPSHOT_EXISTS"):
+                    if name not in done:  # or it would return after an operator has deleted it
+                        await self._take([subject], name, period)
+        finally:
+            listed = (await worker.run(SnapshotList()))["snapshots"]
+            for name in schedule.surplus(subject.settings.snapshots, listed):
+                # One that is in use goes with the next.
+                with _unless("SNAPSHOT_IN_USE", "NO_SUCH_SNAPSHOT"):
+                    await worker.run(SnapshotDelete(name=name))
+
+
+@contextlib.contextmanager
+def _unless(*codes: str) -> Iterator[None]:
+    try:
+        yield
+    except ReplError as error:
+        if error.code not in codes:
+            raise
+
+
+def _is_primary_on_peer(volume: VolumeStatus) -> bool:
+    return volume["role"] != "primary" and any(p["role"] == "primary" for p in volume["peers"])
+
+
+def _names(subjects: list[Subject]) -> list[str]:
+    return [each.settings.name for each in subjects]

@@ -1,0 +1,120 @@
+"""Taking a snapshot of one or more volumes at one instant, on the node where they are primary.
+
+The steps: check each volume, run the programs `snapshot_before`, freeze the filesystems, hold each
+volume's requests, cut, thaw, and run the programs `snapshot_after`. No volume is cut before all
+are held, so a write that depends on another is never in a snapshot without it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from repl.api.commands import SnapshotDelete, SnapshotHold, SnapshotRelease
+from repl.config.settings import VolumeSettings
+from repl.node.ipc import Message
+from repl.node.supervisor.services import programs
+from repl.node.supervisor.services.volume_services import VolumeServices
+from repl.node.supervisor.snapshots import freezing
+from repl.node.supervisor.worker_process import WorkerProcess
+from repl.vocabulary.errors import Refused, ReplError
+
+#: How long each of the two programs may run, and how long a filesystem's sync may take.
+PROGRAM_S: Final = 60.0
+FREEZE_S: Final = 120.0
+
+
+@dataclass(frozen=True, slots=True)
+class Subject:
+    """A volume on this node, with its present settings."""
+
+    settings: VolumeSettings
+    worker: WorkerProcess
+    services: VolumeServices
+
+
+async def take(subjects: Sequence[Subject], name: str, kind: str) -> list[str]:
+    """Take the snapshot of all volumes, or of none. Return remarks, or raise ReplError."""
+    remarks: list[str] = []
+    await _all(
+        each.worker.run(SnapshotHold(name=name, kind=kind, dry_run=True)) for each in subjects
+    )
+    async with contextlib.AsyncExitStack() as afterwards:
+        for each in subjects:
+            afterwards.push_async_callback(_run_after, each, name, remarks)
+            if error := await _run(each, each.settings.snapshot_before, name):
+                raise _failure(each, f"its program snapshot_before has failed: {error}")
+        async with contextlib.AsyncExitStack() as thaws:
+            for each in subjects:
+                remarks += await _freeze(each, thaws)
+            await _hold(subjects, name, kind)
+            # The filesystems thaw meanwhile. Their new writes wait behind the cut.
+            releases = (each.worker.run(SnapshotRelease(name=name)) for each in subjects)
+            cutting = asyncio.gather(*releases, return_exceptions=True)
+        results = await cutting
+        if failures := [each for each in results if isinstance(each, BaseException)]:
+            taken = (s for s, r in zip(subjects, results, strict=True) if isinstance(r, dict))
+            deletions = (each.worker.run(SnapshotDelete(name=name)) for each in taken)
+            await asyncio.gather(*deletions, return_exceptions=True)
+            raise failures[0]
+    return [
+        *(each["reason"] for each in results if isinstance(each, dict) and each["reason"]),
+        *remarks,
+    ]
+
+
+async def _freeze(subject: Subject, thaws: contextlib.AsyncExitStack) -> list[str]:
+    try:
+        async with asyncio.timeout(FREEZE_S):
+            synced = await thaws.enter_async_context(freezing.frozen(subject.services.site))
+    except OSError as error:
+        why = error.strerror or f"its sync has taken more than {FREEZE_S:g} s"
+        raise _failure(subject, f"its filesystem cannot be frozen: {why}") from error
+    return [
+        f"{point} cannot be frozen, so the snapshot has it as after a crash" for point in synced
+    ]
+
+
+async def _hold(subjects: Sequence[Subject], name: str, kind: str) -> None:
+    try:
+        await _all(each.worker.run(SnapshotHold(name=name, kind=kind)) for each in subjects)
+    except ReplError:
+        cancels = (each.worker.run(SnapshotRelease(name=name, cancels=True)) for each in subjects)
+        await asyncio.gather(*cancels, return_exceptions=True)
+        raise
+
+
+async def _all(calls: Iterable[Awaitable[Message]]) -> None:
+    """Wait for all calls, and then raise the first one's error."""
+    for result in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
+
+
+async def _run(subject: Subject, command: Sequence[str], name: str) -> str:
+    """Run one of the two programs, if it is configured. Return why it has failed, or ""."""
+    if not command:
+        return ""
+    site = subject.services.site
+    try:
+        async with asyncio.timeout(PROGRAM_S):
+            variables = site.variables | {"REPL_SNAPSHOT": name}
+            ran = await programs.run_on_host(command, variables, site.run)
+    except TimeoutError:
+        return f"it did not end within {PROGRAM_S:g} s"
+    return ran.last_line if ran.status else ""
+
+
+async def _run_after(subject: Subject, name: str, remarks: list[str]) -> None:
+    if error := await _run(subject, subject.settings.snapshot_after, name):
+        remarks.append(f"the program snapshot_after of {subject.settings.name} has failed: {error}")
+        subject.services.site.emit("SNAPSHOT_PROGRAM_FAILED", remarks[-1], name=name)
+
+
+def _failure(subject: Subject, why: str) -> Refused:
+    volume = subject.settings.name
+    what, advice = f"Cannot take a snapshot of {volume}.", f"replctl events {volume}"
+    return Refused(what, why, f"remove that cause; see: {advice}", code="SNAPSHOT_FAILED")

@@ -1,0 +1,134 @@
+"""The worker's part of `replctl snapshot`."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Any, Final
+
+from repl.api.commands import (
+    JsonObject,
+    SnapshotDelete,
+    SnapshotExport,
+    SnapshotHold,
+    SnapshotList,
+    SnapshotRelease,
+    SnapshotRollback,
+)
+from repl.core import actions
+from repl.core.model.verdict import Verdict, refused
+from repl.node.worker.commands.call import Call, handles, require_granted, retry
+from repl.node.worker.snapshot_exports import older_bookmarks
+from repl.node.worker.volume import resolve
+from repl.store.snapshots import reading
+from repl.vocabulary.errors import Refused
+from repl.wording.reasons import reason
+
+#: How long a listing waits for the sizes, and any command for the area to be loaded.
+SIZES_S: Final = 20.0
+LOADING_S: Final = 5.0
+
+
+async def _settled(call: Call) -> None:
+    """Wait until a worker that has just started or connected knows both nodes' snapshots."""
+    snapshots = call.volume.snapshots
+
+    async def attempt() -> Verdict | None:
+        return None if snapshots.is_known else refused("VOLUME_BUSY", "")
+
+    await retry(attempt, timeout_s=LOADING_S)
+
+
+@handles(SnapshotList)
+async def list_snapshots(call: Call, _command: SnapshotList) -> JsonObject:
+    await _settled(call)
+    snapshots, jobs = call.volume.snapshots, call.data_path.snapshot_jobs
+    measured: asyncio.Future[dict[int, Any] | None] = asyncio.get_running_loop().create_future()
+    if jobs.area is not None and not snapshots.keeper.is_stuck:
+        jobs.read_threads.run(reading.space, jobs.area, done=partial(_take_result, measured))
+        await asyncio.wait([measured], timeout=SIZES_S)
+    sizes = (measured.done() and measured.result()) or {}
+    unknown = {"used_bytes": None, "freed_bytes": None}
+    return {
+        "volume": call.served.name,
+        "node": call.served.node,
+        "summary": snapshots.status(),
+        "snapshots": [
+            each | sizes.get(int(each["id"], 16), unknown) for each in snapshots.listing()
+        ],
+    }
+
+
+def _take_result(future: asyncio.Future[Any], result: object, error: Exception | None) -> None:
+    if error is not None and not isinstance(error, OSError):
+        raise error
+    resolve(future, result)
+
+
+@handles(SnapshotExport)
+async def describe_export(call: Call, command: SnapshotExport) -> JsonObject:
+    await _settled(call)
+    snapshots, names = call.volume.snapshots, {"volume": call.served.name, "name": command.name}
+    what = f"Cannot serve {call.served.name}@{command.name} on {call.served.node}"
+    if (snapshot := snapshots.exchange.find(command.name)) is None:
+        return require_granted(
+            what, refused("NO_SUCH_SNAPSHOT", reason("no-such-snapshot", **names))
+        )
+    if snapshots.keeper.catalogue.find(snapshot.id) is None:
+        cause = reason("snapshot-not-there", lacking=call.served.node, **names)
+        return require_granted(what, refused("SNAPSHOT_NOT_HELD", cause))
+    older = older_bookmarks(snapshots.keeper.catalogue, snapshot)
+    return {"id": f"{snapshot.id:016x}", "size_bytes": snapshot.size_bytes, "older": list(older)}
+
+
+@handles(SnapshotHold)
+async def hold(call: Call, command: SnapshotHold) -> JsonObject:
+    action = actions.TakeSnapshot(command.name, command.kind, waits=True, dry_run=command.dry_run)
+    verdict = await retry(lambda: call.ask(action))
+    return require_granted(f"Cannot take a snapshot of {call.served.name}", verdict)
+
+
+@handles(SnapshotRelease)
+async def release(call: Call, command: SnapshotRelease) -> JsonObject:
+    verdict = await call.ask(actions.ReleaseSnapshot(command.name, command.cancels))
+    return require_granted(f"Cannot take a snapshot of {call.served.name}", verdict)
+
+
+@handles(SnapshotDelete)
+async def delete(call: Call, command: SnapshotDelete) -> JsonObject:
+    # A client that has just disconnected may not have been noticed yet, here or on the peer.
+    is_transient = {"VOLUME_BUSY", "SNAPSHOT_IN_USE"}.__contains__
+    verdict = await retry(
+        lambda: call.ask(actions.DeleteSnapshot(command.name)), is_transient=is_transient
+    )
+    return require_granted(f"Cannot delete that snapshot of {call.served.name}", verdict)
+
+
+@handles(SnapshotRollback)
+async def roll_back(call: Call, command: SnapshotRollback) -> JsonObject:
+    served, what = call.served, f"Cannot roll {call.served.name} back"
+    action = actions.RollBack(command.name, command.abandon)
+    if action not in served.jobs and call.volume.serving:
+        names = served.client_names()
+        if served.forwarding is not None and served.forwarding.backend.gateway.peer_clients:
+            names.append("clients of the other node")
+        if names:
+            raise Refused(
+                f"{what}.",
+                f"its data would change under its clients: {', '.join(names[:8])}",
+                "stop them, and repeat the command",
+                code="ROLLBACK_CLIENTS",
+            )
+    verdict = await call.follow(action, action)
+    if verdict is None:
+        return {
+            "done": False,
+            "undo": "",
+            "reason": "",
+            "rollback": call.volume.snapshots.rollback.status(),
+        }
+    if verdict.code == "ROLLBACK_UNFINISHED":
+        what = f"The rollback of {served.name} has not ended"
+    require_granted(what, verdict)
+    undo = verdict.cause.fields["undo"]
+    return {"done": True, "undo": undo, "reason": verdict.reason if undo else "", "rollback": None}

@@ -1,0 +1,241 @@
+"""Carrying out the core's `SnapshotJob`s.
+
+The jobs that change the area run in one thread, in their order. A save first reads its blocks
+through the disk queue. All saves whose blocks have been read then share one write and one sync.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Hashable
+from dataclasses import replace
+from functools import partial
+from typing import Final, Protocol, cast
+
+from nbdserver.disk.queue import DiskQueue, Io
+from nbdserver.disk.threads import IoThreads
+from repl.core.model import snapshot_jobs as jobs
+from repl.core.model.snapshot_jobs import Result, SnapshotJob, Span
+from repl.delta.delta import Piece
+from repl.delta.format import BLOCK_BYTES
+from repl.store.snapshots import reading
+from repl.store.snapshots.area import Area, Declined, Image
+from repl.store.snapshots.place import Place
+
+#: A longer span is read in several operations.
+READ_BYTES: Final = 1 << 20
+
+#: Makes the request for a rollback's write from its offset, its length and its data or None.
+MakeRequest = Callable[[int, int, bytes | None], Hashable]
+
+
+class Core(Protocol):
+    """The part of `Snapshots` that `SnapshotJobs` uses."""
+
+    def job_done(self, number: int, result: Result) -> None: ...
+    def job_moved(self, number: int, result: Result) -> None: ...
+
+
+class _Waiting:
+    """A job for the area's thread."""
+
+    def __init__(self, job: SnapshotJob, area: Area | None) -> None:
+        self.job = job
+        self.area = area
+        #: For a save: the reads that have not ended, their data or error, and what is to be zeroed.
+        self.reads = 0
+        self.pieces: list[Piece] = []
+        self.error = ""
+        self.zeroings: deque[Span] = deque()
+
+
+class SnapshotJobs:
+    """An executor of `Outbox.snapshots`. `run_turn` runs a turn that starts with its argument."""
+
+    def __init__(
+        self,
+        core: Core,
+        place: Place,
+        backing: Image,
+        disk: DiskQueue,
+        threads: tuple[IoThreads, IoThreads],
+        make_request: MakeRequest,
+        run_turn: Callable[[Callable[[], None]], None],
+    ) -> None:
+        self._core = core
+        self._place = place
+        self._backing = backing
+        self._disk = disk
+        self._area_thread, self.read_threads = threads
+        self._make_request = make_request
+        self._run_turn = run_turn
+        #: The area that the core has not given up, if any.
+        self.area: Area | None = None
+        self._waiting: deque[_Waiting] = deque()
+        self._is_working = False
+
+    def carry_out(self, new_jobs: list[SnapshotJob]) -> None:
+        """Begin jobs. The core hears of their ends in later turns."""
+        for job in new_jobs:
+            work = job.work
+            if isinstance(work, jobs.Purge):
+                self._give_up()
+            elif job.area_id and self.area is None:
+                self.area = Area(self._place, job.area_id, self._backing)
+            if isinstance(work, jobs.Send | jobs.Restore | jobs.Measure):
+                done = partial(self._on_read, job.number)
+                self.read_threads.run(partial(self._read, self.area, work), done=done)
+                continue
+            waiting = _Waiting(job, self.area)
+            self._waiting.append(waiting)
+            if isinstance(work, jobs.Save):
+                self._read_old_data(waiting, work)
+        self._start()
+
+    def close(self) -> None:
+        """Begin no further job. One that runs may hang, so this does not wait for it."""
+        self._give_up()
+        self._waiting.clear()
+        self._area_thread.abandon()
+        self.read_threads.abandon()
+
+    def _give_up(self) -> None:
+        """Fail all reads of the area from now on."""
+        if self.area is not None:
+            self.area.is_void, self.area = True, None
+
+    # Jobs that change the area.
+
+    def _read_old_data(self, waiting: _Waiting, save: jobs.Save) -> None:
+        waiting.zeroings.extend(save.zeroings)
+        for offset, length in save.writes:
+            for start in range(offset, offset + length, READ_BYTES):
+                waiting.reads += 1
+                size = min(READ_BYTES, offset + length - start)
+                self._disk.read(start, size, None, self._on_old_data, waiting)
+
+    def _on_old_data(self, io: Io) -> None:
+        waiting = cast(_Waiting, io.context)
+        if io.error is not None:
+            waiting.error = f"the backing cannot be read at {io.offset}: {io.error}"
+        else:
+            data = cast(bytes, io.result)
+            if io.length % BLOCK_BYTES:
+                data = bytes(data) + bytes(-io.length % BLOCK_BYTES)
+            waiting.pieces.append((io.offset // BLOCK_BYTES, data))
+        waiting.reads -= 1
+        if not waiting.reads:
+            self._start()
+
+    def _start(self) -> None:
+        if self._is_working or not self._waiting or self._waiting[0].reads:
+            return
+        batch = [self._waiting.popleft()]
+        while self._waiting and _share_a_sync(batch[-1], self._waiting[0]):
+            batch.append(self._waiting.popleft())
+        self._is_working = True
+        self._area_thread.run(partial(self._work, batch), done=partial(self._on_worked, batch))
+
+    def _work(self, batch: list[_Waiting]) -> Result:
+        last = batch[-1]
+        area, job, error = last.area, last.job, ""
+        try:
+            if isinstance(job.work, jobs.Purge):
+                self._place.purge()
+                return Result()
+            if area is None or area.is_void:
+                return Result(error="the snapshots were given up")
+            area.bytes_max, area.pinned_id = job.bytes_max, job.pinned_id
+            try:
+                _change(area, batch)
+            except Declined as refusal:
+                error = str(refusal.strerror)
+            return Result(area.holdings(), error, given_up=area.take_given_up())
+        except OSError as failure:
+            if area is not None:
+                area.is_void = True
+            return Result(error=_describe(failure))
+
+    def _on_worked(
+        self, batch: list[_Waiting], result: Result | None, bug: Exception | None
+    ) -> None:
+        if bug is not None:
+            raise bug
+        assert result is not None
+        self._is_working, last_number = False, batch[-1].job.number
+        if batch[-1].zeroings and not result.error:
+            # The rest of a long zeroing takes further steps.
+            batch[-1].pieces = []
+            self._waiting.appendleft(batch.pop())
+        self._start()
+        self._run_turn(partial(self._report, batch, last_number, result))
+
+    def _report(self, batch: list[_Waiting], last_number: int, result: Result) -> None:
+        if not batch:
+            self._core.job_moved(last_number, result)
+        for waiting in batch:
+            self._core.job_done(waiting.job.number, result)
+            if result.given_up:
+                result = replace(result, given_up=())
+
+    # Jobs that only read.
+
+    def _read(self, area: Area | None, work: jobs.Send | jobs.Restore | jobs.Measure) -> Result:
+        try:
+            if area is None:
+                raise reading.Gone
+            if isinstance(work, jobs.Measure):
+                return Result(count_bytes=reading.measure(area, work.snapshot_id))
+            if isinstance(work, jobs.Send):
+                ids = work.snapshot_id, work.base_id
+                payload, cursor = reading.send(area, *ids, work.cursor, work.payload_bytes_max)
+                return Result(payload=payload, cursor=cursor)
+            found, cursor = reading.restore(area, work.snapshot_id, work.cursor)
+            writes = tuple(
+                (self._make_request(offset, length, data), offset, length, data is None)
+                for offset, length, data in found
+            )
+            return Result(writes=writes, cursor=cursor)
+        except OSError as error:
+            return Result(error=_describe(error), is_damaged=not isinstance(error, reading.Gone))
+
+    def _on_read(self, number: int, result: Result | None, bug: Exception | None) -> None:
+        if bug is not None:
+            raise bug
+        assert result is not None
+        self._run_turn(partial(self._core.job_done, number, result))
+
+
+def _share_a_sync(earlier: _Waiting, later: _Waiting) -> bool:
+    are_saves = isinstance(earlier.job.work, jobs.Save) and isinstance(later.job.work, jobs.Save)
+    return are_saves and earlier.area is later.area and not (earlier.zeroings or later.reads)
+
+
+def _change(area: Area, batch: list[_Waiting]) -> None:
+    last = batch[-1]
+    work = last.job.work
+    if isinstance(work, jobs.Save):
+        for each in batch:
+            if each.error:
+                raise OSError(0, each.error)
+        area.save([piece for each in batch for piece in each.pieces])
+        if last.zeroings:
+            offset, length = last.zeroings.popleft()
+            if (reached := area.save_data(offset, offset + length)) < offset + length:
+                last.zeroings.appendleft((reached, offset + length - reached))
+    elif isinstance(work, jobs.Load):
+        area.load(work)
+    elif isinstance(work, jobs.Cut):
+        area.cut(work)
+    elif isinstance(work, jobs.Edit):
+        area.edit(work)
+    elif isinstance(work, jobs.Tidy):
+        area.tidy(work)
+    else:
+        assert isinstance(work, jobs.Receive)
+        area.receive(work)
+
+
+def _describe(error: OSError) -> str:
+    what = str(error.strerror or error)
+    return f"{error.filename}: {what}" if error.filename else what

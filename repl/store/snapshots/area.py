@@ -1,0 +1,390 @@
+"""A snapshot area: the jobs that change its deltas, its change maps and its catalogue.
+
+Files are made durable before the catalogue names them, and removed after it has ceased to. So each
+job takes effect at the one moment at which the catalogue is renamed.
+
+One thread calls the methods, which block. Any thread may use `view`. After an OSError other than
+`Declined`, what the files hold is unknown, and the caller must give the area up.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import Final, Protocol
+
+from nbdserver.linux.transfers import Buffer
+from repl.core.model import record
+from repl.core.model import snapshot_jobs as jobs
+from repl.core.model.bitmap import DIRTY_PAGE_BYTES, Bitmap
+from repl.core.model.catalogue import IMAGE, Bookmark, Catalogue, Snapshot
+from repl.core.model.snapshot_jobs import Holdings
+from repl.delta.delta import Delta, Piece, Saved, SyncFailed, bytes_for
+from repl.delta.files import Folder
+from repl.delta.format import BLOCK_BYTES, Damaged
+from repl.store.backing import is_no_space
+from repl.store.snapshots import records, transfer
+from repl.store.snapshots.place import Place
+
+#: A step of a merge, or of saving a range that is to be zeroed, moves about this much.
+STEP_BYTES = 4 << 20
+#: A fetch may fill the area up to this share of the limit, so that it never costs a snapshot.
+FETCH_SHARE: Final = 0.9
+
+
+class Image(Protocol):
+    """The backing, as an area reads it."""
+
+    @property
+    def size_bytes(self) -> int: ...
+    def preadv(self, buffers: list[bytearray | memoryview], offset: int) -> None: ...
+    def end_reads(self) -> None: ...
+    def next_data(self, offset: int) -> tuple[int, int] | None: ...
+
+
+class Declined(OSError):
+    """The job was not done, and the area is as usable as before."""
+
+
+@dataclass(frozen=True, slots=True)
+class View:
+    """A catalogue with its open deltas. They stay readable after a newer view has dropped them."""
+
+    catalogue: Catalogue
+    deltas: Mapping[int, Delta]
+
+
+@dataclass(slots=True)
+class _Fetch:
+    snapshot_id: int
+    number: int
+    delta: Delta
+    changes: Bitmap
+
+
+class Area:
+    """The open area with this id. Use `load`, or `cut` on a new one."""
+
+    def __init__(self, place: Place, area_id: int, backing: Image) -> None:
+        self.id = area_id
+        self.backing = backing
+        self.view = View(Catalogue(), {})
+        #: Set once the core has given the area up. The backing then changes unsaved.
+        self.is_void = False
+        #: The limit, and the snapshot that is exempt from it, as of the present job.
+        self.bytes_max = self.pinned_id = 0
+        self._place = place
+        self._folder: Folder | None = None
+        self._given_up: list[tuple[Snapshot, str]] = []
+        self._last_number = 0
+        self._fetch: _Fetch | None = None
+        #: (base, child, how much of the base's log is merged, that log's length at the last step).
+        self._merge = (0, 0, 0, 0)
+        self._live: Delta | None = None
+        #: What the deltas take that count against the limit and do not grow with a save.
+        self._settled_bytes = 0
+        self._is_live_counted = self._has_work = False
+        self._live_length = 0
+
+    @property
+    def folder(self) -> Folder:
+        assert self._folder is not None
+        return self._folder
+
+    # Results.
+
+    def holdings(self) -> Holdings:
+        length = 0 if self._live is None else self._live.length
+        free_bytes = max(0, self._place.free_bytes())
+        return Holdings(self.view.catalogue, self._used_bytes, free_bytes, length, self._has_work)
+
+    def take_given_up(self) -> tuple[tuple[Snapshot, str], ...]:
+        """Return what `Result.given_up` is to have."""
+        given_up, self._given_up = tuple(self._given_up), []
+        return given_up
+
+    @property
+    def _used_bytes(self) -> int:
+        live_bytes = self._live.used_bytes if self._live and self._is_live_counted else 0
+        return self._settled_bytes + live_bytes
+
+    # Opening.
+
+    def load(self, job: jobs.Load) -> None:
+        """Open the files. A damaged delta costs the snapshots that depend on it."""
+        folder = self._folder = self._place.find(self.id)
+        folder.sync()  # a killed process may have left a new catalogue only in the cache
+        catalogue = records.read_catalogue(folder, self.id)
+        if catalogue.serial < job.serial:
+            raise Damaged("the catalogue is older than the volume's metadata")
+        stored, (last_cut, earlier_cut) = catalogue, catalogue.cut_serials
+        if last_cut > job.serial:
+            # The backing is synced, and does not change, until the metadata has the cut's serial.
+            if last_cut != catalogue.serial or earlier_cut > job.serial:
+                raise Damaged("the volume's metadata is older than the snapshots")
+            catalogue = catalogue.without_last_cut()
+        deltas: dict[int, Delta] = {}
+        lost: dict[int, str] = {}
+        for link in catalogue.links:
+            length = link.length
+            if not link.base and catalogue.serial == job.serial:
+                length = max(length, job.length)
+            try:
+                file = folder.open(records.delta_name(link.number))
+                read_backing = None if link.base else self._read_block
+                salt = self._salt(link.number)
+                deltas[link.number] = Delta.open(file, salt, link.size_bytes, length, read_backing)
+            except (Damaged, FileNotFoundError) as error:
+                lost |= dict.fromkeys(catalogue.readers_of(link.number), str(error.strerror))
+        self._last_number = max((link.number for link in stored.links), default=0)
+        self._given_up += [(each, lost[each.id]) for each in catalogue.snapshots if each.id in lost]
+        kept = catalogue.without(lost)
+        if job.is_doubted:
+            kept = kept.with_doubted(each.id for each in kept.snapshots)
+        if kept == stored:
+            self._show(catalogue, deltas)
+        else:
+            self._store(kept, deltas)
+        self._sweep()
+
+    def _salt(self, number: int) -> int:
+        return (self.id + number * 0x9E3779B97F4A7C15) % (1 << 64)
+
+    def _read_block(self, block: int) -> Buffer:
+        return read_blocks(self.backing, block * BLOCK_BYTES, BLOCK_BYTES)
+
+    # The catalogue.
+
+    def _store(self, catalogue: Catalogue, added: Mapping[int, Delta] | None = None) -> None:
+        """Make a catalogue durable and current, and remove the files that it does not name."""
+        deltas = {**self.view.deltas, **(added or {})}
+        links = tuple(replace(link, length=deltas[link.number].length) for link in catalogue.links)
+        catalogue = replace(catalogue, serial=catalogue.serial + 1, links=links)
+        records.write_catalogue(self.folder, self.id, catalogue)
+        self._show(catalogue, deltas)
+        self._sweep()
+
+    def _show(self, catalogue: Catalogue, deltas: Mapping[int, Delta]) -> None:
+        self.view = View(catalogue, {link.number: deltas[link.number] for link in catalogue.links})
+        live, merges = catalogue.live, catalogue.merges()
+        self._live = None if live is None else deltas[live.number]
+        # Deleting a snapshot must not cost an older one, although its merge first takes more room.
+        leaving = {base for base, _child in merges}
+        self._is_live_counted = live is not None and live.number not in leaving
+        settled = [link for link in catalogue.links if link.base and link.number not in leaving]
+        self._settled_bytes = sum(deltas[link.number].used_bytes for link in settled)
+        self._has_work = bool(merges or catalogue.spare_bookmark() or self._unindexed())
+
+    def _unindexed(self) -> Delta | None:
+        closed = (each for each in self.view.deltas.values() if each is not self._live)
+        return next((each for each in closed if not each.is_indexed), None)
+
+    def _sweep(self) -> None:
+        catalogue = self.view.catalogue
+        numbers = [*self.view.deltas, *([self._fetch.number] if self._fetch else [])]
+        kept = {records.CATALOGUE, *map(records.delta_name, numbers)}
+        kept |= {records.changes_name(each.snapshot.id) for each in catalogue.bookmarks}
+        for name in sorted(set(self.folder.names()) - kept):
+            self.folder.remove(name)
+
+    def _new_delta(self, size_bytes: int) -> tuple[int, Delta]:
+        # A number is never used again, so a file from before cannot pass for the new one.
+        number = self._last_number = max(self._last_number, self.view.catalogue.serial) + 1
+        file = self.folder.create(records.delta_name(number))
+        return number, Delta.create(file, self._salt(number), size_bytes)
+
+    # Jobs.
+
+    def cut(self, job: jobs.Cut) -> None:
+        """Add a snapshot that equals the backing. Raises Declined without room."""
+        if self._folder is None:
+            self._folder = self._place.create(self.id)
+            self._store(self.view.catalogue)
+        catalogue, snapshot = self.view.catalogue, job.snapshot
+        if self._place.free_bytes() <= 0:
+            raise Declined(errno.ENOSPC, "the filesystem of snapshot_dir has no room for snapshots")
+        if catalogue.find(snapshot.id) is not None:
+            return  # a fetch was first
+        number, delta = self._new_delta(snapshot.size_bytes)
+        if snapshot.kind != IMAGE and (newest := catalogue.newest_bookmark) is not None:
+            records.write_changes(self.folder, self.id, newest.snapshot.id, job.changes)
+        self._store(catalogue.with_cut(snapshot, number), {number: delta})
+
+    def save(self, pieces: list[Piece]) -> None:
+        """Put blocks into the live delta, durably. Gives up the oldest snapshots for room."""
+        while (live := self._live) is not None and (blocks := live.lacking(pieces)):
+            if self._has_room(bytes_for(blocks)) and _appends(live, blocks):
+                return
+            self._make_room()
+
+    def save_data(self, offset: int, end: int) -> int:
+        """Save the next step of the data in a range. Return where to go on, which may be `end`."""
+        pieces: list[Piece] = []
+        left_bytes = STEP_BYTES
+        while offset < end and left_bytes > 0 and self._live is not None:
+            found = self.backing.next_data(offset)
+            if found is None or found[0] >= end:
+                offset = end
+                break
+            start = found[0] - found[0] % BLOCK_BYTES
+            length = min(found[1], end, start + left_bytes) - start
+            pieces.append((start // BLOCK_BYTES, read_blocks(self.backing, start, length)))
+            offset, left_bytes = start + len(pieces[-1][1]), left_bytes - len(pieces[-1][1])
+        self.save(pieces)
+        return end if self._live is None else min(offset, end)
+
+    def _has_room(self, needed_bytes: int) -> bool:
+        used_bytes = self._used_bytes + (self._fetch.delta.used_bytes if self._fetch else 0)
+        is_within = bool(self.pinned_id) or used_bytes + needed_bytes <= self.bytes_max
+        return is_within and needed_bytes <= self._place.free_bytes()
+
+    def _make_room(self) -> None:
+        """Discard an unfinished fetch, or else the oldest snapshot. The pinned one goes last."""
+        if self._fetch is not None:
+            self._end_fetch()
+            return
+        snapshots = self.view.catalogue.snapshots
+        oldest = next((each for each in snapshots if each.id != self.pinned_id), snapshots[0])
+        self._give_up([oldest.id], "")
+
+    def _give_up(self, ids: Iterable[int], damage: str) -> None:
+        catalogue, ids = self.view.catalogue, set(ids)
+        self._store(catalogue.without(ids))
+        self._given_up += [(each, damage) for each in catalogue.snapshots if each.id in ids]
+
+    def edit(self, job: jobs.Edit) -> None:
+        catalogue = self.view.catalogue.without(job.dropped).with_doubted(job.doubted)
+        for snapshot_id, name in job.renamed:
+            catalogue = catalogue.renamed(snapshot_id, name)
+        self._store(replace(catalogue, deleted=job.deleted))
+
+    def tidy(self, job: jobs.Tidy) -> None:
+        """Keep the limit, and do one step of the first background work that there is."""
+        catalogue, live = self.view.catalogue, self._live
+        if self._fetch is not None and not job.is_fetching:
+            self._end_fetch()
+        is_over = self._used_bytes > self.bytes_max and not self.pinned_id
+        is_in_the_way = job.is_backing_full and self._place.shares_backing()
+        if catalogue.snapshots and (is_over or (is_in_the_way and self._place.free_bytes() < 0)):
+            self._make_room()
+            self._has_work = True
+            return
+        try:
+            if merges := catalogue.merges():
+                self._merge_step(*(self._merge[:2] if self._merge[:2] in merges else merges[0]))
+            elif (spare := catalogue.spare_bookmark()) is not None:
+                self._forget(spare)
+            elif (closed := self._unindexed()) is not None:
+                closed.checkpoint()
+            elif live is not None and live.length == self._live_length:
+                live.checkpoint()  # while no write waits for it
+        except OSError as error:
+            if isinstance(error, SyncFailed) or not is_no_space(error):
+                raise
+            if not self.view.catalogue.snapshots:
+                raise
+            self._make_room()
+        self._live_length = 0 if self._live is None else self._live.length
+        self._show(self.view.catalogue, self.view.deltas)
+
+    def _merge_step(self, base_number: int, child_number: int) -> None:
+        """Copy blocks that a child lacks from its base, and drop the base once it has all."""
+        catalogue, deltas = self.view.catalogue, self.view.deltas
+        base, child = deltas[base_number], deltas[child_number]
+        is_begun = self._merge[:2] == (base_number, child_number)
+        position, length = self._merge[2:] if is_begun else (0, base.length)
+        # A live base grows meanwhile, so each step takes that much on top.
+        end = min(base.length, position + STEP_BYTES + base.length - length)
+        blocks: list[Saved] = []
+        try:
+            while position < end:
+                found, position = child.lacking_of(base, position)
+                blocks += found
+                if len(blocks) * BLOCK_BYTES >= STEP_BYTES or position >= end:
+                    child.append(blocks)
+                    blocks = []
+        except Damaged as error:
+            self._give_up(catalogue.readers_of(child_number), str(error.strerror))
+            return
+        self._merge = (base_number, child_number, position, base.length)
+        if position == base.length:
+            self._store(catalogue.merged(base_number, child_number))
+
+    def _forget(self, gone: Bookmark) -> None:
+        """Add a bookmark's change map to those of its children, and remove it."""
+        folder, catalogue = self.folder, self.view.catalogue
+        for child in (
+            each.snapshot.id for each in catalogue.bookmarks if each.base == gone.snapshot.id
+        ):
+            own = records.read_changes(folder, self.id, child)
+            more = records.read_changes(folder, self.id, gone.snapshot.id)
+            if own is None or more is None:
+                folder.remove(records.changes_name(child))
+            else:
+                records.write_changes(folder, self.id, child, records.joined(own, more))
+        self._store(catalogue.without_bookmark(gone))
+
+    def receive(self, job: jobs.Receive) -> None:
+        """Store blocks of a snapshot that is being fetched. Declined ends the fetch."""
+        try:
+            fetch = self._receive_blocks(job)
+        except OSError as error:
+            self._end_fetch()
+            raise Declined(error.errno, error.strerror) from error
+        if job.is_last:
+            catalogue, self._fetch = self.view.catalogue, None
+            if all(each.snapshot.id != job.snapshot.id for each in catalogue.bookmarks):
+                records.write_changes(self.folder, self.id, job.snapshot.id, fetch.changes)
+            fetched = catalogue.with_fetched(job.snapshot, fetch.number, job.base_id)
+            self._store(fetched, {fetch.number: fetch.delta})
+
+    def _receive_blocks(self, job: jobs.Receive) -> _Fetch:
+        snapshot, base = job.snapshot, self.view.catalogue.find(job.base_id)
+        if job.is_first and base is not None:
+            self._end_fetch()
+            shift = record.block_shift_for(base.size_bytes) + record.CHANGE_SHIFT
+            changes = Bitmap(base.size_bytes, shift, DIRTY_PAGE_BYTES)
+            changes.mark(snapshot.size_bytes, base.size_bytes - snapshot.size_bytes)
+            self._fetch = _Fetch(snapshot.id, *self._new_delta(snapshot.size_bytes), changes)
+        fetch = self._fetch
+        no_room = OSError(errno.ENOSPC, "the snapshots have no room for it")
+        if fetch is None or base is None or fetch.snapshot_id != snapshot.id:
+            raise no_room  # a save has taken the room of the fetch, or of its base
+        pieces = transfer.decode(job.payload, fetch.delta.block_count)
+        blocks = fetch.delta.lacking(pieces)
+        used_bytes = self._used_bytes + fetch.delta.used_bytes
+        limit_bytes = min(self.bytes_max, used_bytes + self._place.free_bytes())
+        is_needed = snapshot.id == self.pinned_id
+        if used_bytes + bytes_for(blocks) > FETCH_SHARE * limit_bytes and not is_needed:
+            raise no_room
+        fetch.delta.append(blocks)
+        for first, data in pieces:
+            start = first * BLOCK_BYTES
+            fetch.changes.mark(start, min(len(data), base.size_bytes - start))
+        return fetch
+
+    def _end_fetch(self) -> None:
+        if self._fetch is not None:
+            fetch, self._fetch = self._fetch, None
+            self.folder.remove(records.delta_name(fetch.number))
+
+
+def _appends(delta: Delta, blocks: list[Saved]) -> bool:
+    """Append the blocks, or return False if the filesystem is full."""
+    try:
+        delta.append(blocks)
+    except OSError as error:
+        if isinstance(error, SyncFailed) or not is_no_space(error):
+            raise
+        return False
+    return True
+
+
+def read_blocks(backing: Image, offset: int, length: int) -> bytearray:
+    """Read from a block's start to the end of a block. Beyond the backing's end, that is zeroes."""
+    data = bytearray(length + -length % BLOCK_BYTES)
+    if (inside := min(len(data), backing.size_bytes - offset)) > 0:
+        backing.preadv([memoryview(data)[:inside]], offset)
+        backing.end_reads()
+    return data

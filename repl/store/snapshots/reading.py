@@ -1,0 +1,244 @@
+"""Reading snapshots while the volume and its area change.
+
+A block comes from the first delta of a snapshot's chain that has it, or else from the backing. A
+reader looks at the deltas again after it has read the backing. A block is saved before it changes,
+so the reader always notices newer data, and no write ever waits for it.
+
+Every function blocks, may run in any thread, and raises OSError.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterator
+from itertools import groupby
+from typing import Any, Final
+
+from repl.core.model.bitmap import Bitmap
+from repl.core.model.catalogue import Snapshot
+from repl.delta.delta import Delta
+from repl.delta.format import ABSENT, BLOCK_BYTES, PAGE_BLOCKS, ZEROES
+from repl.store.snapshots import records, transfer
+from repl.store.snapshots.area import Area, View, read_blocks
+
+#: One step of a rollback reads about this much, and zeroes at most that much behind the snapshot.
+RESTORE_BYTES = 4 << 20
+ZERO_BYTES_MAX: Final = 1 << 30
+
+#: The delta that has a block, and its entry. None if only the backing has it.
+_Found = tuple[Delta, int] | None
+#: (offset, length, data). The data is None for zeroes.
+Write = tuple[int, int, bytes | None]
+
+
+class Gone(OSError):
+    """The snapshot was deleted or given up, or this node never held it."""
+
+    def __init__(self) -> None:
+        super().__init__(errno.ESTALE, "this node does not hold the snapshot")
+
+
+def _held(area: Area, snapshot_id: int) -> tuple[View, Snapshot]:
+    view = area.view
+    if area.is_void or (snapshot := view.catalogue.find(snapshot_id)) is None:
+        raise Gone
+    return view, snapshot
+
+
+def _look_up(area: Area, snapshot_id: int, first: int, count: int) -> list[_Found]:
+    view, _snapshot = _held(area, snapshot_id)
+    deltas = [view.deltas[number] for number in view.catalogue.chain(snapshot_id)]
+    found: list[_Found] = []
+    while len(found) < count:
+        page_no, start = divmod(first + len(found), PAGE_BLOCKS)
+        part: list[_Found] = [None] * min(PAGE_BLOCKS - start, count - len(found))
+        for delta in deltas:
+            if delta.has_page(page_no):
+                entries = delta.page(page_no)[start : start + len(part)]
+                part = [
+                    known or ((delta, entry) if entry != ABSENT else None)
+                    for known, entry in zip(part, entries, strict=True)
+                ]
+                if all(part):
+                    break
+        found += part
+    return found
+
+
+def _runs(found: list[_Found]) -> Iterator[tuple[int, Delta | None, list[int]]]:
+    """Yield (index, delta, entries) for each run of blocks that come from one place."""
+    index = 0
+    for delta, group in groupby(found, key=lambda each: each[0] if each else None):
+        entries = [each[1] if each else ABSENT for each in group]
+        yield index, delta, entries
+        index += len(entries)
+
+
+def read(area: Area, snapshot_id: int, offset: int, length: int) -> bytearray:
+    """Return a range of a snapshot. Beyond its size, that is zeroes. Raises Gone and Damaged."""
+    size_bytes = _held(area, snapshot_id)[1].size_bytes
+    first, end = offset // BLOCK_BYTES, min(offset + length, size_bytes)
+    count = max(0, -(-end // BLOCK_BYTES) - first)
+    data = bytearray(count * BLOCK_BYTES)
+    found = _look_up(area, snapshot_id, first, count)
+    if not all(found):
+        for index, delta, entries in _runs(found):
+            if delta is None:
+                start, size = index * BLOCK_BYTES, len(entries) * BLOCK_BYTES
+                data[start : start + size] = read_blocks(
+                    area.backing, first * BLOCK_BYTES + start, size
+                )
+        found = [
+            before or now
+            for before, now in zip(found, _look_up(area, snapshot_id, first, count), strict=True)
+        ]
+    for index, delta, entries in _runs(found):
+        if delta is not None:
+            start = index * BLOCK_BYTES
+            data[start : start + len(entries) * BLOCK_BYTES] = b"".join(delta.read(entries))
+    del data[max(0, end - first * BLOCK_BYTES) :]
+    del data[: offset % BLOCK_BYTES]
+    return data.ljust(length, b"\0") if len(data) < length else data
+
+
+def holes(area: Area, snapshot_id: int, offset: int, length: int) -> list[tuple[int, bool]]:
+    """Return (length, whether it is a hole) for consecutive parts of a range, from its start on.
+
+    They may end before the range does.
+    """
+    end = min(offset + length, _held(area, snapshot_id)[1].size_bytes)
+    first = offset // BLOCK_BYTES
+    data = area.backing.next_data(offset)
+    is_hole = data is None or data[0] > offset
+    end = min(end, end if data is None else data[0] if is_hole else data[1])
+    # After the look at the backing, as for a read.
+    view, _snapshot = _held(area, snapshot_id)
+    deltas = [view.deltas[number] for number in view.catalogue.chain(snapshot_id)]
+    page_no = _next_page(deltas, first // PAGE_BLOCKS)
+    if page_no is None or page_no * PAGE_BLOCKS > first:
+        stop = end if page_no is None else min(end, page_no * PAGE_BLOCKS * BLOCK_BYTES)
+        return [(stop - offset, is_hole)]
+    count = min(-(-end // BLOCK_BYTES) - first, 16 * PAGE_BLOCKS)
+    found = _look_up(area, snapshot_id, first, count)
+    parts = []
+    for is_zeroes, group in groupby(is_hole if f is None else f[1] == ZEROES for f in found):
+        first += len(list(group))
+        stop = min(first * BLOCK_BYTES, end)
+        parts.append((stop - offset, is_zeroes))
+        offset = stop
+    return parts
+
+
+def _next_page(deltas: list[Delta], page_no: int) -> int | None:
+    pages = (delta.next_page(page_no) for delta in deltas)
+    return min((each for each in pages if each is not None), default=None)
+
+
+def _differences(area: Area, one_id: int, other_id: int, block: int) -> Iterator[tuple[int, int]]:
+    """Yield the runs (first, count), from `block` on, in which a snapshot may differ from another.
+
+    `other_id` is 0 for the backing. Only the first snapshot's blocks are covered.
+    """
+    view, snapshot = _held(area, one_id)
+    if other_id and view.catalogue.find(other_id) is None:
+        raise Gone
+    deltas = [view.deltas[n] for n in sorted(view.catalogue.deltas_between(one_id, other_id))]
+    end = -(-snapshot.size_bytes // BLOCK_BYTES)
+    while block < end and (page_no := _next_page(deltas, block // PAGE_BLOCKS)) is not None:
+        start = page_no * PAGE_BLOCKS
+        pages = [delta.page(page_no) for delta in deltas if delta.has_page(page_no)]
+        block = max(block, start)
+        marks = list(map(any, zip(*pages, strict=True)))[block - start : max(0, end - start)]
+        for differs, group in groupby(marks):
+            count = len(list(group))
+            if differs:
+                yield block, count
+            block += count
+        block = start + PAGE_BLOCKS
+
+
+def send(
+    area: Area, snapshot_id: int, base_id: int, cursor: int, bytes_max: int
+) -> tuple[bytes, int | None]:
+    """Return the payload and the cursor for a `Send`."""
+    payload, total = b"", 0
+    for first, count in _differences(area, snapshot_id, base_id, cursor):
+        while count:
+            fitting = (bytes_max - len(payload)) // transfer.BYTES_PER_BLOCK_MAX
+            if not (step := min(count, fitting, transfer.BLOCKS_MAX - total)):
+                return payload, first
+            data = read(area, snapshot_id, first * BLOCK_BYTES, step * BLOCK_BYTES)
+            payload += transfer.encode(first, bytes(data))
+            first, count, total = first + step, count - step, total + step
+    return payload, None
+
+
+def restore(area: Area, snapshot_id: int, cursor: int) -> tuple[list[Write], int | None]:
+    """Return the writes and the cursor for a `Restore`."""
+    size_bytes, volume_bytes = _held(area, snapshot_id)[1].size_bytes, area.backing.size_bytes
+    writes: list[Write] = []
+    left = RESTORE_BYTES // BLOCK_BYTES
+    for first, count in _differences(area, snapshot_id, 0, cursor):
+        step = min(count, left)
+        data = read(area, snapshot_id, first * BLOCK_BYTES, step * BLOCK_BYTES)
+        for block, blocks, own in transfer.split(first, bytes(data)):
+            length = min(blocks * BLOCK_BYTES, size_bytes - block * BLOCK_BYTES)
+            writes.append((block * BLOCK_BYTES, length, own and own[:length]))
+        if not (left := left - step):
+            return writes, first + step
+    # The volume has grown since. It never shrinks, so the space behind the snapshot is zeroed.
+    tail = range(size_bytes, volume_bytes, ZERO_BYTES_MAX)
+    return writes + [(at, min(ZERO_BYTES_MAX, volume_bytes - at), None) for at in tail], None
+
+
+def measure(area: Area, snapshot_id: int) -> int:
+    """Return how many bytes a rollback changes, at most."""
+    count_bytes = (
+        sum(count for _first, count in _differences(area, snapshot_id, 0, 0)) * BLOCK_BYTES
+    )
+    offset = _held(area, snapshot_id)[1].size_bytes
+    while offset < area.backing.size_bytes and (data := area.backing.next_data(offset)) is not None:
+        count_bytes, offset = count_bytes + data[1] - data[0], data[1]
+    return count_bytes
+
+
+def changes(area: Area, older_id: int, newer_id: int) -> Bitmap | None:
+    """Return where two bookmarks may differ, or None if that is not known.
+
+    The map may be shorter than the volume, and says nothing of what lies behind the smaller one.
+    """
+    while not area.is_void:
+        catalogue = area.view.catalogue
+        ids = catalogue.bookmarks_between(older_id, newer_id)
+        union: Bitmap | None = None if ids is None else Bitmap(1, 0, 1)
+        for each in sorted(ids or ()):
+            found = records.read_changes(area.folder, area.id, each)
+            union = None if union is None or found is None else records.joined(union, found)
+        # A bookmark that is forgotten meanwhile takes its file along.
+        if area.view.catalogue.bookmarks == catalogue.bookmarks:
+            return union
+    return None
+
+
+def space(area: Area) -> dict[int, dict[str, Any]]:
+    """Return, by id, what each snapshot takes and what deleting it would free."""
+    view = area.view
+    found = {}
+    for link in view.catalogue.links:
+        own, children = view.deltas[link.number], view.catalogue.children(link.number)
+        freed_bytes = 0 if children else own.used_bytes
+        if len(children) == 1:
+            freed_bytes = _shared_bytes(own, view.deltas[children[0].number])
+        found[link.snapshot_id] = {"used_bytes": own.used_bytes, "freed_bytes": freed_bytes}
+    return found
+
+
+def _shared_bytes(base: Delta, child: Delta) -> int:
+    """Return the data of a base that its child does not need, because it has those blocks."""
+    count, page_no = 0, base.next_page(0)
+    while page_no is not None:
+        if child.has_page(page_no):
+            pairs = zip(base.page(page_no), child.page(page_no), strict=True)
+            count += sum(1 for own, its in pairs if own > ZEROES and its != ABSENT)
+        page_no = base.next_page(page_no + 1)
+    return count * BLOCK_BYTES

@@ -1,0 +1,139 @@
+"""A simulated node's snapshots: the real jobs and files, on a disk in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from repl.core.model import snapshot_jobs as jobs
+from repl.core.model.snapshot_jobs import Result, SnapshotJob
+from repl.node.worker.datapath.snapshot_jobs import SnapshotJobs
+from tests.sim.client_port import ClientPort
+from tests.sim.disk import SECTOR_BYTES
+from tests.sim.ledger import Op, OpKind
+from tests.support.memory_folder import MemoryPlace
+
+if TYPE_CHECKING:
+    from tests.sim.node import Node
+    from tests.sim.snapshots.checker import Checker
+
+
+class Backing:
+    """The data disk as an area reads it."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+
+    @property
+    def size_bytes(self) -> int:
+        return self._node.core.size_bytes
+
+    def preadv(self, buffers, offset: int) -> None:
+        (buffer,) = buffers
+        buffer[:] = self._node.data.pread(offset, len(buffer))
+
+    def end_reads(self) -> None:
+        """Nothing truncates a simulated disk."""
+
+    def next_data(self, offset: int) -> tuple[int, int] | None:
+        found = self._node.data.next_data(offset) if offset < self.size_bytes else None
+        if found is None or found[0] >= self.size_bytes:
+            return None
+        return found[0], min(found[1], self.size_bytes)
+
+
+class SnapshotWork:
+    """The snapshots' disk of one machine, and the jobs of its present process."""
+
+    def __init__(self, node: Node, checker: Checker, bytes_max: int) -> None:
+        self._node = node
+        self._checker = checker
+        self.bytes_max = bytes_max
+        self.place = MemoryPlace()
+        self.place.step = node.effect
+        #: Until then, the disk does not answer.
+        self.hangs_until_s = 0.0
+        self.jobs: SnapshotJobs
+        #: The writes of a rollback. They pass the same checks as a client's.
+        self.port = ClientPort(node)
+        self._unsubmitted: list[Op] = []
+        self._is_held = True
+
+    def on_start(self) -> None:
+        node = self._node
+        self.port = ClientPort(node)
+        threads = (_Thread(node, self), _Thread(node, self))
+        self.jobs = SnapshotJobs(
+            self, self.place, Backing(node), node.work.disk, threads, self._request, _at_once
+        )
+        node.core.snapshots.configure(self.bytes_max)
+
+    def carry_out(self, new_jobs: list[SnapshotJob]) -> None:
+        for job in new_jobs:
+            if isinstance(job.work, jobs.Cut):
+                self._checker.on_cut(self._node, job.work.snapshot)
+        self.jobs.carry_out(new_jobs)
+
+    # `Core`, between the jobs and the real one.
+
+    def job_done(self, number: int, result: Result) -> None:
+        for op, *_ in result.writes:
+            self.port.enter(op)
+            self._node.world.history.on_restoring(op)
+            self._node.world.exactness.on_requested(op.offset, op.length)
+        self._node.core.snapshots.job_done(number, result)
+
+    def job_moved(self, number: int, result: Result) -> None:
+        self._node.core.snapshots.job_moved(number, result)
+
+    # The owner of a rollback's writes.
+
+    def _request(self, offset: int, length: int, data: bytes | None) -> Op:
+        assert offset % SECTOR_BYTES == length % SECTOR_BYTES == 0
+        kind = OpKind.TRIM if data is None else OpKind.WRITE
+        op = Op(self._node.world.next_version(), kind, offset, length, False)
+        op.payload, op.owner = data or b"", self
+        return op
+
+    def holds(self, _op: Op) -> bool:
+        return self._is_held
+
+    def answered(self, _op: Op) -> None:
+        """The core does not wait for this."""
+
+    def forget(self, op: Op) -> None:
+        self._is_held = False
+        self.port.forget(op)
+        self._is_held = True
+
+    def look(self) -> None:
+        """Give up the writes that were read for a rollback which has stopped."""
+        parts = self._node.core.parts
+        is_idle = not (parts.snapshots.rollback.is_running or parts.writes.pending)
+        is_drained = parts.writes.drained and not parts.state.abandoned_writes
+        if self.port.in_flight and is_idle and is_drained:
+            self.port.end(silent=False)
+
+
+def _at_once(feed: Callable[[], None]) -> None:
+    feed()
+
+
+class _Thread:
+    """Each call takes effect at one moment, and is reported at a later one."""
+
+    def __init__(self, node: Node, work: SnapshotWork) -> None:
+        self._node = node
+        self._work = work
+
+    def run(self, call, *, done) -> None:
+        node, clock = self._node, self._node.world.clock
+
+        def carry_out() -> None:
+            if clock.now_s < self._work.hangs_until_s:
+                node.later(0.25, carry_out)
+                return
+            result = call()
+            node.later(node.world.disk_delay_s(node), lambda: done(result, None))
+
+        node.later(node.world.disk_delay_s(node) * 2, carry_out)

@@ -1,0 +1,160 @@
+"""A `Place` and its folders in memory, which can fail, fill up and lose power.
+
+A power loss keeps any of the unsynced sectors, sizes and names, each by itself. `step` is called
+before each change, so that a test can end a process there.
+"""
+
+import errno
+import random
+from collections.abc import Callable
+
+SECTOR_BYTES = 512
+
+
+class MemoryPlace:
+    def __init__(self):
+        self.folders: dict[int, MemoryFolder] = {}
+        self.step: Callable[[], None] = lambda: None
+        #: The operations that fail: "read", "write", "sync".
+        self.failing: set[str] = set()
+        #: Beyond this much, a write finds no space. `free_bytes` tells of it unless `hides_end`.
+        self.size_bytes = 1 << 40
+        self.hides_end = False
+
+    def do(self, operation):
+        if operation != "read":
+            self.step()
+        if operation in self.failing:
+            raise OSError(errno.EIO, f"the snapshots' disk does not {operation}")
+
+    def create(self, area_id):
+        self.do("write")
+        folder = self.folders[area_id] = MemoryFolder(self)
+        return folder
+
+    def find(self, area_id):
+        return self.folders.get(area_id) or MemoryFolder(self)
+
+    def purge(self):
+        if self.folders:
+            self.do("write")
+            self.folders.clear()
+
+    def files(self):
+        return [file for folder in self.folders.values() for file in folder.files.values()]
+
+    def room_bytes(self):
+        return self.size_bytes - sum(len(file.data) for file in self.files())
+
+    def free_bytes(self):
+        return 1 << 40 if self.hides_end else self.room_bytes() - (64 << 10)
+
+    def shares_backing(self):
+        return False
+
+    def lose_power(self, choice: random.Random):
+        for folder in self.folders.values():
+            folder.lose_power(choice)
+
+
+class MemoryFolder:
+    def __init__(self, place):
+        self._place = place
+        self.files: dict[str, MemoryFile] = {}
+        #: For each name that has changed since the last sync: all that it has stood for.
+        self._versions: dict[str, list[MemoryFile | None]] = {}
+
+    def _set(self, name, file):
+        self._versions.setdefault(name, [self.files.get(name)]).append(file)
+        if file is None:
+            self.files.pop(name, None)
+        else:
+            self.files[name] = file
+
+    def names(self):
+        return list(self.files)
+
+    def open(self, name):
+        if name not in self.files:
+            raise FileNotFoundError(errno.ENOENT, "No such file or directory", name)
+        return self.files[name]
+
+    def create(self, name):
+        self._place.do("write")
+        self._set(name, MemoryFile(self._place))
+        return self.files[name]
+
+    def rename(self, name, new_name):
+        self._place.do("write")
+        self._set(new_name, self.files[name])
+        self._set(name, None)
+
+    def remove(self, name):
+        self._place.do("write")
+        self._set(name, None)
+
+    def sync(self):
+        self._place.do("sync")
+        self._versions.clear()
+
+    def lose_power(self, choice):
+        for name, versions in list(self._versions.items()):
+            self._set(name, choice.choice(versions))
+        self._versions.clear()
+        for file in self.files.values():
+            file.lose_power(choice)
+
+
+class MemoryFile:
+    def __init__(self, place):
+        self._place = place
+        self.data = bytearray()
+        #: (offset, the bytes before) for each write since the last sync, and each size since then.
+        self._undo: list[tuple[int, bytes]] = []
+        self._sizes = [0]
+
+    def read(self, offset, length):
+        self._place.do("read")
+        return bytes(self.data[offset : offset + length])
+
+    def write(self, buffers, offset):
+        self._place.do("write")
+        data = b"".join(buffers)
+        more_bytes = offset + len(data) - len(self.data)
+        if more_bytes > max(0, self._place.room_bytes()):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        self.data += bytes(max(0, more_bytes))
+        self._undo.append((offset, bytes(self.data[offset : offset + len(data)])))
+        self.data[offset : offset + len(data)] = data
+        self._sizes.append(len(self.data))
+
+    def size_bytes(self):
+        return len(self.data)
+
+    def truncate(self, size_bytes):
+        self._place.do("write")
+        if size_bytes < len(self.data):
+            self._undo.append((size_bytes, bytes(self.data[size_bytes:])))
+        self.data = self.data[:size_bytes].ljust(size_bytes, b"\0")
+        self._sizes.append(size_bytes)
+
+    def sync(self):
+        self._place.do("sync")
+        self._undo, self._sizes = [], [len(self.data)]
+
+    def forget_cached(self, offset):
+        pass
+
+    def lose_power(self, choice):
+        share = choice.choice((0.0, 0.02, 0.5, 1.0))
+        self.data = self.data.ljust(max(self._sizes), b"\0")
+        kept: set[int] = set()
+        for offset, before in reversed(self._undo):
+            for at in range(0, len(before), SECTOR_BYTES):
+                if offset + at in kept or choice.random() >= share:
+                    kept.add(offset + at)
+                else:
+                    sector = before[at : at + SECTOR_BYTES]
+                    self.data[offset + at : offset + at + len(sector)] = sector
+        del self.data[choice.choice([*self._sizes, self._sizes[-1]]) :]
+        self._undo, self._sizes = [], [len(self.data)]
