@@ -116,6 +116,8 @@ CODES: dict[str, str] = {
     "SNAPSHOT_IN_USE": "The snapshot is mounted, or an NBD client has it open.",
     "SNAPSHOT_NOT_HELD": "A node that needs the snapshot does not hold it.",
     "SNAPSHOT_FAILED": "A snapshot could not be taken, read or deleted. Nothing has changed.",
+    "NO_FILESYSTEM": "The snapshot, or its partition, holds no filesystem that can be mounted.",
+    "MOUNT_PARTITION": "The snapshot has several filesystems, or lacks the named partition.",
     "ROLLBACK_CLIENTS": "A rollback needs the volume's services and clients stopped.",
     "ROLLBACK_UNFINISHED": "A rollback to a snapshot has begun and has not ended.",
     "NO_SUCH_VERSION": "This node keeps no such undo version of the volume.",

@@ -99,6 +99,9 @@ REMEDIES = {
     "`snapshot_before` put it in.",
     "SCHEDULE_FAILED": "Remove the cause that the message names. The schedule tries again "
     "by itself.",
+    "NO_FILESYSTEM": "Choose another snapshot. For LUKS, LVM or raw data, copy the export "
+    "`VOL@NAME` with an NBD client such as `nbdcopy`, and open the copy.",
+    "MOUNT_PARTITION": "Give `--partition` one of the numbers that the message lists.",
     "ROLLBACK_CLIENTS": "Run `replctl services stop VOL` or `replctl umount VOL`, and end the "
     "other NBD clients. Then repeat the command.",
     "ROLLBACK_STARTED": "To undo it, roll back to the snapshot that the message names.",
