@@ -3,12 +3,12 @@
 Each attached volume has one monitor process, which holds the device and keeps it connected to the
 daemon. The layers, from the top; each imports only those below it:
 
-- `mount`: promote, attach and mount in one step, and the reverse.
+- `mount`: promote, attach and mount in one step, and the reverse. It also mounts snapshots.
 - `attachments`: start, find and stop monitors.
 - `monitor`: the monitor process.
 - `registry`: the records under RUN/attached/.
 - `kernel_nbd`, then `keeper`: attach a remote export with the kernel driver, without a monitor.
 - `drivers`: create the block device, with the kernel's nbd driver or with FUSE and a loop device.
-- `client`: the NBD client handshake, the replay proxy and the FUSE relay.
+- `client`: the NBD client handshake, the replay proxy, the FUSE relay and the overlay.
 - `host`: this host's programs, mounts, processes and block devices.
 """

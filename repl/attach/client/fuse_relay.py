@@ -96,7 +96,7 @@ class Relay:
         try:
             length = os.readv(self._fuse, [self._request])
         except OSError as error:
-            _end_unless_passing(error)
+            end_unless_passing(error)
             return
         request, reply = self._file.request_in(self._request[:length])
         if request:
@@ -110,7 +110,7 @@ class Relay:
         try:
             os.writev(self._fuse, reply)
         except OSError as error:
-            _end_unless_passing(error)
+            end_unless_passing(error)
 
     # The daemon.
 
@@ -179,7 +179,7 @@ class Relay:
             raise Ended from None
 
 
-def _end_unless_passing(error: OSError) -> None:
+def end_unless_passing(error: OSError) -> None:
     """Raise `Ended` if the filesystem is gone. Ignore a request that the kernel has withdrawn."""
     if error.errno in (errno.ENODEV, errno.ECONNABORTED):
         raise Ended from None

@@ -101,6 +101,13 @@ def ask_for(name: str) -> Steps:
     """Run the client handshake for the export `name`. Raises HandshakeFailed."""
     client_flags = yield from _greeted()
     yield Send(client_flags + _go(name))
+    return (yield from _offered())[0]
+
+
+def ask_for_description(name: str) -> Generator[Send | Need, bytes, tuple[Offer, str]]:
+    """Run the client handshake; return the offer and its description. Raises HandshakeFailed."""
+    client_flags = yield from _greeted()
+    yield Send(client_flags + _go(name, Info.DESCRIPTION))
     return (yield from _offered())
 
 
@@ -117,7 +124,7 @@ def ask_for_context(name: str, context: str) -> Generator[Send | Need, bytes, tu
     if len(selected) != 1 or selected[0][U32.size :] != context.encode():
         raise HandshakeFailed(Cause.REFUSED, f"the NBD server does not offer {context}")
     yield Send(_go(name))
-    offer = yield from _offered()
+    offer, _ = yield from _offered()
     return offer, U32.unpack_from(selected[0])[0]
 
 
@@ -143,8 +150,8 @@ def _option(option: Option, data: bytes = b"") -> bytes:
     return OPTION_HEADER.pack(NBD_OPTION_MAGIC, option, len(data)) + data
 
 
-def _go(name: str) -> bytes:
-    return _option(Option.GO, _text(name) + U16.pack(1) + U16.pack(Info.BLOCK_SIZE))
+def _go(name: str, wanted: Info = Info.BLOCK_SIZE) -> bytes:
+    return _option(Option.GO, _text(name) + U16.pack(1) + U16.pack(wanted))
 
 
 def _answer_to(option: Option) -> Generator[Send | Need, bytes, tuple[int, bytes]]:
@@ -169,15 +176,15 @@ def _acknowledged(option: Option) -> Generator[Send | Need, bytes, list[bytes]]:
     raise HandshakeFailed(Cause.NOT_NBD, "the NBD server sent too many option replies")
 
 
-def _offered() -> Steps:
+def _offered() -> Generator[Send | Need, bytes, tuple[Offer, str]]:
     size: tuple[int, int] | None = None
-    minimum_block_bytes = 1
+    minimum_block_bytes, description = 1, ""
     for _ in range(REPLIES_MAX):
         kind, answer = yield from _answer_to(Option.GO)
         if kind == Reply.ACK:
             if size is None:
                 break
-            return Offer(*size, minimum_block_bytes)
+            return Offer(*size, minimum_block_bytes), description
         if kind != Reply.INFO:
             raise _refusal(kind, answer)
         number = U16.unpack_from(answer)[0] if len(answer) >= U16.size else -1
@@ -186,6 +193,8 @@ def _offered() -> Steps:
             size = (size_bytes, transmission_flags)
         elif number == Info.BLOCK_SIZE and len(answer) == INFO_BLOCK_SIZE.size:
             _, minimum_block_bytes, _, _ = INFO_BLOCK_SIZE.unpack(answer)
+        elif number == Info.DESCRIPTION:
+            description = answer[U16.size :].decode(errors="replace")
     raise HandshakeFailed(Cause.NOT_NBD, "the NBD server did not report the export's size")
 
 

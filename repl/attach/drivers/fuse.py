@@ -58,7 +58,7 @@ class FuseDriver(LoopDriver):
     def _open_loop(self, address: str, export: str) -> tuple[int, str]:
         with contextlib.ExitStack() as stack:
             with open(FUSE_DEVICE, "r+b", buffering=0) as fuse:
-                mount = _mount(fuse.fileno())
+                mount = create_filesystem(fuse.fileno())
                 stack.callback(os.close, mount)
                 self._start(fuse.fileno())
             # Only the relay holds /dev/fuse now, so this fails instead of hanging if it dies.
@@ -109,7 +109,7 @@ class FuseDriver(LoopDriver):
             raise OSError(errno.EIO, "the relay ended before the device was closed")
 
 
-def _mount(fuse: int) -> int:
+def create_filesystem(fuse: int) -> int:
     """Create a FUSE filesystem, and return a descriptor of its mount."""
     options = {
         "source": "repl",

@@ -15,6 +15,7 @@ from repl.attach.host import mounts, shell, stack
 from repl.attach.host.bounded import wait_until
 from repl.attach.host.host import Host
 from repl.attach.host.usage import listed, usage_of
+from repl.attach.mount import image
 from repl.attach.mount.daemon import Volumes
 from repl.attach.mount.directories import real_path
 from repl.attach.registry import still_unmounting
@@ -157,10 +158,11 @@ class Unmounting:
                 self._what_to_unmount(demote),
                 code="NOT_MOUNTED",
             )
+        name = image.name_of(mounted)
         return Refused(
             f"The filesystem on {given} is not an attached volume.",
-            one_line(f"it is {mounted.source} ({mounted.kind})"),
-            self._what_to_unmount(demote),
+            one_line(f"it is {name or mounted.source} ({mounted.kind})"),
+            shell.command("umount", directory) if name else self._what_to_unmount(demote),
             code="NOT_MOUNTED",
         )
 

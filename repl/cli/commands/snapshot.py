@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 import click
 
 from repl.api import summaries
 from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, SnapshotRollback
+from repl.attach.client.connect import NoConnection
+from repl.attach.client.export_image import ExportImage
+from repl.attach.host import shell
+from repl.attach.host.host import Host
+from repl.attach.mount import image
 from repl.cli import parameters
+from repl.cli.commands.attach import attachments
 from repl.cli.confirm import confirm_by_name
+from repl.cli.daemon_volumes import DaemonVolumes
 from repl.cli.output import Session, format_time, pass_session
 from repl.cli.progress_line import ProgressLine
-from repl.vocabulary.errors import NoSuchThing, UsageError
+from repl.vocabulary.errors import NoSuchThing, Refused, UsageError
 from repl.vocabulary.units import format_size
 
 _NAME = click.argument("name", metavar="NAME")
+_DIRECTORY = click.argument("directory", metavar="DIR", type=parameters.DIRECTORY)
 
 
 @click.group()
@@ -64,6 +73,83 @@ def _row(each: dict[str, Any]) -> tuple[str, ...]:
     sizes = (each["used_bytes"], each["freed_bytes"])
     shown = ("-" if size is None else format_size(size) for size in sizes)
     return each["name"], format_time(each["made_at_s"]), nodes, *shown
+
+
+@snapshot.command()
+@parameters.volume
+@_NAME
+@_DIRECTORY
+@click.option(
+    "--partition",
+    metavar="N",
+    type=click.IntRange(min=1),
+    help="The partition to mount, if several hold a filesystem.",
+)
+@click.option("--allow-nonempty", is_flag=True, help="Mount even if that hides files in DIR.")
+@pass_session
+def mount(
+    session: Session,
+    volume: str,
+    name: str,
+    directory: str,
+    partition: int | None,
+    allow_nonempty: bool,
+) -> None:
+    """Mount the snapshot NAME read-only at DIR, to copy files out of it.
+
+    Run it as root on either node, also while VOL is mounted. It needs FUSE and loop devices. The
+    filesystem's journal is replayed into a temporary file in $TMPDIR or /var/tmp, so every synced
+    file is there and the snapshot does not change.
+
+    A background process serves the mount until `umount DIR` or `replctl snapshot umount DIR`.
+    Meanwhile the snapshot cannot be deleted. If the daemon is away, reads wait for 60 s, and then
+    fail until it is back.
+    """
+    export = f"{volume}@{name}"
+    attachments(session).check_allowed()
+    image.check_possible(export)
+    source = _connect(session, volume, name)
+    done = image.mount(Host(), source, export, directory, partition, allow_nonempty=allow_nonempty)
+    session.done(
+        {"volume": volume, "name": name, **dataclasses.asdict(done)},
+        f"Snapshot {name} of {volume} is mounted read-only on {done.directory}.",
+    )
+    session.say(f"Afterwards:  {shell.command('replctl', 'snapshot', 'umount', done.directory)}")
+
+
+def _connect(session: Session, volume: str, name: str) -> ExportImage:
+    found = _find(session, volume, name)
+    address = DaemonVolumes(session.client).address(volume)
+    try:
+        return ExportImage(address, f"{volume}@{name}", f"snapshot {found['id']}")
+    except NoConnection as error:
+        listing = session.client.run(SnapshotList(), volume)
+        raise Refused(
+            f"Cannot read snapshot {name} of {volume} on this node.",
+            str(error),
+            f"see which nodes hold it:  replctl snapshot list {volume}",
+            code="SNAPSHOT_FAILED" if listing["node"] in found["nodes"] else "SNAPSHOT_NOT_HELD",
+        ) from error
+
+
+@snapshot.command()
+@_DIRECTORY
+@pass_session
+def umount(session: Session, directory: str) -> None:
+    """Unmount the snapshot at DIR. This needs no daemon, and a plain `umount DIR` does the same."""
+    attachments(session).check_allowed()
+    done = image.umount(Host(), directory)
+    volume, _, name = done.image.partition("@")
+    kept = f"another mount, a container or a program still uses {done.device}, and so the snapshot"
+    session.done(
+        {
+            "volume": volume,
+            "name": name,
+            "directory": done.directory,
+            "warnings": [] if done.released else [kept],
+        },
+        f"Snapshot {name} of {volume} is unmounted from {done.directory}.",
+    )
 
 
 @snapshot.command()
