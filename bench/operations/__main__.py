@@ -14,6 +14,8 @@ from bench.operations.figure import Figure
 from bench.processes import unwind_on_signals
 
 NAMES = ("reload", "grow", "verify", "histograms", "status")
+#: These take minutes each, and run only if they are named.
+LONG_NAMES = ("snapshots",)
 
 
 def row(figure: Figure) -> list[str]:
@@ -30,7 +32,7 @@ def row(figure: Figure) -> list[str]:
 
 
 @click.command(help=__doc__)
-@click.argument("names", nargs=-1, type=click.Choice(NAMES))
+@click.argument("names", nargs=-1, type=click.Choice(NAMES + LONG_NAMES))
 def main(names: tuple[str, ...]) -> None:
     """Print one table. The files are in $TMPDIR, so that folder's disk is the one measured."""
     unwind_on_signals()
