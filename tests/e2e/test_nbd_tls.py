@@ -77,6 +77,10 @@ def test_volume_is_for_the_clients_that_it_names(node: Node, certificates: Path)
     connected(node, ann, "r1").pwrite(b"hers", 0)
     with pytest.raises(libnbd.load().Error, match="policy prevents"):
         connected(node, bob, "r1")
+    node.ctl_ok("snapshot", "create", "r1", "s")
+    assert connected(node, ann, "r1@s").pread(4, 0) == b"hers"
+    with pytest.raises(libnbd.load().Error, match="policy prevents"):
+        connected(node, bob, "r1@s")
     handle = connected(node, bob)
     assert handle.get_size() == 16 * MIB
     # The names that clients showed are told beside their addresses.

@@ -54,8 +54,9 @@ class SnapshotExports:
         connection.start()
 
     def report(self) -> None:
-        """Tell the core which snapshots are in use."""
-        self.engine.volume.snapshots.set_in_use(each.snapshot.id for each in self.clients.values())
+        """Tell the core which snapshots are in use, in a turn, so that the peer hears of it too."""
+        ids = [each.snapshot.id for each in self.clients.values()]
+        self.engine.run_turn(partial(self.engine.volume.snapshots.set_in_use, ids))
 
     def close(self) -> None:
         for connection in list(self.clients):
@@ -96,7 +97,8 @@ class SnapshotExport:
             text = str(error.strerror or error)
             connection.reply(request, NBD_EIO, text=text)
             if not isinstance(error, reading.Gone):
-                self._exports.engine.volume.snapshots.on_damage(self.snapshot.id, text)
+                engine = self._exports.engine
+                engine.run_turn(partial(engine.volume.snapshots.on_damage, self.snapshot.id, text))
         elif error is not None:
             raise error
         elif isinstance(request, StatusRequest):

@@ -362,6 +362,8 @@ class ServedVolume:
         exports = self._exports
         if exports is None or (export := exports.open(snapshot)) is None:
             client.close()
+        elif client.agreed[0].description != f"snapshot {export.snapshot.id:016x}":
+            client.close()  # the name has passed to another snapshot since the handshake
         elif (connection := self._clients.connection(client, export, exports.clients)) is not None:
             exports.add(connection, export)
 

@@ -198,7 +198,8 @@ def _unless(*codes: str) -> Iterator[None]:
 
 
 def _is_primary_on_peer(volume: VolumeStatus) -> bool:
-    return volume["role"] != "primary" and any(p["role"] == "primary" for p in volume["peers"])
+    roles = (each["role"] for each in volume["peers"] if each["connection_state"] == "connected")
+    return volume["role"] != "primary" and "primary" in roles
 
 
 def _names(subjects: list[Subject]) -> list[str]:

@@ -53,7 +53,7 @@ class Reader:
         self._disk = disk
         self._threads = threads
         self._failed = failed
-        self._run_again = run_again
+        self.run_turn = run_again
         #: Hole lookup for the loop's thread, which must never wait for the disk.
         self._allocation = allocation_of(backing, backing.next_data_now)
         self._status = BlockStatus(volume, allocation_of(backing, backing.next_data), threads)
@@ -136,7 +136,7 @@ class Reader:
             _reply(request)
         elif request.connection is not None:
             failure = error
-            self._run_again(lambda: self._could_not(request, failure))
+            self.run_turn(lambda: self._could_not(request, failure))
 
     def _read(self, request: Request, answered: set[Responder]) -> None:
         connection, length = request.connection, request.length
@@ -237,7 +237,7 @@ class Reader:
         """
         if not self._volume.is_revalidating and volume_now_s() - self._volume.now <= PAUSE_S:
             return False
-        self._run_again(lambda: self._volume.client_read(request))
+        self.run_turn(lambda: self._volume.client_read(request))
         return True
 
     def _could_not(self, request: Request, error: Exception) -> None:

@@ -143,12 +143,12 @@ class DataPath:
         cached = self._cached = CachedWrites(disk.order) if is_cached else None
         self._applier = Applier(volume, backing, disk, cached, failed)
         self._writer = Writer(volume, backing, disk, cached, self._zero_threads, failed)
-        self._reader = Reader(volume, backing, disk, self._disk_threads, failed, self._run_again)
+        self._reader = Reader(volume, backing, disk, self._disk_threads, failed, self.run_turn)
         self._resync_reader = ResyncReader(volume, backing, disk, failed)
-        self.verify_host = VerifyHost(loop, volume, store, self._run_again)
+        self.verify_host = VerifyHost(loop, volume, store, self.run_turn)
         verified = volume.verification.job_done
         self._verify_jobs = VerifyJobs(self.verify_host, backing, disk, verified, failed)
-        self.grower = Grower(loop, volume, store, self._run_again)
+        self.grower = Grower(loop, volume, store, self.run_turn)
         self._prober = Prober(store, self._commit_threads, self._disk_threads, self._on_probed)
         # Nothing waits for these two pools at the end, because their disk may hang.
         snapshot_threads = (
@@ -162,7 +162,7 @@ class DataPath:
             disk,
             snapshot_threads,
             OwnWrites().request,
-            self._run_again,
+            self.run_turn,
         )
         #: The free space, as last seen by a thread: the filesystem may hang.
         self.space = space_of(backing)
@@ -252,13 +252,13 @@ class DataPath:
         self._backing.refuse_if_disturbed()
 
     def _on_probed(self, error: str) -> None:
-        self._run_again(lambda: self.volume.probe_done(error))
+        self.run_turn(lambda: self.volume.probe_done(error))
 
     def _on_watched(self, _result: object, error: Exception | None) -> None:
         self._watch_at_s = self.volume.now + WATCH_INTERVAL_S
         if error is not None:
             reason = str(error)
-            self._run_again(lambda: self.volume.disk_failed(reason))
+            self.run_turn(lambda: self.volume.disk_failed(reason))
 
     def _check_free_space(self) -> None:
         if self.volume.now < self._space_check_at_s:
@@ -445,15 +445,15 @@ class DataPath:
 
     def set_ailments(self, ailments: list[Ailment]) -> None:
         """Run a turn for what the supervisor has found."""
-        self._run_again(lambda: self.volume.set_ailments(ailments))
+        self.run_turn(lambda: self.volume.set_ailments(ailments))
 
     def register_done(self, result: RegisterResult) -> None:
         """Run a turn for the arbiter's answer."""
-        self._run_again(lambda: self.volume.register_done(result))
+        self.run_turn(lambda: self.volume.register_done(result))
 
     def pacemaker_done(self, view: PacemakerView) -> None:
         """Run a turn for Pacemaker's answer."""
-        self._run_again(lambda: self.volume.pacemaker_done(view))
+        self.run_turn(lambda: self.volume.pacemaker_done(view))
 
     # Commands.
 
@@ -573,7 +573,7 @@ class DataPath:
                 peer.resume_receiving()
         self.spin.after_disk(self.volume.now)
 
-    def _run_again(self, feed: Callable[[], None]) -> None:
+    def run_turn(self, feed: Callable[[], None]) -> None:
         """Run a turn that starts with `feed`: a thread's result, or deferred work."""
         if not self.closed:
             self._now()

@@ -141,7 +141,7 @@ def test_a_read_over_a_standstill_waits_until_it_is_known_who_is_primary(
         await eventually(lambda: volume.is_revalidating, "the peer may be primary")
         await eventually(lambda: bool(volume.parts.writes._held), "it waits")
         assert served.connection.requests_in_flight == 1
-        served.engine._run_again(volume.parts.process_pause.end_revalidation)
+        served.engine.run_turn(volume.parts.process_pause.end_revalidation)
         assert await client.receive(24) == simple_reply(0) + bytes(8)
         await served.close()
 

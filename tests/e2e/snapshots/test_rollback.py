@@ -1,0 +1,77 @@
+"""Rolling a volume back, undoing that, and finishing one that was interrupted."""
+
+import contextlib
+import json
+import threading
+
+import pytest
+
+from repl.api.commands import SnapshotRollback
+from repl.vocabulary.errors import ReplError
+from tests.e2e.snapshots import steps
+from tests.e2e.snapshots.steps import SIZE_BYTES, assert_on_both, create, read, write
+from tests.support.daemon import MIB, VolumeSpec
+from tests.support.failing_disk import FailingDisk
+from tests.support.pair import Pair
+
+
+def test_a_rollback_changes_both_replicas_and_can_be_undone(served):
+    alpha, beta = served.nodes
+    contents = {"good": write(alpha, (0, 6 * MIB))}
+    create(alpha, "good")
+    contents["later"] = write(alpha, (MIB + 7, 5 * MIB), (12 * MIB, MIB))
+    create(alpha, "later")
+    present = write(alpha, (0, 4096))
+    command = ("snapshot", "rollback", "r0", "good")
+    assert alpha.ctl(*command).returncode == 7
+    with steps.connected(alpha):
+        assert steps.code_of(beta, SnapshotRollback(name="good")) == "ROLLBACK_CLIENTS"
+    assert steps.code_of(alpha, SnapshotRollback(name="none")) == "NO_SUCH_SNAPSHOT"
+    assert read(alpha, "r0") == present
+
+    undo = json.loads(beta.ctl_ok("--json", *command, "--confirm", "r0"))["undo"]
+    assert [node.backing().read_bytes() for node in served.nodes] == [contents["good"]] * 2
+    assert_on_both(served, contents | {undo: present})
+    steps.roll_back(alpha, undo)
+    assert read(alpha, "r0") == present
+    served.assert_copies_equal()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("finisher", ["alpha", "beta"])
+def test_an_interrupted_rollback_is_finished_before_a_client_is_served(finisher):
+    with Pair.make((VolumeSpec("r0", SIZE_BYTES),)) as pair, contextlib.ExitStack() as stack:
+        alpha, beta = pair.nodes
+        disk = stack.enter_context(FailingDisk.make(beta.folder / "disk"))
+        stack.callback(beta.clean_up)
+        beta.disk_folder = disk.mount
+        beta.write_config()
+        pair.start_in_sync(primary=alpha)
+        good = write(alpha, (0, SIZE_BYTES))
+        create(alpha, "good")
+        bad = write(alpha, (0, SIZE_BYTES))
+        disk.slow_down("write", 0.1)
+
+        def roll_back():
+            with contextlib.suppress(ReplError):
+                steps.roll_back(alpha, "good")
+
+        (asking := threading.Thread(target=roll_back)).start()
+        alpha.wait_volume(lambda _: alpha.backing().read_bytes() != bad, "has begun")
+        alpha.kill()
+        asking.join()
+        assert alpha.backing().read_bytes() not in (good, bad)
+        disk.heal()
+        if finisher == "alpha":
+            alpha.start()
+            node = alpha
+            node.wait_volume(lambda v: v["role"] == "primary", "is primary")
+        else:
+            beta.wait_alone()
+            beta.promote("r0", "--peer-dead", "alpha")
+            node = beta
+        assert read(node, "r0") == good
+        if finisher == "beta":
+            alpha.start()
+        pair.wait_in_sync()
+        pair.assert_copies_equal()
