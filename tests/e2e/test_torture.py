@@ -7,17 +7,30 @@ from __future__ import annotations
 
 import itertools
 import math
+import shutil
 import time
 from pathlib import Path
 
 import pytest
 
+from tests.e2e.snapshots import steps
 from tests.support.daemon import DeadlineMissed
 from tests.support.ledger import LedgerViolated
 from tests.torture import demand
-from tests.torture.plan import LASTING, Kind, Load, RoundPlan, Strike, may_last_at_primary
+from tests.torture.plan import (
+    LASTING,
+    Kind,
+    Load,
+    Order,
+    RoundPlan,
+    Strike,
+    Verb,
+    may_last_at_primary,
+)
+from tests.torture.rollback import Rollback
+from tests.torture.rules import TortureFailed
 from tests.torture.run import Tally, main, play_round, torture
-from tests.torture.scene import Scene, TortureFailed, can_sicken
+from tests.torture.scene import Scene, can_sicken
 
 LOAD = Load(16, 4, flush_every=20, fua_every=7, zero_every=0, overlapping=False)
 
@@ -38,6 +51,7 @@ def test_some_rounds_of_torture_keep_every_promise(tmp_path: Path, rounds: range
     assert tally.rounds == len(rounds)
     assert tally.acknowledged > 100 * len(rounds)
     assert tally.struck.total() >= len(rounds)
+    assert tally.snapshots["taken"] >= len(rounds) and tally.snapshots["of them not full"]
     assert not list(tmp_path.iterdir())
 
 
@@ -97,6 +111,68 @@ def test_judge_finds_a_spoilt_block_and_a_bug_in_a_log() -> None:
                 image.write(b"spoilt")
         with pytest.raises(LedgerViolated, match=f"block {block}: .*foreign bytes"):
             scene.judge()
+
+
+def write_first_block(scene: Scene) -> None:
+    version = scene.ledger.begin(0)
+    with steps.connected(scene.primary) as handle:
+        handle.pwrite(scene.ledger.payload(version), 0)
+    scene.ledger.acknowledge(version)
+
+
+@pytest.mark.slow
+def test_judge_finds_each_broken_promise_of_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
+    with Scene.make(1) as scene:
+        snapshots, node = scene.snapshots, scene.primary
+
+        def assert_found(words: str) -> None:
+            with pytest.raises((TortureFailed, LedgerViolated), match=words):
+                snapshots.judge()
+
+        def take_again(name: str) -> None:
+            steps.delete(node, name)
+            write_first_block(scene)
+            steps.create(node, name)
+
+        for _ in range(2):
+            write_first_block(scene)
+            assert snapshots.create(node)
+        snapshots.judge()
+        with monkeypatch.context() as patch:
+            patch.setattr(steps, "marked", lambda *_: [])
+            assert_found(r"lacks blocks \[0\]")
+
+        assert snapshots.create(node)
+        take_again("s3")
+        assert_found("snapshot s3 on alpha .* 1 blocks are wrong")
+        snapshots.delete(node, "s3")
+        steps.create(node, "s3")
+        assert_found("s3 is back")
+        snapshots.delete(node, "s3")
+        take_again("s2")
+        assert_found(r"s2 on alpha differs in blocks \[0\]")
+        steps.delete(node, "s2")
+        assert_found("s2 is gone")
+
+        scene.secondary.stop()
+        shutil.rmtree(scene.secondary.state_dir / "snapshots")
+        scene.become_well(node)
+        assert_found("beta has lost a snapshot unprovoked")
+
+
+@pytest.mark.slow
+def test_judge_finds_a_rollback_that_leaves_other_data() -> None:
+    with Scene.make(1) as scene:
+        assert scene.snapshots.create(scene.primary)
+        scene.snapshots.judge()
+        write_first_block(scene)
+        rollback = Rollback(scene, Order(Verb.ROLLBACK, at_primary=True, at_s=0.0))
+        steps.delete(scene.primary, "s1")
+        steps.write(scene.primary, (scene.ledger.block_bytes, 16))
+        steps.create(scene.primary, "s1")
+        rollback.begin()
+        with pytest.raises(TortureFailed, match="after the rollback"):
+            rollback.judge(scene.primary)
 
 
 def test_a_failed_round_says_how_to_repeat_it_and_keeps_the_evidence(

@@ -13,7 +13,8 @@ from collections import deque
 from tests.support.daemon import CommandFailed, Json, Node
 from tests.support.ledger_client import LedgerClient
 from tests.torture.plan import HARMLESS, Kind, RoundPlan
-from tests.torture.scene import VOLUME, Scene, TortureFailed, brief
+from tests.torture.rules import VOLUME, TortureFailed
+from tests.torture.scene import Scene, brief
 
 SERVICE_DEADLINE_S = 20.0
 SLOW_SECONDARY_DEADLINE_S = 30.0

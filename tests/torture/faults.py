@@ -18,7 +18,8 @@ from tests.support.failing_disk import KINDS
 from tests.support.pair import is_in_sync
 from tests.support.small_disk import fill_up, make_room
 from tests.torture.plan import Kind
-from tests.torture.scene import SIZE_BYTES, VOLUME, WELL_DEADLINE_S, Mend, Scene, send
+from tests.torture.rules import VOLUME, WELL_DEADLINE_S
+from tests.torture.scene import SIZE_BYTES, Mend, Scene, send
 
 #: A full disk leaves this much room.
 ROOM_BYTES = 256 << 10
@@ -167,6 +168,7 @@ def _afflict(
     if node.name in scene.cures:
         return None
     scene.cures[node.name] = cure
+    scene.snapshots.afflicted.add(node.name)
     if is_stuck:
         scene.stuck.add(node.name)
     begin()
@@ -213,8 +215,8 @@ def lose_carrier(scene: Scene, node: Node) -> Mend | None:
 def fill_disk(scene: Scene, node: Node) -> Mend | None:
     if node.disk_folder is None or node.name in scene.cures or not node.backing().exists():
         return None
-    if scene.calm:
-        # Otherwise the export may be out of reach, and this would wait for ever.
+    if scene.calm and scene.clients:
+        # Otherwise the export may be out of reach or being rolled back, and this would wait.
         _make_holes(scene)
     if (hardware := scene.hardware.get(node.name)) is not None:
         return _afflict(scene, node, hardware.backing.fill, hardware.backing.make_room)
@@ -304,6 +306,7 @@ def _replace_content(scene: Scene, victim: Node, content: bytes) -> Mend | None:
 
     A fault on the primary meanwhile could take the only replica.
     """
+    scene.snapshots.afflicted.add(victim.name)
     victim.kill()
     with victim.backing().open("r+b") as backing:
         backing.write(content)

@@ -7,7 +7,7 @@ import os
 import shlex
 import shutil
 import subprocess
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -17,7 +17,8 @@ from tests.support.lab_machine import Switch
 from tests.support.own_filesystem import OwnFilesystem
 from tests.support.services import configure
 
-FILESYSTEM_BYTES = 64 * MIB
+#: Room for all snapshots of a round, beyond the 256 MiB that they leave free under `state_dir`.
+FILESYSTEM_BYTES = 640 * MIB
 INTERFACE, PORT = "torture0", "torture0-port"
 
 
@@ -46,6 +47,10 @@ class Hardware:
         hardware._run_ip(f"link add {INTERFACE} up arp off type veth peer name {PORT}")
         hardware.plug()
         node.disk_folder = hardware.backing.mount
+        if node.name == "alpha":
+            # So the faults of either disk reach the snapshots of one node.
+            option = f'snapshot_dir = "{node.disk_folder}"'
+            node.volumes = tuple(replace(each, options=(option,)) for each in node.volumes)
         path = f"{ip.parent}:{os.environ['PATH']}"
         node.popen = partial(subprocess.Popen, env=os.environ | {"PATH": path})
         configure(node, f"ip:10.0.0.9/24 dev {INTERFACE}")

@@ -19,6 +19,10 @@ SPREAD_S = 3.0
 STRIKES_MAX = 3
 #: The share of the rounds in which one node stays sick until service has been demanded.
 LASTING_SHARE = 0.4
+#: The share of the other rounds in which the faults meet a rollback.
+ROLLBACK_SHARE = 0.4
+#: A command that is aimed at a fault precedes it by a time between these, on a logarithmic scale.
+LEAD_MIN_S, LEAD_MAX_S = 0.005, 0.5
 
 
 class Kind(enum.Enum):
@@ -125,6 +129,32 @@ class Strike:
         return f"{self.at_s:.2f} s: {self.kind.value} ({where}) {length}"
 
 
+class Verb(enum.Enum):
+    """A command of `replctl snapshot`."""
+
+    CREATE = "create"
+    DELETE = "delete"
+    ROLLBACK = "rollback"
+
+
+@dataclass(frozen=True, slots=True)
+class Order:
+    """One command about snapshots, on the clock of the faults. `at_s` can be negative."""
+
+    verb: Verb
+    at_primary: bool
+    at_s: float
+    #: Which snapshot it is about: 0 is the oldest, and just under 1 the newest.
+    share: float = 0.0
+    #: For a rollback: the first fault waits until the volume begins to change, and not for `at_s`.
+    awaits_start: bool = False
+
+    def __str__(self) -> str:
+        where = "primary" if self.at_primary else "secondary"
+        when = "first" if self.awaits_start else f"{self.at_s:.2f} s"
+        return f"{when}: snapshot {self.verb.value} ({where})"
+
+
 @dataclass(frozen=True, slots=True)
 class Load:
     """The shape of what one client sends; the fields are those of `LedgerClient`."""
@@ -146,6 +176,8 @@ class RoundPlan:
     loads: tuple[Load, ...]
     strikes: tuple[Strike, ...]
     preferred: int
+    #: Either one rollback, or any number of the other commands.
+    orders: tuple[Order, ...] = ()
 
 
 def plan_round(seed: int, number: int, kinds: frozenset[Kind] = KINDS["manual"]) -> RoundPlan:
@@ -168,7 +200,20 @@ def plan_round(seed: int, number: int, kinds: frozenset[Kind] = KINDS["manual"])
         others = [strike for strike in strikes[1:] if chance.random() < 0.7]
         strikes = [_plan_lasting(chance, has_operator=Kind.SWITCH in kinds), *others]
     ordered = tuple(sorted(strikes, key=lambda strike: strike.at_s))
-    return RoundPlan(number, loads, ordered, preferred)
+    return RoundPlan(number, loads, ordered, preferred, _plan_orders(chance, ordered))
+
+
+def _plan_orders(chance: random.Random, strikes: tuple[Strike, ...]) -> tuple[Order, ...]:
+    def order(verb: Verb, at_s: float, *, awaits_start: bool = False) -> Order:
+        lead_s = LEAD_MIN_S * (LEAD_MAX_S / LEAD_MIN_S) ** chance.random()
+        return Order(verb, chance.random() < 0.7, at_s - lead_s, chance.random(), awaits_start)
+
+    if not math.isinf(strikes[0].lasts_s) and chance.random() < ROLLBACK_SHARE:
+        return (order(Verb.ROLLBACK, 0.0, awaits_start=chance.random() < 0.7),)
+    # One command meets the begin of each fault, and one more comes at any time.
+    times_s = [*(strike.at_s for strike in strikes), chance.uniform(0.0, SPREAD_S)]
+    orders = [order(Verb.CREATE if chance.random() < 0.65 else Verb.DELETE, at) for at in times_s]
+    return tuple(sorted(orders, key=lambda each: each.at_s))
 
 
 def _plan_lasting(chance: random.Random, *, has_operator: bool) -> Strike:

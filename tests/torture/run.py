@@ -20,10 +20,12 @@ from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.support.daemon import ROOT, Node
+from tests.support.daemon import ROOT, Node, wait_for
+from tests.support.ledger_client import LedgerClient
 from tests.torture.demand import demand_service
 from tests.torture.faults import FAULTS, nothing_to_mend
-from tests.torture.plan import KINDS, SICKNESSES, Kind, RoundPlan, Strike, plan_round
+from tests.torture.plan import KINDS, SICKNESSES, Kind, Order, RoundPlan, Strike, Verb, plan_round
+from tests.torture.rollback import Rollback
 from tests.torture.scene import Mend, Scene, can_mount, can_sicken
 
 #: Where a failed round's logs, metadata and copies are kept.
@@ -46,13 +48,16 @@ class Tally:
     longest_outage_s: float = 0.0
     #: Rounds in which the fit node could not serve without the sick one.
     waived: int = 0
+    snapshots: Counter[str] = field(default_factory=Counter)
 
     def __str__(self) -> str:
         faults = ", ".join(f"{kind.value} {count}" for kind, count in self.struck.most_common())
+        snapshots = ", ".join(f"{what} {count}" for what, count in self.snapshots.items())
         return (
             f"{self.rounds} rounds, {self.acknowledged} writes and {self.flushes} flushes "
             f"acknowledged, service after {self.longest_outage_s:.1f} s at most "
-            f"(not due in {self.waived} rounds), {self.struck.total()} faults: {faults}"
+            f"(not due in {self.waived} rounds), {self.struck.total()} faults: {faults}; "
+            f"snapshots: {snapshots}"
         )
 
 
@@ -67,37 +72,70 @@ def play_round(scene: Scene, plan: RoundPlan, tally: Tally) -> None:
 
     Raises an AssertionError with what is wrong.
     """
+    snapshots, preferred = scene.snapshots, scene.pair.nodes[plan.preferred]
+    clients = _start_writing(scene, plan)
+    wait_for(lambda: snapshots.create(scene.primary), what="a pair that is well takes a snapshot")
+    if plan.orders and plan.orders[0].verb is Verb.ROLLBACK:
+        _finish_writing(scene, clients, tally)
+        rollback = Rollback(scene, plan.orders[0])
+        rollback.begin()
+        _strike_and_mend(scene, plan.strikes, (), tally)
+        rollback.judge(preferred)
+        clients = _start_writing(scene, plan)
+    else:
+        sick, cure = _strike_and_mend(scene, plan.strikes, plan.orders, tally)
+        outage_s = demand_service(scene, plan, sick)
+        tally.longest_outage_s = max(tally.longest_outage_s, outage_s or 0.0)
+        tally.waived += outage_s is None
+        cure()
+        scene.become_well(preferred)
+        snapshots.await_commands()
+    _finish_writing(scene, clients, tally)
+    snapshots.thin_out(preferred, plan.orders[0].share if plan.orders else 0.0)
+    tally.rounds += 1
+    tally.snapshots = snapshots.counts.copy()
+
+
+def _start_writing(scene: Scene, plan: RoundPlan) -> list[LedgerClient]:
     scene.start_clients(plan)
-    clients = scene.clients
-    for client in clients:
+    for client in scene.clients:
         client.wait_acknowledged(WARM_UP_WRITES)
-    sick, cure = _strike_and_mend(scene, plan.strikes, tally)
-    outage_s = demand_service(scene, plan, sick)
-    tally.longest_outage_s = max(tally.longest_outage_s, outage_s or 0.0)
-    tally.waived += outage_s is None
-    cure()
-    scene.become_well(scene.pair.nodes[plan.preferred])
+    return scene.clients
+
+
+def _finish_writing(scene: Scene, clients: list[LedgerClient], tally: Tally) -> None:
+    """Stop the clients after some more writes, and judge the volume and its snapshots."""
     for client in clients:
         client.wait_acknowledged(WRITES_AFTER)
     scene.stop_clients()
     scene.judge()
-    tally.rounds += 1
+    scene.snapshots.judge()
     tally.acknowledged += sum(client.acknowledged for client in clients)
     tally.flushes += sum(client.flushes for client in clients)
 
 
+def _give(scene: Scene, order: Order) -> None:
+    """Give a command in the background."""
+    snapshots, node = scene.snapshots, scene.primary if order.at_primary else scene.secondary
+    if order.verb is Verb.CREATE:
+        snapshots.start(lambda: snapshots.create(node))
+    elif (name := snapshots.choose(order.share)) is not None:
+        snapshots.expected[name].exists = None  # so that no second command chooses it
+        snapshots.start(lambda: snapshots.delete(node, name))
+
+
 def _strike_and_mend(
-    scene: Scene, strikes: tuple[Strike, ...], tally: Tally
+    scene: Scene, strikes: tuple[Strike, ...], orders: tuple[Order, ...], tally: Tally
 ) -> tuple[Node | None, Mend]:
-    """Begin and end the faults in the order of the plan's times.
+    """Begin and end the faults, and give the commands, in the order of the plan's times.
 
     Return the node whose sickness lasts, if any, and what ends it. All else is mended.
     """
     lasting: tuple[Node | None, Mend] = (None, nothing_to_mend)
-    begun_s = time.monotonic()
+    begun_s = time.monotonic() - min(each.at_s for each in (*strikes, *orders))
     order = itertools.count()
-    due: list[tuple[float, int, Strike, Mend | None]] = [
-        (strike.at_s, next(order), strike, None) for strike in strikes
+    due: list[tuple[float, int, Strike | Order, Mend | None]] = [
+        (each.at_s, next(order), each, None) for each in (*strikes, *orders)
     ]
     heapq.heapify(due)
     at_work = 0
@@ -105,6 +143,9 @@ def _strike_and_mend(
         at_s, _, strike, mend = heapq.heappop(due)
         # The moment is what is tested: this pause waits for nothing.
         time.sleep(max(0.0, begun_s + at_s - time.monotonic()))
+        if isinstance(strike, Order):
+            _give(scene, strike)
+            continue
         if mend is not None:
             mend()
             at_work -= 1
@@ -152,7 +193,7 @@ def torture(
             except BaseException:
                 _keep_evidence(scene, plan, seed, _command(seed, engine, sicken), keep)
                 raise
-            faults = "; ".join(str(strike) for strike in plan.strikes)
+            faults = "; ".join(map(str, (*plan.strikes, *plan.orders)))
             print(f"round {number}, {time.monotonic() - begun_s:.1f} s: {faults}", flush=True)
     return tally
 
@@ -170,8 +211,8 @@ def _keep_evidence(scene: Scene, plan: RoundPlan, seed: int, command: str, keep:
     print(f"round {plan.number} FAILED; logs, metadata and both copies: {place}")
     for load in plan.loads:
         print(f"  {load}")
-    for strike in plan.strikes:
-        print(f"  {strike}")
+    for step in (*plan.strikes, *plan.orders):
+        print(f"  {step}")
     print(
         f"repeat this round (or, with --rounds, many like it):\n"
         f"  {command} --first-round {plan.number} --rounds 1\n"

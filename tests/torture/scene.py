@@ -15,9 +15,11 @@ import contextlib
 import json
 import os
 import signal
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.support.daemon import (
@@ -31,16 +33,17 @@ from tests.support.daemon import (
 )
 from tests.support.etcd import Voters
 from tests.support.lab import is_ready
-from tests.support.ledger import Ledger
 from tests.support.ledger_client import LedgerClient
 from tests.support.pair import Pair, is_in_sync
 from tests.support.probes import no_network_namespaces
 from tests.support.small_disk import small_disk
 from tests.support.wire import CountingProxy
+from tests.torture.book import Book
 from tests.torture.hardware import Hardware
 from tests.torture.plan import Load, RoundPlan
+from tests.torture.rules import HINDERED, VOLUME, WELL_DEADLINE_S, TortureFailed
+from tests.torture.snapshots import Snapshots
 
-VOLUME = "r0"
 SIZE_BYTES = 16 * MIB
 BLOCK_BYTES = 4096
 #: Short, so that a round of seconds outlasts them; the configuration takes no less for a worker.
@@ -49,20 +52,25 @@ SICK_TIMEOUTS = TIMEOUTS | {"disk_timeout_s": 3.0}
 LEASE_S = 1.0
 #: Each node's probe has so many blocks at the end of the volume.
 PROBE_BLOCKS = 32
-#: From the last fault's end until both copies are in sync and served again. A peer that was dropped
-#: right after joining waits up to 16 s before it joins again.
-WELL_DEADLINE_S = 180.0
-#: Exit statuses of a command that was not carried out because of a fault: the daemon is out of
-#: reach, it was refused, it timed out.
-HINDERED = (3, 5, 6)
+#: The blocks before those get so few writes that many are a block's first since a snapshot.
+QUIET_BLOCKS = 1024
+QUIET_PAUSE_S = 0.1
 #: What no log may hold: a process that ended by a bug of its own.
 BUG_MARKS = ("Traceback (most recent call last)", "AssertionError")
 
 Mend = Callable[[], None]
 
 
-class TortureFailed(AssertionError):
-    """A promise was broken, or the pair did not become well again."""
+class QuietClient(LedgerClient):
+    """A client that rarely writes. Beside the others alone, every change map would be full."""
+
+    _due_s = 0.0
+
+    def _issue(self, handle: Any, open_versions: set[int]) -> bool:
+        if time.monotonic() < self._due_s:
+            return False
+        self._due_s = time.monotonic() + QUIET_PAUSE_S
+        return super()._issue(handle, open_versions)
 
 
 def can_mount() -> bool:
@@ -82,7 +90,8 @@ class Scene:
 
     pair: Pair
     wire: CountingProxy
-    ledger: Ledger
+    ledger: Book
+    snapshots: Snapshots
     #: The node that was last known as primary.
     primary: Node
     #: None if failover is manual.
@@ -94,6 +103,7 @@ class Scene:
     clients: list[LedgerClient] = field(default_factory=list)
     #: Under an engine: a client that waits at the secondary, and writes at once after a takeover.
     standby: LedgerClient | None = None
+    quiet: QuietClient | None = None
     #: The clients with which service is demanded.
     probes: list[LedgerClient] = field(default_factory=list)
     #: By the node's name. Empty if the nodes cannot get sick.
@@ -125,8 +135,9 @@ class Scene:
                     node.write_config()
             pair.start_in_sync(primary=pair.alpha if voters is None else None)
             assert pair.wire is not None
-            book = Ledger(SIZE_BYTES // BLOCK_BYTES, seed=seed, block_bytes=BLOCK_BYTES)
-            scene = cls(pair, pair.wire, book, pair.alpha, voters, hardware=hardware)
+            book = Book(SIZE_BYTES // BLOCK_BYTES, seed=seed, block_bytes=BLOCK_BYTES)
+            snapshots = Snapshots(pair, book)
+            scene = cls(pair, pair.wire, book, snapshots, pair.alpha, voters, hardware=hardware)
             scene.become_well(pair.alpha)
             try:
                 yield scene
@@ -158,7 +169,16 @@ class Scene:
     def start_clients(self, plan: RoundPlan) -> None:
         """Start one client per load, each on a part of the volume of its own, so that no write of
         a dead connection can meet another client's."""
-        block_count = self.ledger.block_count - 2 * PROBE_BLOCKS
+        block_count = self.ledger.block_count - 2 * PROBE_BLOCKS - QUIET_BLOCKS
+        self.quiet = QuietClient(
+            self.ledger,
+            [self.primary.uri(), self.secondary.uri()],
+            seed=self.ledger.last_version,
+            depth=1,
+            zero_every=5,
+            region=range(block_count, block_count + QUIET_BLOCKS),
+            reconnect=True,
+        ).start()
         share = block_count // (len(plan.loads) + (self.voters is not None))
         for place, load in enumerate(plan.loads):
             region = range(place * share, (place + 1) * share)
@@ -202,8 +222,8 @@ class Scene:
 
     def stop_clients(self) -> None:
         """Let every client get its answers and go; none of them may have seen an error."""
-        clients = [*self.clients, *self.probes, self.standby]
-        self.clients, self.probes, self.standby = [], [], None
+        clients = [*self.clients, *self.probes, self.standby, self.quiet]
+        self.clients, self.probes, self.standby, self.quiet = [], [], None, None
         for client in filter(None, clients):
             client.stop()
             assert_no_error_reached(client)

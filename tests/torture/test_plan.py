@@ -14,6 +14,7 @@ from tests.torture.plan import (
     SPREAD_S,
     WEIGHTS,
     Kind,
+    Verb,
     plan_round,
 )
 
@@ -60,3 +61,11 @@ def test_a_fault_that_the_machine_cannot_make_is_never_planned() -> None:
     possible = frozenset(Kind) - {Kind.FILL_DISK}
     for number in ROUNDS:
         assert {strike.kind for strike in plan_round(1, number, possible).strikes} <= possible
+
+
+def test_a_rollback_meets_every_fault_but_no_other_command_and_no_lasting_sickness() -> None:
+    plans = [plan_round(1, number) for number in range(1, 2000)]
+    assert {order.verb for plan in plans for order in plan.orders} == set(Verb)
+    rollbacks = [p for p in plans if Verb.ROLLBACK in (order.verb for order in p.orders)]
+    assert {plan.strikes[0].kind for plan in rollbacks} == KINDS["manual"]
+    assert all(len(p.orders) == 1 and math.isfinite(p.strikes[0].lasts_s) for p in rollbacks)
