@@ -96,6 +96,12 @@ def is_resuming(volume: VolumeStatus) -> bool:
     return bool(volume.get("resume_pending") or volume["export"].get("pending"))
 
 
+def is_rolling_back(volume: VolumeStatus) -> bool:
+    """Return whether this node is primary, and serves once a rollback to a snapshot has ended."""
+    is_marked = "snapshots" in volume and volume["snapshots"]["rollback"] is not None
+    return is_marked and volume["role"] == "primary"
+
+
 def is_forwarding(volume: VolumeStatus) -> bool:
     """Return whether the peer executes the requests of this node's clients."""
     forwarding = volume.get("forwarding")

@@ -16,6 +16,7 @@ from repl.api.status import (
     is_forwarding,
     is_in_sync,
     is_resuming,
+    is_rolling_back,
     is_stopped,
     is_worker_silent,
     worker_transition,
@@ -44,6 +45,8 @@ def service(volume: VolumeStatus) -> str:
         return "no response"
     if volume["problem"] is not None:
         return "stopped" if is_stopped(volume) else "closed"
+    if is_rolling_back(volume):
+        return "rolling back"
     if is_forwarding(volume):
         return "forwarding"
     if is_resuming(volume):

@@ -99,3 +99,11 @@ def assert_on_both(pair, contents):
         wait_for(lambda: holders(node) == wanted, what=f"{node.name} lists {wanted}")  # noqa: B023
         for name, content in contents.items():
             assert read(node, f"r0@{name}") == content, f"{name} differs on {node.name}"
+
+
+def spoil(node, saved):
+    """Damage the block in the node's only delta that begins like `saved`."""
+    (path,) = node.state_dir.rglob("*.delta")
+    with open(path, "r+b") as file:
+        file.seek(file.read().index(saved[:64]))
+        file.write(b"rotten")

@@ -10,9 +10,12 @@ from repl.api.commands import SnapshotRollback
 from repl.vocabulary.errors import ReplError
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.steps import SIZE_BYTES, assert_on_both, create, read, write
+from tests.support.attached import refusal
 from tests.support.daemon import MIB, VolumeSpec
 from tests.support.failing_disk import FailingDisk
 from tests.support.pair import Pair
+
+STUCK = "ROLLBACK_UNFINISHED"
 
 
 def test_a_rollback_changes_both_replicas_and_can_be_undone(served):
@@ -75,3 +78,21 @@ def test_an_interrupted_rollback_is_finished_before_a_client_is_served(finisher)
             alpha.start()
         pair.wait_in_sync()
         pair.assert_copies_equal()
+
+
+@pytest.mark.slow
+def test_a_rollback_that_neither_node_can_read_serves_nothing_until_it_is_abandoned(served):
+    alpha, beta = served.nodes
+    good = write(alpha, (0, 8 * MIB))
+    create(alpha, "good")
+    write(alpha, (0, 8 * MIB))
+    for node in served.nodes:
+        steps.spoil(node, good[6 * MIB :])
+    assert refusal(alpha, "snapshot", "rollback", "r0", "good", "--confirm", "r0")["code"] == STUCK
+    alpha.ctl_ok("switch", "r0")
+    volume = beta.wait_volume(lambda v: v["snapshots"]["rollback"]["problem"], "is stuck too")
+    assert (volume["role"], volume["serving"]) == ("primary", False)
+    assert volume["snapshots"]["rollback"]["problem"]["code"] == STUCK
+    alpha.ctl_ok("snapshot", "rollback", "r0", "--abandon", "--confirm", "r0")
+    assert read(beta, "r0")[:MIB] == good[:MIB]
+    served.assert_copies_equal()

@@ -72,10 +72,7 @@ def test_a_damaged_snapshot_gives_an_error_and_is_replaced_by_the_peers(served):
     contents = {"one": write(alpha, (0, 4 * MIB))}
     create(alpha, "one")
     write(alpha, (0, 4 * MIB))
-    (path,) = beta.state_dir.rglob("*.delta")
-    with open(path, "r+b") as file:
-        file.seek(file.read().index(contents["one"][MIB : MIB + 64]))
-        file.write(b"rotten")
+    steps.spoil(beta, contents["one"][MIB:])
     with pytest.raises(libnbd.load().Error):
         read(beta, "r0@one")
     wait_for(lambda: beta.events("SNAPSHOT_FETCHED"), what="beta has a good copy")
