@@ -11,6 +11,7 @@ import pytest
 from tests.sim import failover, sick_disks, unfit
 from tests.sim.forwarding import seeds as forwarding
 from tests.sim.scenario import ACKED_WRITES_MIN, LIVE_FAULTS_MIN, Outcome, run_seed
+from tests.sim.snapshots import seeds as snapshots
 from tests.sim.swarm import Totals, run_batch
 from tests.sim.unreachable import wrongly_unreachable
 
@@ -81,6 +82,17 @@ def test_no_crash_beside_a_sick_disk_breaks_a_promise(count: int) -> None:
 def test_no_sick_node_breaks_a_promise(hundreds: int) -> None:
     """With verifies, with forwarding, and plain under Pacemaker, under etcd and without either."""
     assert _run(unfit.FIRST_SEED + hundreds * 100, 10).counted >= 7
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(
+    ("hundreds", "count"),
+    [(8, 1), *(pytest.param(each, 3, marks=pytest.mark.slow) for each in (0, 1, 2, 4, 6, 9))],
+)
+def test_no_seed_with_snapshots_breaks_a_promise(hundreds: int, count: int) -> None:
+    first = snapshots.FIRST_SEED + hundreds * 100 + 1
+    assert all(map(snapshots.has_snapshots, range(first, first + count)))
+    assert _run(first, count).acked_writes >= ACKED_WRITES_MIN
 
 
 @pytest.mark.slow

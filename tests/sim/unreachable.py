@@ -41,6 +41,13 @@ _RECEIVERS = _rows(_SECONDARY, Phase.TARGET, Phase.ESTABLISHED)
 _SOURCES = _both(Phase.SOURCE)
 _VERIFY_FRAMES = (Type.VERIFY_STATE, Type.VERIFY_ASK, Type.VERIFY_ANSWER, Type.VERIFY_CANCEL)
 _GROW_FRAMES = (Type.GROW, Type.GROW_ANSWER, Type.RESIZED)
+_SNAPSHOT_FRAMES = (
+    Type.SNAPSHOTS,
+    Type.CUT,
+    Type.CUT_ANSWER,
+    Type.SNAPSHOT_ASK,
+    Type.SNAPSHOT_DATA,
+)
 
 #: (events, the only states in which they happen, why in no other)
 _ONLY: tuple[tuple[tuple[Column, ...], frozenset[Row], str], ...] = (
@@ -167,7 +174,7 @@ _ONLY: tuple[tuple[tuple[Column, ...], frozenset[Row], str], ...] = (
         "elsewhere it is refused (full_compare.py)",
     ),
     (
-        (Type.PING, Type.PONG, Type.STATUS, *_GROW_FRAMES),
+        (Type.PING, Type.PONG, Type.STATUS, *_GROW_FRAMES, *_SNAPSHOT_FRAMES),
         _both(*_CONNECTED),
         "frames of an ended connection are discarded",
     ),
@@ -286,6 +293,16 @@ _RARE: tuple[tuple[Iterable[Row], Iterable[Column], str], ...] = (
         _both(*_CONNECTED),
         _GROW_FRAMES,
         "only the seeds of growth.py grow the volume",
+    ),
+    (
+        _both(*_CONNECTED),
+        _SNAPSHOT_FRAMES,
+        "only the seeds of snapshots/seeds.py have snapshots",
+    ),
+    (
+        (ChangeKind.RENEW,),
+        (*Event, *Type),
+        "only those seeds roll back",
     ),
 )
 
