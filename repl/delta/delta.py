@@ -9,8 +9,9 @@ One thread may write while others read. Every method blocks, and raises OSError.
 
 from __future__ import annotations
 
-import contextlib
+import errno
 import threading
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
@@ -18,11 +19,12 @@ from crc32c import crc32c
 
 from nbdserver.linux.transfers import Buffer
 from repl.delta import format as formats
-from repl.delta.files import File
+from repl.delta.files import File, SyncFailed, sync_or_fail
 from repl.delta.format import (
     ABSENT,
     BATCH_BLOCKS_MAX,
     BLOCK_BYTES,
+    FILE_BYTES_MAX,
     PAGE_BLOCKS,
     PAGE_BYTES,
     SECTOR_BYTES,
@@ -34,6 +36,7 @@ from repl.delta.format import (
     Batch,
     Checkpoint,
     Damaged,
+    Gone,
     Layout,
 )
 
@@ -41,16 +44,14 @@ from repl.delta.format import (
 CHANGED_PAGES_MAX = 1024
 #: or when this much of the log would have to be read after a crash.
 UNINDEXED_BYTES_MAX = 256 << 20
+#: `discard` frees at most this much itself, because a write waits for it.
+DISCARD_BYTES = 256 << 20
 _SCAN_BYTES: Final = 1 << 20
 
 #: (first block, data): whole blocks.
 Piece = tuple[int, Buffer]
 #: (block, checksum, data). The data is None for zeroes.
 Saved = tuple[int, int, Buffer | None]
-
-
-class SyncFailed(OSError):
-    """What the file holds is unknown. The delta must not be used any more."""
 
 
 class Delta:
@@ -70,6 +71,7 @@ class Delta:
         self._directory = bytearray(checkpoint.directory)
         self._changed: dict[int, list[int]] = {}
         self._page_count = int.from_bytes(checkpoint.directory, "little").bit_count()
+        self._is_discarded = False
 
     @classmethod
     def create(cls, file: File, salt: int, size_bytes: int) -> Delta:
@@ -113,7 +115,21 @@ class Delta:
         """About the space that the file takes."""
         return self.length + self._page_count * PAGE_BYTES + self._layout.index_offset
 
+    def discard(self) -> None:
+        """Free space now, which a removed file otherwise keeps until it is closed.
+
+        The file must be void also after a power loss. From now on, reads raise Gone.
+        """
+        self._is_discarded = True
+        self._file.truncate(max(0, self._file.size_bytes() - DISCARD_BYTES))
+
     # Reading.
+
+    def _read(self, offset: int, length: int) -> bytes:
+        raw = self._file.read(offset, length)
+        if self._is_discarded:
+            raise Gone
+        return raw
 
     def has_page(self, page_no: int) -> bool:
         """Return whether the delta has any of the `PAGE_BLOCKS` blocks of this page."""
@@ -141,7 +157,7 @@ class Delta:
             return entries
         if not self.has_page(page_no):
             return [ABSENT] * PAGE_BLOCKS
-        raw = self._file.read(self._layout.index_offset + page_no * PAGE_BYTES, PAGE_BYTES)
+        raw = self._read(self._layout.index_offset + page_no * PAGE_BYTES, PAGE_BYTES)
         return formats.decode_page(self._salt, page_no, raw)
 
     def read(self, entries: Sequence[int]) -> list[Buffer]:
@@ -166,7 +182,7 @@ class Delta:
                 count += 1
             length = count * BLOCK_BYTES
             # The checksum of a block that the file has lost does not match.
-            view = memoryview(self._file.read(sector * SECTOR_BYTES, length).ljust(length, b"\0"))
+            view = memoryview(self._read(sector * SECTOR_BYTES, length).ljust(length, b"\0"))
             blocks += [view[at : at + BLOCK_BYTES] for at in range(0, length, BLOCK_BYTES)]
         return blocks
 
@@ -204,7 +220,11 @@ class Delta:
         ], batch.end
 
     def append(self, blocks: list[Saved]) -> None:
-        """Add blocks that the delta lacks, durably. Only after SyncFailed may it have changed."""
+        """Add blocks that the delta lacks, durably.
+
+        After a lack of space that is no SyncFailed, the delta is as before. After any other error,
+        it must not be used any more.
+        """
         if not blocks:
             return
         if (
@@ -219,16 +239,25 @@ class Delta:
                 batches.append(self._write_batch(end, blocks[first : first + BATCH_BLOCKS_MAX]))
                 end = batches[-1].end
         except OSError:
-            with contextlib.suppress(OSError):
-                self._file.truncate(self._layout.log_offset + self.length)
+            self._cut_off()
             raise
-        self._sync()
+        sync_or_fail(self._file)
         for batch in batches:
             self._index(batch)
+
+    def _cut_off(self) -> None:
+        """Remove what lies behind the log, durably, so that no crash mixes it into a new batch."""
+        try:
+            self._file.truncate(min(self._file.size_bytes(), self._layout.log_offset + self.length))
+            self._file.sync()
+        except OSError as error:
+            raise SyncFailed(error.errno, error.strerror) from error
 
     def _write_batch(self, start: int, blocks: list[Saved]) -> Batch:
         log_offset = self._layout.log_offset
         offset = log_offset + start + formats.header_bytes(len(blocks))
+        if offset + len(blocks) * BLOCK_BYTES > FILE_BYTES_MAX:
+            raise OSError(errno.ENOSPC, "a file has reached the size that its format allows")
         entries: list[int] = []
         buffers: list[Buffer] = [b""]
         for _block, checksum, data in blocks:
@@ -271,57 +300,59 @@ class Delta:
         for page_no in sorted(self._changed):
             page = formats.encode_page(self._salt, page_no, self._changed[page_no])
             self._file.write([page], layout.index_offset + page_no * PAGE_BYTES)
-        self._sync()
+        sync_or_fail(self._file)
         checkpoint = Checkpoint(self._checkpoint_number + 1, self.length, bytes(self._directory))
         slot = formats.encode_checkpoint(layout, self._salt, checkpoint)
+        # This needs no sync. The log is read again if it is lost, and the sync above precedes the
+        # next write to the other slot.
         self._file.write([slot], checkpoint.number % 2 * layout.slot_bytes)
-        self._sync()
         self._file.forget_cached(layout.log_offset)
         self._checkpoint_number, self._indexed_length = checkpoint.number, self.length
         with self._lock:
             self._changed = {}
 
-    def _sync(self) -> None:
-        try:
-            self._file.sync()
-        except OSError as error:
-            raise SyncFailed(error.errno, error.strerror) from error
-
     # Recovery.
 
     def _recover(self, length_min: int, read_backing: Callable[[int], Buffer] | None) -> None:
         """Index the batches behind the checkpoint, and cut off those that a crash has torn."""
-        batches: list[Batch] = []
+        batches: deque[Batch] = deque()
         end, file_end = self.length, self._file.size_bytes() - self._layout.log_offset
         while (batch := self._batch_at(end)) is not None:
             batches.append(batch)
             end = batch.end
         later = list(self._batches_between(end, file_end))
         durable_length = max(
-            [length_min, self.length, *(b.durable_length for b in batches + later)]
+            [length_min, self.length, *(b.durable_length for b in (*batches, *later))]
         )
         if min(end, max(0, file_end)) < durable_length:
             raise Damaged("a log has lost records")
+        if read_backing is not None and not formats.is_torn(self._header_at(end)):
+            raise Damaged("the last record of a log is damaged")
         while batches and (batches[0].end <= durable_length or self._is_whole(batches[0])):
-            self._index(batches.pop(0))
+            self._index(batches.popleft())
         # The backing changes only after the sync of a batch. So such a batch was not torn.
-        for batch in batches + later if read_backing is not None else ():
+        for batch in (*batches, *later) if read_backing is not None else ():
             for block, entry in zip(batch.blocks, batch.entries, strict=True):
                 checksum = ZERO_SUM if entry == ZEROES else entry & SUM_MASK
                 assert read_backing is not None
                 if crc32c(read_backing(block)) & SUM_MASK != checksum:
                     raise Damaged("a log has lost its last records")
         if file_end > self.length:
-            self._file.truncate(self._layout.log_offset + self.length)
-            self._file.sync()
+            self._cut_off()
 
-    def _batch_at(self, start: int) -> Batch | None:
+    def _header_at(self, start: int) -> bytes:
+        """Return the sectors of the header at `start`, or one sector if none begins there."""
         offset = self._layout.log_offset + start
         raw = self._file.read(offset, SECTOR_BYTES)
-        length = formats.announced_bytes(self._salt, start, raw)
+        length = max(SECTOR_BYTES, formats.announced_bytes(self._salt, start, raw))
         if length > SECTOR_BYTES:
             raw += self._file.read(offset + SECTOR_BYTES, length - SECTOR_BYTES)
-        return formats.decode_header(raw) if length else None
+        return raw.ljust(length, b"\0")
+
+    def _batch_at(self, start: int) -> Batch | None:
+        raw = self._header_at(start)
+        is_header = formats.announced_bytes(self._salt, start, raw)
+        return formats.decode_header(raw) if is_header else None
 
     def _batches_between(self, start: int, end: int) -> Iterator[Batch]:
         """Yield the batches whose headers are intact, wherever they begin."""

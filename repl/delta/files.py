@@ -54,6 +54,18 @@ class Folder(Protocol):
     def sync(self) -> None: ...
 
 
+class SyncFailed(OSError):
+    """What the file or folder holds is unknown. It must not be used any more."""
+
+
+def sync_or_fail(target: File | Folder) -> None:
+    """Sync. Raises SyncFailed, which no caller mistakes for a harmless lack of space."""
+    try:
+        target.sync()
+    except OSError as error:
+        raise SyncFailed(error.errno, error.strerror) from error
+
+
 class DiskFile:
     """A `File` that is closed with its last reference, so that no thread loses it in a call."""
 

@@ -25,6 +25,8 @@ BATCH_BLOCKS_MAX: Final = 1023
 
 SUM_BITS: Final = 28
 SUM_MASK: Final = (1 << SUM_BITS) - 1
+#: An entry cannot name a sector beyond this.
+FILE_BYTES_MAX: Final = SECTOR_BYTES << 64 - SUM_BITS
 ABSENT: Final = 0
 ZEROES: Final = 1
 ZERO_BLOCK: Final = bytes(BLOCK_BYTES)
@@ -34,8 +36,9 @@ _MAGIC: Final = b"REPLDLTA"
 _SUM: Final = struct.Struct("<I")
 # magic, version, salt, size of the volume, number of the checkpoint, length of the log
 _CHECKPOINT: Final = struct.Struct("<8sIQQQQ")
-# count of blocks, salt, place in the log, length of the log that was durable before
-_BATCH: Final = struct.Struct("<IQQQ")
+# count of blocks, the same again, salt, place in the log, length of the log that was durable before
+_BATCH: Final = struct.Struct("<HHQQQ")
+_BLANK: Final = bytes(SECTOR_BYTES)
 _SECTOR: Final = struct.Struct(f"<I{SECTOR_BLOCKS}Q")
 
 
@@ -44,6 +47,13 @@ class Damaged(OSError):
 
     def __init__(self, what: str) -> None:
         super().__init__(errno.EBADMSG, what)
+
+
+class Gone(OSError):
+    """The snapshot was deleted or given up, or this node never held it."""
+
+    def __init__(self) -> None:
+        super().__init__(errno.ESTALE, "this node does not hold the snapshot")
 
 
 class Layout:
@@ -125,7 +135,7 @@ def header_bytes(count: int) -> int:
 
 def encode_header(salt: int, batch: Batch) -> bytes:
     count = len(batch.blocks)
-    head = _BATCH.pack(count, salt, batch.start, batch.durable_length)
+    head = _BATCH.pack(count, count, salt, batch.start, batch.durable_length)
     body = head + struct.pack(f"<{2 * count}Q", *batch.blocks, *batch.entries)
     return _sealed(body.ljust(header_bytes(count) - _SUM.size, b"\0"))
 
@@ -134,20 +144,28 @@ def announced_bytes(salt: int, start: int, sector: bytes) -> int:
     """Return the length of the header that this sector begins, or 0 if it begins none."""
     if len(sector) < SECTOR_BYTES:
         return 0
-    count, its_salt, its_start, _durable_length = _BATCH.unpack_from(sector, _SUM.size)
-    is_header = (its_salt, its_start) == (salt, start) and 0 < count <= BATCH_BLOCKS_MAX
+    count, *identity, _durable_length = _BATCH.unpack_from(sector, _SUM.size)
+    is_header = identity == [count, salt, start] and 0 < count <= BATCH_BLOCKS_MAX
     return header_bytes(count) if is_header else 0
 
 
 def decode_header(raw: bytes) -> Batch | None:
     """Decode as many bytes as `announced_bytes` has named. Return None if they are not intact."""
-    count, _salt, start, durable_length = _BATCH.unpack_from(raw, _SUM.size)
+    count, _again, _salt, start, durable_length = _BATCH.unpack_from(raw, _SUM.size)
     if len(raw) != header_bytes(count) or not _is_sealed(raw):
         return None
     numbers = struct.unpack_from(f"<{2 * count}Q", raw, _SUM.size + _BATCH.size)
     blocks, entries = numbers[:count], numbers[count:]
     end = start + len(raw) + (count - entries.count(ZEROES)) * BLOCK_BYTES
     return Batch(start, end, durable_length, blocks, entries)
+
+
+def is_torn(raw: bytes) -> bool:
+    """Return whether a crash explains the sectors of an invalid header, which `raw` must fill.
+
+    No sector of a header is all zeroes, and one that a crash has lost is.
+    """
+    return any(raw.startswith(_BLANK, at) for at in range(0, len(raw), SECTOR_BYTES))
 
 
 def _sector_tag(salt: int, page_no: int, index: int) -> int:

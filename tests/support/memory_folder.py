@@ -5,10 +5,15 @@ before each change, so that a test can end a process there.
 """
 
 import errno
+import itertools
 import random
 from collections.abc import Callable
 
 SECTOR_BYTES = 512
+
+
+class Stopped(BaseException):
+    """The process ends here."""
 
 
 class MemoryPlace:
@@ -20,12 +25,33 @@ class MemoryPlace:
         #: Beyond this much, a write finds no space. `free_bytes` tells of it unless `hides_end`.
         self.size_bytes = 1 << 40
         self.hides_end = False
+        #: Whether a write that finds no space first takes the sectors that are left.
+        self.writes_partly = False
+        #: If it is a list, it gets the removed files. They keep their space, as open files do.
+        self.removed: list[MemoryFile] | None = None
 
     def do(self, operation):
         if operation != "read":
             self.step()
         if operation in self.failing:
             raise OSError(errno.EIO, f"the snapshots' disk does not {operation}")
+
+    def is_stopped_in(self, work: Callable[[], object], after_steps: int) -> bool:
+        """Run `work`, but end it after this many changes. Return False if it needs no more."""
+        steps = itertools.count()
+
+        def step():
+            if next(steps) >= after_steps:
+                raise Stopped
+
+        before, self.step = self.step, step
+        try:
+            work()
+        except Stopped:
+            return True
+        finally:
+            self.step = before
+        return False
 
     def create(self, area_id):
         self.do("write")
@@ -44,7 +70,8 @@ class MemoryPlace:
         return [file for folder in self.folders.values() for file in folder.files.values()]
 
     def room_bytes(self):
-        return self.size_bytes - sum(len(file.data) for file in self.files())
+        files = [*self.files(), *(self.removed or ())]
+        return self.size_bytes - sum(len(file.data) for file in files)
 
     def free_bytes(self):
         return 1 << 40 if self.hides_end else self.room_bytes() - (64 << 10)
@@ -91,6 +118,8 @@ class MemoryFolder:
 
     def remove(self, name):
         self._place.do("write")
+        if self._place.removed is not None and name in self.files:
+            self._place.removed.append(self.files[name])
         self._set(name, None)
 
     def sync(self):
@@ -121,9 +150,15 @@ class MemoryFile:
         self._place.do("write")
         data = b"".join(buffers)
         more_bytes = offset + len(data) - len(self.data)
-        if more_bytes > max(0, self._place.room_bytes()):
+        if (lacking_bytes := more_bytes - max(0, self._place.room_bytes())) > 0:
+            fitting_bytes = (len(data) - lacking_bytes) // SECTOR_BYTES * SECTOR_BYTES
+            if self._place.writes_partly and fitting_bytes > 0:
+                self._put(data[:fitting_bytes], offset)
             raise OSError(errno.ENOSPC, "No space left on device")
-        self.data += bytes(max(0, more_bytes))
+        self._put(data, offset)
+
+    def _put(self, data, offset):
+        self.data += bytes(max(0, offset + len(data) - len(self.data)))
         self._undo.append((offset, bytes(self.data[offset : offset + len(data)])))
         self.data[offset : offset + len(data)] = data
         self._sizes.append(len(self.data))

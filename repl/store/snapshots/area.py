@@ -9,8 +9,9 @@ One thread calls the methods, which block. Any thread may use `view`. After an O
 
 from __future__ import annotations
 
+import contextlib
 import errno
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
@@ -20,8 +21,8 @@ from repl.core.model import snapshot_jobs as jobs
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, Bitmap
 from repl.core.model.catalogue import IMAGE, Bookmark, Catalogue, Snapshot
 from repl.core.model.snapshot_jobs import Holdings
-from repl.delta.delta import Delta, Piece, Saved, SyncFailed, bytes_for
-from repl.delta.files import Folder
+from repl.delta.delta import Delta, Piece, Saved, bytes_for
+from repl.delta.files import Folder, SyncFailed
 from repl.delta.format import BLOCK_BYTES, Damaged
 from repl.store.backing import is_no_space
 from repl.store.snapshots import records, transfer
@@ -31,6 +32,8 @@ from repl.store.snapshots.place import Place
 STEP_BYTES = 4 << 20
 #: A fetch may fill the area up to this share of the limit, so that it never costs a snapshot.
 FETCH_SHARE: Final = 0.9
+
+_NO_ROOM: Final = "the filesystem of snapshot_dir has no room for snapshots"
 
 
 class Image(Protocol):
@@ -49,7 +52,10 @@ class Declined(OSError):
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """A catalogue with its open deltas. They stay readable after a newer view has dropped them."""
+    """A catalogue with its open deltas.
+
+    They stay readable after a newer view has dropped them, unless their space is needed.
+    """
 
     catalogue: Catalogue
     deltas: Mapping[int, Delta]
@@ -79,8 +85,9 @@ class Area:
         self._given_up: list[tuple[Snapshot, str]] = []
         self._last_number = 0
         self._fetch: _Fetch | None = None
-        #: (base, child, how much of the base's log is merged, that log's length at the last step).
-        self._merge = (0, 0, 0, 0)
+        #: For each merge (base, child), in the order of their turns: how much of the base's log is
+        #: merged, and that log's length at the last step.
+        self._merges: dict[tuple[int, int], tuple[int, int]] = {}
         self._live: Delta | None = None
         #: What the deltas take that count against the limit and do not grow with a save.
         self._settled_bytes = 0
@@ -145,7 +152,7 @@ class Area:
         if kept == stored:
             self._show(catalogue, deltas)
         else:
-            self._store(kept, deltas)
+            self._store_in_any_case(kept, deltas)
         self._sweep()
 
     def _salt(self, number: int) -> int:
@@ -157,7 +164,10 @@ class Area:
     # The catalogue.
 
     def _store(self, catalogue: Catalogue, added: Mapping[int, Delta] | None = None) -> None:
-        """Make a catalogue durable and current, and remove the files that it does not name."""
+        """Make a catalogue durable and current, and remove the files that it does not name.
+
+        After an error that `_is_full`, the old catalogue is still both.
+        """
         deltas = {**self.view.deltas, **(added or {})}
         links = tuple(replace(link, length=deltas[link.number].length) for link in catalogue.links)
         catalogue = replace(catalogue, serial=catalogue.serial + 1, links=links)
@@ -165,10 +175,52 @@ class Area:
         self._show(catalogue, deltas)
         self._sweep()
 
+    def _store_in_any_case(
+        self, catalogue: Catalogue, added: Mapping[int, Delta] | None = None
+    ) -> None:
+        """Like `_store`. If not even the catalogue finds space, make room for it."""
+        deltas = {**self.view.deltas, **(added or {})}
+        while True:
+            try:
+                self._store(catalogue, deltas)
+            except OSError as error:
+                dropped = sorted(deltas.keys() - {link.number for link in catalogue.links})
+                if not (_is_full(error) and (self._fetch or dropped or catalogue.snapshots)):
+                    raise
+            else:
+                return
+            if self._fetch is not None:
+                self._end_fetch()
+            elif dropped:
+                # After a crash, a missing file costs its snapshots. One that is cut short may not.
+                for number in dropped:
+                    self.folder.remove(records.delta_name(number))
+                self.folder.sync()
+                for number in dropped:
+                    deltas.pop(number).discard()
+            else:
+                oldest = self._oldest(catalogue)
+                catalogue = catalogue.without({oldest.id})
+                self._given_up.append((oldest, ""))
+
+    @contextlib.contextmanager
+    def _declining_without_room(self) -> Iterator[None]:
+        """Turn a lack of space into Declined, and remove the files that were made in vain."""
+        try:
+            yield
+        except OSError as error:
+            if not _is_full(error):
+                raise
+            self._sweep()
+            raise Declined(error.errno, _NO_ROOM) from error
+
     def _show(self, catalogue: Catalogue, deltas: Mapping[int, Delta]) -> None:
         self.view = View(catalogue, {link.number: deltas[link.number] for link in catalogue.links})
         live, merges = catalogue.live, catalogue.merges()
         self._live = None if live is None else deltas[live.number]
+        kept = self._merges.keys() & merges
+        self._merges = {pair: state for pair, state in self._merges.items() if pair in kept}
+        self._merges |= {pair: (0, 0) for pair in merges if pair not in kept}
         # Deleting a snapshot must not cost an older one, although its merge first takes more room.
         leaving = {base for base, _child in merges}
         self._is_live_counted = live is not None and live.number not in leaving
@@ -186,10 +238,14 @@ class Area:
         kept = {records.CATALOGUE, *map(records.delta_name, numbers)}
         kept |= {records.changes_name(each.snapshot.id) for each in catalogue.bookmarks}
         for name in sorted(set(self.folder.names()) - kept):
-            self.folder.remove(name)
+            try:
+                self.folder.remove(name)
+            except OSError as error:
+                if not _is_full(error):  # on btrfs or ZFS, a removal needs space too
+                    raise
 
     def _new_delta(self, size_bytes: int) -> tuple[int, Delta]:
-        # A number is never used again, so a file from before cannot pass for the new one.
+        # Numbers only grow, so a file from before cannot pass for the new one.
         number = self._last_number = max(self._last_number, self.view.catalogue.serial) + 1
         file = self.folder.create(records.delta_name(number))
         return number, Delta.create(file, self._salt(number), size_bytes)
@@ -203,13 +259,15 @@ class Area:
             self._store(self.view.catalogue)
         catalogue, snapshot = self.view.catalogue, job.snapshot
         if self._place.free_bytes() <= 0:
-            raise Declined(errno.ENOSPC, "the filesystem of snapshot_dir has no room for snapshots")
+            raise Declined(errno.ENOSPC, _NO_ROOM)
         if catalogue.find(snapshot.id) is not None:
-            return  # a fetch was first
-        number, delta = self._new_delta(snapshot.size_bytes)
-        if snapshot.kind != IMAGE and (newest := catalogue.newest_bookmark) is not None:
-            records.write_changes(self.folder, self.id, newest.snapshot.id, job.changes)
-        self._store(catalogue.with_cut(snapshot, number), {number: delta})
+            # After a success, the core would empty the change map, which no file has taken over.
+            raise Declined(errno.EEXIST, "the snapshot was already copied from the peer")
+        with self._declining_without_room():
+            number, delta = self._new_delta(snapshot.size_bytes)
+            if snapshot.kind != IMAGE and (newest := catalogue.newest_bookmark) is not None:
+                records.write_changes(self.folder, self.id, newest.snapshot.id, job.changes)
+            self._store(catalogue.with_cut(snapshot, number), {number: delta})
 
     def save(self, pieces: list[Piece]) -> None:
         """Put blocks into the live delta, durably. Gives up the oldest snapshots for room."""
@@ -244,20 +302,26 @@ class Area:
         if self._fetch is not None:
             self._end_fetch()
             return
-        snapshots = self.view.catalogue.snapshots
-        oldest = next((each for each in snapshots if each.id != self.pinned_id), snapshots[0])
-        self._give_up([oldest.id], "")
+        deltas = self.view.deltas
+        self._give_up([self._oldest(self.view.catalogue).id], "")
+        # Otherwise the filesystem would still be full at the next look, which costs one more.
+        for number in sorted(deltas.keys() - self.view.deltas.keys()):
+            deltas[number].discard()
+
+    def _oldest(self, catalogue: Catalogue) -> Snapshot:
+        snapshots = catalogue.snapshots
+        return next((each for each in snapshots if each.id != self.pinned_id), snapshots[0])
 
     def _give_up(self, ids: Iterable[int], damage: str) -> None:
         catalogue, ids = self.view.catalogue, set(ids)
-        self._store(catalogue.without(ids))
         self._given_up += [(each, damage) for each in catalogue.snapshots if each.id in ids]
+        self._store_in_any_case(catalogue.without(ids))
 
     def edit(self, job: jobs.Edit) -> None:
         catalogue = self.view.catalogue.without(job.dropped).with_doubted(job.doubted)
         for snapshot_id, name in job.renamed:
             catalogue = catalogue.renamed(snapshot_id, name)
-        self._store(replace(catalogue, deleted=job.deleted))
+        self._store_in_any_case(replace(catalogue, deleted=job.deleted))
 
     def tidy(self, job: jobs.Tidy) -> None:
         """Keep the limit, and do one step of the first background work that there is."""
@@ -270,9 +334,10 @@ class Area:
             self._make_room()
             self._has_work = True
             return
+        has_room = True
         try:
-            if merges := catalogue.merges():
-                self._merge_step(*(self._merge[:2] if self._merge[:2] in merges else merges[0]))
+            if self._merges:
+                self._merge_step(*next(iter(self._merges)))
             elif (spare := catalogue.spare_bookmark()) is not None:
                 self._forget(spare)
             elif (closed := self._unindexed()) is not None:
@@ -280,34 +345,41 @@ class Area:
             elif live is not None and live.length == self._live_length:
                 live.checkpoint()  # while no write waits for it
         except OSError as error:
-            if isinstance(error, SyncFailed) or not is_no_space(error):
+            if not _is_full(error):
                 raise
-            if not self.view.catalogue.snapshots:
-                raise
-            self._make_room()
+            has_room = False  # the work can wait, so it costs no snapshot
         self._live_length = 0 if self._live is None else self._live.length
         self._show(self.view.catalogue, self.view.deltas)
+        self._has_work &= has_room
 
     def _merge_step(self, base_number: int, child_number: int) -> None:
         """Copy blocks that a child lacks from its base, and drop the base once it has all."""
         catalogue, deltas = self.view.catalogue, self.view.deltas
         base, child = deltas[base_number], deltas[child_number]
-        is_begun = self._merge[:2] == (base_number, child_number)
-        position, length = self._merge[2:] if is_begun else (0, base.length)
+        pair = base_number, child_number
+        start, length = self._merges[pair]
         # A live base grows meanwhile, so each step takes that much on top.
-        end = min(base.length, position + STEP_BYTES + base.length - length)
+        grown_bytes = base.length - length if length else 0
+        position, end = start, min(base.length, start + STEP_BYTES + grown_bytes)
         blocks: list[Saved] = []
         try:
             while position < end:
                 found, position = child.lacking_of(base, position)
                 blocks += found
                 if len(blocks) * BLOCK_BYTES >= STEP_BYTES or position >= end:
+                    if blocks and bytes_for(blocks) > self._place.free_bytes():
+                        raise OSError(errno.ENOSPC, _NO_ROOM)
                     child.append(blocks)
                     blocks = []
         except Damaged as error:
             self._give_up(catalogue.readers_of(child_number), str(error.strerror))
             return
-        self._merge = (base_number, child_number, position, base.length)
+        except OSError:
+            # Another merge goes first now, because it may free the room.
+            del self._merges[pair]
+            self._merges[pair] = start, base.length
+            raise
+        self._merges[pair] = position, base.length
         if position == base.length:
             self._store(catalogue.merged(base_number, child_number))
 
@@ -331,13 +403,15 @@ class Area:
             fetch = self._receive_blocks(job)
         except OSError as error:
             self._end_fetch()
+            self._sweep()
             raise Declined(error.errno, error.strerror) from error
         if job.is_last:
             catalogue, self._fetch = self.view.catalogue, None
-            if all(each.snapshot.id != job.snapshot.id for each in catalogue.bookmarks):
-                records.write_changes(self.folder, self.id, job.snapshot.id, fetch.changes)
             fetched = catalogue.with_fetched(job.snapshot, fetch.number, job.base_id)
-            self._store(fetched, {fetch.number: fetch.delta})
+            with self._declining_without_room():
+                if all(each.snapshot.id != job.snapshot.id for each in catalogue.bookmarks):
+                    records.write_changes(self.folder, self.id, job.snapshot.id, fetch.changes)
+                self._store(fetched, {fetch.number: fetch.delta})
 
     def _receive_blocks(self, job: jobs.Receive) -> _Fetch:
         snapshot, base = job.snapshot, self.view.catalogue.find(job.base_id)
@@ -368,6 +442,12 @@ class Area:
         if self._fetch is not None:
             fetch, self._fetch = self._fetch, None
             self.folder.remove(records.delta_name(fetch.number))
+            fetch.delta.discard()
+
+
+def _is_full(error: OSError) -> bool:
+    """Return whether an operation found no space, and has left what is stored as it was."""
+    return is_no_space(error) and not isinstance(error, SyncFailed)
 
 
 def _appends(delta: Delta, blocks: list[Saved]) -> bool:
@@ -375,7 +455,7 @@ def _appends(delta: Delta, blocks: list[Saved]) -> bool:
     try:
         delta.append(blocks)
     except OSError as error:
-        if isinstance(error, SyncFailed) or not is_no_space(error):
+        if not _is_full(error):
             raise
         return False
     return True

@@ -9,13 +9,13 @@ Every function blocks, may run in any thread, and raises OSError.
 
 from __future__ import annotations
 
-import errno
 from collections.abc import Iterator
 from itertools import groupby
 from typing import Any, Final
 
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.catalogue import Snapshot
+from repl.delta import format as formats
 from repl.delta.delta import Delta
 from repl.delta.format import ABSENT, BLOCK_BYTES, PAGE_BLOCKS, ZEROES
 from repl.store.snapshots import records, transfer
@@ -29,13 +29,7 @@ ZERO_BYTES_MAX: Final = 1 << 30
 _Found = tuple[Delta, int] | None
 #: (offset, length, data). The data is None for zeroes.
 Write = tuple[int, int, bytes | None]
-
-
-class Gone(OSError):
-    """The snapshot was deleted or given up, or this node never held it."""
-
-    def __init__(self) -> None:
-        super().__init__(errno.ESTALE, "this node does not hold the snapshot")
+Gone = formats.Gone
 
 
 def _held(area: Area, snapshot_id: int) -> tuple[View, Snapshot]:

@@ -11,7 +11,7 @@ from crc32c import crc32c
 
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.catalogue import Catalogue
-from repl.delta.files import Folder
+from repl.delta.files import Folder, sync_or_fail
 from repl.delta.format import Damaged
 from repl.store.metadata.record_json import from_json, to_json
 
@@ -34,12 +34,15 @@ def changes_name(bookmark_id: int) -> str:
 
 
 def write_catalogue(folder: Folder, area_id: int, catalogue: Catalogue) -> None:
-    """Replace the catalogue durably, after the names of the files that were made for it."""
+    """Replace the catalogue durably, after the names of the files that were made for it.
+
+    After an OSError other than SyncFailed, the old catalogue still counts.
+    """
     body = json.dumps(to_json(catalogue), separators=(",", ":")).encode("ascii")
     _write_new(folder, area_id, 0, body)
-    folder.sync()
+    sync_or_fail(folder)
     folder.rename("new", CATALOGUE)
-    folder.sync()
+    sync_or_fail(folder)
 
 
 def read_catalogue(folder: Folder, area_id: int) -> Catalogue:
