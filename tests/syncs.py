@@ -14,9 +14,16 @@ from pathlib import Path
 from types import CodeType, FrameType
 
 ROOT = Path(__file__).resolve().parents[1]
-SOURCES = ("repl/store/**/*.py", "repl/node/**/*.py", "nbdserver/linux/zeroing.py")
+SOURCES = (
+    "repl/store/**/*.py",
+    "repl/delta/*.py",
+    "repl/node/**/*.py",
+    "nbdserver/linux/zeroing.py",
+)
 #: The system calls, and what stands for them: methods of both files, a folder's and a range's sync.
-NAMES = frozenset({"fsync", "fdatasync", "sync", "syncfs", "sync_dir", "write_range_out"})
+NAMES = frozenset(
+    {"fsync", "fdatasync", "sync", "syncfs", "sync_dir", "sync_or_fail", "write_range_out"}
+)
 #: Fields of that name: the number of a sync that the core asks for, and a histogram.
 NO_SYNC = frozenset({"box.sync", "replicas.sync"})
 #: A file that only measures syncs.
@@ -29,6 +36,11 @@ _GROWS = "store/test_growth.py::test_a_power_cut_leaves_the_old_or_the_new_size"
 _UNDO = "undo/test_power_loss.py::"
 _SAVED_FIRST = f"{_UNDO}test_no_block_is_overwritten_before_it_is_saved"
 _UNDO_RESUMED = f"{_UNDO}test_successor_of_a_killed_worker_trusts_only_what_is_durable"
+_DELTA = "delta/test_delta.py::"
+_SAVES = f"{_DELTA}test_a_power_cut_at_any_step_keeps_each_block_whose_save_has_ended"
+_AREA = "store/snapshots/test_power_cuts.py::"
+_CUTS = f"{_AREA}test_the_files_of_a_cut_are_durable_before_the_catalogue_names_them"
+_AREA_MADE = "store/snapshots/test_place.py::test_a_new_area_and_its_catalogue_outlive_a_power_loss"
 #: The recorded run of two engines, cut at every step.
 RECORDED = (
     "node/worker/datapath/test_power_cuts.py::test_a_power_cut_at_any_step_loses_nothing_promised"
@@ -37,8 +49,7 @@ RECORDED = (
 #: What replaces an asynchronous sync. It must still report its end, or nothing would be promised.
 _STAND_INS = {
     "repl/node/worker/datapath/loop.py::DataPath._sync": (
-        b"(lambda _done, n: self._loop.call_soon(self._run_again, "
-        b"lambda: self.volume.sync_done(n)))"
+        b"(lambda _done, n: self._loop.call_soon(self.run_turn, lambda: self.volume.sync_done(n)))"
     ),
 }
 #: Place → the test that fails without it, relative to `tests/`.
@@ -110,6 +121,33 @@ PROOFS = {
     "repl/store/undo.py::_WholeVersion._save 2": _SAVED_FIRST,
     "repl/store/samples.py::Sampler._flush": (
         "store/test_samples.py::test_an_image_that_was_just_copied_is_synced_before_it_is_sampled"
+    ),
+    "repl/store/metadata/file.py::DiskMetadataFile.extend": (
+        "store/test_old_formats.py::"
+        "test_the_file_is_long_enough_before_a_record_names_a_snapshot_area"
+    ),
+    "repl/delta/delta.py::Delta.create": _CUTS,
+    "repl/delta/delta.py::Delta.open": (
+        f"{_DELTA}test_what_a_killed_process_appended_is_durable_before_it_is_believed"
+    ),
+    "repl/delta/delta.py::Delta.append": _SAVES,
+    "repl/delta/delta.py::Delta._cut_off": (
+        f"{_DELTA}test_an_abandoned_batch_never_mixes_with_a_torn_one_in_its_place"
+    ),
+    "repl/delta/delta.py::Delta.checkpoint": _SAVES,
+    "repl/delta/files.py::sync_or_fail": _SAVES,
+    "repl/delta/files.py::DiskFile.sync": _AREA_MADE,
+    "repl/delta/files.py::DiskFolder.sync": _AREA_MADE,
+    "repl/store/snapshots/place.py::DiskPlace.create": _AREA_MADE,
+    "repl/store/snapshots/place.py::DiskPlace.create 2": _AREA_MADE,
+    "repl/store/snapshots/records.py::write_catalogue": _CUTS,
+    "repl/store/snapshots/records.py::write_catalogue 2": _AREA_MADE,
+    "repl/store/snapshots/records.py::_write_new": _AREA_MADE,
+    "repl/store/snapshots/area.py::Area.load": (
+        f"{_AREA}test_no_file_goes_for_a_catalogue_that_a_killed_process_left_unsynced"
+    ),
+    "repl/store/snapshots/area.py::Area._store_in_any_case": (
+        f"{_AREA}test_a_delta_that_makes_room_for_the_catalogue_never_returns_shorter"
     ),
 }
 

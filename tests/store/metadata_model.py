@@ -19,7 +19,11 @@ SIZE_BYTES = (4 << 30) + 12345 * 4096
 NAME = "r0"
 STAMP = Stamp(BackingKind.FILE, SIZE_BYTES, device=3, inode=7, taggable=True, tag="00ab")
 FACTS = VolumeRecord(
-    node_id=11, size_bytes=SIZE_BYTES, known_zeroes=True, peers=(PeerRecord("beta"),)
+    node_id=11,
+    size_bytes=SIZE_BYTES,
+    known_zeroes=True,
+    peers=(PeerRecord("beta"),),
+    snapshots_id=5,
 )
 
 #: A map's place: which map, and whose if it is a dirty map.
@@ -36,6 +40,7 @@ def generation(counter: int, generation_id: int) -> Generation:
         origin=Origin.PROMOTED,
         made_at_s=1_700_000_000,
         permit="by an operator — “vouched”",
+        rollback_to=generation_id % 5,
     )
 
 
@@ -48,6 +53,7 @@ def new_disk(record: VolumeRecord = FACTS) -> tuple[PowerLossDisk, Metadata]:
 
 def places(maps: Bitmaps) -> dict[Place, Bitmap]:
     found = {(MapName.INTENTS, ""): maps.intents, (MapName.REMAINING, ""): maps.remaining}
+    found[MapName.CHANGED, ""] = maps.changed
     found.update({(MapName.DIRTY, peer): bitmap for peer, bitmap in maps.dirty.items()})
     return found
 
@@ -123,6 +129,7 @@ def random_step(volume: Volume, choice: random.Random) -> Commit:
         )
     elif kind == "flags":
         record = replace(volume.record, outdated=not volume.record.outdated, clean=False)
+        record = record.with_snapshots(5, record.snapshots_serial + 1, choice.randrange(1 << 45))
     elif kind == "clean":
         record = replace(volume.record, clean=True)
     elif kind == "peer" and len(volume.record.peers) < 3:

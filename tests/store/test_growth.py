@@ -1,7 +1,6 @@
 """A new size in the store: what is refused, what is kept, and what a power cut leaves."""
 
 import fcntl
-import json
 import os
 import resource
 from dataclasses import replace
@@ -10,11 +9,9 @@ import pytest
 
 from nbdserver.linux import fallocate
 from repl.core.model.outbox import Commit, MapName, MapPage
-from repl.core.model.record import PeerRecord, block_shift_for
+from repl.core.model.record import CHANGE_SHIFT, PeerRecord, block_shift_for
 from repl.store import growth
 from repl.store.backing import Backing
-from repl.store.metadata import format as disk_format
-from repl.store.metadata.record_json import to_json
 from tests.store.power_loss_folder import PowerLossFolder
 from tests.store.test_open import GENERATION, Site
 from tests.store.test_open_power_loss import SIZE_BYTES, new_site
@@ -22,6 +19,9 @@ from tests.store.test_open_power_loss import SIZE_BYTES, new_site
 GROWN_BYTES = 2 * SIZE_BYTES
 TIB = 1 << 40
 DIRTY_AT = 12288
+CHANGED_AT = 5 << 16
+#: Its id, serial and length.
+AREA = (7, 8, 9)
 
 
 @pytest.fixture
@@ -35,12 +35,18 @@ def dirty_pages(bitmap):
     return [MapPage(MapName.DIRTY, "beta", page, bitmap.page(page)) for page in bitmap.set_pages()]
 
 
+def changed_pages(bitmap):
+    return [MapPage(MapName.CHANGED, "", page, bitmap.page(page)) for page in bitmap.set_pages()]
+
+
 def open_with_dirty_block(site):
     site.use()
     store = site.open()
     store.maps.dirty["beta"].mark(DIRTY_AT, 4096)
-    record = replace(store.record, peers=(PeerRecord("beta"),))
-    store.commit(Commit(1, record, pages=dirty_pages(store.maps.dirty["beta"])))
+    store.maps.changed.mark(CHANGED_AT, 1)
+    record = replace(store.record, peers=(PeerRecord("beta"),)).with_snapshots(*AREA)
+    pages = dirty_pages(store.maps.dirty["beta"]) + changed_pages(store.maps.changed)
+    store.commit(Commit(1, record, pages=pages))
     return store
 
 
@@ -48,7 +54,9 @@ def grow(store, size_bytes):
     """Do what the core has the store do."""
     growth.prepare(store, size_bytes, lambda _remaining: None, needs_zeroes=True)
     commit = Commit(2, store.metadata.record.resize(size_bytes))
-    commit.emptied += [(MapName.INTENTS, ""), (MapName.REMAINING, "")]
+    commit.emptied += [(MapName.INTENTS, ""), (MapName.REMAINING, ""), (MapName.CHANGED, "")]
+    store.maps.changed.resize(size_bytes, block_shift_for(size_bytes) + CHANGE_SHIFT)
+    commit.pages += changed_pages(store.maps.changed)
     for peer, bitmap in store.maps.dirty.items():
         bitmap.resize(size_bytes, block_shift_for(size_bytes))
         commit.emptied.append((MapName.DIRTY, peer))
@@ -66,6 +74,9 @@ def size_in(root, monkeypatch):
     size_bytes = store.record.size_bytes
     assert store.reports == []
     assert list(store.maps.dirty["beta"].runs()) == [(3, 4)]
+    assert list(store.maps.changed.runs()) == [(5, 6)]
+    record = store.record
+    assert (record.snapshots_id, record.snapshots_serial, record.snapshots_length) == AREA
     assert site.image.read_bytes()[:size_bytes] == (bytes(4096) + b"data").ljust(size_bytes, b"\0")
     assert os.listdir(site.meta.parent) == ["r0.meta"]
     site.close()
@@ -94,23 +105,6 @@ def test_a_power_cut_leaves_the_old_or_the_new_size(site, tmp_path, monkeypatch,
     }
 
 
-def test_metadata_of_version_2_opens_with_a_fixed_size(site):
-    record = open_with_dirty_block(site).metadata.record
-    site.close()
-    with site.meta.open("r+b") as file:
-        for offset in map(disk_format.superblock_offset, (0, 1)):
-            newest = disk_format.decode_superblock(os.pread(file.fileno(), 1 << 16, offset))
-            body = to_json(newest.body)
-            del body["facts"]["size_is_open"]
-            for peer in body["facts"]["peers"]:
-                del peer["heir_of"]
-            text = json.dumps(body).encode()
-            header = disk_format._SUPERBLOCK.pack(b"REPLMETA", 0, 2, newest.serial, len(text))
-            os.pwrite(file.fileno(), disk_format._with_crc(header + text), offset)
-    store = site.open()
-    assert (store.metadata.record, store.reports) == (record, [])
-
-
 def test_the_metadata_stays_locked(site):
     grow(open_with_dirty_block(site), GROWN_BYTES)
     with site.meta.open() as file, pytest.raises(BlockingIOError):
@@ -131,6 +125,19 @@ def test_a_peer_that_is_not_configured_keeps_its_dirty_bits(site):
     assert list(dirty.runs()) == [
         (DIRTY_AT >> dirty.block_shift, (DIRTY_AT >> dirty.block_shift) + 1)
     ]
+
+
+@pytest.mark.slow
+def test_the_change_map_keeps_its_bits_when_a_bit_comes_to_cover_more(site):
+    site.size_bytes = TIB
+    store = open_with_dirty_block(site)
+    shift = store.maps.changed.block_shift
+    store.maps.changed.mark(TIB - 1, 1)
+    grow(store, 2 * TIB)
+    site.close()
+    changed = site.open().maps.changed
+    assert (changed.block_shift, changed.count) == (shift + 1, 2)
+    assert changed.any_in(CHANGED_AT, 1) and changed.any_in(TIB - 1, 1)
 
 
 @pytest.mark.parametrize("size_bytes", [GROWN_BYTES + 512, 65 * TIB])

@@ -296,9 +296,14 @@ def test_corrupt_metadata_is_refused_and_can_be_discarded(site: Site) -> None:
     assert site.adopt(discard=True).record.fresh
 
 
-def test_truncated_metadata_is_refused(site: Site) -> None:
+@pytest.mark.parametrize(("area_id", "lost_pages"), [(0, 2), (5, 1)])
+def test_truncated_metadata_is_refused(site: Site, area_id: int, lost_pages: int) -> None:
+    """The last page is the change map, which counts only with a snapshot area."""
     site.use()
-    os.truncate(site.meta, site.meta.stat().st_size - 4096)
+    store = site.open()
+    store.commit(Commit(1, store.record.with_snapshots(area_id, 0, 0)))
+    site.close()
+    os.truncate(site.meta, site.meta.stat().st_size - lost_pages * 4096)
     refusal = site.refusal(site.open)
     assert refusal.code == "METADATA_CORRUPT"
     assert str(site.meta.stat().st_size) in refusal.why

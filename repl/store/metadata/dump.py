@@ -30,6 +30,8 @@ def dump_json(state_dir: str, name: str) -> dict[str, Any]:
     path = metafile.metadata_path(state_dir, name)
     loaded = _read(path, name)
     maps = {"intents": loaded.maps.intents, "remaining": loaded.maps.remaining}
+    if loaded.record.snapshots_id:
+        maps["changed"] = loaded.maps.changed
     return {
         "volume": name,
         "path": path,
@@ -139,6 +141,8 @@ def _generation_line(entry: dict[str, Any]) -> str:
         f"primary {entry['primary']} members {members}"
         f"{' answered' if entry['answered'] else ''}"
     )
+    if entry["rollback_to"]:
+        line += f" rollback to snapshot {entry['rollback_to']:016x}"
     return f"{line} ({entry['permit']})" if entry["permit"] else line
 
 

@@ -87,6 +87,7 @@ class DiskMetadataFile:
         """Let the file reach to `end`, and reserve its part from `offset` on if there is room."""
         if os.fstat(self._fd).st_size < end:
             os.ftruncate(self._fd, end)
+            self.sync()  # a record that needs the new part must not be durable before it
         with contextlib.suppress(OSError):
             fallocate.reserve(self._fd, offset, end - offset)
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES
 from repl.core.model.lineage import Generation, Origin
-from repl.core.model.record import PeerRecord, VolumeRecord
+from repl.core.model.record import CHANGE_SHIFT, PeerRecord, VolumeRecord
 from repl.store.metadata import format as fmt
 from repl.store.metadata.record_json import FormatError, from_json, to_json
 from repl.store.stamp import BackingKind, Stamp
@@ -31,6 +31,7 @@ GENERATIONS = st.builds(
     origin=st.sampled_from(Origin),
     made_at_s=NUMBERS,
     permit=st.text(max_size=20),
+    rollback_to=NUMBERS,
 )
 PEERS = st.builds(
     PeerRecord,
@@ -48,6 +49,9 @@ FACTS = st.builds(
     discarded=st.lists(IDS, max_size=2).map(tuple),
     boot_id=st.text(max_size=40),
     outdated=st.booleans(),
+    snapshots_id=NUMBERS,
+    snapshots_serial=NUMBERS,
+    snapshots_length=NUMBERS,
     peers=st.lists(PEERS, max_size=2, unique_by=lambda peer: peer.name).map(tuple),
 )
 STAMP = Stamp(BackingKind.BLOCK, 1 << 30, device=5, serial="wwid:é")
@@ -227,5 +231,5 @@ def test_regions_lie_one_after_the_other_aligned_and_never_overlap(size_bytes: i
         end = region.end
         bits = region.page_count * (region.page_bytes - fmt.PAGE_HEADER_BYTES) * 8
         shift = layout.extent_shift if map_id == fmt.INTENTS_ID else layout.block_shift
-        assert bits << shift >= size_bytes
+        assert bits << shift + (CHANGE_SHIFT if map_id == fmt.CHANGED_ID else 0) >= size_bytes
     assert end == layout.file_bytes
