@@ -133,6 +133,30 @@ groups:
           summary: "The backing of {{ $labels.volume }} on {{ $labels.instance }} may soon run out of space"
           next: "free some space in its filesystem"
 
+      - alert: ReplSnapshotSpaceLow
+        expr: repl_snapshots_space_low == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The snapshots of {{ $labels.volume }} on {{ $labels.instance }} are near the limit at which the oldest is given up"
+          next: "replctl snapshot list {{ $labels.volume }}"
+
+      # The next snapshot or a copy from the peer can soon reset these two gauges, so both rules
+      # look back for an hour.
+      - alert: ReplSnapshotsLost
+        expr: max_over_time(repl_snapshots_lost[1h]) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has given up snapshots of {{ $labels.volume }}"
+          next: "replctl events {{ $labels.volume }}"
+
+      - alert: ReplSnapshotDamaged
+        expr: max_over_time(repl_snapshots_damaged[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A snapshot of {{ $labels.volume }} could not be read on {{ $labels.instance }}"
+          next: "replctl events {{ $labels.volume }}"
+
       - alert: ReplCertificateExpiring
         expr: repl_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: {severity: warning}

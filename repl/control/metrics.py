@@ -342,6 +342,21 @@ METRICS: Final = (
         lambda snapshots: snapshots["lacking_here"] + snapshots["damaged"],
     ),
     _SNAPSHOTS.metric(
+        "repl_snapshots_damaged",
+        "Those in which a read has failed on this node.",
+        lambda snapshots: snapshots["damaged"],
+    ),
+    _SNAPSHOTS.metric(
+        "repl_snapshots_lost",
+        "1 after this node has given up snapshots, until the next is taken or the worker restarts.",
+        lambda snapshots: snapshots["loss"] is not None,
+    ),
+    _SNAPSHOTS.metric(
+        "repl_snapshots_space_low",
+        "1 while they take 80 % of their limit or more.",
+        lambda snapshots: snapshots["low"],
+    ),
+    _SNAPSHOTS.metric(
         "repl_snapshots_used_bytes",
         "Their space on this node.",
         lambda snapshots: snapshots["used_bytes"],

@@ -16,6 +16,23 @@ def histogram(count, duration_s):
     return {"counts": counts, "sum_s": count * duration_s}
 
 
+def snapshots():
+    return {
+        "count": 3,
+        "newest_s": 1,
+        "used_bytes": 1 << 30,
+        "limit_bytes": 4 << 30,
+        "low": False,
+        "lacking_here": 0,
+        "lacking_there": 0,
+        "fetching": None,
+        "damaged": 0,
+        "loss": None,
+        "has_image": False,
+        "rollback": None,
+    }
+
+
 def volume(minute):
     nbd = TransmissionCounters(requests=60 * minute, bytes_written=4096 * minute)
     peer = recorded.peer(in_sync=True, split_brain=False, round_trip_s=0.001)
@@ -36,6 +53,7 @@ def volume(minute):
         verify={"differing_bytes": 0, "verified_s": 1, "run": None},
         repaired_sectors={"total": 0, "recent": 0},
         undo={"versions": 1, "whole": 1, "used_bytes": 4096},
+        snapshots=snapshots(),
         growth=None,
         fitness={"fit": True, "ailments": [], "disk_wait_s": 0.0},
     )

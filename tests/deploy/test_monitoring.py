@@ -72,6 +72,16 @@ TROUBLES = {
         {(*VOLUME, "repaired_sectors", "total"): lambda m: m // 9},
     ),
     "space": (("ReplSpaceLow",), {(*VOLUME, "space", "low"): True}),
+    "snapshots' space": (("ReplSnapshotSpaceLow",), {(*VOLUME, "snapshots", "low"): True}),
+    "snapshots lost, and the next one taken": (
+        ("ReplSnapshotsLost",),
+        {(*VOLUME, "snapshots", "loss"): lambda minute: {"code": "ANY"} if minute == 2 else None},
+    ),
+    "snapshot damaged, and fetched again": (
+        ("ReplSnapshotDamaged",),
+        {(*VOLUME, "snapshots", "damaged"): lambda minute: int(minute == 2)},
+    ),
+    "snapshot being fetched": ((), {(*VOLUME, "snapshots", "lacking_here"): 1}),
     "expiry": (("ReplCertificateExpiring",), {("certificates", 0, "expires_time_s"): 29 * DAY_S}),
     "reload": (("ReplReloadFailed",), {("config", "failure"): {"code": "ANY"}}),
     "watchdog": (("ReplWatchdogUnusable",), {("watchdog", "problem"): {"code": "ANY"}}),

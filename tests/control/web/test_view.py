@@ -4,7 +4,9 @@ import pytest
 
 from repl.api.status import read_node
 from repl.control.web.view import view_of
+from repl.vocabulary.units import format_size
 from tests.cli import recorded
+from tests.control import healthy
 
 
 def view(*volumes, **node):
@@ -38,6 +40,20 @@ def test_verify_has_a_bar_until_it_has_finished(state, percents):
     run = {"kind": "verify", "state": state, "done_bytes": 1, "remaining_bytes": 3}
     (volume,) = view(recorded.volume(verify={"run": run}))["volumes"]
     assert [bar["percent"] for bar in volume["progress"]] == percents
+
+
+@pytest.mark.parametrize(
+    "trouble",
+    [{}, {"low": True}, {"damaged": 1}, {"loss": {"code": "ANY", "why": "why", "next": "next"}}],
+)
+def test_snapshots_show_their_count_and_space_and_warn_of_trouble(trouble):
+    snapshots = healthy.snapshots() | {"count": 321} | trouble
+    found = view(recorded.volume(snapshots=snapshots))
+    shown = dict(found["volumes"][0]["facts"])["Snapshot"]
+    for figure in ("321", *(format_size(snapshots[key]) for key in ("used_bytes", "limit_bytes"))):
+        assert figure in shown
+    assert found["verdict"]["level"] == ("degraded" if trouble else "ok")
+    assert ("Why" in dict(found["advice"])) == bool(trouble)
 
 
 def test_each_volume_is_explained_exactly_once():
