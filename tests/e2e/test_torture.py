@@ -44,7 +44,7 @@ def calm_round(*strikes: Strike) -> RoundPlan:
 @pytest.mark.covers("drbd/stress-connect-and-2pc", "field/stuck-resync")
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    "rounds", [range(1, 3), pytest.param(range(3, 11), marks=pytest.mark.slow)]
+    "rounds", [range(2, 4), pytest.param(range(4, 12), marks=pytest.mark.slow)]
 )
 def test_some_rounds_of_torture_keep_every_promise(tmp_path: Path, rounds: range) -> None:
     tally = torture(1, rounds, float("inf"), tmp_path)
