@@ -72,6 +72,7 @@ class Rollback:
         if volume.is_rolling_back != bool(target_id):
             volume.is_rolling_back, volume.outbox.changed = bool(target_id), True
             self._problem, self._retry_at_s = None, 0.0
+            self._done_bytes = self._total_bytes = 0
 
     def status(self) -> dict[str, Any] | None:
         if not self._volume.is_rolling_back:
