@@ -62,7 +62,7 @@ class ExportImage:
             break
         raise OSError(errno.EIO, f"{self._name} cannot be read")
 
-    def on_idle(self) -> None:
+    def on_tick(self) -> None:
         """Replace a lost connection, because only a connection keeps a snapshot from deletion."""
         if self._server is not None and select.select([self._server], [], [], 0)[0]:
             self._disconnect()

@@ -10,6 +10,7 @@ import contextlib
 import errno
 import os
 import select
+import time
 from typing import Final, Protocol
 
 from nbdserver.protocol import (
@@ -26,7 +27,7 @@ from repl.attach.client.fuse_file import REQUEST_BYTES_MAX, FuseFile
 from repl.attach.client.fuse_relay import Ended, end_unless_passing
 
 BLOCK_BYTES: Final = 4096
-IDLE_S: Final = 0.5
+TICK_S: Final = 0.5
 
 
 class Image(Protocol):
@@ -39,8 +40,8 @@ class Image(Protocol):
         """Return exactly these bytes, in bounded time. Raises OSError."""
         ...
 
-    def on_idle(self) -> None:
-        """Do what keeps the image available. Called after each `IDLE_S` without a request."""
+    def on_tick(self) -> None:
+        """Do what keeps the image available. Called between reads, every `TICK_S`."""
         ...
 
     def close(self) -> None: ...
@@ -92,10 +93,13 @@ def serve(fuse: int, overlay: Overlay) -> None:
     """Answer the requests on a descriptor of /dev/fuse until its filesystem is gone."""
     file, message = FuseFile(overlay.image.size_bytes), memoryview(bytearray(REQUEST_BYTES_MAX))
     os.set_blocking(fuse, False)
+    tick_s = time.monotonic() + TICK_S
     with contextlib.suppress(Ended):
         while True:
-            if not select.select([fuse], [], [], IDLE_S)[0]:
-                overlay.image.on_idle()
+            if time.monotonic() >= tick_s:
+                overlay.image.on_tick()
+                tick_s = time.monotonic() + TICK_S
+            if not select.select([fuse], [], [], TICK_S)[0]:
                 continue
             try:
                 request, reply = file.request_in(message[: os.readv(fuse, [message])])
