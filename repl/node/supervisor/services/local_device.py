@@ -62,8 +62,8 @@ async def force_off(site: Site) -> None:
                 await replctl(site, "detach", site.volume, "--force")
 
 
-async def thaw(site: Site, why: str = "its services stop") -> None:
-    """End an `fsfreeze` of the device's filesystems, in bounded time.
+async def thaw(site: Site, why: str = "its services stop") -> bool:
+    """End an `fsfreeze` of the device's filesystems. Return false if the time for that ran out.
 
     A service that writes would hang in its stop. And a frozen filesystem keeps its device when it
     is unmounted, with no directory left through which to thaw it.
@@ -76,21 +76,23 @@ async def thaw(site: Site, why: str = "its services stop") -> None:
                 if not (await programs.run(command)).status:
                     text = f"{point} was frozen, and is thawed because {why}"
                     site.emit("MOUNT_THAWED", text)
+        return True
+    return False
 
 
 async def mount_points(site: Site) -> list[str]:
     """Return one mount point of each filesystem on the volume's local device."""
-    return await _mount_points(attachment_of(site.run, site.volume))
+    return [each.point for each in await filesystems(site)]
 
 
-async def _mount_points(attachment: AttachmentStatus | None) -> list[str]:
-    """Return one mount point of each filesystem on the device, unless another one hides it."""
-    if attachment is None:
+async def filesystems(site: Site) -> list[mounts.Mount]:
+    """Return one mount of each filesystem on the device, oldest first, unless another hides it."""
+    if (attachment := attachment_of(site.run, site.volume)) is None:
         return []
     table = Host().mounts()
     mounted = await file_work.run(stack.mounts_of, table, attachment["device"])
     shown = [each for each in mounted if mounts.at(table, each.point) == each]
-    return list({each.device: each.point for each in shown}.values())
+    return list({each.device: each for each in shown}.values())
 
 
 async def naming_device(site: Site, refusal: Refused, verb: str, *, is_service: bool) -> Refused:
