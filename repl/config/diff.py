@@ -144,6 +144,8 @@ def _shown(value: object) -> str:
             return str(value.value)
         case ServiceSettings():
             return value.name
+        case (str() as period, int() as count) if type(value) is tuple:
+            return f"{period} = {count}"
         case tuple() if type(value) is tuple:
             return ", ".join(map(_shown, value))
     return str(value)

@@ -65,6 +65,10 @@ def test_only_a_volumes_own_keys_can_wait_for_its_start():
             [("peers.beta.address", Effect.LIVE, "127.0.0.1:7791", "127.0.0.1:1, [::1]:2")],
         ),
         (TEXT + "[nbd.limits]\nclients = 3", [("nbd.limits.clients", Effect.LIVE, "256", "3")]),
+        (
+            TEXT + "snapshots = { hourly = 24, daily = 7 }",
+            [("volumes.r0.snapshots", Effect.LIVE, "", "hourly = 24, daily = 7")],
+        ),
         (TEXT + "spin = false", [("volumes.r0.spin", Effect.VOLUME, "true", "false")]),
         (TEXT + 'start = ["device"]', [("volumes.r0.start", Effect.VOLUME, "", "device")]),
         (TEXT + "[failover]\nlease_s = 3", [("failover.lease_s", Effect.DAEMON, "2", "3")]),
