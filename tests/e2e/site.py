@@ -104,9 +104,9 @@ class Site:
             shutil.rmtree(self.machines[name].folder / part)
         self.boot(name)
 
-    def follow(self, page):
+    def follow(self, page, *headings):
         faults = {"power-off": self.power_off, "boot": self.boot, "reinstall": self.reinstall}
-        for step in steps_in(page):
+        for step in steps_in(page, *headings):
             if step.kind == "run":
                 self.run(step.node, step.text, step.exit_status)
                 if "cluster re" in step.text:

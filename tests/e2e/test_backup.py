@@ -17,21 +17,26 @@ CHECK = """
 grep "written on alpha" /srv/data/file
 seq "$(tail -n 1 /srv/data/log)" | cmp - /srv/data/log
 """
+#: The file is longer than one piece of the incremental backup.
+ADD_LARGE_FILE = "head -c 40M /dev/urandom > /srv/large; cp /srv/large /srv/data/"
 
 
 @pytest.mark.slow
-def test_image_from_either_node_restores_the_volume():
-    *backups, restore = steps_in("docs/operations/backup.md")
-    assert [step.node for step in backups] == ["beta", "alpha"]
+def test_full_and_incremental_backup_of_a_busy_volume_restore_it():
+    full, incremental, restore = steps_in("docs/operations/backup.md")
     with readme_site() as site:
         site.run("alpha", START_WRITER)
-        for step in backups:
-            site.run(step.node, step.text)
+        site.run(full.node, full.text)
+        site.run("alpha", ADD_LARGE_FILE)
+        site.run(incremental.node, incremental.text)
         site.run("alpha", STOP_WRITER)
-        for name in ("alpha", "beta"):
-            if name == "beta":
-                image = site.machines[name].folder / "srv/backup/r0.img"
-                site.run("alpha", f"cp --sparse=always {image} /srv/backup/r0.img")
-            site.run("alpha", "rm /srv/data/file /srv/data/log; sync /srv/data")
-            site.run(restore.node, restore.text)
-            site.run("alpha", CHECK)
+        backups = site.machines[full.node].folder / "srv/backup"
+        site.run(restore.node, f"cp -r --sparse=always {backups} /srv/")
+
+        site.run("alpha", "rm /srv/data/{file,log,large}; sync /srv/data")
+        site.run(restore.node, restore.text)
+        site.run("alpha", CHECK + "cmp /srv/large /srv/data/large")
+
+        of_full = restore.text.replace("-f qcow2", "-f raw").replace("tuesday.qcow2", "monday.img")
+        site.run(restore.node, of_full)
+        site.run("alpha", CHECK + "test ! -e /srv/data/large")

@@ -32,6 +32,7 @@ OWN_TESTS = {
     "certificates.md": "test_certificates.py",
     "grow.md": "test_cluster_guide.py",
     "reload.md": "test_cluster_guide.py",
+    "snapshots.md": "snapshots/test_page.py",
 }
 #: The page for a pair without `replctl cluster`, and the tests that each run some of its sections.
 PAIR_PAGE = "docs/operations/pair.md"
