@@ -49,6 +49,8 @@ TEMPLATES = {
     "snapshot-on-one-node": "{lacking} does not hold {name} yet, and will fetch it: {why}",
     "rolled-back": "The data from before the rollback is kept as snapshot {undo}.",
     "deleted-later": "{peer} deletes it when it is connected again.",
+    "promoted-to-image": "{evidence}. The replica goes back to its last whole image, from before "
+    "its resync, and is then served",
     "image-before-resync": "the replica as it was before its resync",
     # Why snapshots are given up.
     "snapshots-at-limit": "the snapshots have reached their limit of {limit_bytes:size}",

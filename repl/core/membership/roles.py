@@ -27,7 +27,7 @@ from repl.core.resync import recovery
 from repl.core.state.durability import Waiter
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, PeerError, Type
-from repl.wording.reasons import Reason, quoted
+from repl.wording.reasons import Reason, quoted, reason
 
 #: The request with which a former primary promotes itself, if resuming needs a new generation.
 _RESUMING = PromoteRequest(by="a restart")
@@ -217,7 +217,10 @@ class Roles:
         self._volume.clear_full()
         self._become_primary()
         if number:
-            self._volume.answer(number, granted(self._evidence))
+            cause = self._evidence
+            if self._volume.image_id and self._volume.is_rolling_back:
+                cause = reason("promoted-to-image", evidence=cause)
+            self._volume.answer(number, granted(cause))
 
     # Resuming after a restart.
 
