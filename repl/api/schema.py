@@ -281,7 +281,7 @@ class SnapshotsStatus(TypedDict):
     lacking_there: Annotated[int | None, "How many only this node holds; null without a peer."]
     fetching: Annotated[str | None, "The one that this node is copying from its peer."]
     damaged: Annotated[int, "In how many a read has failed on this node."]
-    loss: Annotated[ProblemStatus | None, "Why this node has given some up, until the next one."]
+    loss: Annotated[ProblemStatus | None, "Why this node has lately given some up."]
     has_image: Annotated[bool, "Whether a resync target keeps its last whole image."]
     rollback: Annotated[RollbackStatus | None, "The rollback that is under way."]
 

@@ -311,6 +311,8 @@ class Exchange:
             self.damaged.discard(snapshot.id)
             self._volume.emit("SNAPSHOT_FETCHED", name=snapshot.name)
             self._retry_s = RETRY_S
+            if all(self._keeper.catalogue.find(each.id) for each in self.known()):
+                self._keeper.forget_loss()
         elif error.value:
             self._volume.emit("SNAPSHOT_MISSED", name=snapshot.name, error=error.value)
             self._wait()

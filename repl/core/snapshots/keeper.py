@@ -49,7 +49,7 @@ class Keeper:
         self.is_fetching = False
         self.holdings = Holdings()
         self.is_loading = False
-        #: Why snapshots were last given up; None after the next one that is taken.
+        #: Why snapshots were last given up; None once one is taken, or all are fetched.
         self.last_loss: Reason | None = None
         #: The number of such losses.
         self.losses = 0
@@ -191,6 +191,10 @@ class Keeper:
     def _note_loss(self, cause: Reason) -> None:
         self.last_loss = cause
         self.losses += 1
+
+    def forget_loss(self) -> None:
+        """End the warning, because this node has fetched all that its peer has."""
+        self.last_loss = None
 
     # Cutting.
 

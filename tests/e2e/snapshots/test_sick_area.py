@@ -64,6 +64,7 @@ def test_a_node_gives_up_a_sick_disk_of_snapshots_and_fetches_them_again(name, f
         disk.resume()
         disk.heal()
         assert_on_both(pair, contents)
+        node.wait_volume(lambda v: not health.snapshots_trouble(v), "is well")
 
 
 @pytest.mark.slow
