@@ -1,8 +1,4 @@
-"""Reading snapshots while the volume and its area change.
-
-A block comes from the first delta of a snapshot's chain that has it, or else from the backing. A
-reader looks at the deltas again after it has read the backing. A block is saved before it changes,
-so the reader always notices newer data, and no write ever waits for it.
+"""Reading snapshots while the volume and its area change. `repl/delta/chain.py` has the rule.
 
 Every function blocks, may run in any thread, and raises OSError.
 """
@@ -10,11 +6,13 @@ Every function blocks, may run in any thread, and raises OSError.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import groupby
 from typing import Any, Final
 
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.catalogue import Snapshot
+from repl.delta import chain
 from repl.delta import format as formats
 from repl.delta.delta import Delta
 from repl.delta.format import ABSENT, BLOCK_BYTES, PAGE_BLOCKS, ZEROES
@@ -25,8 +23,6 @@ from repl.store.snapshots.area import Area, View, read_blocks
 RESTORE_BYTES = 4 << 20
 ZERO_BYTES_MAX: Final = 1 << 30
 
-#: The delta that has a block, and its entry. None if only the backing has it.
-_Found = tuple[Delta, int] | None
 #: (offset, length, data). The data is None for zeroes.
 Write = tuple[int, int, bytes | None]
 Gone = formats.Gone
@@ -39,60 +35,17 @@ def _held(area: Area, snapshot_id: int) -> tuple[View, Snapshot]:
     return view, snapshot
 
 
-def _look_up(area: Area, snapshot_id: int, first: int, count: int) -> list[_Found]:
+def _look_up(area: Area, snapshot_id: int, first: int, count: int) -> list[chain.Found]:
     view, _snapshot = _held(area, snapshot_id)
     deltas = [view.deltas[number] for number in view.catalogue.chain(snapshot_id)]
-    found: list[_Found] = []
-    while len(found) < count:
-        page_no, start = divmod(first + len(found), PAGE_BLOCKS)
-        part: list[_Found] = [None] * min(PAGE_BLOCKS - start, count - len(found))
-        for delta in deltas:
-            if delta.has_page(page_no):
-                entries = delta.page(page_no)[start : start + len(part)]
-                part = [
-                    known or ((delta, entry) if entry != ABSENT else None)
-                    for known, entry in zip(part, entries, strict=True)
-                ]
-                if all(part):
-                    break
-        found += part
-    return found
-
-
-def _runs(found: list[_Found]) -> Iterator[tuple[int, Delta | None, list[int]]]:
-    """Yield (index, delta, entries) for each run of blocks that come from one place."""
-    index = 0
-    for delta, group in groupby(found, key=lambda each: each[0] if each else None):
-        entries = [each[1] if each else ABSENT for each in group]
-        yield index, delta, entries
-        index += len(entries)
+    return chain.look_up(deltas, first, count)
 
 
 def read(area: Area, snapshot_id: int, offset: int, length: int) -> bytearray:
     """Return a range of a snapshot. Beyond its size, that is zeroes. Raises Gone and Damaged."""
     size_bytes = _held(area, snapshot_id)[1].size_bytes
-    first, end = offset // BLOCK_BYTES, min(offset + length, size_bytes)
-    count = max(0, -(-end // BLOCK_BYTES) - first)
-    data = bytearray(count * BLOCK_BYTES)
-    found = _look_up(area, snapshot_id, first, count)
-    if not all(found):
-        for index, delta, entries in _runs(found):
-            if delta is None:
-                start, size = index * BLOCK_BYTES, len(entries) * BLOCK_BYTES
-                data[start : start + size] = read_blocks(
-                    area.backing, first * BLOCK_BYTES + start, size
-                )
-        found = [
-            before or now
-            for before, now in zip(found, _look_up(area, snapshot_id, first, count), strict=True)
-        ]
-    for index, delta, entries in _runs(found):
-        if delta is not None:
-            start = index * BLOCK_BYTES
-            data[start : start + len(entries) * BLOCK_BYTES] = b"".join(delta.read(entries))
-    del data[max(0, end - first * BLOCK_BYTES) :]
-    del data[: offset % BLOCK_BYTES]
-    return data.ljust(length, b"\0") if len(data) < length else data
+    find, read_backing = partial(_look_up, area, snapshot_id), partial(read_blocks, area.backing)
+    return chain.read(find, read_backing, size_bytes, offset, length)
 
 
 def holes(area: Area, snapshot_id: int, offset: int, length: int) -> list[tuple[int, bool]]:
@@ -108,7 +61,7 @@ def holes(area: Area, snapshot_id: int, offset: int, length: int) -> list[tuple[
     # After the look at the backing, as for a read.
     view, _snapshot = _held(area, snapshot_id)
     deltas = [view.deltas[number] for number in view.catalogue.chain(snapshot_id)]
-    page_no = _next_page(deltas, first // PAGE_BLOCKS)
+    page_no = chain.next_page(deltas, first // PAGE_BLOCKS)
     if page_no is None or page_no * PAGE_BLOCKS > first:
         stop = end if page_no is None else min(end, page_no * PAGE_BLOCKS * BLOCK_BYTES)
         return [(stop - offset, is_hole)]
@@ -123,13 +76,8 @@ def holes(area: Area, snapshot_id: int, offset: int, length: int) -> list[tuple[
     return parts
 
 
-def _next_page(deltas: list[Delta], page_no: int) -> int | None:
-    pages = (delta.next_page(page_no) for delta in deltas)
-    return min((each for each in pages if each is not None), default=None)
-
-
 def _differences(area: Area, one_id: int, other_id: int, block: int) -> Iterator[tuple[int, int]]:
-    """Yield the runs (first, count), from `block` on, in which a snapshot may differ from another.
+    """Return the runs (first, count), from `block` on, where a snapshot may differ from another.
 
     `other_id` is 0 for the backing. Only the first snapshot's blocks are covered.
     """
@@ -137,18 +85,7 @@ def _differences(area: Area, one_id: int, other_id: int, block: int) -> Iterator
     if other_id and view.catalogue.find(other_id) is None:
         raise Gone
     deltas = [view.deltas[n] for n in sorted(view.catalogue.deltas_between(one_id, other_id))]
-    end = -(-snapshot.size_bytes // BLOCK_BYTES)
-    while block < end and (page_no := _next_page(deltas, block // PAGE_BLOCKS)) is not None:
-        start = page_no * PAGE_BLOCKS
-        pages = [delta.page(page_no) for delta in deltas if delta.has_page(page_no)]
-        block = max(block, start)
-        marks = list(map(any, zip(*pages, strict=True)))[block - start : max(0, end - start)]
-        for differs, group in groupby(marks):
-            count = len(list(group))
-            if differs:
-                yield block, count
-            block += count
-        block = start + PAGE_BLOCKS
+    return chain.saved_runs(deltas, block, -(-snapshot.size_bytes // BLOCK_BYTES))
 
 
 def send(
