@@ -110,15 +110,16 @@ PROOFS = {
     "repl/store/renaming.py::_rename": (
         "store/test_renaming.py::test_undo_versions_keep_the_new_name_in_a_power_loss"
     ),
+    "repl/delta/files.py::Tail.sync": _SAVED_FIRST,
     "repl/store/undo.py::UndoArea.__init__": _UNDO_RESUMED,
     "repl/store/undo.py::UndoArea.begin": f"{_UNDO}test_version_has_the_unsynced_writes",
     "repl/store/undo.py::UndoArea._stop_saving": _SAVED_FIRST,
     "repl/store/undo.py::_create_file": _SAVED_FIRST,
     "repl/store/undo.py::_create_file 2": _SAVED_FIRST,
     "repl/store/undo.py::_create_file 3": _SAVED_FIRST,
-    "repl/store/undo.py::_WholeVersion.__init__": _UNDO_RESUMED,
-    "repl/store/undo.py::_WholeVersion._save": _SAVED_FIRST,
-    "repl/store/undo.py::_WholeVersion._save 2": _SAVED_FIRST,
+    "repl/store/undo.py::_WholeVersion.__init__": (
+        f"{_UNDO}test_successor_of_a_killed_worker_of_format_1_trusts_only_what_is_durable"
+    ),
     "repl/store/samples.py::Sampler._flush": (
         "store/test_samples.py::test_an_image_that_was_just_copied_is_synced_before_it_is_sampled"
     ),

@@ -99,14 +99,7 @@ class Delta:
         # A killed process may have left writes in the page cache, also ones that have failed.
         file.sync()
         file.forget_cached(0)
-        layout = Layout(size_bytes)
-        slots = (file.read(slot * layout.slot_bytes, layout.slot_bytes) for slot in (0, 1))
-        checkpoints = [
-            each for raw in slots if (each := formats.decode_checkpoint(layout, salt, raw))
-        ]
-        if not checkpoints:
-            raise Damaged("a file has no intact checkpoint")
-        delta = cls(file, salt, layout, max(checkpoints))
+        delta = cls.observe(file, salt, size_bytes)
         delta._recover(length_min, read_backing)
         return delta
 
@@ -310,6 +303,47 @@ class Delta:
         self._checkpoint_number, self._indexed_length = checkpoint.number, self.length
         with self._lock:
             self._changed = {}
+
+    # Reading from another process, which changes nothing in the file.
+
+    @classmethod
+    def observe(cls, file: File, salt: int, size_bytes: int) -> Delta:
+        """Return the delta as of its newest checkpoint, for `follow`. Raises Damaged."""
+        layout = Layout(size_bytes)
+        slots = (file.read(slot * layout.slot_bytes, layout.slot_bytes) for slot in (0, 1))
+        found = [each for raw in slots if (each := formats.decode_checkpoint(layout, salt, raw))]
+        if not found:
+            raise Damaged("a file has no intact checkpoint")
+        return cls(file, salt, layout, max(found))
+
+    def follow(self, durable_length: int) -> None:
+        """Take in the batches that the writer has added, also those behind a damaged one.
+
+        `length` then reaches `durable_length`, unless the log has lost a batch. It goes no
+        further, because the writer may yet replace a batch that is not durable.
+        """
+        start = length = self.length
+        while batch := (
+            self._batch_at(start) or next(self._batches_between(start, durable_length), None)
+        ):
+            if batch.end > durable_length and not self._is_whole(batch):
+                break
+            self._index(batch)
+            if batch.start == length and batch.end <= durable_length:
+                length = batch.end
+            start, self.length = batch.end, length
+
+    def count_from(self, start: int) -> int:
+        """Return the number of blocks in the batches from `start` on."""
+        count = 0
+        while (batch := self._batch_at(start)) is not None:
+            count, start = count + len(batch.blocks), batch.end
+        return count
+
+    @property
+    def unwritten_bytes(self) -> int:
+        """The most space that the next checkpoint takes."""
+        return len(self._changed) * PAGE_BYTES
 
     # Recovery.
 

@@ -86,6 +86,9 @@ class DiskFile:
                 raise OSError(errno.EIO, "the file takes no more bytes")
             done += more
 
+    def stat(self) -> os.stat_result:
+        return os.fstat(self._fd)
+
     def size_bytes(self) -> int:
         return os.fstat(self._fd).st_size
 
@@ -97,6 +100,31 @@ class DiskFile:
 
     def forget_cached(self, offset: int) -> None:
         os.posix_fadvise(self._fd, offset, 0, os.POSIX_FADV_DONTNEED)
+
+
+class Tail:
+    """The part of a file from `start` on, as a `File`."""
+
+    def __init__(self, file: File, start: int) -> None:
+        self._file, self._start = file, start
+
+    def read(self, offset: int, length: int) -> bytes:
+        return self._file.read(self._start + offset, length)
+
+    def write(self, buffers: Sequence[Buffer], offset: int) -> None:
+        self._file.write(buffers, self._start + offset)
+
+    def size_bytes(self) -> int:
+        return max(0, self._file.size_bytes() - self._start)
+
+    def truncate(self, size_bytes: int) -> None:
+        self._file.truncate(self._start + size_bytes)
+
+    def sync(self) -> None:
+        self._file.sync()
+
+    def forget_cached(self, offset: int) -> None:
+        self._file.forget_cached(self._start + offset)
 
 
 def _close(fd: int) -> None:

@@ -1,8 +1,8 @@
 """The undo area of a volume: it keeps a discarded version whole by copy-on-write.
 
 The invariant: while a file is named `NUMBER.whole`, each block of that version is either saved in
-the file, with its bit set, or unchanged in the backing. So before a block changes, one of these is
-durable: its data and then its bit, or the file's new name. docs/internals/undo.md has the reasons.
+the file or unchanged in the backing. So before a block changes, one of these is durable: its data
+in the file's delta, or the file's new name. docs/internals/undo.md has the reasons.
 
 A lack of room or an error here only makes the version partial. The write goes on.
 """
@@ -12,34 +12,40 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import secrets
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any, Final
 
+from repl.core.model.bitmap import DIRTY_PAGE_BYTES, Bitmap
+from repl.delta import chain
+from repl.delta.delta import Delta, Piece, bytes_for
+from repl.delta.files import DiskFile
+from repl.delta.format import BLOCK_BYTES, Damaged
 from repl.store.backing import Backing, is_no_space
 from repl.store.metadata.file import sync_dir
+from repl.store.snapshots.area import STEP_BYTES, read_blocks
 from repl.store.space import LOW_PART, space_of
 from repl.undo.file import (
-    BLOCK_BYTES,
-    PAGE_BLOCKS,
+    CHECKPOINT_BYTES,
+    HEADER_BYTES,
     WHY_PARTIAL,
     Header,
+    Mark,
+    OldBlocks,
     State,
-    UndoFile,
     data_runs,
     path_of,
-    runs,
     versions_in,
 )
 from repl.vocabulary.events import Note, event
 
 #: The undo area leaves at least this much of its filesystem free, for the metadata and the log.
 RESERVE_BYTES: Final = 256 << 20
-#: The most bytes that are read from the backing at once.
-STEP_BYTES: Final = 1 << 20
-#: The most writes that share the syncs of one save.
+#: The most writes that share the sync of one save.
 BATCH_MAX: Final = 256
 
 #: (offset, length, whether the range is about to be zeroed).
@@ -78,17 +84,18 @@ class UndoArea:
 
     def _resume(self, number: int, trusted: bool) -> None:
         try:
-            version = _WholeVersion(self, number, self._path(number), self._backing)
+            file = DiskFile(self._path(number), os.O_RDWR)
+            header = Header.read(file)
+            if header.node_id != self._node_id or number != max(self._states):
+                state, detail = State.REPLACED, ""
+            elif not trusted and header.cause != "full-resync":
+                state, detail = State.DISK_ERROR, ""
+            else:
+                self._whole = self._backing.saver = _WholeVersion(self, number, file, self._backing)
+                return
         except OSError as error:
-            self._end(number, State.DISK_ERROR, str(error))
-            return
-        header = version.file.header
-        if header.node_id != self._node_id or number != max(self._states):
-            self._end(number, State.REPLACED)
-        elif not trusted and header.cause != "full-resync":
-            self._end(number, State.DISK_ERROR)
-        else:
-            self._whole = self._backing.saver = version
+            state, detail = State.DISK_ERROR, str(error)
+        self._end(number, state, detail)
 
     # Queries.
 
@@ -135,13 +142,14 @@ class UndoArea:
             "used_bytes": self._used_bytes[number],
         }
         try:
-            file = UndoFile(self._path(number))
-            blocks = sum(bits.bit_count() for bits in file.read_pages().values())
+            file = DiskFile(self._path(number), os.O_RDONLY)
+            header = Header.read(file)
+            blocks = Mark.read(file, header).block_count
+            blocks += sum(old.count() for old in OldBlocks.of(file, header))
         except OSError as error:
             why = f"its file cannot be read: {error.strerror}"
             unknown = dict.fromkeys(("cause", "made_at_s", "size_bytes", "saved_bytes"))
             return found | unknown | {"whole": False, "why_partial": why}
-        header = file.header
         return found | {
             "cause": header.cause,
             "made_at_s": header.made_at_s,
@@ -180,13 +188,12 @@ class UndoArea:
         header = Header(cause, int(time.time()), self._backing.size_bytes, self._node_id)
         path = path_of(self._folder, number, State.WHOLE)
         try:
-            _create_file(path, header)
-            version = _WholeVersion(self, number, path, self._backing)
+            version = _WholeVersion(self, number, _create_file(path, header), self._backing)
         except OSError:
             with contextlib.suppress(FileNotFoundError, NotADirectoryError):
                 os.unlink(path)
             raise
-        self._used_bytes = self._used_bytes | {number: BLOCK_BYTES}
+        self._used_bytes = self._used_bytes | {number: 2 * BLOCK_BYTES}
         self._states = self._states | {number: State.WHOLE}
         self._whole = self._backing.saver = version
         return number
@@ -243,55 +250,78 @@ class UndoArea:
         return os.stat(self._path(number)).st_blocks * 512
 
 
-def _create_file(path: str, header: Header) -> None:
+def _create_file(path: str, header: Header) -> DiskFile:
     """Create an undo file durably. It gets its name only when it is complete."""
     folder = os.path.dirname(path)
     for directory in (os.path.dirname(folder), folder):
         os.makedirs(directory, mode=0o700, exist_ok=True)
         sync_dir(os.path.dirname(directory))
     temporary = os.path.join(folder, "new")
-    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-    try:
-        os.ftruncate(fd, header.data_offset + header.size_bytes)
-        os.pwrite(fd, header.encode(), 0)
-        os.fsync(fd)
-    finally:
-        os.close(fd)
+    file = DiskFile(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
+    _add_delta(file, header, HEADER_BYTES)
+    file.sync()
     os.rename(temporary, path)
     sync_dir(folder)
+    return file
+
+
+def _add_delta(file: DiskFile, header: Header, offset: int) -> Delta:
+    """Put an empty delta at `offset`, and then name it in the header, which is not synced."""
+    header = replace(header, mark_offset=offset, salt=secrets.randbits(64))
+    delta = Delta.create(header.delta_part(file), header.salt, header.size_bytes)
+    file.write([header.encode()], 0)
+    return delta
 
 
 class _WholeVersion:
     """The `Saver` of the version that is whole."""
 
-    def __init__(self, area: UndoArea, number: int, path: str, backing: Backing) -> None:
+    def __init__(self, area: UndoArea, number: int, file: DiskFile, backing: Backing) -> None:
         self._area = area
         self._backing = backing
         self.number = number
-        self.file = UndoFile(path, writable=True)
-        # A killed process may have left bits that are only in the page cache.
-        os.fdatasync(self.file.fd)
-        #: The durable pages of the bitmap. Any thread may read them without a lock.
-        self._pages = self.file.read_pages()
+        self._file = file
+        header = self._header = Header.read(file)
+        self._old = OldBlocks.of(file, header)
+        self._mark = Mark.read(file, header)
+        #: None in format 1, until the first save. So opening such a file takes no space.
+        self._delta: Delta | None = None
+        if header.mark_offset:
+            delta = self._delta = Delta.open(
+                header.delta_part(file),
+                header.salt,
+                header.size_bytes,
+                self._mark.length,
+                lambda block: read_blocks(backing, block * BLOCK_BYTES, BLOCK_BYTES),
+            )
+            self._move_mark(delta, delta.count_from(self._mark.length))
+        elif file.size_bytes() < self._old[0].end:
+            raise Damaged("the undo file was cut short")
+        else:
+            file.sync()  # a killed process may have left bits that are only in the page cache
+        covered_bytes = header.size_bytes + -header.size_bytes % BLOCK_BYTES
+        #: Blocks that are known to be saved. Any thread may read it without a lock.
+        self._saved = Bitmap(covered_bytes, BLOCK_BYTES.bit_length() - 1, DIRTY_PAGE_BYTES)
         self._saving = threading.Lock()
-        #: Writes that wait for a thread. The next save covers them, so that they share its syncs.
+        self._checkpoint_length = 0
+        #: Writes that wait for a thread. The next save covers them, so that they share its sync.
         self._expected: deque[_Change] = deque(maxlen=BATCH_MAX)
 
     @property
     def has_saved(self) -> bool:
         """Whether a block has changed since the version began."""
-        return bool(self._pages)
+        return bool(self._mark.length) or chain.next_page(self._old, 0) is not None
 
     def expect(self, offset: int, length: int) -> bool:
         """Return whether a write needs `save` first. Does not block."""
-        if not any(self._unsaved(offset, length, self._stored_page)):
+        if self._is_saved(offset, length):
             return False
         self._expected.append((offset, length, False))
         return True
 
     def save(self, offset: int, length: int, zeroing: bool) -> None:
         """Return when the range may change. Raises OSError only if `state_dir` has failed."""
-        if not any(self._unsaved(offset, length, self._stored_page)):
+        if self._is_saved(offset, length):
             return
         with self._saving:
             if self._backing.saver is not self:
@@ -299,64 +329,74 @@ class _WholeVersion:
             changes = [(offset, length, zeroing)]
             changes += [self._expected.popleft() for _ in range(len(self._expected))]
             try:
-                self._save(changes)
+                self._save([each for each in changes if not self._is_saved(*each[:2])])
             except OSError as error:
                 state = State.NO_ROOM if is_no_space(error) else State.DISK_ERROR
                 self._area.give_up(state, error.strerror or "", only=self)
 
+    def _is_saved(self, offset: int, length: int) -> bool:
+        length = self._inside(offset, length)
+        return length <= 0 or self._saved.all_in(offset, length)
+
+    def _inside(self, offset: int, length: int) -> int:
+        """Return how much of a range the version's blocks cover. The volume may have grown."""
+        return min(length, self._saved.size_bytes - offset)
+
     def _save(self, changes: list[_Change]) -> None:
-        pages: dict[int, int] = {}
-
-        def page_of(page_no: int) -> int:
-            return pages.get(page_no) or self._stored_page(page_no)
-
-        room_bytes, written_bytes = self._area.room_bytes(), 0
+        pieces: list[Piece] = []
+        piece_bytes = 0
         for offset, length, zeroing in changes:
-            for start, data in self._old_data(offset, length, zeroing, page_of):
-                parts = list(data_runs(data))
-                for first, end in parts:
-                    written_bytes += end - first
-                    if written_bytes > room_bytes:
-                        raise OSError(errno.ENOSPC, "")
-                    self.file.write_data(start + first, data[first:end])
-                # Zeroes are saved as a hole. Zeroing does not change them, so it needs no bit.
-                for first, end in parts if zeroing else [(0, len(data))]:
-                    page_no, block = divmod((start + first) // BLOCK_BYTES, PAGE_BLOCKS)
-                    bits = (1 << -(-(end - first) // BLOCK_BYTES)) - 1
-                    pages[page_no] = page_of(page_no) | bits << block
-        if not pages:
+            for start, data in self._old_data(offset, self._inside(offset, length), zeroing):
+                # Zeroing does not change a block of zeroes.
+                for first, end in data_runs(data) if zeroing else [(0, len(data))]:
+                    pieces.append(((start + first) // BLOCK_BYTES, data[first:end]))
+                    piece_bytes += end - first
+                if piece_bytes >= STEP_BYTES:
+                    self._append(pieces)
+                    pieces, piece_bytes = [], 0
+        self._append(pieces)
+        for offset, length, zeroing in changes:
+            if not zeroing:
+                self._saved.mark(offset, self._inside(offset, length))
+
+    def _old_data(self, offset: int, length: int, zeroing: bool) -> Iterator[tuple[int, bytearray]]:
+        """Yield (offset, data) for the unsaved blocks of a range. Zeroing skips the holes."""
+        end = offset + length
+        while offset < end:
+            if zeroing:
+                found = self._backing.next_data(offset)
+                if found is None or found[0] >= end:
+                    return
+                offset = found[0]
+            first = offset // BLOCK_BYTES
+            count = -(-min(end - first * BLOCK_BYTES, STEP_BYTES) // BLOCK_BYTES)
+            deltas: list[chain.Blocks] = [*self._old, *filter(None, [self._delta])]
+            for index, holder, entries in chain.runs(chain.look_up(deltas, first, count)):
+                if holder is None:
+                    start = (first + index) * BLOCK_BYTES
+                    yield start, read_blocks(self._backing, start, len(entries) * BLOCK_BYTES)
+            offset = (first + count) * BLOCK_BYTES
+
+    def _append(self, pieces: list[Piece]) -> None:
+        if not pieces:
             return
-        if written_bytes:
-            os.fdatasync(self.file.fd)
-        for page_no, bits in pages.items():
-            self.file.write_page(page_no, bits)
-        os.fdatasync(self.file.fd)
-        self._pages.update(pages)
-        self._area.count_used(self.number, os.fstat(self.file.fd).st_blocks * 512)
+        if (delta := self._delta) is None:
+            end = self._old[0].end
+            delta = self._delta = _add_delta(self._file, self._header, end + -end % BLOCK_BYTES)
+            self._header = Header.read(self._file)
+        blocks = delta.lacking(pieces)
+        needed_bytes = bytes_for(blocks)
+        if needed_bytes + delta.unwritten_bytes > self._area.room_bytes():
+            raise OSError(errno.ENOSPC, "")
+        if delta.length >= self._checkpoint_length + CHECKPOINT_BYTES:
+            delta.checkpoint()
+            self._checkpoint_length = delta.length
+        delta.append(blocks)
+        self._move_mark(delta, len(blocks))
+        self._area.count_used(self.number, self._file.stat().st_blocks * 512)
 
-    def _old_data(
-        self, offset: int, length: int, zeroing: bool, page_of: Callable[[int], int]
-    ) -> Iterator[tuple[int, bytearray]]:
-        """Yield (offset, data) for the unsaved blocks of a range. No piece crosses a page."""
-        for start, end in list(self._unsaved(offset, length, page_of)):
-            while start < end:
-                if zeroing:
-                    found = self._backing.next_data(start)
-                    if found is None or found[0] >= end:
-                        break
-                    start = found[0] - found[0] % BLOCK_BYTES
-                data = bytearray(min(STEP_BYTES, end - start))
-                self._backing.preadv([data], start)
-                yield start, data
-                start += len(data)
-
-    def _unsaved(
-        self, offset: int, length: int, page_of: Callable[[int], int]
-    ) -> Iterator[tuple[int, int]]:
-        """Yield the unsaved blocks that a range touches. The volume may have grown since."""
-        end = min(offset + length + -(offset + length) % BLOCK_BYTES, self.file.header.size_bytes)
-        start = offset - offset % BLOCK_BYTES
-        return runs(page_of, start, end if start < end else 0, saved=False)
-
-    def _stored_page(self, page_no: int) -> int:
-        return self._pages.get(page_no, 0)
+    def _move_mark(self, delta: Delta, added_count: int) -> None:
+        """Show durable blocks to readers. The next save syncs the mark, which may lag safely."""
+        if delta.length != self._mark.length:
+            self._mark = Mark(delta.length, self._mark.block_count + added_count)
+            self._file.write([self._mark.encode()], self._header.mark_offset)

@@ -1,34 +1,37 @@
 """The undo file: the blocks of one discarded version that the backing no longer holds.
 
-The file is sparse. It has a header that never changes, one bit for each block, and each saved block
-at its own offset behind them. Its name is `NUMBER.STATE`. docs/internals/undo.md gives the format.
+The file has a header, a mark and a delta. Its name is `NUMBER.STATE`. In a file that began in
+format 1, the blocks of that format stay where they are. docs/internals/undo.md gives the bytes.
 """
 
 from __future__ import annotations
 
 import enum
-import errno
 import json
 import os
 import re
 import struct
-import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
-FORMAT_VERSION: Final = 1
-BLOCK_BYTES: Final = 4096
+from nbdserver.linux.transfers import Buffer
+from repl.delta.files import File, Tail
+from repl.delta.format import ABSENT, BLOCK_BYTES, PAGE_BLOCKS, Damaged
+
+FORMAT_VERSION: Final = 2
 HEADER_BYTES: Final = 4096
-#: The bitmap is read and written in pages of one sector, which cannot tear.
-PAGE_BYTES: Final = 512
-PAGE_BLOCKS: Final = PAGE_BYTES * 8
+MARK_BYTES: Final = 4096
+#: The worker stores the delta's index after about this much of its log. That bounds the work of
+#: opening a version, which a worker does before it serves.
+CHECKPOINT_BYTES: Final = 32 << 20
 
 _MAGIC: Final = b"REPLUNDO"
 _PREFIX: Final = struct.Struct("<8sI")
 _VERSION_AND_LENGTH: Final = struct.Struct("<II")
+_MARK: Final = struct.Struct("<QQI")
 _NAME: Final = re.compile(r"([1-9][0-9]{0,8})\.([a-z-]+)")
 _RUN_OF_ONES: Final = re.compile("1+")
 
@@ -61,15 +64,9 @@ class Header:
     size_bytes: int
     #: The replica whose backing holds the blocks that are not saved.
     node_id: int
-
-    @property
-    def page_count(self) -> int:
-        return -(-self.size_bytes // (PAGE_BLOCKS * BLOCK_BYTES))
-
-    @property
-    def data_offset(self) -> int:
-        """Where the volume's byte 0 lies in the file."""
-        return HEADER_BYTES + -(-self.page_count * PAGE_BYTES // BLOCK_BYTES) * BLOCK_BYTES
+    #: Where the mark lies, which the delta follows. 0 in format 1, which has neither.
+    mark_offset: int = 0
+    salt: int = 0
 
     def encode(self) -> bytes:
         """Return the start of the file."""
@@ -78,17 +75,38 @@ class Header:
         return _PREFIX.pack(_MAGIC, crc32c(checked)) + checked
 
     @classmethod
-    def decode(cls, raw: bytes) -> Header:
-        """Parse the start of a file. Raises OSError if it is damaged or of another version."""
-        raw = raw.ljust(HEADER_BYTES, b"\0")
+    def read(cls, file: File) -> Header:
+        """Return a file's header. Raises Damaged, also for an unknown format."""
+        raw = file.read(0, HEADER_BYTES).ljust(HEADER_BYTES, b"\0")
         magic, checksum = _PREFIX.unpack_from(raw)
         version, length = _VERSION_AND_LENGTH.unpack_from(raw, _PREFIX.size)
         checked = raw[_PREFIX.size :][: _VERSION_AND_LENGTH.size + length]
         if magic != _MAGIC or crc32c(checked) != checksum:
-            raise OSError(errno.EBADMSG, "its header is damaged")
-        if version != FORMAT_VERSION:
-            raise OSError(errno.EBADMSG, f"it has the unknown format version {version}")
+            raise Damaged("its header is damaged")
+        if version not in (1, FORMAT_VERSION):
+            raise Damaged(f"it has the unknown format version {version}")
         return cls(**json.loads(checked[_VERSION_AND_LENGTH.size :]))
+
+    def delta_part(self, file: File) -> File:
+        """Return the part of the file that holds the delta."""
+        return Tail(file, self.mark_offset + MARK_BYTES)
+
+
+class Mark(NamedTuple):
+    """How much of the delta's log is known to be durable, and the number of blocks in that."""
+
+    length: int = 0
+    block_count: int = 0
+
+    def encode(self) -> bytes:
+        return _MARK.pack(*self, crc32c(struct.pack("<QQ", *self)))
+
+    @classmethod
+    def read(cls, file: File, header: Header) -> Mark:
+        """Return a file's mark. One that is missing or not intact says that nothing is known."""
+        raw = file.read(header.mark_offset, _MARK.size) if header.mark_offset else b""
+        mark = cls(*_MARK.unpack(raw.ljust(_MARK.size, b"\0"))[:2])
+        return mark if mark.encode() == raw else cls()
 
 
 def folder_of(state_dir: str, volume: str) -> str:
@@ -112,81 +130,70 @@ def versions_in(folder: str) -> dict[int, State]:
     return dict(sorted((int(m[1]), states[m[2]]) for m in matches if m[2] in states))
 
 
-class UndoFile:
-    """An open undo file. It is closed with its last reference, so no thread loses it in a call.
+class OldBlocks:
+    """The blocks that were saved in format 1, as a member of a chain. Nothing here writes them.
 
-    Every method blocks, and raises OSError.
+    A bitmap follows the header. Behind it, each saved block lies at its offset in the volume.
+    A worker of release 0.2.0 may still be adding blocks, so nothing is cached.
     """
 
-    def __init__(self, path: str, *, writable: bool = False) -> None:
-        self.fd = os.open(path, (os.O_RDWR if writable else os.O_RDONLY) | os.O_CLOEXEC)
-        weakref.finalize(self, os.close, self.fd)
-        self.header = Header.decode(os.pread(self.fd, HEADER_BYTES, 0))
+    _PAGE_BYTES: Final = PAGE_BLOCKS // 8
+    _STEP_PAGES: Final = 1024
 
-    def read_page(self, page_no: int) -> int:
-        """Return a page of the bitmap. Bit 0 is the page's first block."""
-        raw = self._read(HEADER_BYTES + page_no * PAGE_BYTES, PAGE_BYTES)
-        return int.from_bytes(raw, "little")
+    def __init__(self, file: File, size_bytes: int) -> None:
+        self._file = file
+        self._bitmap_bytes = -(-size_bytes // (8 * BLOCK_BYTES))
+        self._data_offset = HEADER_BYTES + self._bitmap_bytes + -self._bitmap_bytes % BLOCK_BYTES
+        #: The size of the file in format 1.
+        self.end = self._data_offset + size_bytes
 
-    def read_pages(self) -> dict[int, int]:
-        """Return the pages of the bitmap that have a set bit."""
-        pages: dict[int, int] = {}
-        step, count = 2048, self.header.page_count
-        for first in range(0, count, step):
-            raw = self._read(
-                HEADER_BYTES + first * PAGE_BYTES, min(step, count - first) * PAGE_BYTES
-            )
-            for start in range(0, 0 if is_zero(raw) else len(raw), PAGE_BYTES):
-                if bits := int.from_bytes(raw[start : start + PAGE_BYTES], "little"):
-                    pages[first + start // PAGE_BYTES] = bits
-        return pages
+    @classmethod
+    def of(cls, file: File, header: Header) -> list[OldBlocks]:
+        """Return them for a file that began in format 1, and otherwise nothing."""
+        return [] if header.mark_offset == HEADER_BYTES else [cls(file, header.size_bytes)]
 
-    def write_page(self, page_no: int, bits: int) -> None:
-        """Write a page of the bitmap."""
-        self._write(HEADER_BYTES + page_no * PAGE_BYTES, bits.to_bytes(PAGE_BYTES, "little"))
+    def has_page(self, page_no: int) -> bool:
+        return bool(self._bits(page_no, 1))
 
-    def read_data(self, offset: int, length: int) -> bytes:
-        """Return saved data by its offset in the volume."""
-        return self._read(self.header.data_offset + offset, length)
+    def next_page(self, page_no: int) -> int | None:
+        for first in self._steps(page_no):
+            if bits := self._bits(first, self._STEP_PAGES):
+                return first + ((bits & -bits).bit_length() - 1) // PAGE_BLOCKS
+        return None
 
-    def write_data(self, offset: int, data: bytes | bytearray) -> None:
-        """Write data under its offset in the volume."""
-        self._write(self.header.data_offset + offset, data)
+    def page(self, page_no: int) -> list[int]:
+        """An entry is the block's offset in the file."""
+        bits, start = (
+            self._bits(page_no, 1),
+            self._data_offset + page_no * PAGE_BLOCKS * BLOCK_BYTES,
+        )
+        return [start + n * BLOCK_BYTES if bits >> n & 1 else ABSENT for n in range(PAGE_BLOCKS)]
+
+    def read(self, entries: Sequence[int]) -> list[Buffer]:
+        found = (self._read(at, min(BLOCK_BYTES, self.end - at)) for at in entries)
+        return [data.ljust(BLOCK_BYTES, b"\0") for data in found]
+
+    def count(self) -> int:
+        """Return the number of saved blocks."""
+        return sum(self._bits(first, self._STEP_PAGES).bit_count() for first in self._steps(0))
+
+    def _steps(self, page_no: int) -> range:
+        return range(page_no, -(-self._bitmap_bytes // self._PAGE_BYTES), self._STEP_PAGES)
+
+    def _bits(self, page_no: int, count: int) -> int:
+        start = page_no * self._PAGE_BYTES
+        length = max(0, min(count * self._PAGE_BYTES, self._bitmap_bytes - start))
+        return int.from_bytes(self._read(HEADER_BYTES + start, length), "little")
 
     def _read(self, offset: int, length: int) -> bytes:
-        data = os.pread(self.fd, length, offset)
-        if len(data) != length:
-            raise OSError(errno.EIO, "the undo file was cut short")
+        if len(data := self._file.read(offset, length)) != length:
+            raise Damaged("the undo file was cut short")
         return data
-
-    def _write(self, offset: int, data: bytes | bytearray) -> None:
-        done = 0
-        while done < len(data):
-            done += os.pwrite(self.fd, data[done:], offset + done)
 
 
 def is_zero(data: bytes | bytearray) -> bool:
     """Return whether all bytes are zero."""
     return data == bytes(len(data))
-
-
-def runs(
-    page_of: Callable[[int], int], offset: int, end: int, *, saved: bool
-) -> Iterator[tuple[int, int]]:
-    """Yield the ranges (start, end) between `offset` and `end` that are saved, or that are not.
-
-    A range ends at the border of a page at the latest.
-    """
-    block, last = offset // BLOCK_BYTES, -(-end // BLOCK_BYTES)
-    while block < last:
-        page_no, first = divmod(block, PAGE_BLOCKS)
-        count = min(PAGE_BLOCKS - first, last - block)
-        bits = page_of(page_no) >> first
-        bits = (bits if saved else ~bits) & ((1 << count) - 1)
-        for run in _RUN_OF_ONES.finditer(f"{bits:b}"[::-1]):
-            start, stop = (block + run.start()) * BLOCK_BYTES, (block + run.end()) * BLOCK_BYTES
-            yield max(start, offset), min(stop, end)
-        block += count
 
 
 def data_runs(data: bytes | bytearray) -> Iterator[tuple[int, int]]:

@@ -117,6 +117,14 @@ class PowerLossFolder:
             rename(old, new)
             self._named(new, self._owners[os.stat(new).st_ino], instead_of=old)
 
+        def pwritev(fd: int, buffers: Sequence[bytes], offset: int) -> int:
+            """Each buffer is a change of its own."""
+            done = 0
+            for buffer in buffers:
+                done += os.pwrite(fd, bytes(buffer), offset + done)
+            return done
+
+        monkeypatch.setattr(os, "pwritev", pwritev)
         monkeypatch.setattr(os, "mkdir", mkdir)
         monkeypatch.setattr(os, "open", opened)
         monkeypatch.setattr(os, "rename", renamed)

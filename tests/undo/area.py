@@ -2,14 +2,36 @@
 
 from __future__ import annotations
 
+import contextlib
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from repl.store.backing import Backing
 from repl.store.undo import UndoArea
 from repl.undo.file import State, folder_of, path_of, versions_in
 from repl.undo.version import Version
+from tests.support.released import RELEASE_0_2, released_tree
 
 BLOCK = 4096
+_RELEASED_WORKER = """
+import sys
+from repl.store.backing import Backing
+from repl.store.undo import UndoArea
+from repl.undo.file import FORMAT_VERSION
+
+assert FORMAT_VERSION == 1
+backing = Backing.open(sys.argv[1], "r0")
+area = UndoArea(sys.argv[2], backing, 1, trusted=True)
+area.bytes_max = 1 << 30
+if not area.describe():
+    area.begin("repair")
+for line in sys.stdin:
+    offset, length = map(int, line.split())
+    backing.pwrite(b"r" * length, offset)
+    print(flush=True)
+"""
 
 
 class Replica:
@@ -39,6 +61,30 @@ class Replica:
         if self._is_open:
             self._is_open = False
             self.backing.close()
+
+    @contextlib.contextmanager
+    def opened_by_release(self) -> Iterator[Callable[[int, int], None]]:
+        """Let release 0.2.0 begin a version, unless there is one. Yield a function that writes."""
+        with subprocess.Popen(
+            [sys.executable, "-c", _RELEASED_WORKER, str(self.image), self.folder],
+            cwd=released_tree(RELEASE_0_2),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        ) as worker:
+
+            def write(offset: int, length: int) -> None:
+                assert worker.stdout is not None
+                print(offset, length, file=worker.stdin, flush=True)
+                assert worker.stdout.readline()
+
+            yield write
+        assert worker.returncode == 0
+
+    @property
+    def file(self) -> Path:
+        """The file of version 1."""
+        return Path(path_of(self.folder, 1, self.states[1]))
 
     @property
     def states(self) -> dict[int, State]:

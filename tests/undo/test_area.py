@@ -11,14 +11,17 @@ from pathlib import Path
 
 import pytest
 
+from repl.delta.files import DiskFile
+from repl.delta.format import Damaged
 from repl.store import undo
 from repl.undo import file as undo_file
-from repl.undo.file import State
+from repl.undo import version as undo_version
+from repl.undo.file import HEADER_BYTES, State
 from repl.undo.image import write_image
 from repl.undo.version import NotSaved, VersionGone
 from tests.undo.area import BLOCK, Replica
 
-#: More than one page of the bitmap, with zeroes in the middle and a short last block.
+#: More than one page of the index, with zeroes in the middle and a short last block.
 CONTENT = random.Random(1).randbytes(1 << 20) + bytes(15 << 20) + random.Random(2).randbytes(66048)
 
 
@@ -52,20 +55,71 @@ def change_at_random(replica: Replica, seed: int) -> None:
             (backing.punch, backing.zero)[kind - 2](offset, length)
 
 
-def test_version_is_whole_under_concurrent_changes_and_restarts(replica: Replica) -> None:
+@pytest.mark.parametrize("checkpoint_bytes", [undo.CHECKPOINT_BYTES, 64 << 10])
+def test_version_is_whole_under_concurrent_changes_and_restarts(
+    replica: Replica, checkpoint_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (undo, undo_version):
+        monkeypatch.setattr(module, "CHECKPOINT_BYTES", checkpoint_bytes)
+    opened_before = replica.version()
     for round_number in range(2):
         with ThreadPoolExecutor(5) as threads:
             changes = [
                 threads.submit(change_at_random, replica, round_number * 4 + n) for n in range(4)
             ]
             replica.assert_gives_back(CONTENT)
+            while not all(change.done() for change in changes):
+                assert opened_before.read(0, 2 << 20) == CONTENT[: 2 << 20]
             for change in changes:
                 change.result()
         replica.open()
     replica.backing.punch(0, len(CONTENT))
     assert replica.states == {1: State.WHOLE}
+    assert opened_before.read(0, len(CONTENT)) == CONTENT
     write_image(replica.version(), str(replica.root / "old.img"), lambda offset: None)
     assert (replica.root / "old.img").read_bytes() == CONTENT
+
+
+def test_block_that_is_saved_while_the_backing_is_read_comes_from_the_file(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    version, preadv = replica.version(), os.preadv
+
+    def overtaken(fd: int, buffers: list[bytearray], offset: int) -> int:
+        monkeypatch.setattr(os, "preadv", preadv)
+        replica.backing.pwrite(b"x" * BLOCK, 0)
+        return preadv(fd, buffers, offset)
+
+    monkeypatch.setattr(os, "preadv", overtaken)
+    assert version.read(0, BLOCK) == CONTENT[:BLOCK] != replica.image.read_bytes()[:BLOCK]
+
+
+def test_reader_leaves_an_unfinished_save_alone(replica: Replica) -> None:
+    replica.backing.pwrite(b"x" * BLOCK, 0)
+    head = replica.file.read_bytes()
+    replica.backing.saver.save(BLOCK, 2 * BLOCK, False)
+    unfinished = head + replica.file.read_bytes()[len(head) : -BLOCK]
+    replica.file.write_bytes(unfinished)
+    version = replica.version()
+    assert version.read(0, 8 * BLOCK) == CONTENT[: 8 * BLOCK]
+    assert replica.file.read_bytes() == unfinished
+    replica.open()
+    replica.backing.pwrite(b"x" * 2 * BLOCK, 2 * BLOCK)
+    assert version.read(0, 8 * BLOCK) == CONTENT[: 8 * BLOCK]
+
+
+def test_save_takes_one_sync_and_a_saved_block_none(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    syncs: list[int] = []
+    monkeypatch.setattr(os, "fdatasync", syncs.append)
+    replica.backing.pwrite(b"x" * BLOCK, 0)
+    assert len(syncs) == 1
+    replica.open()
+    syncs.clear()
+    replica.backing.pwrite(b"y" * BLOCK, 0)
+    assert not syncs and replica.backing.begin_write(0, BLOCK)
+    assert replica.area.describe()[0]["saved_bytes"] == BLOCK
 
 
 def test_ring_takes_only_writes_that_need_no_saving(replica: Replica) -> None:
@@ -106,9 +160,16 @@ Patch = pytest.MonkeyPatch
 ENDS: dict[str, tuple[Callable[[Replica, Patch], object], State]] = {
     "limit": (lambda r, _: setattr(r.area, "bytes_max", 64 << 10), State.NO_ROOM),
     "reserve": (lambda _, patch: patch.setattr(undo, "RESERVE_BYTES", 1 << 60), State.NO_ROOM),
-    "full": (lambda _, patch: patch.setattr(os, "fdatasync", failing(errno.ENOSPC)), State.NO_ROOM),
+    "full": (
+        lambda _, patch: patch.setattr(DiskFile, "write", failing(errno.ENOSPC)),
+        State.NO_ROOM,
+    ),
+    "full at the sync": (
+        lambda _, patch: patch.setattr(os, "fdatasync", failing(errno.ENOSPC)),
+        State.NO_ROOM,
+    ),
     "broken": (
-        lambda _, patch: patch.setattr(undo_file.UndoFile, "write_data", failing(errno.EIO)),
+        lambda _, patch: patch.setattr(DiskFile, "write", failing(errno.EIO)),
         State.DISK_ERROR,
     ),
     "bad sector": (
@@ -137,9 +198,11 @@ def test_version_becomes_partial_and_the_write_goes_on(
     with pytest.raises(VersionGone):
         write_image(opened_before, str(replica.root / "old.img"), lambda offset: None)
     assert not (replica.root / "old.img").exists()
+    # Blocks that match their checksums count, although their sync has failed.
+    unsynced = [(64 << 10, 320 << 10)] if end == "full at the sync" else []
     with pytest.raises(NotSaved):
-        replica.version().read(64 << 10, BLOCK)
-    assert list(replica.version().saved_ranges()) == [(BLOCK, 2 * BLOCK)]
+        replica.version().read(320 << 10 if unsynced else 64 << 10, BLOCK)
+    assert list(replica.version().saved_ranges()) == [(BLOCK, 2 * BLOCK), *unsynced]
     replica.assert_gives_back(CONTENT)
 
 
@@ -176,8 +239,53 @@ def test_unreadable_file_is_listed_and_never_whole(
         elif damage == "cut":
             file.truncate(BLOCK)
         else:
-            monkeypatch.setattr(undo_file, "FORMAT_VERSION", 2)
+            monkeypatch.setattr(undo_file, "FORMAT_VERSION", 3)
     replica.open()
     assert replica.states == {1: State.DISK_ERROR}
     assert [each["whole"] for each in replica.area.describe()] == [False]
     assert replica.area.delete(1)
+
+
+def flip(path: Path, offset: int) -> None:
+    with open(path, "r+b") as file:
+        os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, offset)[0] ^ 1]), offset)
+
+
+#: Each of three saves adds a record of this size to the end of the file.
+RECORD = 512 + BLOCK
+#: The damage, given the file and its size; the state after a restart; the blocks that are lost.
+DAMAGES: dict[str, tuple[Callable[[Path, int], None], State, set[int]]] = {
+    "block": (lambda path, end: flip(path, end - RECORD - 1), State.WHOLE, {1}),
+    "last block": (lambda path, end: flip(path, end - 1), State.WHOLE, {2}),
+    "record": (lambda path, end: flip(path, end - 2 * RECORD), State.DISK_ERROR, {1}),
+    "last record": (lambda path, end: flip(path, end - RECORD), State.DISK_ERROR, {2}),
+    "cut in a record": (lambda path, end: os.truncate(path, end - 100), State.DISK_ERROR, {2}),
+    "cut at a record": (lambda path, end: os.truncate(path, end - RECORD), State.DISK_ERROR, {2}),
+    "mark": (lambda path, _: flip(path, HEADER_BYTES), State.WHOLE, set()),
+}
+
+
+def unreadable_blocks(replica: Replica) -> set[int]:
+    version, found = replica.version(), set()
+    for block in range(3):
+        try:
+            assert version.read(block * BLOCK, BLOCK) == CONTENT[block * BLOCK :][:BLOCK]
+        except (Damaged, NotSaved):
+            found.add(block)
+    return found
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_damage_gives_an_error_and_costs_only_its_blocks(
+    replica: Replica, damage: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(undo_version, "RETRY_PAUSES_S", (0,))
+    for block in range(3):
+        replica.backing.pwrite(b"x" * BLOCK, block * BLOCK)
+    cause, state, lost = DAMAGES[damage]
+    cause(replica.file, replica.file.stat().st_size)
+    assert unreadable_blocks(replica) >= lost
+    replica.open()
+    assert replica.states == {1: state}
+    assert unreadable_blocks(replica) == lost
+    assert replica.area.describe()[0]["saved_bytes"] == 3 * BLOCK

@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from repl.undo.file import State
+from repl.store import undo
+from repl.undo import file as undo_file
+from repl.undo.file import Header, State
 from tests.store.power_loss_folder import Killed, PowerLossFolder
 from tests.undo.area import BLOCK, Replica
 
@@ -24,7 +26,7 @@ def overwrite(replica: Replica) -> None:
 
 
 def check(cuts: Iterable[Path], content: bytes = CONTENT) -> set[State]:
-    """Check what each power loss left, and return the states that occurred."""
+    """Check what each power loss left, also after more writes. Return the states that occurred."""
     states = set()
     for left in cuts:
         replica = Replica(left)
@@ -32,7 +34,17 @@ def check(cuts: Iterable[Path], content: bytes = CONTENT) -> set[State]:
             assert replica.version().read(0, BLOCK) == content[:BLOCK], left
         if replica.states:
             replica.assert_gives_back(content)
-            states.add(replica.states[1])
+            states.add(state := replica.states[1])
+            with pytest.MonkeyPatch.context() as unsynced:
+                for name in ("fsync", "fdatasync"):
+                    unsynced.setattr(os, name, lambda fd: None)
+                replica.open()
+                replica.backing.pwrite(b"w" * len(content), 0)
+                replica.close()
+            assert replica.states == {1: state}, left
+            replica.assert_gives_back(content)
+            if state is State.WHOLE:
+                assert replica.area.describe()[0]["saved_bytes"] == len(content), left
     return states
 
 
@@ -49,6 +61,28 @@ def test_no_block_is_overwritten_before_it_is_saved(
     replica.close()
     assert check(folder.cuts(tmp_path)) == {State.WHOLE, State.NO_ROOM}
     assert check(folder.cuts_at_the_end(tmp_path)) == {State.NO_ROOM}
+
+
+@pytest.mark.parametrize("began_in_format", [1, 2])
+def test_version_stays_whole_through_its_first_save_and_a_checkpoint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, began_in_format: int
+) -> None:
+    replica = Replica.make(tmp_path / "site", CONTENT)
+    if began_in_format == 1:
+        with replica.opened_by_release() as write:
+            write(3 * BLOCK, BLOCK)
+    else:
+        replica.open()
+        replica.area.begin("repair")
+    monkeypatch.setattr(undo, "CHECKPOINT_BYTES", 1)
+    folder = PowerLossFolder(replica.root)
+    with monkeypatch.context() as recording:
+        folder.install(recording)
+        replica.open()
+        replica.backing.pwrite(b"x" * BLOCK, 0)
+        replica.backing.pwrite(b"y" * 2 * BLOCK, BLOCK)
+    replica.close()
+    assert check([*folder.cuts(tmp_path), *folder.cuts_at_the_end(tmp_path)]) == {State.WHOLE}
 
 
 def test_version_has_the_unsynced_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -88,3 +122,22 @@ def test_successor_of_a_killed_worker_trusts_only_what_is_durable(
                 replica.close()
         assert check(folder.cuts_at_the_end(tmp_path / f"after-{steps}"))
     assert steps > 6
+
+
+def test_successor_of_a_killed_worker_of_format_1_trusts_only_what_is_durable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replica = Replica.make(tmp_path / "site", CONTENT)
+    with monkeypatch.context() as older:
+        older.setattr(undo_file, "FORMAT_VERSION", 1)
+        header = Header("repair", 0, len(CONTENT), 1).encode()
+    os.makedirs(replica.folder)
+    Path(replica.folder, "1.whole").write_bytes(header.ljust(2 * BLOCK, b"\0") + CONTENT)
+    folder = PowerLossFolder(replica.root)
+    with monkeypatch.context() as recording, open(replica.file, "r+b") as file:
+        folder.install(recording)
+        os.pwrite(file.fileno(), b"\x01", BLOCK)  # the first block's bit
+        replica.open()
+        replica.backing.pwrite(b"z" * BLOCK, 0)
+    replica.close()
+    assert check(folder.cuts_at_the_end(tmp_path)) == {State.WHOLE}

@@ -221,6 +221,7 @@ def _open(
 
 @contextlib.contextmanager
 def _explained(volume: str, what: str) -> Iterator[None]:
+    from repl.delta.format import Damaged
     from repl.undo.version import VersionGone
 
     try:
@@ -228,6 +229,9 @@ def _explained(volume: str, what: str) -> Iterator[None]:
     except VersionGone as error:
         listing = f"replctl undo list {volume}"
         raise Refused(what, error.strerror or "", listing, code="UNDO_PARTIAL") from error
+    except Damaged as error:
+        next_step = f"to read the blocks that are intact: replctl undo export {volume} SOCKET"
+        raise ReplError(what, error.strerror or "", next_step, code="UNDO_FILE") from error
     except PermissionError as error:
         next_step = "run the command as the user of repld, usually root"
         raise PermissionRefused(what, str(error), next_step) from error
