@@ -5,7 +5,7 @@ An action only names the part that decides. Its verdict appears in `Outbox.answe
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
 
@@ -249,12 +249,14 @@ class RollBack:
 
     name: str
     abandons: bool = False
+    #: A repeated request with another one is the same action.
+    undo_name: str = field(default="before-rollback", compare=False)
 
     def apply(self, parts: Parts, number: int) -> None:
         if self.abandons:
             parts.snapshots.rollback.abandon(number)
         else:
-            parts.snapshots.rollback.start(number, self.name)
+            parts.snapshots.rollback.start(number, self.name, self.undo_name)
 
 
 # Forwarding.

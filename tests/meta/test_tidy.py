@@ -33,6 +33,7 @@ CORE_MAY_IMPORT = {
     "itertools",
     "json",
     "math",
+    "re",
     "struct",
     "typing",
     "zlib",

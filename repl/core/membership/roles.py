@@ -27,7 +27,7 @@ from repl.core.resync import recovery
 from repl.core.state.durability import Waiter
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, PeerError, Type
-from repl.wording.reasons import Reason, quoted, reason
+from repl.wording.reasons import Reason, quoted
 
 #: The request with which a former primary promotes itself, if resuming needs a new generation.
 _RESUMING = PromoteRequest(by="a restart")
@@ -219,7 +219,7 @@ class Roles:
         if number:
             cause = self._evidence
             if self._volume.image_id and self._volume.is_rolling_back:
-                cause = reason("promoted-to-image", evidence=cause)
+                cause = self._volume.reason("promoted-to-image", evidence=cause)
             self._volume.answer(number, granted(cause))
 
     # Resuming after a restart.

@@ -7,7 +7,6 @@ gets one of those writes, and survives what the data survives.
 
 from __future__ import annotations
 
-import time
 from typing import Any, Final
 
 from repl.core.membership.generations import Generations
@@ -91,12 +90,15 @@ class Rollback:
 
     # Commands.
 
-    def start(self, number: int, name: str) -> None:
-        """Roll back to a snapshot. The caller must first check that the volume has no client."""
+    def start(self, number: int, name: str, undo_name: str) -> None:
+        """Roll back to a snapshot. The caller must first check that the volume has no client.
+
+        undo_name: for the snapshot of the present data. It gets a number if it is taken.
+        """
         volume, snapshot = self._volume, self._exchange.find(name)
         verdict = self._judge()
         if verdict.ok:
-            verdict = self._cuts.judge(self._name_for_undo(), ROLLBACK)
+            verdict = self._cuts.judge(self._unused(undo_name), ROLLBACK)
         if verdict.ok and snapshot is None:
             verdict = refused("NO_SUCH_SNAPSHOT", volume.reason("no-such-snapshot", name=name))
         if not verdict.ok or snapshot is None:
@@ -105,7 +107,7 @@ class Rollback:
         self._number, self._preparing_id = number, snapshot.id
         self.update()
         volume.outbox.abandon_clients = True  # any that has connected since the caller's check
-        self._procedure.start(self._prepare(snapshot))
+        self._procedure.start(self._prepare(snapshot, undo_name))
 
     def abandon(self, number: int) -> None:
         """Serve the volume as a rollback that cannot go on has left it."""
@@ -128,17 +130,14 @@ class Rollback:
             return refused("VOLUME_BUSY", reason("changing"))
         return granted()
 
-    def _name_for_undo(self) -> str:
-        stem = time.strftime(
-            "before-rollback-%Y%m%d-%H%M%S", time.gmtime(self._volume.wall_clock_s)
-        )
+    def _unused(self, stem: str) -> str:
         names = {each.name for each in self._exchange.known(also_stale=True)}
         numbered = (f"{stem}-{number}" for number in range(2, len(names) + 3))
         return next(name for name in (stem, *numbered) if name not in names)
 
     # The steps.
 
-    def _prepare(self, snapshot: Snapshot) -> Steps:
+    def _prepare(self, snapshot: Snapshot, undo_name: str) -> Steps:
         volume = self._volume
         if (refusal := self._refusal_of_members(snapshot, 0)) is not None:
             self._stop(refusal)
@@ -152,7 +151,7 @@ class Rollback:
         if (refusal := self._refusal_of_members(snapshot, measured.value.count_bytes)) is not None:
             self._stop(refusal)
             return
-        undo_name, taken = self._name_for_undo(), Awaited[Verdict]()
+        undo_name, taken = self._unused(undo_name), Awaited[Verdict]()
         self._cuts.take(Order(undo_name, ROLLBACK, taken.set))
         yield taken
         if not taken.value.ok:
@@ -174,8 +173,12 @@ class Rollback:
                 cause = volume.reason("snapshot-not-there", name=snapshot.name, lacking=node)
                 return refused("SNAPSHOT_NOT_HELD", cause)
             if needed_bytes > max(0, room_bytes):
-                sizes = {"needed_bytes": needed_bytes, "room_bytes": max(0, room_bytes)}
-                cause = volume.reason("no-room-for-rollback", lacking=node, **sizes)
+                cause = volume.reason(
+                    "no-room-for-rollback",
+                    lacking=node,
+                    needed_bytes=needed_bytes,
+                    room_bytes=max(0, room_bytes),
+                )
                 return refused("SNAPSHOT_FAILED", cause)
         return None
 

@@ -1,3 +1,5 @@
+"""The pair that most tests of snapshots begin with."""
+
 import pytest
 
 from tests.e2e.snapshots.steps import SIZE_BYTES

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from functools import partial
 from typing import Any, Final
 
@@ -107,7 +108,8 @@ async def delete(call: Call, command: SnapshotDelete) -> JsonObject:
 @handles(SnapshotRollback)
 async def roll_back(call: Call, command: SnapshotRollback) -> JsonObject:
     served, what = call.served, f"Cannot roll {call.served.name} back"
-    action = actions.RollBack(command.name, command.abandon)
+    undo_name = time.strftime("before-rollback-%Y%m%d-%H%M%S", time.gmtime())
+    action = actions.RollBack(command.name, command.abandon, undo_name)
     if action not in served.jobs and call.volume.serving:
         names = served.client_names()
         if served.forwarding is not None and served.forwarding.backend.gateway.peer_clients:
