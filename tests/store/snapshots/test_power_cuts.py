@@ -9,7 +9,7 @@ from repl.core.model.catalogue import IMAGE
 from repl.delta import delta
 from repl.delta.format import BLOCK_BYTES, SECTOR_BYTES
 from repl.store.snapshots import area
-from tests.store.snapshots.model import RUNS, Node, node_with, seeds
+from tests.store.snapshots.model import RUN_BLOCKS, RUNS, Node, node_with, seeds
 
 
 @pytest.fixture(autouse=True)
@@ -83,9 +83,9 @@ def give_up_at_the_limit(node):
 
 
 def give_up_on_a_full_filesystem(node):
-    node.place.size_bytes -= node.place.room_bytes() - 2 * BLOCK_BYTES
+    node.place.size_bytes -= node.place.room_bytes() - BLOCK_BYTES
     node.place.hides_end = node.place.writes_partly = True
-    return lambda: node.fill(2, 4)
+    return lambda: [node.fill(first, RUN_BLOCKS) for first in RUNS[:2]]
 
 
 def give_up_without_room_for_the_catalogue(node):
@@ -165,8 +165,9 @@ def test_a_power_cut_at_any_step_of_the_recovery_loses_nothing(case):
             return
 
 
+@pytest.mark.slow
 def test_the_files_of_a_cut_are_durable_before_the_catalogue_names_them():
-    for seed in range(4):
+    for seed in range(24):
         for steps in itertools.count():
             node = Node(seed * 1000 + steps)
             node.cut()
