@@ -39,7 +39,9 @@ def dump_json(state_dir: str, name: str) -> dict[str, Any]:
         "facts": to_json(loaded.record),
         "stamp": to_json(loaded.metadata.stamp),
         "samples": to_json(loaded.metadata.samples),
-        "epochs": list(loaded.metadata.epochs),
+        # The released list has no place for the change map.
+        "epochs": list(loaded.metadata.epochs[:-1]),
+        "changed_epoch": loaded.metadata.epochs[-1],
         "maps": {title: _map_json(bitmap) for title, bitmap in maps.items()},
         "dirty": {peer: _map_json(bitmap) for peer, bitmap in loaded.maps.dirty.items()},
         "reports": loaded.reports,
