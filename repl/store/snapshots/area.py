@@ -33,7 +33,7 @@ STEP_BYTES = 4 << 20
 #: A fetch may fill the area up to this share of the limit, so that it never costs a snapshot.
 FETCH_SHARE: Final = 0.9
 
-_NO_ROOM: Final = "the filesystem of snapshot_dir has no room for snapshots"
+_NO_ROOM: Final = "the filesystem of snapshot_dir has no room beyond the reserve that stays free"
 
 
 class Image(Protocol):

@@ -73,12 +73,13 @@ class DiskPlace:
 
     def free_bytes(self) -> int:
         filesystem, reserve_bytes = os.statvfs(self.path), RESERVE_BYTES
+        least, most = STATE_RESERVE_BYTES
+        tenth_bytes = min(filesystem.f_blocks * filesystem.f_frsize // 10, most)
         if os.stat(self.path).st_dev == os.stat(self._state_dir).st_dev:
-            least, most = STATE_RESERVE_BYTES
-            reserve_bytes = min(max(filesystem.f_blocks * filesystem.f_frsize // 10, least), most)
+            reserve_bytes = max(tenth_bytes, least)
         if self.shares_backing() and (space := space_of(self._backing)) is not None:
-            # A sparse backing grows into the same space.
-            reserve_bytes += min(space.needed_bytes, int(space.size_bytes * LOW_PART))
+            # A sparse backing grows into the same space. It may be far larger than the filesystem.
+            reserve_bytes += min(space.needed_bytes, int(space.size_bytes * LOW_PART), tenth_bytes)
         return filesystem.f_bavail * filesystem.f_frsize - reserve_bytes
 
     def shares_backing(self) -> bool:

@@ -17,6 +17,7 @@ from repl.store.snapshots import place as places
 from repl.store.snapshots import records
 from repl.store.snapshots.area import Area
 from repl.store.snapshots.place import DiskPlace
+from repl.store.space import Space
 from tests.store.power_loss_folder import PowerLossFolder
 from tests.store.snapshots.model import AREA_ID, NO_LIMIT, Backing, Node
 from tests.store.test_open_power_loss import new_site
@@ -88,6 +89,9 @@ def test_the_filesystem_of_state_dir_keeps_a_reserve_and_room_for_a_sparse_backi
     figures = SimpleNamespace(f_frsize=1, f_blocks=filesystem_bytes, f_bavail=GIB)
     monkeypatch.setattr(os, "statvfs", lambda _path: figures)
     assert place.free_bytes() == GIB - reserve_bytes - store.backing.size_bytes // 10
+    # A backing that is far larger than its filesystem leaves room for snapshots.
+    monkeypatch.setattr(places, "space_of", lambda _backing: Space(GIB, 1 << 50, 1 << 50))
+    assert place.free_bytes() >= GIB - 2 * reserve_bytes
 
 
 @pytest.mark.slow
