@@ -123,6 +123,8 @@ class Cuts:
             is_settling = peer.phase in (Phase.HANDSHAKE, Phase.TARGET_STARTING, Phase.TARGET)
             if is_settling or not self._receiver_of(peer).is_idle:
                 return refused("VOLUME_BUSY", reason("changing"))
+        if volume.record.fresh:
+            return refused("NOT_PRIMARY", volume.reason("snapshot-not-current"))
         is_alone = not volume.members() and bool(volume.peers)
         if volume.resume_pending or (is_alone and revalidation.has_to_wait(volume)):
             return refused("VOLUME_BUSY", reason("changing"))

@@ -376,6 +376,8 @@ class GatewayPort(ClientPort):
             return not isinstance(peer.client_port, GatewayPort)
         if reason in (Reason.DATA_LOST, Reason.HISTORY_LOST):
             return len(world.lines.all) > 1 or bool(world.ledger.reset_at)
+        if reason is Reason.ROLLED_BACK:
+            return self._node.snapshots is not None and world.snapshots.has_marked
         since = self._together_at
         others = [each for each in self._history.sessions if each.node == peer.name]
         if reason is Reason.OVERWRITTEN:

@@ -36,6 +36,8 @@ class Checker:
         #: The nodes whose backing was changed behind their back.
         self.tampered: set[str] = set()
         self._target: dict[str, int] = {}
+        #: Whether a node has stored the mark of a rollback.
+        self.has_marked = False
         #: How many snapshots were read and compared, and how many rollbacks have ended.
         self.compared = self.rolled_back = 0
 
@@ -82,6 +84,7 @@ class Checker:
     def on_stored(self, node: Node, before_id: int) -> None:
         """The node has stored a generation. `before_id` is the mark of the one before."""
         record = node.laws.record
+        self.has_marked |= bool(record.generation.rollback_to)
         has_ended = before_id and not record.generation.rollback_to
         is_own = node.core.is_primary and record.generation.primary == record.node_id
         if has_ended and is_own and not self._target.pop(node.name, 0) and not self.tampered:
