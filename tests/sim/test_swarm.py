@@ -87,7 +87,7 @@ def test_no_sick_node_breaks_a_promise(hundreds: int) -> None:
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     ("hundreds", "count"),
-    [(8, 1), *(pytest.param(each, 3, marks=pytest.mark.slow) for each in (0, 1, 2, 4, 6, 9))],
+    [(8, 1), *(pytest.param(each, 3, marks=pytest.mark.slow) for each in (0, 1, 2, 4, 9, 13))],
 )
 def test_no_seed_with_snapshots_breaks_a_promise(hundreds: int, count: int) -> None:
     first = snapshots.FIRST_SEED + hundreds * 100 + 1

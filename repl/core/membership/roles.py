@@ -57,6 +57,8 @@ class Roles:
         #: Counts finished procedures, so that `_during` can ignore their late callbacks.
         self._ended = 0
         self._evidence, self._request = quoted(), PromoteRequest()
+        #: Whether that promotion goes back to the last whole image.
+        self._restores_image = False
         #: The command number of a clean stop that waits for the current procedure, or 0.
         self._leave_number = 0
         self._resume_after_stop = False
@@ -201,6 +203,7 @@ class Roles:
             return
         self._step = None
         restores = volume.record.inconsistent and not self._request.accept_half_copied
+        self._restores_image = restores
         image_id = volume.image_id if restores else 0
         if restores and not image_id:
             self.fail_task("its image from before the resync was given up")
@@ -218,7 +221,7 @@ class Roles:
         self._become_primary()
         if number:
             cause = self._evidence
-            if self._volume.image_id and self._volume.is_rolling_back:
+            if self._restores_image:
                 cause = self._volume.reason("promoted-to-image", evidence=cause)
             self._volume.answer(number, granted(cause))
 

@@ -207,6 +207,8 @@ class Exchange:
             if (each.id in deleted or not (each.name or each.id in unnamed))
             and each.id != keeper.pinned_id
         ]
+        target_id = volume.record.generation.rollback_to if volume.record.lineage else 0
+        assert all(each.id != target_id for each in dropped), "rollback rule: its target is dropped"
         doubted, renamed = self.damaged - set(catalogue.doubted), self._renamed(deleted)
         if not (dropped or doubted or renamed or self._deleted != catalogue.deleted):
             return

@@ -78,6 +78,8 @@ class Snapshots:
         """Run the steps that wait. Call it at the end of a turn, if `is_due`."""
         keeper, cuts, rollback = self.keeper, self.cuts, self.rollback
         self.is_due = False
+        # A target is pinned from the moment at which the record names it, not only once stored.
+        rollback.update()
         keeper.poll()
         cuts.poll()
         rollback.poll()

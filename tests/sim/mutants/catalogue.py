@@ -81,6 +81,10 @@ _DATA = (Rule.DIRTY, Rule.EQUAL, Rule.LEDGER)
 #: Two nodes that both continue are found by one of these.
 _FORK = (Rule.TWO_PRIMARIES, Rule.LEDGER, Rule.CLAIM)
 
+_SNAPSHOT_SEED = 10_000_801
+#: These seeds end with the drill of rollbacks.
+_ROLLBACK_SEED = 10_001_301
+
 MUTANTS: tuple[Mutant, ...] = (
     # Intents.
     _mutant(
@@ -1390,6 +1394,72 @@ MUTANTS: tuple[Mutant, ...] = (
         "",
         Rule.LIVENESS,
         script="fitness-slow-secondary",
+    ),
+    # Snapshots.
+    _mutant(
+        "write-before-the-save",
+        "ClientWrites._pass_gate",
+        "if ticket:",
+        "if not write.length:",
+        Rule.SNAPSHOT,
+        first_seed=_SNAPSHOT_SEED,
+    ),
+    _mutant(
+        "apply-before-the-save",
+        "Receiver._passes_gate",
+        "if ticket <= gate.passed:",
+        "if ticket >= 0:",
+        Rule.SNAPSHOT,
+        first_seed=_SNAPSHOT_SEED,
+    ),
+    _mutant(
+        "cut-under-writes-in-flight",
+        "Cuts._hold",
+        "self._writes.drained or not self._is_settled()",
+        "True",
+        Rule.SNAPSHOT,
+        Rule.CHANGES,
+        first_seed=_SNAPSHOT_SEED,
+    ),
+    _mutant(
+        "forget-the-changes-before-a-crash",
+        "Keeper.open",
+        "if has_crashed:",
+        "if False:",
+        Rule.CHANGES,
+        first_seed=_SNAPSHOT_SEED,
+    ),
+    _mutant(
+        "lose-the-changes-of-a-forgotten-bookmark",
+        "Area._forget",
+        "records.joined(own, more)",
+        "own",
+        Rule.CHANGES,
+        first_seed=_SNAPSHOT_SEED,
+    ),
+    _mutant(
+        "fetch-a-deleted-snapshot-back",
+        "Exchange._tell",
+        "            self._deleted,\n",
+        "            (),\n",
+        Rule.SNAPSHOT_KEPT,
+        first_seed=_SNAPSHOT_SEED,
+    ),
+    _mutant(
+        "drop-the-mark-of-a-rollback-at-a-promotion",
+        "Generations.promote",
+        "self._volume.record.generation.rollback_to or image_id",
+        "image_id",
+        Rule.ROLLBACK,
+        first_seed=_ROLLBACK_SEED + 1,
+    ),
+    _mutant(
+        "pin-the-target-only-once-it-is-stored",
+        "Snapshots.poll",
+        "rollback.update()",
+        "pass",
+        Rule.ROLLBACK,
+        first_seed=_ROLLBACK_SEED,
     ),
     # The metadata file.
     _mutant(

@@ -6,6 +6,7 @@ import itertools
 from typing import TYPE_CHECKING
 
 from repl.core.model.catalogue import IMAGE, Snapshot
+from repl.core.model.states import Task
 from repl.delta.format import Damaged
 from repl.store.snapshots import reading
 from repl.vocabulary.events import Note
@@ -86,7 +87,8 @@ class Checker:
         record = node.laws.record
         self.has_marked |= bool(record.generation.rollback_to)
         has_ended = before_id and not record.generation.rollback_to
-        is_own = node.core.is_primary and record.generation.primary == record.node_id
+        is_leading = node.core.is_primary or node.core.state.role_task is Task.PROMOTING
+        is_own = is_leading and record.generation.primary == record.node_id
         if has_ended and is_own and not self._target.pop(node.name, 0) and not self.tampered:
             wanted = self.truth[before_id].ljust(record.size_bytes, b"\0")
             for member in self._world.nodes.values():

@@ -17,7 +17,7 @@ from repl.core.model.verdict import Verdict
 from repl.core.snapshots import exchange
 from repl.delta import delta
 from repl.store.snapshots import area, reading
-from tests.sim.actions import ACTIONS, action
+from tests.sim.actions import ACTIONS, action, hang
 from tests.sim.plan import NODE_NAMES, Plan, Step
 from tests.sim.snapshots.checker import Checker
 from tests.sim.snapshots.work import SnapshotWork
@@ -240,7 +240,7 @@ def settle(scenario: Scenario) -> None:
 
 
 def drill(scenario: Scenario) -> None:
-    """Roll back without faults. Then lose the source of a resync, and promote its target."""
+    """Roll back, or fail over in a rollback. Then promote a resync target that has no source."""
     world, checker = scenario.world, scenario.world.snapshots
     primary = world.primary()
     if primary is None or checker.excused or checker.tampered or scenario.plan.has_engine:
@@ -250,7 +250,15 @@ def drill(scenario: Scenario) -> None:
     scenario.run(0.3)
     scenario.pause_clients(5.0)
     scenario.run(0.5)
-    _expect(scenario, roll_back(primary, name), "a rollback")
+    verdicts, peer = roll_back(primary, name), world.other(primary)
+    if scenario.plan.seed % 2:
+        _expect(scenario, verdicts, "a rollback")
+    else:
+        scenario.run_until(5.0, lambda: bool(peer.laws.record.generation.rollback_to))
+        primary.crash()
+        scenario.run(6.0)
+        world.promote(peer, PromoteRequest(peer_dead=primary.name))
+        scenario.run(2.0)
     scenario.calm()
     if world.alone_asks or scenario.plan.load.rides or (primary := world.primary()) is None:
         return
@@ -269,6 +277,8 @@ def drill(scenario: Scenario) -> None:
     scenario.pause_clients(8.0)
     scenario.run(0.5)
     if target.core.record.inconsistent:
+        # Ticks then fall between the new generation and its commit.
+        hang(scenario, target, ("commits", 0.6))
         _expect(scenario, world.promote(target, PromoteRequest(lose_data=True)), "a promotion")
         scenario.run_until(5.0, lambda: target.serving)
         if target.data.image != whole:
