@@ -47,6 +47,10 @@ _ZEROING = frozenset({Type.ZERO, Type.RESYNC_ZERO})
 _WRITE: Final = Type.WRITE
 _TARGET: Final = Phase.TARGET
 
+#: One save covers about this much of the waiting frames. No frame is applied before it ends, and
+#: the sender drops a peer that applies none for long.
+ANNOUNCED_BYTES_MAX = 32 << 20
+
 
 class Receiver:
     """The incoming stream of one connection. Each connection gets a new receiver."""
@@ -367,10 +371,12 @@ class Receiver:
         """
         if (cold := self._cold) is not None and cold[2] not in self._tickets:
             self._tickets[cold[2]] = self._announce(cold[1], cold[3], cold[4], cold[5])
+        ahead_bytes = 0
         for kind, seq, offset, length, _generation, flags, _payload in self._inbox:
-            if kind is Type.CUT or kind is Type.START:
-                return
             is_change = kind in _WITH_PAYLOAD or kind in _ZEROING
+            ahead_bytes += length if is_change else 0
+            if kind is Type.CUT or kind is Type.START or ahead_bytes > ANNOUNCED_BYTES_MAX:
+                return
             # The frame is validated later, when `_process` reaches it.
             if is_change and seq > self._announced_seq:
                 self._announced_seq = seq

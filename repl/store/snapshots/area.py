@@ -29,7 +29,7 @@ from repl.store.snapshots import records, transfer
 from repl.store.snapshots.place import Place
 
 #: A step of a merge, or of saving a range that is to be zeroed, moves about this much.
-STEP_BYTES = 4 << 20
+STEP_BYTES = 16 << 20
 #: A fetch may fill the area up to this share of the limit, so that it never costs a snapshot.
 FETCH_SHARE: Final = 0.9
 

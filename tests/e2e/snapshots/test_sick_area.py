@@ -82,3 +82,24 @@ def test_a_damaged_snapshot_gives_an_error_and_is_replaced_by_the_peers(served):
     beta.wait_volume(lambda v: not health.snapshots_trouble(v), "is well")
     steps.roll_back(alpha, "one")
     assert beta.backing().read_bytes() == contents["one"]
+
+
+@pytest.mark.slow
+def test_a_long_trim_keeps_the_secondary_whose_saves_are_slow():
+    size_bytes = 384 * MIB
+    with Pair.make((VolumeSpec("r0", size_bytes),)) as pair, contextlib.ExitStack() as stack:
+        alpha, beta = pair.nodes
+        disk = stack.enter_context(FailingDisk.make(beta.folder / "disk"))
+        stack.callback(beta.clean_up)
+        beta.volumes = (replace(beta.volumes[0], options=(f'snapshot_dir = "{disk.mount}"',)),)
+        beta.write_config()
+        pair.start_in_sync(primary=alpha)
+        with steps.connected(alpha) as handle:
+            for offset in range(0, size_bytes, 4 * MIB):
+                handle.pwrite(b"full" * MIB, offset)
+            create(alpha, "full")
+            disk.slow_down("sync", 0.3)
+            handle.trim(size_bytes, 0)
+        assert not alpha.events("PEER_DISCONNECTED")
+        with steps.connected(beta, "r0@full") as handle:
+            assert handle.pread(4, size_bytes - 4) == b"full"
