@@ -79,6 +79,20 @@ def _absent_problem(path: str) -> PathProblem | None:
     )
 
 
+def snapshot_dir_problem(path: str) -> str:
+    """Return why a configured `snapshot_dir` cannot be used, or ""."""
+    if not path or os.path.isdir(path) or not os.access(_existing_part(path), os.X_OK):
+        return ""
+    return f"there is no folder {path}. Mount its filesystem, or:  mkdir -p {quote(path)}"
+
+
+def _existing_part(path: str) -> str:
+    existing = os.path.realpath(path)
+    while not os.path.exists(existing):
+        existing = os.path.dirname(existing)
+    return existing
+
+
 def _is_under_dev(path: str) -> bool:
     real = os.path.realpath(path)
     return real.startswith("/dev/") and not real.startswith(("/dev/shm/", "/dev/hugepages/"))
@@ -95,10 +109,7 @@ def size_of(path: str) -> int | None:
 
 def ram_warning(what: str, path: str) -> str:
     """Return a warning if `path`, which need not exist yet, is kept in RAM; else ""."""
-    existing = os.path.realpath(path)
-    while not os.path.exists(existing):
-        existing = os.path.dirname(existing)
-    layers = layers_of(existing)
+    layers = layers_of(_existing_part(path))
     if not layers:
         return ""
     lowest = layers[-1]

@@ -114,6 +114,8 @@ def _check_storage(found: Config) -> tuple[list[str], list[str]]:
     warnings = [warning for warning in in_ram.values() if warning]
     problems = []
     backings = check_each(found.volumes, lambda name: _check_backing(found.volumes[name]))
+    folders = {each.snapshot_dir for each in found.volumes.values()} - {""}
+    missing = check_each(folders, backing_checks.snapshot_dir_problem)
     for name, volume in found.volumes.items():
         hung = _Findings(
             f"the filesystem of {volume.backing} did not respond in {LOOKUP_TIMEOUT_S:g} s"
@@ -121,6 +123,8 @@ def _check_storage(found: Config) -> tuple[list[str], list[str]]:
         findings = backings.setdefault(name, hung)
         if findings.problem:
             problems.append(f"volumes.{name}.backing: {findings.problem}")
+        if problem := missing.get(volume.snapshot_dir):
+            problems.append(f"volumes.{name}.snapshot_dir: {problem}")
         warnings += [f"volume {name}: {warning}" for warning in findings.warnings if warning]
     for first, second in itertools.combinations(found.volumes, 2):
         if overlap(backings[first].layers, backings[second].layers):

@@ -113,6 +113,18 @@ def test_the_programs_run_around_the_cut_and_the_first_can_refuse_it(served):
     assert list(steps.holders(alpha)) == ["good"]
 
 
+@pytest.mark.slow
+def test_a_missing_snapshot_dir_is_refused_before_it_costs_the_snapshots(served):
+    alpha = served.alpha
+    alpha.write_config(alpha.config_text() + f'snapshot_dir = "{alpha.folder}/elsewhere"\n')
+    commands = (("config", "check", str(alpha.config_path)), ("config", "reload"))
+    for command in commands:
+        assert json.loads(alpha.ctl("--json", *command).stdout)["error"]["code"] == "CONFIG_INVALID"
+    (alpha.folder / "elsewhere").mkdir()
+    for command in commands:
+        alpha.ctl_ok(*command)
+
+
 def reconfigure(node, *lines):
     node.volumes = (VolumeSpec("r0", SIZE_BYTES, lines),)
     node.write_config()

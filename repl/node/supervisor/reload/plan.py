@@ -134,12 +134,18 @@ def describe(change: Change) -> str:
 
 
 def check_backings(running: Config, wanted: Config) -> None:
-    """Raise ConfigInvalid if a backing that is new in `wanted` cannot be used. Blocks."""
+    """Raise ConfigInvalid if a new backing or `snapshot_dir` cannot be used. Blocks."""
     problems = [
         f"volumes.{name}.backing: {problem}"
         for name, volume in wanted.volumes.items()
         if name not in running.volumes or running.volumes[name].backing != volume.backing
         if (problem := _backing_problem(volume))
+    ]
+    problems += [
+        f"volumes.{name}.snapshot_dir: {problem}"
+        for name, volume in wanted.volumes.items()
+        if name not in running.volumes or running.volumes[name].snapshot_dir != volume.snapshot_dir
+        if (problem := backing_checks.snapshot_dir_problem(volume.snapshot_dir))
     ]
     if problems:
         raise ConfigInvalid(
