@@ -20,7 +20,7 @@ TEMPLATES = {
     "keeps-no-snapshots": "{peer} runs a version of repld without snapshots "
     "→ upgrade {peer}, then repeat the command",
     "snapshots-off": "snapshot_size is 0 on {node}, or its replica is not trusted "
-    "→ raise snapshot_size, then: replctl reload",
+    "→ raise snapshot_size, then: replctl config reload",
     "area-stuck": "the disk of snapshot_dir on {node} does not answer → " + _LOOK_AT_DISK,
     "snapshot-on-primary": "{peer} is primary → run the command on {peer}",
     "snapshot-not-current": "{node} is not primary, and cannot tell that its replica is current "
@@ -29,16 +29,23 @@ TEMPLATES = {
     "→ unmount it there, or end those clients",
     "snapshot-not-there": "{lacking} does not hold {name} yet "
     "→ wait until both nodes have it: " + _LIST,
+    "member-lacks-target": "{lacking} does not hold {name} → wait until it has fetched it: "
+    + _LIST
+    + "; if it has no room for it, roll back on its peer while {volume} is stopped on {lacking}",
+    "other-rollback": "another rollback of {volume} is running, so this one was not begun → "
+    + STATUS,
     "not-taken": "it was not taken, because {cause} → " + STATUS,
     "snapshot-too-slow": "the writes in flight, the peer or another volume took too long → "
     + AGAIN,
     "role-has-changed": "the role or the replica of {node} has changed meanwhile → " + STATUS,
-    "snapshot-not-stored": "{node} cannot store it: {error} → " + _MAKE_ROOM,
+    "snapshot-not-stored": "{node} cannot store it: {error} → see that snapshot_dir exists and "
+    "has room; or " + _MAKE_ROOM,
     "snapshot-not-sent": "{peer} cannot read it",
     "cut-missed": "it is not in sync",
     "rollback-on-primary": "{node} is not primary → run the command on the primary, or first: "
     "replctl promote {volume}",
-    "rolling-back": "{volume} is being rolled back → wait until that has ended: " + STATUS,
+    "rolling-back": "{volume} is being rolled back → see how far it is, or why it is stuck: "
+    + STATUS,
     "not-rolling-back": "{volume} is not being rolled back → " + STATUS,
     "no-room-for-rollback": "{lacking} needs {needed_bytes:size} to keep the present data for an "
     "undo, and has room for {room_bytes:size} → on {lacking}, " + _MAKE_ROOM,
@@ -46,7 +53,7 @@ TEMPLATES = {
     "rollback-interrupted": "{node} has ceased to be primary. The next primary finishes the "
     "rollback before it serves a client → " + STATUS,
     # Results.
-    "snapshot-on-one-node": "{lacking} does not hold {name} yet, and will fetch it: {why}",
+    "snapshot-on-one-node": "{lacking} does not hold {name}, and fetches it when it can: {why}",
     "rolled-back": "The data from before the rollback is kept as snapshot {undo}.",
     "deleted-later": "{peer} deletes it when it is connected again.",
     "promoted-to-image": "{evidence}. The replica goes back to its last whole image, from before "
@@ -54,6 +61,7 @@ TEMPLATES = {
     "image-before-resync": "the replica as it was before its resync",
     # Why snapshots are given up.
     "snapshots-at-limit": "the snapshots have reached their limit of {limit_bytes:size}",
+    "area-filesystem-full": "the filesystem of snapshot_dir is full, apart from its reserve",
     "area-hangs": "writes have waited {waited_s:.0f} s for the disk of snapshot_dir",
     "backing-untrusted": "they share their blocks with a replica that is no longer trusted",
     # Events.
@@ -75,8 +83,8 @@ TEMPLATES = {
     "ROLLBACK_ABANDONED": "an operator has abandoned the rollback of {volume}, which now holds "
     "parts of two states",
     "ROLLBACK_UNFINISHED": "the rollback of {volume} cannot go on, so no client is served: {why} "
-    "→ if {peer} holds the snapshot, wait until {node} has fetched it, or: replctl switch "
-    "{volume}; otherwise roll back to another one: " + _LIST,
+    "→ if a peer holds the snapshot, wait until {node} has fetched it; otherwise roll back to "
+    "another one: " + _LIST + "; if none is left, see --abandon: replctl snapshot rollback --help",
 }
 
 REMEDIES = {
@@ -104,7 +112,7 @@ REMEDIES = {
     "NO_FILESYSTEM": "Choose another snapshot. For LUKS, LVM or raw data, copy the export "
     "`VOL@NAME` with an NBD client such as `nbdcopy`, and open the copy.",
     "MOUNT_PARTITION": "Give `--partition` one of the numbers that the message lists.",
-    "ROLLBACK_CLIENTS": "Run `replctl services stop VOL` or `replctl umount VOL`, and end the "
+    "ROLLBACK_CLIENTS": "Run `replctl services stop VOL` or `replctl umount DIR`, and end the "
     "other NBD clients. Then repeat the command.",
     "ROLLBACK_STARTED": "To undo it, roll back to the snapshot that the message names.",
     "ROLLBACK_ABANDONED": "Check the filesystem, or restore a backup.",

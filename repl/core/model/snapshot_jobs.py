@@ -104,6 +104,8 @@ class Measure:
     """Count the bytes of all those blocks, into `Result.count_bytes`."""
 
     snapshot_id: int
+    #: Also read them, to find any damage.
+    checks: bool = False
 
 
 #: The last three only read, and may run beside the others.

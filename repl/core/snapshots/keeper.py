@@ -186,6 +186,8 @@ class Keeper:
             volume.image_id = 0
 
     def _no_room(self) -> Reason:
+        if self.limit_bytes < self.bytes_max:
+            return reason("area-filesystem-full")
         return reason("snapshots-at-limit", limit_bytes=self.limit_bytes)
 
     def _note_loss(self, cause: Reason) -> None:

@@ -125,7 +125,7 @@ class Rollback:
         if not volume.is_primary:
             return refused("NOT_PRIMARY", volume.reason("rollback-on-primary"))
         if self.is_running:
-            return refused("ROLLBACK_UNFINISHED", volume.reason("rolling-back"))
+            return refused("VOLUME_BUSY", volume.reason("other-rollback"))
         if volume.is_changing_role or self._writes.pending:
             return refused("VOLUME_BUSY", reason("changing"))
         return granted()
@@ -143,7 +143,7 @@ class Rollback:
             self._stop(refusal)
             return
         measured: Awaited[Result] = Awaited()
-        self._keeper.submit(jobs.Measure(snapshot.id), measured.set)
+        self._keeper.submit(jobs.Measure(snapshot.id, checks=True), measured.set)
         yield measured
         if measured.value.error:
             self._stop(refused("SNAPSHOT_FAILED", self._unreadable(snapshot.id, measured.value)))
@@ -170,7 +170,7 @@ class Rollback:
         needed_bytes = int(changed_bytes * _OVERHEAD)
         for node, room_bytes in rooms.items():
             if node not in exchange.holders(snapshot.id):
-                cause = volume.reason("snapshot-not-there", name=snapshot.name, lacking=node)
+                cause = volume.reason("member-lacks-target", name=snapshot.name, lacking=node)
                 return refused("SNAPSHOT_NOT_HELD", cause)
             if needed_bytes > max(0, room_bytes):
                 cause = volume.reason(

@@ -122,8 +122,11 @@ def restore(area: Area, snapshot_id: int, cursor: int) -> tuple[list[Write], int
     return writes + [(at, min(ZERO_BYTES_MAX, volume_bytes - at), None) for at in tail], None
 
 
-def measure(area: Area, snapshot_id: int) -> int:
-    """Return how many bytes a rollback changes, at most."""
+def measure(area: Area, snapshot_id: int, checks: bool = False) -> int:
+    """Return how many bytes a rollback changes, at most. With `checks`, read them all first."""
+    cursor = 0 if checks else None
+    while cursor is not None:
+        cursor = restore(area, snapshot_id, cursor)[1]
     count_bytes = (
         sum(count for _first, count in _differences(area, snapshot_id, 0, 0)) * BLOCK_BYTES
     )

@@ -102,8 +102,8 @@ def assert_on_both(pair, contents):
 
 
 def spoil(node, saved):
-    """Damage the block in the node's only delta that begins like `saved`."""
-    (path,) = node.state_dir.rglob("*.delta")
+    """Damage the block in the node's oldest delta that begins like `saved`."""
+    path = min(node.state_dir.rglob("*.delta"), key=lambda each: int(each.stem))
     with open(path, "r+b") as file:
         file.seek(file.read().index(saved[:64]))
         file.write(b"rotten")

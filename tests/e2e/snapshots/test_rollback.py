@@ -10,12 +10,9 @@ from repl.api.commands import SnapshotRollback
 from repl.vocabulary.errors import ReplError
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.steps import SIZE_BYTES, assert_on_both, create, read, write
-from tests.support.attached import refusal
 from tests.support.daemon import MIB, VolumeSpec
 from tests.support.failing_disk import FailingDisk
 from tests.support.pair import Pair
-
-STUCK = "ROLLBACK_UNFINISHED"
 
 
 def test_a_rollback_changes_both_replicas_and_can_be_undone(served):
@@ -41,8 +38,21 @@ def test_a_rollback_changes_both_replicas_and_can_be_undone(served):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("finisher", ["alpha", "beta"])
-def test_an_interrupted_rollback_is_finished_before_a_client_is_served(finisher):
+def test_a_rollback_to_a_damaged_snapshot_changes_nothing(served):
+    alpha = served.alpha
+    good = write(alpha, (0, 8 * MIB))
+    create(alpha, "good")
+    present = write(alpha, (0, 8 * MIB))
+    for node in served.nodes:
+        steps.spoil(node, good[6 * MIB :])
+    assert steps.code_of(alpha, SnapshotRollback(name="good")) == "SNAPSHOT_FAILED"
+    assert read(alpha, "r0") == present
+    assert list(steps.holders(alpha)) == ["good"]
+
+
+@pytest.fixture
+def interrupted():
+    """A pair whose primary, alpha, was killed in the middle of a rollback; and the target."""
     with Pair.make((VolumeSpec("r0", SIZE_BYTES),)) as pair, contextlib.ExitStack() as stack:
         alpha, beta = pair.nodes
         disk = stack.enter_context(FailingDisk.make(beta.folder / "disk"))
@@ -65,34 +75,43 @@ def test_an_interrupted_rollback_is_finished_before_a_client_is_served(finisher)
         asking.join()
         assert alpha.backing().read_bytes() not in (good, bad)
         disk.heal()
-        if finisher == "alpha":
-            alpha.start()
-            node = alpha
-            node.wait_volume(lambda v: v["role"] == "primary", "is primary")
-        else:
-            beta.wait_alone()
-            beta.promote("r0", "--peer-dead", "alpha")
-            node = beta
-        assert read(node, "r0") == good
-        if finisher == "beta":
-            alpha.start()
-        pair.wait_in_sync()
-        pair.assert_copies_equal()
+        yield pair, good
 
 
 @pytest.mark.slow
-def test_a_rollback_that_neither_node_can_read_serves_nothing_until_it_is_abandoned(served):
-    alpha, beta = served.nodes
-    good = write(alpha, (0, 8 * MIB))
-    create(alpha, "good")
-    write(alpha, (0, 8 * MIB))
-    for node in served.nodes:
-        steps.spoil(node, good[6 * MIB :])
-    assert refusal(alpha, "snapshot", "rollback", "r0", "good", "--confirm", "r0")["code"] == STUCK
+def test_the_peer_finishes_an_interrupted_rollback_before_it_serves(interrupted):
+    pair, good = interrupted
+    pair.beta.wait_alone()
+    pair.beta.promote("r0", "--peer-dead", "alpha")
+    assert read(pair.beta, "r0") == good
+    pair.alpha.start()
+    pair.wait_in_sync()
+    pair.assert_copies_equal()
+
+
+@pytest.mark.slow
+def test_a_restarted_primary_finishes_its_rollback_before_it_serves(interrupted):
+    pair, good = interrupted
+    pair.alpha.start()
+    pair.alpha.wait_volume(lambda v: v["role"] == "primary", "is primary")
+    assert read(pair.alpha, "r0") == good
+    pair.wait_in_sync()
+    pair.assert_copies_equal()
+
+
+@pytest.mark.slow
+def test_a_rollback_that_neither_node_can_read_serves_nothing_until_it_is_abandoned(interrupted):
+    (pair, good), (alpha, beta) = interrupted, interrupted[0].nodes
+    for node in pair.nodes:
+        steps.spoil(node, good[-4096:])
+    alpha.start()
+    alpha.wait_open()
+    alpha.wait_volume(lambda v: v["snapshots"]["rollback"]["problem"], "is stuck")
+    pair.wait_in_sync()
     alpha.ctl_ok("switch", "r0")
     volume = beta.wait_volume(lambda v: v["snapshots"]["rollback"]["problem"], "is stuck too")
     assert (volume["role"], volume["serving"]) == ("primary", False)
-    assert volume["snapshots"]["rollback"]["problem"]["code"] == STUCK
+    assert volume["snapshots"]["rollback"]["problem"]["code"] == "ROLLBACK_UNFINISHED"
     alpha.ctl_ok("snapshot", "rollback", "r0", "--abandon", "--confirm", "r0")
     assert read(beta, "r0")[:MIB] == good[:MIB]
-    served.assert_copies_equal()
+    pair.assert_copies_equal()

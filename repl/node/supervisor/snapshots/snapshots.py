@@ -7,6 +7,7 @@ import contextlib
 import time
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
+from shlex import quote
 from typing import Final
 
 from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, SnapshotRollback
@@ -131,14 +132,18 @@ class Snapshots:
     async def _roll_back_here(self, subject: Subject, command: SnapshotRollback) -> Message:
         site, why, advice = subject.services.site, "", ""
         if subject.services.has_started:
-            why, advice = "its services are running", f"replctl services stop {site.volume}"
+            why = f"its services are running on {site.node}"
+            advice = f"replctl services stop {site.volume}"
         elif (attachment := attachment_of(site.run, site.volume)) is not None:
-            verb = "umount" if await local_device.mount_points(site) else "detach"
+            points = await local_device.mount_points(site)
             why = f"it is attached on {site.node} as {attachment['device']}"
-            advice = f"on {site.node}: replctl {verb} {site.volume}"
+            advice = (
+                f"replctl umount {quote(points[0])}" if points else f"replctl detach {site.volume}"
+            )
         # A device that has outlived a primary waits for the end of that one's rollback.
         if why and (await subject.worker.ask_volume())["serving"]:
-            raise Refused(f"Cannot roll {site.volume} back.", why, advice, code="ROLLBACK_CLIENTS")
+            what = f"Cannot roll {site.volume} back."
+            raise Refused(what, why, f"on {site.node}:  {advice}", code="ROLLBACK_CLIENTS")
         return await subject.worker.run(command)
 
     # The schedule.

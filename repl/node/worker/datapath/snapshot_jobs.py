@@ -185,7 +185,7 @@ class SnapshotJobs:
             if area is None:
                 raise reading.Gone
             if isinstance(work, jobs.Measure):
-                return Result(count_bytes=reading.measure(area, work.snapshot_id))
+                return Result(count_bytes=reading.measure(area, work.snapshot_id, work.checks))
             if isinstance(work, jobs.Send):
                 ids = work.snapshot_id, work.base_id
                 payload, cursor = reading.send(area, *ids, work.cursor, work.payload_bytes_max)
