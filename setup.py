@@ -78,6 +78,7 @@ COMPILED_FILES = (
     "repl/node/worker/datapath/client_writes.py",
     "repl/node/worker/datapath/latency.py",
     "repl/node/worker/datapath/loop.py",
+    "repl/node/worker/datapath/own_writes.py",
     "repl/node/worker/datapath/peer_writes.py",
     "repl/node/worker/datapath/resync_reads.py",
     "repl/node/worker/forwarding/attempts.py",
