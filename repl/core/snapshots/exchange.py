@@ -101,7 +101,10 @@ class Exchange:
         return sorted(nodes)
 
     def next_order(self) -> int:
-        everything = (*self.theirs.snapshots, *self._keeper.catalogue.snapshots)
+        # A bookmark counts too, because only an older one's changes are offered to a client.
+        catalogue = self._keeper.catalogue
+        marked = (each.snapshot for each in catalogue.bookmarks)
+        everything = (*self.theirs.snapshots, *catalogue.snapshots, *marked)
         return max((each.order for each in everything), default=0) + 1
 
     # Inputs.
