@@ -36,7 +36,7 @@ def test_metadata_that_was_cut_short_is_called_so(tmp_path: Path) -> None:
     site = Site(tmp_path)
     site.image.parent.mkdir()
     site.use()
-    os.truncate(site.meta, site.meta.stat().st_size - 4096)
+    os.truncate(site.meta, site.meta.stat().st_size // 2)
     assert "cut short" in site.refusal(site.open).why
 
 

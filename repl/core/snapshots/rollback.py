@@ -171,6 +171,8 @@ class Rollback:
         for node, room_bytes in rooms.items():
             if node not in exchange.holders(snapshot.id):
                 cause = volume.reason("member-lacks-target", name=snapshot.name, lacking=node)
+                if node == volume.node:
+                    cause = volume.reason("snapshot-not-there", name=snapshot.name, lacking=node)
                 return refused("SNAPSHOT_NOT_HELD", cause)
             if needed_bytes > max(0, room_bytes):
                 cause = volume.reason(

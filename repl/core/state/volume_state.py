@@ -486,10 +486,10 @@ class VolumeState:
         """Emit an event. Its message words `cause`, or else the code with the fields."""
         self.outbox.notes.append(event(code, (cause or self.reason(code, **fields)).why, fields))
 
-    def reason(self, name: str, /, **fields: Any) -> Reason:
+    def reason(self, template: str, /, **fields: Any) -> Reason:
         """Return a reason with the fields `volume`, `node` and `peer`, and the given ones."""
         names = {"volume": self.name, "node": self.node, "peer": ", ".join(self.peers)}
-        return Reason(name, names | fields)
+        return Reason(template, names | fields)
 
 
 @dataclass(slots=True)
@@ -769,9 +769,9 @@ class Peer:
         self.volume.outbox.drop.append((self.name, reason, ending))
         self.volume.hooks.on_peer_dropped(self, reason, ending is Ending.BROKEN)
 
-    def reason(self, name: str, /, **fields: Any) -> Reason:
+    def reason(self, template: str, /, **fields: Any) -> Reason:
         """Return a reason about this peer; see `VolumeState.reason`."""
-        return self.volume.reason(name, peer=self.name, **fields)
+        return self.volume.reason(template, peer=self.name, **fields)
 
     def on_this_connection(self, act: Callable[[], None]) -> Callable[[], None]:
         """Wrap a callback so that it does nothing once the current connection has ended."""
