@@ -180,6 +180,7 @@ def test_the_files_of_a_cut_are_durable_before_the_catalogue_names_them():
                 break
 
 
+@pytest.mark.interpreted
 def test_a_delta_that_makes_room_for_the_catalogue_never_returns_shorter(monkeypatch):
     monkeypatch.setattr(delta, "DISCARD_BYTES", SECTOR_BYTES + BLOCK_BYTES)
     for seed in range(4):
