@@ -312,6 +312,10 @@ NAMES = {
     Type.VERIFY_STATE: ["number", "revision", "runs", "differences", "verified_s"],
     Type.GROW: ["step", "size_bytes", "overwrite"],
     Type.GROW_ANSWER: ["code", "reason", "next", "remaining_bytes"],
+    Type.SNAPSHOTS: ["room_bytes", "snapshots", "doubted", "deleted", "in_use", "fetching"],
+    Type.CUT: ["id", "order", "name", "kind", "made_at_s", "size_bytes"],
+    Type.CUT_ANSWER: ["id", "error"],
+    Type.SNAPSHOT_ASK: ["id", "base"],
 }
 VALUES: st.SearchStrategy[Any] = (
     JSON
@@ -340,6 +344,10 @@ PLAUSIBLE: dict[Type, dict[str, Any]] = {
     Type.FORK: {"clients": 1, "client_names": ["x"], "kept": False, "agreed": True},
     Type.RESOLVE_ASK: {"number": 1, "keep_me": False, "generation": 1005},
     Type.RESOLVE_ANSWER: {"number": 0, "agree": True, "code": "", "reason": "", "next": ""},
+    Type.SNAPSHOTS: {"room_bytes": 0},
+    Type.CUT: {"id": 5, "order": 1, "name": "s", "kind": "daily", "made_at_s": 1, "size_bytes": 1},
+    Type.CUT_ANSWER: {"id": 5, "error": ""},
+    Type.SNAPSHOT_ASK: {"id": 5, "base": 6},
 }
 OFFSETS = st.sampled_from([0, 1, BLOCK, SIZE - BLOCK, SIZE, NUMBER_MAX, (1 << 64) - 1])
 LENGTHS = st.sampled_from([0, 1, BLOCK, SIZE, PAYLOAD_BYTES_MAX, (1 << 64) - 1])
@@ -396,6 +404,8 @@ def test_no_control_frame_raises_anything_but_peer_error(
     stage: str, frames: list[tuple[Type, bytes]]
 ) -> None:
     node = at(stage)
+    for each in (node, node.other):
+        each.volume.state.keeps_snapshots = True
     for kind, payload in frames:
         feed_or_drop(node, (kind, 0, 0, 0, 0, 0, payload))
     survives(node)
