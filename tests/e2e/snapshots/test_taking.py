@@ -37,7 +37,8 @@ def test_snapshots_keep_their_bytes_holes_and_changes_on_both_nodes(served):
     assert [each["name"] for each in listed] == list(contents)
     assert 3 * MIB <= listed[2]["used_bytes"] < 4 * MIB
     with steps.connected(beta, "r0@two") as handle:
-        assert handle.is_read_only()
+        # The reply shows that the worker has taken the client.
+        assert handle.is_read_only() and handle.pread(8, 0) == contents["two"][:8]
         assert steps.code_of(alpha, SnapshotDelete(name="two")) == "SNAPSHOT_IN_USE"
     alpha.ctl_ok("snapshot", "delete", "r0", "two")
     del contents["two"]
