@@ -21,7 +21,7 @@ from repl.delta.format import (
     Damaged,
     Layout,
 )
-from tests.support.memory_folder import MemoryPlace
+from tests.sim.snapshots.memory_folder import MemoryPlace
 
 SALT = 0xFEDCBA9876543210
 SIZE_BYTES = 5 * PAGE_BLOCKS * BLOCK_BYTES + 512

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from repl.core.model.failover import FailoverPolicy
+from repl.core.model.states import ChangeKind
 from repl.core.model.timeouts import Timeouts
 from tests.sim.cells import NEVER_ENTERED, PROCEDURES, STATES, Row
 from tests.sim.client import Load
@@ -171,8 +172,10 @@ def draw_round(
     return tuple(steps)
 
 
+#: Only the seeds with snapshots renew a generation, and a further row would change every plan.
+_NOT_AIMED_AT = NEVER_ENTERED | {ChangeKind.RENEW}
 #: The states that a fault is aimed at.
-AIM_ROWS: tuple[Row, ...] = tuple(row for row in (*STATES, *PROCEDURES) if row not in NEVER_ENTERED)
+AIM_ROWS: tuple[Row, ...] = tuple(row for row in (*STATES, *PROCEDURES) if row not in _NOT_AIMED_AT)
 
 
 def _aim(number: int, choice: random.Random, targets: list[Drawn]) -> Step:

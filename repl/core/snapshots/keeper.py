@@ -214,7 +214,7 @@ class Keeper:
     def keep_image(self) -> None:
         """Keep the replica's content while a resync makes it inconsistent."""
         volume = self._volume
-        if volume.record.fresh or volume.record.inconsistent:
+        if volume.record.fresh or volume.record.inconsistent or not self.bytes_max:
             return
         order = max((each.order for each in self.catalogue.snapshots), default=0) + 1
         image = Snapshot(
@@ -223,7 +223,7 @@ class Keeper:
 
         def kept(error: str) -> None:
             volume.image_id = 0 if error else image.id
-            if error and self.bytes_max:
+            if error:
                 volume.emit("RESYNC_IMAGE_LOST", why=error)
 
         volume.image_id = 0

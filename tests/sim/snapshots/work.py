@@ -11,7 +11,7 @@ from repl.node.worker.datapath.snapshot_jobs import SnapshotJobs
 from tests.sim.client_port import ClientPort
 from tests.sim.disk import SECTOR_BYTES
 from tests.sim.ledger import Op, OpKind
-from tests.support.memory_folder import MemoryPlace
+from tests.sim.snapshots.memory_folder import MemoryPlace
 
 if TYPE_CHECKING:
     from tests.sim.node import Node

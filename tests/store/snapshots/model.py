@@ -12,7 +12,7 @@ from repl.core.model.record import Bitmaps
 from repl.delta.format import BLOCK_BYTES, PAGE_BLOCKS, ZERO_BLOCK
 from repl.store.snapshots import reading, records
 from repl.store.snapshots.area import Area, read_blocks
-from tests.support.memory_folder import MemoryPlace
+from tests.sim.snapshots.memory_folder import MemoryPlace
 
 AREA_ID = 0x1122334455667788
 #: It ends within a block, in the second page of the index.
