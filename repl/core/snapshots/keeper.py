@@ -90,7 +90,8 @@ class Keeper:
     def configure(self, bytes_max: int) -> None:
         """Take the limit. The first call also removes the files of an area that was given up."""
         self.bytes_max = bytes_max
-        if not self._volume.keeps_snapshots and not self._area_id:
+        # A fresh record may only stand in for one on a disk that is not mounted.
+        if not (self._volume.keeps_snapshots or self._area_id or self._volume.record.fresh):
             self.submit(jobs.Purge())
         self._volume.keeps_snapshots = True
 
@@ -236,7 +237,8 @@ class Keeper:
         volume.syncs.request(synced.end)
         yield synced
         assert gate.is_closed and not gate.is_saving, "cut rule: a write could pass"
-        is_first = not self._area_id
+        if is_first := not self._area_id:
+            self.submit(jobs.Purge())  # the areas of a former replica
         self._area_id = self._area_id or volume.random_id()
         done: Awaited[Result] = Awaited()
         self.submit(jobs.Cut(snapshot, volume.maps.changed.copy()), done.set)
@@ -275,7 +277,6 @@ class Keeper:
         self._area_id, self.holdings, self.is_loading = 0, Holdings(), False
         volume.image_id, volume.outbox.changed = 0, True
         self._update_record()
-        self.submit(jobs.Purge())
         self._procedure.abort()
         self._procedure.start(self._forget())
         self._fail_cuts(cause or volume.reason("snapshots-off"))
@@ -286,6 +287,8 @@ class Keeper:
         volume.commits.request(stored.end)
         yield stored
         assert not volume.commits.stored.snapshots_id, "give-up rule: the record names the area"
+        # Any earlier, a crash would leave a record that names missing files, which is a loss.
+        self.submit(jobs.Purge())
         self._gate.forget_saves()
 
     def _fail_cuts(self, cause: Reason) -> None:
