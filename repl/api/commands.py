@@ -211,10 +211,13 @@ class SnapshotList(
     Command,
     verb="snapshots",
     route="GET /v1/volumes/NAME/snapshots",
-    result="volume node summary snapshots",
+    result="volume node summary snapshots bookmarks",
     timeout_s=30,
 ):
-    """List the snapshots, oldest first, each a [SnapshotEntry](#snapshotentry)."""
+    """List the snapshots, oldest first, each a [SnapshotEntry](#snapshotentry).
+
+    `bookmarks` has the snapshot's id for each name that `qemu:dirty-bitmap:` takes on this node.
+    """
 
 
 class SnapshotDelete(Command, verb="snapshot-delete", timeout_s=20):

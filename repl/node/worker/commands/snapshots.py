@@ -50,6 +50,8 @@ async def list_snapshots(call: Call, _command: SnapshotList) -> JsonObject:
         await asyncio.wait([measured], timeout=SIZES_S)
     sizes = (measured.done() and measured.result()) or {}
     unknown = {"used_bytes": None, "freed_bytes": None}
+    marks = (each.snapshot for each in snapshots.keeper.catalogue.bookmarks)
+    named = sorted((each for each in marks if each.name), key=lambda each: each.rank)
     return {
         "volume": call.served.name,
         "node": call.served.node,
@@ -57,6 +59,7 @@ async def list_snapshots(call: Call, _command: SnapshotList) -> JsonObject:
         "snapshots": [
             each | sizes.get(int(each["id"], 16), unknown) for each in snapshots.listing()
         ],
+        "bookmarks": {each.name: f"{each.id:016x}" for each in named},
     }
 
 
