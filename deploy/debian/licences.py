@@ -2,7 +2,7 @@
 
     licences.py BUNDLED-SITE-PACKAGES TOOLS-SITE-PACKAGES
 
-It fails if a bundled library has no licence file.
+It fails if a bundled library has neither a licence file nor a notice here.
 """
 
 from __future__ import annotations
@@ -24,6 +24,12 @@ On Debian, /usr/share/common-licenses has the Apache, GPL and LGPL licences in f
 UNDECLARED = {
     "uvloop": "libuv (MIT; copyright the libuv project contributors, Joyent, Inc. and others)",
     "cffi": "libffi (MIT; copyright Red Hat, Inc. and others)",
+    "zstandard": "zstd (BSD-3-Clause; copyright Meta Platforms, Inc. and affiliates)",
+}
+#: The notice for each wheel that has no licence file.
+NOTICES = {
+    "obstore": "Copyright Development Seed. Its metadata declares the MIT licence, whose terms are "
+    "at the top of this file.",
 }
 
 
@@ -37,7 +43,9 @@ def section(library: Distribution) -> Iterator[str]:
         for file in own
         if file.parts[1] == "licenses" or file.name.startswith(("LICEN", "COPYING", "NOTICE"))
     ]
-    if not texts:
+    if not texts and library.name in NOTICES:
+        yield NOTICES[library.name]
+    elif not texts:
         sys.exit(f"{title} has no licence file, so it cannot be bundled")
     for file in texts:
         yield f"--- {'/'.join(file.parts[1:])}"

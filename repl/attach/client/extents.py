@@ -38,6 +38,7 @@ ANSWER_TIMEOUT_S: Final = 20.0
 #: The largest range of one query. It fits the 32-bit length and is a multiple of any block size.
 ASKED_BYTES_MAX: Final = 2 << 30
 CHUNK_BYTES_MAX: Final = 1 << 20
+_STATE_DIRTY: Final = 1
 _COOKIE: Final = bytes(8)
 
 
@@ -49,15 +50,29 @@ def data_extents(
     The connection stays open until the generator is exhausted or closed. Never raises: if the
     server does not report the status or disconnects, the rest is yielded as one range.
     """
+    return _extents(address, export, size_bytes, BASE_ALLOCATION, NBD_STATE_ZERO, NBD_STATE_ZERO)
+
+
+def changed_extents(
+    address: str, export: str, size_bytes: int, older: str
+) -> Generator[tuple[int, int], None, None]:
+    """Yield each range that may have changed since the snapshot `older`, as `data_extents` does."""
+    return _extents(address, export, size_bytes, f"qemu:dirty-bitmap:{older}", _STATE_DIRTY, 0)
+
+
+def _extents(
+    address: str, export: str, size_bytes: int, name: str, mask: int, skipped: int
+) -> Generator[tuple[int, int], None, None]:
+    """Yield all but the ranges whose status in the context `name`, under `mask`, is `skipped`."""
     position = 0
     with contextlib.suppress(NoConnection, OSError):
-        steps = ask_for_context(export, BASE_ALLOCATION)
+        steps = ask_for_context(export, name)
         sock, (_, context) = negotiated(address, steps, ANSWER_TIMEOUT_S)
         with contextlib.closing(sock):
             while position < size_bytes:
                 asked_bytes = min(size_bytes - position, ASKED_BYTES_MAX)
                 for length, status in _ask(sock, context, position, asked_bytes):
-                    if not status & NBD_STATE_ZERO:
+                    if status & mask != skipped:
                         yield position, min(length, size_bytes - position)
                     position += length
             _leave(sock)

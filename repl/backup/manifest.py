@@ -1,0 +1,63 @@
+"""The manifest: all that a store knows about one backup."""
+
+from __future__ import annotations
+
+import base64
+import dataclasses
+import json
+import re
+import secrets
+import time
+from dataclasses import dataclass
+from typing import Any, Final
+
+from repl.backup import names
+
+ID_PATTERN: Final = re.compile(r"\d{8}-\d{6}-[0-9a-f]{12}")
+
+
+def new_id(made_at_s: int) -> str:
+    return f"{time.strftime('%Y%m%d-%H%M%S', time.gmtime(made_at_s))}-{secrets.token_hex(6)}"
+
+
+@dataclass(frozen=True, slots=True)
+class Manifest:
+    """The field names are the stored format."""
+
+    id: str
+    volume: str
+    made_at_s: int
+    size_bytes: int
+    #: The snapshot that was read. Its bookmark gives the next backup its changes.
+    snapshot_name: str
+    snapshot_id: str
+    read_bytes: int = 0
+    stored_bytes: int = 0
+    #: The names of the pages, joined.
+    pages: bytes = dataclasses.field(default=b"", repr=False)
+
+    def page(self, number: int) -> bytes:
+        """Return the name of a page. Behind the image's end there are zeroes."""
+        start = number * names.NAME_BYTES
+        return self.pages[start : start + names.NAME_BYTES] or names.ZEROES
+
+    def stored_pages(self) -> list[bytes]:
+        return names.stored(names.split(self.pages))
+
+    def summary(self) -> dict[str, Any]:
+        """Return the fields other than the pages."""
+        return {name: value for name, value in dataclasses.asdict(self).items() if name != "pages"}
+
+    def encode(self) -> bytes:
+        return json.dumps(
+            self.summary() | {"pages": base64.b64encode(self.pages).decode()}
+        ).encode()
+
+    @classmethod
+    def decode(cls, data: bytes) -> Manifest:
+        """Ignore unknown fields. Raises ValueError, KeyError, TypeError."""
+        found = json.loads(data)
+        found["pages"] = base64.b64decode(found["pages"], validate=True)
+        if any(type(found[each.name]).__name__ != each.type for each in dataclasses.fields(cls)):
+            raise TypeError("a field has the wrong type")
+        return cls(**{each.name: found[each.name] for each in dataclasses.fields(cls)})

@@ -1,0 +1,125 @@
+"""Read a backup: as an image, as its differences from another, or into a file."""
+
+from __future__ import annotations
+
+import errno
+import functools
+import itertools
+import os
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from repl.backup.directory import name_new_file
+from repl.backup.manifest import Manifest
+from repl.backup.names import DIGEST_BYTES, ZEROES
+from repl.backup.store import Damaged, Progress, Store, no_progress
+from repl.system.files import opened_folder
+from repl.vocabulary.errors import Refused, ReplError
+
+CACHED_CHUNKS: Final = 32
+CACHED_PAGES: Final = 16
+_HOLE: Final = bytes(4096)
+
+
+class BackupImage:
+    """A backup as the `Image` of an overlay. It fetches only the chunks that are read."""
+
+    def __init__(self, store: Store, manifest: Manifest) -> None:
+        self._store = store
+        self._manifest = manifest
+        self.size_bytes = manifest.size_bytes
+        self._page = functools.lru_cache(CACHED_PAGES)(store.page)
+        self._chunk = functools.lru_cache(CACHED_CHUNKS)(store.chunk)
+
+    def read(self, offset: int, length: int) -> bytes:
+        """Return exactly these bytes. Raises OSError."""
+        parts, end = [], offset + length
+        try:
+            while offset < end:
+                number, within = divmod(offset, self._store.chunk_bytes)
+                page, place = divmod(number, self._store.page_names)
+                chunk = self._chunk(self._page(self._manifest.page(page))[place])
+                parts.append(chunk[within : within + end - offset])
+                offset += len(parts[-1])
+        except ReplError as error:
+            raise OSError(errno.EIO, error.why) from error
+        return b"".join(parts)
+
+    def on_tick(self) -> None:
+        """Do nothing: a store needs no connection."""
+
+    def close(self) -> None:
+        """Do nothing: a store needs no connection."""
+
+
+def differences(
+    store: Store, manifest: Manifest, older: Manifest | None = None
+) -> Iterator[tuple[int, bytes]]:
+    """Yield the offset and data of each chunk that differs from `older`, or else from zeroes."""
+
+    def wanted() -> Iterator[tuple[int, bytes]]:
+        for number in range(store.count_pages(manifest.size_bytes)):
+            new, old = manifest.page(number), older.page(number) if older else ZEROES
+            if new != old:
+                pairs = zip(store.page(new), store.page(old), strict=True)
+                for at, (name, before) in enumerate(pairs, number * store.page_names):
+                    offset = at * store.chunk_bytes
+                    differs = name[:DIGEST_BYTES] != before[:DIGEST_BYTES]
+                    if differs and offset < manifest.size_bytes:
+                        yield offset, name
+
+    def fetch(place: tuple[int, bytes]) -> tuple[int, bytes]:
+        offset, name = place
+        return offset, store.chunk(name)[: manifest.size_bytes - offset]
+
+    return store.map(fetch, wanted())
+
+
+def restore(store: Store, manifest: Manifest, path: Path, progress: Progress = no_progress) -> int:
+    """Write a new, sparse file, which gets its name only when it is whole. Raises ReplError.
+
+    Returns the bytes that were written.
+    """
+    written_bytes = 0
+    try:
+        if os.path.lexists(path):
+            raise FileExistsError(errno.EEXIST, "it exists, and is not overwritten")
+        descriptor, temporary = tempfile.mkstemp(".partial", "restore-", path.parent)
+        try:
+            with open(descriptor, "wb") as file:
+                file.truncate(manifest.size_bytes)
+                for offset, data in differences(store, manifest):
+                    for start, end in _filled(data):
+                        file.seek(offset + start)
+                        written_bytes += file.write(memoryview(data)[start:end])
+                    progress(offset + len(data), manifest.size_bytes)
+                file.flush()
+                os.fsync(descriptor)
+            if not name_new_file(Path(temporary), path):
+                raise FileExistsError(errno.EEXIST, "it was created meanwhile")
+        finally:
+            Path(temporary).unlink(missing_ok=True)
+        with opened_folder(path.parent) as folder:
+            os.fsync(folder)
+    except Damaged:
+        store.require_backup(manifest.id)  # a prune may have deleted it meanwhile
+        raise
+    except OSError as error:
+        raise Refused(
+            f"Backup {manifest.id} cannot be written to {path}.",
+            str(error.strerror),
+            "name a new file in a directory that has room:  df -h",
+            code="RESTORE_FILE",
+        ) from error
+    return written_bytes
+
+
+def _filled(data: bytes) -> Iterator[tuple[int, int]]:
+    """Yield the start and end of each run of blocks that are not zeroes."""
+    starts = range(0, len(data), len(_HOLE))
+    for is_hole, run in itertools.groupby(starts, lambda at: data.startswith(_HOLE, at)):
+        if not is_hole:
+            blocks = list(run)
+            yield blocks[0], blocks[-1] + len(_HOLE)

@@ -1,0 +1,141 @@
+"""A volume as the source of a backup: a snapshot that lasts as long as the backup does."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import time
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from repl.api.client import Client
+from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList
+from repl.attach.client.connect import NoConnection
+from repl.attach.client.export_image import ExportImage
+from repl.attach.client.extents import changed_extents, data_extents
+from repl.backup.create import Ranges
+from repl.backup.manifest import ID_PATTERN, Manifest, new_id
+from repl.vocabulary.errors import Refused, ReplError
+
+#: How long the daemon may take to serve a new snapshot, or to notice that its client has left.
+SETTLE_S: Final = 10.0
+POLL_PAUSE_S: Final = 0.1
+ATTEMPTS: Final = 3
+_OURS: Final = re.compile(f"backup-{ID_PATTERN.pattern}")
+
+
+class SnapshotSource:
+    """A `Source`. Its connection keeps the snapshot from deletion. Raises NoConnection."""
+
+    def __init__(self, client: Client, address: str, volume: str, entry: dict[str, Any]) -> None:
+        self._client = client
+        self._address = address
+        self._export = f"{volume}@{entry['name']}"
+        self._bookmarks = _bookmarks(client, volume)
+        self._image = ExportImage(address, self._export, f"snapshot {entry['id']}")
+        made_at_s, size_bytes = entry["made_at_s"], self._image.size_bytes
+        self._new = Manifest(
+            new_id(made_at_s), volume, made_at_s, size_bytes, entry["name"], entry["id"]
+        )
+
+    def describe(self) -> Manifest:
+        return self._new
+
+    def read(self, offset: int, length: int) -> bytes:
+        try:
+            return self._image.read(offset, length)
+        except OSError as error:
+            raise ReplError(
+                f"The backup of {self._new.volume} is not published.",
+                f"{self._export} cannot be read: it is damaged or given up, or the daemon is away",
+                "see the cause, and then repeat the backup on either node:  replctl events",
+                code="SNAPSHOT_FAILED",
+            ) from error
+
+    def data(self) -> Ranges:
+        return data_extents(self._address, self._export, self._new.size_bytes)
+
+    def changes_since(self, older: Manifest) -> Ranges | None:
+        # NBD knows a bookmark only by its name, which a later snapshot may have taken.
+        name, size_bytes = older.snapshot_name, self._new.size_bytes
+        if self._bookmarks.get(name) != older.snapshot_id:
+            return None
+        return self._changes(name, older.snapshot_id, size_bytes)
+
+    def _changes(self, name: str, snapshot_id: str, size_bytes: int) -> Ranges:
+        yield from changed_extents(self._address, self._export, size_bytes, name)
+        if _bookmarks(self._client, self._new.volume).get(name) != snapshot_id:
+            yield 0, size_bytes
+
+    def close(self) -> None:
+        self._image.close()
+
+
+def _bookmarks(client: Client, volume: str) -> dict[str, str]:
+    found: dict[str, str] = client.run(SnapshotList(), volume).get("bookmarks", {})
+    return found
+
+
+@contextlib.contextmanager
+def snapshot_of(
+    client: Client, address: str, volume: str, warn: Callable[[str], None]
+) -> Iterator[SnapshotSource]:
+    """Take a snapshot, and delete it afterwards. `address` is this node's NBD server.
+
+    First delete the snapshots of killed backups. Those of running ones are in use, and stay.
+    """
+    for entry in client.run(SnapshotList(), volume)["snapshots"]:
+        if _OURS.fullmatch(entry["name"]):
+            with contextlib.suppress(ReplError):
+                client.run(SnapshotDelete(name=entry["name"]), volume)
+    for _ in range(ATTEMPTS):
+        name = f"backup-{new_id(int(time.time()))}"
+        try:
+            client.run(SnapshotCreate(name=name), volume)
+            if source := _connect(client, address, volume, name):
+                with contextlib.closing(source):
+                    yield source
+                return
+        finally:
+            _delete(client, volume, name, warn)
+    raise Refused(
+        f"{volume} is not backed up.",
+        f"its snapshot was deleted or given up {ATTEMPTS} times before it could be read",
+        "see the cause:  replctl events",
+        code="SNAPSHOT_FAILED",
+    )
+
+
+def _connect(client: Client, address: str, volume: str, name: str) -> SnapshotSource | None:
+    """Return None if the snapshot is gone. Another backup may have taken it for a killed one's."""
+    ends_s = time.monotonic() + SETTLE_S
+    while True:
+        listed = client.run(SnapshotList(), volume)["snapshots"]
+        if (entry := next((each for each in listed if each["name"] == name), None)) is None:
+            return None
+        try:
+            return SnapshotSource(client, address, volume, entry)
+        except NoConnection as error:
+            if time.monotonic() > ends_s:
+                raise Refused(
+                    f"{volume} cannot be backed up on this node.",
+                    str(error),
+                    f"run the backup on a node that is in sync:  replctl status {volume}",
+                    code="SNAPSHOT_NOT_HELD",
+                ) from error
+        time.sleep(POLL_PAUSE_S)
+
+
+def _delete(client: Client, volume: str, name: str, warn: Callable[[str], None]) -> None:
+    ends_s = time.monotonic() + SETTLE_S
+    while True:
+        try:
+            client.run(SnapshotDelete(name=name), volume)
+            return
+        except ReplError as error:
+            if error.code == "NO_SUCH_SNAPSHOT":
+                return
+            if error.code != "SNAPSHOT_IN_USE" or time.monotonic() > ends_s:
+                warn(f"the snapshot {name} may stay until the next backup ({error.code})")
+                return
+        time.sleep(POLL_PAUSE_S)

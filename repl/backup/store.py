@@ -1,0 +1,289 @@
+"""A store: its configuration, and reading and writing each kind of object."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from typing import Final, TypeVar
+
+from repl.backup import names
+from repl.backup.backend import Backend
+from repl.backup.directory import UNFINISHED, Directory
+from repl.backup.keys import Keys
+from repl.backup.manifest import ID_PATTERN, Manifest
+from repl.backup.names import NameSet
+from repl.vocabulary.errors import NoSuchThing, Refused, UsageError
+
+FORMAT: Final = 1
+CHUNK_BYTES: Final = 1 << 20
+PAGE_NAMES: Final = 1024
+THREADS: Final = 8
+
+CONFIG: Final = "config"
+BACKUPS: Final = "backups"
+DRAFTS: Final = "drafts"
+CHUNKS: Final = "chunks"
+CONDEMNED: Final = "condemned"
+DAMAGED: Final = "damaged"
+
+Given = TypeVar("Given")
+Result = TypeVar("Result")
+#: Is told the bytes or chunks that are done, and their total.
+Progress = Callable[[int, int], None]
+
+
+def no_progress(_done: int, _total: int) -> None:
+    """Be the `Progress` of a caller that shows none."""
+
+
+class Damaged(Refused):
+    """An object is missing, changed, or in the place of another."""
+
+    def __init__(self, location: str, key: str, problem: str) -> None:
+        step = f"see which backups it affects:  replctl backup check {location} --read-data"
+        if key.startswith(f"{BACKUPS}/"):
+            step = f"delete it:  replctl backup prune {location} --delete {key.partition('/')[2]}"
+        elif key.startswith((DRAFTS, CONDEMNED)):
+            step = f"when nothing else uses the store:  replctl backup prune {location} --alone"
+        elif key == CONFIG:
+            step = "put that object back from a copy of the store"
+        what = f"The store {location} is damaged."
+        super().__init__(what, f"{key} is {problem}", step, code="BACKUP_DAMAGED")
+        self.key = key
+        self.problem = problem
+
+
+def backend_at(location: str, credentials_file: Path | None = None) -> Backend:
+    """Return the backend for a directory or `s3://BUCKET/PREFIX`, without a request to it."""
+    if location.startswith("s3://"):
+        from repl.backup import s3
+
+        return s3.Bucket(location, s3.read_credentials(credentials_file))
+    if not location or not location.isprintable() or "://" in location:
+        why = "a store is a directory or s3://BUCKET/PREFIX"
+        raise UsageError("The store's address is not valid.", why, "replctl backup init --help")
+    return Directory(Path(location))
+
+
+def require_empty(backend: Backend) -> None:
+    """Raise Refused unless a new store can be made there."""
+    if any(not key.startswith(f"{UNFINISHED}/") for key in backend.keys("")):
+        raise _occupied(backend)
+
+
+def _occupied(backend: Backend) -> Refused:
+    return Refused(
+        f"No store is made in {backend.location}.",
+        "it is a store already" if backend.has(CONFIG) else "it is not empty",
+        f"name an empty place, or see its backups:  replctl backup list {backend.location}",
+        code="STORE_EXISTS",
+    )
+
+
+def read_config(backend: Backend) -> bytes:
+    if (config := backend.get(CONFIG)) is not None:
+        return config
+    if any(backend.keys(BACKUPS)):
+        raise Damaged(backend.location, CONFIG, "missing")
+    raise NoSuchThing(
+        f"There is no store in {backend.location}.",
+        f"it has no object named {CONFIG}",
+        f"check the address, or make one:  replctl backup init {backend.location} --key-file KEY",
+        code="NO_SUCH_STORE",
+    )
+
+
+class Store:
+    """An open store. The constructor makes no request. Every method raises ReplError."""
+
+    def __init__(self, backend: Backend, config: bytes, key: bytes | None) -> None:
+        self.backend = backend
+        self.location = backend.location
+        self.threads = THREADS
+        line, _, mac = config.partition(b"\n")
+        try:
+            fields = json.loads(line)
+            if fields["format"] != FORMAT:
+                raise Refused(
+                    f"The store {self.location} cannot be read by this release.",
+                    f"it has format {int(fields['format'])}, and this release knows {FORMAT}",
+                    "use the release that made it, or a newer one:  replctl version",
+                    code="STORE_FORMAT",
+                )
+            self.keys = Keys(key, bytes.fromhex(fields["id"]))
+            if fields["key_check"] != self.keys.check:
+                raise self._wrong_key(key, fields["encrypted"])
+            self.chunk_bytes: int = fields["chunk_bytes"]
+            self.page_names: int = fields["page_names"]
+        except (ValueError, KeyError, TypeError) as error:
+            raise Damaged(self.location, CONFIG, "changed") from error
+        if mac != self.keys.mac(CONFIG, line).hex().encode() + b"\n":
+            raise Damaged(self.location, CONFIG, "changed")
+
+    @classmethod
+    def open(cls, backend: Backend, key: bytes | None) -> Store:
+        return cls(backend, read_config(backend), key)
+
+    @classmethod
+    def init(
+        cls,
+        backend: Backend,
+        key: bytes | None,
+        chunk_bytes: int = CHUNK_BYTES,
+        page_names: int = PAGE_NAMES,
+    ) -> Store:
+        """Make a store in an empty place. Without a key it is not encrypted."""
+        require_empty(backend)
+        store_id = secrets.token_bytes(16)
+        keys = Keys(key, store_id)
+        fields = {
+            "format": FORMAT,
+            "id": store_id.hex(),
+            "encrypted": key is not None,
+            "key_check": keys.check,
+            "chunk_bytes": chunk_bytes,
+            "page_names": page_names,
+        }
+        line = json.dumps(fields).encode()
+        config = b"%s\n%s\n" % (line, keys.mac(CONFIG, line).hex().encode())
+        # A repeated request may find its own first attempt.
+        if not backend.create(CONFIG, config) and backend.get(CONFIG) != config:
+            raise _occupied(backend)
+        backend.sync()
+        return cls(backend, config, key)
+
+    def _wrong_key(self, key: bytes | None, is_encrypted: bool) -> Refused:
+        why = "the key is not this store's" if key else "it is encrypted, and no key is given"
+        step = "give --key-file the file that `replctl backup init` used"
+        if not is_encrypted:
+            why = "it is not encrypted. If you made it with a key, it has been replaced"
+            step = "if you made it with --no-key, leave out --key-file"
+        what = f"The store {self.location} cannot be opened."
+        return Refused(what, why, step, code="BACKUP_WRONG_KEY")
+
+    def map(self, work: Callable[[Given], Result], items: Iterable[Given]) -> Iterator[Result]:
+        """Yield the results in order, from several threads. Only a few items are held at a time."""
+        if self.threads == 1:
+            yield from map(work, items)
+            return
+        pool, running = ThreadPoolExecutor(self.threads), deque[Future[Result]]()
+        try:
+            for item in items:
+                running.append(pool.submit(work, item))
+                if len(running) >= 2 * self.threads:
+                    yield running.popleft().result()
+            while running:
+                yield running.popleft().result()
+        finally:
+            pool.shutdown(cancel_futures=True)
+
+    # Any object.
+
+    def read(self, key: str) -> bytes | None:
+        """Return an object's content, or None if there is no such object."""
+        if (sealed := self.backend.get(key)) is None:
+            return None
+        if (plain := self.keys.unseal(key, sealed)) is None:
+            raise Damaged(self.location, key, "changed")
+        return plain
+
+    def write(self, key: str, plain: bytes) -> int:
+        """Put an object, and return its size."""
+        sealed = self.keys.seal(key, plain)
+        self.backend.put(key, sealed)
+        return len(sealed)
+
+    def delete(self, keys: Iterable[str]) -> int:
+        """Delete objects durably, and return their number."""
+        count = sum(1 for _ in self.map(self.backend.delete, keys))
+        self.backend.sync()
+        return count
+
+    # Chunks and pages.
+
+    def chunk(self, name: bytes) -> bytes:
+        return self._named(name, self.chunk_bytes)
+
+    def page(self, name: bytes) -> list[bytes]:
+        """Return the names of a page's chunks."""
+        return names.split(self._named(name, self.page_names * names.NAME_BYTES))
+
+    def _named(self, name: bytes, size_bytes: int) -> bytes:
+        if name == names.ZEROES:
+            return bytes(size_bytes)
+        key = names.key_of(CHUNKS, name)
+        if (plain := self.read(key)) is None:
+            raise Damaged(self.location, key, "missing")
+        if len(plain) != size_bytes or self.keys.digest(plain) != name[: names.DIGEST_BYTES]:
+            raise Damaged(self.location, key, "changed")
+        return plain
+
+    def count_chunks(self, size_bytes: int) -> int:
+        return -(-size_bytes // self.chunk_bytes)
+
+    def count_pages(self, size_bytes: int) -> int:
+        return -(-self.count_chunks(size_bytes) // self.page_names)
+
+    def condemned(self) -> NameSet:
+        """Return the names that a prune may delete at any time."""
+        found = NameSet()
+        for key in self.records(CONDEMNED):
+            found.update(names.split(self.read(key) or b""))
+        return found
+
+    def damaged(self) -> NameSet:
+        """Return the names that a check has marked."""
+        return NameSet(names.in_keys(self.backend.keys(DAMAGED)))
+
+    # Manifests.
+
+    def records(self, folder: str) -> list[str]:
+        """Return the sorted keys of the manifests, the drafts or the lists of condemned names."""
+        keys = self.backend.keys(folder)
+        return sorted(key for key in keys if ID_PATTERN.fullmatch(key.partition("/")[2]))
+
+    def manifest_at(self, key: str) -> Manifest | None:
+        if (plain := self.read(key)) is None:
+            return None
+        try:
+            found = Manifest.decode(plain)
+        except (ValueError, KeyError, TypeError) as error:
+            raise Damaged(self.location, key, "not a manifest") from error
+        if len(found.pages) != self.count_pages(found.size_bytes) * names.NAME_BYTES:
+            raise Damaged(self.location, key, "not a manifest")
+        return found
+
+    def manifest(self, backup_id: str) -> Manifest:
+        if found := self.manifest_at(self.require_backup(backup_id)):
+            return found
+        raise self._no_such_backup(backup_id)
+
+    def require_backup(self, backup_id: str) -> str:
+        """Return the key of a backup's manifest, which may be damaged. Raises NoSuchThing."""
+        if not ID_PATTERN.fullmatch(backup_id) or not self.has_backup(backup_id):
+            raise self._no_such_backup(backup_id)
+        return f"{BACKUPS}/{backup_id}"
+
+    def has_backup(self, backup_id: str) -> bool:
+        return self.backend.has(f"{BACKUPS}/{backup_id}")
+
+    def _no_such_backup(self, backup_id: str) -> NoSuchThing:
+        return NoSuchThing(
+            f"The store {self.location} has no backup {backup_id!r}.",
+            "the id is mistyped, or the backup has been deleted",
+            f"replctl backup list {self.location}",
+            code="NO_SUCH_BACKUP",
+        )
+
+    def manifests(self, on_damage: Callable[[Damaged], None]) -> Iterator[Manifest]:
+        """Yield the backups, newest first. A damaged manifest goes to `on_damage` instead."""
+        for key in reversed(self.records(BACKUPS)):
+            try:
+                if found := self.manifest_at(key):
+                    yield found
+            except Damaged as damage:
+                on_damage(damage)

@@ -1,0 +1,21 @@
+"""What to do about the codes of backups and their stores."""
+
+REMEDIES = {
+    "NO_SUCH_STORE": "Check the address, and that its disk is mounted. `replctl backup init` makes "
+    "a store.",
+    "NO_SUCH_BACKUP": "Take an id from `replctl backup list STORE`.",
+    "STORE_EXISTS": "Use the store that is there, or name an empty directory or prefix.",
+    "STORE_FORMAT": "Use the release that made the store, or a newer one.",
+    "STORE_CREDENTIALS": "Set `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY` in the environment, "
+    "or in the file of `--credentials-file`.",
+    "STORE_DENIED": "Check the directory's permissions. For S3, check the credentials, their "
+    "rights and this machine's clock.",
+    "STORE_FULL": "Make room in the store, and repeat the command. Published backups are whole.",
+    "STORE_FAILED": "Check the store's disk or server, and repeat the command. Published backups "
+    "are whole.",
+    "BACKUP_KEY_FILE": "Check the path and the permissions of `--key-file`.",
+    "BACKUP_WRONG_KEY": "Give `--key-file` the file that `replctl backup init` used.",
+    "BACKUP_DAMAGED": "Run `replctl backup check STORE --read-data`, and then back up again. That "
+    "mends each chunk whose data the volume still has.",
+    "RESTORE_FILE": "Name a new file in a directory that has room.",
+}
