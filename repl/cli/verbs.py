@@ -24,6 +24,7 @@ VERBS = {
     "disconnect": "peer:disconnect",
     "splitbrain": "splitbrain:splitbrain",
     "snapshot": "snapshot:snapshot",
+    "backup": "backup:backup",
     "undo": "undo:undo",
     "attach": "attach:attach",
     "detach": "attach:detach",

@@ -1,0 +1,413 @@
+"""`replctl backup`: write backups into a store, read them, check them and delete them.
+
+The commands import `repl.backup` when they run, so that help and completion do not load its
+libraries.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import multiprocessing
+import signal
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from repl.attach.host import shell
+from repl.attach.host.host import Host
+from repl.attach.mount import image
+from repl.cli import parameters
+from repl.cli.commands.attach import attachments
+from repl.cli.daemon_volumes import DaemonVolumes
+from repl.cli.output import Session, format_time, pass_session, write_words
+from repl.cli.progress_line import ProgressLine
+from repl.config import kinds
+from repl.vocabulary.errors import Refused, ReplError, UsageError, from_json
+from repl.vocabulary.units import format_size, parse_size
+
+if TYPE_CHECKING:
+    from repl.backup.backend import Backend
+    from repl.backup.manifest import Manifest
+    from repl.backup.store import Damaged, Progress, Store
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+CHUNK_SIZES_BYTES = [64 << 10 << shift for shift in range(7)]
+_ID = click.argument("backup_id", metavar="ID")
+
+
+def _store(command: Function) -> Function:
+    """Add the argument STORE, and the options that open it."""
+    command = click.option(
+        "--credentials-file",
+        metavar="FILE",
+        type=parameters.PATH,
+        help="For S3: lines that set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and if needed "
+        "AWS_ENDPOINT_URL, AWS_REGION and AWS_SESSION_TOKEN. The default is the environment.",
+    )(command)
+    command = click.option(
+        "--key-file", metavar="KEY", type=parameters.PATH, help="The file with the store's key."
+    )(command)
+    return click.argument("location", metavar="STORE")(command)
+
+
+def _backend(location: str, credentials_file: Path | None) -> Backend:
+    from repl.backup.store import backend_at
+
+    return backend_at(location, credentials_file)
+
+
+def _key(key_file: Path | None) -> bytes | None:
+    from repl.backup.keys import read_key
+
+    return read_key(key_file) if key_file else None
+
+
+def _open(location: str, key_file: Path | None, credentials_file: Path | None) -> Store:
+    from repl.backup.store import Store
+
+    return Store.open(_backend(location, credentials_file), _key(key_file))
+
+
+@contextlib.contextmanager
+def _running(name: str, amount: Callable[[int], str] = format_size) -> Iterator[Progress]:
+    """Show progress. Meanwhile SIGTERM and SIGHUP act like Ctrl-C, so the command cleans up."""
+    with contextlib.ExitStack() as stack:
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            if signal.getsignal(number) == signal.SIG_DFL:
+                before = signal.signal(number, signal.default_int_handler)
+                stack.callback(signal.signal, number, before)
+        line = stack.enter_context(ProgressLine(plain=True))
+        yield lambda done, total: line.show(
+            name, f"{amount(done)} of {amount(total)}", 100 * done / total
+        )
+
+
+def _chunk_size(text: str) -> int:
+    if (size_bytes := parse_size(text)) not in CHUNK_SIZES_BYTES:
+        raise ValueError("must be a power of two from 64 KiB to 4 MiB")
+    return size_bytes
+
+
+@click.group()
+def backup() -> None:
+    """Keep encrypted, incremental backups in a STORE: a directory or s3://BUCKET/PREFIX."""
+
+
+@backup.command()
+@_store
+@click.option("--no-key", is_flag=True, help="Do not encrypt: the store's holder can read it all.")
+@click.option(
+    "--chunk-size",
+    metavar="SIZE",
+    type=parameters.Parsed("size", _chunk_size),
+    default="1MiB",
+    show_default=True,
+    help="The unit in which changes are read and stored.",
+)
+@pass_session
+def init(
+    session: Session,
+    location: str,
+    key_file: Path | None,
+    credentials_file: Path | None,
+    no_key: bool,
+    chunk_size: int,
+) -> None:
+    """Make a store in an empty place, and the key file if there is none."""
+    from repl.backup.keys import make_key
+    from repl.backup.store import Store, require_empty
+
+    if no_key == (key_file is not None):
+        why = "it needs either --key-file or --no-key"
+        raise UsageError("No store is made.", why, "replctl backup init STORE --key-file KEY")
+    backend = _backend(location, credentials_file)
+    if key_file and key_file.resolve().is_relative_to(Path(backend.location).resolve()):
+        why = "the key would lie in the store that it protects"
+        raise UsageError("No store is made.", why, "give --key-file a path outside the store")
+    require_empty(backend)
+    is_new = key_file is not None and make_key(key_file)
+    Store.init(backend, _key(key_file), chunk_size)
+    warning = "it is not encrypted"
+    if key_file:
+        warning = f"keep a copy of {key_file} away from these nodes. No backup opens without it"
+    session.done(
+        {
+            "store": backend.location,
+            "encrypted": not no_key,
+            "key_created": is_new,
+            "warnings": [warning],
+        },
+        f"The store {backend.location} is ready{', with a new key' if is_new else ''}.",
+    )
+
+
+@backup.command()
+@parameters.volume
+@_store
+@click.option(
+    "--full", is_flag=True, help="Read everything, and report what the change map missed."
+)
+@click.option(
+    "--rate",
+    metavar="RATE",
+    type=parameters.Parsed("rate", kinds.rate),
+    help="Read at most so much, such as 50MiB/s.",
+)
+@pass_session
+def create(session: Session, /, volume: str, full: bool, rate: int | None, **where: Any) -> None:
+    """Back VOL up, from this node's replica. Run it on either node.
+
+    It reads a snapshot of its own, and deletes that afterwards. If this node knows the changes
+    since a backup in STORE, only those are read.
+    """
+    from repl.backup.create import create
+    from repl.backup.snapshot import snapshot_of
+
+    store = _open(**where)
+    address = DaemonVolumes(session.client).address(volume)
+    with (
+        _running(volume) as progress,
+        snapshot_of(session.client, address, volume, _warn) as source,
+    ):
+        done = create(store, source, full=full, rate_bytes_per_s=rate, progress=progress)
+    new = done.manifest
+    missed = (
+        f"the change map missed {done.missed_chunks} changed chunks, which earlier backups may "
+        f"lack. Compare the replicas:  replctl verify {volume}"
+    )
+    session.done(
+        {
+            **new.summary(),
+            "base": done.base,
+            "missed_chunks": done.missed_chunks,
+            "warnings": [missed] if done.missed_chunks else [],
+        },
+        f"Backup {new.id} of {volume} is published: {format_size(new.read_bytes)} read, "
+        f"{format_size(new.stored_bytes)} stored.",
+    )
+
+
+def _warn(warning: str) -> None:
+    write_words(f"Warning: {warning}.")
+
+
+@backup.command("list")
+@_store
+@pass_session
+def list_(session: Session, /, **where: Any) -> None:
+    """List the backups, oldest first. ADDED is what a backup sent to the store."""
+    damaged: list[Damaged] = []
+    found = [each.summary() for each in _open(**where).manifests(damaged.append)][::-1]
+    session.object({"backups": found, "damaged": [each.key.partition("/")[2] for each in damaged]})
+    rows = [("ID", "VOLUME", "TAKEN", "SIZE", "ADDED"), *map(_row, found)]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows if found else ():
+        session.data("  ".join(map(str.ljust, row, widths)).rstrip())
+    for each in damaged:
+        session.say(f"Warning: {each.why}.")
+    if not found:
+        session.say("The store has no backups. To make one:  replctl backup create VOL STORE")
+
+
+def _row(each: dict[str, Any]) -> tuple[str, ...]:
+    sizes = map(format_size, (each["size_bytes"], each["stored_bytes"]))
+    return each["id"], each["volume"], format_time(each["made_at_s"]), *sizes
+
+
+@backup.command()
+@_store
+@_ID
+@click.argument("directory", metavar="DIR", type=parameters.DIRECTORY)
+@click.option(
+    "--partition",
+    metavar="N",
+    type=click.IntRange(min=1),
+    help="The partition to mount, if several hold a filesystem.",
+)
+@click.option("--allow-nonempty", is_flag=True, help="Mount even if that hides files in DIR.")
+@pass_session
+def mount(
+    session: Session,
+    location: str,
+    key_file: Path | None,
+    credentials_file: Path | None,
+    backup_id: str,
+    directory: str,
+    partition: int | None,
+    allow_nonempty: bool,
+) -> None:
+    """Mount the backup ID read-only at DIR. Only what you read is fetched.
+
+    Run it as root. It needs FUSE and loop devices, and no daemon. A background process serves the
+    mount until `umount DIR`. If a prune deletes the backup meanwhile, reads fail.
+    """
+    from repl.backup.restore import BackupImage
+
+    backend, key = _backend(location, credentials_file), _key(key_file)
+    source = BackupImage(*_open_in_child(backend, key, backup_id))
+    name = f"backup-{backup_id}"
+    attachments(session).check_allowed()
+    image.check_possible(name)
+    done = image.mount(Host(), source, name, directory, partition, allow_nonempty=allow_nonempty)
+    session.done(
+        {"id": backup_id, **dataclasses.asdict(done)},
+        f"Backup {backup_id} is mounted read-only on {done.directory}.",
+    )
+    session.say(f"Afterwards:  {shell.command('umount', done.directory)}")
+
+
+def _open_in_child(backend: Backend, key: bytes | None, backup_id: str) -> tuple[Store, Manifest]:
+    """Open a backup without a request from this process, whose fork could then make none."""
+    from repl.backup.store import Store, read_config
+
+    context = multiprocessing.get_context("fork")
+    receiver, sender = context.Pipe(duplex=False)
+
+    def fetch() -> None:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        try:
+            config = read_config(backend)
+            sender.send((config, Store(backend, config, key).manifest(backup_id)))
+        except ReplError as error:
+            sender.send(error.to_json())
+
+    child = context.Process(target=fetch, daemon=True)
+    with receiver:
+        with sender:
+            child.start()
+        try:
+            answer = receiver.recv()
+        except EOFError as error:
+            what, why = f"Backup {backup_id} cannot be opened.", "the process that read it has died"
+            raise ReplError(what, why, "see whether it was killed:  dmesg | tail") from error
+    child.join()
+    if isinstance(answer, dict):
+        raise from_json(answer)
+    return Store(backend, answer[0], key), answer[1]
+
+
+@backup.command()
+@_store
+@_ID
+@click.argument("file", metavar="FILE", type=parameters.PATH)
+@pass_session
+def restore(session: Session, /, backup_id: str, file: Path, **where: Any) -> None:
+    """Write the backup ID to the new FILE, as a sparse raw image. It needs no daemon or root."""
+    from repl.backup.restore import restore
+
+    store = _open(**where)
+    manifest = store.manifest(backup_id)
+    with _running(manifest.volume) as progress:
+        written_bytes = restore(store, manifest, file, progress)
+    sizes = {"size_bytes": manifest.size_bytes, "written_bytes": written_bytes}
+    session.done(
+        {"id": backup_id, "file": str(file), **sizes},
+        f"Backup {backup_id} of {manifest.volume} is restored to {file}.",
+    )
+
+
+@backup.command()
+@_store
+@click.option("--read-data", is_flag=True, help="Also fetch every chunk, and check its content.")
+@pass_session
+def check(session: Session, /, read_data: bool, **where: Any) -> None:
+    """Check that the store has all that its backups need.
+
+    A damaged chunk is marked. If the volume still has its data, the next backup stores it again,
+    which also mends the older backups.
+    """
+    from repl.backup.check import check
+
+    store = _open(**where)
+    with _running("pages", str) as progress:
+        found = check(store, read_data=read_data, progress=progress)
+    if found.damaged_objects:
+        examples = [f"{key} is {problem}" for key, problem in found.examples.items()]
+        affected = ", ".join(found.damaged_backups) or "none"
+        step = "back up again, and check again. Delete a backup that stays damaged:  "
+        step += f"replctl backup prune {store.location} --delete ID"
+        if not found.damaged_backups:
+            step = f"when nothing else uses it:  replctl backup prune {store.location} --alone"
+        if not found.is_marked:
+            step = "the damage could not be marked. Make the store writable, and check again"
+        raise Refused(
+            f"The store {store.location} has {found.damaged_objects} damaged objects.",
+            "\n".join([f"backups that cannot be restored: {affected}", *examples]),
+            step,
+            code="BACKUP_DAMAGED",
+        )
+    session.done(
+        {"backups": found.backups, "chunks": found.chunks, "read_data": read_data},
+        f"No damage is found. Backups: {found.backups}. "
+        f"Chunks {'read' if read_data else 'present'}: {found.chunks}.",
+    )
+
+
+def _keep_options(command: Function) -> Function:
+    periods = {"yearly": "years", "monthly": "months", "weekly": "weeks", "daily": "days"}
+    texts = {
+        rule: f"Keep the newest backup of each of the last N {unit} that have one."
+        for rule, unit in (periods | {"hourly": "hours"}).items()
+    }
+    for rule, text in (texts | {"last": "Keep the N newest backups."}).items():
+        count = click.IntRange(min=1)
+        command = click.option(f"--keep-{rule}", metavar="N", type=count, help=text)(command)
+    return command
+
+
+@backup.command()
+@_store
+@_keep_options
+@click.option(
+    "--volume", metavar="VOL", type=parameters.VOLUME, help="Apply the rules only to VOL."
+)
+@click.option("--delete", metavar="ID", multiple=True, help="Delete this backup. May be repeated.")
+@click.option("--dry-run", is_flag=True, help="Only show which backups would be deleted.")
+@click.option(
+    "--alone",
+    is_flag=True,
+    help="Also delete what killed commands left. No other backup or prune may run or be paused.",
+)
+@pass_session
+def prune(
+    session: Session,
+    /,
+    location: str,
+    key_file: Path | None,
+    credentials_file: Path | None,
+    volume: str | None,
+    delete: tuple[str, ...],
+    dry_run: bool,
+    alone: bool,
+    **counts: int | None,
+) -> None:
+    """Delete the backups that no --keep rule keeps, and the chunks that no backup needs.
+
+    The rules apply to each volume by itself, in UTC. Without a rule, every backup is kept. Other
+    backups and prunes may run meanwhile.
+    """
+    from repl.backup.prune import expired, prune
+
+    store = _open(location, key_file, credentials_file)
+    for backup_id in delete:
+        store.require_backup(backup_id)
+    unwanted = set(delete)
+    if keep := {rule.removeprefix("keep_"): count for rule, count in counts.items() if count}:
+        # `prune` refuses a damaged manifest, unless --delete names it.
+        backups = store.manifests(on_damage=lambda _: None)
+        ruled = (each for each in backups if volume in (None, each.volume))
+        unwanted.update(expired((each for each in ruled if each.id not in delete), keep))
+    reply: dict[str, Any] = {"deleted": sorted(unwanted), "dry_run": dry_run}
+    sentence = f"Backups that would be deleted: {len(unwanted)}."
+    if not dry_run:
+        done = prune(store, unwanted, alone=alone)
+        reply |= dataclasses.asdict(done)
+        sentence = f"Backups deleted: {len(unwanted)}. Chunks deleted: {done.deleted_chunks}."
+        if done.unfinished:
+            sentence += " Another backup or prune is running, or was killed: see --alone."
+    for backup_id in reply["deleted"]:
+        session.data(backup_id)
+    session.done(reply, sentence)
