@@ -1,0 +1,137 @@
+"""Small images and stores, and backends whose every step a test can see."""
+
+import itertools
+import random
+from pathlib import Path
+
+import pytest
+
+from repl.backup import names
+from repl.backup.create import create
+from repl.backup.manifest import Manifest, new_id
+from repl.backup.restore import BackupImage
+from repl.backup.store import CHUNKS, Store
+from repl.vocabulary.errors import ReplError
+
+CHUNK_BYTES = 4096
+KEY = bytes(range(32))
+_times_s = itertools.count(1_800_000_000)
+
+
+def content(letters):
+    """Return a chunk for each letter. "." is zeroes."""
+    return b"".join(
+        bytes(CHUNK_BYTES) if each == "." else random.Random(each).randbytes(CHUNK_BYTES)
+        for each in letters
+    )
+
+
+class Image:
+    """A `Source`. Its snapshot's name spells its content, from which it knows the changes."""
+
+    def __init__(self, letters, *, hides=()):
+        self.letters, self.bytes, self.hides = letters, content(letters), hides
+        self.made_at_s = next(_times_s)
+
+    def describe(self):
+        made_at_s = self.made_at_s
+        return Manifest(new_id(made_at_s), "r0", made_at_s, len(self.bytes), self.letters, "0")
+
+    def read(self, offset, length):
+        return self.bytes[offset : offset + length]
+
+    def data(self):
+        return [(at * CHUNK_BYTES, CHUNK_BYTES) for at, it in enumerate(self.letters) if it != "."]
+
+    def changes_since(self, older):
+        pairs = enumerate(zip(self.letters, older.snapshot_name, strict=False))
+        changed = (at for at, (new, old) in pairs if new != old and at not in self.hides)
+        return [(at * CHUNK_BYTES + 7, 1) for at in changed]
+
+
+class Memory:
+    """A `Backend` that is quick enough for thousands of schedules."""
+
+    location = "memory"
+
+    def __init__(self, objects=()):
+        self.objects = dict(objects)
+
+    def get(self, key):
+        return self.objects.get(key)
+
+    def has(self, key):
+        return key in self.objects
+
+    def put(self, key, data):
+        self.objects[key] = data
+
+    def create(self, key, data):
+        return self.objects.setdefault(key, data) is data
+
+    def delete(self, key):
+        self.objects.pop(key, None)
+
+    def keys(self, folder):
+        return iter([key for key in self.objects if key.startswith(folder)])
+
+    def sync(self):
+        pass
+
+
+class Watched:
+    """A backend that calls `before(method, key)` ahead of each request."""
+
+    def __init__(self, backend, before):
+        self._backend, self._before, self.location = backend, before, backend.location
+
+    def __getattr__(self, method):
+        def call(*arguments):
+            if method != "sync":
+                self._before(method, arguments[0])
+            return getattr(self._backend, method)(*arguments)
+
+        return call
+
+
+def new_store(backend, key=KEY):
+    store = Store.init(backend, key, CHUNK_BYTES, page_names=2)
+    store.threads = 1
+    return store
+
+
+def watched(store, before):
+    """Return the store as another process has it."""
+    other = Store(Watched(store.backend, before), store.backend.get("config"), KEY)
+    other.threads = 1
+    return other
+
+
+def back_up(store, letters, **options):
+    return create(store, Image(letters), **options).manifest
+
+
+def read(store, manifest):
+    return BackupImage(store, manifest).read(0, manifest.size_bytes)
+
+
+def published(store):
+    """Return the letters of each backup, oldest first. Fail unless each has its content."""
+    backups = list(store.manifests(pytest.fail))[::-1]
+    for each in backups:
+        assert read(store, each) == content(each.snapshot_name)
+    return [each.snapshot_name for each in backups]
+
+
+def name_of(store, letter):
+    return next(names.copies(store.keys.digest(content(letter))))
+
+
+def file_of(store, name):
+    return Path(store.location, names.key_of(CHUNKS, name))
+
+
+def code_of(function, *arguments, **options):
+    with pytest.raises(ReplError) as raised:
+        function(*arguments, **options)
+    return raised.value.code
