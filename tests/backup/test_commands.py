@@ -70,7 +70,7 @@ BAD = {
     "list plain --key-file key": "BACKUP_WRONG_KEY",
     "list store --key-file store": "BACKUP_KEY_FILE",
     "create r0 store --key-file key": "DAEMON_UNREACHABLE",
-    "create r0 store --key-file key --rate 0": "USAGE",
+    "create r0 store --key-file key --rate 0MiB/s": "USAGE",
     "restore store ../config image --key-file key": "NO_SUCH_BACKUP",
     "restore store ID key --key-file key": "RESTORE_FILE",
     "restore store ID absent/image --key-file key": "RESTORE_FILE",

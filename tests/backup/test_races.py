@@ -133,7 +133,7 @@ def test_a_backup_and_a_prune_of_its_base_may_each_pause_anywhere(letters, order
         return Store.open(Memory(start.backend.objects), KEY)
 
     counts = [len(run_until(copy(), FOREVER, work)[0]) for work in works]
-    for steps in itertools.product(*(range(1, count + 1) for count in counts)):
+    for steps in itertools.product(*([*range(1, count + 6), FOREVER] for count in counts)):
         store = copy()
         play(store, [Actor(store, work) for work in works], enumerate(steps))
         assert published(store) == [letters], steps

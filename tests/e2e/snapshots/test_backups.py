@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from repl.api.commands import SnapshotList
+from repl.api.commands import SnapshotDelete, SnapshotList
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.test_mount import mount_live, old, processes, running
 from tests.support import minio
@@ -17,6 +17,15 @@ from tests.support.daemon import MIB, wait_for
 
 def backup(node, *words):
     return json.loads(node.ctl_ok("--json", "backup", *map(str, words)))
+
+
+def test_each_new_snapshot_offers_the_changes_since_the_deleted_one_before_it(served):
+    for number in range(7):
+        steps.create(served.alpha, f"s{number}")
+        if number:
+            context = f"qemu:dirty-bitmap:s{number - 1}"
+            assert steps.marked(served.alpha, f"r0@s{number}", context) == []
+        wait_for(lambda: not steps.code_of(served.alpha, SnapshotDelete(name=f"s{number}")))  # noqa: B023
 
 
 def test_backups_of_a_pair_read_only_what_is_known_to_have_changed(served, tmp_path):
@@ -51,15 +60,15 @@ def test_backups_of_a_pair_read_only_what_is_known_to_have_changed(served, tmp_p
         *store,
         "--full",
         "--rate",
-        "1",
+        "1KiB/s",
     ]
-    for number, snapshots_left in ((signal.SIGTERM, 0), (signal.SIGKILL, 1)):
+    for number, status, snapshots_left in ((signal.SIGTERM, 130, 0), (signal.SIGKILL, -9, 1)):
         command = [sys.executable, "-m", "repl.cli.main", *slow]
         with subprocess.Popen(command, stderr=subprocess.PIPE, cwd=beta.root) as process:
             try:
                 assert process.stderr.readline()  # its progress
                 process.send_signal(number)
-                process.wait(30)
+                assert process.wait(30) == status
             finally:
                 process.kill()
         assert len(steps.run(beta, SnapshotList())["snapshots"]) == snapshots_left
