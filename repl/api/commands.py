@@ -260,6 +260,15 @@ class SnapshotExport(Command, verb="snapshot-export", route="", result="id size_
     name: str
 
 
+# Backups.
+
+
+class StoreList(
+    Command, verb="stores", route="GET /v1/stores", result="stores", runs_in=SUPERVISOR
+):
+    """List the configured stores, each with `name`, `url`, `key_file` and `credentials_file`."""
+
+
 # Resyncs and verifies.
 
 

@@ -14,6 +14,7 @@ from obstore import exceptions
 from obstore.store import S3Store
 
 from repl.backup.backend import full
+from repl.config.backups import S3_URL
 from repl.vocabulary.errors import PermissionRefused, ReplError, UsageError
 from repl.vocabulary.sanitize import one_line
 
@@ -30,7 +31,6 @@ REQUEST_TIMEOUT: Final = timedelta(minutes=2)
 _NEEDED: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 _SECRETS: Final = (*_NEEDED, "AWS_SESSION_TOKEN")
 _VARIABLES: Final = (*_SECRETS, "AWS_ENDPOINT_URL", "AWS_REGION")
-_LOCATION: Final = re.compile(r"s3://([a-z0-9][a-z0-9.-]*)((?:/\w[\w.+=-]*)*)/?", re.ASCII)
 _ENDPOINT: Final = re.compile(
     r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?(/[\w./-]*)?", re.ASCII
 )
@@ -105,7 +105,7 @@ class Bucket:
     """A `Backend`. Its first request starts threads, so a later fork cannot use any `Bucket`."""
 
     def __init__(self, location: str, credentials: Mapping[str, str]) -> None:
-        if not (match := _LOCATION.fullmatch(location)):
+        if not (match := S3_URL.fullmatch(location)):
             # The text is not repeated, because it may have a password in it.
             raise UsageError(
                 "The store's address is not valid.",

@@ -95,7 +95,7 @@ def _pick_own_values(
         here = (*path, key)
         if not isinstance(value, dict):
             continue
-        is_named_table = len(here) == 2 and here[0] in ("peers", "volumes")
+        is_named_table = len(here) == 2 and here[0] in ("peers", "volumes", "stores")
         if not path or is_named_table or not value.keys() & nodes:
             _pick_own_values(contents, value, here, name, nodes)
             continue

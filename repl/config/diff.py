@@ -54,6 +54,8 @@ EFFECTS: Final[Mapping[str, Effect]] = {
     **_each(Effect.VOLUME, "volumes.*", "wide_intents writers prefer start undo_size"),
     **_each(Effect.LIVE, "volumes.*", "snapshots snapshot_size snapshot_before snapshot_after"),
     "volumes.*.snapshot_dir": Effect.VOLUME,
+    "stores.*": Effect.LIVE,
+    **_each(Effect.LIVE, "stores.*", "url key_file credentials_file"),
     # No lease depends on these: they decide when a node gives up, not what it has promised.
     **_each(Effect.LIVE, "timeouts", "peer_timeout_s reconnect_grace_s connect_timeout_s"),
     **_each(Effect.LIVE, "timeouts", "ping_interval_s worker_timeout_s reconnect_backoff_max_s"),

@@ -20,6 +20,7 @@ from nbdserver.limits import Limits
 from repl.config import kinds
 from repl.config.addresses import Address
 from repl.config.backing_checks import identities
+from repl.config.backups import StoreSettings
 from repl.config.both_nodes import narrow_to_node
 from repl.config.constants import CONTROL_DEFAULT
 from repl.config.failover import FailoverSettings, check_failover, check_pacemaker_volume
@@ -395,6 +396,10 @@ class Config:
     volumes: dict[str, VolumeSettings] = setting(
         NamedTables(Table.of(VolumeSettings), kinds.NAME),
         "A volume. Its name is also the name of its NBD export.",
+    )
+    stores: dict[str, StoreSettings] = setting(
+        NamedTables(Table.of(StoreSettings), kinds.NAME),
+        "A store for [backups](../operations/backup.md). `replctl backup` takes its name as STORE.",
     )
     timeouts: TimeoutSettings = setting(
         Table.of(TimeoutSettings),

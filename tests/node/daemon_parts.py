@@ -54,6 +54,7 @@ def configuration(
         insecure=False,
     )
     return Config(
+        stores={},
         file=str(folder / "repld.toml"),
         node=node,
         nbd=NbdSettings(str(folder / "nbd.sock"), None, when_secondary),

@@ -6,11 +6,10 @@ libraries.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import multiprocessing
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -19,11 +18,10 @@ import click
 from repl.attach.host import shell
 from repl.attach.host.host import Host
 from repl.attach.mount import image
-from repl.cli import parameters
+from repl.cli import parameters, stores
 from repl.cli.commands.attach import attachments
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.cli.output import Session, format_time, pass_session, write_words
-from repl.cli.progress_line import ProgressLine
 from repl.config import kinds
 from repl.vocabulary.errors import Refused, ReplError, UsageError, from_json
 from repl.vocabulary.units import format_size, parse_size
@@ -31,58 +29,11 @@ from repl.vocabulary.units import format_size, parse_size
 if TYPE_CHECKING:
     from repl.backup.backend import Backend
     from repl.backup.manifest import Manifest
-    from repl.backup.store import Damaged, Progress, Store
+    from repl.backup.store import Damaged, Store
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 CHUNK_SIZES_BYTES = [64 << 10 << shift for shift in range(7)]
 _ID = click.argument("backup_id", metavar="ID")
-
-
-def _store(command: Function) -> Function:
-    """Add the argument STORE, and the options that open it."""
-    command = click.option(
-        "--credentials-file",
-        metavar="FILE",
-        type=parameters.PATH,
-        help="For S3: lines that set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and if needed "
-        "AWS_ENDPOINT_URL, AWS_REGION and AWS_SESSION_TOKEN. The default is the environment.",
-    )(command)
-    command = click.option(
-        "--key-file", metavar="KEY", type=parameters.PATH, help="The file with the store's key."
-    )(command)
-    return click.argument("location", metavar="STORE")(command)
-
-
-def _backend(location: str, credentials_file: Path | None) -> Backend:
-    from repl.backup.store import backend_at
-
-    return backend_at(location, credentials_file)
-
-
-def _key(key_file: Path | None) -> bytes | None:
-    from repl.backup.keys import read_key
-
-    return read_key(key_file) if key_file else None
-
-
-def _open(location: str, key_file: Path | None, credentials_file: Path | None) -> Store:
-    from repl.backup.store import Store
-
-    return Store.open(_backend(location, credentials_file), _key(key_file))
-
-
-@contextlib.contextmanager
-def _running(name: str, amount: Callable[[int], str] = format_size) -> Iterator[Progress]:
-    """Show progress. Meanwhile SIGTERM and SIGHUP act like Ctrl-C, so the command cleans up."""
-    with contextlib.ExitStack() as stack:
-        for number in (signal.SIGTERM, signal.SIGHUP):
-            if signal.getsignal(number) == signal.SIG_DFL:
-                before = signal.signal(number, signal.default_int_handler)
-                stack.callback(signal.signal, number, before)
-        line = stack.enter_context(ProgressLine(plain=True))
-        yield lambda done, total: line.show(
-            name, f"{amount(done)} of {amount(total)}", 100 * done / total
-        )
 
 
 def _chunk_size(text: str) -> int:
@@ -93,11 +44,15 @@ def _chunk_size(text: str) -> int:
 
 @click.group()
 def backup() -> None:
-    """Keep encrypted, incremental backups in a STORE: a directory or s3://BUCKET/PREFIX."""
+    """Keep encrypted, incremental backups in a STORE.
+
+    STORE is a directory, s3://BUCKET/PREFIX, or the NAME of a table [stores.NAME] in the
+    configuration. A name needs no options, and wins over a directory of that name.
+    """
 
 
 @backup.command()
-@_store
+@stores.options
 @click.option("--no-key", is_flag=True, help="Do not encrypt: the store's holder can read it all.")
 @click.option(
     "--chunk-size",
@@ -120,16 +75,18 @@ def init(
     from repl.backup.keys import make_key
     from repl.backup.store import Store, require_empty
 
+    access = stores.resolve(session.client, location, key_file, credentials_file, is_new=True)
+    key_file = access.key_file
     if no_key == (key_file is not None):
-        why = "it needs either --key-file or --no-key"
+        why = "it needs either a key file or --no-key"
         raise UsageError("No store is made.", why, "replctl backup init STORE --key-file KEY")
-    backend = _backend(location, credentials_file)
+    backend = access.backend()
     if key_file and key_file.resolve().is_relative_to(Path(backend.location).resolve()):
         why = "the key would lie in the store that it protects"
         raise UsageError("No store is made.", why, "give --key-file a path outside the store")
     require_empty(backend)
     is_new = key_file is not None and make_key(key_file)
-    Store.init(backend, _key(key_file), chunk_size)
+    Store.init(backend, access.key(), chunk_size)
     warning = "it is not encrypted"
     if key_file:
         warning = f"keep a copy of {key_file} away from these nodes. No backup opens without it"
@@ -146,7 +103,7 @@ def init(
 
 @backup.command()
 @parameters.volume
-@_store
+@stores.options
 @click.option(
     "--full", is_flag=True, help="Read everything, and report what the change map missed."
 )
@@ -166,10 +123,10 @@ def create(session: Session, /, volume: str, full: bool, rate: int | None, **whe
     from repl.backup.create import create
     from repl.backup.snapshot import snapshot_of
 
-    store = _open(**where)
+    store = stores.resolve(session.client, **where).open()
     address = DaemonVolumes(session.client).address(volume)
     with (
-        _running(volume) as progress,
+        stores.running(volume) as progress,
         snapshot_of(session.client, address, volume, _warn) as source,
     ):
         done = create(store, source, full=full, rate_bytes_per_s=rate, progress=progress)
@@ -195,12 +152,13 @@ def _warn(warning: str) -> None:
 
 
 @backup.command("list")
-@_store
+@stores.options
 @pass_session
 def list_(session: Session, /, **where: Any) -> None:
     """List the backups, oldest first. ADDED is what a backup sent to the store."""
     damaged: list[Damaged] = []
-    found = [each.summary() for each in _open(**where).manifests(damaged.append)][::-1]
+    store = stores.resolve(session.client, **where).open()
+    found = [each.summary() for each in store.manifests(damaged.append)][::-1]
     session.object({"backups": found, "damaged": [each.key.partition("/")[2] for each in damaged]})
     rows = [("ID", "VOLUME", "TAKEN", "SIZE", "ADDED"), *map(_row, found)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
@@ -218,7 +176,7 @@ def _row(each: dict[str, Any]) -> tuple[str, ...]:
 
 
 @backup.command()
-@_store
+@stores.options
 @_ID
 @click.argument("directory", metavar="DIR", type=parameters.DIRECTORY)
 @click.option(
@@ -246,8 +204,8 @@ def mount(
     """
     from repl.backup.restore import BackupImage
 
-    backend, key = _backend(location, credentials_file), _key(key_file)
-    source = BackupImage(*_open_in_child(backend, key, backup_id))
+    access = stores.resolve(session.client, location, key_file, credentials_file)
+    source = BackupImage(*_open_in_child(access.backend(), access.key(), backup_id))
     name = f"backup-{backup_id}"
     attachments(session).check_allowed()
     image.check_possible(name)
@@ -290,7 +248,7 @@ def _open_in_child(backend: Backend, key: bytes | None, backup_id: str) -> tuple
 
 
 @backup.command()
-@_store
+@stores.options
 @_ID
 @click.argument("file", metavar="FILE", type=parameters.PATH)
 @pass_session
@@ -298,9 +256,9 @@ def restore(session: Session, /, backup_id: str, file: Path, **where: Any) -> No
     """Write the backup ID to the new FILE, as a sparse raw image. It needs no daemon or root."""
     from repl.backup.restore import restore
 
-    store = _open(**where)
+    store = stores.resolve(session.client, **where).open()
     manifest = store.manifest(backup_id)
-    with _running(manifest.volume) as progress:
+    with stores.running(manifest.volume) as progress:
         written_bytes = restore(store, manifest, file, progress)
     sizes = {"size_bytes": manifest.size_bytes, "written_bytes": written_bytes}
     session.done(
@@ -310,7 +268,7 @@ def restore(session: Session, /, backup_id: str, file: Path, **where: Any) -> No
 
 
 @backup.command()
-@_store
+@stores.options
 @click.option("--read-data", is_flag=True, help="Also fetch every chunk, and check its content.")
 @pass_session
 def check(session: Session, /, read_data: bool, **where: Any) -> None:
@@ -321,8 +279,8 @@ def check(session: Session, /, read_data: bool, **where: Any) -> None:
     """
     from repl.backup.check import check
 
-    store = _open(**where)
-    with _running("pages", str) as progress:
+    store = stores.resolve(session.client, **where).open()
+    with stores.running("pages", str) as progress:
         found = check(store, read_data=read_data, progress=progress)
     if found.damaged_objects:
         examples = [f"{key} is {problem}" for key, problem in found.examples.items()]
@@ -359,7 +317,7 @@ def _keep_options(command: Function) -> Function:
 
 
 @backup.command()
-@_store
+@stores.options
 @_keep_options
 @click.option(
     "--volume", metavar="VOL", type=parameters.VOLUME, help="Apply the rules only to VOL."
@@ -391,7 +349,7 @@ def prune(
     """
     from repl.backup.prune import expired, prune
 
-    store = _open(location, key_file, credentials_file)
+    store = stores.resolve(session.client, location, key_file, credentials_file).open()
     for backup_id in delete:
         store.require_backup(backup_id)
     unwanted = set(delete)
