@@ -131,6 +131,7 @@ CODES: dict[str, str] = {
     "BACKUP_KEY_FILE": "The key file cannot be read or written, or holds no key.",
     "BACKUP_WRONG_KEY": "The key is missing, or is not the store's.",
     "BACKUP_DAMAGED": "An object of the backup store is missing or changed.",
+    "BACKUP_INTERRUPTED": "A process that the daemon ran for a backup ended without a result.",
     "RESTORE_FILE": "The file for a restore exists already, or cannot be written.",
     "NO_SUCH_VERSION": "This node keeps no such undo version of the volume.",
     "UNDO_PARTIAL": "The undo version is no longer whole.",

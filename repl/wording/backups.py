@@ -17,5 +17,6 @@ REMEDIES = {
     "BACKUP_WRONG_KEY": "Give `--key-file` the file that `replctl backup init` used.",
     "BACKUP_DAMAGED": "Run `replctl backup check STORE --read-data`, and then back up again. That "
     "mends each chunk whose data the volume still has.",
+    "BACKUP_INTERRUPTED": "See `dmesg` for a lack of memory. A schedule tries again by itself.",
     "RESTORE_FILE": "Name a new file in a directory that has room.",
 }

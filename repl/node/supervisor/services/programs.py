@@ -35,9 +35,13 @@ _LAUNCHER: Final = ("/bin/sh", "-c", 'cd / && exec "$@"', "repld")
 _OWN_VARIABLES: Final = ("NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC", "JOURNAL_STREAM")
 
 
+def without_own_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    return {key: value for key, value in environment.items() if key not in _OWN_VARIABLES}
+
+
 async def run(command: Sequence[str], variables: Mapping[str, str] | None = None) -> RunResult:
     """Run a program as a child of the daemon, with further environment variables."""
-    environment = {key: value for key, value in os.environ.items() if key not in _OWN_VARIABLES}
+    environment = without_own_variables(os.environ)
     environment |= {"PATH": SEARCH_PATH, **(variables or {})}
     try:
         with open(os.memfd_create("output"), "rb") as output:
@@ -55,7 +59,7 @@ async def run(command: Sequence[str], variables: Mapping[str, str] | None = None
                 setsigmask=(),
                 setsigdef=(signal.SIGPIPE, signal.SIGXFSZ, signal.SIGHUP, signal.SIGINT),
             )
-            return RunResult(await _wait(pid), _tail(output.fileno()))
+            return RunResult(await wait(pid), tail(output.fileno()))
     except OSError as error:
         return RunResult(CANNOT_RUN, f"{command[0]} cannot be run: {error.strerror}")
 
@@ -74,7 +78,7 @@ async def run_on_host(
     try:
         with tempfile.NamedTemporaryFile(dir=folder, prefix=".output-") as output:
             ran = await run(transient_unit(unit, command, variables, output.name, is_routine))
-            return RunResult(ran.status, _tail(output.fileno()) or ran.output)
+            return RunResult(ran.status, tail(output.fileno()) or ran.output)
     except OSError as error:
         return RunResult(CANNOT_RUN, f"{command[0]} cannot be run: {folder}: {error.strerror}")
     except asyncio.CancelledError:
@@ -124,7 +128,7 @@ def _is_systemd_service() -> bool:
     return is_main and os.geteuid() == 0 and systemd.is_running()
 
 
-async def _wait(pid: int) -> int:
+async def wait(pid: int) -> int:
     """Return the exit status of a child that leads a process group."""
     try:
         ended = in_thread(partial(os.waitpid, pid, 0), f"wait for process {pid}")
@@ -147,6 +151,6 @@ def _signal_group(group: int, number: signal.Signals) -> None:
         os.killpg(group, number)
 
 
-def _tail(descriptor: int) -> str:
+def tail(descriptor: int) -> str:
     start = max(os.fstat(descriptor).st_size - OUTPUT_BYTES_MAX, 0)
     return os.pread(descriptor, OUTPUT_BYTES_MAX, start).decode(errors="replace")
