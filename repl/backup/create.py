@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from repl.backup import names
-from repl.backup.manifest import Manifest, new_id
+from repl.backup.manifest import Manifest, id_after, new_id
 from repl.backup.names import ZEROES
 from repl.backup.store import (
     BACKUPS,
@@ -38,7 +38,7 @@ class Source(Protocol):
     """An image that never changes. Only the caller's thread uses it."""
 
     def describe(self) -> Manifest:
-        """Return the manifest of the new backup, without its pages."""
+        """Return the manifest of the new backup, without its pages. Its id is replaced."""
         ...
 
     def read(self, offset: int, length: int) -> bytes:
@@ -83,7 +83,8 @@ class _Backup:
         self._source = source
         self._rate_bytes_per_s = rate_bytes_per_s
         self._progress = progress
-        self._new = source.describe()
+        new, ids = source.describe(), (key.partition("/")[2] for key in store.records(BACKUPS))
+        self._new = dataclasses.replace(new, id=id_after(ids, new.made_at_s))
         self._count = store.count_chunks(self._new.size_bytes)
         self._zeroes = bytes(store.chunk_bytes)
         self._data = self._flags(source.data())

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import base64
+import calendar
+import contextlib
 import dataclasses
 import json
 import re
 import secrets
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -15,9 +18,24 @@ from repl.backup import names
 
 ID_PATTERN: Final = re.compile(r"\d{8}-\d{6}-[0-9a-f]{12}")
 
+_ID_TIME: Final = "%Y%m%d-%H%M%S"
+#: The last second that an id can tell.
+_TIME_S_MAX: Final = calendar.timegm((9999, 12, 31, 23, 59, 59))
+
 
 def new_id(made_at_s: int) -> str:
-    return f"{time.strftime('%Y%m%d-%H%M%S', time.gmtime(made_at_s))}-{secrets.token_hex(6)}"
+    return f"{time.strftime(_ID_TIME, time.gmtime(made_at_s))}-{secrets.token_hex(6)}"
+
+
+def id_after(ids: Iterable[str], made_at_s: int) -> str:
+    """Return a new id that sorts after all `ids`, also if a clock was or is wrong."""
+    for each in sorted(ids, reverse=True):
+        # No backup has an id that tells no time, but a stray object may.
+        with contextlib.suppress(ValueError):
+            time_s = calendar.timegm(time.strptime(each.rpartition("-")[0], _ID_TIME))
+            if time_s < _TIME_S_MAX:
+                return new_id(max(made_at_s, time_s + 1))
+    return new_id(made_at_s)
 
 
 @dataclass(frozen=True, slots=True)

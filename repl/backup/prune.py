@@ -44,20 +44,21 @@ def expired(backups: Iterable[Manifest], keep: Mapping[str, int]) -> list[str]:
 
     `keep` has a count for "last" and any of `PERIODS`. A period's rule keeps the newest backup in
     each of that many periods, by UTC. Periods without a backup do not count, so no clock is read.
+    The ids tell which backup is newer, because `made_at_s` may come from a wrong clock.
     """
     by_volume = defaultdict(list)
     for each in backups:
-        by_volume[each.volume].append((each.made_at_s, each.id))
+        by_volume[each.volume].append((each.id, each.made_at_s))
     unwanted: list[str] = []
     for made in by_volume.values():
         made.sort(reverse=True)
-        kept = {backup_id for _, backup_id in made[: max(keep.get("last", 0), 1)]}
+        kept = {backup_id for backup_id, _ in made[: max(keep.get("last", 0), 1)]}
         for period, form in PERIODS.items():
             newest: dict[str, str] = {}
-            for made_at_s, backup_id in made:
+            for backup_id, made_at_s in made:
                 newest.setdefault(time.strftime(form, time.gmtime(made_at_s)), backup_id)
             kept.update(list(newest.values())[: keep.get(period, 0)])
-        unwanted += (backup_id for _, backup_id in made if backup_id not in kept)
+        unwanted += (backup_id for backup_id, _ in made if backup_id not in kept)
     return sorted(unwanted)
 
 

@@ -254,3 +254,18 @@ def test_retention_applies_to_each_volume(keep, kept):
     backups = [Manifest(str(at), "r0", time_s, 0, "", "") for at, time_s in enumerate(times_s)]
     backups.append(Manifest("other", "r1", 0, 0, "", ""))
     assert expired(backups, keep) == [str(at) for at in range(5) if at not in kept]
+
+
+@pytest.mark.parametrize("wrong_s", [0, 4_000_000_000])
+def test_a_wrong_clock_changes_neither_the_order_nor_which_backup_is_newest(store, wrong_s):
+    store.backend.put(f"backups/99999999-999999-{'0' * 12}", b"a stray object")
+    made = []
+    for letters, time_s in zip("abcd", [1_800_000_000, wrong_s] * 2, strict=True):
+        image = Image(letters)
+        image.made_at_s = time_s
+        made.append(create(store, image).manifest)
+        assert made[-1].made_at_s == time_s
+        ids = [each.id for each in made]
+        assert ids == sorted(ids)
+        assert expired(made, {"daily": 1}) == ids[:-1]
+        assert expired(made, {"last": 2}) == ids[:-2]
