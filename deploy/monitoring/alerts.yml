@@ -157,6 +157,21 @@ groups:
           summary: "A snapshot of {{ $labels.volume }} could not be read on {{ $labels.instance }}"
           next: "replctl events {{ $labels.volume }}"
 
+      - alert: ReplBackupFailing
+        expr: repl_backup_failed == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The scheduled backup of {{ $labels.volume }} keeps failing"
+          next: "replctl status {{ $labels.volume }}"
+
+      - alert: ReplBackupOverdue
+        expr: repl_backup_overdue == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.volume }} has had no backup for two periods of its schedule"
+          next: "replctl status {{ $labels.volume }}"
+
       - alert: ReplCertificateExpiring
         expr: repl_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: {severity: warning}

@@ -269,6 +269,43 @@ class StoreList(
     """List the configured stores, each with `name`, `url`, `key_file` and `credentials_file`."""
 
 
+RunName = Annotated[str, "a random name that tells this backup from others"]
+Location = Annotated[str, "the store's absolute path or S3 address"]
+
+
+class BackupOnPeer(Command, verb="backup-on-peer", result="running backup", runs_in=SUPERVISOR):
+    """Have the peer make a backup. While `backup` is null, the caller repeats the request."""
+
+    run: RunName = ""
+    name: Annotated[str, "the store's name, which the peer prefers to the paths"] = ""
+    location: Location = ""
+    key_file: Annotated[str, "the path of the key file on the peer"] = ""
+    credentials_file: Annotated[str, "the path of the credentials on the peer"] = ""
+    store_id: Annotated[str, "the id that the store must have"] = ""
+    full: Flag = False
+    rate_bytes_per_s: Rate = 0
+    cancels: Annotated[bool, "true to end the backup"] = False
+
+
+class BackupProgress(Command, verb="backup-progress", result="", runs_in=SUPERVISOR):
+    """Tell the progress of a backup on this node, for the status."""
+
+    run: RunName = ""
+    done_bytes: Annotated[int, "the bytes that are read"] = 0
+    total_bytes: Annotated[int, "the bytes to read"] = 0
+    has_ended: Flag = False
+
+
+class BackupFound(Command, verb="backup-found", result="", runs_in=SUPERVISOR):
+    """Tell the volume's newest backup in a store, for the status."""
+
+    location: Location = ""
+    id: Annotated[str, "the backup's id, or empty for none"] = ""
+    made_at_s: Annotated[int, "when its snapshot was taken"] = 0
+    age_s: Annotated[int, "its age in whole seconds"] = 0
+    is_new: Annotated[bool, "true if the caller has just published it"] = False
+
+
 # Resyncs and verifies.
 
 

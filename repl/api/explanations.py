@@ -120,6 +120,8 @@ def _why_and_next(volume: VolumeStatus, finding: Finding) -> tuple[str, str]:
         return f"{trouble[0]}. {volume['why']}".strip(), trouble[1]
     if finding.cause in ("snapshots", "rollback") and (trouble := health.snapshots_trouble(volume)):
         return trouble
+    if finding.cause == "backup" and (lacking := health.backup_problem(volume)):
+        return lacking["why"], lacking["next"]
     if (growth := volume.get("growth")) and growth["problem"]:
         return growth["problem"]["why"], growth["problem"]["next"]
     if finding.level is Level.OK:

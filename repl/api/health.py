@@ -5,7 +5,8 @@ frozen, unfit or does not serve, a takeover that is due and blocked, services th
 the primary, or clients that wait for a volume without a primary. DEGRADED is lost redundancy, a
 stopped volume, an unfit node, a silent worker, a slow peer, any other waiting client, services that
 are held or would not start, an automatic failover that would not work, a peer that takes no
-forwarded requests, replicas that differ, or a grow that this node cannot follow.
+forwarded requests, replicas that differ, a grow that this node cannot follow, or a scheduled backup
+that has failed or is overdue.
 
 The verdict depends only on the status. The daemon publishes it as `health`. `replctl` computes it
 with the same functions, so that it also works with a daemon that lacks the field.
@@ -150,6 +151,13 @@ def _degraded(volume: VolumeStatus) -> Iterator[tuple[str, str]]:
         yield "no-forwarding", f"no forwarding: {forwarding['refusal']['why']}"
     if trouble := snapshots_trouble(volume):
         yield "snapshots", trouble[0]
+    if problem := backup_problem(volume):
+        yield "backup", problem["why"]
+
+
+def backup_problem(volume: VolumeStatus) -> ProblemStatus | None:
+    """Return why the scheduled backup has failed, or else that it is overdue."""
+    return (found["failure"] or found["overdue"]) if (found := volume.get("backup")) else None
 
 
 def snapshots_trouble(volume: VolumeStatus) -> tuple[str, str] | None:

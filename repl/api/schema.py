@@ -286,6 +286,31 @@ class SnapshotsStatus(TypedDict):
     rollback: Annotated[RollbackStatus | None, "The rollback that is under way."]
 
 
+class BackupRunStatus(TypedDict):
+    """A backup that is running."""
+
+    node: Annotated[Word, "The node that reads its replica."]
+    done_bytes: Annotated[int, "What it has read."]
+    total_bytes: Annotated[int, "What it has to read; 0 until that is known."]
+
+
+class BackupStatus(TypedDict):
+    """The backups of a volume. Connected nodes show the same, within a few seconds."""
+
+    store: Annotated[str | None, "The name of the schedule's store; null without a schedule."]
+    every_s: Annotated[int | None, "The schedule's period."]
+    last_id: Annotated[
+        str | None,
+        "The newest backup in that store, or without a schedule the last that a running daemon "
+        "has seen made. Null if none is known.",
+    ]
+    last_made_at_s: Annotated[int | None, "When its snapshot was taken."]
+    last_age_s: Annotated[int | None, "Its age. Setting a clock does not change it."]
+    running: Annotated[BackupRunStatus | None, "A backup that runs on either node."]
+    failure: Annotated[ProblemStatus | None, "Why the schedule's last attempt has failed."]
+    overdue: Annotated[ProblemStatus | None, "Set after two periods without a backup."]
+
+
 class SnapshotEntry(TypedDict):
     """One snapshot, in the result of the command `snapshots`."""
 
@@ -570,6 +595,7 @@ class VolumeStatus(TypedDict):
         Annotated[WaitingClientsStatus | None, "Null while no client on this node waits for it."]
     ]
     services: NotRequired[Annotated[ServicesStatus | None, "Null if neither node has any."]]
+    backup: NotRequired[Annotated[BackupStatus | None, "Null without a schedule or a backup."]]
     attachment: NotRequired[Annotated[AttachmentStatus | None, "Null unless it is attached here."]]
     health: NotRequired[Annotated[HealthStatus, "The volume's health."]]
 

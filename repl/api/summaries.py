@@ -220,6 +220,23 @@ def _rollback(volume: VolumeStatus) -> str:
     return "" if found is None else rollback(found)
 
 
+def backup(volume: VolumeStatus) -> str:
+    """Return the last backup's age, the schedule, and the progress of a running backup."""
+    if (found := volume.get("backup")) is None:
+        return ""
+    age_s = found["last_age_s"]
+    parts = ["none is known" if age_s is None else f"{units.describe_duration(age_s)} old"]
+    if found["every_s"]:
+        parts.append(f"every {units.describe_duration(found['every_s'])} to {found['store']}")
+    if run := found["running"]:
+        done, total = units.format_size(run["done_bytes"]), units.format_size(run["total_bytes"])
+        amount = f", {done} of {total}" if run["total_bytes"] else ""
+        parts.append(f"running on {run['node']}{amount}")
+    if problem := health.backup_problem(volume):
+        parts.append(f"{'failed' if found['failure'] else 'overdue'}  [{problem['code']}]")
+    return "; ".join(parts)
+
+
 def services(volume: VolumeStatus) -> str:
     """Return the state of the services on both nodes; "" if the volume has none."""
     if (found := volume.get("services")) is None:
@@ -266,6 +283,7 @@ def lines(volume: VolumeStatus) -> Iterator[Line]:
         ("Verified", verified),
         ("Snapshot", snapshots),
         ("Rollback", _rollback),
+        ("Backup", backup),
         ("Undo", undo),
         ("Failover", failover),
         ("Services", services),

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -70,9 +70,10 @@ def create(
     full: bool = False,
     rate_bytes_per_s: int | None = None,
     progress: Progress = no_progress,
+    before_publishing: Callable[[], None] = lambda: None,
 ) -> Created:
-    """Publish a backup. The rate limits what is read. Raises ReplError."""
-    return _Backup(store, source, rate_bytes_per_s, progress).run(full)
+    """Publish a backup. The rate limits what is read. Raises ReplError, and as the hook does."""
+    return _Backup(store, source, rate_bytes_per_s, progress).run(full, before_publishing)
 
 
 class _Backup:
@@ -96,7 +97,7 @@ class _Backup:
         self._read_bytes = self._stored_bytes = self._expected_bytes = self._missed_chunks = 0
         self._next_read_s = time.monotonic()
 
-    def run(self, full: bool) -> Created:
+    def run(self, full: bool, before_publishing: Callable[[], None]) -> Created:
         store = self._store
         base, changed = self._find_base()
         wanted = bytearray(b"\1") * self._count if full else changed
@@ -109,6 +110,7 @@ class _Backup:
                 store.write(key, draft.encode())
                 is_whole = self._is_whole(draft, base)
                 store.backend.sync()
+                before_publishing()
             except BaseException:
                 self._discard(key)
                 raise

@@ -114,7 +114,8 @@ class Store:
                     "use the release that made it, or a newer one:  replctl version",
                     code="STORE_FORMAT",
                 )
-            self.keys = Keys(key, bytes.fromhex(fields["id"]))
+            self.id: str = fields["id"]
+            self.keys = Keys(key, bytes.fromhex(self.id))
             if fields["key_check"] != self.keys.check:
                 raise self._wrong_key(key, fields["encrypted"])
             self.chunk_bytes: int = fields["chunk_bytes"]

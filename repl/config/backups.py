@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import re
 from dataclasses import dataclass
 from typing import Any, Final
 
 from repl.config import kinds
-from repl.config.schema import Kind, Place, setting
+from repl.config.constants import NAME_PATTERN
+from repl.config.schema import Kind, Place, did_you_mean, expect, setting
+from repl.vocabulary import units
 
 S3_URL: Final = re.compile(r"s3://([a-z0-9][a-z0-9.-]*)((?:/\w[\w.+=-]*)*)/?", re.ASCII)
+KEEP_RULES: Final = ("last", "hourly", "daily", "weekly", "monthly", "yearly")
+EVERY_S_MAX: Final = 366 * 86400
 
 
 def _url(value: Any, place: Place) -> str:
@@ -50,3 +55,76 @@ class StoreSettings:
         default=None,
         default_text="the environment of the command, or of the daemon",
     )
+
+
+def _every(value: Any, _place: Place) -> int:
+    expect(value, str, 'text with a unit, such as "1h" or "1d"')
+    every_s = units.parse_duration("".join(value.split()))
+    if not value.strip()[-1].isalpha() or every_s % 1 or not 1 <= every_s <= EVERY_S_MAX:
+        raise ValueError('must be whole seconds from "1s" to "366d", with a unit')
+    return int(every_s)
+
+
+def _keep(value: Any, place: Place) -> tuple[tuple[str, int], ...]:
+    expect(value, dict, "a table such as { daily = 7, weekly = 4 }")
+    for rule, count in value.items():
+        if rule not in KEEP_RULES:
+            hint = did_you_mean(rule, KEEP_RULES) or f"; the rules are {', '.join(KEEP_RULES)}"
+            place.report(f"{rule!r} is not a rule{hint}")
+        elif type(count) is not int or count < 0:
+            place.report(f"{rule} must be a whole number, such as 7")
+    return tuple((rule, value[rule]) for rule in KEEP_RULES if value.get(rule))
+
+
+def _store_name(value: Any, _place: Place) -> str:
+    """Do not quote a wrong value, which may be an address with a password."""
+    if not isinstance(value, str) or not NAME_PATTERN.fullmatch(value):
+        raise ValueError("must be the NAME of a [stores.NAME] table")
+    return value
+
+
+@dataclass(frozen=True, slots=True)
+class BackupSettings:
+    store: str = setting(
+        Kind("a name", _store_name),
+        "The name of a `[stores.NAME]` table.",
+        example='store = "offsite"',
+    )
+    every_s: int = setting(
+        Kind('text like `"15m"`, `"6h"` or `"1d"`', _every, placeholder=1),
+        "The period. Periods count from 1970 in UTC, so a daily backup begins at midnight UTC. A "
+        "period that has a backup in the store gets no other.",
+        name="every",
+        example='every = "1h"',
+    )
+    keep: tuple[tuple[str, int], ...] = setting(
+        Kind("a table such as `{ daily = 7, weekly = 4 }`", _keep),
+        "The rules of `replctl backup prune`, which runs after each backup: `last`, `hourly`, "
+        "`daily`, `weekly`, `monthly` and `yearly`. They apply to all backups of this volume in "
+        "the store, also those made by hand.",
+        default=(),
+        default_text="every backup is kept",
+    )
+    #: 0 for no limit.
+    rate_bytes_per_s: int = setting(
+        kinds.RATE,
+        "The highest rate at which the volume is read.",
+        name="rate_limit",
+        default=0,
+        default_text="no limit",
+    )
+
+
+def store_warnings(store: StoreSettings) -> list[str]:
+    """Return what would keep the daemon on this machine from using a store. It may block."""
+    table = f"stores.{store.name}"
+    paths = {"key_file": store.key_file, "credentials_file": store.credentials_file}
+    found = []
+    if store.url.startswith("/"):
+        paths["url"] = store.url
+        if os.path.realpath(store.url).split("/")[1] in ("usr", "boot", "efi", "etc"):
+            found.append(f"{table}.url: repld.service cannot write to {store.url}")
+    for key, path in paths.items():
+        if path and not os.access(path, os.R_OK):
+            found.append(f"{table}.{key}: {path} does not exist, or this user cannot read it")
+    return found

@@ -16,6 +16,7 @@ from dataclasses import MISSING, dataclass, replace
 from typing import Any
 
 from repl.config.files import FileContents, KeyPath, dotted
+from repl.vocabulary.sanitize import without_password
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,5 +183,5 @@ def shown(value: Any) -> str:
         return "a table"
     if isinstance(value, bool):
         return str(value).lower()
-    text = repr(value)
+    text = without_password(repr(value))
     return text if len(text) <= 60 else text[:60] + "…"

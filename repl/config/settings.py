@@ -13,6 +13,7 @@ from __future__ import annotations
 import dataclasses
 import os
 from dataclasses import dataclass
+from pathlib import PurePath
 
 from nbdserver import limits as nbd_limits
 from nbdserver.admission import TlsMode
@@ -20,7 +21,7 @@ from nbdserver.limits import Limits
 from repl.config import kinds
 from repl.config.addresses import Address
 from repl.config.backing_checks import identities
-from repl.config.backups import StoreSettings
+from repl.config.backups import BackupSettings, StoreSettings
 from repl.config.both_nodes import narrow_to_node
 from repl.config.constants import CONTROL_DEFAULT
 from repl.config.failover import FailoverSettings, check_failover, check_pacemaker_volume
@@ -267,6 +268,12 @@ class VolumeSettings:
         default=(),
         default_text="none",
     )
+    backup: BackupSettings | None = setting(
+        Table.of(BackupSettings),
+        "A schedule of [backups](../operations/backup.md). Give both nodes the same. The secondary "
+        "makes a backup if it is in sync and can use the store, and otherwise the primary does.",
+        default=None,
+    )
     clients: tuple[str, ...] = setting(
         kinds.NAMES,
         "If not empty, an NBD client over TCP needs a certificate with one of these names. It "
@@ -457,6 +464,7 @@ def load_config(path: str | os.PathLike[str], node: str | None = None) -> Config
     for check in (_check_listeners, _check_peers, _check_volumes, _check_backings, _check_tls):
         check(config, contents)
     _check_failover(config, contents)
+    _check_backups(config, contents)
     _check_web(config.node, contents)
     check_services({name: volume.start for name, volume in config.volumes.items()}, contents)
     if problems := contents.problems:
@@ -596,6 +604,26 @@ def _check_failover(config: Config, contents: FileContents) -> None:
             contents.report((*path, "serve_after_outage_s"), 'needs [failover] engine = "etcd"')
         if engine == "pacemaker":
             check_pacemaker_volume(volume.name, contents)
+
+
+def _check_backups(config: Config, contents: FileContents) -> None:
+    for store in config.stores.values():
+        path = ("stores", store.name)
+        if not store.url.startswith("/"):
+            continue
+        if store.credentials_file:
+            contents.report((*path, "credentials_file"), "has a meaning only with an s3:// url")
+        if store.key_file and PurePath(store.key_file).is_relative_to(store.url):
+            contents.report((*path, "key_file"), "lies in the store that it protects")
+    for volume in config.volumes.values():
+        path = ("volumes", volume.name)
+        if volume.backup is None:
+            continue
+        if (name := volume.backup.store) and name not in config.stores:
+            problem = f"there is no [stores.{name}] table{did_you_mean(name, config.stores)}"
+            contents.report((*path, "backup", "store"), problem)
+        if volume.snapshot_bytes_max == 0:
+            contents.report((*path, "backup"), "needs a snapshot, but snapshot_size is 0")
 
 
 def _check_web(node: NodeSettings, contents: FileContents) -> None:

@@ -14,7 +14,7 @@ import tomllib
 import unicodedata
 from typing import Any
 
-from repl.vocabulary.sanitize import escaped
+from repl.vocabulary.sanitize import escaped, without_password
 
 #: UTF-32 comes first, because its little-endian mark begins with that of UTF-16.
 _WIDE_ENCODINGS = ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be")
@@ -108,7 +108,7 @@ def _explained(message: str, lines: list[str]) -> str:
     else:
         line = next((each for each in reversed(lines) if each.strip()), "")
         message += "; the file may be cut off"
-    shown = escaped(line.replace("\t", " ").strip(" ")[:_LINE_CHARACTERS_MAX])
+    shown = escaped(without_password(line).replace("\t", " ").strip(" ")[:_LINE_CHARACTERS_MAX])
     cause = _cause(message, line.partition("#")[0][: 4 * _LINE_CHARACTERS_MAX])
     return f"{message}:  {shown}" + (f"  ({cause})" if cause else "")
 

@@ -30,6 +30,7 @@ from prometheus_client.utils import floatToGoString
 from repl.api.activity import Kind
 from repl.api.blockers import blockers_of
 from repl.api.schema import (
+    BackupStatus,
     CertificateStatus,
     ConfigStatus,
     EventCounts,
@@ -194,6 +195,7 @@ _LATENCY: Scope[LatencyStatus] = _of_volumes(lambda volume: volume.get("latency"
 _SERVICES: Scope[ServicesStatus] = _of_volumes(lambda volume: volume.get("services"))
 _SPACE: Scope[SpaceStatus] = _of_volumes(lambda volume: volume.get("space"))
 _SNAPSHOTS: Scope[SnapshotsStatus] = _of_volumes(lambda volume: volume.get("snapshots"))
+_BACKUP: Scope[BackupStatus] = _of_volumes(lambda volume: volume.get("backup"))
 _UNDO: Scope[UndoStatus] = _of_volumes(lambda volume: volume.get("undo"))
 _VERIFY: Scope[VerifyStatus] = _of_volumes(lambda volume: volume.get("verify"))
 # During a renewal, two certificates have the same use and name.
@@ -370,6 +372,31 @@ METRICS: Final = (
         "repl_snapshots_newest_timestamp_seconds",
         "When the newest was taken. Absent without snapshots.",
         lambda snapshots: snapshots["newest_s"],
+    ),
+    _BACKUP.metric(
+        "repl_backup_age_seconds",
+        "The age of the last good backup. Absent while none is known.",
+        lambda backup: backup["last_age_s"],
+    ),
+    _BACKUP.metric(
+        "repl_backup_failed",
+        "1 while the schedule's last attempt has failed.",
+        lambda backup: backup["failure"] is not None,
+    ),
+    _BACKUP.metric(
+        "repl_backup_overdue",
+        "1 after two periods of the schedule without a backup.",
+        lambda backup: backup["overdue"] is not None,
+    ),
+    _BACKUP.metric(
+        "repl_backup_running",
+        "1 while a backup runs on either node.",
+        lambda backup: backup["running"] is not None,
+    ),
+    _BACKUP.metric(
+        "repl_backup_remaining_bytes",
+        "Bytes that the running backup has yet to read; 0 without one.",
+        lambda backup: run["total_bytes"] - run["done_bytes"] if (run := backup["running"]) else 0,
     ),
     _UNDO.metric(
         "repl_undo_versions",

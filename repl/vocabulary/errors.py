@@ -128,6 +128,7 @@ CODES: dict[str, str] = {
     "STORE_DENIED": "The backup store refuses this user or these credentials.",
     "STORE_FULL": "The backup store has no room.",
     "STORE_FAILED": "The backup store cannot be reached, or keeps failing.",
+    "STORE_DIFFERS": "The two nodes have different backup stores under one name or path.",
     "BACKUP_KEY_FILE": "The key file cannot be read or written, or holds no key.",
     "BACKUP_WRONG_KEY": "The key is missing, or is not the store's.",
     "BACKUP_DAMAGED": "An object of the backup store is missing or changed.",

@@ -179,6 +179,10 @@ EVENTS: dict[str, tuple[str, str]] = {
     "ROLLBACK_FINISHED": (INFO, "A rollback has ended, and clients are served again."),
     "ROLLBACK_UNFINISHED": (ERROR, "A rollback cannot go on, and no client is served."),
     "ROLLBACK_ABANDONED": (WARNING, "An operator has ended a rollback before it was complete."),
+    "BACKUP_PUBLISHED": (INFO, "This node has made a backup."),
+    "BACKUP_TAKEN_OVER": (WARNING, "The secondary failed at a backup, so the primary makes it."),
+    "BACKUP_FAILED": (ERROR, "A scheduled backup or its prune has failed, and is tried again."),
+    "BACKUP_OVERDUE": (ERROR, "A volume has had no backup for two periods of its schedule."),
     "SPLIT_BRAIN_RESOLVED": (INFO, "The diverged replicas share one lineage again."),
     "FORK_DISCARDED": (
         WARNING,

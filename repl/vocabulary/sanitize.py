@@ -35,3 +35,9 @@ def printable(text: str) -> str:
 def one_line(text: str) -> str:
     """Return `text` printable, with its lines joined by spaces."""
     return printable(text).strip().replace("\n", " ")
+
+
+def without_password(text: str) -> str:
+    """Return `text` without the user and the password of an address in it."""
+    start, slashes, rest = text.partition("://")
+    return f"{start}{slashes}…@{rest.rpartition('@')[2]}" if "@" in rest else text

@@ -13,6 +13,10 @@ REMEDIES = {
     "STORE_FULL": "Make room in the store, and repeat the command. Published backups are whole.",
     "STORE_FAILED": "Check the store's disk or server, and repeat the command. Published backups "
     "are whole.",
+    "STORE_DIFFERS": "Give both nodes the same store, or back up with `--here`.",
+    "BACKUP_TAKEN_OVER": "On the secondary, see the cause with `replctl backup list STORE`.",
+    "BACKUP_FAILED": "Follow the advice of `replctl status VOL`.",
+    "BACKUP_OVERDUE": "Run `replctl backup create VOL STORE`. It makes a backup, or says why not.",
     "BACKUP_KEY_FILE": "Check the path and the permissions of `--key-file`.",
     "BACKUP_WRONG_KEY": "Give `--key-file` the file that `replctl backup init` used.",
     "BACKUP_DAMAGED": "Run `replctl backup check STORE --read-data`, and then back up again. That "

@@ -37,6 +37,9 @@ from tests.cli import recorded
         (recorded.volume(failover={"blockers": [{}]}), Level.DEGRADED, "no-failover"),
         (recorded.volume(space={"low": True}), Level.DEGRADED, "space-low"),
         (recorded.volume(peers=[recorded.peer(slow_s=2.1)]), Level.DEGRADED, "peer-slow"),
+        (recorded.volume(backup={"running": {}}), Level.OK, "none"),
+        (recorded.volume(backup={"failure": {}}), Level.DEGRADED, "backup"),
+        (recorded.secondary(backup={"overdue": {}}), Level.DEGRADED, "backup"),
         (recorded.hostile(), Level.DEGRADED, "peer-away"),
     ],
 )

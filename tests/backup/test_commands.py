@@ -51,6 +51,20 @@ def test_the_life_of_a_store(run, filled):
     assert run("check store --key-file key")["error"]["code"] == "BACKUP_DAMAGED"
 
 
+def test_a_configured_name_needs_no_options_and_no_daemon(run, monkeypatch):
+    Path("etc").mkdir()
+    Path("etc/repld.toml").write_text(
+        '[node]\nname = "a"\n[nbd]\nsocket = "s"\n[stores.far]\nurl = "place"\nkey_file = "key"'
+    )
+    monkeypatch.setattr("repl.cli.stores.CONFIG_DEFAULT", "etc/repld.toml")
+    assert run("init far")["store"] == str(Path("etc/place").absolute())
+    run("init ./far --key-file other")
+    backup_id = back_up(Store.open(Directory(Path("etc/place")), read_key("etc/key")), "a").id
+    for line in ("list far", "check far", "prune far", f"restore far {backup_id} image"):
+        assert "error" not in run(line), line
+    assert run("list far --key-file other")["error"]["code"] == "BACKUP_WRONG_KEY"
+
+
 BAD = {
     "init new": "USAGE",
     "init new --no-key --key-file key": "USAGE",
@@ -65,6 +79,7 @@ BAD = {
     "init new --key-file absent/key": "BACKUP_KEY_FILE",
     "init new --key-file store/config": "BACKUP_KEY_FILE",
     "list absent --key-file key": "NO_SUCH_STORE",
+    "list ./absent --key-file key": "NO_SUCH_STORE",
     "list store": "BACKUP_WRONG_KEY",
     "list store --key-file wrong": "BACKUP_WRONG_KEY",
     "list plain --key-file key": "BACKUP_WRONG_KEY",

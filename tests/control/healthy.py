@@ -16,6 +16,19 @@ def histogram(count, duration_s):
     return {"counts": counts, "sum_s": count * duration_s}
 
 
+def backup():
+    return {
+        "store": "offsite",
+        "every_s": 3600,
+        "last_id": "19700101-000001-0123456789ab",
+        "last_made_at_s": 1,
+        "last_age_s": 250,
+        "running": {"node": "beta", "done_bytes": 1 << 20, "total_bytes": 1 << 30},
+        "failure": None,
+        "overdue": None,
+    }
+
+
 def snapshots():
     return {
         "count": 3,
@@ -54,6 +67,7 @@ def volume(minute):
         repaired_sectors={"total": 0, "recent": 0},
         undo={"versions": 1, "whole": 1, "used_bytes": 4096},
         snapshots=snapshots(),
+        backup=backup(),
         growth=None,
         fitness={"fit": True, "ailments": [], "disk_wait_s": 0.0},
     )

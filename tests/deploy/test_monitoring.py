@@ -82,6 +82,12 @@ TROUBLES = {
         {(*VOLUME, "snapshots", "damaged"): lambda minute: int(minute == 2)},
     ),
     "snapshot being fetched": ((), {(*VOLUME, "snapshots", "lacking_here"): 1}),
+    "backup fails": (("ReplBackupFailing",), {(*VOLUME, "backup", "failure"): {"code": "ANY"}}),
+    "backup fails, and a retry succeeds": (
+        (),
+        {(*VOLUME, "backup", "failure"): lambda m: {"code": "ANY"} if 5 < m < 19 else None},
+    ),
+    "backup overdue": (("ReplBackupOverdue",), {(*VOLUME, "backup", "overdue"): {"code": "ANY"}}),
     "expiry": (("ReplCertificateExpiring",), {("certificates", 0, "expires_time_s"): 29 * DAY_S}),
     "reload": (("ReplReloadFailed",), {("config", "failure"): {"code": "ANY"}}),
     "watchdog": (("ReplWatchdogUnusable",), {("watchdog", "problem"): {"code": "ANY"}}),

@@ -9,6 +9,7 @@ import pytest
 from repl.cli.render.status import render_status
 from tests.cli import recorded
 from tests.cli.recorded import GIB, alone, cut_off, peer, resyncing, secondary, status, volume
+from tests.control import healthy
 
 NOW_S = datetime.datetime(2026, 11, 22, 12, 0, 0).timestamp()
 PROBLEM = {"code": "SOME_CODE", "why": "the cause", "next": "the step"}
@@ -335,6 +336,14 @@ TEXTS = {
     "a grow": (
         status(volume(growth={"size_bytes": 80 * GIB, "remaining_bytes": GIB, "waits_for": "x"})),
         "Growing to 80 GiB, 1 GiB left to zero, waiting for x",
+    ),
+    "a running backup": (
+        status(volume(backup=healthy.backup())),
+        "Backup 4 min 10 s old; every 1 h to offsite; running on beta, 1 MiB of 1 GiB",
+    ),
+    "a failed backup": (
+        status(volume(backup={"store": "far", "every_s": 86_400, "failure": PROBLEM})),
+        "Backup none is known; every 1 d to far; failed [SOME_CODE]\nWhy the cause.\nNext the step",
     ),
     "undo": (
         status(volume(undo={"versions": 2, "used_bytes": GIB})),

@@ -20,8 +20,7 @@ from repl.attach.host.host import Host
 from repl.attach.mount import image
 from repl.cli import parameters, stores
 from repl.cli.commands.attach import attachments
-from repl.cli.daemon_volumes import DaemonVolumes
-from repl.cli.output import Session, format_time, pass_session, write_words
+from repl.cli.output import Session, format_time, pass_session
 from repl.config import kinds
 from repl.vocabulary.errors import Refused, ReplError, UsageError, from_json
 from repl.vocabulary.units import format_size, parse_size
@@ -113,42 +112,70 @@ def init(
     type=parameters.Parsed("rate", kinds.rate),
     help="Read at most so much, such as 50MiB/s.",
 )
+@click.option("--here", is_flag=True, help="Read this node's replica, also if it is the primary's.")
 @pass_session
-def create(session: Session, /, volume: str, full: bool, rate: int | None, **where: Any) -> None:
-    """Back VOL up, from this node's replica. Run it on either node.
+def create(
+    session: Session, /, volume: str, full: bool, rate: int | None, here: bool, **where: Any
+) -> None:
+    """Back VOL up. Run it on either node.
 
-    It reads a snapshot of its own, and deletes that afterwards. If this node knows the changes
-    since a backup in STORE, only those are read.
+    A primary leaves the work to its secondary, if that is in sync and its daemon can open the same
+    store: by the same name, or with the same paths. No key or credential is sent to it.
+
+    The backup reads a snapshot of its own, and deletes that afterwards. If the node knows the
+    changes since a backup in STORE, only those are read.
     """
-    from repl.backup.create import create
-    from repl.backup.snapshot import snapshot_of
+    from repl.cli.backup_run import Run
+
+    access, done = stores.resolve(session.client, **where), None
+    store = access.open()
+    with stores.running(volume) as progress:
+        run = Run(session.client, volume, store, full, rate, progress)
+        if not here and (peer := run.secondary()):
+            try:
+                done = run.on_secondary(access)
+            except ReplError as error:
+                cause = f"{error.what.rstrip('.')}: {error.why}  [{error.code}]"
+                session.say(f"This node makes the backup, because {peer} cannot. {cause}")
+        done = done or run.here()
+    session.done(
+        done,
+        f"Backup {done['id']} of {volume} is published: {format_size(done['read_bytes'])} read on "
+        f"{done['node']}, {format_size(done['stored_bytes'])} stored.",
+    )
+
+
+@backup.command("run", hidden=True)
+@parameters.volume
+@stores.options
+@click.option("--run", "name", required=True)
+@click.option("--full", is_flag=True)
+@click.option("--rate", type=int)
+@click.option("--store-id")
+@click.option("--period", type=int)
+@click.option("--now", type=int, default=0)
+@pass_session
+def run_for_daemon(
+    session: Session,
+    /,
+    volume: str,
+    name: str,
+    full: bool,
+    rate: int | None,
+    store_id: str | None,
+    period: int | None,
+    now: int,
+    **where: Any,
+) -> None:
+    """Back VOL up as a child of the daemon, for the schedule or for an operator on the peer."""
+    from repl.cli.backup_run import Run, other_store
 
     store = stores.resolve(session.client, **where).open()
-    address = DaemonVolumes(session.client).address(volume)
-    with (
-        stores.running(volume) as progress,
-        snapshot_of(session.client, address, volume, _warn) as source,
-    ):
-        done = create(store, source, full=full, rate_bytes_per_s=rate, progress=progress)
-    new = done.manifest
-    missed = (
-        f"the change map missed {done.missed_chunks} changed chunks, which earlier backups may "
-        f"lack. Compare the replicas:  replctl verify {volume}"
-    )
-    session.done(
-        {
-            **new.summary(),
-            "base": done.base,
-            "missed_chunks": done.missed_chunks,
-            "warnings": [missed] if done.missed_chunks else [],
-        },
-        f"Backup {new.id} of {volume} is published: {format_size(new.read_bytes)} read, "
-        f"{format_size(new.stored_bytes)} stored.",
-    )
-
-
-def _warn(warning: str) -> None:
-    write_words(f"Warning: {warning}.")
+    if store_id not in (None, store.id):
+        raise other_store(store.location, "it has another id")
+    with stores.running(volume):
+        run = Run(session.client, volume, store, full, rate, lambda _done, _total: None, name)
+        session.object(run.once_in_period(now, period) if period else run.here())
 
 
 @backup.command("list")

@@ -19,6 +19,7 @@ from repl.cli.output import Session, pass_session
 from repl.config import backing_checks
 from repl.config.backing_checks import LOOKUP_TIMEOUT_S, check_each
 from repl.config.backing_content import read_content
+from repl.config.backups import store_warnings
 from repl.config.constants import CONFIG_DEFAULT
 from repl.config.groups import group_id
 from repl.config.kinds import BLOCK_BYTES, SIZE_BYTES_MIN
@@ -60,6 +61,9 @@ def check(session: Session, file: str, node: str | None) -> None:
         from repl.config.certificates import warnings_of
 
         warnings += warnings_of(found)
+    stores = check_each(found.stores, lambda name: store_warnings(found.stores[name]))
+    for name in found.stores:
+        warnings += stores.get(name, [f"stores.{name}: one of its paths did not respond"])
     if found.failover.warning:
         warnings.append(f"failover.endpoints: {found.failover.warning}")
     for warning in warnings:

@@ -62,7 +62,8 @@ class Redactor:
             return [self.configuration(each, None) for each in value]
         if isinstance(value, str) and value.startswith("command:"):
             return f"command:{self._command(value.removeprefix('command:'))}"
-        return value
+        is_store = key in ("url", "store") or "s3:" in str(value)
+        return self._remove(value) if is_store and re.search(r"[@?]", str(value)) else value
 
     def _entry(self, name: str, value: Any, parent: object) -> Any:
         if isinstance(parent, NamedTables):

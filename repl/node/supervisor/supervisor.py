@@ -185,6 +185,7 @@ class Supervisor:
         self._stack.push_async_callback(self._volumes.stop_services)
         for volume in self._volumes:
             volume.lifecycle.services.open()
+            volume.backups.open()
         self._volumes.snapshots.open()
         self._watchdog.open()
         self._stack.push_async_callback(self.reloader.close)
@@ -322,6 +323,7 @@ class Supervisor:
         run = Path(self._config.node.control).parent
         volume = volume | {
             "attachment": attachment_of(run, name),
+            "backup": self._volumes[name].backups.status(),
             "peers": [
                 peer | {"encrypted": self._config.tls is not None} for peer in volume["peers"]
             ],

@@ -17,6 +17,7 @@ from repl.node.ipc import Message
 from repl.node.supervisor import file_work, removed_volumes
 from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.attachment_status import attachment_of
+from repl.node.supervisor.backups.backups import SCHEDULED_MAX, Backups
 from repl.node.supervisor.lifecycle import Lifecycle, is_opening
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.services.volume_services import VolumeServices
@@ -39,6 +40,7 @@ class Volume:
     settings: VolumeSettings
     worker: WorkerProcess
     lifecycle: Lifecycle
+    backups: Backups
 
 
 class Volumes:
@@ -65,6 +67,7 @@ class Volumes:
         self.config_for_start: Callable[[str], Config] = lambda _name: config
         self._config = config
         self.snapshots = Snapshots(self._volumes, self._subject_of)
+        self._backup_turns = asyncio.Semaphore(SCHEDULED_MAX)
         for name in config.volumes:
             self._make(config, name)
 
@@ -93,6 +96,7 @@ class Volumes:
             await services.close()
             await services.sync_device()
 
+        await asyncio.gather(*(volume.backups.close() for volume in self))
         await self.snapshots.close()
         await asyncio.gather(*(stop(volume.lifecycle.services) for volume in self))
 
@@ -113,6 +117,7 @@ class Volumes:
         except OSError as error:
             volume.lifecycle.mark_stopped(f"it could not be started: {error.strerror}")
         volume.lifecycle.services.open()
+        volume.backups.open()
         return note
 
     def reconfigure(self, config: Config) -> None:
@@ -149,12 +154,13 @@ class Volumes:
         settings, emit = config.volumes[name], partial(self.emit, name)
         times, record = self._times_of(config), partial(self._record, name)
         worker = WorkerProcess(WorkerSettings.of(config, settings), self._command, times, record)
-        services = VolumeServices(
-            config, settings, worker, emit, self.snapshots.peer_handlers(name)
-        )
+        subject = partial(self._subject_of, name)
+        backups = Backups(name, subject, lambda: self._config, self._backup_turns)
+        handlers = self.snapshots.peer_handlers(name) | backups.peer_handlers()
+        services = VolumeServices(config, settings, worker, emit, handlers)
         lifecycle = Lifecycle(config, worker, services, emit, partial(self._before_start, name))
         self.workers[name] = worker
-        self._volumes[name] = Volume(settings, worker, lifecycle)
+        self._volumes[name] = Volume(settings, worker, lifecycle, backups)
         return self[name]
 
     async def _before_start(self, name: str) -> None:
@@ -166,7 +172,8 @@ class Volumes:
         config = self.config_for_start(name)
         volume.settings = settings = config.volumes[name]
         volume.worker.reconfigure(WorkerSettings.of(config, settings), self._times_of(config))
-        emit, handlers = partial(self.emit, name), self.snapshots.peer_handlers(name)
+        emit = partial(self.emit, name)
+        handlers = self.snapshots.peer_handlers(name) | volume.backups.peer_handlers()
         services = VolumeServices(config, settings, volume.worker, emit, handlers)
         volume.lifecycle.services = services
         services.open()
@@ -218,6 +225,7 @@ class Volumes:
     async def remove(self, name: str, by: str, delete_data: bool) -> str:
         """Forget a stopped volume. Return a note on its data for the operator."""
         volume = self[name]
+        await volume.backups.close()
         await volume.lifecycle.retire()
         # etcd keeps the volume's record, because the peer may still need it. Its key is the
         # volume's random id, so it is in the way of no later volume.

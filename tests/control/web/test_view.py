@@ -4,7 +4,7 @@ import pytest
 
 from repl.api.status import read_node
 from repl.control.web.view import view_of
-from repl.vocabulary.units import format_size
+from repl.vocabulary.units import describe_duration, format_size
 from tests.cli import recorded
 from tests.control import healthy
 
@@ -54,6 +54,17 @@ def test_snapshots_show_their_count_and_space_and_warn_of_trouble(trouble):
         assert figure in shown
     assert found["verdict"]["level"] == ("degraded" if trouble else "ok")
     assert ("Why" in dict(found["advice"])) == bool(trouble)
+
+
+@pytest.mark.parametrize("trouble", [None, "failure", "overdue"])
+def test_backup_shows_its_age_and_progress_and_warns_of_trouble(trouble):
+    problem = {"code": "ANY", "why": "why", "next": "next"}
+    found = view(recorded.volume(backup=healthy.backup() | {trouble: problem}))
+    shown = dict(found["volumes"][0]["facts"])["Backup"]
+    for figure in (describe_duration(250), "beta", format_size(1 << 20), format_size(1 << 30)):
+        assert figure in shown
+    assert ("ANY" in shown) == bool(trouble)
+    assert dict(found["advice"]).get("Next") == (trouble and problem["next"])
 
 
 def test_each_volume_is_explained_exactly_once():

@@ -33,8 +33,8 @@ def test_backups_of_a_pair_read_only_what_is_known_to_have_changed(served, tmp_p
     store = [str(tmp_path / "store"), "--key-file", str(tmp_path / "key")]
     backup(beta, "init", *store)
 
-    def create(node, content):
-        done = backup(node, "create", "r0", *store)
+    def create(node, content, *options):
+        done = backup(node, "create", "r0", *store, *options)
         backup(node, "restore", *store, done["id"], tmp_path / done["id"])
         assert (tmp_path / done["id"]).read_bytes() == content
         assert steps.holders(node) == {}
@@ -43,13 +43,13 @@ def test_backups_of_a_pair_read_only_what_is_known_to_have_changed(served, tmp_p
     first = create(beta, steps.write(alpha, (0, 3 * MIB), (9 * MIB, 4096)))
     assert first["base"] is None and first["stored_bytes"] > 3 * MIB
     second = create(alpha, steps.write(alpha, (MIB + 4096, 4096)))
-    assert (second["base"], second["read_bytes"]) == (first["id"], MIB)
+    assert (second["base"], second["read_bytes"], second["node"]) == (first["id"], MIB, "beta")
 
     # Another snapshot takes the name of the last backup's, so that name's map lacks this write.
     content = steps.write(alpha, (2 * MIB, 4096))
     steps.create(alpha, second["snapshot_name"])
-    third = create(alpha, content)
-    assert (third["base"], third["read_bytes"]) == (first["id"], 2 * MIB)
+    third = create(alpha, content, "--here")
+    assert (third["base"], third["read_bytes"], third["node"]) == (first["id"], 2 * MIB, "alpha")
 
     slow = [
         "--socket",

@@ -6,6 +6,8 @@ hangs cannot block it.
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import json
 import os
 import signal
@@ -21,13 +23,17 @@ from repl.vocabulary import errors
 from repl.vocabulary.errors import ReplError
 
 OUTPUT_BYTES_MAX: Final = 16 << 20
+#: A child whose main thread has not run for this long hangs. No request to S3 takes as long.
+STALL_S = 600.0
+STALL_LOOKS: Final = 10
 
 
 async def run(control: Path, arguments: Sequence[str]) -> Message:
     """Return the JSON of `replctl ARGUMENTS` for the daemon at `control`. Raises its ReplError.
 
     Cancelling the call ends the child, and does not wait for one that cannot be killed. The child
-    also dies with the daemon. Every user can read `arguments`, so they must hold no secret.
+    also dies with the daemon, and is ended if it hangs. Every user can read `arguments`, so they
+    must hold no secret.
     """
     command = [*own_program("repl.cli.background"), str(os.getpid())]
     command += [f"--socket={control}", "--json", *arguments]
@@ -50,9 +56,16 @@ async def run(control: Path, arguments: Sequence[str]) -> Message:
                 setsigmask=(),
                 setsigdef=(signal.SIGHUP, signal.SIGINT, signal.SIGTERM),
             )
-            status = await programs.wait(pid)
+            status = await _wait(pid)
             text = os.pread(output.fileno(), OUTPUT_BYTES_MAX, 0)
             last_line = programs.tail(messages.fileno()).strip().rpartition("\n")[2]
+    except TimeoutError:
+        raise ReplError(
+            f"The process of `replctl {' '.join(arguments[:2])}` was ended.",
+            f"it has waited {STALL_S:g} s for its store or one of its files",
+            "check that the store's disk or server answers:  findmnt --real",
+            code="STORE_FAILED",
+        ) from None
     except OSError as error:
         raise _ended(arguments, f"it could not be started: {error.strerror}") from error
     try:
@@ -66,6 +79,28 @@ async def run(control: Path, arguments: Sequence[str]) -> Message:
     if status < 0:
         raise _ended(arguments, f"it was killed by signal {-status}")
     raise _ended(arguments, f"its exit status is {status}, and its last line: {last_line[:300]}")
+
+
+async def _wait(pid: int) -> int:
+    """Return the child's exit status. End a child that hangs, and raise TimeoutError."""
+    ended, seen, idle_looks = asyncio.create_task(programs.wait(pid)), list[str](), 0
+    try:
+        while not (await asyncio.wait([ended], timeout=STALL_S / STALL_LOOKS))[0]:
+            before, seen = seen, _context_switches(pid)
+            idle_looks = idle_looks + 1 if seen and seen == before else 0
+            if idle_looks == STALL_LOOKS:
+                raise TimeoutError
+        return ended.result()
+    finally:
+        ended.cancel()
+        await asyncio.wait([ended])
+
+
+def _context_switches(pid: int) -> list[str]:
+    """Return the counters that change whenever the process's main thread runs."""
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/status") as file:
+        return [line for line in file if "ctxt_switches" in line]
+    return []
 
 
 def _ended(arguments: Sequence[str], why: str) -> ReplError:

@@ -1,0 +1,352 @@
+"""One volume's backups: its schedule, and the backups that one node runs for the other.
+
+One node leads the schedule, by its own clock. Once in each period it has a child look into the
+store, which backs the volume up unless the period has a backup already.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import secrets
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Final
+
+from repl.api.commands import BackupFound, BackupOnPeer
+from repl.api.schema import BackupStatus, ProblemStatus, VolumeStatus, conform
+from repl.api.status import is_connected, is_in_sync, is_resuming
+from repl.config.backups import S3_URL, BackupSettings, StoreSettings
+from repl.config.settings import Config
+from repl.node.clock import volume_now_s
+from repl.node.ipc import Message
+from repl.node.supervisor.backups import child
+from repl.node.supervisor.backups.reports import SILENCE, Report
+from repl.node.supervisor.backups.tracker import Tracker
+from repl.node.supervisor.services.backoff import Backoff
+from repl.node.supervisor.services.peer_calls import Handler, shortened
+from repl.node.supervisor.snapshots.taking import Subject
+from repl.node.tasks import Tasks
+from repl.vocabulary.errors import Refused, ReplError, UsageError
+
+#: How often the schedule looks at the clock, and how often an unchanged report is repeated.
+LOOK_S: Final = 1.0
+REPORT_PAUSE_S: Final = 5.0
+#: The first and the longest pause after a failure. A new period ends the pause.
+RETRY_PAUSES_S: Final = (5.0, 900.0)
+#: The most scheduled backups that run on a node at a time.
+SCHEDULED_MAX: Final = 4
+#: A backup for an operator on the peer ends when the peer has not asked about it for this long.
+ORDER_S: Final = 15.0
+REPORT: Final = "backup-report"
+SCHEDULED: Final = "backup-scheduled"
+
+
+@dataclass(slots=True)
+class _Order:
+    """A backup for an operator on the peer."""
+
+    asked_s: float
+    task: asyncio.Task[None] | None = None
+    outcome: Message | ReplError | None = None
+
+
+class Backups:
+    """`subject` and `config` return the present ones. All volumes share `turns`."""
+
+    def __init__(
+        self,
+        volume: str,
+        subject: Callable[[], Subject],
+        config: Callable[[], Config],
+        turns: asyncio.Semaphore,
+    ) -> None:
+        self._volume = volume
+        self._node = config().node.name
+        self._subject = subject
+        self._config = config
+        self._turns = turns
+        self.tracker = Tracker(volume, self._node, self._schedule)
+        self._tasks = Tasks()
+        #: The leader's attempt, and the scheduled work of this node for either leader.
+        self._attempt = Tasks()
+        self._work = Tasks()
+        self._orders: dict[str, _Order] = {}
+        #: The period and the settings of this node's last attempt, and whether it succeeded.
+        self._tried: object = None
+        self._has_succeeded = False
+        self._retry = Backoff(*RETRY_PAUSES_S, lambda: None)
+        self._sent: object = _gist(SILENCE)
+        self._sent_s = -math.inf
+        self._was_overdue = False
+        self._is_open = False
+
+    def open(self) -> None:
+        self._is_open = True
+        self._tasks.start(self._follow(), f"follow the backups of {self._volume}")
+
+    async def close(self) -> None:
+        self._is_open = False
+        await asyncio.gather(self._tasks.close(), self._attempt.close(), self._work.close())
+        self._retry.cancel()
+
+    def peer_handlers(self) -> dict[str, Handler]:
+        return {
+            REPORT: self._on_report,
+            SCHEDULED: self._on_scheduled,
+            BackupOnPeer.verb: self._on_order,
+        }
+
+    def status(self) -> BackupStatus | None:
+        return self.tracker.status()
+
+    def _schedule(self) -> BackupSettings | None:
+        settings = self._config().volumes.get(self._volume)
+        return settings.backup if settings else None
+
+    def _emit(self, code: str, text: str, **fields: object) -> None:
+        self._subject().services.site.emit(code, text, **fields)
+
+    def on_found(self, found: BackupFound) -> None:
+        """Take note of a backup. With a schedule, only one in its store counts as the last."""
+        if found.is_new:
+            text = f"backup {found.id} is published in {found.location}"
+            self._emit("BACKUP_PUBLISHED", text, id=found.id, store=found.location)
+        name = self.tracker.findings()["store"]
+        store = self._config().stores.get(name)
+        if not name or (store and os.path.normpath(store.url) == os.path.normpath(found.location)):
+            self.tracker.on_found(found)
+            if found.is_new:
+                self.tracker.set_failure(None)
+
+    async def _follow(self) -> None:
+        while True:
+            # A due backup first asks the peer, which may be making it.
+            await self._exchange_reports(at_once=self._is_due())
+            if self._is_due() and not self.tracker.theirs["is_busy"]:
+                self._attempt.start(self._try(), f"back {self._volume} up")
+            self._tell_if_overdue()
+            for run, order in list(self._orders.items()):
+                if volume_now_s() - order.asked_s > ORDER_S:
+                    self._end_order(run)
+            await asyncio.sleep(LOOK_S)
+
+    def _tell_if_overdue(self) -> None:
+        overdue = status["overdue"] if (status := self.status()) else None
+        if overdue and not self._was_overdue:
+            self._emit("BACKUP_OVERDUE", overdue["why"])
+        self._was_overdue = overdue is not None
+
+    # Reports.
+
+    def _report(self) -> Report:
+        return self.tracker.report(is_busy=bool(self._attempt or self._work))
+
+    async def _exchange_reports(self, at_once: bool) -> None:
+        subject, report = self._subject(), self._report()
+        if not any(map(is_connected, subject.worker.last_volume()["peers"])):
+            self.tracker.theirs, self._sent_s = SILENCE, -math.inf
+            return
+        has_topic = report != SILENCE or self.tracker.theirs != SILENCE
+        is_old = has_topic and volume_now_s() - self._sent_s > REPORT_PAUSE_S
+        if at_once or is_old or _gist(report) != self._sent:
+            self._sent, self._sent_s = _gist(report), volume_now_s()
+            try:
+                self.tracker.on_report(await subject.services.call_peer(REPORT, dict(report)))
+            except ReplError:
+                self.tracker.theirs = SILENCE
+
+    async def _on_report(self, fields: Message) -> Message:
+        self.tracker.on_report(fields)
+        return dict(self._report())
+
+    # The schedule.
+
+    def _period(self, schedule: BackupSettings) -> object:
+        """Return what changes with each period, and with the settings. It may also go back."""
+        return time.time() // schedule.every_s, schedule, self._config().stores[schedule.store]
+
+    def _is_due(self) -> bool:
+        if (schedule := self._schedule()) is None or self._attempt or self._work:
+            return False
+        volume = self._subject().worker.last_volume()
+        if not leads(self._node, volume, bool(self.tracker.theirs["store"])):
+            return False
+        if self._tried != self._period(schedule):
+            return True
+        is_done = self._has_succeeded and self.tracker.findings()["failure"] is None
+        return not is_done and not self._retry.is_pending
+
+    async def _try(self) -> None:
+        if (schedule := self._schedule()) is None:
+            return
+        self._tried, self._has_succeeded = self._period(schedule), False
+        self._retry.cancel()
+        store = self._config().stores[schedule.store]
+        try:
+            if not await self._try_on_secondary(schedule):
+                await self._start_work(schedule, store, time.time())
+        except ReplError as error:
+            why = f"the scheduled backup has failed on {self._node}: {_told(error)}"
+            again = f"replctl backup create {self._volume} {schedule.store}"
+            step = f"{error.next_step}; it is tried again later, or now:  {again}"
+            problem = {"code": error.code, "why": why, "next": step.removeprefix("; ")}
+            self.tracker.set_failure(conform(ProblemStatus, shortened(problem)))
+            self._emit("BACKUP_FAILED", why, error=error.code, store=schedule.store)
+            self._retry.start()
+        else:
+            self._has_succeeded = True
+            self.tracker.set_failure(None)
+            self._retry.reset()
+
+    async def _try_on_secondary(self, schedule: BackupSettings) -> bool:
+        """Return whether the secondary has done this period's work."""
+        subject = self._subject()
+        volume, store = subject.worker.last_volume(), schedule.store
+        if volume["role"] != "primary" or not is_in_sync(volume):
+            return False
+        if self.tracker.theirs["store"] != store:
+            return False
+        try:
+            order = {"store": store, "now_s": int(time.time()), "every_s": schedule.every_s}
+            self.tracker.on_report(await subject.services.call_peer(SCHEDULED, order))
+        except ReplError as error:
+            text = f"{self._node} takes the backup over from its secondary: {_told(error)}"
+            self._emit("BACKUP_TAKEN_OVER", text, error=error.code, store=store)
+            return False
+        return True
+
+    async def _on_scheduled(self, args: Message) -> Message:
+        """Use this node's own store and rules, so that the peer cannot have backups deleted."""
+        own, numbers = self._schedule(), conform(dict[str, int], args)
+        if own and own.store == args.get("store") and not self._work:
+            schedule = replace(own, every_s=numbers.get("every_s") or own.every_s)
+            store = self._config().stores[own.store]
+            await self._start_work(schedule, store, numbers.get("now_s", 0))
+            return dict(self._report())
+        why = "it is making another, or its schedule has changed"
+        step = f"replctl status {self._volume}"
+        raise Refused(f"{self._node} makes no backup now.", why, step, code="VOLUME_BUSY")
+
+    async def _start_work(
+        self, schedule: BackupSettings, store: StoreSettings, now_s: float
+    ) -> None:
+        """Back up and prune. That runs to its end even if the caller or the leader leaves."""
+        began_s = volume_now_s()
+        failure: ReplError | None = self._stopping()
+
+        async def work() -> None:
+            nonlocal failure
+            try:
+                async with self._turns:
+                    clock_s = int(now_s + volume_now_s() - began_s)
+                    options = [f"--period={schedule.every_s}", f"--now={clock_s}"]
+                    await self._back_up(
+                        secrets.token_hex(8), store, schedule.rate_bytes_per_s, options
+                    )
+                    if rules := [f"--keep-{rule}={count}" for rule, count in schedule.keep]:
+                        await self._run("prune", f"--volume={self._volume}", *rules, *_words(store))
+            except ReplError as error:
+                failure = error
+            else:
+                failure = None
+
+        await asyncio.wait([self._work.start(work(), f"run the backup of {self._volume}")])
+        if failure is not None:
+            raise failure
+
+    # The children.
+
+    async def _back_up(
+        self, run: str, store: StoreSettings, rate_bytes_per_s: int, options: list[str]
+    ) -> Message:
+        limit = [f"--rate={rate_bytes_per_s}"] if rate_bytes_per_s else []
+        try:
+            return await self._run(
+                "run", self._volume, f"--run={run}", *limit, *options, *_words(store)
+            )
+        finally:
+            self.tracker.forget(run)
+
+    async def _run(self, *words: str) -> Message:
+        if not self._is_open:
+            raise self._stopping()
+        return await child.run(self._subject().services.site.control, ["backup", *words])
+
+    def _stopping(self) -> Refused:
+        what, why = f"{self._node} makes no backup now.", "its daemon is starting or stopping"
+        return Refused(what, why, f"replctl status {self._volume}", code="SHUTTING_DOWN")
+
+    # An operator's backup that the peer passes on.
+
+    async def ask_peer(self, command: BackupOnPeer) -> Message:
+        arguments = {key: value for key, value in vars(command).items() if key != "by"}
+        reply = await self._subject().services.call_peer(command.verb, shortened(arguments))
+        return {key: reply.get(key) for key in command.result}
+
+    async def _on_order(self, args: Message) -> Message:
+        """Begin the backup, or tell how far it is. Raises its error."""
+        run = str(args.get("run"))[:32]
+        if args.get("cancels") is True:
+            self._end_order(run)
+            return {}
+        if (order := self._orders.get(run)) is None:
+            store = self._ordered_store(args)
+            order = self._orders[run] = _Order(volume_now_s())
+            order.task = self._tasks.start(self._obey(run, order, store, args), "back up")
+        order.asked_s = volume_now_s()
+        if isinstance(order.outcome, ReplError):
+            raise order.outcome
+        return {"running": self.tracker.runs().get(run), "backup": order.outcome}
+
+    def _ordered_store(self, args: Message) -> StoreSettings:
+        """Return this node's store of that name, or else the one at the same paths."""
+        text = conform(dict[str, str], args).get
+        if own := self._config().stores.get(text("name", "")):
+            return own
+        url = text("location", "")
+        if not (url.startswith("/") or S3_URL.fullmatch(url)):
+            raise UsageError("The store's address is not valid.", "it is no absolute path")
+        return StoreSettings("", url, text("key_file"), text("credentials_file"))
+
+    async def _obey(self, run: str, order: _Order, store: StoreSettings, args: Message) -> None:
+        options = [f"--store-id={args.get('store_id')}", *(["--full"] if args.get("full") else [])]
+        rate_bytes_per_s = conform(dict[str, int], args).get("rate_bytes_per_s", 0)
+        try:
+            order.outcome = await self._back_up(run, store, rate_bytes_per_s, options)
+        except ReplError as error:
+            order.outcome = error
+
+    def _end_order(self, run: str) -> None:
+        if (order := self._orders.pop(run, None)) and order.task:
+            order.task.cancel()
+
+
+def leads(node: str, volume: VolumeStatus, peer_has_schedule: bool) -> bool:
+    """Return whether this node, which has a schedule, decides when a backup is due.
+
+    That is the primary. Of two secondaries in sync, it is the one whose name sorts lower.
+    """
+    if volume["role"] == "primary":
+        return volume["serving"]
+    is_fresh = volume["generation"]["counter"] == 0
+    if is_fresh or not is_in_sync(volume) or is_resuming(volume):
+        return False
+    is_first = all(peer["role"] != "primary" and node < peer["name"] for peer in volume["peers"])
+    return is_first or not peer_has_schedule
+
+
+def _words(store: StoreSettings) -> list[str]:
+    files = {"--key-file": store.key_file, "--credentials-file": store.credentials_file}
+    return [store.url, *(f"{option}={path}" for option, path in files.items() if path)]
+
+
+def _gist(report: Report) -> object:
+    """Return a report without the ages, which always change."""
+    return {**report, "findings": report["findings"] and report["findings"]["token"]}
+
+
+def _told(error: ReplError) -> str:
+    return f"{error.what.rstrip('.')}: {error.why}"

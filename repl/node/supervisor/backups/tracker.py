@@ -1,0 +1,95 @@
+"""What this node knows about one volume's backups. It keeps nothing on disk: the store does."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from typing import Final
+
+from repl.api.commands import BackupFound, BackupProgress
+from repl.api.schema import BackupRunStatus, BackupStatus, ProblemStatus, conform
+from repl.config.backups import BackupSettings
+from repl.node.clock import volume_now_s
+from repl.node.ipc import Message
+from repl.node.supervisor.backups import reports
+from repl.node.supervisor.backups.reports import SILENCE, Findings, Report
+
+#: A running backup tells its progress every second. After this long without, it counts as killed.
+SILENT_S: Final = 10.0
+
+
+class Tracker:
+    """`schedule` returns the volume's present one."""
+
+    def __init__(
+        self, volume: str, node: str, schedule: Callable[[], BackupSettings | None]
+    ) -> None:
+        self._volume = volume
+        self._node = node
+        self._schedule = schedule
+        #: The peer's last report on the current connection.
+        self.theirs = SILENCE
+        #: The backups that run on this node, and when each was last heard of.
+        self._runs: dict[str, tuple[BackupRunStatus, float]] = {}
+        self._keep(conform(Findings, {}))
+
+    def findings(self) -> Findings:
+        """Return the findings with their present ages. Those about another store are dropped."""
+        schedule = self._schedule()
+        store = schedule.store if schedule else self.theirs["store"]
+        if self._findings["store"] != store:
+            self._keep(conform(Findings, {"store": store}))
+        return reports.aged(self._findings, volume_now_s() - self._kept_s)
+
+    def _keep(self, findings: Findings) -> None:
+        self._findings, self._kept_s = findings, volume_now_s()
+
+    def _publish(self, findings: Findings) -> None:
+        self._keep(findings | {"token": secrets.token_hex(8), "found_ago_s": 0.0})
+
+    def on_found(self, found: BackupFound) -> None:
+        """Take note of the store's newest backup. One that is known already keeps its age."""
+        findings = self.findings()
+        if found.id and found.id != findings["id"]:
+            findings |= {"age_s": found.age_s, "made_at_s": found.made_at_s}
+        self._publish(findings | {"id": found.id})
+
+    def set_failure(self, failure: ProblemStatus | None) -> None:
+        self._publish(self.findings() | {"failure": failure})
+
+    def on_progress(self, told: BackupProgress) -> None:
+        run: BackupRunStatus = {
+            "node": self._node,
+            "done_bytes": max(told.done_bytes, 0),
+            "total_bytes": max(told.total_bytes, told.done_bytes, 0),
+        }
+        self._runs[told.run] = run, volume_now_s()
+        if told.has_ended:
+            self.forget(told.run)
+
+    def forget(self, run: str) -> None:
+        self._runs.pop(run, None)
+
+    def runs(self) -> dict[str, BackupRunStatus]:
+        """Return the backups that run on this node, oldest first."""
+        since_s = volume_now_s() - SILENT_S
+        self._runs = {name: each for name, each in self._runs.items() if each[1] > since_s}
+        return {name: run for name, (run, _) in self._runs.items()}
+
+    def report(self, is_busy: bool = False) -> Report:
+        schedule, findings = self._schedule(), self.findings()
+        return {
+            "store": schedule.store if schedule else "",
+            "every_s": schedule.every_s if schedule else 0,
+            "is_busy": is_busy,
+            "running": next(iter(self.runs().values()), None),
+            "findings": findings if findings["token"] else None,
+        }
+
+    def on_report(self, fields: Message) -> None:
+        self.theirs = conform(Report, fields)
+        if (found := self.theirs["findings"]) and reports.is_news(found, self.findings()):
+            self._keep(found)
+
+    def status(self) -> BackupStatus | None:
+        return reports.status_of(self._volume, self.report(), self.theirs, self.findings())
