@@ -28,7 +28,7 @@ groups:
           next: "replctl status {{ $labels.volume }}"
 
       - alert: ReplNoPrimary
-        expr: max by (job, cluster, volume) (repl_volume_serving) == 0
+        expr: max by (job, cluster, volume) (repl_volume_serving) == 0 unless on (job, cluster, volume) repl_standby_failed
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -170,6 +170,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.volume }} has had no backup for two periods of its schedule"
+          next: "replctl status {{ $labels.volume }}"
+
+      - alert: ReplStandbyOld
+        expr: time() - max by (job, cluster, volume) (repl_standby_backup_timestamp_seconds) > 2 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The standby {{ $labels.volume }} holds a backup that is over two days old"
           next: "replctl status {{ $labels.volume }}"
 
       - alert: ReplCertificateExpiring

@@ -306,6 +306,43 @@ class BackupFound(Command, verb="backup-found", result="", runs_in=SUPERVISOR):
     is_new: Annotated[bool, "true if the caller has just published it"] = False
 
 
+# Restoring a backup.
+
+Ticket = Annotated[int, "from `restore-begin`"]
+
+
+class RestoreBegin(
+    Command,
+    verb="restore-begin",
+    result="ticket export undo",
+    runs_in=BOTH,
+    timeout_s=60,
+    needs_caller=True,
+):
+    """Keep clients out, and take the snapshot `undo`. The caller then connects to `export`."""
+
+    standby: Annotated[str, "for a standby: its status object `standby`, as JSON"] = ""
+
+
+class RestoreWrite(Command, verb="restore-write", result="reason", timeout_s=120):
+    """Let the restore write. Its writes are undone if it disconnects before `restore-finish`."""
+
+    ticket: Ticket = 0
+    replaced_bytes: Annotated[int, "how much of the present data it will replace"] = 0
+
+
+class RestoreFinish(Command, verb="restore-finish", result="reason", timeout_s=600):
+    """End a restore whose writes are all acknowledged."""
+
+    ticket: Ticket = 0
+    backup: Annotated[str, "the id of the backup that the volume now equals"] = ""
+    standby: Annotated[str, "to make it a standby: the object `standby`, as JSON"] = ""
+
+
+class Activate(Command, verb="activate", timeout_s=120, needs_caller=True):
+    """Make a standby an ordinary volume, with the backup that it holds."""
+
+
 # Resyncs and verifies.
 
 

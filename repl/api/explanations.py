@@ -122,6 +122,8 @@ def _why_and_next(volume: VolumeStatus, finding: Finding) -> tuple[str, str]:
         return trouble
     if finding.cause == "backup" and (lacking := health.backup_problem(volume)):
         return lacking["why"], lacking["next"]
+    if finding.cause == "standby" and (trouble := health.standby_trouble(volume)):
+        return trouble
     if (growth := volume.get("growth")) and growth["problem"]:
         return growth["problem"]["why"], growth["problem"]["next"]
     if finding.level is Level.OK:

@@ -94,10 +94,11 @@ def _critical(volume: VolumeStatus) -> Iterator[tuple[str, str]]:
         what = f"frozen for {waited}: {wait['peer']} did not respond"
         yield "no-permit", f"{what}, and there is no permit to continue degraded"
     rollback = volume["snapshots"]["rollback"] if "snapshots" in volume else None
-    if rollback is not None and is_primary:
-        stuck = rollback["problem"]
-        yield "rollback", stuck["why"] if stuck else "being rolled back; clients wait"
-    if is_primary and not volume["serving"]:
+    is_standby = bool(volume.get("standby"))
+    if rollback is not None and is_primary and (rollback["problem"] or not is_standby):
+        stuck, work = rollback["problem"], "restored" if rollback["restoring"] else "rolled back"
+        yield "rollback", stuck["why"] if stuck else f"being {work}; clients wait"
+    if is_primary and not volume["serving"] and (_absent_worker(volume) or not is_standby):
         yield "not-serving", f"primary, but {_absent_worker(volume) or 'it does not serve'}"
     if (failover := volume.get("failover")) and failover["stranded"]:
         reasons = [b["why"] for b in failover["blockers"] if b["code"] != "PEER_NOT_IN_SYNC"]
@@ -149,6 +150,8 @@ def _degraded(volume: VolumeStatus) -> Iterator[tuple[str, str]]:
         yield "no-failover", f"{OF_FAILOVER['no-failover']}: {blockers[0]['why']}"
     if (forwarding := volume.get("forwarding")) and forwarding["refusal"]:
         yield "no-forwarding", f"no forwarding: {forwarding['refusal']['why']}"
+    if trouble := standby_trouble(volume):
+        yield "standby", trouble[0]
     if trouble := snapshots_trouble(volume):
         yield "snapshots", trouble[0]
     if problem := backup_problem(volume):
@@ -160,15 +163,27 @@ def backup_problem(volume: VolumeStatus) -> ProblemStatus | None:
     return (found["failure"] or found["overdue"]) if (found := volume.get("backup")) else None
 
 
+def standby_trouble(volume: VolumeStatus) -> tuple[str, str] | None:
+    """Return why a standby gets no new backups, and what to run."""
+    if not (standby := volume.get("standby")):
+        return None
+    if problem := standby.get("problem"):
+        return problem["why"], problem["next"]
+    if volume["export"]["primary"] is None:
+        return "the standby is not updated without a primary", f"replctl promote {volume['name']}"
+    return None
+
+
 def snapshots_trouble(volume: VolumeStatus) -> tuple[str, str] | None:
     """Return what is wrong with the snapshots on this node, and what to run."""
     if (found := volume.get("snapshots")) is None:
         return None
     listing = f"replctl snapshot list {volume['name']}"
-    if (rollback := found["rollback"]) is not None:
-        problem = rollback["problem"]
+    if (rollback := found["rollback"]) is not None and (problem := rollback["problem"]):
+        return problem["why"], problem["next"]
+    if rollback is not None and not volume.get("standby"):
         wait = "wait; if no node is primary, promote one, which finishes it"
-        return (problem["why"], problem["next"]) if problem else ("a rollback has not ended", wait)
+        return "a rollback or a restore has not ended", wait
     if found["damaged"]:
         return (
             "a snapshot is damaged on this node",

@@ -225,7 +225,7 @@ class ExportStatus(TypedDict):
     pending: NotRequired[Annotated[bool, "True while clients are held until the role is decided."]]
     reason: Annotated[str, "The text for a client that is refused."]
     primary: Annotated[str | None, "The node that is known to be primary."]
-    read_only: Annotated[bool, "Always false."]
+    read_only: Annotated[bool, "True for a standby."]
     can_multi_conn: NotRequired[Annotated[bool, "True if a client may use several connections."]]
 
 
@@ -267,6 +267,20 @@ class RollbackStatus(TypedDict):
     done_bytes: Annotated[int, "What the primary has written."]
     total_bytes: Annotated[int, "What it has to write; 0 until that is known."]
     problem: Annotated[ProblemStatus | None, "Why it cannot go on."]
+    restoring: Annotated[bool, "On the primary: it only follows if a running restore fails."]
+
+
+class StandbyStatus(TypedDict):
+    """What a standby follows, and the backup that it holds."""
+
+    store: Annotated[str, "The store's name or address."]
+    key_file: Annotated[str, "The path of its key; may be empty."]
+    credentials_file: Annotated[str, "The path of its credentials; may be empty."]
+    source: Annotated[str, "The volume whose backups it applies."]
+    every_s: Annotated[int, "How often the primary looks for a new backup."]
+    backup: Annotated[str, "The id of the backup that it holds."]
+    made_at_s: Annotated[int, "When that was taken."]
+    problem: NotRequired[Annotated[ProblemStatus | None, "On the primary: why an update failed."]]
 
 
 class SnapshotsStatus(TypedDict):
@@ -316,7 +330,7 @@ class SnapshotEntry(TypedDict):
 
     name: Annotated[str, "Its name."]
     id: Annotated[str, "Tells it from an earlier one of the same name."]
-    kind: Annotated[str, "`operator`, `rollback`, or the schedule's period."]
+    kind: Annotated[str, "`operator`, `rollback`, `restored`, or the schedule's period."]
     made_at_s: Annotated[int, "When it was taken."]
     size_bytes: Annotated[int, "The volume's size then."]
     nodes: Annotated[list[str], "The nodes that hold it. A peer counts only while it is connected."]
@@ -578,6 +592,7 @@ class VolumeStatus(TypedDict):
     space: NotRequired[Annotated[SpaceStatus | None, "The free space; null for a block device."]]
     repaired_sectors: NotRequired[Annotated[RepairedSectorsStatus, "Its unreadable sectors."]]
     snapshots: NotRequired[Annotated[SnapshotsStatus, "Its snapshots."]]
+    standby: NotRequired[Annotated[StandbyStatus | None, "Null for an ordinary volume."]]
     undo: NotRequired[Annotated[UndoStatus, "Its discarded versions."]]
     disk_io: NotRequired[Annotated[DiskIoStatus, "How the worker reads and writes the backing."]]
     slow_turns: NotRequired[Annotated[int, "Turns of the worker that took unusually long."]]

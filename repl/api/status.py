@@ -102,6 +102,11 @@ def is_rolling_back(volume: VolumeStatus) -> bool:
     return is_marked and volume["role"] == "primary"
 
 
+def is_withheld(volume: VolumeStatus) -> bool:
+    """Return whether this node is primary, and keeps clients away from its backing on purpose."""
+    return is_rolling_back(volume) or (bool(volume.get("standby")) and volume["role"] == "primary")
+
+
 def is_forwarding(volume: VolumeStatus) -> bool:
     """Return whether the peer executes the requests of this node's clients."""
     forwarding = volume.get("forwarding")

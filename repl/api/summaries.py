@@ -36,7 +36,7 @@ _NAMES_MAX = 8
 
 
 def service(volume: VolumeStatus) -> str:
-    """Return what this node does for the volume's clients: "serving", "standby"..."""
+    """Return what this node does for the volume's clients: "serving", "passive"..."""
     if volume["serving"]:
         return "frozen" if volume.get("frozen") else "serving"
     if worker_transition(volume):
@@ -45,13 +45,15 @@ def service(volume: VolumeStatus) -> str:
         return "no response"
     if volume["problem"] is not None:
         return "stopped" if is_stopped(volume) else "closed"
+    if volume.get("standby") and volume["role"] == "primary":
+        return "following"
     if is_rolling_back(volume):
-        return "rolling back"
+        return "restoring" if _is_restoring(volume) else "rolling back"
     if is_forwarding(volume):
         return "forwarding"
     if is_resuming(volume):
         return "resuming"
-    return "not serving" if volume["role"] == "primary" else "standby"
+    return "not serving" if volume["role"] == "primary" else "passive"
 
 
 def redundancy(volume: VolumeStatus) -> str:
@@ -136,15 +138,15 @@ def _manual_failover(volume: VolumeStatus) -> str:
     """Return whether an operator could promote the secondary without losing a write."""
     is_primary, promotable = volume["role"] == "primary", volume["promotable"]
     peer, disk, code = volume["peers"][0], volume["disk_state"], promotable["code"]
-    standby = peer["name"] if is_primary else "this node"
+    heir = peer["name"] if is_primary else "this node"
     if is_in_sync(volume):
-        return f"ready: {standby} has every write{_doubt(volume)}"
+        return f"ready: {heir} has every write{_doubt(volume)}"
     if has_diverged(volume):
         return "not ready: the replicas have diverged"
     if not is_primary and promotable["ok"]:
         return "ready: this node can be promoted"
     if is_primary or disk not in ("consistent", "up-to-date"):
-        return f"not ready: {standby} is not in sync"
+        return f"not ready: {heir} is not in sync"
     # The kernel of a hung primary accepts each new connection, so a handshake is mostly pending.
     is_redialling = code == "PROMOTE_HANDSHAKE" and disk == "consistent" and not is_connected(peer)
     if code == "PROMOTE_NO_EVIDENCE" or is_redialling:
@@ -217,7 +219,22 @@ def rollback(found: RollbackStatus) -> str:
 
 def _rollback(volume: VolumeStatus) -> str:
     found = volume["snapshots"]["rollback"] if "snapshots" in volume else None
-    return "" if found is None else rollback(found)
+    is_update = volume.get("standby") and volume["role"] != "primary"
+    return "" if found is None or found["restoring"] or is_update else rollback(found)
+
+
+def _is_restoring(volume: VolumeStatus) -> bool:
+    found = volume["snapshots"]["rollback"] if "snapshots" in volume else None
+    return found is not None and found["restoring"]
+
+
+def standby(volume: VolumeStatus) -> str:
+    """Return what a standby follows, and how old its data is; "" for an ordinary volume."""
+    if not (found := volume.get("standby")):
+        return ""
+    age = f"its backup was taken {remarks.ago(found['made_at_s'])}"
+    work = "; a newer one is being applied" if _is_restoring(volume) else ""
+    return f"read-only, follows {found['source']} in {found['store']}; {age}{work}"
 
 
 def backup(volume: VolumeStatus) -> str:
@@ -284,6 +301,7 @@ def lines(volume: VolumeStatus) -> Iterator[Line]:
         ("Snapshot", snapshots),
         ("Rollback", _rollback),
         ("Backup", backup),
+        ("Standby", standby),
         ("Undo", undo),
         ("Failover", failover),
         ("Services", services),

@@ -88,7 +88,7 @@ class _Backup:
         self._new = dataclasses.replace(new, id=id_after(ids, new.made_at_s))
         self._count = store.count_chunks(self._new.size_bytes)
         self._zeroes = bytes(store.chunk_bytes)
-        self._data = self._flags(source.data())
+        self._data = store.flags(self._new.size_bytes, source.data())
         self._condemned = store.condemned()
         #: Names whose object is missing or damaged, so that its presence proves nothing.
         self._broken = store.damaged()
@@ -144,18 +144,8 @@ class _Backup:
                 continue
             if (changes := self._source.changes_since(older)) is not None:
                 grown = (older.size_bytes, size_bytes - older.size_bytes)
-                return older, self._flags([*changes, grown])
-        return None, self._flags([(0, size_bytes)])
-
-    def _flags(self, ranges: Ranges) -> bytearray:
-        """Return a byte for each chunk, which is 1 if a range touches the chunk."""
-        flags = bytearray(self._count)
-        for start, length in ranges:
-            if length:
-                first = start // self._store.chunk_bytes
-                end = min(self._store.count_chunks(start + length), self._count)
-                flags[first:end] = b"\1" * (end - first)
-        return flags
+                return older, self._store.flags(size_bytes, [*changes, grown])
+        return None, self._store.flags(size_bytes, [(0, size_bytes)])
 
     def _build(self, old: Manifest, wanted: bytearray, changed: bytearray) -> Manifest:
         """Store the wanted chunks and the unusable ones, and take the others from `old`."""

@@ -91,7 +91,7 @@ def restore(store: Store, manifest: Manifest, path: Path, progress: Progress = n
             with open(descriptor, "wb") as file:
                 file.truncate(manifest.size_bytes)
                 for offset, data in differences(store, manifest):
-                    for start, end in _filled(data):
+                    for start, end in filled(data):
                         file.seek(offset + start)
                         written_bytes += file.write(memoryview(data)[start:end])
                     progress(offset + len(data), manifest.size_bytes)
@@ -116,7 +116,7 @@ def restore(store: Store, manifest: Manifest, path: Path, progress: Progress = n
     return written_bytes
 
 
-def _filled(data: bytes) -> Iterator[tuple[int, int]]:
+def filled(data: bytes) -> Iterator[tuple[int, int]]:
     """Yield the start and end of each run of blocks that are not zeroes."""
     starts = range(0, len(data), len(_HOLE))
     for is_hole, run in itertools.groupby(starts, lambda at: data.startswith(_HOLE, at)):

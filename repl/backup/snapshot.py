@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from repl.api.client import Client
 from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList
+from repl.api.standby import snapshot_name
 from repl.attach.client.connect import NoConnection
 from repl.attach.client.export_image import ExportImage
 from repl.attach.client.extents import changed_extents, data_extents
@@ -31,7 +32,9 @@ class SnapshotSource:
         self._client = client
         self._address = address
         self._export = f"{volume}@{entry['name']}"
-        self._bookmarks = _bookmarks(client, volume)
+        listing = client.run(SnapshotList(), volume)
+        self._bookmarks: dict[str, str] = listing.get("bookmarks", {})
+        self._restored: list[str] = listing.get("restored", [])
         self._image = ExportImage(address, self._export, f"snapshot {entry['id']}")
         made_at_s, size_bytes = entry["made_at_s"], self._image.size_bytes
         self._new = Manifest(
@@ -57,10 +60,12 @@ class SnapshotSource:
 
     def changes_since(self, older: Manifest) -> Ranges | None:
         # NBD knows a bookmark only by its name, which a later snapshot may have taken.
-        name, size_bytes = older.snapshot_name, self._new.size_bytes
-        if self._bookmarks.get(name) != older.snapshot_id:
-            return None
-        return self._changes(name, older.snapshot_id, size_bytes)
+        name = snapshot_name(older.id)
+        if self._bookmarks.get(name) not in self._restored:
+            name = older.snapshot_name
+            if self._bookmarks.get(name) != older.snapshot_id:
+                return None
+        return self._changes(name, self._bookmarks[name], self._new.size_bytes)
 
     def _changes(self, name: str, snapshot_id: str, size_bytes: int) -> Ranges:
         yield from changed_extents(self._address, self._export, size_bytes, name)
@@ -92,7 +97,7 @@ def snapshot_of(
         name = f"backup-{new_id(int(time.time()))}"
         try:
             client.run(SnapshotCreate(name=name), volume)
-            if source := _connect(client, address, volume, name):
+            if source := connect(client, address, volume, name):
                 with contextlib.closing(source):
                     yield source
                 return
@@ -106,7 +111,7 @@ def snapshot_of(
     )
 
 
-def _connect(client: Client, address: str, volume: str, name: str) -> SnapshotSource | None:
+def connect(client: Client, address: str, volume: str, name: str) -> SnapshotSource | None:
     """Return None if the snapshot is gone. Another backup may have taken it for a killed one's."""
     ends_s = time.monotonic() + SETTLE_S
     while True:

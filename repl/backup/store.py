@@ -229,6 +229,16 @@ class Store:
     def count_pages(self, size_bytes: int) -> int:
         return -(-self.count_chunks(size_bytes) // self.page_names)
 
+    def flags(self, size_bytes: int, ranges: Iterable[tuple[int, int]]) -> bytearray:
+        """Return a byte for each chunk of an image, which is 1 if a range touches the chunk."""
+        flags = bytearray(self.count_chunks(size_bytes))
+        for start, length in ranges:
+            if length:
+                first = start // self.chunk_bytes
+                end = min(self.count_chunks(start + length), len(flags))
+                flags[first:end] = b"\1" * (end - first)
+        return flags
+
     def condemned(self) -> NameSet:
         """Return the names that a prune may delete at any time."""
         found = NameSet()

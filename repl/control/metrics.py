@@ -45,6 +45,7 @@ from repl.api.schema import (
     ServicesStatus,
     SnapshotsStatus,
     SpaceStatus,
+    StandbyStatus,
     UndoStatus,
     VerifyStatus,
     VolumeNbdStatus,
@@ -196,6 +197,7 @@ _SERVICES: Scope[ServicesStatus] = _of_volumes(lambda volume: volume.get("servic
 _SPACE: Scope[SpaceStatus] = _of_volumes(lambda volume: volume.get("space"))
 _SNAPSHOTS: Scope[SnapshotsStatus] = _of_volumes(lambda volume: volume.get("snapshots"))
 _BACKUP: Scope[BackupStatus] = _of_volumes(lambda volume: volume.get("backup"))
+_STANDBY: Scope[StandbyStatus] = _of_volumes(lambda volume: volume.get("standby"))
 _UNDO: Scope[UndoStatus] = _of_volumes(lambda volume: volume.get("undo"))
 _VERIFY: Scope[VerifyStatus] = _of_volumes(lambda volume: volume.get("verify"))
 # During a renewal, two certificates have the same use and name.
@@ -397,6 +399,16 @@ METRICS: Final = (
         "repl_backup_remaining_bytes",
         "Bytes that the running backup has yet to read; 0 without one.",
         lambda backup: run["total_bytes"] - run["done_bytes"] if (run := backup["running"]) else 0,
+    ),
+    _STANDBY.metric(
+        "repl_standby_backup_timestamp_seconds",
+        "When the backup that a standby holds was taken. Absent for an ordinary volume.",
+        lambda standby: standby["made_at_s"],
+    ),
+    _STANDBY.metric(
+        "repl_standby_failed",
+        "1 on the primary of a standby whose last update has failed.",
+        lambda standby: bool(standby.get("problem")),
     ),
     _UNDO.metric(
         "repl_undo_versions",

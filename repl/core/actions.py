@@ -67,12 +67,13 @@ class Leave:
     """Prepare a clean stop: hand over, drain, sync. Call `Volume.close` after the verdict.
 
     A primary that has clients (`Volume.set_clients`) will resume its role at the next start, unless
-    the peer is promoted meanwhile. So will a node that is still waiting to resume.
+    the peer is promoted meanwhile. So will a standby's, and a node that is still waiting to resume.
     """
 
     def apply(self, parts: Parts, number: int) -> None:
-        has_clients = parts.state.is_primary and bool(parts.state.client_names)
-        parts.roles.leave(number, resume=has_clients or parts.state.resume_pending)
+        volume = parts.state
+        is_needed = volume.is_primary and (bool(volume.client_names) or volume.is_standby)
+        parts.roles.leave(number, resume=is_needed or volume.resume_pending)
 
 
 @dataclass
@@ -257,6 +258,41 @@ class RollBack:
             parts.snapshots.rollback.abandon(number)
         else:
             parts.snapshots.rollback.start(number, self.name, self.undo_name)
+
+
+@dataclass
+class BeginRestore:
+    """The caller must first check that the volume has no client."""
+
+    undo_name: str
+    standby: str = ""
+
+    def apply(self, parts: Parts, number: int) -> None:
+        parts.snapshots.restore.begin(number, self.undo_name, self.standby)
+
+
+@dataclass
+class AllowRestoreWrites:
+    ticket: int
+    replaced_bytes: int
+
+    def apply(self, parts: Parts, number: int) -> None:
+        parts.snapshots.restore.allow_writes(number, self.ticket, self.replaced_bytes)
+
+
+@dataclass
+class FinishRestore:
+    ticket: int
+    name: str
+    standby: str = ""
+
+    def apply(self, parts: Parts, number: int) -> None:
+        parts.snapshots.restore.finish(number, self.ticket, self.name, self.standby)
+
+
+class Activate:
+    def apply(self, parts: Parts, number: int) -> None:
+        parts.snapshots.restore.activate(number)
 
 
 # Forwarding.

@@ -41,7 +41,7 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
     """
     volume = parts.state
     promotable = _promotable(volume)
-    serving = volume.is_primary and not (volume.failed or volume.is_rolling_back)
+    serving = volume.is_primary and not (volume.failed or volume.is_withheld)
     why, next_step = several(*situation(parts, cut_by, link or LinkAdvice())).words
     return {
         "name": volume.name,

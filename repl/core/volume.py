@@ -233,7 +233,7 @@ class Volume:
     def serving(self) -> bool:
         """Whether client requests are accepted. They still wait while the volume is frozen."""
         state = self.state
-        return state.is_primary and not state.failed and not state.is_rolling_back
+        return state.is_primary and not state.failed and not state.is_withheld
 
     def client_write(self, op: Op, kind: WriteKind, offset: int, length: int, fua: bool) -> None:
         """Accept a write, trim or zeroing. It must be in bounds and have its whole payload."""

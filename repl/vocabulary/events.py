@@ -183,6 +183,11 @@ EVENTS: dict[str, tuple[str, str]] = {
     "BACKUP_TAKEN_OVER": (WARNING, "The secondary failed at a backup, so the primary makes it."),
     "BACKUP_FAILED": (ERROR, "A scheduled backup or its prune has failed, and is tried again."),
     "BACKUP_OVERDUE": (ERROR, "A volume has had no backup for two periods of its schedule."),
+    "RESTORE_STARTED": (INFO, "A backup is being written onto the volume."),
+    "RESTORE_FINISHED": (INFO, "The volume has the data of a backup."),
+    "RESTORE_INTERRUPTED": (WARNING, "A restore has not ended, and its writes are undone."),
+    "STANDBY_ACTIVATED": (INFO, "An operator has made a standby an ordinary volume."),
+    "STANDBY_FAILED": (WARNING, "A standby could not look for a new backup, or not apply it."),
     "SPLIT_BRAIN_RESOLVED": (INFO, "The diverged replicas share one lineage again."),
     "FORK_DISCARDED": (
         WARNING,

@@ -22,5 +22,12 @@ REMEDIES = {
     "BACKUP_DAMAGED": "Run `replctl backup check STORE --read-data`, and then back up again. That "
     "mends each chunk whose data the volume still has.",
     "BACKUP_INTERRUPTED": "See `dmesg` for a lack of memory. A schedule tries again by itself.",
+    "RESTORE_INTERRUPTED": "The volume gets its former data back by itself. Remove the cause that "
+    "the message names, and repeat the command on the primary.",
+    "RESTORE_TOO_LARGE": "Run `replctl volume grow VOL SIZE`, or name a larger volume.",
+    "IS_STANDBY": "Run `replctl backup activate VOL` first, or use another volume.",
+    "NOT_STANDBY": "`replctl status VOL` shows what the volume is.",
+    "STANDBY_FAILED": "Run `replctl backup update VOL` on the primary, and follow its advice. The "
+    "daemon tries again by itself.",
     "RESTORE_FILE": "Name a new file in a directory that has room.",
 }

@@ -32,7 +32,7 @@ TEMPLATES = {
     "member-lacks-target": "{lacking} does not hold {name} → wait until it has fetched it: "
     + _LIST
     + "; if it has no room for it, roll back on its peer while {volume} is stopped on {lacking}",
-    "other-rollback": "another rollback of {volume} is running, so this one was not begun → "
+    "other-rollback": "a rollback or a restore of {volume} is running, so nothing was begun → "
     + STATUS,
     "not-taken": "it was not taken, because {cause} → " + STATUS,
     "snapshot-too-slow": "the writes in flight, the peer or another volume took too long → "
@@ -52,7 +52,18 @@ TEMPLATES = {
     "target-unreadable": "{node} cannot read the snapshot: {error} → " + _LIST,
     "rollback-interrupted": "{node} has ceased to be primary. The next primary finishes the "
     "rollback before it serves a client → " + STATUS,
+    "is-standby": "{volume} is a standby, which only takes the backups that it follows → to make "
+    "it an ordinary volume: replctl backup activate {volume}",
+    "not-standby": "{volume} is not a standby → " + STATUS,
+    "keeps-no-standbys": "{peer} runs a version of repld without standbys "
+    "→ upgrade {peer}, then repeat the command",
+    "restore-interrupted": "it was interrupted, because {cause}. Unless it had ended, {volume} "
+    "gets its former data back → " + STATUS,
+    "restore-writer-left": "the command has left",
+    "restore-activated": "an operator activates the standby",
+    "restore-unknown": "the daemon has given it up",
     # Results.
+    "restore-begun": "The data from before the restore is kept as snapshot {undo}.",
     "snapshot-on-one-node": "{lacking} does not hold {name}, and fetches it when it can: {why}",
     "rolled-back": "The data from before the rollback is kept as snapshot {undo}.",
     "deleted-later": "{peer} deletes it when it is connected again.",
@@ -79,6 +90,10 @@ TEMPLATES = {
     "RESYNC_IMAGE_LOST": "{node} has no whole image until its resync ends: {why}",
     "ROLLBACK_STARTED": "{volume} is being rolled back to {name}. Its present data is kept as "
     "{undo}",
+    "RESTORE_STARTED": "a backup is being written onto {volume}. Its former data is kept as {undo}",
+    "RESTORE_FINISHED": "{volume} equals its snapshot {name}",
+    "RESTORE_INTERRUPTED": "the restore onto {volume} is undone, because {why}",
+    "STANDBY_ACTIVATED": "{volume} is an ordinary volume now, and follows no backups",
     "ROLLBACK_FINISHED": "{volume} is rolled back to {name}",
     "ROLLBACK_ABANDONED": "an operator has abandoned the rollback of {volume}, which now holds "
     "parts of two states",

@@ -88,6 +88,8 @@ TROUBLES = {
         {(*VOLUME, "backup", "failure"): lambda m: {"code": "ANY"} if 5 < m < 19 else None},
     ),
     "backup overdue": (("ReplBackupOverdue",), {(*VOLUME, "backup", "overdue"): {"code": "ANY"}}),
+    "standby": ((), {(*VOLUME, "serving"): False, (*VOLUME, "standby"): {"made_at_s": -DAY_S}}),
+    "old standby": (("ReplStandbyOld",), {(*VOLUME, "standby"): {"made_at_s": -2 * DAY_S}}),
     "expiry": (("ReplCertificateExpiring",), {("certificates", 0, "expires_time_s"): 29 * DAY_S}),
     "reload": (("ReplReloadFailed",), {("config", "failure"): {"code": "ANY"}}),
     "watchdog": (("ReplWatchdogUnusable",), {("watchdog", "problem"): {"code": "ANY"}}),
@@ -147,7 +149,9 @@ def evaluate(folder, cases):
 
 def test_queries_name_only_metrics_and_label_values_that_exist():
     exposed = defaultdict(set)
-    for sample in samples(healthy.status()):
+    standby = healthy.status()
+    standby["volumes"][0]["standby"] = {"made_at_s": 1}
+    for sample in samples(standby):
         exposed[sample.name] |= {*sample.labels.items(), ("instance", "")}
     variables = [variable["query"] for variable in DASHBOARD["templating"]["list"]]
     for query in [*QUERIES, *variables, *re.findall(r"expr: (.*)", ALERTS.read_text())]:

@@ -79,7 +79,7 @@ TEXTS = {
              To wait for it:  replctl wait r0 --for in-sync
 
  r1  40 GiB, 2 of 2 replicas up-to-date
-   alpha     secondary  up-to-date    standby
+   alpha     secondary  up-to-date    passive
    beta      primary    up-to-date    in sync
    Link      up, not encrypted
    Failover  manual, ready: this node has every write""",

@@ -239,8 +239,8 @@ class Monitor:
         if offer.read_only:
             raise Refused(
                 f"{volume} is not attached: its export is read-only.",
-                "nothing could be written to the device",
-                f"replctl status {volume}",
+                "nothing could be written to the device. A standby is read-only until activated",
+                f"see its snapshots, which can be mounted:  replctl snapshot list {volume}",
                 code="ATTACH_IMPOSSIBLE",
             )
         return offer

@@ -19,6 +19,7 @@ from repl.attach.host import shell
 from repl.attach.host.host import Host
 from repl.attach.mount import image
 from repl.cli import parameters, stores
+from repl.cli.commands import standby
 from repl.cli.commands.attach import attachments
 from repl.cli.output import Session, format_time, pass_session
 from repl.config import kinds
@@ -48,6 +49,10 @@ def backup() -> None:
     STORE is a directory, s3://BUCKET/PREFIX, or the NAME of a table [stores.NAME] in the
     configuration. A name needs no options, and wins over a directory of that name.
     """
+
+
+for _command in (standby.follow, standby.update, standby.activate):
+    backup.add_command(_command)
 
 
 @backup.command()
@@ -277,14 +282,37 @@ def _open_in_child(backend: Backend, key: bytes | None, backup_id: str) -> tuple
 @backup.command()
 @stores.options
 @_ID
-@click.argument("file", metavar="FILE", type=parameters.PATH)
+@click.argument("file", metavar="FILE", type=parameters.PATH, required=False)
+@click.option(
+    "--volume", metavar="VOL", type=parameters.VOLUME, help="In place of FILE: write onto VOL."
+)
+@standby.CONFIRM
 @pass_session
-def restore(session: Session, /, backup_id: str, file: Path, **where: Any) -> None:
-    """Write the backup ID to the new FILE, as a sparse raw image. It needs no daemon or root."""
+def restore(
+    session: Session,
+    /,
+    backup_id: str,
+    file: Path | None,
+    volume: str | None,
+    confirm: str | None,
+    **where: Any,
+) -> None:
+    """Write the backup ID to the new FILE, as a sparse raw image. It needs no daemon or root.
+
+    With --volume, run it on the primary, with the volume's services and clients stopped. It asks
+    first, keeps the present data as a snapshot, and writes only what differs. If it is interrupted,
+    the volume gets its present data back.
+    """
     from repl.backup.restore import restore
 
+    if (file is None) == (volume is None):
+        why = "it needs either FILE or --volume VOL"
+        raise UsageError("Nothing is restored.", why, "replctl backup restore --help")
     store = stores.resolve(session.client, **where).open()
     manifest = store.manifest(backup_id)
+    if file is None:
+        standby.restore_onto(session, store, manifest, str(volume), confirm)
+        return
     with stores.running(manifest.volume) as progress:
         written_bytes = restore(store, manifest, file, progress)
     sizes = {"size_bytes": manifest.size_bytes, "written_bytes": written_bytes}

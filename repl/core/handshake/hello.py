@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
 
-from repl.core.model.lineage import Generation, Lineage, Origin
+from repl.core.model.lineage import STANDBY_CHARACTERS_MAX, Generation, Lineage, Origin
 from repl.core.model.record import VolumeRecord
 from repl.core.wire import Fields, PeerError
 
@@ -74,6 +74,8 @@ class Hello:
     doubt: int = 0
     #: Whether the sender knows the frames of snapshots, and the mark of a rollback.
     snapshots: bool = False
+    #: Whether the sender keeps clients away from a standby.
+    standbys: bool = False
 
     @property
     def fresh(self) -> bool:
@@ -132,11 +134,13 @@ def build(
         is_exact=is_exact,
         doubt=doubt,
         snapshots=snapshots,
+        standbys=snapshots,
     )
 
 
 def generation_to_json(generation: Generation) -> dict[str, Any]:
     """Return a generation as the object that HELLO and GENERATION frames carry."""
+    marks = {"rollback_to": generation.rollback_to, "standby": generation.standby}
     return {
         "counter": generation.counter,
         "id": generation.id,
@@ -146,7 +150,7 @@ def generation_to_json(generation: Generation) -> dict[str, Any]:
         "origin": generation.origin.value,
         "made_at_s": generation.made_at_s,
         "permit": generation.permit,
-    } | ({"rollback_to": generation.rollback_to} if generation.rollback_to else {})
+    } | {key: value for key, value in marks.items() if value}
 
 
 def generation_from_fields(fields: Fields) -> Generation:
@@ -170,6 +174,7 @@ def generation_from_fields(fields: Fields) -> Generation:
         made_at_s=fields.number("made_at_s"),
         permit=fields.text("permit", 400),
         rollback_to=fields.number("rollback_to") if fields.has("rollback_to") else 0,
+        standby=fields.text("standby", STANDBY_CHARACTERS_MAX) if fields.has("standby") else "",
     )
 
 
@@ -227,6 +232,8 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["doubt"] = hello.doubt
     if hello.snapshots:
         body["snapshots"] = True
+    if hello.standbys:
+        body["standbys"] = True
     return body if hello.crashed is None else body | {"crashed": hello.crashed}
 
 
@@ -264,6 +271,7 @@ def from_json(body: dict[str, Any]) -> Hello:
         is_exact=fields.flag("exact") if fields.has("exact") else None,
         doubt=fields.number("doubt") if fields.has("doubt") else 0,
         snapshots=fields.has("snapshots") and fields.flag("snapshots"),
+        standbys=fields.has("standbys") and fields.flag("standbys"),
     )
     if (hello.lease_ms or hello.arbiter) and not LEASE_MS_MIN <= hello.lease_ms <= LEASE_MS_MAX:
         raise PeerError(f"HELLO: a lease of {hello.lease_ms} ms is out of range")

@@ -43,6 +43,8 @@ class Generations:
         self._syncs_before = 0
         #: The mark of a rollback for this change's generation. None: that of its parent.
         self._rollback_to: int | None = None
+        #: The same for the text of a standby.
+        self._standby: str | None = None
 
     def poll(self) -> None:
         """Run the pending step if its condition is now met. Called once a turn."""
@@ -178,6 +180,8 @@ class Generations:
             return  # an operator must first confirm, by promoting, that no newer replica is left
         if volume.is_rolling_back and not (peer.their_hello and peer.their_hello.snapshots):
             return  # its release would ignore the mark, and serve the unfinished rollback
+        if volume.is_standby and not peer.knows_standbys:
+            return  # its release would let clients write
         if volume.full:
             return  # disk full: writes cannot drain, and a freeze would block all other requests
         self._begin(ChangeKind.JOIN)
@@ -360,7 +364,7 @@ class Generations:
                 self.announce(peer)
         self._end(then)
 
-    # The rollback rule: a generation that only sets or removes the mark of a rollback.
+    # The rollback rule: a generation that only changes the marks of a rollback and a standby.
 
     @property
     def may_renew(self) -> bool:
@@ -372,14 +376,14 @@ class Generations:
             for peer in volume.peers.values()
         )
 
-    def renew(self, rollback_to: int, then: Step) -> None:
-        """Start a generation with the same set and this mark. No write may be in flight.
+    def renew(self, rollback_to: int, standby: str, then: Step) -> None:
+        """Start a generation with the same set and these marks. No write may be in flight.
 
         `then` is also called if this node has ceased to be primary, and nothing was changed.
         """
         assert self.may_renew
         self._begin(ChangeKind.RENEW)
-        self._rollback_to = rollback_to
+        self._rollback_to, self._standby = rollback_to, standby
         self._sync(lambda: self._renew_synced(then))
 
     def _renew_synced(self, then: Step) -> None:
@@ -435,6 +439,7 @@ class Generations:
             rollback_to=(
                 record.generation.rollback_to if self._rollback_to is None else self._rollback_to
             ),
+            standby=record.generation.standby if self._standby is None else self._standby,
         )
         keep = [
             identifier for peer in record.peers for identifier in (peer.base_from, peer.base_to)
@@ -453,7 +458,7 @@ class Generations:
         `then` runs first because it may make this node primary, which changes how a handshake is
         decided.
         """
-        self._volume.generation_change = self._rollback_to = None
+        self._volume.generation_change = self._rollback_to = self._standby = None
         self._step = None
         then()
         self._volume.hooks.on_handshakes_unblocked()

@@ -26,6 +26,8 @@ NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:+-]{0,63}")
 #: Why a snapshot was taken. The schedule uses the names of its periods.
 OPERATOR: Final = "operator"
 ROLLBACK: Final = "rollback"
+#: It equals the backup that its name tells.
+RESTORED: Final = "restored"
 #: A common base for fetching, and a resync target's last whole image. Neither has a name.
 ANCHOR: Final = "anchor"
 IMAGE: Final = "image"

@@ -16,6 +16,9 @@ from itertools import pairwise
 
 #: The minimum number of recent generations that a lineage keeps, regardless of their age.
 LINEAGE_KEPT = 64
+#: The most characters in `Generation.standby`, and what an ancestor keeps of them.
+STANDBY_CHARACTERS_MAX = 2000
+FORMER_STANDBY = "{}"
 
 
 class Origin(enum.Enum):
@@ -50,6 +53,8 @@ class Generation:
     permit: str = ""
     #: The id of the snapshot that the volume is being rolled back to, or 0.
     rollback_to: int = 0
+    #: What a standby follows and holds, as a text that the core does not read. Otherwise empty.
+    standby: str = ""
 
     def __post_init__(self) -> None:
         assert self.id > 0 and self.counter > 0, self
@@ -146,6 +151,8 @@ def extend(lineage: Lineage, newest: Generation, keep_ids: Iterable[int]) -> Lin
     The newest `LINEAGE_KEPT` entries stay, and so does the span of entries named in `keep_ids`.
     """
     assert not lineage or newest.counter == lineage[0].counter + 1, "lineage never goes back"
+    if lineage and lineage[0].standby:
+        lineage = (replace(lineage[0], standby=FORMER_STANDBY), *lineage[1:])
     grown = (newest, *lineage)
     needed = set(keep_ids)
     indexes = [index for index, entry in enumerate(grown) if entry.id in needed]

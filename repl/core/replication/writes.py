@@ -303,7 +303,7 @@ class ClientWrites:
         for op in replies:
             self.reply(op)
         for op in reads:
-            if volume.is_primary and not (volume.failed or volume.is_rolling_back):
+            if volume.is_primary and not (volume.failed or volume.is_withheld):
                 self.read(op)
             else:
                 self.refuse(op)

@@ -13,7 +13,7 @@ from typing import Final
 
 from repl.core.membership import revalidation
 from repl.core.model import catalogue
-from repl.core.model.catalogue import ANCHOR, NAME, ROLLBACK, Snapshot
+from repl.core.model.catalogue import ANCHOR, NAME, RESTORED, ROLLBACK, Snapshot
 from repl.core.model.states import DiskState, Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.receiver import Receiver
@@ -91,8 +91,8 @@ class Cuts:
         known = exchange.known(also_stale=True)
         if any(each.name == name for each in known):
             return refused("SNAPSHOT_EXISTS", volume.reason("snapshot-exists", name=name))
-        count_max = catalogue.SNAPSHOTS_MAX + (catalogue.ROLLBACK_SPARES if kind == ROLLBACK else 0)
-        if name and len(known) >= count_max:
+        spares = catalogue.ROLLBACK_SPARES if kind in (ROLLBACK, RESTORED) else 0
+        if name and len(known) >= catalogue.SNAPSHOTS_MAX + spares:
             return refused("SNAPSHOT_LIMIT", volume.reason("too-many-snapshots", count=len(known)))
         return granted()
 
@@ -110,7 +110,7 @@ class Cuts:
             return refused("SNAPSHOT_FAILED", volume.reason("area-stuck"))
         if volume.full:
             return refused("SNAPSHOT_FAILED", volume.reason("full", reason=volume.full))
-        if volume.is_rolling_back and kind not in (ROLLBACK, ANCHOR):
+        if volume.is_rolling_back and kind not in (ROLLBACK, RESTORED, ANCHOR):
             return refused("ROLLBACK_UNFINISHED", volume.reason("rolling-back"))
         return None
 

@@ -54,6 +54,8 @@ class Rollback:
         self._number = 0
         #: The target, until the generation names it.
         self._preparing_id = 0
+        #: Whether a restore has the volume. Its mark is acted on only once it has let go.
+        self._is_held = False
         self._retry_at_s = 0.0
         self._problem: Reason | None = None
         self._done_bytes = self._total_bytes = 0
@@ -63,13 +65,23 @@ class Rollback:
     def is_running(self) -> bool:
         return self._procedure.is_running
 
+    @property
+    def standby(self) -> str:
+        """The text of a standby, or "" for an ordinary volume."""
+        return _standby(self._volume.record)
+
     def update(self) -> None:
         """Derive from the records whether clients must stay out, and which snapshot must stay."""
         volume = self._volume
         target_id = self._preparing_id or _mark(volume.record) or _mark(volume.commits.stored)
         self._keeper.pinned_id = target_id
-        if volume.is_rolling_back != bool(target_id):
-            volume.is_rolling_back, volume.outbox.changed = bool(target_id), True
+        is_rolling_back = bool(target_id) or self._is_held
+        is_standby = bool(_standby(volume.record) or _standby(volume.commits.stored))
+        volume.is_withheld = is_rolling_back or is_standby
+        if volume.is_standby != is_standby:
+            volume.is_standby, volume.outbox.changed = is_standby, True
+        if volume.is_rolling_back != is_rolling_back:
+            volume.is_rolling_back, volume.outbox.changed = is_rolling_back, True
             self._problem, self._retry_at_s = None, 0.0
             self._done_bytes = self._total_bytes = 0
 
@@ -82,7 +94,19 @@ class Rollback:
             "done_bytes": min(self._done_bytes, self._total_bytes),
             "total_bytes": self._total_bytes,
             "problem": problem_status(problem),
+            "restoring": self._is_held,
         }
+
+    def hold(self, target_id: int = 0) -> None:
+        """Keep clients out and pin a snapshot for a restore, until `release`."""
+        self._is_held, self._preparing_id, self._problem = True, target_id, None
+        self._volume.outbox.changed = True
+        self.update()
+
+    def release(self) -> None:
+        """Roll back if the mark is still there."""
+        self._is_held, self._retry_at_s = False, 0.0
+        self._stop(granted())
 
     def _name(self, snapshot_id: int) -> str:
         known = self._exchange.known(also_stale=True)
@@ -96,9 +120,11 @@ class Rollback:
         undo_name: for the snapshot of the present data. It gets a number if it is taken.
         """
         volume, snapshot = self._volume, self._exchange.find(name)
-        verdict = self._judge()
+        verdict = self.judge()
+        if verdict.ok and volume.is_standby:
+            verdict = refused("IS_STANDBY", volume.reason("is-standby"))
         if verdict.ok:
-            verdict = self._cuts.judge(self._unused(undo_name), ROLLBACK)
+            verdict = self._cuts.judge(self.unused(undo_name), ROLLBACK)
         if verdict.ok and snapshot is None:
             verdict = refused("NO_SUCH_SNAPSHOT", volume.reason("no-such-snapshot", name=name))
         if not verdict.ok or snapshot is None:
@@ -111,7 +137,7 @@ class Rollback:
 
     def abandon(self, number: int) -> None:
         """Serve the volume as a rollback that cannot go on has left it."""
-        volume, verdict = self._volume, self._judge()
+        volume, verdict = self._volume, self.judge()
         if verdict.ok and not volume.is_rolling_back:
             verdict = refused("NO_SUCH_SNAPSHOT", volume.reason("not-rolling-back"))
         if verdict.ok:
@@ -120,17 +146,19 @@ class Rollback:
         else:
             volume.answer(number, verdict)
 
-    def _judge(self) -> Verdict:
+    def judge(self) -> Verdict:
+        """Return whether a rollback or a restore can begin now."""
         volume = self._volume
         if not volume.is_primary:
             return refused("NOT_PRIMARY", volume.reason("rollback-on-primary"))
-        if self.is_running:
+        if self.is_running or self._is_held:
             return refused("VOLUME_BUSY", volume.reason("other-rollback"))
-        if volume.is_changing_role or self._writes.pending:
+        if volume.is_changing_role or volume.is_changing_generation or self._writes.pending:
             return refused("VOLUME_BUSY", reason("changing"))
         return granted()
 
-    def _unused(self, stem: str) -> str:
+    def unused(self, stem: str) -> str:
+        """Return this name, with a number if a snapshot has it."""
         names = {each.name for each in self._exchange.known(also_stale=True)}
         numbered = (f"{stem}-{number}" for number in range(2, len(names) + 3))
         return next(name for name in (stem, *numbered) if name not in names)
@@ -139,7 +167,7 @@ class Rollback:
 
     def _prepare(self, snapshot: Snapshot, undo_name: str) -> Steps:
         volume = self._volume
-        if (refusal := self._refusal_of_members(snapshot, 0)) is not None:
+        if (refusal := self.refusal_of_members(snapshot, 0)) is not None:
             self._stop(refusal)
             return
         measured: Awaited[Result] = Awaited()
@@ -148,21 +176,21 @@ class Rollback:
         if measured.value.error:
             self._stop(refused("SNAPSHOT_FAILED", self._unreadable(snapshot.id, measured.value)))
             return
-        if (refusal := self._refusal_of_members(snapshot, measured.value.count_bytes)) is not None:
+        if (refusal := self.refusal_of_members(snapshot, measured.value.count_bytes)) is not None:
             self._stop(refusal)
             return
-        undo_name, taken = self._unused(undo_name), Awaited[Verdict]()
+        undo_name, taken = self.unused(undo_name), Awaited[Verdict]()
         self._cuts.take(Order(undo_name, ROLLBACK, taken.set))
         yield taken
         if not taken.value.ok:
             self._stop(taken.value)
             return
-        yield from self._renew(snapshot.id)
+        yield from self.renew(snapshot.id)
         self._preparing_id = 0
         volume.emit("ROLLBACK_STARTED", name=snapshot.name, undo=undo_name)
         yield from self._restore(snapshot.id, undo_name)
 
-    def _refusal_of_members(self, snapshot: Snapshot, changed_bytes: int) -> Verdict | None:
+    def refusal_of_members(self, snapshot: Snapshot, changed_bytes: int) -> Verdict | None:
         """Every member must be able to finish the rollback by itself, and to keep the undo."""
         volume, keeper, exchange = self._volume, self._keeper, self._exchange
         rooms = {volume.node: keeper.limit_bytes - keeper.holdings.used_bytes}
@@ -187,7 +215,8 @@ class Rollback:
     def _restore(self, snapshot_id: int, undo_name: str = "") -> Steps:
         volume, writes, name = self._volume, self._writes, self._name(snapshot_id)
         assert _mark(volume.commits.stored) == snapshot_id, "rollback rule: no mark is stored"
-        yield lambda: not self._keeper.is_loading
+        # The writes of an interrupted restore must have saved their blocks before those are listed.
+        yield lambda: not (self._keeper.is_loading or writes.pending)
         read: Awaited[Result] = Awaited()
         self._keeper.submit(jobs.Measure(snapshot_id), read.set)
         yield read
@@ -213,28 +242,29 @@ class Rollback:
         """Remove the mark. `name` is None if the rollback is abandoned."""
         volume = self._volume
         yield lambda: not self._writes.pending
-        yield from self._renew(0)
+        yield from self.renew(0)
         if name is None:
             volume.emit("ROLLBACK_ABANDONED")
         else:
             volume.emit("ROLLBACK_FINISHED", name=name)
-        yield self._flush()
+        yield self.flush()
         self._stop(granted(reason("rolled-back", undo=undo_name)))
 
-    def _renew(self, target_id: int) -> Steps:
-        """Store a generation with this mark, once all writes are durable on every member."""
+    def renew(self, target_id: int, standby: str | None = None) -> Steps:
+        """Store a generation with these marks, once all writes are durable on every member."""
         volume, generations = self._volume, self._generations
-        while _mark(volume.commits.stored) != target_id:
-            yield self._flush()
+        marks = target_id, self.standby if standby is None else standby
+        while (_mark(volume.commits.stored), _standby(volume.commits.stored)) != marks:
+            yield self.flush()
             since_s = volume.now
             if generations.may_renew:
                 renewed: Awaited[None] = Awaited()
-                generations.renew(target_id, renewed.end)
+                generations.renew(*marks, renewed.end)
                 yield renewed
             else:
                 yield lambda: volume.now > since_s  # noqa: B023
 
-    def _flush(self) -> Awaited[None]:
+    def flush(self) -> Awaited[None]:
         flushed: Awaited[None] = Awaited()
         self._writes.barrier(Waiter.FLUSH, flushed.end)
         return flushed
@@ -268,7 +298,7 @@ class Rollback:
                 self._stop(refused("ROLLBACK_UNFINISHED", volume.reason("rollback-interrupted")))
             else:
                 self._stop(refused("SNAPSHOT_FAILED", volume.reason("role-has-changed")))
-        elif may_write and not self.is_running:
+        elif may_write and not (self.is_running or self._is_held):
             target_id = _mark(volume.commits.stored)
             if target_id and volume.now >= self._retry_at_s:
                 self._procedure.start(self._restore(target_id))
@@ -280,6 +310,10 @@ def problem_status(cause: Reason | None) -> dict[str, str] | None:
     if cause is None:
         return None
     return {"code": cause.name, "why": cause.why, "next": cause.next_step}
+
+
+def _standby(record: VolumeRecord) -> str:
+    return record.generation.standby if record.lineage else ""
 
 
 def _mark(record: VolumeRecord) -> int:

@@ -15,6 +15,7 @@ from repl.core.replication.writes import ClientWrites
 from repl.core.snapshots.cuts import Cuts
 from repl.core.snapshots.exchange import Exchange
 from repl.core.snapshots.keeper import Keeper
+from repl.core.snapshots.restore import Restore
 from repl.core.snapshots.rollback import Rollback, problem_status
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, Frame, PeerError, Type, decode_body
@@ -38,6 +39,7 @@ class Snapshots:
         self.exchange = Exchange(volume, self.keeper)
         self.cuts = Cuts(volume, writes, self.keeper, self.exchange, receiver_of)
         self.rollback = Rollback(volume, writes, generations, self.keeper, self.exchange, self.cuts)
+        self.restore = Restore(volume, writes, self.exchange, self.cuts, self.rollback)
         #: Whether `poll` has anything to do. A save alone does not set it.
         self.is_due = True
         #: The commands that wait until a snapshot is gone: (number, snapshot, deadline).
@@ -72,6 +74,11 @@ class Snapshots:
         self.exchange.on_damage(snapshot_id, error)
         self.is_due = True
 
+    def on_writer_left(self, ticket: int) -> None:
+        """Report that the writer of a restore has disconnected."""
+        self.restore.on_disconnected(ticket)
+        self.is_due = True
+
     # For the core.
 
     def poll(self) -> None:
@@ -82,13 +89,15 @@ class Snapshots:
         rollback.update()
         keeper.poll()
         cuts.poll()
+        self.restore.poll()
         rollback.poll()
         cuts.poll()
         keeper.poll()
         self.exchange.poll(is_cutting=cuts.is_running)
         if self._deletions:
             self._deletions = [each for each in self._deletions if not self._end_deletion(*each)]
-        self.is_due |= keeper.is_busy or cuts.is_running or rollback.is_running
+        is_running = cuts.is_running or rollback.is_running or self.restore.is_running
+        self.is_due |= keeper.is_busy or is_running
 
     def tick(self) -> None:
         self.keeper.tick()

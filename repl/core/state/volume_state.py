@@ -221,6 +221,10 @@ class VolumeState:
         # Owner: snapshots/rollback.py
         #: No client may be served, because a rollback to a snapshot has not ended.
         self.is_rolling_back = False
+        #: Whether the volume follows the backups of another one. Also set by `Rollback`.
+        self.is_standby = False
+        #: Either of the two, so no client may use the backing.
+        self.is_withheld = False
 
         # Owner: replication/writes.py
         #: Abandoned writes that the local disk still works on. No handshake starts meanwhile,
@@ -732,6 +736,11 @@ class Peer:
     def is_established(self) -> bool:
         """Whether the peer is established, so that its durable watermark covers all our data."""
         return self.phase is Phase.ESTABLISHED
+
+    @property
+    def knows_standbys(self) -> bool:
+        """Whether the peer's release keeps clients away from a standby."""
+        return self.their_hello is not None and self.their_hello.standbys
 
     @property
     def heard_s(self) -> float:

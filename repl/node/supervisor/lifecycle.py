@@ -13,7 +13,7 @@ from typing import Final
 
 from repl.api.commands import Demote, caller_gone
 from repl.api.schema import VolumeStatus
-from repl.api.status import is_rolling_back
+from repl.api.status import is_withheld
 from repl.api.usage import dropping
 from repl.config.settings import Config
 from repl.node.supervisor.services.volume_services import VolumeServices
@@ -141,7 +141,7 @@ class Lifecycle:
                 code="DEMOTE_CLIENTS",
             )
         warnings = await self.services.sync_device()
-        is_primary = volume["serving"] or volume.get("resume_pending") or is_rolling_back(volume)
+        is_primary = volume["serving"] or volume.get("resume_pending") or is_withheld(volume)
         if self._worker.is_responsive and is_primary:
             with contextlib.suppress(Refused, TimedOut):
                 demote = Demote(drop_clients=drop_clients, by=by)

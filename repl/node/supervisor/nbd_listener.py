@@ -15,7 +15,8 @@ worker has decided, or is disconnected so that it reconnects.
 | has a worker that is being restarted or hangs | held up to `WORKER_WAIT_S`, then disconnected |
 | is secondary, or cannot be opened | refused with the reason; held if when_secondary = "hold" |
 | is stopped | the same, but a block device is never held |
-| is being rolled back | held |
+| is being rolled back or restored | held |
+| is a standby | granted read-only, on either node: the snapshot of the backup that it holds |
 
 For a block device (`DEVICE_SIGNATURE`), the row for `export = "any"` does not apply. A snapshot,
 `VOLUME@NAME`, is granted if this node holds it.
@@ -39,6 +40,7 @@ from nbdserver.limits import Limits
 from nbdserver.protocol import Info, Option, Reply
 from nbdserver.server import Server
 from nbdserver.tls import TlsServerFiles
+from repl.api import standby
 from repl.api.commands import SnapshotExport
 from repl.api.schema import NegotiationStatus, VolumeStatus
 from repl.config.settings import Config
@@ -168,6 +170,8 @@ class NbdListener:
             decision = await self._await_decision(worker, begins=begins, is_device=is_device)
         finally:
             self._held[worker.name] -= 1
+        if followed := worker.last_volume().get("standby"):
+            return await _snapshot_export(worker, standby.snapshot_name(followed["backup"]))
         if begins and isinstance(decision, Refusal):
             if self._refusals[worker.name].add():
                 # libnbd does not show the text of a refusal to its user.
@@ -235,7 +239,8 @@ class NbdListener:
                 can_fast_zero=True,
                 contexts=contexts_of(peer["name"] for peer in volume["peers"]),
             )
-        if may_forward or export.get("pending") or self._hold_secondary:
+        is_awaited = may_forward or export.get("pending") or self._hold_secondary
+        if is_awaited and not volume.get("standby"):
             return None
         message = self._description(volume)
         if forwarding is not None and is_device:
@@ -252,6 +257,8 @@ class NbdListener:
         name, export, problem = volume["name"], volume["export"], volume["problem"]
         if problem is not None:
             return f"{name} is not available on {self._node_name}: {problem['what']}"
+        if followed := volume.get("standby"):
+            return f"{name} is a read-only standby of {followed['source']}"
         if export["serving"]:
             return f"{name} is primary on {self._node_name}"
         if export.get("pending"):
@@ -297,6 +304,8 @@ async def _snapshot_export(worker: WorkerProcess, name: str) -> ExportInfo | Ref
         found = await worker.run(SnapshotExport(name=name))
     except ReplError as error:
         return Refusal(Reply.ERR_UNKNOWN, f"{error.what.rstrip('.')}: {error.why}"[:1000])
+    if found["id"] is None:  # the writer of a restore
+        return ExportInfo(f"{worker.name}@{name}", found["size_bytes"])
     return ExportInfo(
         name=f"{worker.name}@{name}",
         size_bytes=found["size_bytes"],

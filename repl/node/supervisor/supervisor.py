@@ -186,6 +186,7 @@ class Supervisor:
         for volume in self._volumes:
             volume.lifecycle.services.open()
             volume.backups.open()
+        self._volumes.standbys.open()
         self._volumes.snapshots.open()
         self._watchdog.open()
         self._stack.push_async_callback(self.reloader.close)
@@ -335,7 +336,7 @@ class Supervisor:
             ]
             volume["failover"] = failover | {"blockers": [*failover["blockers"], *found]}
         volume = self._volumes[name].lifecycle.services.with_services(volume)
-        volume = self._peer_listener.with_mismatch(volume)
+        volume = self._volumes.standbys.with_problem(self._peer_listener.with_mismatch(volume))
         if (nbd := self._nbd_listener) is not None:
             volume = with_waiting_clients(volume, run, nbd.held(name), nbd.is_retried(volume))
         return volume | {"health": judge_volume(volume).to_json()}

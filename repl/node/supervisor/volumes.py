@@ -18,6 +18,7 @@ from repl.node.supervisor import file_work, removed_volumes
 from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.backups.backups import SCHEDULED_MAX, Backups
+from repl.node.supervisor.backups.standbys import Standbys
 from repl.node.supervisor.lifecycle import Lifecycle, is_opening
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.services.volume_services import VolumeServices
@@ -68,6 +69,7 @@ class Volumes:
         self._config = config
         self.snapshots = Snapshots(self._volumes, self._subject_of)
         self._backup_turns = asyncio.Semaphore(SCHEDULED_MAX)
+        self.standbys = Standbys(Path(config.node.control), self.workers, self.emit)
         for name in config.volumes:
             self._make(config, name)
 
@@ -98,6 +100,7 @@ class Volumes:
 
         await asyncio.gather(*(volume.backups.close() for volume in self))
         await self.snapshots.close()
+        await self.standbys.close()
         await asyncio.gather(*(stop(volume.lifecycle.services) for volume in self))
 
     async def stop_workers(self) -> None:

@@ -20,6 +20,7 @@ from threading import Thread
 from typing import TYPE_CHECKING, Any, cast
 
 from nbdserver.connection import Connection
+from repl.api import standby
 from repl.api.placeholders import closed_volume
 from repl.api.schema import SnapshotsStatus, SpaceStatus, UndoStatus, VolumeStatus
 from repl.core import actions, queries
@@ -32,6 +33,7 @@ from repl.core.model.undo import Room
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.node.clock import volume_now_s
+from repl.node.worker import restore_export
 from repl.node.worker.client_sizes import ClientSizes
 from repl.node.worker.clients import ClientTally, NegotiatedClient, VolumeClients
 from repl.node.worker.datapath.loop import DataPath
@@ -340,7 +342,10 @@ class ServedVolume:
             client.close()
             return
         if snapshot := client.agreed[0].name.partition("@")[2]:
-            self._take_reader(client, snapshot)
+            if restore_export.is_expected(engine, snapshot):
+                self._take_writer(client, engine)
+            else:
+                self._take_reader(client, snapshot)
             return
         backend = None if self.forwarding is None else self.forwarding.backend
         others = self._connections()
@@ -357,6 +362,11 @@ class ServedVolume:
             engine.add_client(connection)
         else:
             backend.add_client(connection, client.primary_only)
+
+    def _take_writer(self, client: NegotiatedClient, engine: DataPath) -> None:
+        export = restore_export.RestoreExport(engine)
+        if (connection := self._clients.connection(client, export, ())) is not None:
+            export.start(connection)
 
     def _take_reader(self, client: NegotiatedClient, snapshot: str) -> None:
         exports = self._exports
@@ -475,16 +485,18 @@ class ServedVolume:
             if peer["role"] == "primary":
                 primary = peer["name"]
         names, forwarding = self.client_names(), self.forwarding
+        followed = standby.decode(core.snapshots.rollback.standby)
+        is_awaited = core.is_primary and not core.serving and followed is None
         return status | {
             "clients": len(names),
             "client_names": names[:32],
             "forwarding": None if forwarding is None else forwarding.report.status(self._stopping),
             "export": {
                 "serving": core.serving and not self._stopping,
-                "pending": core.resume_pending or (core.is_primary and not core.serving),
+                "pending": core.resume_pending or is_awaited,
                 "reason": status["why"] or f"{self.name} is {status['role']} on {self.node}",
                 "primary": primary,
-                "read_only": False,
+                "read_only": followed is not None,
                 "can_multi_conn": self._clients.can_multi_conn,
             },
             "problem": None,
@@ -492,6 +504,7 @@ class ServedVolume:
             "worker_pid": os.getpid(),
             "undo": cast(UndoStatus, self._engine.store.undo.summary()),
             "snapshots": cast(SnapshotsStatus, core.snapshots.status()),
+            "standby": followed,
             "disk_io": {
                 "cache": self._engine.cache,
                 "engine": self._engine.disk.engine,

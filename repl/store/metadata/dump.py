@@ -145,6 +145,8 @@ def _generation_line(entry: dict[str, Any]) -> str:
     )
     if entry["rollback_to"]:
         line += f" rollback to snapshot {entry['rollback_to']:016x}"
+    if entry["standby"]:
+        line += " standby"
     return f"{line} ({entry['permit']})" if entry["permit"] else line
 
 

@@ -22,7 +22,7 @@ from repl.core.model.record import CHANGE_SHIFT, VolumeRecord, block_shift_for, 
 from repl.store.metadata.record_json import FormatError, from_json, to_json
 from repl.store.stamp import Stamp
 
-FORMAT_VERSION = 5
+FORMAT_VERSION = 6
 #: Older versions are read too; see `_migrate`.
 FORMAT_VERSION_MIN = 1
 #: The size of a sampled piece. It divides every extent size, so one write intent covers a piece.
@@ -261,6 +261,8 @@ def _migrate(fields: Any, version: int) -> None:
             _add_to_each(record.get("lineage"), {"rollback_to": 0})
         if isinstance(epochs := fields.get("epochs"), list):
             epochs.append(1)
+    if version < 6 and isinstance(record := fields.get("facts"), dict):
+        _add_to_each(record.get("lineage"), {"standby": ""})
 
 
 def _add_to_each(objects: Any, keys: dict[str, Any]) -> None:

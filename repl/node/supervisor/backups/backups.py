@@ -103,8 +103,11 @@ class Backups:
         return self.tracker.status()
 
     def _schedule(self) -> BackupSettings | None:
+        """A standby has none, because its backups would pass for its source's."""
         settings = self._config().volumes.get(self._volume)
-        return settings.backup if settings else None
+        if settings is None or self._subject().worker.last_volume().get("standby"):
+            return None
+        return settings.backup
 
     def _emit(self, code: str, text: str, **fields: object) -> None:
         self._subject().services.site.emit(code, text, **fields)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from repl.api.commands import JsonObject, SnapshotCreate, SnapshotRollback
+from repl.api.commands import JsonObject, RestoreBegin, SnapshotCreate, SnapshotRollback
 from repl.node.supervisor.commands.call import Call, handles
 
 
@@ -16,3 +16,9 @@ async def create(call: Call, command: SnapshotCreate) -> JsonObject:
 async def roll_back(call: Call, command: SnapshotRollback) -> JsonObject:
     call.require_up(command)
     return await call.volumes.snapshots.roll_back(call.name, command)
+
+
+@handles(RestoreBegin)
+async def begin_restore(call: Call, command: RestoreBegin) -> JsonObject:
+    call.require_up(command)
+    return await call.volumes.snapshots.begin_restore(call.name, command)

@@ -25,7 +25,7 @@ from typing import Final
 
 from repl.api.commands import Demote, Promote
 from repl.api.schema import ProblemStatus, VolumeStatus
-from repl.api.status import clients_that_hold, is_rolling_back
+from repl.api.status import clients_that_hold, is_withheld
 from repl.api.usage import dropping
 from repl.attach.drivers.driver import CLIENTS
 from repl.core.model.fitness import DISK_FULL, DISK_STUCK, DISK_UNFIT
@@ -370,7 +370,7 @@ class Switch:
                         await self._step_back(True, args["by"], is_switch=False)
                 raise
             status = await self._status()
-            if not (status["serving"] or is_rolling_back(status)) or self._runner.holds:
+            if not (status["serving"] or is_withheld(status)) or self._runner.holds:
                 what = f"{self._site.node} was promoted, but has stopped serving {self._volume}."
                 why = "its daemon is stopping, or another command has intervened"
                 raise ReplError(what, why, f"replctl status {self._volume}", code="SWITCH_FAILED")

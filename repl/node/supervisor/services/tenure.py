@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Final
 
 from repl.api.schema import VolumeStatus
-from repl.api.status import is_rolling_back
+from repl.api.status import is_withheld
 from repl.attach.attachments import FORCE_TIMEOUT_S
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.services.runner import Duty, Runner
@@ -69,7 +69,7 @@ class Tenure:
         duty = _duty_of(status)
         if status["problem"] is None and all("member" in peer for peer in status["peers"]):
             self._is_sole_survivor = not any(peer["member"] for peer in status["peers"])
-        self._time_absence(status["serving"] or is_rolling_back(status))
+        self._time_absence(status["serving"] or is_withheld(status))
         why = self._why_lost(status)
         if why and duty is not Duty.LEAVE:
             duty = Duty.YIELD
@@ -127,4 +127,4 @@ def _duty_of(status: VolumeStatus) -> Duty:
         return Duty.WAIT if problem["code"] in _UNDECIDED_CODES else Duty.LEAVE
     if status["serving"]:
         return Duty.RUN
-    return Duty.WAIT if status.get("resume_pending") or is_rolling_back(status) else Duty.LEAVE
+    return Duty.WAIT if status.get("resume_pending") or is_withheld(status) else Duty.LEAVE

@@ -10,7 +10,13 @@ from functools import partial
 from shlex import quote
 from typing import Final
 
-from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, SnapshotRollback
+from repl.api.commands import (
+    RestoreBegin,
+    SnapshotCreate,
+    SnapshotDelete,
+    SnapshotList,
+    SnapshotRollback,
+)
 from repl.api.schema import VolumeStatus
 from repl.core.model.catalogue import NAME, OPERATOR
 from repl.node.ipc import Message
@@ -130,20 +136,12 @@ class Snapshots:
         return shortened(await self._roll_back_here(self._subject_of(volume), command))
 
     async def _roll_back_here(self, subject: Subject, command: SnapshotRollback) -> Message:
-        site, why, advice = subject.services.site, "", ""
-        if subject.services.has_started:
-            why = f"its services are running on {site.node}"
-            advice = f"replctl services stop {site.volume}"
-        elif (attachment := attachment_of(site.run, site.volume)) is not None:
-            points = await local_device.mount_points(site)
-            why = f"it is attached on {site.node} as {attachment['device']}"
-            advice = (
-                f"replctl umount {quote(points[0])}" if points else f"replctl detach {site.volume}"
-            )
-        # A device that has outlived a primary waits for the end of that one's rollback.
-        if why and (await subject.worker.ask_volume())["serving"]:
-            what = f"Cannot roll {site.volume} back."
-            raise Refused(what, why, f"on {site.node}:  {advice}", code="ROLLBACK_CLIENTS")
+        await _require_unused(subject, f"Cannot roll {subject.settings.name} back.")
+        return await subject.worker.run(command)
+
+    async def begin_restore(self, volume: str, command: RestoreBegin) -> Message:
+        subject = self._subject_of(volume)
+        await _require_unused(subject, f"Cannot restore onto {volume}.")
         return await subject.worker.run(command)
 
     # The schedule.
@@ -191,6 +189,21 @@ class Snapshots:
                 # One that is in use goes with the next.
                 with _unless("SNAPSHOT_IN_USE", "NO_SUCH_SNAPSHOT"):
                     await worker.run(SnapshotDelete(name=name))
+
+
+async def _require_unused(subject: Subject, what: str) -> None:
+    """Raise Refused if services or a local device use the volume."""
+    site, why, advice = subject.services.site, "", ""
+    if subject.services.has_started:
+        why = f"its services are running on {site.node}"
+        advice = f"replctl services stop {site.volume}"
+    elif (attachment := attachment_of(site.run, site.volume)) is not None:
+        points = await local_device.mount_points(site)
+        why = f"it is attached on {site.node} as {attachment['device']}"
+        advice = f"replctl umount {quote(points[0])}" if points else f"replctl detach {site.volume}"
+    # A device that has outlived a primary waits for the end of that one's rollback.
+    if why and (await subject.worker.ask_volume())["serving"]:
+        raise Refused(what, why, f"on {site.node}:  {advice}", code="ROLLBACK_CLIENTS")
 
 
 @contextlib.contextmanager

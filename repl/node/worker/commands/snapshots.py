@@ -17,7 +17,9 @@ from repl.api.commands import (
     SnapshotRollback,
 )
 from repl.core import actions
+from repl.core.model.catalogue import RESTORED
 from repl.core.model.verdict import Verdict, refused
+from repl.node.worker import restore_export
 from repl.node.worker.commands.call import Call, handles, require_granted, retry
 from repl.node.worker.snapshot_exports import older_bookmarks
 from repl.node.worker.volume import resolve
@@ -60,6 +62,7 @@ async def list_snapshots(call: Call, _command: SnapshotList) -> JsonObject:
             each | sizes.get(int(each["id"], 16), unknown) for each in snapshots.listing()
         ],
         "bookmarks": {each.name: f"{each.id:016x}" for each in named},
+        "restored": [f"{each.id:016x}" for each in named if each.kind == RESTORED],
     }
 
 
@@ -71,6 +74,8 @@ def _take_result(future: asyncio.Future[Any], result: object, error: Exception |
 
 @handles(SnapshotExport)
 async def describe_export(call: Call, command: SnapshotExport) -> JsonObject:
+    if restore_export.is_expected(call.data_path, command.name):
+        return {"id": None, "size_bytes": call.volume.size_bytes, "older": []}
     await _settled(call)
     snapshots, names = call.volume.snapshots, {"volume": call.served.name, "name": command.name}
     what = f"Cannot serve {call.served.name}@{command.name} on {call.served.node}"
@@ -108,22 +113,27 @@ async def delete(call: Call, command: SnapshotDelete) -> JsonObject:
     return require_granted(f"Cannot delete that snapshot of {call.served.name}", verdict)
 
 
+def require_no_clients(call: Call, what: str) -> None:
+    """Raise Refused if the volume is served to a client, whose data must not change under it."""
+    served, names = call.served, call.served.client_names()
+    if served.forwarding is not None and served.forwarding.backend.gateway.peer_clients:
+        names.append("clients of the other node")
+    if names and call.volume.serving:
+        raise Refused(
+            f"{what}.",
+            f"its data would change under its clients: {', '.join(names[:8])}",
+            "stop them, and repeat the command",
+            code="ROLLBACK_CLIENTS",
+        )
+
+
 @handles(SnapshotRollback)
 async def roll_back(call: Call, command: SnapshotRollback) -> JsonObject:
     served, what = call.served, f"Cannot roll {call.served.name} back"
     undo_name = time.strftime("before-rollback-%Y%m%d-%H%M%S", time.gmtime())
     action = actions.RollBack(command.name, command.abandon, undo_name)
-    if action not in served.jobs and call.volume.serving:
-        names = served.client_names()
-        if served.forwarding is not None and served.forwarding.backend.gateway.peer_clients:
-            names.append("clients of the other node")
-        if names:
-            raise Refused(
-                f"{what}.",
-                f"its data would change under its clients: {', '.join(names[:8])}",
-                "stop them, and repeat the command",
-                code="ROLLBACK_CLIENTS",
-            )
+    if action not in served.jobs:
+        require_no_clients(call, what)
     verdict = await call.follow(action, action)
     if verdict is None:
         return {

@@ -1,0 +1,43 @@
+"""The text in which a standby's generation tells what the volume follows and holds."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, Final, cast
+
+from repl.api.schema import StandbyStatus
+
+#: How often a standby looks for a new backup, unless its operator says otherwise.
+EVERY_S: Final = 30
+_BLANK: Final[dict[str, Any]] = {
+    "store": "",
+    "key_file": "",
+    "credentials_file": "",
+    "source": "",
+    "every_s": EVERY_S,
+    "backup": "",
+    "made_at_s": 0,
+}
+
+
+def encode(standby: StandbyStatus | None) -> str:
+    if standby is None:
+        return ""
+    return json.dumps({key: value for key, value in standby.items() if key in _BLANK})
+
+
+def decode(text: str) -> StandbyStatus | None:
+    """Return None for an ordinary volume. A field that the text lacks is blank."""
+    if not text:
+        return None
+    try:
+        found = dict(json.loads(text))
+    except (ValueError, TypeError, RecursionError):
+        found = {}
+    fields = {k: found[k] if type(found.get(k)) is type(v) else v for k, v in _BLANK.items()}
+    return cast(StandbyStatus, fields)
+
+
+def snapshot_name(backup_id: str) -> str:
+    """Return the name of the snapshot that a restore of this backup leaves."""
+    return f"restored-{backup_id}"

@@ -1,0 +1,243 @@
+"""Give a volume the data of a backup, by writing only the chunks that differ.
+
+The daemon keeps clients out meanwhile, and undoes all writes if this process ends early.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from nbdserver.protocol import (
+    NBD_CMD_TRIM,
+    NBD_CMD_WRITE,
+    NBD_REQUEST_MAGIC,
+    NBD_SIMPLE_REPLY_MAGIC,
+    REQUEST,
+    SIMPLE_REPLY,
+)
+from repl.api import standby as standby_text
+from repl.api.client import Client
+from repl.api.commands import RestoreBegin, RestoreFinish, RestoreWrite, SnapshotDelete
+from repl.api.schema import StandbyStatus
+from repl.attach.client.connect import NoConnection, dial, exactly
+from repl.backup.manifest import Manifest
+from repl.backup.names import DIGEST_BYTES, ZEROES
+from repl.backup.restore import filled
+from repl.backup.snapshot import SnapshotSource, connect
+from repl.backup.store import Damaged, Progress, Store, no_progress
+from repl.vocabulary.errors import Refused, ReplError
+
+#: The most bytes that are sent and not yet acknowledged.
+WINDOW_BYTES: Final = 8 << 20
+WINDOW_REQUESTS: Final = 32
+#: A write may wait for a lost peer, a full disk or an operator's permit.
+REPLY_S: Final = 600.0
+HANDSHAKE_S: Final = 10.0
+#: What a chunk needs: nothing, a write over zeroes, or a write over other data.
+_EQUAL, _BLANK, _OTHER = range(3)
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A volume that is primary on this node. `address` is this node's NBD server."""
+
+    client: Client
+    address: str
+    volume: str
+
+
+@dataclass(frozen=True, slots=True)
+class Applied:
+    #: The snapshot of the former data.
+    undo: str
+    read_bytes: int
+    written_bytes: int
+
+
+def apply(
+    store: Store,
+    manifest: Manifest,
+    target: Target,
+    before: StandbyStatus | None = None,
+    after: StandbyStatus | None = None,
+    comparing: Progress = no_progress,
+    writing: Progress = no_progress,
+) -> Applied:
+    """Restore a backup that is no larger than the volume. The rest is zeroed. Raises ReplError.
+
+    `before` is what the volume follows now, and `after` what it follows afterwards.
+    """
+    client, volume = target.client, target.volume
+    begun = client.run(RestoreBegin(standby=standby_text.encode(before)), volume)
+    ticket, undo, is_marked = begun["ticket"], begun["undo"], False
+    try:
+        with contextlib.closing(_Writer(target.address, begun["export"])) as writer:
+            if (old := connect(client, target.address, volume, undo)) is None:
+                raise NoConnection(f"the snapshot {undo} is gone")
+            with contextlib.closing(old):
+                plan = _Plan(store, manifest, old, _held(store, before), comparing)
+            replaced_bytes = plan.needs.count(_OTHER) * store.chunk_bytes
+            is_marked = True
+            client.run(RestoreWrite(ticket=ticket, replaced_bytes=replaced_bytes), volume)
+            plan.carry_out(writer, writing)
+            text = standby_text.encode(after)
+            client.run(RestoreFinish(ticket=ticket, backup=manifest.id, standby=text), volume)
+    except (NoConnection, OSError) as error:
+        raise Refused(
+            f"Backup {manifest.id} is not restored onto {volume}.",
+            f"the daemon has stopped taking its writes ({error}). The volume keeps its former data",
+            f"see the cause, and repeat the command on the primary:  replctl status {volume}",
+            code="RESTORE_INTERRUPTED",
+        ) from error
+    except Damaged:
+        store.require_backup(manifest.id)  # a prune may have deleted it meanwhile
+        raise
+    finally:
+        if not is_marked:
+            with contextlib.suppress(ReplError):
+                client.run(SnapshotDelete(name=undo), volume)
+    return Applied(undo, plan.read_bytes, writer.written_bytes)
+
+
+def _held(store: Store, standby: StandbyStatus | None) -> Manifest | None:
+    """Return the backup that a standby holds, if the store still has it.
+
+    Any other restore compares all data, so that it also replaces what has rotted.
+    """
+    if standby is not None:
+        with contextlib.suppress(ReplError):
+            return store.manifest(standby["backup"])
+    return None
+
+
+class _Plan:
+    """What each chunk of the volume needs in order to equal the backup."""
+
+    def __init__(
+        self,
+        store: Store,
+        manifest: Manifest,
+        old: SnapshotSource,
+        base: Manifest | None,
+        progress: Progress,
+    ) -> None:
+        self._store = store
+        self._manifest = manifest
+        self._old = old
+        self._size_bytes = size_bytes = old.describe().size_bytes
+        assert manifest.size_bytes <= size_bytes
+        self._data = store.flags(size_bytes, old.data())
+        changes = None if base is None else old.changes_since(base)
+        self._changed = store.flags(size_bytes, [(0, size_bytes)] if changes is None else changes)
+        self.needs = bytearray(len(self._data))
+        self.read_bytes = 0
+        for number in range(store.count_pages(size_bytes)):
+            self._compare_page(number, ZEROES if base is None else base.page(number))
+            done_bytes = (number + 1) * store.page_names * store.chunk_bytes
+            progress(min(done_bytes, size_bytes), size_bytes)
+
+    def _compare_page(self, number: int, base_name: bytes) -> None:
+        store, name = self._store, self._manifest.page(number)
+        first = number * store.page_names
+        end = min(first + store.page_names, len(self.needs))
+        is_blank = name == ZEROES and 1 not in self._data[first:end]
+        if is_blank or (name == base_name and 1 not in self._changed[first:end]):
+            return
+        try:
+            held = store.page(base_name)
+        except Damaged:
+            held, self._changed[first:end] = store.page(ZEROES), b"\1" * (end - first)
+        wanted = store.page(name)
+        unknown = [at for at in range(first, end) if self._changed[at] and self._data[at]]
+        digests = dict(zip(unknown, store.map(self._digest, self._read(unknown)), strict=True))
+        for at in range(first, end):
+            found = digests.get(at, held[at - first]) if self._data[at] else ZEROES
+            if found[:DIGEST_BYTES] != wanted[at - first][:DIGEST_BYTES]:
+                self.needs[at] = _BLANK if found == ZEROES else _OTHER
+
+    def _read(self, numbers: list[int]) -> Iterator[bytes | None]:
+        chunk_bytes = self._store.chunk_bytes
+        for number in numbers:
+            length = min(chunk_bytes, self._size_bytes - number * chunk_bytes)
+            self.read_bytes += length
+            try:
+                yield self._old.read(number * chunk_bytes, length).ljust(chunk_bytes, b"\0")
+            except ReplError:
+                yield None  # such as a bad sector, which the write replaces
+
+    def _digest(self, data: bytes | None) -> bytes:
+        if data is None:
+            return b""
+        return ZEROES if data.count(0) == len(data) else self._store.keys.digest(data)
+
+    def carry_out(self, writer: _Writer, progress: Progress) -> None:
+        """Fetch and write the chunks that differ, and wait for the replies."""
+        store, total = self._store, len(self.needs) - self.needs.count(_EQUAL)
+
+        def fetch(place: tuple[int, bytes]) -> tuple[int, bytes | None]:
+            return place[0], None if place[1] == ZEROES else store.chunk(place[1])
+
+        for done, (number, data) in enumerate(store.map(fetch, self._differing()), 1):
+            offset = number * store.chunk_bytes
+            length = min(store.chunk_bytes, self._size_bytes - offset)
+            if data is None:
+                writer.send(offset, length, None)
+            elif self.needs[number] == _OTHER:
+                writer.send(offset, length, memoryview(data)[:length])
+            else:
+                for start, end in filled(data[:length]):
+                    part = memoryview(data)[start : min(end, length)]
+                    writer.send(offset + start, len(part), part)
+            progress(done * store.chunk_bytes, total * store.chunk_bytes)
+        writer.drain()
+
+    def _differing(self) -> Iterator[tuple[int, bytes]]:
+        store = self._store
+        for number in range(store.count_pages(self._size_bytes)):
+            first = number * store.page_names
+            needs = self.needs[first : first + store.page_names]
+            if any(needs):
+                page = store.page(self._manifest.page(number))
+                yield from ((first + at, page[at]) for at, need in enumerate(needs) if need)
+
+
+class _Writer:
+    """The NBD connection of a restore. Every method raises NoConnection and OSError."""
+
+    def __init__(self, address: str, export: str) -> None:
+        self._server, _ = dial(address, export, HANDSHAKE_S)
+        self._server.settimeout(REPLY_S)
+        self._requests = self._waiting_bytes = 0
+        self.written_bytes = 0
+
+    def send(self, offset: int, length: int, data: memoryview | None) -> None:
+        """Write `data`, or zeroes without it."""
+        while self._requests >= WINDOW_REQUESTS or self._waiting_bytes >= WINDOW_BYTES:
+            self._receive()
+        command, size_bytes = (NBD_CMD_TRIM, 0) if data is None else (NBD_CMD_WRITE, length)
+        cookie = size_bytes.to_bytes(8)
+        self._server.sendall(REQUEST.pack(NBD_REQUEST_MAGIC, 0, command, cookie, offset, length))
+        if data is not None:
+            self._server.sendall(data)
+        self._requests += 1
+        self._waiting_bytes += size_bytes
+        self.written_bytes += length
+
+    def drain(self) -> None:
+        while self._requests:
+            self._receive()
+
+    def _receive(self) -> None:
+        reply = exactly(self._server, SIMPLE_REPLY.size, time.monotonic() + REPLY_S)
+        magic, error, cookie = SIMPLE_REPLY.unpack(reply)
+        if magic != NBD_SIMPLE_REPLY_MAGIC or error:
+            raise NoConnection(f"a write has failed with the NBD error {error}")
+        self._requests -= 1
+        self._waiting_bytes -= int.from_bytes(cookie)
+
+    def close(self) -> None:
+        self._server.close()

@@ -1,0 +1,243 @@
+"""Restoring a backup onto a volume, as one change that is either whole or undone.
+
+The restore rule: a restore writes only while a stored generation names a snapshot to roll back to.
+Only its end removes that mark. So whatever interrupts it, the rollback rule brings the old data
+back before a client is served.
+
+The standby rule: while the current generation has `standby`, no client is served from the backing,
+and only a restore that knows this very text may change it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from repl.core.model.catalogue import RESTORED, ROLLBACK
+from repl.core.model.outbox import Op, WriteKind
+from repl.core.model.states import ChangeKind
+from repl.core.model.verdict import Verdict, granted, refused
+from repl.core.replication.writes import ClientWrites
+from repl.core.snapshots.cuts import Cuts, Order
+from repl.core.snapshots.exchange import Exchange
+from repl.core.snapshots.procedure import Awaited, Procedure, Steps
+from repl.core.snapshots.rollback import Rollback
+from repl.core.state.volume_state import VolumeState
+from repl.wording.reasons import Reason, reason
+
+#: How long a restore that has begun waits for its writer to connect.
+CONNECT_S: Final = 30.0
+
+
+class Restore:
+    """The restore of one volume. Its writer calls `begin`, `allow_writes`, `write` and `finish`."""
+
+    def __init__(
+        self,
+        volume: VolumeState,
+        writes: ClientWrites,
+        exchange: Exchange,
+        cuts: Cuts,
+        rollback: Rollback,
+    ) -> None:
+        self._volume = volume
+        self._writes = writes
+        self._exchange = exchange
+        self._cuts = cuts
+        self._rollback = rollback
+        self._procedure = Procedure()
+        #: A random number that names the restore which is under way, or 0.
+        self.ticket = 0
+        #: The command that waits for the present step, or 0.
+        self._number = 0
+        self._undo_name = ""
+        #: Until then the writer may connect; None once it has.
+        self._connects_by_s: float | None = None
+        self._may_write = self._is_ending = False
+        #: Why the restore is interrupted, until it has let go of the volume.
+        self._cause: Reason | None = None
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a step has not ended."""
+        return self._procedure.is_running or self._cause is not None
+
+    # The writer's steps.
+
+    def begin(self, number: int, undo_name: str, standby: str) -> None:
+        """Keep clients out, and take the snapshot of the present data.
+
+        The caller must first check that the volume has no client. `standby` is what it has read
+        from the generation.
+        """
+        volume, verdict = self._volume, self._rollback.judge()
+        undo_name = self._rollback.unused(undo_name)
+        if verdict.ok and standby != self._rollback.standby:
+            verdict = standby_refusal(volume)
+        if verdict.ok:
+            verdict = self._cuts.judge(undo_name, ROLLBACK)
+        if not verdict.ok:
+            volume.answer(number, verdict)
+            return
+        self.ticket, self._undo_name = volume.random_id(), undo_name
+        self._rollback.hold()
+        volume.outbox.abandon_clients = True  # any that has connected since the caller's check
+        self._run(number, self._begin())
+
+    def _begin(self) -> Steps:
+        taken: Awaited[Verdict] = Awaited()
+        self._cuts.take(Order(self._undo_name, ROLLBACK, taken.set))
+        yield taken
+        if not taken.value.ok:
+            self._end(taken.value)
+            return
+        self._connects_by_s = self._volume.now + CONNECT_S
+        self._answer(granted(reason("restore-begun", undo=self._undo_name, ticket=self.ticket)))
+
+    @property
+    def expects_writer(self) -> bool:
+        """Whether the writer may connect. It may do so once."""
+        return self._connects_by_s is not None
+
+    def on_connected(self) -> None:
+        self._connects_by_s = None
+
+    def allow_writes(self, number: int, ticket: int, replaced_bytes: int) -> None:
+        """Store the mark, if every member can keep that much of the present data."""
+        if self._is_next(number, ticket, not self._may_write):
+            self._run(number, self._allow_writes(replaced_bytes))
+
+    def _allow_writes(self, replaced_bytes: int) -> Steps:
+        volume, undo = self._volume, self._exchange.find(self._undo_name)
+        if undo is None:
+            cause = volume.reason("no-such-snapshot", name=self._undo_name)
+            self._end(refused("SNAPSHOT_FAILED", cause))
+            return
+        if (refusal := self._rollback.refusal_of_members(undo, replaced_bytes)) is not None:
+            self._end(refusal)
+            return
+        # A rollback that is stuck keeps its mark, because the present data is not whole.
+        target_id = volume.record.generation.rollback_to or undo.id
+        self._rollback.hold(target_id)
+        yield from self._rollback.renew(target_id)
+        self._may_write = True
+        volume.emit("RESTORE_STARTED", undo=self._undo_name)
+        self._answer(granted())
+
+    def write(self, ticket: int, op: Op, kind: WriteKind, offset: int, length: int) -> None:
+        """Accept a write or a zeroing of the writer. It must be in bounds."""
+        volume = self._volume
+        if ticket != self.ticket or not self._may_write or not self._is_leading():
+            volume.outbox.forget.append(op)
+            return
+        assert volume.commits.stored.generation.rollback_to, "restore rule: no mark is stored"
+        self._writes.write(op, kind, offset, length, False)
+
+    def finish(self, number: int, ticket: int, name: str, standby: str) -> None:
+        """Take the snapshot `name` of the restored data, and remove the mark.
+
+        The writer must have had a reply to each of its writes. With a text in `standby`, the volume
+        is a standby from then on.
+        """
+        if not self._is_next(number, ticket, self._may_write):
+            return
+        peers = self._volume.established_members()
+        if old := [peer for peer in peers if standby and not peer.knows_standbys]:
+            self._number = number
+            self._end(refused("PEER_TOO_OLD", old[0].reason("keeps-no-standbys")))
+            return
+        self._may_write, self._is_ending = False, True
+        self._run(number, self._finish(name, standby))
+
+    def _finish(self, name: str, standby: str) -> Steps:
+        volume = self._volume
+        yield lambda: not self._writes.pending
+        yield lambda: self._cuts.judge(name, RESTORED).code != "VOLUME_BUSY"
+        # Without this snapshot the data is whole too. One that exists already has the same bytes.
+        taken: Awaited[Verdict] = Awaited()
+        self._cuts.take(Order(name, RESTORED, taken.set))
+        yield taken
+        yield from self._rollback.renew(0, standby)
+        volume.emit("RESTORE_FINISHED", name=name)
+        yield self._rollback.flush()
+        self._end(granted())
+
+    def on_disconnected(self, ticket: int) -> None:
+        """The writer has left. Once it has asked for the end, it is no longer needed."""
+        if ticket == self.ticket and not self._is_ending:
+            self._interrupt(reason("restore-writer-left"))
+
+    # A standby.
+
+    def activate(self, number: int) -> None:
+        """Make a standby an ordinary volume. A restore that is under way is undone first."""
+        volume = self._volume
+        if self.ticket and volume.is_standby and not self._is_ending:
+            self._interrupt(reason("restore-activated"))
+        verdict = self._rollback.judge()
+        if verdict.ok and not volume.is_standby:
+            verdict = standby_refusal(volume)
+        if not verdict.ok:
+            volume.answer(number, verdict)
+            return
+        self._is_ending = True
+        self._rollback.hold()
+        self._run(number, self._activate())
+
+    def _activate(self) -> Steps:
+        yield from self._rollback.renew(self._volume.record.generation.rollback_to, "")
+        self._volume.emit("STANDBY_ACTIVATED")
+        yield self._rollback.flush()
+        self._end(granted())
+
+    # Shared steps.
+
+    def _is_next(self, number: int, ticket: int, is_in_order: bool) -> bool:
+        if ticket and ticket == self.ticket and is_in_order and not self.is_running:
+            return True
+        cause = self._volume.reason("restore-interrupted", cause=reason("restore-unknown"))
+        self._volume.answer(number, refused("RESTORE_INTERRUPTED", cause))
+        return False
+
+    def _run(self, number: int, steps: Steps) -> None:
+        self._number = number
+        self._procedure.start(steps)
+
+    def _answer(self, verdict: Verdict) -> None:
+        number, self._number = self._number, 0
+        self._volume.answer(number, verdict)
+
+    def _end(self, verdict: Verdict) -> None:
+        self.ticket, self._may_write, self._is_ending = 0, False, False
+        self._connects_by_s = self._cause = None
+        self._rollback.release()
+        self._answer(verdict)
+
+    def _interrupt(self, cause: Reason) -> None:
+        self._procedure.abort()
+        if self._may_write:
+            self._volume.emit("RESTORE_INTERRUPTED", why=cause.why, undo=self._undo_name)
+        self._may_write, self._connects_by_s = False, None
+        self._cause = self._cause or cause
+
+    def _is_leading(self) -> bool:
+        volume = self._volume
+        return volume.is_primary and not (volume.is_changing_role or volume.failed)
+
+    def poll(self) -> None:
+        volume = self._volume
+        if (self.ticket or self.is_running) and not self._is_leading():
+            self._interrupt(volume.reason("role-has-changed"))
+        elif self._connects_by_s is not None and volume.now > self._connects_by_s:
+            self._interrupt(reason("restore-writer-left"))
+        self._procedure.advance()
+        # A client's write would be undone by a mark that is still on its way into the record.
+        if self._cause is not None and volume.generation_change is not ChangeKind.RENEW:
+            cause = volume.reason("restore-interrupted", cause=self._cause)
+            self._end(refused("RESTORE_INTERRUPTED", cause))
+
+
+def standby_refusal(volume: VolumeState) -> Verdict:
+    """Return the refusal of a command that has taken the volume for what it is not."""
+    if volume.is_standby:
+        return refused("IS_STANDBY", volume.reason("is-standby"))
+    return refused("NOT_STANDBY", volume.reason("not-standby"))

@@ -1,0 +1,174 @@
+"""Restoring a backup onto a volume, and a standby that follows another volume's backups."""
+
+import contextlib
+import json
+import subprocess
+import sys
+
+import pytest
+
+from tests.e2e.snapshots import steps
+from tests.e2e.snapshots.steps import SIZE_BYTES, read, write
+from tests.support import libnbd
+from tests.support.daemon import MIB, VolumeSpec, wait_for
+from tests.support.failing_disk import FailingDisk
+from tests.support.pair import Pair
+
+VOLUMES = (VolumeSpec("r0", SIZE_BYTES), VolumeSpec("far", SIZE_BYTES // 2))
+
+
+class Site:
+    """A pair with a store."""
+
+    def __init__(self, pair, folder):
+        self.pair, self.alpha, self.beta = pair, pair.alpha, pair.beta
+        self.path = folder / "store"
+        self.store = [str(self.path), "--key-file", str(folder / "key")]
+        self.run("init", *self.store)
+
+    def run(self, *words, node=None):
+        return json.loads((node or self.alpha).ctl_ok("--json", "backup", *words))
+
+    def code(self, *words, node=None):
+        done = (node or self.alpha).ctl("--json", "backup", *words)
+        return json.loads(done.stdout)["error"]["code"]
+
+    def back_up(self, volume="r0", node=None):
+        return self.run("create", volume, *self.store, node=node)
+
+    def wait_holds(self, node, backup_id):
+        def holds():
+            return (node.volume("far")["standby"] or {}).get("backup") == backup_id
+
+        wait_for(holds, what=f"the standby on {node.name} holds {backup_id}")
+
+
+@pytest.fixture
+def site(tmp_path):
+    with Pair.make(VOLUMES) as pair:
+        pair.start_in_sync(primary=pair.alpha)
+        pair.wait_in_sync("far")
+        pair.alpha.promote("far")
+        yield Site(pair, tmp_path)
+
+
+def test_a_restore_writes_what_differs_onto_both_replicas_and_can_be_undone(site):
+    alpha, beta = site.pair.nodes
+    good = write(alpha, (0, 6 * MIB), (9 * MIB + 8192, 4096))
+    restore = ("restore", *site.store, site.back_up()["id"], "--volume")
+    present = write(alpha, (MIB + 7, 100), (12 * MIB, 4096))
+    assert alpha.ctl("backup", *restore, "r0").returncode == 7
+    assert site.code(*restore, "far", "--confirm", "far") == "RESTORE_TOO_LARGE"
+    assert site.code(*restore, "r0", "--confirm", "r0", node=beta) == "NOT_PRIMARY"
+    with steps.connected(alpha):
+        assert site.code(*restore, "r0", "--confirm", "r0") == "ROLLBACK_CLIENTS"
+    assert read(alpha, "r0") == present
+
+    done = site.run(*restore, "r0", "--confirm", "r0")
+    assert done["written_bytes"] == 2 * MIB
+    assert [node.backing().read_bytes() for node in (alpha, beta)] == [good] * 2
+    steps.assert_on_both(site.pair, {done["undo"]: present})
+    assert site.back_up()["read_bytes"] == 0
+    steps.roll_back(alpha, done["undo"])
+    assert read(alpha, "r0") == present
+
+
+@pytest.mark.slow
+def test_a_standby_follows_through_a_grow_a_switch_and_a_restart_and_comes_home(site):
+    alpha, beta = site.pair.nodes
+    first = write(alpha, (0, 3 * MIB), (9 * MIB, 4096))
+    follow = ("follow", *site.store, "r0", "far", "--every", "1s")
+    assert site.code(*follow) == "NO_SUCH_BACKUP"
+    site.back_up()
+    site.run(*follow)
+    assert [read(node, "far") for node in (alpha, beta)] == [first] * 2
+    assert alpha.ctl("status").returncode == beta.ctl("status").returncode == 0
+
+    with steps.connected(alpha, "far") as reader:
+        assert reader.is_read_only()
+        reader.set_strict_mode(0)
+        with pytest.raises(libnbd.load().Error):
+            reader.pwrite(b"x" * 4096, 0)
+        second = write(alpha, (MIB, 4096))
+        site.wait_holds(alpha, site.back_up()["id"])
+        assert reader.pread(3 * MIB, 0) == first[: 3 * MIB]
+    assert read(alpha, "far") == second
+    restore = ("restore", *site.store, site.back_up()["id"], "--volume", "far", "--confirm", "far")
+    assert site.code(*restore) == "IS_STANDBY"
+
+    alpha.ctl_ok("switch", "far")
+    beta.stop()
+    beta.start()
+    site.pair.wait_in_sync("far")
+    alpha.ctl_ok("volume", "grow", "r0", "20MiB")
+    third = write(alpha, (17 * MIB, MIB))
+    site.wait_holds(alpha, site.back_up()["id"])
+    wait_for(lambda: len(steps.holders(beta, "far")) == 1, what="older backups' snapshots are gone")
+    assert read(alpha, "far") == third
+
+    # A store that is away degrades the standby, and keeps it from being activated unasked.
+    site.path.rename(site.path.with_name("away"))
+    problem = wait_for(lambda: beta.volume("far")["standby"]["problem"], what="an update fails")
+    assert problem["code"] == site.code("activate", "far", node=beta) == "NO_SUCH_STORE"
+    assert beta.volume("far")["health"]["level"] == "degraded"
+    site.run("activate", "far", "--as-is", node=beta)
+    site.path.with_name("away").rename(site.path)
+    assert site.code("update", "far", node=beta) == "NOT_STANDBY"
+
+    # The way home.
+    write(alpha, (0, 4096))
+    newest = write(beta, (5 * MIB, 4096), volume="far")
+    assert site.back_up("far", beta)["read_bytes"] == MIB
+    home = ("follow", *site.store, "far", "r0")
+    assert alpha.ctl("backup", *home).returncode == 7
+    assert site.run(*home, "--confirm", "r0")["written_bytes"] == MIB + 4096
+    newest = write(beta, (6 * MIB, 4096), volume="far")
+    last_id = site.back_up("far", beta)["id"]
+    assert site.run("activate", "r0")["id"] == last_id
+    assert read(alpha, "r0") == newest
+    write(alpha, (0, 4096))
+    site.pair.assert_copies_equal()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("victim", ["command", "primary", "store"])
+def test_an_interrupted_restore_is_undone_before_a_client_is_served(victim, tmp_path):
+    with Pair.make(VOLUMES[:1]) as pair, contextlib.ExitStack() as stack:
+        alpha, beta = pair.nodes
+        disk = stack.enter_context(FailingDisk.make(beta.folder / "disk"))
+        stack.callback(beta.clean_up)
+        beta.disk_folder = disk.mount
+        beta.write_config()
+        pair.start_in_sync(primary=alpha)
+        site = Site(pair, tmp_path)
+        old = write(alpha, (0, SIZE_BYTES))
+        backup_id = site.back_up()["id"]
+        present = write(alpha, (0, SIZE_BYTES))
+        if victim == "store":
+            max(site.path.glob("chunks/*/*"), key=_age_of_chunk).write_bytes(b"rotten")
+        else:
+            disk.slow_down("write", 0.1)
+        command = [sys.executable, "-m", "repl.cli.main", "--socket", str(alpha.control), "backup"]
+        command += ["restore", *site.store, backup_id, "--volume", "r0", "--confirm", "r0"]
+        with subprocess.Popen(command, cwd=alpha.root) as process:
+            stack.callback(process.kill)
+            if victim != "store":
+                alpha.wait_volume(lambda _: alpha.backing().read_bytes() != present, "has begun")
+                (process if victim == "command" else alpha).kill()
+                assert alpha.backing().read_bytes() not in (old, present)
+            disk.heal()
+            assert process.wait(60) != 0
+        if victim == "store":
+            assert alpha.volume()["nbd"]["bytes_written"] > 2 * SIZE_BYTES  # it had begun
+        if victim == "primary":
+            beta.wait_alone()
+            beta.promote("r0", "--peer-dead", "alpha")
+            alpha.start()
+        assert read(beta if victim == "primary" else alpha, "r0") == present
+        pair.wait_in_sync()
+        pair.assert_copies_equal()
+
+
+def _age_of_chunk(path):
+    """A key by which a chunk of data that was stored last comes last."""
+    return path.stat().st_size > MIB // 2, path.stat().st_mtime_ns
