@@ -81,6 +81,8 @@ class Plan:
     verifies: bool = False
     #: Clients and resyncs meet the unreadable sectors of that damage.
     bad_sectors: bool = False
+    #: Backups are restored onto the volume.
+    restores: bool = False
     #: The limit on each node's snapshots; 0 in a seed without them.
     snapshot_bytes: int = 0
     #: The run ends with the drills of `sick_disks.py`.

@@ -22,6 +22,7 @@ from tests.sim.network import Link
 from tests.sim.node import Node
 from tests.sim.operators import Operators
 from tests.sim.plan import FORCED_SEEDS, Plan, Step, make_plan
+from tests.sim.snapshots import restores
 from tests.sim.snapshots import seeds as snapshots
 from tests.sim.splits import forced
 from tests.sim.verifying import seeds as verifying
@@ -138,6 +139,8 @@ class Scenario:
                 self.calm()
             if self.plan.snapshot_bytes:
                 snapshots.drill(self)
+            if self.plan.restores:
+                restores.drill(self)
         except Violation as error:
             outcome.rule, outcome.failure = error.rule.value, str(error)
         except Exception as error:
@@ -292,7 +295,7 @@ class Scenario:
             or node.unanswered
             or node.core.state.fitness.ailments
             or node.core.state.is_changing_role
-            or (node.core.state.is_rolling_back and node.core.is_primary)
+            or (node.core.state.is_withheld and node.core.is_primary)
             or node.core.state.is_changing_generation
             for node in world.nodes.values()
         )
@@ -440,7 +443,7 @@ def plan_of(seed: int) -> Plan:
         plan = forwarding.with_forwarding(plan)
     if verifying.has_verify(seed):
         plan = sick_disks.with_sick_disks(with_bad_sectors(verifying.with_verify(plan)))
-    return snapshots.with_snapshots(unfit.with_fitness(plan))
+    return restores.with_restores(snapshots.with_snapshots(unfit.with_fitness(plan)))
 
 
 def run_plan(plan: Plan, *, verbose: bool = False) -> Outcome:

@@ -79,7 +79,8 @@ class Rule(enum.Enum):
     SNAPSHOT_KEPT = "snapshot-kept"
     #: Two snapshots differ where their change map has no mark.
     CHANGES = "change-map"
-    #: A client is served during a rollback, or a member differs from the snapshot at its end.
+    #: A client is served during a rollback or from a standby, or a member has other data at the end
+    #: of a rollback or a restore.
     ROLLBACK = "rollback"
 
 

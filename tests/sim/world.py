@@ -312,6 +312,8 @@ class World:
         """The node replies to a request, or performs a read: it must have the right to."""
         if node.laws.record.generation.rollback_to and op.owner is not node.snapshots:
             raise Violation(Rule.ROLLBACK, f"{node.name} serves {op} during a rollback")
+        if node.laws.record.generation.standby and op.owner is not node.snapshots:
+            raise Violation(Rule.ROLLBACK, f"{node.name} serves {op} from a standby")
         self.check_lone_primary(node, op)
         if node.policy.arbiter_id:
             self.fencing.check_alone(node)

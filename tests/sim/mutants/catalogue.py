@@ -84,6 +84,7 @@ _FORK = (Rule.TWO_PRIMARIES, Rule.LEDGER, Rule.CLAIM)
 _SNAPSHOT_SEED = 10_000_801
 #: These seeds end with the drill of rollbacks.
 _ROLLBACK_SEED = 10_001_301
+_RESTORE_SEED = 11_001_301
 
 MUTANTS: tuple[Mutant, ...] = (
     # Intents.
@@ -1460,6 +1461,31 @@ MUTANTS: tuple[Mutant, ...] = (
         "pass",
         Rule.ROLLBACK,
         first_seed=_ROLLBACK_SEED,
+    ),
+    # Restores.
+    _mutant(
+        "serve-before-the-mark-of-a-restore-is-stored",
+        "Restore.poll",
+        "volume.generation_change is not ChangeKind.RENEW",
+        "True",
+        Rule.ROLLBACK,
+        first_seed=_RESTORE_SEED,
+    ),
+    _mutant(
+        "roll-back-under-the-writes-of-a-restore",
+        "Rollback._restore",
+        "self._keeper.is_loading or writes.pending",
+        "self._keeper.is_loading",
+        Rule.ROLLBACK,
+        first_seed=_RESTORE_SEED,
+    ),
+    _mutant(
+        "serve-a-standby",
+        "Rollback.update",
+        "is_rolling_back or is_standby",
+        "is_rolling_back",
+        Rule.ROLLBACK,
+        first_seed=_RESTORE_SEED,
     ),
     # The metadata file.
     _mutant(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from typing import TYPE_CHECKING
 
-from repl.core.model.catalogue import IMAGE, Snapshot
+from repl.core.model.catalogue import IMAGE, ROLLBACK, Snapshot
 from repl.core.model.states import Task
 from repl.delta.format import Damaged
 from repl.store.snapshots import reading
@@ -37,6 +37,8 @@ class Checker:
         #: The nodes whose backing was changed behind their back.
         self.tampered: set[str] = set()
         self._target: dict[str, int] = {}
+        #: The snapshots that restores have taken, and that no operator has rolled back to.
+        self._undos: set[int] = set()
         #: Whether a node has stored the mark of a rollback.
         self.has_marked = False
         #: How many snapshots were read and compared, and how many rollbacks have ended.
@@ -53,6 +55,8 @@ class Checker:
             self._compare(image, snapshot, f"{node.name} cuts")
             return
         self.truth[snapshot.id], self._named[snapshot.name] = image, snapshot
+        if snapshot.kind == ROLLBACK and node.core.snapshots.restore.ticket:
+            self._undos.add(snapshot.id)
         if not node.ledger.allows(node.data.image):
             self._stale.add(snapshot.id)
 
@@ -89,14 +93,24 @@ class Checker:
         has_ended = before_id and not record.generation.rollback_to
         is_leading = node.core.is_primary or node.core.state.role_task is Task.PROMOTING
         is_own = is_leading and record.generation.primary == record.node_id
+        target_id = record.generation.rollback_to
+        if is_own and not before_id and target_id in self._undos:
+            what = f"{node.name} stores the mark of a restore, and since its snapshot its data"
+            wanted = self.truth[target_id]
+            self._compare_with(node.data.image[: len(wanted)], wanted, what, Rule.ROLLBACK)
         if has_ended and is_own and not self._target.pop(node.name, 0) and not self.tampered:
-            wanted = self.truth[before_id].ljust(record.size_bytes, b"\0")
+            wanted = node.snapshots.finishing or self.truth[before_id]
+            wanted = wanted.ljust(record.size_bytes, b"\0")
             for member in self._world.nodes.values():
                 if member.node_id in record.generation.members and not member.hidden_failure:
                     what = f"the rollback has ended, and {member.name} on stable storage"
                     self._compare_with(
                         member.data.durable(0, len(wanted)), wanted, what, Rule.ROLLBACK
                     )
+
+    def on_rolling_back(self, name: str) -> None:
+        if name in self._named:
+            self._undos.discard(self._named[name].id)
 
     def on_abandoning(self, node: Node) -> None:
         self._target[node.name] = 1

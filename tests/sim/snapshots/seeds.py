@@ -34,7 +34,7 @@ FIRST_SEED = 10_000_000
 SETTLE_S = 120.0
 _COMMANDS = ("snapshot",) * 5 + ("delete-snapshot",) * 2 + ("roll-back-snapshot",) * 2
 _FAULTS = ("snapshots-fail", "snapshots-hang", "snapshots-fill", "snapshots-rot")
-_STRIKES = ("crash", "power", "fuse", "power-both", "cut", "stop", "switch", "burst", "demote")
+STRIKES = ("crash", "power", "fuse", "power-both", "cut", "stop", "switch", "burst", "demote")
 
 
 def has_snapshots(seed: int) -> bool:
@@ -58,7 +58,7 @@ def with_snapshots(plan: Plan) -> Plan:
             wait_s = choice.choice((0.002, 0.01, 0.03, 0.1, 1.0)) * choice.random()
             group = [step(choice.choice(names), wait_s)]
             if choice.random() < 0.4:
-                group.append(step(choice.choice(_STRIKES), choice.random()))
+                group.append(step(choice.choice(STRIKES), choice.random()))
             place = choice.randint(0, len(steps))
             steps[place:place] = group
         rounds.append((step("snapshot", 0.2), *steps))
@@ -92,7 +92,7 @@ def enable(world: World, bytes_max: int) -> Checker:
     return checker
 
 
-def _can_be_told(node: Node) -> bool:
+def can_be_told(node: Node) -> bool:
     return node.running and not node.stopping and node.snapshots is not None
 
 
@@ -115,7 +115,7 @@ def take(node: Node, name: str) -> list[Verdict]:
         if verdict.ok:
             node.world.snapshots.on_taken(name)
 
-    if _can_be_told(node):
+    if can_be_told(node):
         node.say(f"snapshot create {name}")
         node.command(actions.TakeSnapshot(name), answered)
     return verdicts
@@ -123,7 +123,7 @@ def take(node: Node, name: str) -> list[Verdict]:
 
 @action("delete-snapshot", lambda choice: (choice.random(),), own_seeds=True)
 def delete_snapshot(_scenario: Scenario, node: Node, values) -> None:
-    if _can_be_told(node):
+    if can_be_told(node):
         delete(node, _pick(node, values[0]))
 
 
@@ -145,17 +145,22 @@ def delete(node: Node, name: str) -> list[Verdict]:
 def roll_back_snapshot(scenario: Scenario, node: Node, values) -> None:
     scenario.pause_clients(0.3)
     scenario.run(0.2)
-    if _can_be_told(node := scenario.world.primary() or node):
+    if can_be_told(node := scenario.world.primary() or node):
         roll_back(node, _pick(node, values[0]))
+
+
+def dismiss_clients(world: World) -> None:
+    for each in world.nodes.values():
+        if each.running:
+            each.backlog.unless_frozen(lambda each=each: each.turn(each.client_port.abandon))
 
 
 def roll_back(node: Node, name: str) -> list[Verdict]:
     """`replctl snapshot rollback`, once the clients have left. No name abandons one."""
     verdicts: list[Verdict] = []
-    for each in node.world.nodes.values():
-        if each.running:
-            each.backlog.unless_frozen(lambda each=each: each.turn(each.client_port.abandon))
+    dismiss_clients(node.world)
     node.say(f"snapshot rollback {name or '--abandon'}")
+    node.world.snapshots.on_rolling_back(name)
     if not name:
         node.world.snapshots.on_abandoning(node)
     node.command(actions.RollBack(name, abandons=not name), verdicts.append)
@@ -210,15 +215,17 @@ def snapshots_rot(scenario: Scenario, node: Node, values) -> None:
 
 
 def mend(world: World) -> None:
-    """End the faults of the snapshots' disks, and a rollback whose target neither node can read."""
+    """End the faults of the snapshots' disks, a standby, and a rollback that no node can finish."""
     for node in world.nodes.values():
         place = node.snapshots.place
         place.failing.clear()
         place.size_bytes, node.snapshots.hangs_until_s = 1 << 40, 0.0
     primary = world.primary()
-    if primary is None or not _can_be_told(primary):
+    if primary is None or not can_be_told(primary):
         return
     snapshots, other = primary.core.snapshots, world.other(primary)
+    if primary.core.state.is_standby:
+        primary.command(actions.Activate(), lambda _verdict: None)
     if (snapshots.rollback.status() or {}).get("problem") and not snapshots.rollback.is_running:
         theirs = other.core.snapshots.keeper.catalogue if other.running else catalogue.Catalogue()
         target_id = snapshots.keeper.pinned_id

@@ -56,15 +56,16 @@ class SnapshotWork:
         self.jobs: SnapshotJobs
         #: The writes of a rollback. They pass the same checks as a client's.
         self.port = ClientPort(node)
-        self._unsubmitted: list[Op] = []
+        #: The backup of a restore that has asked for its end.
+        self.finishing: bytes | None = None
         self._is_held = True
 
     def on_start(self) -> None:
         node = self._node
-        self.port = ClientPort(node)
+        self.port, self.finishing = ClientPort(node), None
         threads = (_Thread(node, self), _Thread(node, self))
         self.jobs = SnapshotJobs(
-            self, self.place, Backing(node), node.work.disk, threads, self._request, _at_once
+            self, self.place, Backing(node), node.work.disk, threads, self.request, _at_once
         )
         node.core.snapshots.configure(self.bytes_max)
 
@@ -78,22 +79,25 @@ class SnapshotWork:
 
     def job_done(self, number: int, result: Result) -> None:
         for op, *_ in result.writes:
-            self.port.enter(op)
-            self._node.world.history.on_restoring(op)
-            self._node.world.exactness.on_requested(op.offset, op.length)
+            self.enter(op)
         self._node.core.snapshots.job_done(number, result)
 
     def job_moved(self, number: int, result: Result) -> None:
         self._node.core.snapshots.job_moved(number, result)
 
-    # The owner of a rollback's writes.
+    # The owner of the writes of a rollback or a restore.
 
-    def _request(self, offset: int, length: int, data: bytes | None) -> Op:
+    def request(self, offset: int, length: int, data: bytes | None) -> Op:
         assert offset % SECTOR_BYTES == length % SECTOR_BYTES == 0
         kind = OpKind.TRIM if data is None else OpKind.WRITE
         op = Op(self._node.world.next_version(), kind, offset, length, False)
         op.payload, op.owner = data or b"", self
         return op
+
+    def enter(self, op: Op) -> None:
+        self.port.enter(op)
+        self._node.world.history.on_restoring(op)
+        self._node.world.exactness.on_requested(op.offset, op.length)
 
     def holds(self, _op: Op) -> bool:
         return self._is_held
