@@ -24,6 +24,7 @@ ADDED = {
         *(f"samples.{key}" for key in ("pins", "newest", "spent", "exhausted")),
     ],
     5: ["facts.lineage.rollback_to", *(f"facts.snapshots_{k}" for k in ("id", "serial", "length"))],
+    6: ["facts.lineage.standby"],
 }
 #: The formats 1 to 4 have six maps, and their file of `SIZE_BYTES` ends with a page of each.
 OLD_MAPS = 6
@@ -58,14 +59,16 @@ def store_as(site, version):
         for offset in map(formats.superblock_offset, (0, 1)):
             superblock = formats.decode_superblock(os.pread(file.fileno(), 1 << 16, offset))
             body = to_json(superblock.body)
-            del body["epochs"][OLD_MAPS:]
+            if version < 5:
+                del body["epochs"][OLD_MAPS:]
             for newer in range(formats.FORMAT_VERSION, version, -1):
                 for path in ADDED[newer]:
                     remove(body, path)
             text = json.dumps(body).encode()
             header = formats._SUPERBLOCK.pack(b"REPLMETA", 0, version, superblock.serial, len(text))
             os.pwrite(file.fileno(), formats._with_crc(header + text), offset)
-        file.truncate(OLD_FILE_BYTES)
+        if version < 5:
+            file.truncate(OLD_FILE_BYTES)
     return record
 
 

@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from repl.api.commands import RestoreBegin, RestoreFinish, RestoreWrite
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.steps import SIZE_BYTES, read, write
 from tests.support import libnbd
@@ -127,6 +128,62 @@ def test_a_standby_follows_through_a_grow_a_switch_and_a_restart_and_comes_home(
     assert site.run("activate", "r0")["id"] == last_id
     assert read(alpha, "r0") == newest
     write(alpha, (0, 4096))
+    site.pair.assert_copies_equal()
+
+
+@pytest.mark.slow
+def test_a_restore_that_is_out_of_turn_or_lacks_room_changes_nothing(site):
+    alpha, nbd = site.alpha, libnbd.load()
+    content = write(alpha, (0, MIB))
+    for misstep, code in (
+        (lambda ticket: RestoreWrite(ticket=ticket + 1), "RESTORE_INTERRUPTED"),
+        (lambda ticket: RestoreFinish(ticket=ticket, backup="x"), "RESTORE_INTERRUPTED"),
+        (lambda ticket: RestoreWrite(ticket=ticket, replaced_bytes=1 << 50), "SNAPSHOT_FAILED"),
+    ):
+        begun = steps.run(alpha, RestoreBegin())
+        with steps.connected(alpha, begun["export"]) as writer:
+            with pytest.raises(nbd.Error), steps.connected(alpha, begun["export"]):
+                pass
+            assert steps.code_of(alpha, misstep(begun["ticket"])) == code
+            with pytest.raises(nbd.Error):
+                writer.pwrite(b"x" * 4096, 0)
+        assert read(alpha, "r0") == content
+
+    # An update that has looked at the standby before its activation.
+    site.back_up()
+    seen = json.dumps(site.run("follow", *site.store, "r0", "far")["standby"])
+    begun = steps.run(alpha, RestoreBegin(standby=seen), "far")
+    with steps.connected(alpha, begun["export"]) as writer:
+        steps.run(alpha, RestoreWrite(ticket=begun["ticket"]), "far")
+        writer.pwrite(b"x" * 4096, 0)
+        site.run("activate", "far", "--as-is")
+        with pytest.raises(nbd.Error):
+            writer.pwrite(b"x" * 4096, 0)
+    assert steps.code_of(alpha, RestoreBegin(standby=seen), "far") == "NOT_STANDBY"
+    assert read(alpha, "far") == content
+
+
+@pytest.mark.slow
+def test_a_restore_heals_a_volume_whose_rollback_is_stuck(site):
+    alpha = site.alpha
+    good = write(alpha, (0, 4 * MIB))
+    restore = ("restore", *site.store, site.back_up()["id"], "--volume", "r0", "--confirm", "r0")
+    begun = steps.run(alpha, RestoreBegin())
+    with steps.connected(alpha, begun["export"]) as writer:
+        steps.run(alpha, RestoreWrite(ticket=begun["ticket"]))
+        writer.pwrite(b"x" * 4 * MIB, 0)
+        for node in site.pair.nodes:
+            wait_for(lambda: node.backing().read_bytes() != good, what="it is written")  # noqa: B023
+            steps.spoil(node, good[MIB:])
+    alpha.wait_volume(lambda volume: volume["snapshots"]["rollback"]["problem"], "is stuck")
+
+    # Another one that fails must not make the mixture pass for whole.
+    begun = steps.run(alpha, RestoreBegin())
+    with steps.connected(alpha, begun["export"]):
+        steps.run(alpha, RestoreWrite(ticket=begun["ticket"]))
+    alpha.wait_volume(lambda volume: volume["snapshots"]["rollback"]["problem"], "is still stuck")
+    site.run(*restore)
+    assert read(alpha, "r0") == good
     site.pair.assert_copies_equal()
 
 

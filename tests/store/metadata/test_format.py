@@ -32,6 +32,7 @@ GENERATIONS = st.builds(
     made_at_s=NUMBERS,
     permit=st.text(max_size=20),
     rollback_to=NUMBERS,
+    standby=st.text(max_size=20),
 )
 PEERS = st.builds(
     PeerRecord,
