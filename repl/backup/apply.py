@@ -90,7 +90,7 @@ def apply(
         raise Refused(
             f"Backup {manifest.id} is not restored onto {volume}.",
             f"the daemon has stopped taking its writes ({error}). The volume keeps its former data",
-            f"see the cause, and repeat the command on the primary:  replctl status {volume}",
+            f"see the cause:  replctl status {volume}" + ("" if before else "; then repeat it"),
             code="RESTORE_INTERRUPTED",
         ) from error
     except Damaged:
@@ -138,7 +138,8 @@ class _Plan:
         for number in range(store.count_pages(size_bytes)):
             self._compare_page(number, ZEROES if base is None else base.page(number))
             done_bytes = (number + 1) * store.page_names * store.chunk_bytes
-            progress(min(done_bytes, size_bytes), size_bytes)
+            if self.read_bytes:
+                progress(min(done_bytes, size_bytes), size_bytes)
 
     def _compare_page(self, number: int, base_name: bytes) -> None:
         store, name = self._store, self._manifest.page(number)

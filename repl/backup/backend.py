@@ -14,6 +14,9 @@ class Backend(Protocol):
     The methods may run in several threads. They retry what may pass, and then raise ReplError.
     """
 
+    #: What names and opens the store in a command that an error advises.
+    words: str
+
     @property
     def location(self) -> str: ...
 

@@ -127,7 +127,7 @@ class _Backup:
         raise ReplError(
             f"The backup of {draft.volume} is not published.",
             f"chunks went missing from the store {DRAFTS_MAX} times while it was written",
-            f"let the prunes end, then:  replctl backup create {draft.volume} {store.location}",
+            f"after the prunes:  replctl backup create {draft.volume} {store.backend.words}",
             code="STORE_FAILED",
         )
 

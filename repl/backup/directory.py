@@ -23,7 +23,7 @@ class Directory:
 
     def __init__(self, root: Path) -> None:
         self._root = root.absolute()
-        self.location = str(self._root)
+        self.location = self.words = str(self._root)
         self._unsynced: set[Path] = set()
 
     def get(self, key: str) -> bytes | None:

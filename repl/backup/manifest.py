@@ -49,6 +49,9 @@ class Manifest:
     #: The snapshot that was read. Its bookmark gives the next backup its changes.
     snapshot_name: str
     snapshot_id: str
+    #: The node that was read, and the id that tells its volume from others of that name.
+    node: str = ""
+    volume_id: str = ""
     read_bytes: int = 0
     stored_bytes: int = 0
     #: The names of the pages, joined.
@@ -74,7 +77,7 @@ class Manifest:
     @classmethod
     def decode(cls, data: bytes) -> Manifest:
         """Ignore unknown fields. Raises ValueError, KeyError, TypeError."""
-        found = json.loads(data)
+        found = {"node": "", "volume_id": ""} | json.loads(data)
         found["pages"] = base64.b64decode(found["pages"], validate=True)
         if any(type(found[each.name]).__name__ != each.type for each in dataclasses.fields(cls)):
             raise TypeError("a field has the wrong type")

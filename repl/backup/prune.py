@@ -121,10 +121,11 @@ class _Needed:
         for key in sorted(set(keys) - self._read_backups):
             if (damage := self._add(key)) and self._store.backend.has(key):
                 backup_id, location = key.partition("/")[2], self._store.location
+                words = self._store.backend.words
                 raise Refused(
                     f"The store {location} is not pruned: backup {backup_id} is damaged.",
                     f"{damage.why}, so it is not known which chunks that backup needs",
-                    f"give it up:  replctl backup prune {location} --delete {backup_id}",
+                    f"give it up:  replctl backup prune {words} --delete {backup_id}",
                     code="BACKUP_DAMAGED",
                 )
             self._read_backups.add(key)

@@ -112,7 +112,7 @@ class Bucket:
                 "its form is s3://BUCKET/PREFIX, with letters, digits and any of . _ + = -",
                 "give the server as AWS_ENDPOINT_URL, beside the credentials",
             )
-        self.location = location
+        self.location = self.words = location
         config = _config(credentials)
         self._secrets = [credentials[name] for name in _SECRETS if credentials.get(name)]
         with self._explained(), _without_aws_variables():

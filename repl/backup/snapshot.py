@@ -37,9 +37,8 @@ class SnapshotSource:
         self._restored: list[str] = listing.get("restored", [])
         self._image = ExportImage(address, self._export, f"snapshot {entry['id']}")
         made_at_s, size_bytes = entry["made_at_s"], self._image.size_bytes
-        self._new = Manifest(
-            new_id(made_at_s), volume, made_at_s, size_bytes, entry["name"], entry["id"]
-        )
+        origin = entry["name"], entry["id"], listing["node"], listing["volume_id"]
+        self._new = Manifest(new_id(made_at_s), volume, made_at_s, size_bytes, *origin)
 
     def describe(self) -> Manifest:
         return self._new
@@ -81,6 +80,13 @@ def _bookmarks(client: Client, volume: str) -> dict[str, str]:
     return found
 
 
+def is_foreign(client: Client, volume: str, backup: Manifest) -> bool:
+    """Return whether a backup is of another volume, and was never restored onto this one."""
+    listing = client.run(SnapshotList(), volume)
+    is_restored = listing["bookmarks"].get(snapshot_name(backup.id)) in listing["restored"]
+    return backup.volume_id not in ("", listing["volume_id"]) and not is_restored
+
+
 @contextlib.contextmanager
 def snapshot_of(
     client: Client, address: str, volume: str, warn: Callable[[str], None]
@@ -89,6 +95,13 @@ def snapshot_of(
 
     First delete the snapshots of killed backups. Those of running ones are in use, and stay.
     """
+    if client.volume(volume).get("standby"):
+        raise Refused(
+            f"{volume} is not backed up.",
+            "it is a standby, so its backup would pass for a newer one of its source",
+            f"back the source up, or first:  replctl backup activate {volume}",
+            code="IS_STANDBY",
+        )
     for entry in client.run(SnapshotList(), volume)["snapshots"]:
         if _OURS.fullmatch(entry["name"]):
             with contextlib.suppress(ReplError):

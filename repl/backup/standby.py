@@ -32,7 +32,7 @@ def newest(store: Store, source: str) -> Manifest:
     raise NoSuchThing(
         f"The store {store.location} has no backup of {source}.",
         "the name is mistyped, or its first backup is not published yet",
-        f"replctl backup list {store.location}",
+        f"replctl backup list {store.backend.words}",
         code="NO_SUCH_BACKUP",
     )
 

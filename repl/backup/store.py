@@ -43,12 +43,13 @@ def no_progress(_done: int, _total: int) -> None:
 class Damaged(Refused):
     """An object is missing, changed, or in the place of another."""
 
-    def __init__(self, location: str, key: str, problem: str) -> None:
-        step = f"see which backups it affects:  replctl backup check {location} --read-data"
+    def __init__(self, backend: Backend, key: str, problem: str) -> None:
+        location, words = backend.location, backend.words
+        step = f"see which backups it affects:  replctl backup check {words} --read-data"
         if key.startswith(f"{BACKUPS}/"):
-            step = f"delete it:  replctl backup prune {location} --delete {key.partition('/')[2]}"
+            step = f"delete it:  replctl backup prune {words} --delete {key.partition('/')[2]}"
         elif key.startswith((DRAFTS, CONDEMNED)):
-            step = f"when nothing else uses the store:  replctl backup prune {location} --alone"
+            step = f"when nothing else uses the store:  replctl backup prune {words} --alone"
         elif key == CONFIG:
             step = "put that object back from a copy of the store"
         what = f"The store {location} is damaged."
@@ -88,7 +89,7 @@ def read_config(backend: Backend) -> bytes:
     if (config := backend.get(CONFIG)) is not None:
         return config
     if any(backend.keys(BACKUPS)):
-        raise Damaged(backend.location, CONFIG, "missing")
+        raise Damaged(backend, CONFIG, "missing")
     raise NoSuchThing(
         f"There is no store in {backend.location}.",
         f"it has no object named {CONFIG}",
@@ -121,9 +122,9 @@ class Store:
             self.chunk_bytes: int = fields["chunk_bytes"]
             self.page_names: int = fields["page_names"]
         except (ValueError, KeyError, TypeError) as error:
-            raise Damaged(self.location, CONFIG, "changed") from error
+            raise Damaged(self.backend, CONFIG, "changed") from error
         if mac != self.keys.mac(CONFIG, line).hex().encode() + b"\n":
-            raise Damaged(self.location, CONFIG, "changed")
+            raise Damaged(self.backend, CONFIG, "changed")
 
     @classmethod
     def open(cls, backend: Backend, key: bytes | None) -> Store:
@@ -159,7 +160,7 @@ class Store:
 
     def _wrong_key(self, key: bytes | None, is_encrypted: bool) -> Refused:
         why = "the key is not this store's" if key else "it is encrypted, and no key is given"
-        step = "give --key-file the file that `replctl backup init` used"
+        step = "use the key file that `replctl backup init` used, as --key-file or key_file"
         if not is_encrypted:
             why = "it is not encrypted. If you made it with a key, it has been replaced"
             step = "if you made it with --no-key, leave out --key-file"
@@ -189,7 +190,7 @@ class Store:
         if (sealed := self.backend.get(key)) is None:
             return None
         if (plain := self.keys.unseal(key, sealed)) is None:
-            raise Damaged(self.location, key, "changed")
+            raise Damaged(self.backend, key, "changed")
         return plain
 
     def write(self, key: str, plain: bytes) -> int:
@@ -218,9 +219,9 @@ class Store:
             return bytes(size_bytes)
         key = names.key_of(CHUNKS, name)
         if (plain := self.read(key)) is None:
-            raise Damaged(self.location, key, "missing")
+            raise Damaged(self.backend, key, "missing")
         if len(plain) != size_bytes or self.keys.digest(plain) != name[: names.DIGEST_BYTES]:
-            raise Damaged(self.location, key, "changed")
+            raise Damaged(self.backend, key, "changed")
         return plain
 
     def count_chunks(self, size_bytes: int) -> int:
@@ -263,9 +264,9 @@ class Store:
         try:
             found = Manifest.decode(plain)
         except (ValueError, KeyError, TypeError) as error:
-            raise Damaged(self.location, key, "not a manifest") from error
+            raise Damaged(self.backend, key, "not a manifest") from error
         if len(found.pages) != self.count_pages(found.size_bytes) * names.NAME_BYTES:
-            raise Damaged(self.location, key, "not a manifest")
+            raise Damaged(self.backend, key, "not a manifest")
         return found
 
     def manifest(self, backup_id: str) -> Manifest:
@@ -286,7 +287,7 @@ class Store:
         return NoSuchThing(
             f"The store {self.location} has no backup {backup_id!r}.",
             "the id is mistyped, or the backup has been deleted",
-            f"replctl backup list {self.location}",
+            f"replctl backup list {self.backend.words}",
             code="NO_SUCH_BACKUP",
         )
 

@@ -14,10 +14,10 @@ from repl.api.client import Client
 from repl.api.commands import BackupFound, BackupOnPeer, BackupProgress
 from repl.api.declaration import Command
 from repl.api.schema import BackupRunStatus, conform
-from repl.api.status import is_in_sync, read_node, read_volume
+from repl.api.status import is_in_sync, read_volume
 from repl.backup.create import create
 from repl.backup.manifest import Manifest
-from repl.backup.snapshot import snapshot_of
+from repl.backup.snapshot import is_foreign, snapshot_of
 from repl.backup.store import Progress, Store
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.cli.output import write_words
@@ -59,7 +59,9 @@ class Run:
     def here(self, before_publishing: Callable[[], None] = lambda: None) -> dict[str, Any]:
         """Back this node's replica up."""
         client, volume, began_s = self.client, self.volume, time.monotonic()
-        address, node = DaemonVolumes(client).address(volume), read_node(client.status())["node"]
+        address, warnings = DaemonVolumes(client).address(volume), []
+        if (newest := self._newest()) is not None and is_foreign(client, volume, newest):
+            warnings.append(f"{_of_another(newest)}. Standbys and prunes now prefer this one")
         with self._telling() as progress, snapshot_of(client, address, volume, _warn) as source:
             done = create(
                 self.store,
@@ -70,29 +72,45 @@ class Run:
                 before_publishing=before_publishing,
             )
             self._tell_found(done.manifest, time.monotonic() - began_s, is_new=True)
-        missed = (
-            f"the change map missed {done.missed_chunks} changed chunks, which earlier backups may "
-            f"lack. Compare the replicas:  replctl verify {volume}"
-        )
+        if done.missed_chunks:
+            warnings.append(
+                f"the change map missed {done.missed_chunks} changed chunks, which earlier backups "
+                f"may lack. Compare the replicas:  replctl verify {volume}"
+            )
         return {
             **done.manifest.summary(),
-            "node": node,
             "base": done.base,
             "missed_chunks": done.missed_chunks,
-            "warnings": [missed] if done.missed_chunks else [],
+            "warnings": warnings,
         }
 
+    def _newest(self) -> Manifest | None:
+        backups = self.store.manifests(on_damage=lambda _: None)
+        return next((each for each in backups if each.volume == self.volume), None)
+
     def once_in_period(self, now_s: int, every_s: int) -> dict[str, Any]:
-        """Back up here, unless the store has a backup of this period, or gets one meanwhile."""
+        """Back up here, unless the store has a backup of this period, or gets one meanwhile.
+
+        A site that returns after a disaster must not bury the far site's backups under its own. So
+        only an operator may add to the backups of another volume.
+        """
         began_s = time.monotonic()
 
         def look() -> None:
-            backups = self.store.manifests(on_damage=lambda _: None)
-            newest = next((each for each in backups if each.volume == self.volume), None)
+            newest = self._newest()
             passed_s = int(time.monotonic() - began_s)
             if newest is None:
                 self._tell(BackupFound(location=self.store.location))
                 return
+            if is_foreign(self.client, self.volume, newest):
+                raise Refused(
+                    f"{self.volume} is not backed up.",
+                    _of_another(newest),
+                    f"if a far site has taken over, follow its backups:  replctl backup follow "
+                    f"{self.store.backend.words} {self.volume} {self.volume}; only if this volume "
+                    "has the current data, back it up once by hand",
+                    code="BACKUP_FOREIGN",
+                )
             self._tell_found(newest, now_s + passed_s - newest.made_at_s, is_new=False)
             if is_of_period(newest.made_at_s, now_s, every_s, passed_s):
                 raise _PeriodHasBackup
@@ -181,6 +199,12 @@ class Run:
 def other_store(location: str, why: str) -> Refused:
     what = f"The secondary's store {location} is not the primary's."
     return Refused(what, why, "give both nodes the same store, or use --here", code="STORE_DIFFERS")
+
+
+def _of_another(backup: Manifest) -> str:
+    return (
+        f"the last backup, {backup.id} from {backup.node}, is of another {backup.volume}"
+    )
 
 
 def _warn(warning: str) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 import signal
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -61,7 +62,11 @@ class StoreAccess:
     def backend(self) -> Backend:
         from repl.backup.store import backend_at
 
-        return backend_at(self.location, self.credentials_file)
+        backend = backend_at(self.location, self.credentials_file)
+        files = {"--key-file": self.key_file, "--credentials-file": self.credentials_file}
+        given = (f"{option}={path}" for option, path in files.items() if path)
+        backend.words = self.name or shlex.join([backend.location, *given])
+        return backend
 
     def key(self) -> bytes | None:
         from repl.backup.keys import read_key

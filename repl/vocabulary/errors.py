@@ -133,6 +133,7 @@ CODES: dict[str, str] = {
     "BACKUP_WRONG_KEY": "The key is missing, or is not the store's.",
     "BACKUP_DAMAGED": "An object of the backup store is missing or changed.",
     "BACKUP_INTERRUPTED": "A process that the daemon ran for a backup ended without a result.",
+    "BACKUP_FOREIGN": "A schedule finds that the newest backup is of another volume of that name.",
     "RESTORE_INTERRUPTED": "A restore onto a volume has not ended, and its writes are undone.",
     "RESTORE_TOO_LARGE": "The backup is larger than the volume.",
     "IS_STANDBY": "The volume is a standby, which only takes the backups that it follows.",

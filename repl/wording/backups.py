@@ -18,10 +18,12 @@ REMEDIES = {
     "BACKUP_FAILED": "Follow the advice of `replctl status VOL`.",
     "BACKUP_OVERDUE": "Run `replctl backup create VOL STORE`. It makes a backup, or says why not.",
     "BACKUP_KEY_FILE": "Check the path and the permissions of `--key-file`.",
-    "BACKUP_WRONG_KEY": "Give `--key-file` the file that `replctl backup init` used.",
+    "BACKUP_WRONG_KEY": "Use the key file that `replctl backup init` used.",
     "BACKUP_DAMAGED": "Run `replctl backup check STORE --read-data`, and then back up again. That "
     "mends each chunk whose data the volume still has.",
     "BACKUP_INTERRUPTED": "See `dmesg` for a lack of memory. A schedule tries again by itself.",
+    "BACKUP_FOREIGN": "If a far site has taken over, follow its backups. If two clusters share the "
+    "name, give them different stores. Otherwise run `replctl backup create VOL STORE` once.",
     "RESTORE_INTERRUPTED": "The volume gets its former data back by itself. Remove the cause that "
     "the message names, and repeat the command on the primary.",
     "RESTORE_TOO_LARGE": "Run `replctl volume grow VOL SIZE`, or name a larger volume.",

@@ -19,8 +19,7 @@ TEMPLATES = {
     + _LIST,
     "keeps-no-snapshots": "{peer} runs a version of repld without snapshots "
     "→ upgrade {peer}, then repeat the command",
-    "snapshots-off": "snapshot_size is 0 on {node}, or its replica is not trusted "
-    "→ raise snapshot_size, then: replctl config reload",
+    "snapshots-off": "snapshot_size is 0 on {node} → raise it, then: replctl config reload",
     "area-stuck": "the disk of snapshot_dir on {node} does not answer → " + _LOOK_AT_DISK,
     "snapshot-on-primary": "{peer} is primary → run the command on {peer}",
     "snapshot-not-current": "{node} is not primary, and cannot tell that its replica is current "
@@ -54,6 +53,8 @@ TEMPLATES = {
     "rollback before it serves a client → " + STATUS,
     "is-standby": "{volume} is a standby, which only takes the backups that it follows → to make "
     "it an ordinary volume: replctl backup activate {volume}",
+    "standby-needs-snapshot": "the standby {volume} is served from it → it goes by itself with the "
+    "next backup, or with: replctl backup activate {volume}",
     "not-standby": "{volume} is not a standby → " + STATUS,
     "keeps-no-standbys": "{peer} runs a version of repld without standbys "
     "→ upgrade {peer}, then repeat the command",

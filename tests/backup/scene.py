@@ -52,7 +52,7 @@ class Image:
 class Memory:
     """A `Backend` that is quick enough for thousands of schedules."""
 
-    location = "memory"
+    location = words = "memory"
 
     def __init__(self, objects=()):
         self.objects = dict(objects)
@@ -84,6 +84,7 @@ class Watched:
 
     def __init__(self, backend, before):
         self._backend, self._before, self.location = backend, before, backend.location
+        self.words = backend.words
 
     def __getattr__(self, method):
         def call(*arguments):

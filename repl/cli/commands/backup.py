@@ -192,7 +192,7 @@ def list_(session: Session, /, **where: Any) -> None:
     store = stores.resolve(session.client, **where).open()
     found = [each.summary() for each in store.manifests(damaged.append)][::-1]
     session.object({"backups": found, "damaged": [each.key.partition("/")[2] for each in damaged]})
-    rows = [("ID", "VOLUME", "TAKEN", "SIZE", "ADDED"), *map(_row, found)]
+    rows = [("ID", "VOLUME", "NODE", "TAKEN", "SIZE", "ADDED"), *map(_row, found)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows if found else ():
         session.data("  ".join(map(str.ljust, row, widths)).rstrip())
@@ -204,7 +204,7 @@ def list_(session: Session, /, **where: Any) -> None:
 
 def _row(each: dict[str, Any]) -> tuple[str, ...]:
     sizes = map(format_size, (each["size_bytes"], each["stored_bytes"]))
-    return each["id"], each["volume"], format_time(each["made_at_s"]), *sizes
+    return each["id"], each["volume"], each["node"], format_time(each["made_at_s"]), *sizes
 
 
 @backup.command()
@@ -341,13 +341,13 @@ def check(session: Session, /, read_data: bool, **where: Any) -> None:
         examples = [f"{key} is {problem}" for key, problem in found.examples.items()]
         affected = ", ".join(found.damaged_backups) or "none"
         step = "back up again, and check again. Delete a backup that stays damaged:  "
-        step += f"replctl backup prune {store.location} --delete ID"
+        step += f"replctl backup prune {store.backend.words} --delete ID"
         if not found.damaged_backups:
-            step = f"when nothing else uses it:  replctl backup prune {store.location} --alone"
+            step = f"when nothing else uses it:  replctl backup prune {store.backend.words} --alone"
         if not found.is_marked:
             step = "the damage could not be marked. Make the store writable, and check again"
         raise Refused(
-            f"The store {store.location} has {found.damaged_objects} damaged objects.",
+            f"The store {store.location} is damaged. Objects: {found.damaged_objects}.",
             "\n".join([f"backups that cannot be restored: {affected}", *examples]),
             step,
             code="BACKUP_DAMAGED",

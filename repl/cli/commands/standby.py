@@ -44,7 +44,7 @@ def _primary(session: Session, volume: str) -> VolumeStatus:
     if found["role"] != "primary":
         primary = found["export"]["primary"]
         raise Refused(
-            f"Cannot write a backup onto {volume}.",
+            f"Nothing is changed on {volume}.",
             "this node is not its primary",
             f"run the command on {primary}" if primary else f"replctl promote {volume}",
             code="NOT_PRIMARY",
@@ -83,7 +83,7 @@ def _reply(volume: str, manifest: Manifest, done: Applied) -> dict[str, Any]:
 
 def _amounts(manifest: Manifest, done: Applied) -> str:
     taken, written = format_time(manifest.made_at_s), format_size(done.written_bytes)
-    return f"backup {manifest.id}, taken {taken}: {written} written"
+    return f"backup {manifest.id}, taken {taken} on {manifest.node}: {written} written"
 
 
 def _confirm(volume: str, given: str | None, loss: str) -> None:
@@ -173,7 +173,9 @@ def follow(
             reply["undo"] = None
     warnings = []
     if store.location.startswith("s3://") and access.credentials_file is None:
-        warnings = ["the daemon lacks this shell's S3 credentials. Give --credentials-file"]
+        warnings.append("the daemon lacks this shell's S3 credentials. Give --credentials-file")
+    if manifest.volume_id == session.client.run(SnapshotList(), volume)["volume_id"]:
+        warnings.append(f"that backup is this volume's own. Another {source} must make the next")
     session.done(
         reply | {"warnings": warnings},
         f"{volume} is a standby of {source}. It holds {_amounts(manifest, done)}.",

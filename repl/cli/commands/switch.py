@@ -51,6 +51,8 @@ def start(session: Session, volume: str) -> None:
     found = read_volume(reply.get("volume")).get("services")
     if found is not None and "running" in (found["state"], found["peer_state"]):
         session.done(reply, f"The services of {volume} are running.")
+    elif read_volume(reply.get("volume")).get("standby"):
+        session.done(reply, f"The services of {volume} will start when the standby is activated.")
     else:
         session.done(reply, f"The services of {volume} will start where it becomes primary.")
 

@@ -206,7 +206,10 @@ class Keeper:
 
         No write may be between the gate and the data path. All later ones wait until the end.
         """
-        if not self.bytes_max or self.is_stuck or self._volume.record.everything_suspect:
+        if self._volume.record.everything_suspect:
+            then(reason("backing-untrusted").why)
+            return
+        if not self.bytes_max or self.is_stuck:
             then(self._volume.reason("area-stuck" if self.is_stuck else "snapshots-off").why)
             return
         self._gate.close()
@@ -279,7 +282,7 @@ class Keeper:
         self._update_record()
         self._procedure.abort()
         self._procedure.start(self._forget())
-        self._fail_cuts(cause or volume.reason("snapshots-off"))
+        self._fail_cuts(cause or reason("changing"))
 
     def _forget(self) -> Steps:
         volume = self._volume

@@ -4,10 +4,11 @@ import contextlib
 import json
 import subprocess
 import sys
+import time
 
 import pytest
 
-from repl.api.commands import RestoreBegin, RestoreFinish, RestoreWrite
+from repl.api.commands import RestoreBegin, RestoreFinish, RestoreWrite, SnapshotDelete
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.steps import SIZE_BYTES, read, write
 from tests.support import libnbd
@@ -95,7 +96,10 @@ def test_a_standby_follows_through_a_grow_a_switch_and_a_restart_and_comes_home(
         assert reader.pread(3 * MIB, 0) == first[: 3 * MIB]
     assert read(alpha, "far") == second
     restore = ("restore", *site.store, site.back_up()["id"], "--volume", "far", "--confirm", "far")
-    assert site.code(*restore) == "IS_STANDBY"
+    assert site.code(*restore) == site.code("create", "far", *site.store) == "IS_STANDBY"
+    site.wait_holds(beta, restore[-5])
+    served = SnapshotDelete(name=f"restored-{restore[-5]}")
+    assert steps.code_of(beta, served, "far") == "SNAPSHOT_IN_USE"
 
     alpha.ctl_ok("switch", "far")
     beta.stop()
@@ -129,6 +133,27 @@ def test_a_standby_follows_through_a_grow_a_switch_and_a_restart_and_comes_home(
     assert read(alpha, "r0") == newest
     write(alpha, (0, 4096))
     site.pair.assert_copies_equal()
+
+
+@pytest.mark.slow
+def test_the_schedule_of_a_site_that_returns_does_not_bury_the_far_sites_backups(site, tmp_path):
+    def scheduled(node):
+        """Run the schedule's child for a period that has no backup."""
+        period = ("--run=x", "--period=1", f"--now={int(time.time()) + 3600}")
+        done = node.ctl("--json", "backup", "run", "r0", *site.store, *period)
+        return json.loads(done.stdout).get("error", {}).get("code")
+
+    write(site.alpha, (0, MIB))
+    assert scheduled(site.alpha) is None
+    with Pair.make(VOLUMES[:1]) as far:
+        far.start_in_sync(primary=far.alpha)
+        assert scheduled(far.alpha) == "BACKUP_FOREIGN"
+        site.run("follow", *site.store, "r0", "r0", node=far.alpha)
+        site.run("activate", "r0", node=far.alpha)
+        assert scheduled(far.beta) is None
+    assert scheduled(site.alpha) == scheduled(site.beta) == "BACKUP_FOREIGN"
+    assert site.back_up()["warnings"]
+    assert scheduled(site.beta) is None
 
 
 @pytest.mark.slow

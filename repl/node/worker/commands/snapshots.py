@@ -7,6 +7,7 @@ import time
 from functools import partial
 from typing import Any, Final
 
+from repl.api import standby
 from repl.api.commands import (
     JsonObject,
     SnapshotDelete,
@@ -57,6 +58,7 @@ async def list_snapshots(call: Call, _command: SnapshotList) -> JsonObject:
     return {
         "volume": call.served.name,
         "node": call.served.node,
+        "volume_id": f"{call.volume.record.volume_id:016x}",
         "summary": snapshots.status(),
         "snapshots": [
             each | sizes.get(int(each["id"], 16), unknown) for each in snapshots.listing()
@@ -105,6 +107,10 @@ async def release(call: Call, command: SnapshotRelease) -> JsonObject:
 
 @handles(SnapshotDelete)
 async def delete(call: Call, command: SnapshotDelete) -> JsonObject:
+    followed = standby.decode(call.volume.snapshots.rollback.standby)
+    if followed is not None and command.name == standby.snapshot_name(followed["backup"]):
+        cause = reason("standby-needs-snapshot", volume=call.served.name)
+        require_granted(f"Cannot delete {command.name}", refused("SNAPSHOT_IN_USE", cause))
     # A client that has just disconnected may not have been noticed yet, here or on the peer.
     is_transient = {"VOLUME_BUSY", "SNAPSHOT_IN_USE"}.__contains__
     verdict = await retry(
