@@ -84,7 +84,7 @@ _FORK = (Rule.TWO_PRIMARIES, Rule.LEDGER, Rule.CLAIM)
 _SNAPSHOT_SEED = 10_000_801
 #: These seeds end with the drill of rollbacks.
 _ROLLBACK_SEED = 10_001_301
-_RESTORE_SEED = 11_001_301
+_RESTORE_SEED = 11_000_501
 
 MUTANTS: tuple[Mutant, ...] = (
     # Intents.
