@@ -20,6 +20,8 @@ from repl.vocabulary.errors import Refused, ReplError
 
 CACHED_CHUNKS: Final = 32
 CACHED_PAGES: Final = 16
+#: A restore hands its file to the disk in steps of this size.
+WRITEBACK_BYTES: Final = 16 << 20
 _HOLE: Final = bytes(4096)
 
 
@@ -82,7 +84,7 @@ def restore(store: Store, manifest: Manifest, path: Path, progress: Progress = n
 
     Returns the bytes that were written.
     """
-    written_bytes = 0
+    written_bytes = handed_bytes = 0
     try:
         if os.path.lexists(path):
             raise FileExistsError(errno.EEXIST, "it exists, and is not overwritten")
@@ -94,6 +96,10 @@ def restore(store: Store, manifest: Manifest, path: Path, progress: Progress = n
                     for start, end in filled(data):
                         file.seek(offset + start)
                         written_bytes += file.write(memoryview(data)[start:end])
+                    if written_bytes >= handed_bytes + WRITEBACK_BYTES:
+                        # This starts the writeback, and frees the cache of the earlier steps.
+                        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+                        handed_bytes = written_bytes
                     progress(offset + len(data), manifest.size_bytes)
                 file.flush()
                 os.fsync(descriptor)
