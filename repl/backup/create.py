@@ -30,6 +30,9 @@ from repl.backup.store import (
 from repl.vocabulary.errors import ReplError
 
 DRAFTS_MAX: Final = 8
+#: Finding the holes takes time for each extent of the whole image. So if no more than this share
+#: of the chunks is wanted, they are read even if they are holes.
+UNMAPPED_SHARE_MAX: Final = 1 / 64
 #: Each is a start and a length.
 Ranges = Iterable[tuple[int, int]]
 
@@ -88,7 +91,8 @@ class _Backup:
         self._new = dataclasses.replace(new, id=id_after(ids, new.made_at_s))
         self._count = store.count_chunks(self._new.size_bytes)
         self._zeroes = bytes(store.chunk_bytes)
-        self._data = store.flags(self._new.size_bytes, source.data())
+        #: A flag for each chunk that is not known to be a hole.
+        self._data = bytearray(b"\1") * self._count
         self._condemned = store.condemned()
         #: Names whose object is missing or damaged, so that its presence proves nothing.
         self._broken = store.damaged()
@@ -101,6 +105,8 @@ class _Backup:
         store = self._store
         base, changed = self._find_base()
         wanted = bytearray(b"\1") * self._count if full else changed
+        if wanted.count(1) > UNMAPPED_SHARE_MAX * self._count:
+            self._data = store.flags(self._new.size_bytes, self._source.data())
         both = int.from_bytes(wanted) & int.from_bytes(self._data)
         self._expected_bytes = min(both.bit_count() * store.chunk_bytes, self._new.size_bytes)
         draft = self._build(base or self._new, wanted, changed)

@@ -66,6 +66,15 @@ def test_an_increment_reads_and_stores_only_what_changed(store, new, read_chunks
     )
 
 
+def test_a_small_increment_does_not_ask_for_the_holes_of_the_whole_image(store):
+    rest = "." * 200 + "z"
+    back_up(store, "ab" + rest)
+    image = Image("x." + rest)
+    image.data = pytest.fail
+    assert create(store, image).manifest.read_bytes == 2 * CHUNK_BYTES
+    assert published(store) == ["ab" + rest, "x." + rest]
+
+
 def test_a_grow_reads_the_partial_last_chunk_again(store):
     short = Image("ab")
     short.bytes = short.bytes[:-512]
