@@ -52,6 +52,7 @@ def test_some_rounds_of_torture_keep_every_promise(tmp_path: Path, rounds: range
     assert tally.acknowledged > 100 * len(rounds)
     assert tally.struck.total() >= len(rounds)
     assert tally.snapshots["taken"] >= len(rounds) and tally.snapshots["of them not full"]
+    assert tally.backups["restored"] >= 2
     assert not list(tmp_path.iterdir())
 
 

@@ -23,6 +23,10 @@ LASTING_SHARE = 0.4
 ROLLBACK_SHARE = 0.4
 #: A command that is aimed at a fault precedes it by a time between these, on a logarithmic scale.
 LEAD_MIN_S, LEAD_MAX_S = 0.005, 0.5
+#: The share of the rounds without a rollback in which backups run, and of the commands killed.
+BACKUP_SHARE, KILLED_SHARE = 0.6, 0.35
+#: A backup begins at most this long before a fault. Its process needs a part of that to start.
+BACKUP_LEAD_MAX_S = 1.5
 
 
 class Kind(enum.Enum):
@@ -156,6 +160,23 @@ class Order:
 
 
 @dataclass(frozen=True, slots=True)
+class Job:
+    """One `replctl backup create` or `prune`, on the clock of the faults."""
+
+    is_prune: bool
+    at_primary: bool
+    at_s: float
+    #: Counted from the first write to the store after its start. None if it is not killed.
+    killed_after_s: float | None = None
+
+    def __str__(self) -> str:
+        where = "primary" if self.at_primary else "secondary"
+        what = "prune" if self.is_prune else f"create ({where})"
+        end = f", killed after {self.killed_after_s:.3f} s" if self.killed_after_s else ""
+        return f"{self.at_s:.2f} s: backup {what}{end}"
+
+
+@dataclass(frozen=True, slots=True)
 class Load:
     """The shape of what one client sends; the fields are those of `LedgerClient`."""
 
@@ -178,6 +199,8 @@ class RoundPlan:
     preferred: int
     #: Either one rollback, or any number of the other commands.
     orders: tuple[Order, ...] = ()
+    #: Never beside a rollback.
+    jobs: tuple[Job, ...] = ()
 
 
 def plan_round(seed: int, number: int, kinds: frozenset[Kind] = KINDS["manual"]) -> RoundPlan:
@@ -200,7 +223,27 @@ def plan_round(seed: int, number: int, kinds: frozenset[Kind] = KINDS["manual"])
         others = [strike for strike in strikes[1:] if chance.random() < 0.7]
         strikes = [_plan_lasting(chance, has_operator=Kind.SWITCH in kinds), *others]
     ordered = tuple(sorted(strikes, key=lambda strike: strike.at_s))
-    return RoundPlan(number, loads, ordered, preferred, _plan_orders(chance, ordered))
+    orders = _plan_orders(chance, ordered)
+    has_jobs = orders[0].verb is not Verb.ROLLBACK and chance.random() < BACKUP_SHARE
+    jobs = _plan_jobs(chance, ordered) if has_jobs else ()
+    return RoundPlan(number, loads, ordered, preferred, orders, jobs)
+
+
+def _plan_jobs(chance: random.Random, strikes: tuple[Strike, ...]) -> tuple[Job, ...]:
+    def job(at_s: float, *, is_prune: bool) -> Job:
+        # A prune is over much sooner than a backup.
+        after_s = 0.001 * (50 if is_prune else 2000) ** chance.random()
+        is_killed = chance.random() < KILLED_SHARE
+        return Job(is_prune, chance.random() < 0.5, at_s, after_s if is_killed else None)
+
+    times_s = [
+        chance.choice(strikes).at_s - chance.uniform(0.0, BACKUP_LEAD_MAX_S)
+        for _ in range(chance.randint(1, 2))
+    ]
+    jobs = [job(at_s, is_prune=False) for at_s in times_s]
+    if chance.random() < 0.6:
+        jobs.append(job(times_s[0] + chance.uniform(0.0, BACKUP_LEAD_MAX_S), is_prune=True))
+    return tuple(sorted(jobs, key=lambda each: each.at_s))
 
 
 def _plan_orders(chance: random.Random, strikes: tuple[Strike, ...]) -> tuple[Order, ...]:

@@ -24,7 +24,17 @@ from tests.support.daemon import ROOT, Node, wait_for
 from tests.support.ledger_client import LedgerClient
 from tests.torture.demand import demand_service
 from tests.torture.faults import FAULTS, nothing_to_mend
-from tests.torture.plan import KINDS, SICKNESSES, Kind, Order, RoundPlan, Strike, Verb, plan_round
+from tests.torture.plan import (
+    KINDS,
+    SICKNESSES,
+    Job,
+    Kind,
+    Order,
+    RoundPlan,
+    Strike,
+    Verb,
+    plan_round,
+)
 from tests.torture.rollback import Rollback
 from tests.torture.scene import Mend, Scene, can_mount, can_sicken
 
@@ -49,15 +59,17 @@ class Tally:
     #: Rounds in which the fit node could not serve without the sick one.
     waived: int = 0
     snapshots: Counter[str] = field(default_factory=Counter)
+    backups: Counter[str] = field(default_factory=Counter)
 
     def __str__(self) -> str:
         faults = ", ".join(f"{kind.value} {count}" for kind, count in self.struck.most_common())
         snapshots = ", ".join(f"{what} {count}" for what, count in self.snapshots.items())
+        backups = ", ".join(f"{what} {count}" for what, count in self.backups.items())
         return (
             f"{self.rounds} rounds, {self.acknowledged} writes and {self.flushes} flushes "
             f"acknowledged, service after {self.longest_outage_s:.1f} s at most "
             f"(not due in {self.waived} rounds), {self.struck.total()} faults: {faults}; "
-            f"snapshots: {snapshots}"
+            f"snapshots: {snapshots}; backups: {backups or 'none'}"
         )
 
 
@@ -83,17 +95,19 @@ def play_round(scene: Scene, plan: RoundPlan, tally: Tally) -> None:
         rollback.judge(preferred)
         clients = _start_writing(scene, plan)
     else:
-        sick, cure = _strike_and_mend(scene, plan.strikes, plan.orders, tally)
+        sick, cure = _strike_and_mend(scene, plan.strikes, (*plan.orders, *plan.jobs), tally)
         outage_s = demand_service(scene, plan, sick)
         tally.longest_outage_s = max(tally.longest_outage_s, outage_s or 0.0)
         tally.waived += outage_s is None
         cure()
         scene.become_well(preferred)
         snapshots.await_commands()
-    _finish_writing(scene, clients, tally)
+        scene.backups.await_commands()
+    _finish_writing(scene, clients, tally, preferred if plan.jobs else None)
     snapshots.thin_out(preferred, plan.orders[0].share if plan.orders else 0.0)
     tally.rounds += 1
     tally.snapshots = snapshots.counts.copy()
+    tally.backups = scene.backups.counts.copy()
 
 
 def _start_writing(scene: Scene, plan: RoundPlan) -> list[LedgerClient]:
@@ -103,21 +117,30 @@ def _start_writing(scene: Scene, plan: RoundPlan) -> list[LedgerClient]:
     return scene.clients
 
 
-def _finish_writing(scene: Scene, clients: list[LedgerClient], tally: Tally) -> None:
-    """Stop the clients after some more writes, and judge the volume and its snapshots."""
+def _finish_writing(
+    scene: Scene, clients: list[LedgerClient], tally: Tally, backs_up: Node | None = None
+) -> None:
+    """Stop the clients after some more writes, and judge the volume and its snapshots.
+
+    With `backs_up`, also judge the backups, and a further one of that node.
+    """
     for client in clients:
         client.wait_acknowledged(WRITES_AFTER)
     scene.stop_clients()
     scene.judge()
+    if backs_up is not None:
+        scene.backups.judge(scene.primary, backs_up)
     scene.snapshots.judge()
     tally.acknowledged += sum(client.acknowledged for client in clients)
     tally.flushes += sum(client.flushes for client in clients)
 
 
-def _give(scene: Scene, order: Order) -> None:
+def _give(scene: Scene, order: Order | Job) -> None:
     """Give a command in the background."""
     snapshots, node = scene.snapshots, scene.primary if order.at_primary else scene.secondary
-    if order.verb is Verb.CREATE:
+    if isinstance(order, Job):
+        scene.backups.start(order, node)
+    elif order.verb is Verb.CREATE:
         snapshots.start(lambda: snapshots.create(node))
     elif (name := snapshots.choose(order.share)) is not None:
         snapshots.expected[name].exists = None  # so that no second command chooses it
@@ -125,7 +148,7 @@ def _give(scene: Scene, order: Order) -> None:
 
 
 def _strike_and_mend(
-    scene: Scene, strikes: tuple[Strike, ...], orders: tuple[Order, ...], tally: Tally
+    scene: Scene, strikes: tuple[Strike, ...], orders: tuple[Order | Job, ...], tally: Tally
 ) -> tuple[Node | None, Mend]:
     """Begin and end the faults, and give the commands, in the order of the plan's times.
 
@@ -134,7 +157,7 @@ def _strike_and_mend(
     lasting: tuple[Node | None, Mend] = (None, nothing_to_mend)
     begun_s = time.monotonic() - min(each.at_s for each in (*strikes, *orders))
     order = itertools.count()
-    due: list[tuple[float, int, Strike | Order, Mend | None]] = [
+    due: list[tuple[float, int, Strike | Order | Job, Mend | None]] = [
         (each.at_s, next(order), each, None) for each in (*strikes, *orders)
     ]
     heapq.heapify(due)
@@ -143,7 +166,7 @@ def _strike_and_mend(
         at_s, _, strike, mend = heapq.heappop(due)
         # The moment is what is tested: this pause waits for nothing.
         time.sleep(max(0.0, begun_s + at_s - time.monotonic()))
-        if isinstance(strike, Order):
+        if isinstance(strike, Order | Job):
             _give(scene, strike)
             continue
         if mend is not None:
@@ -193,7 +216,7 @@ def torture(
             except BaseException:
                 _keep_evidence(scene, plan, seed, _command(seed, engine, sicken), keep)
                 raise
-            faults = "; ".join(map(str, (*plan.strikes, *plan.orders)))
+            faults = "; ".join(map(str, (*plan.strikes, *plan.orders, *plan.jobs)))
             print(f"round {number}, {time.monotonic() - begun_s:.1f} s: {faults}", flush=True)
     return tally
 
@@ -208,10 +231,12 @@ def _keep_evidence(scene: Scene, plan: RoundPlan, seed: int, command: str, keep:
         # A file that a daemon has replaced meanwhile must not hide the failure.
         with contextlib.suppress(shutil.Error):
             shutil.copytree(node.folder, place / node.name, ignore=ignored)
+    with contextlib.suppress(shutil.Error):
+        shutil.copytree(scene.backups.folder, place / "backups")
     print(f"round {plan.number} FAILED; logs, metadata and both copies: {place}")
     for load in plan.loads:
         print(f"  {load}")
-    for step in (*plan.strikes, *plan.orders):
+    for step in (*plan.strikes, *plan.orders, *plan.jobs):
         print(f"  {step}")
     print(
         f"repeat this round (or, with --rounds, many like it):\n"

@@ -38,6 +38,7 @@ from tests.support.pair import Pair, is_in_sync
 from tests.support.probes import no_network_namespaces
 from tests.support.small_disk import small_disk
 from tests.support.wire import CountingProxy
+from tests.torture.backups import Backups
 from tests.torture.book import Book
 from tests.torture.hardware import Hardware
 from tests.torture.plan import Load, RoundPlan
@@ -92,6 +93,7 @@ class Scene:
     wire: CountingProxy
     ledger: Book
     snapshots: Snapshots
+    backups: Backups
     #: The node that was last known as primary.
     primary: Node
     #: None if failover is manual.
@@ -137,12 +139,16 @@ class Scene:
             assert pair.wire is not None
             book = Book(SIZE_BYTES // BLOCK_BYTES, seed=seed, block_bytes=BLOCK_BYTES)
             snapshots = Snapshots(pair, book)
-            scene = cls(pair, pair.wire, book, snapshots, pair.alpha, voters, hardware=hardware)
+            backups = Backups(pair, book, snapshots)
+            scene = cls(
+                pair, pair.wire, book, snapshots, backups, pair.alpha, voters, hardware=hardware
+            )
             scene.become_well(pair.alpha)
             try:
                 yield scene
             finally:
                 scene.cure(*pair.nodes)
+                backups.close()
 
     @property
     def secondary(self) -> Node:

@@ -69,3 +69,11 @@ def test_a_rollback_meets_every_fault_but_no_other_command_and_no_lasting_sickne
     rollbacks = [p for p in plans if Verb.ROLLBACK in (order.verb for order in p.orders)]
     assert {plan.strikes[0].kind for plan in rollbacks} == KINDS["manual"]
     assert all(len(p.orders) == 1 and math.isfinite(p.strikes[0].lasts_s) for p in rollbacks)
+
+
+def test_backups_and_prunes_meet_every_fault_and_are_killed_but_meet_no_rollback() -> None:
+    plans = [plan for number in range(1, 2000) if (plan := plan_round(1, number)).jobs]
+    assert {plan.strikes[0].kind for plan in plans} == KINDS["manual"]
+    jobs = {(j.is_prune, j.at_primary, not j.killed_after_s) for plan in plans for j in plan.jobs}
+    assert len(jobs) == 8
+    assert Verb.ROLLBACK not in {order.verb for plan in plans for order in plan.orders}
