@@ -5,18 +5,21 @@ Their clients are not the volume's: they need no primary, and stand in the way o
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import asyncio
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import groupby, islice
 from typing import Any, Final
 
 from nbdserver.connection import Connection
+from nbdserver.disk.queue import DiskQueue
 from nbdserver.files.allocation import EXTENTS_MAX, HOLE
 from nbdserver.protocol import NBD_CMD_FLAG_REQ_ONE, NBD_CMD_READ, NBD_EIO
 from nbdserver.requests import Extents, Request, StatusRequest
 from nbdserver.wire.contexts import BASE_ALLOCATION
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.catalogue import Catalogue, Snapshot
+from repl.node.clock import volume_now_s
 from repl.node.contexts import DIRTY_BITMAP_PREFIX
 from repl.node.worker.datapath.loop import DataPath
 from repl.store.snapshots import reading
@@ -25,6 +28,11 @@ from repl.store.snapshots.area import Area
 STATE_DIRTY: Final = 1
 #: A reply to a read tells of zeroes in units of this size.
 _HOLE_BYTES: Final = 64 << 10
+#: A backup makes way for clients. If the volume has used its disk during a read of a backup's
+#: snapshot, the reply waits this many times as long as the read took, but at most `REST_S_MAX`.
+REST_FACTOR: Final = 7
+REST_S_MAX: Final = 0.02
+BACKUP_PREFIX: Final = "backup-"
 
 
 def older_bookmarks(catalogue: Catalogue, snapshot: Snapshot) -> dict[str, Snapshot]:
@@ -81,7 +89,9 @@ class SnapshotExport:
                 threads.run(self._statuses, request, done=done)
             elif request.command == NBD_CMD_READ:
                 place = self.snapshot.id, request.offset, request.length
-                threads.run(reading.read, self._area, *place, done=done)
+                is_backup = self.snapshot.name.startswith(BACKUP_PREFIX)
+                then = making_way(self._exports.engine.disk, done) if is_backup else done
+                threads.run(reading.read, self._area, *place, done=then)
             else:
                 connection.reply(request)  # FLUSH and CACHE have nothing to do
         connection.send_replies()
@@ -134,6 +144,21 @@ class SnapshotExport:
             return [(length, STATE_DIRTY)]
         extents = islice(changes.extents(offset, known), EXTENTS_MAX)
         return [(size, STATE_DIRTY if is_changed else 0) for size, is_changed in extents]
+
+
+def making_way(disk: DiskQueue, done: Callable[..., None]) -> Callable[..., None]:
+    """Return `done` for a read that begins now, with a rest before it if the disk is in use."""
+    loop, ended = asyncio.get_running_loop(), disk.ended
+    begun_s = volume_now_s()
+
+    def rest(result: Any, error: Exception | None) -> None:
+        if error is None and (disk.pending or disk.ended != ended):
+            rest_s = min(REST_FACTOR * (volume_now_s() - begun_s), REST_S_MAX)
+            loop.call_later(rest_s, done, result, None)
+        else:
+            done(result, error)
+
+    return rest
 
 
 def _parts(data: bytearray) -> list[memoryview | int]:
