@@ -78,6 +78,7 @@ qemu-utils          qemu-nbd
 qemu-system-common  qemu-storage-daemon
 util-linux          taskset
 linux-perf          perf
+restic              restic
 gcc                 gcc
 libc6-dev           /usr/include/stdlib.h
 "
