@@ -202,9 +202,7 @@ def other_store(location: str, why: str) -> Refused:
 
 
 def _of_another(backup: Manifest) -> str:
-    return (
-        f"the last backup, {backup.id} from {backup.node}, is of another {backup.volume}"
-    )
+    return f"the last backup, {backup.id} from {backup.node}, is of another {backup.volume}"
 
 
 def _warn(warning: str) -> None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from repl.core import actions
 from repl.core.model.outbox import WriteKind
+from repl.core.model.states import ChangeKind
 from repl.core.model.verdict import Verdict
 from tests.sim.actions import ACTIONS, action, hang
 from tests.sim.plan import NODE_NAMES, Plan, Step
@@ -51,7 +52,10 @@ def with_restores(plan: Plan) -> Plan:
 class Writer:
     """`replctl backup restore`. Its backup is what the volume held at some cut."""
 
-    def __init__(self, node: Node, backup: bytes, fate: str, standby: str) -> None:
+    def __init__(
+        self, scenario: Scenario, node: Node, backup: bytes, fate: str, standby: str
+    ) -> None:
+        self._hang = partial(hang, scenario, node)
         self._node, self._backup, self._fate, self._standby = node, backup, fate, standby
         self._ticket = 0
         self._todo: list[int] = []
@@ -84,7 +88,17 @@ class Writer:
         self._todo = [span.start for span in spans if image[span] != self._backup[span]]
         self._ask(actions.AllowRestoreWrites(self._ticket, 0), self._write)
         if self._fate == "leaves early":
-            node.later(node.world.disk_delay_s(node) * 3, self._leave)
+            self._leave_early()
+
+    def _leave_early(self) -> None:
+        core = self._node.core
+        if core.state.generation_change is ChangeKind.RENEW:
+            self._hang(("syncs", 1.0))
+            self._leave()
+        elif core.snapshots.restore.is_running:
+            self._node.later(0.0002, self._leave_early)
+        else:
+            self._leave()
 
     def _leave(self) -> None:
         self._node.turn(lambda: self._node.core.snapshots.on_writer_left(self._ticket))
@@ -93,9 +107,12 @@ class Writer:
         node, work = self._node, self._node.snapshots
         if node.core.snapshots.restore.ticket != self._ticket or self._fate == "leaves early":
             return
-        if self._todo and work.port.in_flight < 4:
+        leaves = self._fate == "leaves" and len(self._todo) < 3
+        if leaves:
+            self._hang(("transfers", 0.3))  # so its last write saves its blocks late
+        if self._todo and (leaves or work.port.in_flight < 4):
             node.turn(partial(self._submit, self._todo.pop()))
-        if self._fate == "leaves" and len(self._todo) < 2:
+        if leaves:
             self._leave()
         elif self._todo or work.port.in_flight:
             node.later(0.005, self._write)
@@ -128,7 +145,9 @@ def restore(scenario: Scenario, node: Node, values) -> None:
     scenario.run(0.2)
     backups = list(scenario.world.snapshots.truth.values())
     if can_be_told(node := scenario.world.primary() or node) and backups:
-        Writer(node, backups[int(share * len(backups))], fate, "follows" if follows else "")
+        Writer(
+            scenario, node, backups[int(share * len(backups))], fate, "follows" if follows else ""
+        )
 
 
 @action("activate", own_seeds=True)
@@ -148,10 +167,7 @@ def drill(scenario: Scenario) -> None:
     for fate in ("leaves early", "leaves", "ends"):
         scenario.pause_clients(0.6)
         scenario.run(0.5)
-        writer = Writer(primary, backup, fate, "follows")
-        if fate == "leaves early":
-            scenario.run_until(5.0, lambda: primary.core.state.is_changing_generation)
-            hang(scenario, primary, ("syncs", 1.0))
+        writer = Writer(scenario, primary, backup, fate, "follows")
         scenario.run(4.0)
     if not (writer.verdicts and writer.verdicts[0].ok):
         raise Violation(Rule.CONVERGENCE, f"a restore without faults ends with {writer.verdicts}")
