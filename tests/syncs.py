@@ -39,6 +39,7 @@ _UNDO_RESUMED = f"{_UNDO}test_successor_of_a_killed_worker_trusts_only_what_is_d
 _DELTA = "delta/test_delta.py::"
 _SAVES = f"{_DELTA}test_a_power_cut_at_any_step_keeps_each_block_whose_save_has_ended"
 _AREA = "store/snapshots/test_power_cuts.py::"
+_FLEETING = f"{_AREA}test_the_snapshot_of_a_backup_is_dropped_or_whole_after_a_power_cut"
 _CUTS = f"{_AREA}test_the_files_of_a_cut_are_durable_before_the_catalogue_names_them"
 _AREA_MADE = "store/snapshots/test_place.py::test_a_new_area_and_its_catalogue_outlive_a_power_loss"
 #: The recorded run of two engines, cut at every step.
@@ -132,6 +133,8 @@ PROOFS = {
         f"{_DELTA}test_what_a_killed_process_appended_is_durable_before_it_is_believed"
     ),
     "repl/delta/delta.py::Delta.append": _SAVES,
+    "repl/delta/delta.py::Delta.sync": _FLEETING,
+    "repl/store/snapshots/area.py::Area._store": _FLEETING,
     "repl/delta/delta.py::Delta._cut_off": (
         f"{_DELTA}test_an_abandoned_batch_never_mixes_with_a_torn_one_in_its_place"
     ),

@@ -205,6 +205,7 @@ class SnapshotCreate(
 
     name: SnapshotName = ""
     together: Annotated[str, "further volumes to take at the same instant, joined by commas"] = ""
+    for_backup: Annotated[bool, "true if a restart may drop it, which makes it cheaper"] = False
 
 
 class SnapshotList(

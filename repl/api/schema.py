@@ -330,7 +330,7 @@ class SnapshotEntry(TypedDict):
 
     name: Annotated[str, "Its name."]
     id: Annotated[str, "Tells it from an earlier one of the same name."]
-    kind: Annotated[str, "`operator`, `rollback`, `restored`, or the schedule's period."]
+    kind: Annotated[str, "`operator`, `rollback`, `backup`, `restored`, or a period."]
     made_at_s: Annotated[int, "When it was taken."]
     size_bytes: Annotated[int, "The volume's size then."]
     nodes: Annotated[list[str], "The nodes that hold it. A peer counts only while it is connected."]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import re
 import time
 from collections.abc import Callable, Iterator
 from typing import Any, Final
@@ -15,14 +14,13 @@ from repl.attach.client.connect import NoConnection
 from repl.attach.client.export_image import ExportImage
 from repl.attach.client.extents import changed_extents, data_extents
 from repl.backup.create import Ranges
-from repl.backup.manifest import ID_PATTERN, Manifest, new_id
+from repl.backup.manifest import Manifest, new_id
 from repl.vocabulary.errors import Refused, ReplError
 
 #: How long the daemon may take to serve a new snapshot, or to notice that its client has left.
 SETTLE_S: Final = 10.0
 POLL_PAUSE_S: Final = 0.1
 ATTEMPTS: Final = 3
-_OURS: Final = re.compile(f"backup-{ID_PATTERN.pattern}")
 
 
 class SnapshotSource:
@@ -103,13 +101,13 @@ def snapshot_of(
             code="IS_STANDBY",
         )
     for entry in client.run(SnapshotList(), volume)["snapshots"]:
-        if _OURS.fullmatch(entry["name"]):
+        if entry["kind"] == "backup":
             with contextlib.suppress(ReplError):
                 client.run(SnapshotDelete(name=entry["name"]), volume)
     for _ in range(ATTEMPTS):
         name = f"backup-{new_id(int(time.time()))}"
         try:
-            client.run(SnapshotCreate(name=name), volume)
+            client.run(SnapshotCreate(name=name, for_backup=True), volume)
             if source := connect(client, address, volume, name):
                 with contextlib.closing(source):
                     yield source

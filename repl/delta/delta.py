@@ -212,9 +212,10 @@ class Delta:
             for (block, entry), data in zip(pairs, blocks, strict=True)
         ], batch.end
 
-    def append(self, blocks: list[Saved]) -> None:
+    def append(self, blocks: list[Saved], syncs: bool = True) -> None:
         """Add blocks that the delta lacks, durably.
 
+        Without `syncs`, the file must not be opened after a crash until `sync` has returned.
         After a lack of space that is no SyncFailed, the delta is as before. After any other error,
         it must not be used any more.
         """
@@ -234,9 +235,13 @@ class Delta:
         except OSError:
             self._cut_off()
             raise
-        sync_or_fail(self._file)
+        if syncs:
+            sync_or_fail(self._file)
         for batch in batches:
             self._index(batch)
+
+    def sync(self) -> None:
+        sync_or_fail(self._file)
 
     def _cut_off(self) -> None:
         """Remove what lies behind the log, durably, so that no crash mixes it into a new batch."""

@@ -45,6 +45,8 @@ TEMPLATES = {
     "replctl promote {volume}",
     "rolling-back": "{volume} is being rolled back → see how far it is, or why it is stuck: "
     + STATUS,
+    "snapshot-of-backup": "{name} belongs to a backup, and would not outlast a restart → restore "
+    "that backup, or choose another snapshot: " + _LIST,
     "not-rolling-back": "{volume} is not being rolled back → " + STATUS,
     "no-room-for-rollback": "{lacking} needs {needed_bytes:size} to keep the present data for an "
     "undo, and has room for {room_bytes:size} → on {lacking}, " + _MAKE_ROOM,

@@ -98,7 +98,7 @@ def test_no_seed_with_snapshots_breaks_a_promise(hundreds: int, count: int) -> N
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("hundreds", [0, 4, 9, 13])
+@pytest.mark.parametrize("hundreds", [0, 4, 9, 12])
 def test_no_seed_with_restores_breaks_a_promise(hundreds: int) -> None:
     assert _run(restores.FIRST_SEED + hundreds * 100 + 1, 2).acked_writes >= ACKED_WRITES_MIN
 

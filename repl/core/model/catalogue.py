@@ -26,6 +26,8 @@ NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:+-]{0,63}")
 #: Why a snapshot was taken. The schedule uses the names of its periods.
 OPERATOR: Final = "operator"
 ROLLBACK: Final = "rollback"
+#: It lasts only while a backup reads it.
+BACKUP: Final = "backup"
 #: It equals the backup that its name tells.
 RESTORED: Final = "restored"
 #: A common base for fetching, and a resync target's last whole image. Neither has a name.
@@ -100,6 +102,11 @@ class Catalogue:
     def live(self) -> Link | None:
         """The delta that takes a block before it changes in the backing."""
         return next((link for link in self.links if not link.base), None)
+
+    @property
+    def is_fleeting(self) -> bool:
+        """Whether all snapshots are backups'. Then no save is synced, and a start drops them."""
+        return all(each.kind == BACKUP for each in self.snapshots)
 
     @property
     def newest_bookmark(self) -> Bookmark | None:

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from repl.core.membership.generations import Generations
 from repl.core.model import snapshot_jobs as jobs
-from repl.core.model.catalogue import ROLLBACK, Snapshot
+from repl.core.model.catalogue import BACKUP, ROLLBACK, Snapshot
 from repl.core.model.outbox import WriteKind
 from repl.core.model.record import VolumeRecord
 from repl.core.model.snapshot_jobs import Result
@@ -127,6 +127,8 @@ class Rollback:
             verdict = self._cuts.judge(self.unused(undo_name), ROLLBACK)
         if verdict.ok and snapshot is None:
             verdict = refused("NO_SUCH_SNAPSHOT", volume.reason("no-such-snapshot", name=name))
+        if verdict.ok and snapshot is not None and snapshot.kind == BACKUP:
+            verdict = refused("SNAPSHOT_FAILED", volume.reason("snapshot-of-backup", name=name))
         if not verdict.ok or snapshot is None:
             volume.answer(number, verdict)
             return

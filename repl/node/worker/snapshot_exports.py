@@ -18,7 +18,7 @@ from nbdserver.protocol import NBD_CMD_FLAG_REQ_ONE, NBD_CMD_READ, NBD_EIO
 from nbdserver.requests import Extents, Request, StatusRequest
 from nbdserver.wire.contexts import BASE_ALLOCATION
 from repl.core.model.bitmap import Bitmap
-from repl.core.model.catalogue import Catalogue, Snapshot
+from repl.core.model.catalogue import BACKUP, Catalogue, Snapshot
 from repl.node.clock import volume_now_s
 from repl.node.contexts import DIRTY_BITMAP_PREFIX
 from repl.node.worker.datapath.loop import DataPath
@@ -32,7 +32,6 @@ _HOLE_BYTES: Final = 64 << 10
 #: snapshot, the reply waits this many times as long as the read took, but at most `REST_S_MAX`.
 REST_FACTOR: Final = 7
 REST_S_MAX: Final = 0.02
-BACKUP_PREFIX: Final = "backup-"
 
 
 def older_bookmarks(catalogue: Catalogue, snapshot: Snapshot) -> dict[str, Snapshot]:
@@ -89,7 +88,7 @@ class SnapshotExport:
                 threads.run(self._statuses, request, done=done)
             elif request.command == NBD_CMD_READ:
                 place = self.snapshot.id, request.offset, request.length
-                is_backup = self.snapshot.name.startswith(BACKUP_PREFIX)
+                is_backup = self.snapshot.kind == BACKUP
                 then = making_way(self._exports.engine.disk, done) if is_backup else done
                 threads.run(reading.read, self._area, *place, done=then)
             else:

@@ -93,6 +93,9 @@ class Area:
         self._settled_bytes = 0
         self._is_live_counted = self._has_work = False
         self._live_length = 0
+        #: Whether saves need no sync, and how much the live delta has taken without one.
+        self._is_fleeting = False
+        self._unsynced_bytes = 0
 
     @property
     def folder(self) -> Folder:
@@ -131,6 +134,8 @@ class Area:
             if last_cut != catalogue.serial or earlier_cut > job.serial:
                 raise Damaged("the volume's metadata is older than the snapshots")
             catalogue = catalogue.without_last_cut()
+        if catalogue.is_fleeting:
+            catalogue = catalogue.without({each.id for each in catalogue.snapshots})
         deltas: dict[int, Delta] = {}
         lost: dict[int, str] = {}
         for link in catalogue.links:
@@ -170,8 +175,12 @@ class Area:
         """
         deltas = {**self.view.deltas, **(added or {})}
         links = tuple(replace(link, length=deltas[link.number].length) for link in catalogue.links)
+        if self._unsynced_bytes and self._live in (deltas[link.number] for link in links):
+            assert self._live is not None
+            self._live.sync()  # a start may keep the new catalogue's snapshots
         catalogue = replace(catalogue, serial=catalogue.serial + 1, links=links)
         records.write_catalogue(self.folder, self.id, catalogue)
+        self._unsynced_bytes = 0
         self._show(catalogue, deltas)
         self._sweep()
 
@@ -218,6 +227,7 @@ class Area:
         self.view = View(catalogue, {link.number: deltas[link.number] for link in catalogue.links})
         live, merges = catalogue.live, catalogue.merges()
         self._live = None if live is None else deltas[live.number]
+        self._is_fleeting = catalogue.is_fleeting
         kept = self._merges.keys() & merges
         self._merges = {pair: state for pair, state in self._merges.items() if pair in kept}
         self._merges |= {pair: (0, 0) for pair in merges if pair not in kept}
@@ -270,9 +280,13 @@ class Area:
             self._store(catalogue.with_cut(snapshot, number), {number: delta})
 
     def save(self, pieces: list[Piece]) -> None:
-        """Put blocks into the live delta, durably. Gives up the oldest snapshots for room."""
+        """Put blocks into the live delta, durably unless it is fleeting. May give up snapshots."""
         while (live := self._live) is not None and (blocks := live.lacking(pieces)):
-            if self._has_room(bytes_for(blocks)) and _appends(live, blocks):
+            size_bytes = bytes_for(blocks)
+            # A cut may have to sync what is left, while clients wait.
+            syncs = not self._is_fleeting or self._unsynced_bytes + size_bytes > STEP_BYTES
+            if self._has_room(size_bytes) and _appends(live, blocks, syncs):
+                self._unsynced_bytes = 0 if syncs else self._unsynced_bytes + size_bytes
                 return
             self._make_room()
 
@@ -450,10 +464,10 @@ def _is_full(error: OSError) -> bool:
     return is_no_space(error) and not isinstance(error, SyncFailed)
 
 
-def _appends(delta: Delta, blocks: list[Saved]) -> bool:
+def _appends(delta: Delta, blocks: list[Saved], syncs: bool) -> bool:
     """Append the blocks, or return False if the filesystem is full."""
     try:
-        delta.append(blocks)
+        delta.append(blocks, syncs)
     except OSError as error:
         if not _is_full(error):
             raise

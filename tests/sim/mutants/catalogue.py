@@ -84,7 +84,8 @@ _FORK = (Rule.TWO_PRIMARIES, Rule.LEDGER, Rule.CLAIM)
 _SNAPSHOT_SEED = 10_000_801
 #: These seeds end with the drill of rollbacks.
 _ROLLBACK_SEED = 10_001_301
-_RESTORE_SEED = 11_000_501
+#: These end with the drill of restores.
+_RESTORE_SEED = 11_001_203
 
 MUTANTS: tuple[Mutant, ...] = (
     # Intents.
@@ -1485,6 +1486,15 @@ MUTANTS: tuple[Mutant, ...] = (
         "is_rolling_back or is_standby",
         "is_rolling_back",
         Rule.ROLLBACK,
+        first_seed=_RESTORE_SEED,
+    ),
+    _mutant(
+        "keep-unsynced-snapshots-at-a-start",
+        "Area.load",
+        "if catalogue.is_fleeting:",
+        "if False:",
+        Rule.SNAPSHOT,
+        Rule.SNAPSHOT_KEPT,
         first_seed=_RESTORE_SEED,
     ),
     # The metadata file.

@@ -8,12 +8,13 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from repl.core import actions
+from repl.core.model.catalogue import BACKUP
 from repl.core.model.outbox import WriteKind
 from repl.core.model.states import ChangeKind
 from repl.core.model.verdict import Verdict
-from tests.sim.actions import ACTIONS, action, hang
+from tests.sim.actions import ACTIONS, action, hang, power
 from tests.sim.plan import NODE_NAMES, Plan, Step
-from tests.sim.snapshots.seeds import STRIKES, can_be_told, dismiss_clients
+from tests.sim.snapshots.seeds import STRIKES, can_be_told, delete, dismiss_clients, take
 from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
@@ -157,11 +158,34 @@ def activate(scenario: Scenario, node: Node, _values) -> None:
         node.command(actions.Activate(), lambda _verdict: None)
 
 
+def _lose_power_under_a_backup(scenario: Scenario, primary: Node) -> None:
+    """Cut the secondary's power while its saves are unsynced, or just after a lasting cut."""
+    world, peer = scenario.world, scenario.world.other(primary)
+    for each in primary.core.snapshots.exchange.known():
+        delete(primary, each.name)
+    scenario.run(1.0)
+    primary.command(actions.TakeSnapshot("backup", BACKUP), lambda _verdict: None)
+    scenario.run(0.5)
+    if scenario.plan.seed % 2 == 0:
+        take(primary, f"s{world.next_version()}")
+        scenario.run(0.3)
+    power(scenario, peer, ())
+    scenario.run(1.0)
+    if not peer.running:
+        peer.start()
+    scenario.run(0.1)
+    world.snapshots.check()
+    scenario.calm()
+
+
 def drill(scenario: Scenario) -> None:
     """Leave while the mark is being stored. Then make a standby, and promote its other node."""
     world, checker = scenario.world, scenario.world.snapshots
     scenario.calm()
     if (primary := world.primary()) is None or checker.excused or checker.tampered:
+        return
+    _lose_power_under_a_backup(scenario, primary)
+    if (primary := world.primary()) is None:
         return
     backup = next(iter(checker.truth.values()), b"")
     for fate in ("leaves early", "leaves", "ends"):

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from repl.core.model import catalogue
-from repl.core.model.catalogue import IMAGE
+from repl.core.model.catalogue import BACKUP, IMAGE
 from repl.delta import delta
 from repl.delta.format import BLOCK_BYTES, SECTOR_BYTES
 from repl.store.snapshots import area
@@ -178,6 +178,24 @@ def test_the_files_of_a_cut_are_durable_before_the_catalogue_names_them():
             node.check()
             if not is_stopped:
                 break
+
+
+@pytest.mark.parametrize("is_followed", [False, True])
+def test_the_snapshot_of_a_backup_is_dropped_or_whole_after_a_power_cut(is_followed, monkeypatch):
+    monkeypatch.setattr(area, "STEP_BYTES", 1 << 30)
+    monkeypatch.setattr(delta, "CHANGED_PAGES_MAX", 1024)
+    for seed in range(6):
+        node = Node(seed)
+        fleeting = node.cut(BACKUP)
+        node.scribble(4)
+        lasting = [node.cut()] if is_followed else []
+        node.lose_power()
+        node.reopen()
+        assert node.held == ([fleeting, *lasting] if lasting else [])
+        assert not node.given_up
+        node.counted &= set(node.held)
+        node.cut()
+        go_on(node, ())
 
 
 @pytest.mark.interpreted

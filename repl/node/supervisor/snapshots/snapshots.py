@@ -18,7 +18,7 @@ from repl.api.commands import (
     SnapshotRollback,
 )
 from repl.api.schema import VolumeStatus
-from repl.core.model.catalogue import NAME, OPERATOR
+from repl.core.model.catalogue import BACKUP, NAME, OPERATOR
 from repl.node.ipc import Message
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.services import local_device
@@ -70,7 +70,7 @@ class Snapshots:
         statuses = await asyncio.gather(*(each.worker.ask_volume() for each in subjects))
         there = [each["name"] for each in statuses if _is_primary_on_peer(each)]
         if not there:
-            return await self._take(subjects, command.name, OPERATOR)
+            return await self._take(subjects, command.name, _kind(command.for_backup))
         if here := [each["name"] for each in statuses if each["role"] == "primary"]:
             raise Refused(
                 "Cannot take one snapshot of these volumes.",
@@ -79,7 +79,11 @@ class Snapshots:
                 code="NOT_PRIMARY",
             )
         names = [each.settings.name for each in subjects if each.settings.name != there[0]]
-        arguments = {"name": command.name, "together": ",".join(names)}
+        arguments = {
+            "name": command.name,
+            "together": ",".join(names),
+            "backup": command.for_backup,
+        }
         result = await self._subject_of(there[0]).services.call_peer(command.verb, arguments)
         return {
             "name": command.name,
@@ -89,7 +93,8 @@ class Snapshots:
 
     async def _on_peer_create(self, volume: str, args: Message) -> Message:
         command = SnapshotCreate(name=str(args.get("name")), together=str(args.get("together")))
-        result = await self._take(self._subjects(volume, command), command.name, OPERATOR)
+        kind = _kind(args.get("backup") is True)
+        result = await self._take(self._subjects(volume, command), command.name, kind)
         return shortened({"reason": result["reason"]})
 
     def _subjects(self, volume: str, command: SnapshotCreate) -> list[Subject]:
@@ -218,6 +223,10 @@ def _unless(*codes: str) -> Iterator[None]:
 def _is_primary_on_peer(volume: VolumeStatus) -> bool:
     roles = (each["role"] for each in volume["peers"] if each["connection_state"] == "connected")
     return volume["role"] != "primary" and "primary" in roles
+
+
+def _kind(is_for_backup: bool) -> str:
+    return BACKUP if is_for_backup else OPERATOR
 
 
 def _names(subjects: list[Subject]) -> list[str]:
