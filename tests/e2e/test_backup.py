@@ -1,42 +1,83 @@
-"""The commands of docs/operations/backup.md give an image that restores the volume."""
+"""The manual's page on backups, typed in on the README's cluster while a client writes."""
+
+import re
 
 import pytest
 
-from tests.e2e.readme_blocks import steps_in
+from tests.e2e.readme_blocks import NODES, ROOT, steps_in
 from tests.e2e.site import readme_site
+from tests.support.daemon import wait_for
 
+PAGE = "docs/operations/backup.md"
 #: Appends 1, 2, 3 and so on, each number synced before the next.
 START_WRITER = """
-echo "written on alpha" > /srv/data/file; sync /srv/data/file
+echo "the only copy" > /srv/data/report
+head -c 5M /dev/urandom > /srv/data/large; sync /srv/data/{report,large}
+(cd /srv/data; sha256sum report large) | tee /srv/sums | ssh 10.0.0.2 'cat > /srv/sums'
 (n=0; until [ -e /run/stop ]; do n=$((n + 1)); echo $n >> /srv/data/log; sync /srv/data/log; done
  touch /run/stopped) &
 until [ -s /srv/data/log ]; do sleep 0.1; done
 """
+#: The last line may not be synced yet, and the one before it is.
+NOTE_PROGRESS = "echo $(($(wc -l < /srv/data/log) - 1)) | ssh 10.0.0.2 'cat > /srv/acknowledged'"
 STOP_WRITER = "touch /run/stop; until [ -e /run/stopped ]; do sleep 0.1; done"
-CHECK = """
-grep "written on alpha" /srv/data/file
-seq "$(tail -n 1 /srv/data/log)" | cmp - /srv/data/log
-"""
-#: The file is longer than one piece of the incremental backup.
-ADD_LARGE_FILE = "head -c 40M /dev/urandom > /srv/large; cp /srv/large /srv/data/"
+LOSE_FILES = "cd /srv/data; rm report log; shred --iterations=1 large; touch later; sync -f ."
+
+
+def assert_files_are_in(site, folder):
+    site.run(
+        "beta",
+        f"""cd {folder}; sha256sum --check /srv/sums; test ! -e later
+        seq "$(tail -n 1 log)" | cmp - log
+        test "$(tail -n 1 log)" -ge "$(cat /srv/acknowledged)" """,
+    )
+
+
+def share_nas(site):
+    """Give both nodes the same /srv/backup."""
+    (site.folder / "nas").mkdir()
+    for name in NODES:
+        site.run(name, f"mkdir /srv/backup; mount --bind {site.folder}/nas /srv/backup")
+
+
+def backup_status(site, name):
+    (volume,) = site.status(name)["volumes"]
+    return volume["backup"]
 
 
 @pytest.mark.slow
-def test_full_and_incremental_backup_of_a_busy_volume_restore_it():
-    full, incremental, restore = steps_in("docs/operations/backup.md")
+@pytest.mark.timeout(900)
+def test_files_of_a_busy_volume_come_back_from_the_mount_the_image_and_the_restore():
+    before = ("Make a store", "Make a backup", "Back up on a schedule")
+    after = ("Get one file back", "Restore", "Check and prune")
+    headings = re.findall(r"^## (.+)$", (ROOT / PAGE).read_text(), re.MULTILINE)
+    assert [each for each in headings if steps_in(PAGE, each)] == [*before, *after]
     with readme_site() as site:
+        share_nas(site)
         site.run("alpha", START_WRITER)
-        site.run(full.node, full.text)
-        site.run("alpha", ADD_LARGE_FILE)
-        site.run(incremental.node, incremental.text)
+        site.follow(PAGE, *before)
+        for name in NODES:
+            wait_for(lambda name=name: backup_status(site, name), what=f"{name} shows the backup")
+        site.run("alpha", NOTE_PROGRESS)
+        site.run("alpha", "replctl backup create r0 nas")
         site.run("alpha", STOP_WRITER)
-        backups = site.machines[full.node].folder / "srv/backup"
-        site.run(restore.node, f"cp -r --sparse=always {backups} /srv/")
+        # A new period must not back up the loss.
+        for name in NODES:
+            site.run(name, "rm /etc/repl/conf.d/r0-backup.toml; replctl config reload")
+        site.run("alpha", LOSE_FILES)
 
-        site.run("alpha", "rm /srv/data/{file,log,large}; sync /srv/data")
-        site.run(restore.node, restore.text)
-        site.run("alpha", CHECK + "cmp /srv/large /srv/data/large")
+        mount, unmount = steps_in(PAGE, "Get one file back")
+        site.run(mount.node, mount.text)
+        assert_files_are_in(site, "/srv/old")
+        site.run(unmount.node, unmount.text)
 
-        of_full = restore.text.replace("-f qcow2", "-f raw").replace("tuesday.qcow2", "monday.img")
-        site.run(restore.node, of_full)
-        site.run("alpha", CHECK + "test ! -e /srv/data/large")
+        site.follow(PAGE, "Restore")
+        site.run("beta", "mountpoint /srv/data")
+        assert_files_are_in(site, "/srv/data")
+        site.run("beta", "mount -o loop /srv/r0.img /srv/old")
+        assert_files_are_in(site, "/srv/old")
+        site.run("beta", "umount /srv/old")
+
+        site.follow(PAGE, "Check and prune")
+        site.run("alpha", "replctl backup check nas --read-data")
+        site.wait_ready()
