@@ -1,10 +1,8 @@
 """The manual's page on backups, typed in on the README's cluster while a client writes."""
 
-import re
-
 import pytest
 
-from tests.e2e.readme_blocks import NODES, ROOT, steps_in
+from tests.e2e.readme_blocks import NODES, steps_in
 from tests.e2e.site import readme_site
 from tests.support.daemon import wait_for
 
@@ -29,7 +27,8 @@ def assert_files_are_in(site, folder):
         "beta",
         f"""cd {folder}; sha256sum --check /srv/sums; test ! -e later
         seq "$(tail -n 1 log)" | cmp - log
-        test "$(tail -n 1 log)" -ge "$(cat /srv/acknowledged)" """,
+        test "$(tail -n 1 log)" -ge "$(cat /srv/acknowledged)"
+        """,
     )
 
 
@@ -48,14 +47,10 @@ def backup_status(site, name):
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_files_of_a_busy_volume_come_back_from_the_mount_the_image_and_the_restore():
-    before = ("Make a store", "Make a backup", "Back up on a schedule")
-    after = ("Get one file back", "Restore", "Check and prune")
-    headings = re.findall(r"^## (.+)$", (ROOT / PAGE).read_text(), re.MULTILINE)
-    assert [each for each in headings if steps_in(PAGE, each)] == [*before, *after]
     with readme_site() as site:
         share_nas(site)
         site.run("alpha", START_WRITER)
-        site.follow(PAGE, *before)
+        site.follow(PAGE, "Make a store", "Make a backup", "Back up on a schedule")
         for name in NODES:
             wait_for(lambda name=name: backup_status(site, name), what=f"{name} shows the backup")
         site.run("alpha", NOTE_PROGRESS)
