@@ -30,6 +30,7 @@ OWN_TESTS = {
     "backup.md": "test_backup.py",
     "bad-sectors.md": "test_renaming_and_sector_pages.py",
     "certificates.md": "test_certificates.py",
+    "far-site.md": "test_far_site.py",
     "grow.md": "test_cluster_guide.py",
     "reload.md": "test_cluster_guide.py",
     "snapshots.md": "snapshots/test_page.py",

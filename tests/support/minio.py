@@ -1,9 +1,11 @@
-"""A real S3 server on loopback, with one bucket."""
+"""A real S3 server on loopback or in a namespace, with one bucket."""
 
 import contextlib
 import http.client
+import os
 import socket
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -11,6 +13,7 @@ import pytest
 from tests.support.daemon import wait_for
 
 PROGRAM = Path(__file__).resolve().parents[2] / ".cache/minio/minio"
+HEALTH = "/minio/health/cluster"
 BUCKET = "backups"
 USER = "test-user-4711"
 SECRET = "test-secret-0815"
@@ -24,25 +27,30 @@ def credentials(port):
     }
 
 
-@contextlib.contextmanager
-def running(folder):
-    """Yield the credentials file of a new server."""
+def prepare(folder, address, user=USER, secret=SECRET):
+    """Make the bucket in `folder`. Return the command and the environment of its server."""
     if not PROGRAM.exists():
         pytest.skip("needs MinIO:  deploy/setup/fetch-minio.sh .cache/minio")
     (folder / "minio" / BUCKET).mkdir(parents=True)
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    file = folder / "credentials"
-    file.write_text("".join(f"{name}={value}\n" for name, value in credentials(port).items()))
     environment = {
         "HOME": str(folder),
-        "MINIO_ROOT_USER": USER,
-        "MINIO_ROOT_PASSWORD": SECRET,
+        "MINIO_ROOT_USER": user,
+        "MINIO_ROOT_PASSWORD": secret,
         "MINIO_UPDATE": "off",
         "MINIO_BROWSER": "off",
         "MINIO_CALLHOME_ENABLE": "off",
     }
-    command = [PROGRAM, "server", "--quiet", "--address", f"127.0.0.1:{port}", folder / "minio"]
+    return [PROGRAM, "server", "--quiet", "--address", address, folder / "minio"], environment
+
+
+@contextlib.contextmanager
+def running(folder):
+    """Yield the credentials file of a new server."""
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    command, environment = prepare(folder, f"127.0.0.1:{port}")
+    file = folder / "credentials"
+    file.write_text("".join(f"{name}={value}\n" for name, value in credentials(port).items()))
     with subprocess.Popen(command, env=environment) as server:
         try:
             wait_for(lambda: _is_ready(port), what="MinIO is ready")
@@ -51,9 +59,19 @@ def running(folder):
             server.kill()
 
 
+def start_on(machine, credentials):
+    """Start the server that `credentials` name on a `LabMachine`. It ends with the machine."""
+    url = credentials["AWS_ENDPOINT_URL"]
+    user, secret = credentials["AWS_ACCESS_KEY_ID"], credentials["AWS_SECRET_ACCESS_KEY"]
+    command, environment = prepare(machine.folder, url.removeprefix("http://"), user, secret)
+    machine.popen(command, env={**environment, "PATH": os.environ["PATH"]})
+    ask = f"import urllib.request as r; r.build_opener(r.ProxyHandler({{}})).open('{url}{HEALTH}')"
+    wait_for(lambda: machine.call(sys.executable, "-c", ask).returncode == 0, what="MinIO is ready")
+
+
 def _is_ready(port):
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
     with contextlib.suppress(OSError), contextlib.closing(connection):
-        connection.request("GET", "/minio/health/cluster")
+        connection.request("GET", HEALTH)
         return connection.getresponse().status == 200
     return False
