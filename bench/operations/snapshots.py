@@ -66,8 +66,8 @@ def measure(directory: Path, scale: Scale = Scale()) -> list[Figure]:
         # This comes first, so that no earlier save has made the workers grow.
         memory = _memory(pair, scale.volume_bytes)
         throughput = _throughput(pair, handle, scale)
-    # On the filesystem of a sparse backing, snapshots leave a tenth of the volume's size free. Few
-    # test machines have that much for 1 TiB.
+    # On the filesystem of a sparse backing, snapshots leave up to 32 GiB free, which a test machine
+    # may lack.
     with OwnFilesystem.make(directory / "snapshots", GIB) as own:
         pauses = [_pause(directory, own.mount, size, scale.pauses) for size in (GIB, TIB)]
     return [*throughput, *pauses, *memory]
