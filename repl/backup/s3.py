@@ -44,7 +44,7 @@ def read_credentials(file: Path | None) -> dict[str, str]:
     if file is None:
         return {name: os.environ[name] for name in _VARIABLES if os.environ.get(name)}
     try:
-        with open(file, errors="replace") as stream:
+        with open(file, encoding="utf-8-sig", errors="replace") as stream:
             lines = stream.read(_FILE_BYTES_MAX).splitlines()
     except OSError as error:
         raise _unusable(f"{file}: {error.strerror}") from error
@@ -54,7 +54,7 @@ def read_credentials(file: Path | None) -> dict[str, str]:
             name, _, value = map(str.strip, line.removeprefix("export ").partition("="))
             if name not in _VARIABLES:
                 raise _unusable(f"line {number} of {file} sets none of {', '.join(_VARIABLES)}")
-            found[name] = value.strip("\"'")
+            found[name] = re.split(r"\s+#", value)[0].strip("\"'")
     return found
 
 

@@ -119,3 +119,11 @@ def test_a_store_on_a_real_server(tmp_path):
         assert code_of(new_store, denied) == "STORE_DENIED"
         assert code_of(new_store, s3.Bucket("s3://absent", credentials)) == "STORE_FAILED"
     assert code_of(Store.open, bucket, KEY) == "STORE_FAILED"
+
+
+@pytest.mark.parametrize(
+    "line", ["{}=a#b", "\ufeff{} = 'a#b'\r", 'export {}="a#b"  # checked', "# old\n{}=a#b\t# new"]
+)
+def test_a_credentials_file_is_read_as_a_shell_would(line, tmp_path):
+    (tmp_path / "file").write_text(line.format("AWS_SECRET_ACCESS_KEY"))
+    assert s3.read_credentials(tmp_path / "file") == {"AWS_SECRET_ACCESS_KEY": "a#b"}
