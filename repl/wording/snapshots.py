@@ -55,8 +55,6 @@ TEMPLATES = {
     "rollback before it serves a client → " + STATUS,
     "is-standby": "{volume} is a standby, which only takes the backups that it follows → to make "
     "it an ordinary volume: replctl backup activate {volume}",
-    "standby-needs-snapshot": "the standby {volume} is served from it → it goes by itself with the "
-    "next backup, or with: replctl backup activate {volume}",
     "not-standby": "{volume} is not a standby → " + STATUS,
     "keeps-no-standbys": "{peer} runs a version of repld without standbys "
     "→ upgrade {peer}, then repeat the command",

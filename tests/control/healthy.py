@@ -89,3 +89,10 @@ def status(minute=1):
         "config": {"failure": None, "pending": []},
         "certificates": [certificate | {"expires_time_s": 31 * DAY_S}],
     }
+
+
+def with_standby():
+    """Return the status with the metrics that only a standby has."""
+    found = status()
+    found["volumes"][0]["standby"] = {"made_at_s": 1}
+    return found

@@ -219,7 +219,7 @@ def test_scrape_shows_what_nbd_clients_did() -> None:
 def test_every_defined_metric_has_samples_under_its_name_and_labels() -> None:
     found = {
         (sample.name.removesuffix("_sum"), tuple(sample.labels))
-        for family in VolumeCollector(SimpleNamespace(last_status=healthy.status)).collect()
+        for family in VolumeCollector(SimpleNamespace(last_status=healthy.with_standby)).collect()
         for sample in family.samples
         if not sample.name.endswith(("_bucket", "_count"))
     }

@@ -149,9 +149,7 @@ def evaluate(folder, cases):
 
 def test_queries_name_only_metrics_and_label_values_that_exist():
     exposed = defaultdict(set)
-    standby = healthy.status()
-    standby["volumes"][0]["standby"] = {"made_at_s": 1}
-    for sample in samples(standby):
+    for sample in samples(healthy.with_standby()):
         exposed[sample.name] |= {*sample.labels.items(), ("instance", "")}
     variables = [variable["query"] for variable in DASHBOARD["templating"]["list"]]
     for query in [*QUERIES, *variables, *re.findall(r"expr: (.*)", ALERTS.read_text())]:

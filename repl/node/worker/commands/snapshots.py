@@ -109,8 +109,12 @@ async def release(call: Call, command: SnapshotRelease) -> JsonObject:
 async def delete(call: Call, command: SnapshotDelete) -> JsonObject:
     followed = standby.decode(call.volume.snapshots.rollback.standby)
     if followed is not None and command.name == standby.snapshot_name(followed["backup"]):
-        cause = reason("standby-needs-snapshot", volume=call.served.name)
-        require_granted(f"Cannot delete {command.name}", refused("SNAPSHOT_IN_USE", cause))
+        raise Refused(
+            f"Cannot delete {command.name}.",
+            f"the standby {call.served.name} is served from it",
+            f"it goes with the next backup, or with:  replctl backup activate {call.served.name}",
+            code="SNAPSHOT_IN_USE",
+        )
     # A client that has just disconnected may not have been noticed yet, here or on the peer.
     is_transient = {"VOLUME_BUSY", "SNAPSHOT_IN_USE"}.__contains__
     verdict = await retry(
