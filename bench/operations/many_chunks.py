@@ -27,7 +27,7 @@ class _Rows:
     """A `Backend` for one thread."""
 
     def __init__(self, path: Path) -> None:
-        self.location = str(path)
+        self.location = self.words = str(path)
         self._base = sqlite3.connect(path)
         self._run = self._base.execute
         self._run("pragma journal_mode = off")

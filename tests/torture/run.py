@@ -155,7 +155,7 @@ def _strike_and_mend(
     Return the node whose sickness lasts, if any, and what ends it. All else is mended.
     """
     lasting: tuple[Node | None, Mend] = (None, nothing_to_mend)
-    begun_s = time.monotonic() - min(each.at_s for each in (*strikes, *orders))
+    begun_s = time.monotonic() - min((each.at_s for each in (*strikes, *orders)), default=0.0)
     order = itertools.count()
     due: list[tuple[float, int, Strike | Order | Job, Mend | None]] = [
         (each.at_s, next(order), each, None) for each in (*strikes, *orders)

@@ -175,9 +175,9 @@ class Area:
         """
         deltas = {**self.view.deltas, **(added or {})}
         links = tuple(replace(link, length=deltas[link.number].length) for link in catalogue.links)
-        if self._unsynced_bytes and self._live in (deltas[link.number] for link in links):
-            assert self._live is not None
-            self._live.sync()  # a start may keep the new catalogue's snapshots
+        live = self._live if self._unsynced_bytes else None
+        if live is not None and any(deltas[link.number] is live for link in links):
+            live.sync()  # a start may keep the new catalogue's snapshots
         catalogue = replace(catalogue, serial=catalogue.serial + 1, links=links)
         records.write_catalogue(self.folder, self.id, catalogue)
         self._unsynced_bytes = 0

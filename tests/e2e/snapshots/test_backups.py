@@ -48,6 +48,7 @@ def test_backups_of_a_pair_read_only_what_is_known_to_have_changed(served, tmp_p
     # Another snapshot takes the name of the last backup's, so that name's map lacks this write.
     content = steps.write(alpha, (2 * MIB, 4096))
     steps.create(alpha, second["snapshot_name"])
+    steps.delete(alpha, second["snapshot_name"])
     third = create(alpha, content, "--here")
     assert (third["base"], third["read_bytes"], third["node"]) == (first["id"], 2 * MIB, "alpha")
 

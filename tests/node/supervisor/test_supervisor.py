@@ -208,7 +208,6 @@ def test_worker_gets_its_settings_and_its_events_reach_the_log(tmp_path: Path) -
                     "wide_intents": True,
                     "undo_bytes_max": 4 << 30,
                     "snapshot_dir": "",
-                    "snapshot_bytes_max": None,
                 }
                 assert settings["peer"] == {
                     "name": "beta",
