@@ -29,6 +29,7 @@ from bench.operations import many_chunks
 from bench.operations.figure import Figure
 from bench.processes import ContenderBroke, missing_command
 from bench.scale import pairs
+from repl.api.commands import SnapshotCreate
 from repl.vocabulary.units import format_size
 from tests.e2e.snapshots import steps
 from tests.support.daemon import ROOT, Node, VolumeSpec, wait_for
@@ -270,7 +271,7 @@ def _commits(directory: Path, pair: Pair, scale: Scale) -> list[Figure]:
 
 @contextlib.contextmanager
 def _snapshot(pair: Pair) -> Iterator[None]:
-    steps.create(pair.alpha, "unread")
+    steps.run(pair.alpha, SnapshotCreate(name="unread", for_backup=True))
     yield
     steps.delete(pair.alpha, "unread")
 
@@ -298,7 +299,7 @@ def _require_running(process: subprocess.Popen[bytes]) -> None:
 def _huge(directory: Path, scale: Scale) -> list[Figure]:
     """Return the figures of a sparse volume that has a block of data in each GiB."""
     size, starts = format_size(scale.huge_bytes), range(0, scale.huge_bytes, GIB)
-    # Snapshots beside a sparse backing would need a tenth of its size free.
+    # Snapshots beside a sparse backing would need up to 32 GiB free.
     with (
         OwnFilesystem.make(directory / "snapshots", GIB) as own,
         _serving(directory, scale.huge_bytes, f'snapshot_dir = "{own.mount}"') as pair,

@@ -30,8 +30,8 @@ STATE_DIRTY: Final = 1
 _HOLE_BYTES: Final = 64 << 10
 #: A backup makes way for clients. If the volume has used its disk during a read of a backup's
 #: snapshot, the reply waits this many times as long as the read took, but at most `REST_S_MAX`.
-REST_FACTOR: Final = 7
-REST_S_MAX: Final = 0.02
+REST_FACTOR: Final = 15
+REST_S_MAX: Final = 0.05
 
 
 def older_bookmarks(catalogue: Catalogue, snapshot: Snapshot) -> dict[str, Snapshot]:
