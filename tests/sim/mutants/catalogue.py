@@ -81,6 +81,8 @@ _DATA = (Rule.DIRTY, Rule.EQUAL, Rule.LEDGER)
 #: Two nodes that both continue are found by one of these.
 _FORK = (Rule.TWO_PRIMARIES, Rule.LEDGER, Rule.CLAIM)
 
+#: About one seed in two hundred has a recovery that needs the target's own intents.
+_RARE_SEED = 700_150
 _SNAPSHOT_SEED = 10_000_801
 #: These seeds end with the drill of rollbacks.
 _ROLLBACK_SEED = 10_001_301
@@ -193,6 +195,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "if follows_source and is_long else",
         "if is_long else",
         *_DATA,
+        first_seed=_RARE_SEED,
     ),
     _mutant(
         "let-the-target-give-way-before-the-source-has-synced",
@@ -459,6 +462,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "[dirty, suspect]",
         "[dirty]",
         *_DATA,
+        first_seed=_RARE_SEED,
     ),
     _mutant(
         "leave-out-the-sources-own-intents",
@@ -647,11 +651,13 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "promote-an-inconsistent-copy",
-        "_record_refusal",
-        "if record.inconsistent:",
-        "if False:",
+        "Roles._start_promotion",
+        "volume.record.inconsistent and not self._request.accept_half_copied",
+        "False",
         Rule.INCONSISTENT,
         Rule.LEDGER,
+        Rule.ROLLBACK,
+        first_seed=_ROLLBACK_SEED,
     ),
     _mutant(
         "promote-without-evidence",
