@@ -252,6 +252,9 @@ def test_wall_clock_has_no_say(make_lab):
     set_clock(0)
     lab.beta.wrapper = ("env", f"LD_PRELOAD={library}", f"FAKETIME_TIMESTAMP_FILE={offset}")
     lab.beta.wrapper += ("FAKETIME_CACHE_DURATION=1", "FAKETIME_DONT_FAKE_MONOTONIC=1")
+    # With this workaround on, libfaketime ends each timed wait for the interpreter's lock at once.
+    # The waiting threads then spin, and beta stalls for seconds on a busy machine.
+    lab.beta.wrapper += ("FAKETIME_FORCE_MONOTONIC_FIX=0",)
     lab.start()
     with lab.writing() as writers:
         for seconds in (3600, -3600):
