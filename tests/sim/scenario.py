@@ -108,6 +108,8 @@ class Scenario:
         self._cover = Cover(world)
         #: When an aimed fault struck last; 0 before the first.
         self.struck_s = 0.0
+        #: While a drill runs, the timer of an earlier fault must not end the drill's own.
+        self.is_drilling = False
 
     def execute(self) -> Outcome:
         """Run to the end of the plan, or to the first broken promise."""
@@ -260,7 +262,9 @@ class Scenario:
         primary = world.primary()
         assert primary is not None
         world.fault("world", f"drill: {name}")
+        self.is_drilling = True
         drills[name](self, primary, world.other(primary))
+        self.is_drilling = False
         for node in world.nodes:
             world.network.release(node)
         self.calm()

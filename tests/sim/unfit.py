@@ -130,8 +130,12 @@ def _set_for(
 ) -> None:
     scenario.world.fault(node.name, f"{name} = {value} for {values[1]} s")
     setattr(owner, name, value)
-    healthy = type(value)()
-    scenario.world.clock.after(cast(float, values[1]), lambda: setattr(owner, name, healthy))
+
+    def end() -> None:
+        if not scenario.is_drilling:
+            setattr(owner, name, type(value)())
+
+    scenario.world.clock.after(cast(float, values[1]), end)
 
 
 # Drills.
