@@ -5,6 +5,7 @@ The slow tests take each one out of a copy of the sources and run its proof ther
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
@@ -69,6 +70,8 @@ def test_the_proof_of_a_sync_fails_without_it(copy: Path, place: Place) -> None:
     source = copy / place.path
     whole = source.read_text()
     source.write_text(place.taken_out())
+    # Python trusts cached bytecode if the source has the same size and second, as two changes may.
+    os.utime(source, (place.last_line, place.last_line))
     try:
         said = run(copy, [PROOFS[place.name]])
     finally:
