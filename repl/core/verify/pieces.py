@@ -26,8 +26,10 @@ PIECE_BYTES = PIECE_BYTES_MAX
 class Outcome:
     """What the check of a piece has found and done."""
 
-    #: False if it was interrupted. Only `repaired_bytes` and `error` count then.
+    #: False if it was interrupted. Only `is_declined`, `repaired_bytes` and `error` count then.
     is_complete: bool = False
+    #: It was interrupted because a replica declined a request, although this node's term went on.
+    is_declined: bool = False
     #: The blocks that still differ, or that a replica cannot read.
     left: list[Span] = field(default_factory=list)
     is_readable_here: bool = False
@@ -108,6 +110,7 @@ class _Check:
 
     def _goes_on(self, *results: Result) -> bool:
         if not self.is_over and any(result.is_declined for result in results):
+            self.outcome.is_declined = True
             self._finish()
         return not self.is_over
 

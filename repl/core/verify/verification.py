@@ -8,6 +8,7 @@ after a restart, a lost link or a change of roles. docs/internals/verify.md give
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from repl.core.handshake.decision import Action
@@ -45,7 +46,7 @@ class Verification:
         self.is_active = False
         self.count_client_reads: Callable[[], int] = lambda: 0
         self._sweep: Sweep | None = None
-        #: The read repairs that wait for a term on a resync's source.
+        #: The read repairs that wait for a term on a resync's source, or on the peer.
         self._postponed: list[Callable[[], None]] = []
         self._progress = Progress(volume.now)
         #: The repaired bytes of the pieces beyond the cursor, by offset.
@@ -108,13 +109,23 @@ class Verification:
         pair, checks = self._pair, self._pieces
         end = min(offset + length + -(offset + length) % BLOCK_BYTES, self._volume.size_bytes)
         spans = pieces.split(offset - offset % BLOCK_BYTES, end)[::-1]
+        patient_until_s = self._volume.now + self._volume.timeouts.peer_timeout_s
+
+        def on_checked(span: Span, outcome: Outcome) -> None:
+            if outcome.is_declined and self._volume.now < patient_until_s:
+                # The peer's term begins later than this node's, for example after a promotion.
+                spans.append(span)
+                self._postponed.append(lambda: check_next(Outcome(is_readable_here=True)))
+            else:
+                check_next(outcome)
 
         def check_next(outcome: Outcome) -> None:
             if not outcome.is_readable_here or not spans:
                 then(outcome.is_readable_here)
             elif pair is not None and checks is not None and pair.check_term() and pair.is_leader:
                 self.is_active = True
-                checks.check(spans.pop(), 0, check_next)
+                span = spans.pop()
+                checks.check(span, 0, partial(on_checked, span))
             elif pair is not None and pair.peer.source is not None and not self._volume.failed:
                 # The resync is starting or ending, or this node is being promoted.
                 self._postponed.append(lambda: check_next(outcome))

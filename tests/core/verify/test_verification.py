@@ -127,6 +127,21 @@ def test_mend_needs_one_readable_copy(rig: Rig, bad_on: list[str], is_mended: bo
     assert results == [is_mended] == [not rig.damage.marks(rig.alpha)]
 
 
+@pytest.mark.parametrize("is_brief", [True, False])
+def test_mend_waits_a_while_for_a_peer_that_declines(rig: Rig, is_brief: bool) -> None:
+    rig.damage.plant(rig.alpha, PLACE, Mark.BAD)
+    beta = rig.beta.core.state
+    beta.agreed_to = beta.peers["alpha"]  # until it has stored the new primary's generation
+    results: list[bool] = []
+    rig.alpha.turn(lambda: rig.alpha.core.verification.mend(PLACE, 512, results.append))
+    rig.run(0.5)
+    assert results == []
+    if is_brief:
+        beta.agreed_to = None
+    rig.until(lambda: results)
+    assert results == [is_brief] == [not rig.damage.marks(rig.alpha)]
+
+
 def test_holes_on_both_nodes_do_not_count_against_the_rate(rig: Rig) -> None:
     assert rig.order(rig.beta, Order(rate_bytes_per_s=4096)).ok
     assert rig.finish() == set()  # 1 MiB at that rate would take minutes
