@@ -4,7 +4,8 @@ Damage is a mark on a sector, which only a verify's reads see: a flipped sector 
 a bad one cannot be read. The disk's image stays right, so all other checkers still hold. Only a
 repair removes a mark. Damage therefore also lasts in the areas that clients write all the time.
 
-A repair's data goes to the image, without the inversion. So a correct repair changes marks only.
+A repair's data goes to the image, without the inversion. So a correct repair between replicas in
+sync changes marks only.
 """
 
 from __future__ import annotations
@@ -277,13 +278,21 @@ class _Disk:
             is_flipped = sector[7] == 0xFF  # the top byte of a version
             sector = sector.translate(_INVERTED) if is_flipped else sector
             if sector != node.data.image[place : place + SECTOR_BYTES]:
-                raise Violation(Rule.REPAIR, f"{node.name}: a repair undoes a write at {place}")
+                self._check_change(place, sector)
             node.effect()
             durable = self._durable_marks().get(place)
             node.data.write(place, sector)
             self.set_mark(place, Mark.FLIPPED if is_flipped else None)
             self._before[place] = node.data._unsynced[place][-1], durable
         self._damage.on_marks_changed()
+
+    def _check_change(self, place: int, sector: bytes) -> None:
+        """Only a resync's target may supply other data: it can lack writes that need not last."""
+        node = self._node
+        is_source = node.core.state.peers[node.peer].phase is Phase.SOURCE
+        if not is_source or sector != node.world.other(node).data.image[place:][:SECTOR_BYTES]:
+            raise Violation(Rule.REPAIR, f"{node.name}: a repair undoes a write at {place}")
+        node.ledger.check(sector, f"the read repair on {node.name}", place)
 
     def rewrite(self, data, offset: int) -> None:
         self.pwritev([data], offset)
