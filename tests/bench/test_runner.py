@@ -22,6 +22,7 @@ from bench.results import Sample
 from bench.runner import Runner
 from bench.targets import TARGETS, Over
 from tests.bench import runs
+from tests.support.attached import own_mounts
 
 MIB = 1 << 20
 
@@ -140,7 +141,7 @@ def test_rounds_on_the_disk_count_the_final_sync(tmp_path, monkeypatch):
 @pytest.mark.skipif(bool(database.missing()), reason="needs root and PostgreSQL")
 def test_pgbench_runs_on_a_mounted_volume_and_on_the_bare_filesystem():
     (row,) = [row for row in QUICK.rows if row.stage is Stage.DATABASE]
-    with tempfile.TemporaryDirectory() as folder:
+    with own_mounts(), tempfile.TemporaryDirectory() as folder:
         done = Runner(Suite("tiny", (row,), 1, 1), CONTENDERS, Path(folder), print)
         done.run()
     assert done.breakages == []
