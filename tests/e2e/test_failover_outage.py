@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from repl.node import arming_memory
 from tests.e2e.failover_checks import assert_does_not_take_over, assert_stays_secondary, events
 from tests.support.daemon import wait_for
 from tests.support.ledger_client import judge_over_nbd
@@ -41,10 +42,27 @@ def configure(node, *options):
     node.write_config()
 
 
+def wait_until_it_knows_etcds_log(lab, node):
+    """Wait until the position that the node keeps for its restart covers every election so far.
+
+    The restart rule allows one election after that position. Two look like a restart of etcd.
+    """
+    voter, kept = lab.voters[node.name], node.run_folder / "arming" / "r0"
+    voter.key()  # a linearizable read, after which the voter has the new leader's first entry
+    index = voter.status()["raftIndex"]
+
+    def is_known():
+        arming = arming_memory._decode(kept.read_bytes()[-arming_memory._SIZE_BYTES :])
+        return arming.position.raft_index >= index
+
+    wait_for(is_known, what=f"{node.name} knows etcd's log up to entry {index}")
+
+
 def restart_beside_a_dead_primary(lab, ended_by):
     primary = lab.wait_ready()
     secondary = lab.other(primary)
     lab.make_leader(primary)
+    wait_until_it_knows_etcds_log(lab, secondary)
     with lab.writing() as writers:
         writers.wait_served_by(primary)
         lab.power_off(primary)
