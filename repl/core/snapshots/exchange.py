@@ -212,6 +212,8 @@ class Exchange:
         ]
         target_id = volume.record.generation.rollback_to if volume.record.lineage else 0
         assert all(each.id != target_id for each in dropped), "rollback rule: its target is dropped"
+        # The peer tells of a deletion before it has stored it, so a crash can make it forget.
+        self._remember_deleted(tuple(each.id for each in dropped if each.id in deleted))
         doubted, renamed = self.damaged - set(catalogue.doubted), self._renamed(deleted)
         if not (dropped or doubted or renamed or self._deleted != catalogue.deleted):
             return

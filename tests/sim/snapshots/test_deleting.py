@@ -1,0 +1,57 @@
+"""A deletion that a crash interrupts, in a simulated pair without other faults."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+import pytest
+
+from tests.sim.geometry import applied
+from tests.sim.node import Node
+from tests.sim.plan import NODE_NAMES
+from tests.sim.scenario import Scenario, plan_of
+from tests.sim.snapshots import seeds
+
+
+@pytest.fixture
+def scenario() -> Iterator[Scenario]:
+    """A pair that is well, and holds the snapshot s1."""
+    plan = replace(plan_of(1), opening=(), rounds=(), image_on=(), snapshot_bytes=1 << 40)
+    with applied(plan.geometry), seeds.small_steps():
+        scenario = Scenario(plan)
+        scenario._begin()
+        scenario.calm()
+        primary = scenario.world.primary()
+        assert primary is not None
+        seeds.take(primary, "s1")
+        scenario.run(1.0)
+        assert [_held(node) for node in scenario.world.nodes.values()] == [["s1"], ["s1"]]
+        yield scenario
+
+
+def _held(node: Node) -> list[str]:
+    return [each.name for each in node.core.snapshots.keeper.catalogue.snapshots if each.name]
+
+
+@pytest.mark.parametrize("name", NODE_NAMES)
+@pytest.mark.parametrize("peer_restarts", [False, True])
+def test_deletion_that_only_the_peer_has_stored_is_finished(
+    scenario: Scenario, name: str, peer_restarts: bool
+) -> None:
+    world = scenario.world
+    node = world.nodes[name]
+    peer = world.other(node)
+    scenario.pause_clients(2.0)
+    scenario.run(0.5)
+    node.snapshots.hangs_until_s = world.clock.now_s + 1.5
+    seeds.delete(node, "s1")
+    scenario.run(1.0)
+    assert (_held(node), _held(peer)) == (["s1"], [])
+
+    node.crash()
+    if peer_restarts:
+        peer.crash()
+    scenario.calm()
+
+    assert (_held(node), _held(peer)) == ([], [])
