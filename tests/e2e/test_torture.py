@@ -14,9 +14,11 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.snapshots import steps
-from tests.support.daemon import DeadlineMissed
+from tests.support.daemon import DeadlineMissed, Node, wait_for
 from tests.support.ledger import LedgerViolated
+from tests.support.pair import is_in_sync
 from tests.torture import demand
+from tests.torture.faults import FAULTS, freeze_state
 from tests.torture.plan import (
     LASTING,
     Kind,
@@ -29,8 +31,8 @@ from tests.torture.plan import (
 )
 from tests.torture.rollback import Rollback
 from tests.torture.rules import TortureFailed
-from tests.torture.run import Tally, main, play_round, torture
-from tests.torture.scene import Scene, can_sicken
+from tests.torture.run import WARM_UP_WRITES, Tally, main, play_round, torture
+from tests.torture.scene import Mend, Scene, can_sicken
 
 LOAD = Load(16, 4, flush_every=20, fua_every=7, zero_every=0, overlapping=False)
 
@@ -81,6 +83,35 @@ def test_service_returns_beside_each_lasting_sickness(engine: str) -> None:
             at_primary = may_last_at_primary(kind, has_operator=engine == "manual")
             play_round(scene, calm_round(Strike(kind, at_primary, 0.0, math.inf)), tally)
     assert set(tally.struck) == LASTING and not tally.waived
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@needs_hardware
+def test_sickness_waits_for_a_secondary_that_fell_behind_in_the_warm_up(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Otherwise it strikes the only good replica, and the other node cannot serve."""
+    tally = Tally()
+    with Scene.make(1, "etcd", sicken=True) as scene:
+        create = scene.snapshots.create
+
+        def create_and_fall_behind(node: Node) -> bool:
+            is_taken = create(node)
+            scene.wire.part()
+            wait_for(lambda: not is_in_sync(node.volume()), what="the secondary is lost")
+            scene.clients[0].wait_acknowledged(WARM_UP_WRITES)
+            scene.wire.heal()
+            return is_taken
+
+        def look_and_freeze(scene: Scene, node: Node) -> Mend | None:
+            assert is_in_sync(node.volume()), "the only good replica is struck"
+            return freeze_state(scene, node)
+
+        monkeypatch.setattr(scene.snapshots, "create", create_and_fall_behind)
+        monkeypatch.setitem(FAULTS, Kind.FREEZE_STATE, look_and_freeze)
+        play_round(scene, calm_round(Strike(Kind.FREEZE_STATE, True, 0.0, math.inf)), tally)
+    assert tally.struck[Kind.FREEZE_STATE] and not tally.waived
 
 
 @pytest.mark.slow

@@ -87,6 +87,9 @@ def play_round(scene: Scene, plan: RoundPlan, tally: Tally) -> None:
     snapshots, preferred = scene.snapshots, scene.pair.nodes[plan.preferred]
     clients = _start_writing(scene, plan)
     wait_for(lambda: snapshots.create(scene.primary), what="a pair that is well takes a snapshot")
+    # On a busy machine, the warm-up can outlast the secondary's short lease. The first fault would
+    # then strike the only good replica.
+    scene.become_well(preferred)
     if plan.orders and plan.orders[0].verb is Verb.ROLLBACK:
         _finish_writing(scene, clients, tally)
         rollback = Rollback(scene, plan.orders[0])
