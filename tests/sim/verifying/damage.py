@@ -292,7 +292,10 @@ class _Disk:
         is_source = node.core.state.peers[node.peer].phase is Phase.SOURCE
         if not is_source or sector != node.world.other(node).data.image[place:][:SECTOR_BYTES]:
             raise Violation(Rule.REPAIR, f"{node.name}: a repair undoes a write at {place}")
-        node.ledger.check(sector, f"the read repair on {node.name}", place)
+        try:
+            node.ledger.check(sector, f"the read repair on {node.name}", place)
+        except Violation as lost:
+            raise Violation(Rule.REPAIR, f"a repair undoes a write: {lost}") from lost
 
     def rewrite(self, data, offset: int) -> None:
         self.pwritev([data], offset)
