@@ -28,7 +28,7 @@ class Outcome:
 
     #: False if it was interrupted. Only `is_declined`, `repaired_bytes` and `error` count then.
     is_complete: bool = False
-    #: It was interrupted because a replica declined a request, although this node's term went on.
+    #: A node declined a request of the check, for example because it is changing its role.
     is_declined: bool = False
     #: The blocks that still differ, or that a replica cannot read.
     left: list[Span] = field(default_factory=list)

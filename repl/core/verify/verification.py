@@ -109,11 +109,11 @@ class Verification:
         pair, checks = self._pair, self._pieces
         end = min(offset + length + -(offset + length) % BLOCK_BYTES, self._volume.size_bytes)
         spans = pieces.split(offset - offset % BLOCK_BYTES, end)[::-1]
-        patient_until_s = self._volume.now + self._volume.timeouts.peer_timeout_s
+        retry_until_s = self._volume.now + self._volume.timeouts.peer_timeout_s
 
         def on_checked(span: Span, outcome: Outcome) -> None:
-            if outcome.is_declined and self._volume.now < patient_until_s:
-                # The peer's term begins later than this node's, for example after a promotion.
+            if outcome.is_declined and self._volume.now < retry_until_s:
+                # The peer declines until it has stored a promotion. Ask again at the next tick.
                 spans.append(span)
                 self._postponed.append(lambda: check_next(Outcome(is_readable_here=True)))
             else:
