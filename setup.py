@@ -51,6 +51,7 @@ COMPILED_FILES = (
     "repl/core/forwarding/order.py",
     "repl/core/forwarding/view.py",
     "repl/core/model/bitmap.py",
+    "repl/core/model/coverage.py",
     "repl/core/model/gate.py",
     "repl/core/model/intents.py",
     "repl/core/model/liveness.py",

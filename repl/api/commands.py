@@ -374,6 +374,9 @@ class VerifyRun(Command):
     length: Annotated[int, "whole bytes, 0 for the rest of the volume"] = 0
     rate_bytes_per_s: Rate = 0
     duration_s: Annotated[int, "whole seconds after which it stops, 0 for no limit"] = 0
+    alone: Annotated[bool, "true to check this replica against its digests, without the peer"] = (
+        False
+    )
 
 
 class VerifyStart(VerifyRun, verb="verify-start", result="verify reason", timeout_s=15):
@@ -381,6 +384,7 @@ class VerifyStart(VerifyRun, verb="verify-start", result="verify reason", timeou
 
     resume: Flag = False
     older_than_s: Annotated[int, "whole seconds since the last verify, 0 for any"] = 0
+    heal: Annotated[bool, "true to overwrite the blocks that are proven to be damaged"] = False
 
 
 class VerifyRepair(

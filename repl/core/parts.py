@@ -59,6 +59,7 @@ class Parts:
             )
             for name, peer in state.peers.items()
         }
+        self.verification.digests.in_flight = self._changes_in_flight
         self.pinning = Pinning(state, self.writes, self._receiver_of)
         self.snapshots = Snapshots(state, self.writes, self.generations, self._receiver_of)
         self.lease = Lease(state, self.writes, always=isinstance(provider, AskOperator))
@@ -85,6 +86,13 @@ class Parts:
 
     def _receiver_of(self, peer: Peer) -> Receiver:
         return self.sessions[peer.name].receiver
+
+    def _changes_in_flight(self) -> list[tuple[int, int]]:
+        spans = [(write.offset, write.length) for write in self.writes.in_flight.values()]
+        for session in self.sessions.values():
+            if session.peer.connected:
+                spans += session.receiver.unapplied()
+        return spans + self.verification.replica.changing
 
     @property
     def splits(self) -> dict[str, SplitBrain]:

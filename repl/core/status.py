@@ -74,6 +74,7 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         "failover": None if parts.readiness is None else parts.readiness.status(),
         "fitness": _fitness(parts),
         "verify": parts.verification.status(),
+        "digests": parts.verification.digests_status(),
         "permits": permits.standing(volume),
         "takeover": _takeover(volume),
         "removed_members": [

@@ -21,6 +21,8 @@ from repl.core.handshake.hello import Hello
 from repl.core.membership import dismissal
 from repl.core.membership.permits import AskOperator, Manual, Provider
 from repl.core.model.bitmap import Bitmap, runs_of
+from repl.core.model.coverage import Coverage
+from repl.core.model.differences import Span, overlapping
 from repl.core.model.failover import (
     Arming,
     FailoverPolicy,
@@ -43,6 +45,7 @@ from repl.core.state.volume_state import VolumeState
 from repl.core.status import out_of_sync, volume_status
 from repl.core.timers import Timers
 from repl.core.verify.failed_reads import FailedReads
+from repl.core.verify.urgent import Fetched
 from repl.core.wire import Frame, PeerError, Type
 
 #: An alias for use in every turn: looking up an enum member is several times slower.
@@ -124,6 +127,7 @@ class Volume:
         was_eager = state.record.is_eager
         has_crashed, is_doubted = not state.record.clean, trust is Trust.UNPROVEN
         self.snapshots.keeper.open(has_crashed=has_crashed, is_doubted=is_doubted)
+        self.verification.digests.on_opened(has_crashed=has_crashed, trust=trust)
         # A few blocks that are rewritten all the time make the right disk dated too. That must not
         # cost a comparison of wide intents.
         is_few = state.intents.suspect.set_bytes <= DATED_BYTES_MAX
@@ -356,6 +360,24 @@ class Volume:
         offset, length, retry = failed
         read = (session.peer.connection_number, offset)
         return self._failed_reads.on_error(read, offset, length, retry)
+
+    def chunk_damaged(self, peer: str, number: int, data: bytes, spans: list[Span]) -> None:
+        """Report a `CopyJob` whose `data` differs from the stored digests in these spans."""
+        source = self._sessions[peer].source
+        if source is not None:
+            source.chunk_damaged(number, data, spans, self.verification.urgent.heal)
+
+    def fetch_damaged(self, offset: int, length: int, then: Callable[[Fetched], None]) -> bool:
+        """Get what a read of a range needs beside the backing. False if it meets no known damage.
+
+        Call it only while `state.damaged` has a range. `then` may be called at once.
+        """
+        end = offset + length
+        found = overlapping(self.state.damaged, offset, end)
+        cut = [(max(each.start, offset), min(each.end, end)) for each in found]
+        if cut:
+            self.verification.urgent.fetch([(start, stop - start) for start, stop in cut], then)
+        return bool(cut)
 
     def may_rewrite(self, offset: int, length: int) -> bool:
         """Report a bad sector under a DIGEST. Return whether the range may count as different.
@@ -593,6 +615,11 @@ class Volume:
     def maps(self) -> Bitmaps:
         """The bitmaps in memory."""
         return self.state.maps
+
+    @property
+    def coverage(self) -> Coverage:
+        """The blocks that have a valid stored digest."""
+        return self.state.coverage
 
     @property
     def timeouts(self) -> Timeouts:

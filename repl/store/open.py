@@ -417,9 +417,9 @@ def _open_with(
 
 
 def _make_room_for_changes(file: metafile.DiskMetadataFile, size_bytes: int) -> None:
-    """The change map ends the file. One of format 4 or older lacks it."""
-    region = Layout.for_volume(size_bytes).region(CHANGED_ID)
-    file.extend(region.offset, region.end)
+    """The change map and the maps of the digests end the file. An older format lacks some."""
+    layout = Layout.for_volume(size_bytes)
+    file.extend(layout.region(CHANGED_ID).offset, layout.file_bytes)
 
 
 def _size_warnings(request: _Request, stored_bytes: int) -> list[tuple[str, str]]:

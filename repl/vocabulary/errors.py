@@ -92,6 +92,7 @@ CODES: dict[str, str] = {
     "RESYNC_SOURCE": "The named node's replica cannot be the source of a full resync now.",
     "RESYNC_NEWER": "This replica holds writes that the named node's replica lacks.",
     "VERIFY_RUNNING": "Another verify or repair of the volume is running.",
+    "NO_DIGESTS": "The replica has no stored digests against which it could check itself.",
     "VERIFY_RANGE": "The range to verify does not lie within the volume.",
     "NOTHING_TO_REPAIR": "No difference between the replicas is known.",
     "SPLIT_BRAIN": "The replicas have diverged: each has writes that the other lacks.",

@@ -13,6 +13,9 @@ TEMPLATES = {
     "no-difference": f"no difference is known → {_VERIFY}",
     "other-run": "another {kind} of {volume} is running "
     f"→ wait for its end, or: {_VERIFY} --stop",
+    "no-digests": "{volume} keeps no digests on {node}, so one replica proves nothing "
+    "→ set `digests = true` in [volumes.{volume}]",
+    "nothing-to-check": "the replica on {node} is new or incomplete → " + WAIT_IN_SYNC,
     # Results.
     "verified-lately": "the last verify ended {age_s} s ago",
     "same-run": "a {kind} is running already",
@@ -30,6 +33,12 @@ TEMPLATES = {
     "verified": "the verify has compared {done_bytes:size}; {outcome}",
     "differ": "the replicas differ in {bytes:size}",
     "differ-from": "{outcome}, first at byte {offset}",
+    "DAMAGE_FOUND": "{bytes:size} of the replica on {damaged_on} is not what was written",
+    "DAMAGE_HEALED": "{bytes:size} of the replica on {damaged_on} was healed from the other one",
+    "DAMAGE_REPEATED": "the disk of {damaged_on} has damaged data {episodes} times",
+    "DATA_LOST": "no replica has the content of {bytes:size}, first at byte {offset}",
+    "DIGESTS_DROPPED": "the digest file on {node} is missing, damaged or old, and is made anew",
+    "DIGESTS_NOT_STORED": "{node} cannot store digests: {reason}",
     "compared-equal": "the full resync found 0 B that differed",
     "compared": "the full resync found {bytes:size} that differed, first at byte {offset}, and "
     "overwrote that on {target}",
@@ -46,6 +55,13 @@ REMEDIES = {
         "the kernel's log and the data. Then `replctl verify VOL --repair --from NODE` "
         "overwrites those ranges on the other node."
     ),
+    "NO_DIGESTS": "Run `replctl verify VOL` while both replicas are in sync.",
+    "DAMAGE_FOUND": "Run `replctl verify VOL --heal`, and read that node's kernel log.",
+    "DAMAGE_HEALED": "Read that node's kernel log, and check its disk's SMART data.",
+    "DAMAGE_REPEATED": "Replace that node's disk. Suspect its memory and its controller too.",
+    "DATA_LOST": "`replctl verify VOL --show` names the newest snapshot or backup that has it.",
+    "DIGESTS_DROPPED": "Check the disk under `state_dir`. New digests are taken by themselves.",
+    "DIGESTS_NOT_STORED": "Make room in `state_dir`, or check its disk. It is tried again.",
     "REPAIR_STARTED": NOTHING,
     "REPAIR_FINISHED": "If the primary's blocks were overwritten, check the filesystem on it.",
     "FULL_RESYNC_COMPARED": "If blocks differed that you cannot explain, check both disks.",

@@ -33,7 +33,7 @@ _SIZE = parameters.Parsed("size", units.parse_size)
 _LIMITS = {"--offset", "--length", "--rate", "--for", "--background"}
 #: For each action, the options that go with it besides --progress.
 _OPTIONS = {
-    "": _LIMITS | {"--all", "--older-than"},
+    "": _LIMITS | {"--all", "--older-than", "--heal", "--alone"},
     "--resume": {"--all", "--rate", "--for", "--older-than", "--background"},
     "--repair": _LIMITS | {"--from", "--confirm"},
     "--stop": {"--all"},
@@ -55,6 +55,8 @@ _OPTIONS = {
     type=DURATION,
     help="Only if not verified within TIME.",
 )
+@click.option("--heal", is_flag=True, help="Also overwrite the blocks that are proven damaged.")
+@click.option("--alone", is_flag=True, help="Check only this replica, against its digests.")
 @click.option("--stop", is_flag=True, help="Stop the verify or repair that is running.")
 @click.option("--show", is_flag=True, help="Print the last result, and start nothing.")
 @click.option("--repair", is_flag=True, help="Overwrite the blocks that were found to differ.")
@@ -147,6 +149,7 @@ def _run(session: Session, name: str, given: dict[str, Any], plain: bool) -> dic
         _confirm_repair(session, name, arguments, given)
         reply = client.run(VerifyRepair(**arguments), name)
     else:
+        arguments |= {key: True for key in ("heal", "alone") if f"--{key}" in given}
         arguments["resume"] = "--resume" in given
         arguments["older_than_s"] = math.ceil(given.get("--older-than", 0))
         reply = client.run(VerifyStart(**arguments), name)

@@ -72,6 +72,8 @@ class Hello:
     is_exact: bool | None = None
     #: How much evidence the sender's backing lacks (`Trust.doubt`).
     doubt: int = 0
+    #: Whether the sender knows the requests about stored digests.
+    digests: bool = False
     #: Whether the sender knows the frames of snapshots, and the mark of a rollback.
     snapshots: bool = False
     #: Whether the sender keeps clients away from a standby.
@@ -97,6 +99,7 @@ def build(
     lease_s: float = 0.0,
     forwards: bool = False,
     verifies: bool = False,
+    digests: bool = False,
     is_exact: bool = False,
     doubt: int = 0,
     snapshots: bool = False,
@@ -131,6 +134,7 @@ def build(
         can_grow=True,
         size_is_open=record.size_is_open,
         verifies=verifies,
+        digests=digests,
         is_exact=is_exact,
         doubt=doubt,
         snapshots=snapshots,
@@ -230,6 +234,8 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["exact"] = hello.is_exact
     if hello.doubt:
         body["doubt"] = hello.doubt
+    if hello.digests:
+        body["digests"] = True
     if hello.snapshots:
         body["snapshots"] = True
     if hello.standbys:
@@ -270,6 +276,7 @@ def from_json(body: dict[str, Any]) -> Hello:
         verifies=fields.has("verifies") and fields.flag("verifies"),
         is_exact=fields.flag("exact") if fields.has("exact") else None,
         doubt=fields.number("doubt") if fields.has("doubt") else 0,
+        digests=fields.has("digests") and fields.flag("digests"),
         snapshots=fields.has("snapshots") and fields.flag("snapshots"),
         standbys=fields.has("standbys") and fields.flag("standbys"),
     )

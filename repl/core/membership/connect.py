@@ -238,6 +238,7 @@ class Session:
             lease_s=volume.lease_s,
             forwards=volume.forwards,
             verifies=volume.verifies,
+            digests=volume.knows_digests,
             is_exact=self.peer.is_exact,
             doubt=volume.trust.doubt,
             snapshots=volume.keeps_snapshots,

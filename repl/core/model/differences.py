@@ -64,9 +64,38 @@ def revise(
     return _bounded([*_touching_joined([*before, *found]), *behind], end)
 
 
+def union(*lists: Differences) -> Differences:
+    """Return the ranges that any list has. The count of a joined range may be too low."""
+    filled = [each for each in lists if each]
+    if len(filled) < 2:
+        return filled[0] if filled else ()
+    merged: list[Difference] = []
+    for each in sorted(one for ranges in filled for one in ranges):
+        if not merged or merged[-1].end <= each.start:
+            merged.append(each)
+            continue
+        last = merged[-1]
+        end = max(last.end, each.end)
+        count = max(last.differing_bytes, each.differing_bytes)
+        is_whole = is_exact(last) and is_exact(each)
+        merged[-1] = Difference(last.start, end, end - last.start if is_whole else count)
+    return _bounded(_touching_joined(merged), -1)
+
+
+def is_exact(difference: Difference) -> bool:
+    """Return whether every byte of a range differs."""
+    return difference.differing_bytes == difference.end - difference.start
+
+
+def overlapping(differences: Differences, start: int, end: int) -> Differences:
+    """Return the ranges that have a byte between `start` and `end`."""
+    first = bisect_right(differences, start, key=lambda each: each.end)
+    return differences[first : bisect_left(differences, end, key=lambda each: each.start)]
+
+
 def _cut(whole: Difference, start: int, end: int, seen_bytes: int) -> Difference:
     """Return a part of a range. Of a joined range, its count is only an estimate."""
-    if whole.differing_bytes == whole.end - whole.start:
+    if is_exact(whole):
         return Difference(start, end, end - start)
     estimate = max(whole.differing_bytes - seen_bytes, BLOCK_BYTES)
     return Difference(start, end, min(estimate, end - start))

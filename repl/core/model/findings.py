@@ -1,4 +1,4 @@
-"""What both nodes know of verifying a volume: the differences, and the latest run.
+"""What both nodes know of verifying a volume: the differences, the damage, and the latest run.
 
 `Findings` is one immutable value. A node sends all of it to its peer and stores all of it, so every
 copy is consistent in itself: the differences are those of the moment at which the run had reached
@@ -12,11 +12,21 @@ from dataclasses import asdict, dataclass, replace
 from itertools import pairwise
 from typing import Any
 
-from repl.core.model.differences import BLOCK_BYTES, RANGES_MAX, Difference, Differences
+from repl.core.model.damage import Damage, Seen
+from repl.core.model.differences import (
+    BLOCK_BYTES,
+    RANGES_MAX,
+    Difference,
+    Differences,
+    revise,
+    union,
+)
 from repl.core.model.throttle import RATE_BYTES_PER_S_MAX
 from repl.core.wire import Fields, PeerError
 
 TEXT_CHARACTERS_MAX = 300
+#: The most nodes whose damage is kept.
+NODES_MAX = 2
 
 
 class RunState(enum.IntEnum):
@@ -50,6 +60,10 @@ class Run:
     ended_s: int = 0
     #: Why it was stopped.
     reason: str = ""
+    #: A verify that also overwrites the blocks that are proven to be damaged.
+    heals: bool = False
+    #: For a self-check, the id of the node that checks its own replica. Otherwise 0.
+    alone_id: int = 0
 
     @property
     def kind(self) -> str:
@@ -67,6 +81,42 @@ class Findings:
     differences: Differences = ()
     #: When the last verify of the whole volume ended, or 0.
     verified_s: int = 0
+    #: By ascending node id.
+    damage: tuple[Damage, ...] = ()
+    #: It lists damage that was found without the peer, or outside a run. No merge drops that.
+    has_news: bool = False
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether nothing was ever run or found."""
+        return not (self.number or self.revision)
+
+    @property
+    def ranges(self) -> Differences:
+        """The ranges that differ or are damaged."""
+        return union(self.differences, *(each.ranges for each in self.damage))
+
+    def damage_of(self, node_id: int) -> Damage:
+        """Return the damage of a node's replica."""
+        return next((each for each in self.damage if each.node_id == node_id), Damage(node_id))
+
+    def record(self, seen: Seen, repaired_bytes: int, now_s: int) -> Findings:
+        """Replace what is known of a range. One replica alone says nothing of differences."""
+        is_pair = len(seen.node_ids) > 1
+        differences = self.differences
+        if is_pair:
+            differences = revise(differences, seen.start, seen.end, seen.left, repaired_bytes)
+        damage = [self.damage_of(each).revise(seen, self.number, now_s) for each in seen.node_ids]
+        damage += [
+            each for each in self.damage if not is_pair and each.node_id not in seen.node_ids
+        ]
+        has_news = self.has_news or (not is_pair and any(seen.damaged.values()))
+        return replace(self, differences=differences, damage=_kept(damage), has_news=has_news)
+
+    def note(self, seen: Seen, now_s: int) -> Findings:
+        """Record what was found outside a run."""
+        new = self.record(seen, 0, now_s)
+        return self if new == self else replace(new, revision=self.revision + 1, has_news=True)
 
     @property
     def running(self) -> Run | None:
@@ -77,12 +127,12 @@ class Findings:
         """Replace the latest run."""
         return replace(self, number=self.number + 1, revision=0, run=run)
 
-    def advance(self, cursor: int, differences: Differences, repaired_bytes: int) -> Findings:
+    def advance(self, cursor: int, repaired_bytes: int) -> Findings:
         """Move the cursor over a range that has been compared, and perhaps repaired."""
         run = self.running
         assert run is not None and run.cursor <= cursor <= run.end, "the cursor only advances"
         run = replace(run, cursor=cursor, repaired_bytes=run.repaired_bytes + repaired_bytes)
-        return replace(self, revision=self.revision + 1, run=run, differences=differences)
+        return replace(self, revision=self.revision + 1, run=run)
 
     def extend(self, end: int) -> Findings:
         """Give the run a larger range, because the volume has grown."""
@@ -91,15 +141,16 @@ class Findings:
         run = replace(run, end=end, cursor=run.cursor - run.cursor % BLOCK_BYTES)
         return replace(self, revision=self.revision + 1, run=run)
 
-    def finish(self, now_s: int) -> Findings:
-        """End the run, whose cursor has reached its end."""
+    def finish(self, now_s: int, *, has_read_all: bool = True) -> Findings:
+        """End the run, whose cursor has reached its end. `has_read_all`: every replica."""
         run = self.running
         assert run is not None and run.cursor == run.end, "a run ends at its end"
+        is_verified = run.is_whole and not run.source_id and has_read_all
         return replace(
             self,
             revision=self.revision + 1,
             run=replace(run, state=RunState.FINISHED, ended_s=now_s),
-            verified_s=now_s if run.is_whole and not run.source_id else self.verified_s,
+            verified_s=now_s if is_verified else self.verified_s,
         )
 
     def stop(self, now_s: int, reason: str) -> Findings:
@@ -109,29 +160,53 @@ class Findings:
         reason = reason[:TEXT_CHARACTERS_MAX]
         return replace(self, run=replace(run, state=RunState.STOPPED, ended_s=now_s, reason=reason))
 
-    def void(self, now_s: int) -> Findings:
-        """Forget the differences, because a full resync makes the replicas equal."""
-        if not self.differences and self.running is None:
+    def void(self, now_s: int, source_id: int = 0) -> Findings:
+        """Forget all but the damage of its source, because a full resync equals the replicas."""
+        damage = [d if d.node_id == source_id else replace(d, ranges=()) for d in self.damage]
+        if not self.differences and self.running is None and tuple(damage) == self.damage:
             return self
         stopped = self.stop(now_s, "a full resync compares the replicas instead")
-        return replace(stopped, number=self.number + 1, revision=0, differences=())
+        number = self.number + 1
+        return replace(stopped, number=number, revision=0, differences=(), damage=tuple(damage))
+
+    def with_damage_of(self, mine: Findings) -> Findings:
+        """Complete the copy of a peer that knows nothing of damage."""
+        run, known = self.run, mine.run
+        if run is not None and known is not None and run.id == known.id:
+            run = replace(run, heals=known.heals, alone_id=known.alone_id)
+        return replace(self, run=run, damage=mine.damage)
+
+
+def _kept(damage: list[Damage]) -> tuple[Damage, ...]:
+    """Return the records that say something, of the nodes with the latest damage."""
+    latest = sorted(damage, key=lambda each: (-each.found_s, each.node_id))
+    filled = [each for each in latest if each.found_bytes or each.ranges]
+    return tuple(sorted(filled[:NODES_MAX], key=lambda each: each.node_id))
 
 
 def merge(one: Findings, other: Findings) -> Findings:
     """Return the findings that both nodes keep. The order of the arguments does not matter."""
     older, newer = sorted((one, other), key=_age)
+    damage = {each.node_id: each for each in newer.damage}
+    for each in older.damage:
+        both = newer.damage_of(each.node_id).with_counts_of(each)
+        ranges = union(both.ranges, each.ranges) if older.has_news else both.ranges
+        damage[each.node_id] = replace(both, ranges=ranges)
+    newer = replace(newer, has_news=False)
+    if (kept := _kept(list(damage.values()))) != newer.damage:
+        newer = replace(newer, damage=kept, revision=newer.revision + 1)
     ended, run = older.run, newer.running
     if ended and run and ended.id == run.id and ended.state is RunState.STOPPED:
         return newer.stop(ended.ended_s, ended.reason)
     return newer
 
 
-def _age(findings: Findings) -> tuple[int, int, bool, int, int, str]:
+def _age(findings: Findings) -> tuple[int, int, bool, int, int, bool, str]:
     run = findings.run
     run_id, state = (0, 0) if run is None else (run.id, run.state)
-    is_finished = state == RunState.FINISHED
+    is_finished, is_merged = state == RunState.FINISHED, not findings.has_news
     # The text only breaks ties, as between two nodes that both stopped a run.
-    return findings.number, run_id, is_finished, findings.revision, state, repr(findings)
+    return findings.number, run_id, is_finished, findings.revision, state, is_merged, repr(findings)
 
 
 def to_json(findings: Findings) -> dict[str, Any]:
@@ -140,21 +215,42 @@ def to_json(findings: Findings) -> dict[str, Any]:
         "number": findings.number,
         "revision": findings.revision,
         "runs": [asdict(run) | {"state": int(run.state)} for run in [findings.run] if run],
-        "differences": [number for each in findings.differences for number in each],
+        "differences": _flat(findings.differences),
         "verified_s": findings.verified_s,
+        "damage": [asdict(each) | {"ranges": _flat(each.ranges)} for each in findings.damage],
+        "has_news": findings.has_news,
     }
+
+
+def _flat(differences: Differences) -> list[int]:
+    return [number for each in differences for number in each]
 
 
 def from_json(body: dict[str, Any]) -> Findings:
     """Parse what `to_json` returned. Raises `PeerError` for a missing or impossible field."""
     fields = Fields("VERIFY_STATE", body)
     runs = [_run_from(each) for each in fields.objects("runs", 1)]
+    damage = fields.objects("damage", NODES_MAX) if fields.has("damage") else []
     return Findings(
         fields.number("number"),
         fields.number("revision"),
         runs[0] if runs else None,
         _differences_from(fields.numbers("differences", 3 * RANGES_MAX)),
         fields.number("verified_s"),
+        tuple(_damage_from(each) for each in damage),
+        fields.has("has_news") and fields.flag("has_news"),
+    )
+
+
+def _damage_from(fields: Fields) -> Damage:
+    return Damage(
+        node_id=fields.number("node_id"),
+        ranges=_differences_from(fields.numbers("ranges", 3 * RANGES_MAX)),
+        found_bytes=fields.number("found_bytes"),
+        healed_bytes=fields.number("healed_bytes"),
+        episodes=fields.number("episodes"),
+        found_s=fields.number("found_s"),
+        found_number=fields.number("found_number"),
     )
 
 
@@ -176,6 +272,8 @@ def _run_from(fields: Fields) -> Run:
         state=RunState(state),
         ended_s=fields.number("ended_s"),
         reason=fields.text("reason", TEXT_CHARACTERS_MAX),
+        heals=fields.has("heals") and fields.flag("heals"),
+        alone_id=fields.number("alone_id") if fields.has("alone_id") else 0,
     )
     is_aligned = run.cursor == run.end or not run.cursor % BLOCK_BYTES
     is_cursor = run.start <= run.cursor <= run.end and is_aligned

@@ -13,6 +13,7 @@ bitmap knows nothing of regions.
 from __future__ import annotations
 
 from repl.core.model.bitmap import Bitmap
+from repl.core.model.coverage import Coverage
 
 #: The number of intent slots: the most regions that may be hot (4 GiB with regions of 1 MiB). A
 #: write that needs more waits for free slots. Only a single write larger than the limit may exceed
@@ -47,7 +48,9 @@ class Intents:
       until a crash-recovery resync or a join has made the replicas identical.
     """
 
-    def __init__(self, bitmap: Bitmap) -> None:
+    def __init__(self, bitmap: Bitmap, coverage: Coverage | None = None) -> None:
+        #: Told of every change, because each one passes `touch`.
+        self.coverage = coverage
         #: Whether the next commit clears a bit.
         self.has_cleared = False
         self.bitmap = bitmap
@@ -108,6 +111,9 @@ class Intents:
         caller must request a commit and hold the data until that is durable. For a sequential
         stream, at least `ahead_extents` following extents are marked as well, if slots are free.
         """
+        coverage = self.coverage
+        if coverage is not None and coverage.is_on:
+            coverage.on_change(offset, length)
         first = offset >> self.shift
         last = (offset + length - 1) >> self.shift
         hot = self.hot

@@ -44,6 +44,8 @@ class MapName(enum.Enum):
     REMAINING = "remaining"
     DIRTY = "dirty"
     CHANGED = "changed"
+    UNCOVERED = "uncovered"
+    TABLED = "tabled"
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +62,7 @@ class MapPage:
 class Commit:
     """One metadata transaction, in three steps that become durable in order.
 
-    1. The `pages` of the dirty bitmaps, the resync bitmap and the change map.
+    1. The `pages` of every bitmap but that of the intents.
     2. The superblock, if `record` or `pins` is given, with a new epoch for each `emptied` bitmap.
     3. The `pages` of the intent bitmap.
 

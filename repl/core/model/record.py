@@ -12,6 +12,7 @@ from collections.abc import Container
 from dataclasses import dataclass, field, replace
 
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES, Bitmap
+from repl.core.model.coverage import EXTENT_SHIFT
 from repl.core.model.lineage import Generation, Lineage, mark_answered
 
 #: Size limit of a dirty bitmap. Larger volumes use a larger block size to stay within it.
@@ -97,6 +98,9 @@ class VolumeRecord:
     #: A serial that the area's catalogue has had, and a length of the live log at that serial.
     snapshots_serial: int = 0
     snapshots_length: int = 0
+    #: The id of the digest file, or 0, and a serial that the file has had. Any other file is void.
+    digests_id: int = 0
+    digests_serial: int = 0
 
     @property
     def fresh(self) -> bool:
@@ -180,6 +184,10 @@ class VolumeRecord:
         ):
             return self
         return replace(self, snapshots_id=area_id, snapshots_serial=serial, snapshots_length=length)
+
+    def with_digests(self, digests_id: int, serial: int) -> VolumeRecord:
+        """Name the digest file, and record how far it has come."""
+        return replace(self, digests_id=digests_id, digests_serial=serial)
 
     # The size.
 
@@ -356,6 +364,9 @@ class Bitmaps:
     remaining: Bitmap
     #: The change map: what has changed since the newest bookmark. It needs a snapshot area.
     changed: Bitmap
+    #: The blocks without a valid stored digest, and the extents with a table. See `Coverage`.
+    uncovered: Bitmap
+    tabled: Bitmap
     #: The dirty bitmaps, by peer name: blocks that the peer may lack.
     dirty: dict[str, Bitmap] = field(default_factory=dict)
 
@@ -371,5 +382,7 @@ class Bitmaps:
             intents=Bitmap(size_bytes, extent_shift_for(size_bytes), INTENT_PAGE_BYTES),
             remaining=blank(),
             changed=Bitmap(size_bytes, block_shift + CHANGE_SHIFT, DIRTY_PAGE_BYTES),
+            uncovered=blank(),
+            tabled=Bitmap(size_bytes, EXTENT_SHIFT, DIRTY_PAGE_BYTES),
             dirty={name: blank() for name in peers},
         )

@@ -8,12 +8,37 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from repl.core.model.coverage import Cover
 from repl.core.model.differences import Span
 from repl.core.model.findings import Findings
 from repl.core.wire import DIGEST_BYTES
 
 #: Stands for the digest of a unit that the disk cannot read.
 UNREADABLE = bytes(DIGEST_BYTES)
+
+
+@dataclass(frozen=True, slots=True)
+class Offer:
+    """The digests of one unit that was read."""
+
+    offset: int
+    length: int
+    #: Of the whole unit.
+    digest: bytes
+    #: Of each block, in the stored form. Empty if the unit holds only zeroes.
+    digests: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Checked:
+    """What the stored digests say of the range of a `Digest`. A mask has a bit for each block."""
+
+    digests: bytes
+    #: The covered blocks whose digest was found, and those of them that differ from it.
+    valid: int
+    contradicted: int
+    #: One for each readable unit in which a block has no valid digest.
+    offers: list[Offer]
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +49,10 @@ class Result:
     data: bytes = b""
     #: If the range of a `Digest` is a hole: where that hole ends.
     hole_end: int = 0
+    #: What a replica adds about its stored digests; see `Step`. Empty if it has none.
+    stored: bytes = b""
+    #: The engine's answer to a `Digest` with a `cover`.
+    checked: Checked | None = None
     #: Why it could not be done, although the replica is healthy.
     error: str = ""
     #: The node was not in a state to do it, and has changed nothing.
@@ -38,6 +67,28 @@ class Digest:
     offset: int
     length: int
     unit_bytes: int
+    #: Also compare the range with its stored digests. A hole then ends at the next table.
+    cover: Cover | None = None
+    makes_offers: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """The blocks of an offer whose digests are to be stored."""
+
+    offer: Offer
+    spans: list[Span]
+
+
+@dataclass(frozen=True, slots=True)
+class StoreDigests:
+    """Rewrite the tables of these extents with their valid digests and the entries, durably."""
+
+    number: int
+    digests_id: int
+    serial: int
+    extents: dict[int, Cover]
+    entries: list[Entry]
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +101,7 @@ class Read:
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Write these spans, ordered like any other write. A mend replaces unreadable blocks."""
+    """Write these spans, ordered like any other write. A mend replaces bad blocks."""
 
     number: int
     spans: list[Span]
@@ -87,4 +138,4 @@ class Fail:
     reason: str
 
 
-VerifyJob = Digest | Read | Write | Exempt | Wake | Keep | Fail
+VerifyJob = Digest | StoreDigests | Read | Write | Exempt | Wake | Keep | Fail

@@ -174,6 +174,15 @@ class Receiver:
         if self._peer.keeps_log:
             self._log.mark_in(self._volume.maps.dirty[self._peer.name])
 
+    def unapplied(self) -> list[tuple[int, int]]:
+        """Return (offset, length) of the client writes that have yet to reach the backing."""
+        spans: list[tuple[int, int]] = []
+        for seq, offset, length in reversed(self._log.entries):
+            if seq <= self.applied_seq:
+                break
+            spans.append((offset, length))
+        return spans
+
     def on_pinned(self, seq: int) -> None:
         """Take the sender's report: its writes up to frame `seq` are durable and pinned there."""
         self._reported_seq = max(seq, self._reported_seq)
@@ -318,6 +327,8 @@ class Receiver:
             # The source may lose what it sends or compares, until the end of the resync.
             peer.mark_dirty(offset, length)
         if self._changes_nothing(kind, flags):
+            if kind is Type.ZERO:
+                self._volume.coverage.on_hole_zeroed(offset, length)
             self._queue(job)
             return
         if kind in _RESYNC:

@@ -543,6 +543,7 @@ class ClientWrites:
             assert position <= offset < offset + length <= write.offset + write.length
             position = offset + length
         write.limit_changes(parts)
+        self._volume.coverage.on_hole_zeroed(write.offset, write.length)
         self._admit(write)
 
     def _admit(self, write: Write) -> None:

@@ -11,6 +11,9 @@ Three rules keep this safe:
 - A dirty bit is cleared only when the target's durable watermark has passed the frame with the
   block's data or its matching digest.
 - The dirty bitmap is checked again before the end. No cursor is trusted.
+
+A block that differs from its stored digest is never sent. It is healed from the target, or else
+left out and listed as lost.
 """
 
 from __future__ import annotations
@@ -21,6 +24,8 @@ from dataclasses import dataclass
 
 from repl.core.handshake.decision import Action
 from repl.core.model.bitmap import Bitmap, runs_of
+from repl.core.model.coverage import mask_of, spans_of
+from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.outbox import MapName
 from repl.core.model.states import Phase
 from repl.core.replication.writes import ClientWrites, Reservation, send_zeroes
@@ -69,6 +74,17 @@ class _Chunk:
     reservation: Reservation | None = None
     #: The rest of the run, up to the given end, is kept out of this bitmap during the read.
     withheld: tuple[Bitmap, int] | None = None
+    #: If it has lost blocks: (offset, data) of all the others.
+    parts: list[tuple[int, bytes]] | None = None
+
+
+def _blocks_of(spans: list[Span]) -> list[int]:
+    return [at for offset, length in spans for at in range(offset, offset + length, BLOCK_BYTES)]
+
+
+def _parts_around(offset: int, data: bytes, spans: list[Span]) -> list[tuple[int, bytes]]:
+    others = spans_of(offset, len(data), ~mask_of(offset, spans))
+    return [(at, data[at - offset : at - offset + length]) for at, length in others]
 
 
 class Source:
@@ -88,6 +104,8 @@ class Source:
         self._chunks: dict[int, _Chunk] = {}
         #: The number of chunks that could not be read, and wait for a read repair.
         self._unreadable = 0
+        #: The offsets of the damaged blocks that the target could not supply.
+        self._lost: set[int] = set()
         #: Reservations that were requested and not yet released, whether granted or not.
         self._reserved: list[Reservation] = []
         #: DIGEST frames that await a reply: sequence number → (offset, length).
@@ -316,6 +334,8 @@ class Source:
         if chunk.stale:
             self._window_bytes -= chunk.length
             self._again(chunk)
+        elif chunk.parts is not None:
+            self._send_parts(chunk, chunk.parts)
         elif hole_end:
             self._send_hole(chunk, min(hole_end, chunk.reach))
         elif chunk.compare:
@@ -353,6 +373,44 @@ class Source:
             todo.mark(chunk.offset, end - chunk.offset)
 
         return chunk.offset, chunk.length, retry
+
+    def chunk_damaged(
+        self,
+        number: int,
+        data: bytes,
+        spans: list[Span],
+        heal: Callable[[list[Span], Callable[[list[Span]], None]], None],
+    ) -> None:
+        """Have the damaged blocks of a chunk healed and read it again, or send it without them."""
+        chunk = self._chunks.get(number)
+        if chunk is None or chunk.stale:
+            self.chunk_read(number, 0, None)
+            return
+        if self._lost.issuperset(_blocks_of(spans)):
+            chunk.parts = _parts_around(chunk.offset, data, spans)
+            self.chunk_read(number, 0, None)
+            return
+        failed = self.chunk_failed(number)
+        assert failed is not None
+        retry = failed[2]
+
+        def on_healed(lost: list[Span]) -> None:
+            self._lost.update(_blocks_of(lost))
+            retry()
+
+        heal(spans, on_healed)
+
+    def _send_parts(self, chunk: _Chunk, parts: list[tuple[int, bytes]]) -> None:
+        if not parts:
+            self._window_bytes -= chunk.length
+            self._done(chunk.offset, chunk.length)
+            self._dirty.merge(self._kept)
+            return
+        seq = 0
+        for offset, data in parts:
+            seq = self._peer.send_numbered(Type.RESYNC_WRITE, offset, len(data), 0, data)
+        self._sent(seq, chunk.length, sum([len(data) for _offset, data in parts]))
+        self._equal.append((seq, chunk.offset, chunk.length))
 
     def target_has(self, offset: int, length: int) -> bool:
         """Return whether the target holds every flushed write to a range, and has applied the rest.

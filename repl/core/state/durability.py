@@ -29,6 +29,8 @@ from repl.core.model.record import (
 from repl.core.state.invariants import record_may_follow
 
 Then = Callable[[], None]
+#: The bitmaps whose bits become durable at the latest before an intent is cleared.
+_LAZY_MAPS: Final = (MapName.CHANGED, MapName.UNCOVERED, MapName.TABLED)
 
 
 class Commits:
@@ -124,8 +126,9 @@ class Commits:
             for peer in self._maps.dirty:
                 self._take_pages(commit, MapName.DIRTY, peer)
         if self._with_maps or self._emptied or self._intents.has_cleared:
-            # After a crash, only the intents tell of changes that the stored map lacks.
-            self._take_pages(commit, MapName.CHANGED, "")
+            # After a crash, only the intents tell of changes that the stored maps lack.
+            for name in _LAZY_MAPS:
+                self._take_pages(commit, name, "")
         self._intents.on_commit_begins()
         commit.pins = self.pins.on_commit_begins()
         self._take_pages(commit, MapName.INTENTS, "")
@@ -159,7 +162,9 @@ class Commits:
         for bitmap in (self._maps.remaining, *self._maps.dirty.values()):
             bitmap.resize(size_bytes, block_shift_for(size_bytes))
         self._maps.changed.resize(size_bytes, block_shift_for(size_bytes) + CHANGE_SHIFT)
-        self._emptied = [(MapName.INTENTS, ""), (MapName.REMAINING, ""), (MapName.CHANGED, "")]
+        if self._intents.coverage is not None:
+            self._intents.coverage.resize(size_bytes, block_shift_for(size_bytes))
+        self._emptied = [(name, "") for name in (MapName.INTENTS, MapName.REMAINING, *_LAZY_MAPS)]
         self._emptied += [(MapName.DIRTY, peer) for peer in self._maps.dirty]
 
     def _take_pages(self, commit: Commit, name: MapName, peer: str) -> None:
@@ -175,6 +180,10 @@ class Commits:
             return self._maps.intents
         if name is MapName.CHANGED:
             return self._maps.changed
+        if name is MapName.UNCOVERED:
+            return self._maps.uncovered
+        if name is MapName.TABLED:
+            return self._maps.tabled
         return self._maps.remaining if name is MapName.REMAINING else self._maps.dirty[peer]
 
 

@@ -22,6 +22,7 @@ from repl.core.handshake.decision import Action, Decision
 from repl.core.handshake.hello import Hello
 from repl.core.model import throttle
 from repl.core.model.bitmap import Bitmap
+from repl.core.model.coverage import Coverage
 from repl.core.model.differences import Differences
 from repl.core.model.disk_watch import STALL_S, DiskWatch
 from repl.core.model.fitness import Report, Withdrawal
@@ -157,7 +158,8 @@ class VolumeState:
         #: The read lease that this node gives and expects; 0 if it uses none.
         self.lease_s = lease_s
         self.maps = maps
-        self.intents = Intents(maps.intents)
+        self.coverage = Coverage(maps.uncovered, maps.tabled, record.digests_id)
+        self.intents = Intents(maps.intents, self.coverage)
         self.intents.may_widen = wide_intents
         self.commits = Commits(record, maps, self.intents, self._on_record_stored)
         self.pins = self.commits.pins
@@ -240,6 +242,12 @@ class VolumeState:
         self.verifies = False
         #: The differences that a verify has listed. No resync overwrites them unasked.
         self.listed: Differences = ()
+        #: The ranges in which this replica is known to be damaged. No read trusts it there.
+        self.damaged: Differences = ()
+
+        # Owner: verify/digests.py
+        #: Whether this node knows the requests about stored digests. Its hello says so.
+        self.knows_digests = False
 
         # Owner: membership/connect.py
         #: What the check at the start has shown of the backing, until the replicas are in sync.

@@ -48,7 +48,7 @@ class FailedReads:
                 sectors.may_repair(offset, length)
             again()
 
-        self._verification.mend(offset, length, read_again)
+        self._verification.urgent.mend(offset, length, read_again)
         return True
 
     def _has_peer_to_ask(self) -> bool:

@@ -27,6 +27,10 @@ class Order:
     older_than_s: int = 0
     #: Continue the last verify if it was stopped.
     resumes: bool = False
+    #: Also overwrite the blocks that are proven to be damaged.
+    heals: bool = False
+    #: Check this replica against its stored digests, without the peer.
+    is_alone: bool = False
     #: Only decide whether the order would be accepted.
     is_trial: bool = False
     by: str = ""
@@ -34,6 +38,8 @@ class Order:
 
 def refusal(volume: VolumeState, pair: Pair | None, order: Order) -> Verdict | None:
     """Return why the replicas cannot be compared now, or None."""
+    if order.is_alone:
+        return _refusal_alone(volume, pair, order)
     if pair is None:
         return refused("NO_SUCH_PEER", volume.reason("no-peer"))
     peer = pair.peer
@@ -50,6 +56,21 @@ def refusal(volume: VolumeState, pair: Pair | None, order: Order) -> Verdict | N
         return refused("PEER_NOT_IN_SYNC", peer.reason("diverged"))
     if not peer.is_established:
         return refused("PEER_NOT_IN_SYNC", peer.reason("not-in-sync"))
+    return None
+
+
+def _refusal_alone(volume: VolumeState, pair: Pair | None, order: Order) -> Verdict | None:
+    if order.source not in ("", volume.node):
+        cause = reason("no-such-replica", keep=order.source, known=[volume.node])
+        return refused("NO_SUCH_PEER", cause)
+    if volume.failed:
+        return refused("DISK_FAILED", volume.reason("failed-see-status", reason=volume.failed))
+    if not volume.coverage.is_on:
+        return refused("NO_DIGESTS", volume.reason("no-digests"))
+    if volume.record.inconsistent or volume.record.fresh:
+        return refused("NO_DIGESTS", volume.reason("nothing-to-check"))
+    if pair is not None and pair.peer_verifies and not pair.peer_knows_digests:
+        return refused("PEER_TOO_OLD", pair.peer.reason("cannot-verify"))
     return None
 
 
@@ -74,6 +95,8 @@ def plan(volume: VolumeState, findings: Findings, order: Order) -> Run | Verdict
         started_s=volume.wall_clock_s,
         rate_bytes_per_s=order.rate_bytes_per_s,
         until_s=order.duration_s and volume.wall_clock_s + order.duration_s,
+        heals=order.heals,
+        alone_id=volume.record.node_id if order.is_alone else 0,
     )
     last = findings.run
     age_s = abs(volume.wall_clock_s - findings.verified_s)
@@ -81,12 +104,10 @@ def plan(volume: VolumeState, findings: Findings, order: Order) -> Run | Verdict
         return granted(reason("verified-lately", age_s=age_s))
     if last is not None and last.state is RunState.RUNNING:
         return _beside(volume, last, run, order)
-    if run.source_id and not any(
-        each.start < end and start < each.end for each in findings.differences
-    ):
+    if run.source_id and not any(each.start < end and start < each.end for each in findings.ranges):
         return refused("NOTHING_TO_REPAIR", volume.reason("no-difference"))
     is_resumable = last is not None and last.state is RunState.STOPPED and not last.source_id
-    if order.resumes and last is not None and is_resumable:
+    if order.resumes and last is not None and is_resumable and last.alone_id == run.alone_id:
         return _continued(last, run)
     return run
 
@@ -102,13 +123,16 @@ def _beside(volume: VolumeState, running: Run, run: Run, order: Order) -> Run | 
     has_range = bool(order.offset or order.length)
     is_same_range = (run.start, run.end) == (running.start, running.end)
     covers = is_same_range or order.resumes or (running.is_whole and not has_range)
-    if running.source_id != run.source_id or not covers:
+    is_same_kind = (running.source_id, running.alone_id) == (run.source_id, run.alone_id)
+    if not is_same_kind or not covers or (run.heals and not running.heals):
         return refused("VERIFY_RUNNING", volume.reason("other-run", kind=running.kind))
     if order.rate_bytes_per_s in (0, running.rate_bytes_per_s) and not order.duration_s:
         return granted(reason("same-run", kind=running.kind))
     rate = run.rate_bytes_per_s or running.rate_bytes_per_s
     until_s = run.until_s or running.until_s
-    return _continued(running, replace(run, rate_bytes_per_s=rate, until_s=until_s))
+    return _continued(
+        running, replace(run, rate_bytes_per_s=rate, until_s=until_s, heals=running.heals)
+    )
 
 
 def _continued(last: Run, run: Run) -> Run:

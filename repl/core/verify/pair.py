@@ -14,7 +14,8 @@ A repair that is already in the disk's queue is ordered before those writes by t
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
+from dataclasses import replace
 from functools import partial
 
 from repl.core.model.states import Phase
@@ -22,29 +23,27 @@ from repl.core.model.verify_jobs import Result
 from repl.core.state.volume_state import Peer
 from repl.core.verify import requests
 from repl.core.verify.replica import Replica
-from repl.core.verify.requests import DECLINED, Request, Then
+from repl.core.verify.replicas import Replicas
+from repl.core.verify.requests import DECLINED, Request, Step, Then
 from repl.core.wire import Frame, PeerError, Type
 
 #: The most requests of the peer that this node works on. Further ones are declined.
 SERVED_MAX = 128
 
 
-class Pair:
+class Pair(Replicas):
     """The requests in flight to both replicas, and those of the peer to this one."""
 
-    def __init__(self, peer: Peer) -> None:
-        self.peer = peer
-        self.replica = Replica(peer)
-        self._volume = peer.volume
-        #: Counts the terms. `_facts` describes the current one, and is None between two.
-        self._term = 0
-        self._facts: tuple[int, Phase, bool, int, int] | None = None
-        self._number = 0
-        #: This node's requests to either replica: (request, callback, whether the peer has it).
-        self._open: dict[int, tuple[Request, Then, bool]] = {}
+    def __init__(self, peer: Peer, replica: Replica) -> None:
+        super().__init__(peer.volume, replica)
+        self.peer = self.other = peer
         self._served = 0
-        #: Called when a term has ended, after VERIFY_CANCEL and before the declined callbacks.
-        self.on_term_ended: Callable[[], None] = lambda: None
+
+    @property
+    def peer_knows_digests(self) -> bool:
+        """Whether the connected peer knows the requests about stored digests."""
+        hello = self.peer.their_hello
+        return hello is not None and hello.digests
 
     @property
     def peer_verifies(self) -> bool:
@@ -57,59 +56,50 @@ class Pair:
         """Whether this node leads: the primary does, and without one the lower node id."""
         if not self.peer.is_established:
             return self.peer.phase is Phase.SOURCE
-        if self._volume.is_primary or self.peer.peer_status.get("role") == "primary":
-            return self._volume.is_primary
-        return self._volume.record.node_id < self.peer.node_id
+        if self.volume.is_primary or self.peer.peer_status.get("role") == "primary":
+            return self.volume.is_primary
+        return self.volume.record.node_id < self.peer.node_id
 
     @property
     def is_busy(self) -> bool:
         """Whether a request is in flight."""
         return bool(self._open or self._served)
 
-    def check_term(self) -> bool:
-        """End the term if its conditions have changed. Return whether requests may be made."""
-        volume, peer, facts = self._volume, self.peer, None
+    def _conditions(self) -> tuple[Hashable, ...] | None:
+        volume, peer = self.volume, self.peer
         is_changing = volume.is_changing_role or volume.is_changing_generation or peer.is_leaving
         is_healthy = not (volume.failed or volume.abandoned_writes)
         is_resyncing = peer.keeps_log and peer.phase in (Phase.SOURCE, Phase.TARGET)
         is_paired = (peer.is_established or is_resyncing) and self.peer_verifies
-        if is_paired and is_healthy and not is_changing:
-            generation = volume.record.generation.id if volume.record.lineage else 0
-            connection = peer.connection_number
-            facts = (connection, peer.phase, volume.is_primary, generation, volume.size_bytes)
-        if facts != self._facts:
-            if self._facts is not None:
-                self.end_term()
-            self._facts = facts
-        return facts is not None
+        if not is_paired or not is_healthy or is_changing:
+            return None
+        generation = volume.record.generation.id if volume.record.lineage else 0
+        return peer.connection_number, peer.phase, volume.is_primary, generation, volume.size_bytes
 
     def end_term(self) -> None:
         """Decline all requests in flight, on both nodes."""
-        self._term += 1
-        facts, self._facts = self._facts, None
-        ended, self._open = self._open, {}
-        is_connected = facts is not None and facts[0] == self.peer.connection_number
-        if is_connected and any(is_remote for _request, _then, is_remote in ended.values()):
+        is_connected = self._facts is not None and self._facts[0] == self.peer.connection_number
+        if is_connected and any(is_remote for _request, _then, is_remote in self._open.values()):
             self.peer.send(Type.VERIFY_CANCEL)
-        self.on_term_ended()
-        for _request, then, _is_remote in ended.values():
-            then(DECLINED)
+        super().end_term()
 
     # The leader.
 
     def ask(self, request: Request, then: Then, *, is_remote: bool) -> None:
-        """Ask one replica, and call `then` once. The caller must have checked the term."""
+        if not is_remote:
+            super().ask(request, then, is_remote=False)
+            return
         assert self._facts is not None, "a request outside a term"
+        if request.step > Step.SYNC and not self.peer_knows_digests:
+            if request.step not in requests.OLDER_STEPS:
+                then(Result(bytes(request.result_bytes), self.volume.size_bytes))
+                return
+            request = replace(request, step=requests.OLDER_STEPS[request.step])
         self._number += 1
-        self._open[self._number] = request, then, is_remote
-        if is_remote:
-            requests.send_request(self.peer, self._number, request)
-        else:
-            is_valid = partial(self._is_term, self._term)
-            self.replica.carry_out(request, is_valid, partial(self._on_result, self._number))
+        self._open[self._number] = request, then, True
+        requests.send_request(self.peer, self._number, request)
 
     def ask_both(self, request: Request, then: Callable[[Result, Result], None]) -> None:
-        """Ask both replicas, and call `then` with the local and the remote result."""
         results: dict[bool, Result] = {}
 
         def collect(is_remote: bool, result: Result) -> None:
@@ -129,20 +119,12 @@ class Pair:
         if entry is not None:
             self._on_result(number, requests.result_from(frame, entry[0]))
 
-    def _on_result(self, number: int, result: Result) -> None:
-        self.check_term()
-        if (entry := self._open.pop(number, None)) is not None:
-            entry[1](result)
-
-    def _is_term(self, term: int) -> bool:
-        return self.check_term() and self._term == term
-
     # The follower.
 
     def on_ask(self, frame: Frame) -> None:
         """Handle VERIFY_ASK. Each one gets its answer, unless the connection ends."""
         peer, number, request = self.peer, frame[1], requests.request_from(frame)
-        if not self.check_term() or self._volume.is_primary or self._served >= SERVED_MAX:
+        if not self.check_term() or self.volume.is_primary or self._served >= SERVED_MAX:
             requests.send_result(peer, number, DECLINED)
             return
         is_valid, connection = partial(self._is_term, self._term), peer.connection_number
@@ -157,5 +139,5 @@ class Pair:
 
     def on_cancel(self) -> None:
         """Handle VERIFY_CANCEL: write nothing more for the peer's earlier requests."""
-        if not self._volume.is_primary:
+        if not self.volume.is_primary:
             self.end_term()

@@ -11,15 +11,29 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
+from repl.core.model.coverage import spans_of
+from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.liveness import SYNC_TIMEOUT_FACTOR
-from repl.core.model.verify_jobs import UNREADABLE, Result
+from repl.core.model.verify_jobs import Result
 from repl.core.replication.writes import ClientWrites, Reservation
-from repl.core.verify.pair import Pair
-from repl.core.verify.requests import PIECE_BYTES_MAX, Request, Step, span_bytes, spans_of
-from repl.core.wire import DIGEST_BYTES
+from repl.core.verify.proof import Proof, judge, stored_form
+from repl.core.verify.replicas import Replicas
+from repl.core.verify.requests import PIECE_BYTES_MAX, Request, Step, span_bytes
 
 PIECE_BYTES = PIECE_BYTES_MAX
+
+
+@dataclass(frozen=True, slots=True)
+class Aim:
+    """What a check does beyond comparing, and rewriting the blocks that a replica cannot read."""
+
+    #: Copy the blocks that differ from this node's replica, and accept its content as right.
+    source_id: int = 0
+    #: Overwrite the blocks that are proven to be damaged, if the other replica's are proven good.
+    heals: bool = False
+    #: Change nothing. Get from the peer the blocks that this replica must not serve.
+    fetches: bool = False
 
 
 @dataclass(slots=True)
@@ -30,8 +44,11 @@ class Outcome:
     is_complete: bool = False
     #: A node declined a request of the check, for example because it is changing its role.
     is_declined: bool = False
-    #: The blocks that still differ, or that a replica cannot read.
-    left: list[Span] = field(default_factory=list)
+    #: None if a fetch has met a difference without a proof, which must stay listed as it is.
+    seen: Seen | None = None
+    #: For `Aim.fetches`: (offset, data) from the peer, and the blocks that no replica can supply.
+    patches: list[tuple[int, bytes]] = field(default_factory=list)
+    lost: list[Span] = field(default_factory=list)
     is_readable_here: bool = False
     repaired_bytes: int = 0
     #: Why a block could not be written.
@@ -41,28 +58,25 @@ class Outcome:
 class Pieces:
     """The checks of pieces that are in flight on the leader."""
 
-    def __init__(self, pair: Pair, writes: ClientWrites) -> None:
-        self._pair = pair
+    def __init__(self, replicas: Replicas, writes: ClientWrites) -> None:
+        self.replicas = replicas
         self._writes = writes
-        self._volume = pair.peer.volume
+        self._volume = replicas.volume
         #: Each check, and when it began.
         self._checks: dict[_Check, float] = {}
 
     def __len__(self) -> int:
         return len(self._checks)
 
-    def check(self, span: Span, source_id: int, then: Callable[[Outcome], None]) -> None:
-        """Compare a piece, and rewrite the blocks that only one replica can read.
-
-        With `source_id`, also copy the blocks that differ from that node's replica.
-        """
+    def check(self, span: Span, aim: Aim, then: Callable[[Outcome], None]) -> None:
+        """Compare a piece, and call `then` when the aim is reached or the check is interrupted."""
 
         def end(outcome: Outcome) -> None:
             del self._checks[check]
             self._writes.release(check.reservation)
             then(outcome)
 
-        check = _Check(self._pair, span, source_id, end)
+        check = _Check(self.replicas, span, aim, end)
         self._checks[check] = self._volume.now
         self._writes.reserve(check.reservation)
 
@@ -84,29 +98,38 @@ class Pieces:
         held_s = volume.now - min(self._checks.values(), default=volume.now)
         factor = 1 if self._writes.has_blocked_write else SYNC_TIMEOUT_FACTOR
         if held_s > factor * volume.timeouts.peer_timeout_s:
-            self._pair.end_term()
+            self.replicas.end_term()
 
 
 class _Check:
     """One piece: reserve, compare, and after each copy compare again."""
 
     def __init__(
-        self, pair: Pair, span: Span, source_id: int, end: Callable[[Outcome], None]
+        self, replicas: Replicas, span: Span, aim: Aim, end: Callable[[Outcome], None]
     ) -> None:
-        self._pair = pair
+        self._replicas = replicas
+        self._peer = replicas.other
         self._offset, self._length = span
-        self._source_id = source_id
+        self._aim = aim
         #: The kinds of copy that were made: (step, whether to the peer). None is repeated.
         self._tried: set[tuple[Step, bool]] = set()
+        #: The blocks that a heal has written: here, and there.
+        self._healed = [0, 0]
         self.end = end
         self.outcome = Outcome()
         self.is_over = False
         self.reservation = Reservation(self._offset, self._length, self._compare)
 
+    def _request(self, step: Step, detail: int, data: bytes = b"") -> Request:
+        return Request(step, self._offset, self._length, detail, data)
+
+    def _spans(self, mask: int) -> list[Span]:
+        return spans_of(self._offset, self._length, mask)
+
     def _compare(self) -> None:
         if not self.is_over:
-            request = Request(Step.DIGEST, self._offset, self._length, BLOCK_BYTES)
-            self._pair.ask_both(request, self._on_compared)
+            step = Step.EXAMINE if self._replicas.volume.knows_digests else Step.DIGEST
+            self._replicas.ask_both(self._request(step, BLOCK_BYTES), self._on_compared)
 
     def _goes_on(self, *results: Result) -> bool:
         if not self.is_over and any(result.is_declined for result in results):
@@ -118,30 +141,128 @@ class _Check:
         self.is_over = True
         self.end(self.outcome)
 
+    @property
+    def _is_in_sync(self) -> bool:
+        return self._peer is None or self._peer.is_established
+
     def _on_compared(self, here: Result, there: Result) -> None:
         if not self._goes_on(here, there):
             return
-        differing, bad_here, bad_there = compare(here.data, there.data)
-        copies = {(Step.MEND, False): self._current_there(bad_here & ~bad_there)}
-        if self._pair.peer.is_established:
-            copies[Step.MEND, True] = bad_there & ~bad_here
-        if self._source_id:
-            copies[Step.REPAIR, self._source_id != self._pair.peer.node_id] = differing
-        for (step, to_peer), mask in copies.items():
+        proof = judge(here, there, is_in_sync=self._is_in_sync)
+        if self._aim.fetches:
+            self._fetch(proof)
+            return
+        for (step, to_peer), mask in self._copies(proof).items():
             if mask and (step, to_peer) not in self._tried:
                 self._tried.add((step, to_peer))
-                read = Request(Step.READ, self._offset, self._length, mask)
                 then = partial(self._on_read, step, to_peer, mask)
-                self._pair.ask(read, then, is_remote=not to_peer)
+                self._replicas.ask(self._request(Step.READ, mask), then, is_remote=not to_peer)
                 return
-        self.outcome.left = spans_of(self._offset, self._length, differing | bad_here | bad_there)
-        self.outcome.is_readable_here = not bad_here
+        if here.stored or there.stored:
+            self._adopt(proof, here)
+        self._complete(proof)
+
+    def _copies(self, proof: Proof) -> dict[tuple[Step, bool], int]:
+        """Return the blocks for each kind of copy: (step, whether to the peer)."""
+        if self._peer is None:
+            return {}
+        supplied = proof.unreadable_here & ~proof.unreadable_there & ~proof.damaged_there
+        copies = {(Step.MEND, False): self._current_there(supplied)}
+        if self._is_in_sync:
+            copies[Step.MEND, True] = (
+                proof.unreadable_there & ~proof.unreadable_here & ~proof.damaged_here
+            )
+        if self._aim.heals:
+            copies[Step.HEAL, False] = proof.damaged_here & proof.good_there
+        if self._aim.heals and self._is_in_sync:
+            copies[Step.HEAL, True] = proof.damaged_there & proof.good_here
+        if self._aim.source_id:
+            to_peer = self._aim.source_id != self._peer.node_id
+            copies[Step.REPAIR, to_peer] = proof.differing
+            # The operator's choice also holds for a block that only the damaged replica can read.
+            kept_bad, other_bad = proof.unreadable_here, proof.unreadable_there
+            if not to_peer:
+                kept_bad, other_bad = other_bad, kept_bad
+            copies[Step.MEND, to_peer] = other_bad & ~kept_bad
+        return copies
+
+    def _adopt(self, proof: Proof, here: Result) -> None:
+        """Have the digests stored that the replicas lack. The reservation keeps them true."""
+        replicas, lost = self._replicas, proof.damaged_here & ~proof.good_there
+        if not self._is_in_sync:
+            # The resync leaves these blocks out. The target must not take its own for current.
+            if lost and self._aim.heals:
+                request = self._request(Step.ADOPT, lost, proof.expected)
+                replicas.ask(request, lambda _result: None, is_remote=True)
+            return
+        mask = 0 if self._peer is None else proof.adoptable
+        if self._aim.source_id:
+            accepted = proof.damaged_here & ~proof.unequal
+            mask |= accepted
+            proof.damaged_here &= ~accepted
+            proof.damaged_there &= ~accepted
+        if mask:
+            request = self._request(Step.ADOPT, mask, stored_form(here.data))
+            replicas.ask_both(request, lambda _here, _there: None)
+
+    def _complete(self, proof: Proof, *, is_certain: bool = True) -> None:
+        if self.is_over:
+            return
+        node_ids = self._replicas.node_ids
+        damaged_here, damaged_there, unequal = (
+            proof.damaged_here,
+            proof.damaged_there,
+            proof.unequal,
+        )
+        if self._peer is None:
+            damaged_here |= proof.unreadable_here
+        elif self._is_in_sync:
+            # A block that one replica cannot read is lost if the other's is damaged.
+            damaged_here |= proof.unreadable_here & proof.damaged_there
+            damaged_there |= proof.unreadable_there & proof.damaged_here
+        else:
+            # The target's other blocks are only old, and the resync brings them.
+            damaged_there &= damaged_here
+            unequal &= damaged_here
+        seen = Seen(self._offset, self._offset + self._length, node_ids, self._spans(unequal))
+        for node_id, damaged, healed in zip(
+            node_ids, (damaged_here, damaged_there), self._healed, strict=False
+        ):
+            seen.damaged[node_id] = self._spans(damaged)
+            seen.healed[node_id] = self._spans(healed & ~damaged)
+        self.outcome.seen = seen if is_certain else None
+        self.outcome.is_readable_here = not proof.unreadable_here
         self.outcome.is_complete = True
         self._finish()
 
+    def _fetch(self, proof: Proof) -> None:
+        """Read from the peer what is damaged here, or differs and is not proven to be good here."""
+        doubted = proof.differing & ~(proof.good_here | proof.damaged_here | proof.damaged_there)
+        mask = proof.damaged_here & proof.good_there | self._current_there(doubted)
+        lost = proof.damaged_here & ~mask
+        if self._peer is not None and self._is_in_sync:
+            lost &= proof.unequal  # if both have the same content, the digest may be at fault
+        self.outcome.lost = self._spans(lost)
+
+        def on_read(result: Result) -> None:
+            if not self._goes_on(result):
+                return
+            if result.error:
+                self.outcome.lost += self._spans(mask)
+            data = result.data
+            for offset, length in self._spans(mask) if data else ():
+                self.outcome.patches.append((offset, data[:length]))
+                data = data[length:]
+            self._complete(proof, is_certain=not doubted)
+
+        if mask:
+            self._replicas.ask(self._request(Step.READ, mask), on_read, is_remote=True)
+        else:
+            self._complete(proof, is_certain=not doubted)
+
     def _current_there(self, mask: int) -> int:
         """Return those of the blocks that the peer may supply. A resync's target lacks some."""
-        source = self._pair.peer.source
+        source = None if self._peer is None else self._peer.source
         if source is None:
             return mask
         for unit in range(mask.bit_length()):
@@ -157,32 +278,23 @@ class _Check:
             self._compare()
             return
         assert self.reservation.epoch >= 0, "a repair without a reservation"
-        write = Request(step, self._offset, self._length, mask, result.data)
-        self._pair.ask(write, partial(self._on_written, write, to_peer), is_remote=to_peer)
+        write = self._request(step, mask, result.data)
+        self._replicas.ask(write, partial(self._on_written, write, to_peer), is_remote=to_peer)
 
     def _on_written(self, write: Request, to_peer: bool, result: Result) -> None:
         if not self._goes_on(result):
             return
         if result.error:
-            peer = self._pair.peer
-            node = peer.name if to_peer else peer.volume.node
+            assert self._peer is not None
+            node = self._peer.name if to_peer else self._peer.volume.node
             self.outcome.error = f"{node} cannot write at byte {self._offset}: {result.error}"
             self._finish()
             return
-        if write.step is Step.REPAIR:
-            self.outcome.repaired_bytes = span_bytes(write.spans)
+        if write.step is not Step.MEND:
+            self.outcome.repaired_bytes += span_bytes(write.spans)
+        if write.step is Step.HEAL:
+            self._healed[to_peer] = write.detail
         self._compare()
-
-
-def compare(here: bytes, there: bytes) -> tuple[int, int, int]:
-    """Return masks of the units that are readable and differ, and unreadable here, and there."""
-    differing = bad_here = bad_there = 0
-    for unit, start in enumerate(range(0, len(here), DIGEST_BYTES)):
-        mine, theirs = here[start : start + DIGEST_BYTES], there[start : start + DIGEST_BYTES]
-        bad_here |= (mine == UNREADABLE) << unit
-        bad_there |= (theirs == UNREADABLE) << unit
-        differing |= (mine != theirs) << unit
-    return differing & ~(bad_here | bad_there), bad_here, bad_there
 
 
 def split(start: int, end: int) -> list[Span]:

@@ -13,19 +13,20 @@ from repl.core.model import verify_jobs as jobs
 from repl.core.model.differences import Span
 from repl.core.model.verify_jobs import Result
 from repl.core.state.undo import Cause, keep_version
-from repl.core.state.volume_state import Peer
+from repl.core.state.volume_state import VolumeState
+from repl.core.verify.digests import Digests
 from repl.core.verify.requests import DECLINED, Request, Step, Then
 
 
 class Replica:
-    """The jobs of this node's disk for comparisons with one peer."""
+    """The jobs of this node's disk for comparisons."""
 
-    def __init__(self, peer: Peer) -> None:
-        self._peer = peer
-        self._volume = peer.volume
+    def __init__(self, volume: VolumeState) -> None:
+        self._volume = volume
+        self.digests = Digests(volume, self._number)
         self._jobs: dict[int, Then] = {}
         #: The spans that are about to be written, or written and not yet durable.
-        self._changing: list[Span] = []
+        self.changing: list[Span] = []
         #: Whether the next repair of a block is the first of its run.
         self.keeps_version = False
 
@@ -49,8 +50,10 @@ class Replica:
             volume.outbox.add_verify_job(jobs.Read(self._number(then), request.spans))
         elif step is Step.SYNC:
             volume.syncs.request(lambda: then(Result()))
-        else:
+        elif step in (Step.REPAIR, Step.MEND, Step.HEAL):
             self._prepare_write(request, is_valid, then)
+        else:
+            self.digests.carry_out(request, is_valid, then)
 
     def _number(self, then: Then) -> int:
         number = self._volume.next_chunk()
@@ -62,13 +65,14 @@ class Replica:
         if is_mend and not all(volume.sectors.may_repair(*span) for span in spans):
             volume.outbox.add_verify_job(jobs.Fail(f"read at {spans[0][0]}: too many bad sectors"))
             return
-        if self.keeps_version and not is_mend:
+        if self.keeps_version and request.step is Step.REPAIR:
             self.keeps_version = False
             keep_version(volume, Cause.REPAIR)
 
         def write() -> None:
             if is_valid():
-                job = jobs.Write(self._number(on_written), spans, request.data, is_mend)
+                rewrites = request.step is not Step.REPAIR
+                job = jobs.Write(self._number(on_written), spans, request.data, rewrites)
                 volume.outbox.add_verify_job(job)
             else:
                 end(DECLINED)
@@ -78,17 +82,21 @@ class Replica:
 
         def on_durable(result: Result) -> None:
             for offset, length in spans if is_mend and not result.error else ():
-                volume.sectors.on_repaired(offset, length, self._peer.name)
+                volume.sectors.on_repaired(offset, length, next(iter(volume.peers)))
             end(result)
 
         def end(result: Result) -> None:
             for span in spans:
-                self._changing.remove(span)
-            volume.outbox.add_verify_job(jobs.Exempt(list(self._changing)))
+                self.changing.remove(span)
+            volume.outbox.add_verify_job(jobs.Exempt(list(self.changing)))
             then(result)
 
-        self._changing += spans
-        volume.outbox.add_verify_job(jobs.Exempt(list(self._changing)))
+        self.changing += spans
+        volume.outbox.add_verify_job(jobs.Exempt(list(self.changing)))
         for offset, length in () if is_mend else spans:
             volume.gate.mark_only(offset, length)
-        volume.commits.request(write, with_maps=volume.gate.is_on)
+            if request.step is Step.HEAL:
+                volume.pins.admits(offset, length, None)  # a pin may be of the damaged content
+            elif volume.coverage.is_on:
+                volume.coverage.on_change(offset, length)
+        volume.commits.request(write, with_maps=volume.gate.is_on or volume.coverage.is_on)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Any
 
 from repl.core.handshake.decision import Action
-from repl.core.model.differences import Differences, total_bytes
+from repl.core.model.damage import Damage
+from repl.core.model.differences import Difference, Differences, is_exact, overlapping, total_bytes
 from repl.core.model.findings import Findings, Run, RunState
 from repl.core.model.progress import STALLED_AFTER_S, Progress
 from repl.core.state.volume_state import Peer, VolumeState
@@ -24,21 +26,88 @@ def status(
     volume: VolumeState, findings: Findings, progress: Progress, obstacle: str, ranges_max: int
 ) -> dict[str, Any]:
     """Return the `verify` object of the status. `obstacle` is why no run could go on now."""
-    return _summary(findings.differences, ranges_max) | {
+    return _summary(volume, findings, ranges_max) | {
         "verified_s": findings.verified_s or None,
         "run": findings.run and _run_status(volume, findings, progress, obstacle),
+        "lost_bytes": total_bytes(_lost(volume, findings)),
+        "damage": {
+            name: _damage_status(findings.damage_of(node_id), volume.wall_clock_s)
+            for node_id, name in _names(volume).items()
+        },
     }
 
 
-def _summary(differences: Differences, ranges_max: int = STATUS_RANGES) -> dict[str, Any]:
+def digests_status(volume: VolumeState, error: str) -> dict[str, Any] | None:
+    """Return the `digests` object of the status; None if the replica keeps none."""
+    if not volume.coverage.is_on:
+        return None
+    uncovered_bytes, share = volume.coverage.uncovered.set_bytes, volume.coverage.share
+    return {"uncovered_bytes": uncovered_bytes, "covered_share": share, "error": error}
+
+
+def _damage_status(damage: Damage, now_s: int) -> dict[str, Any]:
     return {
-        "differing_bytes": total_bytes(differences),
-        "range_count": len(differences),
+        "damaged_bytes": total_bytes(damage.ranges),
+        "found_bytes": damage.found_bytes,
+        "healed_bytes": damage.healed_bytes,
+        "episodes": damage.episodes,
+        "found_s": damage.found_s or None,
+        "is_repeated": damage.is_repeated(now_s),
+    }
+
+
+def _summary(
+    volume: VolumeState, findings: Findings, ranges_max: int = STATUS_RANGES
+) -> dict[str, Any]:
+    parts = _parts(volume, findings)
+    return {
+        "differing_bytes": total_bytes(part for part, _nodes, _is_lost in parts),
+        "range_count": len(parts),
         "ranges": [
-            {"offset": start, "length": end - start, "differing_bytes": count}
-            for start, end, count in differences[:ranges_max]
+            _range(part) | {"damaged_on": nodes[0] if len(nodes) == 1 else None, "lost": is_lost}
+            for part, nodes, is_lost in parts[:ranges_max]
         ],
     }
+
+
+def _range(part: Difference) -> dict[str, Any]:
+    start, end, count = part
+    return {"offset": start, "length": end - start, "differing_bytes": count}
+
+
+def _parts(volume: VolumeState, findings: Findings) -> list[tuple[Difference, list[str], bool]]:
+    """Cut the ranges where the proof changes. Return each with its damaged nodes, and if lost."""
+    damage = {name: findings.damage_of(each).ranges for each, name in _names(volume).items()}
+    parts = []
+    for whole in findings.ranges:
+        inside = [each for ranges in damage.values() for each in overlapping(ranges, *whole[:2])]
+        edges = {edge for each in inside for edge in each[:2] if whole.start < edge < whole.end}
+        cuts = pairwise(sorted({whole.start, whole.end, *edges}))
+        for part in [Difference(a, b, b - a) for a, b in cuts] if is_exact(whole) else [whole]:
+            nodes = [name for name, ranges in damage.items() if _explains(ranges, part)]
+            parts.append((part, nodes, len(nodes) > len(volume.peers)))
+    return parts
+
+
+def _explains(damaged: Differences, part: Difference) -> bool:
+    """Return whether all that differs in a range is this damage. A joined range may hide more."""
+    inside = overlapping(damaged, part.start, part.end)
+    return total_bytes(inside) >= part.differing_bytes and (
+        not is_exact(part) or all(map(is_exact, inside))
+    )
+
+
+def _lost(volume: VolumeState, findings: Findings) -> list[Difference]:
+    return [part for part, _nodes, is_lost in _parts(volume, findings) if is_lost]
+
+
+def _names(volume: VolumeState) -> dict[int, str]:
+    """Return the names of the nodes by their ids, as far as those are known."""
+    names = {
+        known.node_id: known.name for known in volume.record.peers if known.name in volume.peers
+    }
+    names.pop(0, None)
+    return {volume.record.node_id: volume.node} | names
 
 
 def _run_status(
@@ -48,7 +117,7 @@ def _run_status(
     assert run is not None
     remaining_bytes = run.end - run.cursor
     if run.source_id:
-        ahead = (each for each in findings.differences if run.cursor <= each.start < run.end)
+        ahead = (each for each in findings.ranges if run.cursor <= each.start < run.end)
         remaining_bytes = total_bytes(ahead)
     forecast = progress.forecast(remaining_bytes, volume.now)
     if not obstacle and progress.is_stalled(volume.now):
@@ -58,6 +127,8 @@ def _run_status(
         "kind": run.kind,
         "state": run.state.name.lower(),
         "source": _source(volume, run),
+        "heals": run.heals,
+        "alone_on": _names(volume).get(run.alone_id),
         "by": run.by,
         "started_s": run.started_s,
         "ended_s": run.ended_s or None,
@@ -71,8 +142,24 @@ def _run_status(
 
 
 def _source(volume: VolumeState, run: Run) -> str | None:
-    names = {peer.node_id: name for name, peer in volume.peers.items() if peer.node_id}
-    return (names | {volume.record.node_id: volume.node}).get(run.source_id)
+    return _names(volume).get(run.source_id)
+
+
+def emit_damage(volume: VolumeState, old: Findings, new: Findings) -> None:
+    """Report the damage that was found or healed since `old`. Both nodes do that."""
+    for node_id, name in _names(volume).items():
+        before, now = old.damage_of(node_id), new.damage_of(node_id)
+        if now.found_bytes > before.found_bytes:
+            volume.emit("DAMAGE_FOUND", damaged_on=name, bytes=now.found_bytes - before.found_bytes)
+        if now.healed_bytes > before.healed_bytes:
+            healed_bytes = now.healed_bytes - before.healed_bytes
+            volume.emit("DAMAGE_HEALED", damaged_on=name, bytes=healed_bytes)
+        if now.episodes > before.episodes and now.is_repeated(volume.wall_clock_s):
+            volume.emit("DAMAGE_REPEATED", damaged_on=name, episodes=now.episodes)
+    lost = _lost(volume, new)
+    if total_bytes(lost) > total_bytes(_lost(volume, old)):
+        ranges = [_range(each) for each in lost[:STATUS_RANGES]]
+        volume.emit("DATA_LOST", bytes=total_bytes(lost), offset=lost[0].start, ranges=ranges)
 
 
 def emit_changes(volume: VolumeState, old: Findings, new: Findings) -> None:
@@ -80,7 +167,7 @@ def emit_changes(volume: VolumeState, old: Findings, new: Findings) -> None:
     run = new.run
     if run is None or (old.run and (old.run.id, old.run.state) == (run.id, run.state)):
         return
-    summary = _summary(new.differences)
+    summary = _summary(volume, new)
     differing_bytes, left = summary["differing_bytes"], run.end - run.cursor
     outcome = volume.reason("differ" if differing_bytes else "no-difference", bytes=differing_bytes)
     if run.state is RunState.RUNNING and run.source_id:
@@ -97,9 +184,16 @@ def emit_changes(volume: VolumeState, old: Findings, new: Findings) -> None:
     else:
         told = reason("verified", done_bytes=done_bytes(run), outcome=outcome)
         volume.emit("VERIFY_FINISHED", told, done_bytes=done_bytes(run), **summary)
-    if differing_bytes and run.state is not RunState.RUNNING:
-        told = reason("differ-from", outcome=outcome, offset=new.differences[0].start)
-        volume.emit("REPLICAS_DIFFER", told, **summary)
+    if run.state is not RunState.RUNNING and not run.alone_id:
+        emit_differences(volume, new)
+
+
+def emit_differences(volume: VolumeState, findings: Findings) -> None:
+    """Report that the replicas differ, if they do."""
+    if findings.differences:
+        outcome = volume.reason("differ", bytes=total_bytes(findings.differences))
+        told = reason("differ-from", outcome=outcome, offset=findings.differences[0].start)
+        volume.emit("REPLICAS_DIFFER", told, **_summary(volume, findings))
 
 
 def emit_full_resync(peer: Peer) -> None:
@@ -120,7 +214,7 @@ def emit_full_resync(peer: Peer) -> None:
         told = reason("partly-compared", found=told, bytes=uncompared_bytes)
     fields: dict[str, Any] = {
         "differing_bytes": differing_bytes,
-        "ranges": _summary(progress.differences)["ranges"],
+        "ranges": [_range(each) for each in progress.differences[:STATUS_RANGES]],
     }
     volume.emit(
         "FULL_RESYNC_COMPARED", told, target=target, uncompared_bytes=uncompared_bytes, **fields

@@ -7,7 +7,7 @@ import struct
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from repl.core.model.bitmap import runs_of
+from repl.core.model.coverage import EXTENT_SHIFT, STORED_BYTES, spans_of
 from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.findings import TEXT_CHARACTERS_MAX
 from repl.core.model.verify_jobs import Result
@@ -19,11 +19,16 @@ PIECE_BYTES_MAX = 32 * BLOCK_BYTES
 #: The limits of one `Step.DIGEST`.
 RANGE_BYTES_MAX = 64 << 20
 UNIT_BYTES_MAX = 1 << 20
+#: The range of one `Step.WANTED`.
+WINDOW_BYTES = 4 << 30
+#: The flags of a unit in the answer to `Step.SCAN`.
+CONTRADICTS, HAS_OFFER = 1, 2
 
 DECLINED = Result(is_declined=True)
 Then = Callable[[Result], None]
 
 _DETAIL = struct.Struct(">I")
+_HOLE_END = struct.Struct(">Q")
 _DONE, _DECLINED, _FAILED = range(3)
 
 
@@ -40,6 +45,25 @@ class Step(enum.IntEnum):
     MEND = 4
     #: Make all earlier writes durable.
     SYNC = 5
+    # The following steps need `Hello.digests`.
+    #: Like `DIGEST`, and add a byte of flags for each unit. Keep an offer of the uncovered blocks.
+    SCAN = 6
+    #: Like `DIGEST` with a block as the unit, and add each block's valid stored digest.
+    EXAMINE = 7
+    #: Store the offer of a scan where it has the given digests. Without a range: end all storing.
+    STORE = 8
+    #: Store the given digests for the blocks, in place of any others.
+    ADOPT = 9
+    #: Overwrite blocks that are proven to be damaged, and make that durable.
+    HEAL = 10
+    #: Return a bit for each cold extent of a window that has uncovered blocks. `Result.hole_end` is
+    #: the next uncovered block behind the window. With `detail`, only sole copies count.
+    WANTED = 11
+
+
+_HASHING = (Step.DIGEST, Step.SCAN, Step.EXAMINE)
+#: What a peer without stored digests is asked instead. It is not asked the other new steps.
+OLDER_STEPS = {Step.SCAN: Step.DIGEST, Step.EXAMINE: Step.DIGEST, Step.HEAL: Step.REPAIR}
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +73,7 @@ class Request:
     step: Step
     offset: int = 0
     length: int = 0
-    #: For `Step.DIGEST`, the size of a unit. Otherwise bit n selects block n of the range.
+    #: The size of a unit, if the step has digests of units. Else bit n selects block n.
     detail: int = 0
     data: bytes = b""
 
@@ -61,18 +85,47 @@ class Request:
     @property
     def result_bytes(self) -> int:
         """The size of the data in its result."""
-        if self.step is Step.DIGEST:
-            return -(-self.length // self.detail) * DIGEST_BYTES
+        if self.step in _HASHING:
+            return self.units * DIGEST_BYTES
+        if self.step is Step.WANTED:
+            return (WINDOW_BYTES >> EXTENT_SHIFT) // 8
         return span_bytes(self.spans) if self.step is Step.READ else 0
 
+    @property
+    def stored_bytes(self) -> int:
+        """The size of `Result.stored`, if the replica keeps digests."""
+        per_unit = {Step.SCAN: 1, Step.EXAMINE: 1 + STORED_BYTES}.get(self.step)
+        return self.units * per_unit if per_unit else 0
 
-def spans_of(offset: int, length: int, mask: int) -> list[Span]:
-    """Return the blocks of a piece that `mask` selects. The last block may be short."""
-    return [
-        (offset + first * BLOCK_BYTES, min(last * BLOCK_BYTES, length) - first * BLOCK_BYTES)
-        for is_set, first, last in runs_of(mask.to_bytes(4, "little"), -(-length // BLOCK_BYTES))
-        if is_set
-    ]
+    @property
+    def units(self) -> int:
+        """The number of units in its range."""
+        return -(-self.length // self.detail)
+
+
+def store_request(scan: Request, digests: bytes, hole_end: int) -> Request:
+    """Return the request to accept the units of a scan that have these digests, and its hole."""
+    data = digests + _HOLE_END.pack(hole_end)
+    return Request(Step.STORE, scan.offset, scan.length, scan.detail, data)
+
+
+def agreed_in(store: Request) -> tuple[bytes, int]:
+    """Return the digests and the hole's end that `store_request` was given."""
+    return store.data[: -_HOLE_END.size], _HOLE_END.unpack(store.data[-_HOLE_END.size :])[0]
+
+
+def pack_stored(digests: bytes, valid: int) -> bytes:
+    """Return `Result.stored` for `Step.EXAMINE`: for each block a flag, then its digest."""
+    return b"".join(
+        b"\1" + digests[at : at + STORED_BYTES] if valid >> block & 1 else bytes(1 + STORED_BYTES)
+        for block, at in enumerate(range(0, len(digests), STORED_BYTES))
+    )
+
+
+def stored_of(result: Result, block: int) -> bytes:
+    """Return the valid stored digest of a block in the answer to `Step.EXAMINE`, or b""."""
+    packed = result.stored[block * (1 + STORED_BYTES) : (block + 1) * (1 + STORED_BYTES)]
+    return packed[1:] if packed[:1] == b"\1" else b""
 
 
 def span_bytes(spans: list[Span]) -> int:
@@ -100,16 +153,27 @@ def request_from(frame: Frame) -> Request:
 
 
 def _is_possible(request: Request) -> bool:
-    if request.step is Step.SYNC:
+    step = request.step
+    if step is Step.SYNC or (step is Step.STORE and not request.length):
         return True
+    if step is Step.WANTED:
+        return not request.offset % WINDOW_BYTES
     if request.offset % BLOCK_BYTES:
         return False
-    if request.step is Step.DIGEST:
+    if step is Step.EXAMINE:
+        return request.detail == BLOCK_BYTES and 0 < request.length <= PIECE_BYTES_MAX
+    if step in _HASHING or step is Step.STORE:
         is_unit = 0 < request.detail <= UNIT_BYTES_MAX and not request.detail % BLOCK_BYTES
-        return is_unit and 0 < request.length <= RANGE_BYTES_MAX
+        if not (is_unit and 0 < request.length <= RANGE_BYTES_MAX):
+            return False
+        return (
+            step in _HASHING or len(request.data) == request.units * DIGEST_BYTES + _HOLE_END.size
+        )
     if not 0 < request.length <= PIECE_BYTES_MAX or not request.spans:
         return False
-    return request.step is Step.READ or len(request.data) == span_bytes(request.spans)
+    if step is Step.ADOPT:
+        return len(request.data) == -(-request.length // BLOCK_BYTES) * STORED_BYTES
+    return step is Step.READ or len(request.data) == span_bytes(request.spans)
 
 
 def send_result(peer: Peer, number: int, result: Result) -> None:
@@ -119,7 +183,9 @@ def send_result(peer: Peer, number: int, result: Result) -> None:
         peer.send(Type.VERIFY_ANSWER, number, 0, 0, _FAILED, text)
     else:
         outcome = _DECLINED if result.is_declined else _DONE
-        peer.send(Type.VERIFY_ANSWER, number, result.hole_end, 0, outcome, result.data)
+        peer.send(
+            Type.VERIFY_ANSWER, number, result.hole_end, 0, outcome, result.data + result.stored
+        )
 
 
 def result_from(frame: Frame, request: Request) -> Result:
@@ -129,9 +195,10 @@ def result_from(frame: Frame, request: Request) -> Result:
         return DECLINED
     if outcome == _FAILED and payload:
         return Result(error=payload.decode(errors="replace")[:TEXT_CHARACTERS_MAX])
-    if outcome != _DONE or len(payload) != request.result_bytes:
+    data_bytes = request.result_bytes
+    if outcome != _DONE or len(payload) not in (data_bytes, data_bytes + request.stored_bytes):
         raise PeerError(f"VERIFY_ANSWER: it does not fit its {request.step.name}")
-    return Result(payload, hole_end)
+    return Result(payload[:data_bytes], hole_end, payload[data_bytes:])
 
 
 def _payload_of(frame: Frame) -> bytes:

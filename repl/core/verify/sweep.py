@@ -3,7 +3,8 @@
 Both replicas hash large units while client writes go on. Equal digests settle a unit: a write in
 flight can make equal replicas look different, but it hides only a difference that it overwrites.
 Every other unit is a suspect, and `Pieces` compares it exactly. A repair visits only the ranges
-that are known to differ.
+that are known to differ. A unit that differs from its stored digests is a suspect too. The
+replicas store the digests of a unit in which they agree.
 
 Chunks end in any order, but are reported in ascending order, so that one cursor describes the run.
 """
@@ -12,18 +13,20 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
+from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Differences, Span, first_behind
 from repl.core.model.findings import Run
 from repl.core.model.throttle import BURST_S, Throttle, ThrottleSettings
 from repl.core.model.verify_jobs import Result
-from repl.core.verify import pieces
-from repl.core.verify.pair import Pair
-from repl.core.verify.pieces import Outcome, Pieces
-from repl.core.verify.requests import UNIT_BYTES_MAX, Request, Step
+from repl.core.verify import pieces, requests
+from repl.core.verify.pieces import Aim, Outcome, Pieces
+from repl.core.verify.proof import compare
+from repl.core.verify.requests import CONTRADICTS, HAS_OFFER, UNIT_BYTES_MAX, Request, Step
+from repl.core.wire import DIGEST_BYTES
 
 #: One request covers a chunk, and gets a digest for each unit of it.
 UNIT_BYTES = UNIT_BYTES_MAX
@@ -36,6 +39,7 @@ CHUNKS_MAX = 16
 #: While clients make requests, one unit is read at a time. A rest follows it that lasts this many
 #: times as long as the read, but no longer than `REST_S_MAX`.
 REST_FACTOR = 7
+BACKGROUND_REST_FACTOR = 100
 REST_S_MAX = 2.0
 
 _NO_LIMIT = ThrottleSettings()
@@ -44,8 +48,8 @@ _NO_LIMIT = ThrottleSettings()
 class Listener(Protocol):
     """What a sweep reports to."""
 
-    def on_compared(self, start: int, end: int, left: list[Span]) -> None:
-        """The cursor has passed start..end, where the spans `left` differ."""
+    def on_compared(self, seen: Seen) -> None:
+        """The cursor has passed this range."""
 
     def on_repaired(self, offset: int, count_bytes: int) -> None:
         """So many bytes of the piece at `offset` were copied."""
@@ -61,30 +65,34 @@ class Listener(Protocol):
 class _Chunk:
     """A range from its first read until it is reported. `pending` counts its reads and checks."""
 
-    start: int
-    end: int
+    seen: Seen
     pending: int
-    left: list[Span] = field(default_factory=list)
 
 
 class Sweep:
-    """One pass. After an interruption it is over, and a new one begins at the cursor."""
+    """One pass. After an interruption it is over, and a new one begins at the cursor.
+
+    With `only`, it visits just these ranges. With `in_background`, it makes more way for clients.
+    """
 
     def __init__(
         self,
-        pair: Pair,
         checks: Pieces,
         run: Run,
-        known: Differences,
         client_requests: Callable[[], int],
         listener: Listener,
+        only: Differences | None = None,
+        *,
+        in_background: bool = False,
     ) -> None:
         self.is_over = False
-        self._pair = pair
+        self._replicas = checks.replicas
         self._pieces = checks
-        self._volume = pair.peer.volume
+        self._volume = self._replicas.volume
         self._run = run
-        self._known = known
+        self._aim = Aim(run.source_id, run.heals)
+        self._only = only
+        self._rest_factor = BACKGROUND_REST_FACTOR if in_background else REST_FACTOR
         self._listener = listener
         self._position = run.cursor
         self._chunks: deque[_Chunk] = deque()
@@ -95,15 +103,15 @@ class Sweep:
         self._client_requests = client_requests
         self._requests_seen = client_requests()
         #: Whether clients made a request between the ends of the last two reads.
-        self._has_clients = False
-        self._is_resting = False
+        self._has_clients = in_background
+        self._is_resting = self._is_ending = False
 
-    def start(self) -> None:
+    def start(self, *, has_known_ranges: bool) -> None:
         """Begin the pass."""
-        if self._known:
+        if has_known_ranges:
             # An interrupted pass may have left a repair that reads as equal and is not durable.
             self._is_resting = True
-            self._pair.ask_both(Request(Step.SYNC), self._on_synced)
+            self._replicas.ask_both(Request(Step.SYNC), self._on_synced)
         else:
             self.advance()
 
@@ -114,21 +122,28 @@ class Sweep:
     def advance(self) -> None:
         """Report the chunks that are done, and start as much work as the limits allow."""
         while not self.is_over and self._chunks and not self._chunks[0].pending:
-            chunk = self._chunks.popleft()
-            self._listener.on_compared(chunk.start, chunk.end, chunk.left)
+            self._listener.on_compared(self._chunks.popleft().seen)
         while self._may_start(self._checks, CHECKS_MAX) and self._suspects:
             chunk, span = self._suspects.popleft()
             self._checks += 1
             then = partial(self._on_checked, chunk, span[0], self._volume.now)
-            self._pieces.check(span, self._run.source_id, then)
+            self._pieces.check(span, self._aim, then)
         while self._may_start(self._reads, READS_MAX) and not self._suspects:
             if len(self._chunks) >= CHUNKS_MAX or (span_to_read := self._next()) is None:
                 break
             if not self._throttle.may_read(_NO_LIMIT, self._volume.now):
                 break
             self._read(*span_to_read)
-        if not self.is_over and not self._chunks and self._next() is None:
-            self.is_over = True
+        if not (self.is_over or self._is_ending or self._chunks) and self._next() is None:
+            self._is_ending = True
+            if self._volume.knows_digests:
+                self._replicas.ask_both(Request(Step.STORE), self._on_stored)
+            else:
+                self._on_stored(Result(), Result())
+
+    def _on_stored(self, here: Result, there: Result) -> None:
+        was_over, self.is_over = self.is_over, True
+        if not (was_over or here.is_declined or there.is_declined):
             self._listener.on_swept()
 
     def _may_start(self, started: int, limit: int) -> bool:
@@ -140,46 +155,74 @@ class Sweep:
         """Return the start and the end of the next chunk, if there is one."""
         run = self._run
         start, end = self._position, run.end
-        if run.source_id:
-            if (difference := first_behind(self._known, start)) is None:
+        if self._only is not None:
+            if (difference := first_behind(self._only, start)) is None:
                 return None
             start, end = max(start, difference.start), min(end, difference.end)
         longest = UNIT_BYTES if self._has_clients else UNIT_BYTES * CHUNK_UNITS
         if run.rate_bytes_per_s:
             burst_blocks = int(run.rate_bytes_per_s * BURST_S) // BLOCK_BYTES
             longest = min(longest, max(1, burst_blocks) * BLOCK_BYTES)
+        if self._volume.coverage.is_on and start % UNIT_BYTES:
+            longest = min(longest, -start % UNIT_BYTES)  # a whole extent is checked fastest
         return (start, min(end, start + longest)) if start < end else None
 
     def _read(self, start: int, end: int) -> None:
-        chunk = _Chunk(start, end, pending=1)
+        chunk = _Chunk(Seen(start, end, self._replicas.node_ids), pending=1)
         self._chunks.append(chunk)
         self._position = end
         self._reads += 1
         self._throttle.spent(end - start)
-        request = Request(Step.DIGEST, start, end - start, UNIT_BYTES)
-        self._pair.ask_both(request, partial(self._on_read, chunk, self._volume.now))
+        step = Step.SCAN if self._volume.knows_digests else Step.DIGEST
+        request = Request(step, start, end - start, UNIT_BYTES)
+        self._replicas.ask_both(request, partial(self._on_read, chunk, request, self._volume.now))
 
-    def _on_read(self, chunk: _Chunk, began_s: float, here: Result, there: Result) -> None:
+    def _on_read(
+        self, chunk: _Chunk, request: Request, began_s: float, here: Result, there: Result
+    ) -> None:
         self.is_over |= here.is_declined or there.is_declined
         if self.is_over:
             return
-        differing, bad_here, bad_there = pieces.compare(here.data, there.data)
-        for unit, start in enumerate(range(chunk.start, chunk.end, UNIT_BYTES)):
-            if (differing | bad_here | bad_there) >> unit & 1:
-                spans = pieces.split(start, min(start + UNIT_BYTES, chunk.end))
+        unequal, end, agreed = compare(here.data, there.data).unequal, chunk.seen.end, b""
+        for unit, start in enumerate(range(request.offset, end, UNIT_BYTES)):
+            flags = b"".join(each.stored[unit : unit + 1] for each in (here, there))
+            if unequal >> unit & 1 or any(each & CONTRADICTS for each in flags):
+                spans = pieces.split(start, min(start + UNIT_BYTES, end))
                 self._suspects += [(chunk, span) for span in spans]
                 chunk.pending += len(spans)
-        if hole_end := min(here.hole_end, there.hole_end):
-            self._throttle.spent(chunk.start - chunk.end)
+                agreed += bytes(DIGEST_BYTES)
+            else:
+                agreed += here.data[unit * DIGEST_BYTES : (unit + 1) * DIGEST_BYTES]
+        hole_end = min(here.hole_end, there.hole_end)
+        if hole_end:
+            self._throttle.spent(-request.length)
             self._skip_to(hole_end)
         self._reads -= 1
+        if any(each & HAS_OFFER for each in here.stored + there.stored):
+            self._store(chunk, requests.store_request(request, agreed, hole_end))
         self._end_work(chunk, began_s)
+
+    def _store(self, chunk: _Chunk, request: Request) -> None:
+        """Have the agreed digests stored. The answer is late only if the file lags behind."""
+        is_asking = True
+
+        def on_answered(here: Result, there: Result) -> None:
+            self.is_over |= here.is_declined or there.is_declined
+            chunk.pending -= 1
+            if not is_asking:
+                self.advance()
+
+        if self._replicas.other is None:
+            self._replicas.replica.digests.keep_sole_copies(request.offset)
+        chunk.pending += 1
+        self._replicas.ask_both(request, on_answered)
+        is_asking = False
 
     def _skip_to(self, hole_end: int) -> None:
         """Pass over the rest of a hole that both replicas have."""
         end = min(hole_end - hole_end % BLOCK_BYTES, self._run.end)
         if end > self._position:
-            self._chunks.append(_Chunk(self._position, end, pending=0))
+            self._chunks.append(_Chunk(Seen(self._position, end, self._replicas.node_ids), 0))
             self._position = end
 
     def _on_checked(self, chunk: _Chunk, offset: int, began_s: float, outcome: Outcome) -> None:
@@ -192,7 +235,8 @@ class Sweep:
             if outcome.error:
                 self._listener.on_sweep_failed(outcome.error)
             return
-        chunk.left += outcome.left
+        assert outcome.seen is not None
+        chunk.seen.add(outcome.seen)
         self._checks -= 1
         self._end_work(chunk, began_s)
 
@@ -207,11 +251,11 @@ class Sweep:
             self._has_clients = seen != self._requests_seen
         if self._has_clients and not self._is_resting:
             self._is_resting = True
-            rest_s = min((self._volume.now - began_s) * REST_FACTOR, REST_S_MAX)
-            self._pair.replica.wake(rest_s, self._end_rest)
+            rest_s = min((self._volume.now - began_s) * self._rest_factor, REST_S_MAX)
+            self._replicas.replica.wake(rest_s, self._end_rest)
         self.advance()
 
     def _end_rest(self) -> None:
         self._is_resting = False
-        if not self.is_over and self._pair.check_term():
+        if not self.is_over and self._replicas.check_term():
             self.advance()

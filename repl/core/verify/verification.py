@@ -8,13 +8,14 @@ after a restart, a lost link or a change of roles. docs/internals/verify.md give
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from repl.core.handshake.decision import Action
 from repl.core.model import findings as stored_form
-from repl.core.model.differences import BLOCK_BYTES, Span, revise
-from repl.core.model.findings import Findings, merge
+from repl.core.model.damage import Seen
+from repl.core.model.findings import Findings, Run, merge
 from repl.core.model.progress import Progress
 from repl.core.model.states import AGREED
 from repl.core.model.verdict import Verdict, granted, refused
@@ -22,11 +23,15 @@ from repl.core.model.verify_jobs import Keep, Result
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.undo import keep_listed
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.core.verify import orders, pieces, report
+from repl.core.verify import orders, report
+from repl.core.verify.background import Background
 from repl.core.verify.orders import Order
 from repl.core.verify.pair import Pair
-from repl.core.verify.pieces import Outcome, Pieces
+from repl.core.verify.pieces import Pieces
+from repl.core.verify.replica import Replica
+from repl.core.verify.replicas import Replicas
 from repl.core.verify.sweep import Sweep
+from repl.core.verify.urgent import Urgent
 from repl.core.wire import Frame, PeerError, Type, decode_body
 from repl.wording.reasons import operator
 
@@ -46,8 +51,6 @@ class Verification:
         self.is_active = False
         self.count_client_reads: Callable[[], int] = lambda: 0
         self._sweep: Sweep | None = None
-        #: The read repairs that wait for a term on a resync's source, or on the peer.
-        self._postponed: list[Callable[[], None]] = []
         self._progress = Progress(volume.now)
         #: The repaired bytes of the pieces beyond the cursor, by offset.
         self._repaired: dict[int, int] = {}
@@ -56,18 +59,29 @@ class Verification:
         self._kept, self._kept_s = self.findings, volume.now
         #: The last connection on which this node has sent its findings, and received the peer's.
         self._sent_on = self._heard_on = 0
+        #: The findings whose damage was last told in events, and when.
+        self._told, self._told_s = self.findings, -KEEP_INTERVAL_S
+        self._listed = self.findings.differences, self.findings.damage
+        self.replica = Replica(volume)
+        self.digests = self.replica.digests
+        #: The checks of this replica alone.
+        self._alone = Pieces(Replicas(volume, self.replica), writes)
         #: Both are None for a volume without a peer.
         self._pair: Pair | None = None
-        self._pieces: Pieces | None = None
+        self._paired: Pieces | None = None
         for peer in volume.peers.values():
-            self._pair = Pair(peer)
-            self._pair.on_term_ended = self._on_term_ended
-            self._pieces = Pieces(self._pair, writes)
+            self._pair = Pair(peer, self.replica)
+            self._paired = Pieces(self._pair, writes)
+        self._all_checks = [each for each in (self._paired, self._alone) if each is not None]
+        for checks in self._all_checks:
+            checks.replicas.on_term_ended = partial(self._on_term_ended, checks)
+        self.urgent = Urgent(volume, self._paired, self._alone, self._activate, self._note)
+        self._background = Background(volume, self._count_client_requests, self._note)
 
     def open(self, findings: Findings) -> None:
         """Offer comparisons to the peer, and continue with the findings of the last process."""
         self._volume.verifies = True
-        self.findings = self._kept = findings
+        self.findings = self._kept = self._told = findings
         self._list(findings)
         self._on_new_run()
 
@@ -81,8 +95,11 @@ class Verification:
         volume, pair = self._volume, self._pair
         if (refusal := orders.refusal(volume, pair, order)) is not None:
             return refusal
-        assert pair is not None
-        if self._heard_on != pair.peer.connection_number:
+        if (
+            pair is not None
+            and not order.is_alone
+            and self._heard_on != pair.peer.connection_number
+        ):
             self._send()
             return refused("VOLUME_BUSY", pair.peer.reason("findings-awaited"))
         planned = orders.plan(volume, self.findings, order)
@@ -101,46 +118,12 @@ class Verification:
         cause = volume.reason("run-stopped", kind=run.kind) if run else volume.reason("no-run")
         volume.answer(number, granted(cause))
 
-    def mend(self, offset: int, length: int, then: Callable[[bool], None]) -> None:
-        """Rewrite the blocks of a range that this node cannot read, from the peer.
-
-        `then` learns whether all of the range can be read now. It may be called at once.
-        """
-        pair, checks = self._pair, self._pieces
-        end = min(offset + length + -(offset + length) % BLOCK_BYTES, self._volume.size_bytes)
-        spans = pieces.split(offset - offset % BLOCK_BYTES, end)[::-1]
-        retry_until_s = self._volume.now + self._volume.timeouts.peer_timeout_s
-
-        def on_checked(span: Span, outcome: Outcome) -> None:
-            if outcome.is_declined and self._volume.now < retry_until_s:
-                # The peer declines until it has stored a promotion. Ask again at the next tick.
-                spans.append(span)
-                self._postponed.append(lambda: check_next(Outcome(is_readable_here=True)))
-            else:
-                check_next(outcome)
-
-        def check_next(outcome: Outcome) -> None:
-            if not outcome.is_readable_here or not spans:
-                then(outcome.is_readable_here)
-            elif pair is not None and checks is not None and pair.check_term() and pair.is_leader:
-                self.is_active = True
-                span = spans.pop()
-                checks.check(span, 0, partial(on_checked, span))
-            elif pair is not None and pair.peer.source is not None and not self._volume.failed:
-                # The resync is starting or ending, or this node is being promoted.
-                self._postponed.append(lambda: check_next(outcome))
-            else:
-                then(False)
-
-        check_next(Outcome(is_readable_here=True))
-
     # Inputs.
 
     def job_done(self, number: int, result: Result) -> None:
         """Report the end of a job of `Outbox.verify`."""
-        assert self._pair is not None
         if not self._volume.failed:
-            self._pair.replica.on_job_done(number, result)
+            self.replica.on_job_done(number, result)
 
     def on_frame(self, frame: Frame) -> None:
         """Handle a frame of a comparison. Raises `PeerError` if it breaks the protocol."""
@@ -157,9 +140,12 @@ class Verification:
         else:
             theirs = stored_form.from_json(decode_body(kind, frame[6]))  # type: ignore[arg-type]
             self._heard_on, self._sent = pair.peer.connection_number, theirs
+            if not pair.peer_knows_digests:
+                self._sent = theirs = theirs.with_damage_of(self.findings)
             merged = merge(self.findings, theirs)
             if merged != self.findings:
-                self._end_sweep()
+                if merged != replace(self.findings, has_news=False):
+                    self._end_sweep()
                 self._change(merged)
             self._publish()
             self._work()
@@ -170,7 +156,11 @@ class Verification:
         if decision is not None and decision.action in (Action.FULL_SOURCE, Action.FULL_TARGET):
             if decision.action is Action.FULL_TARGET and self.findings.differences:
                 keep_listed(self._volume)
-            self._change(self.findings.void(self._volume.wall_clock_s))
+            volume, is_source = self._volume, decision.action is Action.FULL_SOURCE
+            if not is_source and not volume.record.known_zeroes:
+                self.digests.restart()  # the backing may be another one
+            source_id = volume.record.node_id if is_source else peer.node_id
+            self._change(self.findings.void(volume.wall_clock_s, source_id))
 
     def on_peer_in_sync(self, peer: Peer) -> None:
         """Report what a full resync has found, if one has just ended."""
@@ -178,18 +168,21 @@ class Verification:
 
     def poll(self) -> None:
         """End the term as soon as its conditions change. Called in each turn while `is_active`."""
-        assert self._pair is not None
-        self._pair.check_term()
-        self.is_active = bool(self._pair.is_busy or self._pieces or self._sweep)
+        for checks in self._all_checks:
+            checks.replicas.check_term()
+        is_checking = any(checks or checks.replicas.is_busy for checks in self._all_checks)
+        self.is_active = is_checking or bool(self._sweep) or self._background.checks is not None
 
     def tick(self) -> None:
         """Watch the time limit and the reservations, share the progress, and resume the work."""
         volume, run = self._volume, self.findings.running
-        if self._pieces:
-            self._pieces.tick()
-        postponed, self._postponed = self._postponed, []
-        for resume in postponed:
-            resume()
+        for checks in self._all_checks:
+            if checks:
+                checks.tick()
+        self.urgent.tick()
+        self.digests.tick()
+        if volume.now - self._told_s >= KEEP_INTERVAL_S:
+            self._tell_damage()
         if run is not None and 0 < run.until_s <= volume.wall_clock_s:
             self._change(self.findings.stop(volume.wall_clock_s, "its time is up"))
         if run is not None and self._obstacle():
@@ -201,11 +194,15 @@ class Verification:
     # The leader's work.
 
     def _work(self) -> None:
-        pair, run = self._pair, self.findings.running
-        if pair is None or run is None:
+        run = self.findings.running
+        checks = self._checks_for(run)
+        self._background.work(checks if run is None and self._volume.knows_digests else None)
+        self.is_active |= self._background.checks is not None
+        if run is None:
             return
-        is_heard = self._heard_on == pair.peer.connection_number == self._sent_on
-        if not (pair.check_term() and pair.peer.is_established and is_heard and pair.is_leader):
+        if run.alone_id and self._is_peer_older:
+            self.on_sweep_failed("a peer of an older release has connected")
+        elif checks is None:
             self._end_sweep()
         elif run.is_whole and not run.source_id and run.end < self._volume.size_bytes:
             self._end_sweep()
@@ -214,12 +211,39 @@ class Verification:
             self._sweep.advance()
         elif run.end > self._volume.size_bytes or run.source_id not in self._source_ids():
             self.on_sweep_failed("the volume has changed since it began")
-        elif not self._pieces:  # an earlier sweep's repairs must be durable first
-            assert self._pieces is not None
-            known, count = self.findings.differences, self._count_client_requests
-            self._sweep = Sweep(pair, self._pieces, run, known, count, self)
+        elif not checks:  # an earlier sweep's repairs must be durable first
+            known = self.findings.ranges
+            only = known if run.source_id else None
+            self._sweep = Sweep(checks, run, self._count_client_requests, self, only)
             self.is_active = True
-            self._sweep.start()
+            self._sweep.start(has_known_ranges=bool(known))
+
+    def _checks_for(self, run: Run | None) -> Pieces | None:
+        """Return the checks with which this node may lead a run now; without one, a pass."""
+        volume, pair = self._volume, self._pair
+        if run is None and not volume.knows_digests:
+            return None
+        if run is not None and run.alone_id:
+            is_alone = run.alone_id == volume.record.node_id
+        elif pair is not None and pair.check_term() and pair.peer.is_established:
+            is_heard = self._heard_on == pair.peer.connection_number == self._sent_on
+            return self._paired if pair.is_leader and (is_heard or run is None) else None
+        else:
+            has_sole_copies = pair is None or (volume.is_primary and not pair.peer.connected)
+            is_alone = run is None and has_sole_copies
+        return self._alone if is_alone and self._alone.replicas.check_term() else None
+
+    @property
+    def _is_peer_older(self) -> bool:
+        pair = self._pair
+        return pair is not None and pair.peer_verifies and not pair.peer_knows_digests
+
+    def _activate(self) -> None:
+        self.is_active = True
+
+    def _note(self, seen: Seen) -> None:
+        """List what a check outside a run has found."""
+        self._change(self.findings.note(seen, self._volume.wall_clock_s))
 
     def _source_ids(self) -> tuple[int, ...]:
         return 0, *self._volume.record.generation.members
@@ -231,18 +255,21 @@ class Verification:
         if self._sweep is not None:
             self._sweep.is_over, self._sweep = True, None
 
-    def _on_term_ended(self) -> None:
-        assert self._pieces is not None
-        self._end_sweep()
-        self._pieces.abort()
+    def _on_term_ended(self, checks: Pieces) -> None:
+        run = self.findings.running
+        if run is None or (checks is self._alone) == bool(run.alone_id):
+            self._end_sweep()
+        if self._background.checks is checks:
+            self._background.stop()
+        checks.abort()
 
     # `sweep.Listener`, where these methods are described.
 
-    def on_compared(self, start: int, end: int, left: list[Span]) -> None:
-        passed = [offset for offset in self._repaired if offset < end]
+    def on_compared(self, seen: Seen) -> None:
+        passed = [offset for offset in self._repaired if offset < seen.end]
         repaired_bytes = sum(self._repaired.pop(offset) for offset in passed)
-        differences = revise(self.findings.differences, start, end, left, repaired_bytes)
-        self._change(self.findings.advance(end, differences, repaired_bytes))
+        revised = self.findings.record(seen, repaired_bytes, self._volume.wall_clock_s)
+        self._change(revised.advance(seen.end, repaired_bytes))
 
     def on_repaired(self, offset: int, count_bytes: int) -> None:
         self._repaired[offset] = self._repaired.get(offset, 0) + count_bytes
@@ -250,8 +277,9 @@ class Verification:
     def on_swept(self) -> None:
         run = self.findings.running
         assert run is not None
-        at_end = self.findings.advance(run.end, self.findings.differences, 0)
-        self._change(at_end.finish(self._volume.wall_clock_s))
+        has_read_all = not run.alone_id or self._pair is None
+        at_end = self.findings.advance(run.end, 0)
+        self._change(at_end.finish(self._volume.wall_clock_s, has_read_all=has_read_all))
 
     def on_sweep_failed(self, reason: str) -> None:
         self._change(self.findings.stop(self._volume.wall_clock_s, reason))
@@ -267,20 +295,30 @@ class Verification:
             assert old.run is not None and new.run is not None
             gained = report.done_bytes(new.run) - report.done_bytes(old.run)
             self._progress.done(max(0, gained), self._volume.now)
-            if self._pair is not None and new.run.repaired_bytes:
-                self._pair.replica.keeps_version = False  # an earlier process may have done that
+            if new.run.repaired_bytes:
+                self.replica.keeps_version = False  # an earlier process may have done that
             return
         self._end_sweep()
         self._on_new_run()
+        self._tell_damage()
         report.emit_changes(self._volume, old, new)
+        if new.run == old.run and new.differences and not old.differences:
+            report.emit_differences(self._volume, new)
         self._volume.outbox.changed = True
         self._publish()
+
+    def _tell_damage(self) -> None:
+        if self.findings.damage != self._told.damage:
+            report.emit_damage(self._volume, self._told, self.findings)
+            self._told, self._told_s = self.findings, self._volume.now
+            self._volume.outbox.changed = True
 
     def _list(self, findings: Findings) -> None:
         """Guard the differences against resyncs. Known damage must not refute the backing."""
         volume = self._volume
-        if findings.differences is not volume.listed:
-            volume.listed = findings.differences
+        volume.damaged = findings.damage_of(volume.record.node_id).ranges
+        if (findings.differences, findings.damage) != self._listed:
+            volume.listed, self._listed = findings.ranges, (findings.differences, findings.damage)
             free = [volume.pins.admits(start, end - start, None) for start, end, _ in volume.listed]
             if not all(free):
                 volume.commits.request()
@@ -289,8 +327,8 @@ class Verification:
         run = self.findings.running
         self._progress = Progress(self._volume.now)
         self._repaired.clear()
-        if self._pair is not None and run is not None:
-            self._pair.replica.keeps_version = not run.repaired_bytes
+        if run is not None:
+            self.replica.keeps_version = not run.repaired_bytes
 
     def _publish(self) -> None:
         """Send and store the findings if they have changed, mere progress only at intervals."""
@@ -302,7 +340,7 @@ class Verification:
             return
         connection = pair.peer.connection_number
         if self._sent_on != connection:
-            if findings.number or self._heard_on == connection:
+            if not findings.is_blank or self._heard_on == connection:
                 self._send()
         elif _is_due(self._sent, findings, volume.now - self._sent_s >= SEND_INTERVAL_S):
             self._send()
@@ -317,15 +355,21 @@ class Verification:
     # Status.
 
     def _obstacle(self) -> str:
-        refusal = orders.refusal(self._volume, self._pair, Order())
+        run = self.findings.running
+        order = Order(is_alone=run is not None and run.alone_id == self._volume.record.node_id)
+        refusal = orders.refusal(self._volume, self._pair, order)
         return "" if refusal is None else refusal.reason
 
     def status(self, ranges_max: int = report.STATUS_RANGES) -> dict[str, Any] | None:
         """Return the `verify` object of the status; None if the volume was never verified."""
-        if not self.findings.number:
+        if self.findings.is_blank:
             return None
         obstacle = self._obstacle()
         return report.status(self._volume, self.findings, self._progress, obstacle, ranges_max)
+
+    def digests_status(self) -> dict[str, Any] | None:
+        """Return the `digests` object of the status; None if the replica keeps none."""
+        return report.digests_status(self._volume, self.digests.error)
 
 
 def _is_same_run(old: Findings, new: Findings) -> bool:

@@ -31,6 +31,8 @@ from repl.store.metadata.format import (
     REMAINING_ID,
     SECTOR_BYTES,
     SUPERBLOCK_SLOT_BYTES,
+    TABLED_ID,
+    UNCOVERED_ID,
     Body,
     Layout,
     Marker,
@@ -52,6 +54,15 @@ from repl.store.stamp import Stamp
 WRITE_BYTES_MAX = 1 << 20
 #: The number of the one commit that opening a store may make. The core's numbers are 0 or above.
 OPENING_COMMIT = -1
+
+#: The id of each bitmap that belongs to no peer, and its title in a report.
+_MAPS = {
+    MapName.INTENTS: (INTENTS_ID, "write intents"),
+    MapName.REMAINING: (REMAINING_ID, "remaining map"),
+    MapName.CHANGED: (CHANGED_ID, "change map"),
+    MapName.UNCOVERED: (UNCOVERED_ID, "map of blocks without a digest"),
+    MapName.TABLED: (TABLED_ID, "map of digest tables"),
+}
 
 
 class MetadataFile(Protocol):
@@ -163,8 +174,7 @@ class Metadata:
         maps = Bitmaps.empty(body.facts.size_bytes, peers)
         state = _State(body, choice.superblock.serial)
         reports = list(choice.reports)
-        # Without a snapshot area the change map means nothing, and an older file ends before it.
-        for map_id in range(MAP_COUNT if body.facts.snapshots_id else CHANGED_ID):
+        for map_id in _ids_in_use(body.facts):
             bitmap = _bitmap(maps, body.slot_names, map_id)
             region = body.layout.region(map_id)
             epoch = body.epochs[map_id]
@@ -173,6 +183,8 @@ class Metadata:
             if bitmap is not None:
                 reports += _page_reports(_map_title(body.slot_names, map_id), scan)
                 bitmap.take_changed()
+            if map_id == TABLED_ID and scan.damaged:
+                maps.uncovered.mark_all()  # a table that was never in force may be stale
         metadata = cls(
             file,
             state,
@@ -442,29 +454,30 @@ def _map_id(slot_names: tuple[str, ...], map_name: MapName, peer: str) -> int:
     if map_name is MapName.DIRTY:
         return DIRTY_ID + slot_names.index(peer)
     assert not peer, f"{map_name} has no peer"
-    if map_name is MapName.CHANGED:
-        return CHANGED_ID
-    return INTENTS_ID if map_name is MapName.INTENTS else REMAINING_ID
+    return _MAPS[map_name][0]
+
+
+def _ids_in_use(record: VolumeRecord) -> list[int]:
+    """Return the ids of the bitmaps that mean something. An older file ends before the others."""
+    ids = list(range(CHANGED_ID))
+    ids += [CHANGED_ID] if record.snapshots_id else []
+    return ids + ([UNCOVERED_ID, TABLED_ID] if record.digests_id else [])
 
 
 def _bitmap(maps: Bitmaps, slot_names: tuple[str, ...], map_id: int) -> Bitmap | None:
-    if map_id == INTENTS_ID:
-        return maps.intents
-    if map_id == REMAINING_ID:
-        return maps.remaining
-    if map_id == CHANGED_ID:
-        return maps.changed
-    return maps.dirty.get(slot_names[map_id - DIRTY_ID])
+    if DIRTY_ID <= map_id < CHANGED_ID:
+        return maps.dirty.get(slot_names[map_id - DIRTY_ID])
+    return {
+        INTENTS_ID: maps.intents,
+        REMAINING_ID: maps.remaining,
+        CHANGED_ID: maps.changed,
+        UNCOVERED_ID: maps.uncovered,
+        TABLED_ID: maps.tabled,
+    }[map_id]
 
 
 def _map_title(slot_names: tuple[str, ...], map_id: int) -> str:
-    if map_id == INTENTS_ID:
-        return "write intents"
-    if map_id == REMAINING_ID:
-        return "remaining map"
-    if map_id == CHANGED_ID:
-        return "change map"
-    return f"dirty map of {slot_names[map_id - DIRTY_ID]}"
+    return dict(_MAPS.values()).get(map_id) or f"dirty map of {slot_names[map_id - DIRTY_ID]}"
 
 
 def _page_reports(title: str, scan: PageScan) -> list[str]:

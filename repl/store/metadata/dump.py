@@ -13,6 +13,7 @@ from repl.core.model.bitmap import Bitmap
 from repl.store import errors
 from repl.store.metadata import file as metafile
 from repl.store.metadata.commit import Loaded, Metadata
+from repl.store.metadata.format import CHANGED_ID
 from repl.store.metadata.record_json import to_json
 from repl.vocabulary.errors import NoSuchThing, Refused
 from repl.vocabulary.sanitize import escaped
@@ -32,6 +33,8 @@ def dump_json(state_dir: str, name: str) -> dict[str, Any]:
     maps = {"intents": loaded.maps.intents, "remaining": loaded.maps.remaining}
     if loaded.record.snapshots_id:
         maps["changed"] = loaded.maps.changed
+    if loaded.record.digests_id:
+        maps |= {"uncovered": loaded.maps.uncovered, "tabled": loaded.maps.tabled}
     return {
         "volume": name,
         "path": path,
@@ -39,9 +42,9 @@ def dump_json(state_dir: str, name: str) -> dict[str, Any]:
         "facts": to_json(loaded.record),
         "stamp": to_json(loaded.metadata.stamp),
         "samples": to_json(loaded.metadata.samples),
-        # The released list has no place for the change map.
-        "epochs": list(loaded.metadata.epochs[:-1]),
-        "changed_epoch": loaded.metadata.epochs[-1],
+        # The released list has no place for the later maps.
+        "epochs": list(loaded.metadata.epochs[:CHANGED_ID]),
+        "changed_epoch": loaded.metadata.epochs[CHANGED_ID],
         "maps": {title: _map_json(bitmap) for title, bitmap in maps.items()},
         "dirty": {peer: _map_json(bitmap) for peer, bitmap in loaded.maps.dirty.items()},
         "reports": loaded.reports,

@@ -17,12 +17,13 @@ from typing import Any
 from crc32c import crc32c
 
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES
+from repl.core.model.coverage import EXTENT_SHIFT
 from repl.core.model.pins import PIN_BYTES
 from repl.core.model.record import CHANGE_SHIFT, VolumeRecord, block_shift_for, extent_shift_for
 from repl.store.metadata.record_json import FormatError, from_json, to_json
 from repl.store.stamp import Stamp
 
-FORMAT_VERSION = 6
+FORMAT_VERSION = 7
 #: Older versions are read too; see `_migrate`.
 FORMAT_VERSION_MIN = 1
 #: The size of a sampled piece. It divides every extent size, so one write intent covers a piece.
@@ -44,7 +45,9 @@ INTENTS_ID = 0
 REMAINING_ID = 1
 DIRTY_ID = 2
 CHANGED_ID = DIRTY_ID + PEER_SLOTS
-MAP_COUNT = CHANGED_ID + 1
+UNCOVERED_ID = CHANGED_ID + 1
+TABLED_ID = UNCOVERED_ID + 1
+MAP_COUNT = TABLED_ID + 1
 
 _MARKER_MAGIC = b"REPLMARK"
 _SUPERBLOCK_MAGIC = b"REPLMETA"
@@ -119,15 +122,19 @@ class Layout:
         first = -(-intents.end // REGION_ALIGNMENT_BYTES) * REGION_ALIGNMENT_BYTES
         pages = _page_count(self.size_bytes, self.block_shift, DIRTY_PAGE_BYTES)
         page_bytes = PAGE_HEADER_BYTES + DIRTY_PAGE_BYTES
-        offset = first + (map_id - REMAINING_ID) * pages * page_bytes
-        if map_id == CHANGED_ID:
-            pages = _page_count(self.size_bytes, self.block_shift + CHANGE_SHIFT, DIRTY_PAGE_BYTES)
+        if map_id > CHANGED_ID:
+            offset = self.region(map_id - 1).end
+        else:
+            offset = first + (map_id - REMAINING_ID) * pages * page_bytes
+        if map_id in (CHANGED_ID, TABLED_ID):
+            shift = EXTENT_SHIFT if map_id == TABLED_ID else self.block_shift + CHANGE_SHIFT
+            pages = _page_count(self.size_bytes, shift, DIRTY_PAGE_BYTES)
         return Region(offset, pages, page_bytes)
 
     @property
     def file_bytes(self) -> int:
         """Length of the whole metadata file."""
-        return self.region(CHANGED_ID).end
+        return self.region(MAP_COUNT - 1).end
 
     def used_bytes(self, peers: int) -> int:
         """Return the length of the file's part that a volume with this many peers can write."""
@@ -263,6 +270,11 @@ def _migrate(fields: Any, version: int) -> None:
             epochs.append(1)
     if version < 6 and isinstance(record := fields.get("facts"), dict):
         _add_to_each(record.get("lineage"), {"standby": ""})
+    if version < 7:
+        if isinstance(record := fields.get("facts"), dict):
+            record |= {"digests_id": 0, "digests_serial": 0}
+        if isinstance(epochs := fields.get("epochs"), list):
+            epochs += [1, 1]
 
 
 def _add_to_each(objects: Any, keys: dict[str, Any]) -> None:

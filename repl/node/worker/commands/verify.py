@@ -28,7 +28,7 @@ STORE_STEP_S: Final = 0.01
 
 @handles(VerifyStart)
 async def start(call: Call, command: VerifyStart) -> JsonObject:
-    order = Order(older_than_s=command.older_than_s, resumes=command.resume)
+    order = Order(older_than_s=command.older_than_s, resumes=command.resume, heals=command.heal)
     return await _begin(call, command, order)
 
 
@@ -48,6 +48,7 @@ async def _begin(call: Call, command: VerifyRun, order: Order) -> JsonObject:
     """Complete the order with the shared arguments, and return when its run has begun."""
     what = f"Cannot {'repair' if order.source else 'verify'} {call.volume.name}"
     shared = {key: getattr(command, key) for key in arguments_of(VerifyRun)}
+    order = replace(order, is_alone=shared.pop("alone"))
     for key, number in (shared | {"older_than_s": order.older_than_s}).items():
         if not 0 <= number <= NUMBER_MAX:
             why = f"it must be 0 (not given) to {NUMBER_MAX}"

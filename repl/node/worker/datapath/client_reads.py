@@ -8,7 +8,9 @@ decisions.
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable
+from functools import partial
 from typing import Final, cast
 
 from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
@@ -22,6 +24,7 @@ from nbdserver.protocol import NBD_CMD_CACHE, NBD_CMD_READ, NBD_CMD_TRIM
 from nbdserver.requests import Extents, Request, Responder, StatusRequest
 from nbdserver.wire.replies import reply_read
 from repl.core.model.timeouts import PAUSE_S
+from repl.core.verify.urgent import Fetched
 from repl.core.volume import Volume
 from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.block_status import BlockStatus, allocation_of
@@ -85,6 +88,8 @@ class Reader:
         then send that connection's replies.
         """
         if request.command == NBD_CMD_READ:
+            if self._volume.state.damaged and self._reads_around_damage(request):
+                return
             if self._backing.direct is None:
                 self._read(request, answered)
             else:
@@ -107,6 +112,43 @@ class Reader:
         else:
             assert request.command == NBD_CMD_CACHE, request
             self._prefetch(request)
+
+    def _reads_around_damage(self, request: Request) -> bool:
+        """Take over a read that meets known damage. The peer supplies the damaged blocks."""
+        offset, length = request.offset, request.length
+
+        def on_fetched(fetched: Fetched) -> None:
+            # The core is in the middle of a turn, and the disk's queue is not to be used yet.
+            self._threads.run(_nothing, done=lambda _r, _e: self.run_turn(lambda: read(fetched)))
+
+        def read(fetched: Fetched) -> None:
+            connection = request.connection
+            if connection is None:
+                return
+            if fetched.is_interrupted or not self._volume.serving or self._volume.is_revalidating:
+                self._volume.client_read(request)
+            elif fetched.lost:
+                at = max(offset, min(fetched.lost)[0])
+                connection.reply(request, errno.EIO, text="damaged, with no good replica", at=at)
+                connection.send_replies()
+            else:
+                patch = partial(self._patch, fetched.patches)
+                self._disk.read(offset, length, bytearray(length), patch, (request, None, None))
+
+        return self._volume.fetch_damaged(offset, length, on_fetched)
+
+    def _patch(self, patches: list[tuple[int, bytes]], io: Io) -> None:
+        request = cast("tuple[Request, None, None]", io.context)[0]
+        if io.error is None:
+            data = bytearray(cast(Buffer, io.result))
+            for offset, block in patches:
+                start, end = max(offset, request.offset), offset + len(block)
+                end = min(end, request.offset + request.length)
+                data[start - request.offset : end - request.offset] = block[
+                    start - offset : end - offset
+                ]
+            io.result = data
+        self._ended.append(io)
 
     def _prefetch(self, request: Request) -> None:
         self._threads.run(
@@ -245,6 +287,10 @@ class Reader:
         if not (is_mendable and self._volume.mend_read(request, request.offset, request.length)):
             self._failed(f"read: {error}")
             self._volume.forget(request)
+
+
+def _nothing() -> None:
+    """Do nothing, in a thread."""
 
 
 def _release(hold: Chunk | None) -> None:

@@ -144,8 +144,8 @@ class DataPath:
         self._applier = Applier(volume, backing, disk, cached, failed)
         self._writer = Writer(volume, backing, disk, cached, self._zero_threads, failed)
         self._reader = Reader(volume, backing, disk, self._disk_threads, failed, self.run_turn)
-        self._resync_reader = ResyncReader(volume, backing, disk, failed)
         self.verify_host = VerifyHost(loop, volume, store, self.run_turn)
+        self._resync_reader = ResyncReader(volume, backing, disk, failed, self.verify_host.expected)
         verified = volume.verification.job_done
         self._verify_jobs = VerifyJobs(self.verify_host, backing, disk, verified, failed)
         self.grower = Grower(loop, volume, store, self.run_turn)
@@ -695,7 +695,7 @@ def send_frames(peer: PeerConnection, jobs: list[SendJob], resync_reader: Resync
                 payload = payload[start : start + length]
             if source.chunk is not None:
                 owners.append(source.chunk)
-        elif kind == Type.RESYNC_WRITE:
+        elif kind == Type.RESYNC_WRITE and not isinstance(source, bytes):
             payload = resync_reader.take(source, owners)
         elif source is not None:
             payload = source

@@ -6,6 +6,7 @@ send. After the read, the core decides whether the chunk should still be sent.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -13,11 +14,14 @@ from typing import Final, Protocol, cast
 
 from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
 from nbdserver.disk.queue import DiskQueue, Io
+from repl.core.model.coverage import Cover, Coverage
+from repl.core.model.differences import Span
 from repl.core.model.outbox import CopyJob
 from repl.core.model.record import Bitmaps
 from repl.link.framed_socket import Owner
 from repl.node.worker.datapath.peer_writes import digests_of
 from repl.store.backing import Backing, is_bad_sector
+from repl.store.digests import Expected
 
 #: The total size of the pooled buffers for unsent chunks. When they are all in use, chunks are read
 #: in threads.
@@ -38,6 +42,8 @@ class _Found:
     digests: bytes | None = None
     #: The file's data range (start, end) that was found at this chunk.
     data: tuple[int, int] = (0, 0)
+    #: The blocks of `buffer` that differ from their stored digests.
+    damaged: list[Span] | None = None
 
 
 class Core(Protocol):
@@ -45,6 +51,9 @@ class Core(Protocol):
 
     @property
     def maps(self) -> Bitmaps: ...
+    @property
+    def coverage(self) -> Coverage: ...
+    def chunk_damaged(self, peer: str, number: int, data: bytes, spans: list[Span]) -> None: ...
     def chunk_read(self, peer: str, number: int, hole_end: int, digests: bytes | None) -> None: ...
     def mend_chunk(self, peer: str, number: int) -> bool: ...
 
@@ -53,8 +62,14 @@ class ResyncReader:
     """An executor of `CopyJob`s, which reads chunks and reports them to the core."""
 
     def __init__(
-        self, volume: Core, backing: Backing, disk: DiskQueue, failed: Callable[[str], None]
+        self,
+        volume: Core,
+        backing: Backing,
+        disk: DiskQueue,
+        failed: Callable[[str], None],
+        expected: Callable[[Cover], Expected],
     ) -> None:
+        self._expected = expected
         self._volume = volume
         self._backing = backing
         self._disk = disk
@@ -69,10 +84,13 @@ class ResyncReader:
         """Read cached chunks now. The others are reported in later turns."""
         for number, offset, length, digest, peer in jobs:
             start, end = self._data
-            if digest or not start <= offset < end or (owner := self._pool.take(length)) is None:
+            coverage = self._volume.coverage
+            cover = coverage.cover(offset, length) if coverage.is_on else None
+            is_plain = not digest and start <= offset < end and not (cover and cover.covered)
+            if not is_plain or (owner := self._pool.take(length)) is None:
                 # Looking for holes and computing digests are left to a thread.
                 block_bytes = 1 << self._volume.maps.remaining.block_shift if digest else 0
-                work = partial(self._read_chunk, offset, length, block_bytes)
+                work = partial(self._read_chunk, offset, length, block_bytes, cover)
                 self._disk.call(offset, length, work, self._on_found, (peer, number), changes=False)
             elif not self._read_cached(peer, number, offset, length, owner):
                 data = owner.view[:length]
@@ -144,16 +162,26 @@ class ResyncReader:
             owners.append(owner)
         return data
 
-    def _read_chunk(self, offset: int, length: int, block_bytes: int) -> _Found:
+    def _read_chunk(
+        self, offset: int, length: int, block_bytes: int, cover: Cover | None
+    ) -> _Found:
         """Read a chunk, or find that it is a hole. With `block_bytes`, hash it. In a thread."""
         data = self._backing.next_data(offset)
         hole_end = self._backing.size_bytes if data is None else data[0]
         if data is None or hole_end >= offset + length:
             self._backing.refuse_if_cut_short()
-            return _Found(hole_end)
+            if cover is None:
+                return _Found(hole_end)
+            if cover.tabled and (damaged := self._expected(cover).damaged(bytes(length))):
+                return _Found(0, bytearray(length), damaged=damaged)
+            return _Found(min(hole_end, cover.untabled_end))
         buffer = bytearray(length)
         self._backing.preadv([buffer], offset)
         self._backing.refuse_if_cut_short()
+        if cover and cover.covered and (damaged := self._expected(cover).damaged(buffer)):
+            # The check that follows reads the disk. If only the cache is wrong, so does the retry.
+            os.posix_fadvise(self._backing.fileno(), offset, length, os.POSIX_FADV_DONTNEED)
+            return _Found(0, buffer, damaged=damaged)
         if block_bytes:
             return _Found(0, digests=digests_of(buffer, block_bytes))
         return _Found(0, buffer, data=data)
@@ -164,6 +192,9 @@ class ResyncReader:
             self._on_error(peer, number, io.error)
             return
         chunk = cast(_Found, io.result)
+        if chunk.damaged and chunk.buffer is not None:
+            self._volume.chunk_damaged(peer, number, bytes(chunk.buffer), chunk.damaged)
+            return
         if chunk.buffer is not None:
             self._ready[number] = chunk.buffer, None
             self._data = chunk.data

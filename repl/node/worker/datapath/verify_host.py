@@ -8,11 +8,14 @@ from collections.abc import Callable
 from functools import partial
 
 from nbdserver.disk.threads import Done, IoThreads
+from repl.core.model.coverage import Cover
 from repl.core.model.differences import Span
 from repl.core.model.findings import Findings
 from repl.core.model.verify_jobs import Result
 from repl.core.verify.sweep import READS_MAX
 from repl.core.volume import Volume
+from repl.store import digests
+from repl.store.digests import DigestFile, Expected
 from repl.store.findings_file import FindingsFile
 from repl.store.open import Store
 from repl.store.uncached import UncachedReader
@@ -33,19 +36,35 @@ class VerifyHost:
         self._store = store
         self._in_turn = in_turn
         self._file: FindingsFile | None = None
+        self._digests: DigestFile | None = None
         self._reader: UncachedReader | None = None
         self._reader_lock = threading.Lock()
         self._read_threads: IoThreads | None = None
         self._file_thread: IoThreads | None = None
         self._has_warned = False
 
-    def open(self, state_dir: str) -> None:
+    def open(self, state_dir: str, *, keeps_digests: bool = True) -> None:
         """Give the core the findings of the last process. Without this call it does not verify."""
         self._file = FindingsFile(state_dir, self._store.record.node_id)
         findings, problem = self._file.load()
         if problem:
             self._volume.note("warning", f"{self._file.path} is ignored: {problem}")
-        self._volume.verification.open(findings)
+        verification = self._volume.verification
+        verification.open(findings)
+        verification.digests.configure(keeps_digests)
+        self._digests = digests.in_state_dir(state_dir, self._volume.name)
+        record = self._volume.record
+        if not self._digests.open(record.digests_id, record.digests_serial):
+            verification.digests.on_file_lost()
+
+    @property
+    def digests(self) -> DigestFile:
+        assert self._digests is not None
+        return self._digests
+
+    def expected(self, cover: Cover) -> Expected:
+        """Return the stored digests of a range. Blocks."""
+        return self.digests.expected(cover)
 
     def close(self) -> None:
         """Wait for the threads, and close the descriptor."""
@@ -65,7 +84,7 @@ class VerifyHost:
         def on_done(result: Result | None, error: Exception | None) -> None:
             self._in_turn(partial(done, result, error))
 
-        self._read_threads = self._read_threads or IoThreads(self._loop, "verify", READS_MAX)
+        self._read_threads = self._read_threads or IoThreads(self._loop, "verify", READS_MAX + 1)
         self._read_threads.run(work, done=on_done)
 
     def after(self, delay_s: float, action: Callable[[], None]) -> None:

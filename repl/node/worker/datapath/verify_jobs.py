@@ -8,37 +8,76 @@ orders it before every later write to its range.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Protocol
 
 from nbdserver.disk.queue import DiskQueue, Io
 from nbdserver.disk.threads import Done
-from repl.core.model.differences import Span
+from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.findings import Findings
 from repl.core.model.verify_jobs import (
     UNREADABLE,
+    Checked,
     Digest,
     Exempt,
     Keep,
+    Offer,
     Read,
     Result,
+    StoreDigests,
     VerifyJob,
     Wake,
     Write,
 )
 from repl.store.backing import Backing, is_bad_sector, is_no_space
+from repl.store.digests import DigestFile, Expected, stored_digests_of, stored_digests_of_zeroes
 from repl.store.uncached import READ_BYTES_MAX, digest_of, digest_of_zeroes
 
 
 class Host(Protocol):
     """The clock, threads and files that the jobs need. Each callback runs in a turn of its own."""
 
+    @property
+    def digests(self) -> DigestFile: ...
     def in_thread(self, work: Callable[[], Result], done: Done[Result]) -> None: ...
     def after(self, delay_s: float, action: Callable[[], None]) -> None: ...
     def hole_end(self, offset: int) -> int: ...
     def read(self, offset: int, length: int) -> memoryview: ...
     def exempt(self, spans: list[Span]) -> None: ...
     def keep(self, findings: Findings) -> None: ...
+
+
+class _Check:
+    """The comparison of the units of one job with their stored digests."""
+
+    def __init__(self, expected: Expected, makes_offers: bool) -> None:
+        self._expected, self._makes_offers = expected, makes_offers
+        self._contradicted = 0
+        self._offers: list[Offer] = []
+
+    def add(self, offset: int, length: int, digest: bytes, data: memoryview | None) -> None:
+        """Check a unit with this digest. `data` is None for a hole."""
+        expected = self._expected
+        if not self._makes_offers:
+            return  # the core compares the blocks of a piece itself
+        if digest == digest_of_zeroes(length):
+            data = None
+
+        @cache
+        def of_blocks() -> bytes:
+            return stored_digests_of_zeroes(length) if data is None else stored_digests_of(data)
+
+        first, every = (
+            (offset - expected.offset) // BLOCK_BYTES,
+            (1 << -(-length // BLOCK_BYTES)) - 1,
+        )
+        self._contradicted |= expected.contradicted(offset, length, digest, of_blocks) << first
+        if ~expected.valid >> first & every:
+            self._offers.append(Offer(offset, length, digest, b"" if data is None else of_blocks()))
+
+    def result(self) -> Checked:
+        expected = self._expected
+        return Checked(expected.digests, expected.valid, self._contradicted, self._offers)
 
 
 class VerifyJobs:
@@ -64,6 +103,8 @@ class VerifyJobs:
         for job in jobs:
             if isinstance(job, Digest):
                 host.in_thread(partial(self._digest, job), partial(self._on_read, job.number))
+            elif isinstance(job, StoreDigests):
+                host.in_thread(partial(self._store, job), partial(self._on_read, job.number))
             elif isinstance(job, Read):
                 host.in_thread(partial(self._read, job), partial(self._on_read, job.number))
             elif isinstance(job, Write):
@@ -84,17 +125,29 @@ class VerifyJobs:
         # The blocks of a piece take one read, unless one of them is bad.
         is_piece = job.unit_bytes < job.length <= READ_BYTES_MAX and hole_end < end
         piece = self._try(job.offset, end) if is_piece else None
+        check = job.cover and _Check(self._host.digests.expected(job.cover), job.makes_offers)
         digests = []
         for start in range(job.offset, end, job.unit_bytes):
-            stop = min(start + job.unit_bytes, end)
+            stop, data = min(start + job.unit_bytes, end), None
             if piece is not None:
-                digests.append(digest_of(piece[start - job.offset : stop - job.offset]))
-            elif stop <= hole_end:
-                digests.append(digest_of_zeroes(stop - start))
-            else:
-                data = self._try(start, stop)
-                digests.append(UNREADABLE if data is None else digest_of(data))
-        return Result(b"".join(digests), hole_end if hole_end >= end else 0)
+                data = piece[start - job.offset : stop - job.offset]
+            elif stop > hole_end and (data := self._try(start, stop)) is None:
+                digests.append(UNREADABLE)
+                continue
+            digests.append(digest_of_zeroes(stop - start) if data is None else digest_of(data))
+            if check:
+                check.add(start, stop - start, digests[-1], data)
+        if job.cover is not None:
+            hole_end = 0 if job.cover.tabled else min(hole_end, job.cover.untabled_end)
+        checked = check.result() if check else None
+        return Result(b"".join(digests), hole_end if hole_end >= end else 0, checked=checked)
+
+    def _store(self, job: StoreDigests) -> Result:
+        try:
+            self._host.digests.store(job)
+        except OSError as error:
+            return Result(error=error.strerror or str(error))
+        return Result()
 
     def _try(self, start: int, end: int) -> memoryview | None:
         """Return the content of a range, or None if it has a bad sector."""

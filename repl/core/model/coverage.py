@@ -1,0 +1,214 @@
+"""Which blocks of a replica have a stored digest that is still valid.
+
+A block is **covered** unless its bit in `uncovered` is set. Every change sets that bit before it
+reaches the backing. The digests of an extent are in one **table** of the digest file. An extent
+without a bit in `tabled` has no table, and its covered blocks are zeroes.
+
+**A stale digest would undo a write.** So a bit of `uncovered` is cleared only for a block that no
+change has touched since before the read that gave its digest. A `Watch` proves that.
+docs/internals/digests.md gives the rules.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from repl.core.model.bitmap import Bitmap
+from repl.core.model.differences import BLOCK_BYTES, Span
+
+EXTENT_SHIFT: Final = 20
+EXTENT_BYTES: Final = 1 << EXTENT_SHIFT
+EXTENT_BLOCKS: Final = EXTENT_BYTES // BLOCK_BYTES
+#: The stored digest of a block is this many leading bytes of its full digest.
+STORED_BYTES: Final = 3
+#: Reads that begin within this time share a watch, because each watch slows every write.
+WATCH_SHARED_S: Final = 1.0
+WATCHES_MAX: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Cover:
+    """What a reader needs to check a range that begins at `offset` against the digest file."""
+
+    digests_id: int
+    offset: int
+    length: int
+    #: Bit n is set if block n of the range is covered.
+    covered: int
+    #: The numbers of the range's extents that have a table.
+    tabled: tuple[int, ...]
+    #: Where the next extent with a table begins, behind the range; else the volume's end.
+    untabled_end: int
+
+
+class Watch:
+    """The blocks that changes have touched since some reads began, or were about to touch then."""
+
+    def __init__(self, like: Bitmap, now_s: float) -> None:
+        self.touched = Bitmap(like.size_bytes, like.block_shift, like.page_bytes)
+        self.began_s = now_s
+        self.users = 0
+        #: The volume has grown, or all digests were dropped. No read of this watch counts.
+        self.is_void = False
+
+    def untouched(self, offset: int, length: int) -> list[Span]:
+        """Return the parts of a range that no change has touched."""
+        return [] if self.is_void else spans_in(self.touched, offset, length, False)
+
+
+class Coverage:
+    """The two bitmaps, and the watches. `digests_id` is 0 while the replica has no digests."""
+
+    def __init__(self, uncovered: Bitmap, tabled: Bitmap, digests_id: int) -> None:
+        self.uncovered = uncovered
+        self.tabled = tabled
+        self.digests_id = digests_id
+        self.is_on = bool(digests_id)
+        self._watches: list[Watch] = []
+        #: The uncovered bytes in the extents without a table. Negative until they are counted.
+        self._untabled_bytes = -1
+
+    def on_change(self, offset: int, length: int) -> None:
+        """Record that a range is about to change."""
+        uncovered = self.uncovered
+        if not uncovered.all_in(offset, length):
+            self._count(offset, length, uncovered.mark(offset, length))
+        for watch in self._watches:
+            watch.touched.mark(offset, length)
+
+    def _count(self, offset: int, length: int, blocks: int) -> None:
+        """Record that a range has so many more uncovered blocks, or fewer."""
+        if self._untabled_bytes < 0 or not blocks or self.tabled.all_in(offset, length):
+            return
+        is_in_one = offset >> EXTENT_SHIFT == (offset + length - 1) >> EXTENT_SHIFT
+        if is_in_one or not self.tabled.any_in(offset, length):
+            self._untabled_bytes += blocks << self.uncovered.block_shift
+        else:
+            self._untabled_bytes = -1
+
+    def on_hole_zeroed(self, offset: int, length: int) -> None:
+        """Record a zeroing that needs no intent, because the range is a hole on the primary.
+
+        The hole may itself be damage, so a digest may describe other content there.
+        """
+        if self.is_on:
+            for span in spans_in(self.tabled, offset, length, True):
+                self.on_change(*span)
+
+    def restart(self, digests_id: int, *, is_zeroes: bool) -> None:
+        """Drop all digests. The caller has emptied both bitmaps."""
+        self.digests_id, self.is_on = digests_id, bool(digests_id)
+        self._void_watches()
+        if self.is_on and not is_zeroes:
+            self.uncovered.mark_all()
+
+    def resize(self, size_bytes: int, block_shift: int) -> None:
+        """Take a new size. New space reads as zeroes, and so is covered."""
+        last = min(size_bytes, self.uncovered.size_bytes) - 1
+        self._void_watches()
+        self.uncovered.resize(size_bytes, block_shift)
+        self.tabled.resize(size_bytes, EXTENT_SHIFT)
+        if self.is_on and (last + 1) % BLOCK_BYTES:
+            self.uncovered.mark(last, 1)  # its digest is that of a short block
+
+    def _void_watches(self) -> None:
+        for watch in self._watches:
+            watch.is_void = True
+        self._watches, self._untabled_bytes = [], -1
+
+    def cover(self, offset: int, length: int) -> Cover:
+        """Describe a range that begins on a block."""
+        covered = mask_of(offset, spans_in(self.uncovered, offset, length, False))
+        extents = range(offset >> EXTENT_SHIFT, ((offset + length - 1) >> EXTENT_SHIFT) + 1)
+        tabled = tuple([extent for extent in extents if self.tabled.is_set(extent)])
+        behind = self.tabled.next_run((offset + length) >> EXTENT_SHIFT)
+        untabled_end = self.tabled.size_bytes if behind is None else behind[0] << EXTENT_SHIFT
+        untabled_end = max(untabled_end, offset + length)
+        return Cover(self.digests_id, offset, length, covered, tabled, untabled_end)
+
+    @property
+    def share(self) -> float:
+        """The covered part of the data. Space that was never written, or is a hole, is no data."""
+        if self._untabled_bytes < 0:
+            gaps = spans_in(self.tabled, 0, self.tabled.size_bytes, False)
+            self._untabled_bytes = sum([self._uncovered_bytes(*gap) for gap in gaps])
+        uncovered_bytes = self.uncovered.set_bytes
+        data_bytes = max(self.tabled.set_bytes + self._untabled_bytes, uncovered_bytes)
+        return 1 - uncovered_bytes / data_bytes if data_bytes else 1.0
+
+    def _uncovered_bytes(self, offset: int, length: int) -> int:
+        return sum([size for _at, size in spans_in(self.uncovered, offset, length, True)])
+
+    def on_tabled(self, extent: int) -> None:
+        """Record that an extent has a durable table."""
+        if self.tabled.mark_blocks(extent, extent + 1) and self._untabled_bytes > 0:
+            offset = extent << EXTENT_SHIFT
+            length = min(EXTENT_BYTES, self.tabled.size_bytes - offset)
+            self._untabled_bytes -= self._uncovered_bytes(offset, length)
+
+    def watch(self, now_s: float, in_flight: Iterable[Span]) -> Watch:
+        """Begin to watch, before a read. `in_flight` yields the changes that have not ended."""
+        watches = self._watches
+        is_old = not watches or now_s - watches[-1].began_s >= WATCH_SHARED_S
+        if is_old and len(watches) < WATCHES_MAX:
+            watches.append(Watch(self.uncovered, now_s))
+            for offset, length in in_flight:
+                watches[-1].touched.mark(offset, length)
+        watches[-1].users += 1
+        return watches[-1]
+
+    def release(self, watch: Watch) -> None:
+        """End one use of a watch."""
+        watch.users -= 1
+        if not watch.users and not watch.is_void:
+            self._watches.remove(watch)
+
+    def on_stored(self, watch: Watch, offset: int, length: int) -> None:
+        """Cover the untouched part of a range. Its digests, and `tabled`, must be durable."""
+        assert watch.users > 0, "stale-digest rule: the watch has ended"
+        for span in watch.untouched(offset, length):
+            self._count(span[0], span[1], -self.uncovered.clear(span[0], span[1]))
+
+    def uncovered_extents(self, first: int, last: int) -> Iterator[int]:
+        """Yield the extents from `first` to `last` (exclusive) that have an uncovered block."""
+        shift = EXTENT_SHIFT - self.uncovered.block_shift
+        while (run := self.uncovered.next_run(first << shift)) is not None:
+            start, first = run[0] >> shift, ((run[1] - 1) >> shift) + 1
+            yield from range(start, min(first, last))
+            if first >= last:
+                return
+
+
+def spans_in(bitmap: Bitmap, offset: int, length: int, value: bool) -> list[Span]:
+    """Return the parts of a range whose bits have this value."""
+    spans: list[Span] = []
+    for piece_bytes, is_set in bitmap.extents(offset, length):
+        if is_set == value:
+            spans.append((offset, piece_bytes))
+        offset += piece_bytes
+    return spans
+
+
+def mask_of(start: int, spans: Iterable[Span]) -> int:
+    """Return a number whose bit n is set if a span touches block n, counted from `start`."""
+    mask = 0
+    for offset, length in spans:
+        first, end = (offset - start) // BLOCK_BYTES, -(-(offset + length - start) // BLOCK_BYTES)
+        mask |= (1 << end) - (1 << first)
+    return mask
+
+
+def spans_of(offset: int, length: int, mask: int) -> list[Span]:
+    """Return the blocks of a range that `mask` selects. The last block may be short."""
+    spans: list[Span] = []
+    mask &= (1 << -(-length // BLOCK_BYTES)) - 1
+    while mask:
+        lowest = mask & -mask
+        behind = (mask + lowest) & ~mask
+        start = (lowest.bit_length() - 1) * BLOCK_BYTES
+        end = min((behind.bit_length() - 1) * BLOCK_BYTES, length)
+        spans.append((offset + start, end - start))
+        mask &= -behind
+    return spans

@@ -1,0 +1,130 @@
+"""The pass that gives digests to data that has gone cold.
+
+The leader asks both replicas for the cold extents that have uncovered blocks, one window of the
+volume at a time, and sweeps those. A node without a peer in sync sweeps its sole copies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from repl.core.model.coverage import EXTENT_BYTES
+from repl.core.model.damage import Seen
+from repl.core.model.differences import Difference
+from repl.core.model.findings import Run
+from repl.core.model.verify_jobs import Result
+from repl.core.state.volume_state import VolumeState
+from repl.core.verify.pieces import Pieces
+from repl.core.verify.requests import WINDOW_BYTES, Request, Step
+from repl.core.verify.sweep import Sweep
+
+#: The time from the end of one pass to the start of the next.
+PAUSE_S = 60.0
+
+
+class Background:
+    """The background passes of one volume. `on_seen` gets what they find."""
+
+    def __init__(
+        self,
+        volume: VolumeState,
+        client_requests: Callable[[], int],
+        on_seen: Callable[[Seen], None],
+    ) -> None:
+        self._volume = volume
+        self._client_requests = client_requests
+        self.on_compared = on_seen
+        #: A token for the running pass, and the checks that it uses.
+        self._pass: object | None = None
+        self.checks: Pieces | None = None
+        self._sweep: Sweep | None = None
+        self._offset = self._next_offset = 0
+        self._ended_s = volume.now
+
+    def work(self, checks: Pieces | None) -> None:
+        """Begin or continue a pass with these replicas, whose term holds. None ends the pass."""
+        if checks is not self.checks or (self._sweep is not None and self._sweep.is_over):
+            self.stop()
+        if checks is None:
+            return
+        if self._pass is None and self._volume.now - self._ended_s >= PAUSE_S:
+            self._pass, self.checks = object(), checks
+            self._ask()
+        elif self._sweep is not None:
+            self._sweep.advance()
+
+    def stop(self) -> None:
+        """End the pass. The next one begins in the same window."""
+        if self._pass is not None:
+            self._ended_s = self._volume.now
+        if self._sweep is not None:
+            self._sweep.is_over = True
+        self._pass = self.checks = self._sweep = None
+
+    def _ask(self) -> None:
+        assert self.checks is not None
+        this, replicas = self._pass, self.checks.replicas
+
+        def on_answered(here: Result, there: Result) -> None:
+            if self._pass is this and (here.is_declined or there.is_declined):
+                self.stop()
+            elif self._pass is this:
+                self._next_offset = min(here.hole_end, there.hole_end)
+                self._visit(_number(here.data) | _number(there.data))
+
+        replicas.ask_both(
+            Request(Step.WANTED, self._offset, 0, replicas.other is None), on_answered
+        )
+
+    def _visit(self, extents: int) -> None:
+        assert self.checks is not None
+        size_bytes, ranges = self._volume.size_bytes, list[Difference]()
+        for number in range(extents.bit_length()):
+            start = self._offset + number * EXTENT_BYTES
+            end = min(start + EXTENT_BYTES, size_bytes)
+            if extents >> number & 1 and start < end:
+                if ranges and ranges[-1].end == start:
+                    start = ranges.pop().start
+                ranges.append(Difference(start, end, end - start))
+        if not ranges:
+            self._later(self._next_window)
+            return
+        start = ranges[0].start
+        run = Run(0, 0, start, ranges[-1].end, start, is_whole=False, by="", started_s=0)
+        self._sweep = Sweep(
+            self.checks, run, self._client_requests, self, tuple(ranges), in_background=True
+        )
+        self._sweep.start(has_known_ranges=False)
+
+    def _later(self, then: Callable[[], None]) -> None:
+        """Go on in a later turn, so that the windows of a huge volume delay no request."""
+        assert self.checks is not None
+        this, replicas = self._pass, self.checks.replicas
+        replicas.replica.wake(
+            0.0, lambda: then() if replicas.check_term() and self._pass is this else None
+        )
+
+    def _next_window(self) -> None:
+        self._sweep = None
+        self._offset = max(self._offset + WINDOW_BYTES, self._next_offset)
+        if self._offset >= self._volume.size_bytes:
+            self._offset = 0
+            self.stop()
+        else:
+            self._offset -= self._offset % WINDOW_BYTES
+            self._ask()
+
+    # `sweep.Listener`, where these methods are described.
+
+    def on_repaired(self, offset: int, count_bytes: int) -> None:
+        """A background pass repairs nothing."""
+
+    def on_swept(self) -> None:
+        self._next_window()
+
+    def on_sweep_failed(self, reason: str) -> None:
+        self.stop()
+
+
+def _number(bits: bytes) -> int:
+    return int.from_bytes(bits, "little")

@@ -1,0 +1,369 @@
+"""The stored digests of the local replica: reading with them, and taking new ones.
+
+A scan of uncovered blocks leaves an **offer**. The leader accepts those parts of it in which the
+replicas agree. Accepted digests are stored in batches, one at a time, in this order: the digest
+file is synced, a commit stores its serial and its new tables, and only then are the blocks covered.
+So a crash at any point leaves a block uncovered, or covered by a durable digest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, replace
+from functools import partial
+
+from repl.core.model import verify_jobs as jobs
+from repl.core.model.coverage import (
+    EXTENT_BYTES,
+    EXTENT_SHIFT,
+    STORED_BYTES,
+    Cover,
+    Watch,
+    mask_of,
+    spans_in,
+    spans_of,
+)
+from repl.core.model.differences import BLOCK_BYTES, Span, overlapping
+from repl.core.model.outbox import MapName
+from repl.core.model.pins import Trust
+from repl.core.model.verify_jobs import Entry, Offer, Result
+from repl.core.state.volume_state import VolumeState
+from repl.core.verify import requests
+from repl.core.verify.requests import Request, Step, Then
+from repl.core.wire import DIGEST_BYTES
+
+#: A batch begins with this many offers, or when the oldest has waited this long.
+BATCH_OFFERS = 256
+BATCH_WAIT_S = 2.0
+#: An offer that the leader has not decided on is dropped after this time.
+OFFER_KEPT_S = 30.0
+
+
+@dataclass(slots=True)
+class _Scanned:
+    """The offers of one scan, each for the blocks that were uncovered when it began."""
+
+    watch: Watch
+    entries: list[Entry]
+    hole_end: int
+    ended_s: float
+
+
+@dataclass(slots=True)
+class _Accepted:
+    """Digests that wait for a batch. `holes` need none, unless their extent has a table."""
+
+    watch: Watch
+    entries: list[Entry]
+    holes: list[Span]
+    #: Whether they also replace valid digests.
+    replaces: bool = False
+
+
+class Digests:
+    """The digests of one replica. `number` registers a callback for the result of a job."""
+
+    def __init__(self, volume: VolumeState, number: Callable[[Then], int]) -> None:
+        self._volume = volume
+        self._coverage = volume.coverage
+        self._number = number
+        #: Yields the changes that have begun and may not have reached the backing.
+        self.in_flight: Callable[[], Iterable[Span]] = tuple
+        #: Why the last batch could not be stored. Empty if it was.
+        self.error = ""
+        self._scanned: dict[int, _Scanned] = {}
+        self._queue: list[_Accepted] = []
+        self._queued_s = 0.0
+        self._is_storing = False
+        #: Called when the queue is in a batch, and when that batch has ended.
+        self._after_start: list[Callable[[], None]] = []
+        self._after_end: list[Callable[[], None]] = []
+
+    def on_opened(self, *, has_crashed: bool, trust: Trust) -> None:
+        """Drop the digests that the way in which the last process ended makes doubtful."""
+        if self._coverage.is_on and trust in (Trust.UNPROVEN, Trust.REFUTED):
+            self.restart()
+        elif self._coverage.is_on and has_crashed:
+            # The bits of a change are stored only before its intent is cleared.
+            self._volume.intents.mark_suspects_in(self._coverage.uncovered)
+
+    def configure(self, is_wanted: bool) -> None:
+        """Begin to keep digests, or drop them."""
+        volume = self._volume
+        volume.knows_digests = True
+        is_wanted = is_wanted and volume.maps.uncovered.block_shift <= EXTENT_SHIFT
+        if is_wanted != self._coverage.is_on:
+            self._restart(volume.random_id() if is_wanted else 0)
+
+    def restart(self) -> None:
+        """Drop all digests, because they may not describe this backing."""
+        if self._coverage.is_on:
+            self._restart(self._volume.random_id())
+
+    def on_file_lost(self) -> None:
+        """Begin again, because the digest file is missing, damaged, or older than the record."""
+        self._volume.emit("DIGESTS_DROPPED")
+        self.restart()
+
+    def _restart(self, digests_id: int) -> None:
+        volume = self._volume
+        volume.commits.empty(MapName.UNCOVERED)
+        volume.commits.empty(MapName.TABLED)
+        self._coverage.restart(digests_id, is_zeroes=volume.record.known_zeroes)
+        volume.change_record(volume.record.with_digests(digests_id, 0))
+        volume.outbox.changed = True
+
+    def carry_out(self, request: Request, is_valid: Callable[[], bool], then: Then) -> None:
+        """Carry out a request about stored digests."""
+        step = request.step
+        if step is Step.WANTED:
+            then(self._wanted(request.offset, is_alone=bool(request.detail)))
+        elif step in (Step.SCAN, Step.EXAMINE):
+            self._scan(request, is_valid, then)
+        else:
+            if step is Step.ADOPT:
+                self._adopt(request)
+            else:
+                self._accept(request)
+            self._answer_in_time(not request.length, lambda: then(Result()))
+
+    # Reading.
+
+    def watch(self) -> Watch:
+        """Begin to watch for changes. The caller must pass the result to `Coverage.release`."""
+        return self._coverage.watch(self._volume.now, self._in_flight())
+
+    def _in_flight(self) -> Iterator[Span]:
+        yield from self.in_flight()  # a generator, because most watches are shared and ask nothing
+
+    def _scan(self, request: Request, is_valid: Callable[[], bool], then: Then) -> None:
+        offset, length, cover = request.offset, request.length, None
+        if self._coverage.is_on:
+            cover, watch = self._coverage.cover(offset, length), self.watch()
+            then = partial(self._on_scanned, request, cover, watch, is_valid, then)
+        offers = request.step is Step.SCAN
+        job = jobs.Digest(self._number(then), offset, length, request.detail, cover, offers)
+        self._volume.outbox.add_verify_job(job)
+
+    def _on_scanned(
+        self,
+        request: Request,
+        cover: Cover,
+        watch: Watch,
+        is_valid: Callable[[], bool],
+        then: Then,
+        result: Result,
+    ) -> None:
+        offset, length, found = request.offset, request.length, result.checked
+        assert found is not None
+        untouched = mask_of(offset, watch.untouched(offset, length))
+        missing = spans_of(offset, length, cover.covered & ~found.valid & untouched)
+        for span in missing:
+            self._coverage.uncovered.mark(*span)
+        if request.step is Step.EXAMINE:
+            self._coverage.release(watch)
+            stored = requests.pack_stored(found.digests, found.valid & untouched)
+            then(Result(result.data, result.hole_end, stored))
+            return
+        lacking = spans_of(offset, length, ~found.valid & untouched)
+        entries = [Entry(each, _within(lacking, each.offset, each.length)) for each in found.offers]
+        hole_end = 0 if watch.is_void else result.hole_end
+        has_offer = bool(entries) or self._coverage.uncovered.any_in(offset, hole_end - offset)
+        if has_offer and is_valid():
+            self._drop_scan(offset)
+            self._scanned[offset] = _Scanned(watch, entries, hole_end, self._volume.now)
+        else:
+            self._coverage.release(watch)
+        damaged = spans_of(offset, length, found.contradicted & untouched)
+        flags = bytes(
+            requests.HAS_OFFER * has_offer
+            | requests.CONTRADICTS * bool(_within(damaged, start, request.detail))
+            for start in range(offset, offset + length, request.detail)
+        )
+        then(Result(result.data, result.hole_end, flags))
+
+    def _wanted(self, offset: int, *, is_alone: bool) -> Result:
+        """Answer `Step.WANTED`. An extent is cold when it has no write intent."""
+        volume, coverage = self._volume, self._coverage
+        first, extents = offset >> EXTENT_SHIFT, requests.WINDOW_BYTES >> EXTENT_SHIFT
+        if not coverage.is_on:
+            return Result(bytes(extents // 8), volume.size_bytes)
+        intents = volume.maps.intents
+        mask = sum(
+            1 << extent - first
+            for extent in coverage.uncovered_extents(first, first + extents)
+            if not intents.is_set(extent << EXTENT_SHIFT >> intents.block_shift)
+            and not (is_alone and not self._has_sole_copy(extent << EXTENT_SHIFT))
+        )
+        shift = coverage.uncovered.block_shift
+        behind = coverage.uncovered.next_run(offset + requests.WINDOW_BYTES >> shift)
+        next_offset = volume.size_bytes if behind is None else behind[0] << shift
+        return Result(mask.to_bytes(extents // 8, "little"), next_offset)
+
+    def _has_sole_copy(self, offset: int) -> bool:
+        spans = self._sole_copies((offset, min(EXTENT_BYTES, self._volume.size_bytes - offset)))
+        return any(self._coverage.uncovered.any_in(*span) for span in spans)
+
+    # Accepting.
+
+    def _accept(self, request: Request) -> None:
+        scanned = self._scanned.pop(request.offset, None) if request.length else None
+        if scanned is None:
+            return
+        digests, hole_end = requests.agreed_in(request)
+        accepted = _Accepted(scanned.watch, [], [])
+        for entry in scanned.entries:
+            at = (entry.offer.offset - request.offset) // request.detail * DIGEST_BYTES
+            if digests[at : at + DIGEST_BYTES] == entry.offer.digest:
+                accepted.entries.append(entry)
+        if (hole_end := min(hole_end, scanned.hole_end)) > request.offset:
+            accepted.holes.append((request.offset, hole_end - request.offset))
+        self._enqueue(accepted)
+
+    def keep_sole_copies(self, offset: int) -> None:
+        """Limit the offer of the scan at `offset` to the blocks that need no peer's agreement."""
+        if (scanned := self._scanned.get(offset)) is None:
+            return
+        scanned.entries = [
+            replace(entry, spans=[part for span in entry.spans for part in self._sole_copies(span)])
+            for entry in scanned.entries
+        ]
+        if scanned.hole_end:
+            parts = self._sole_copies((offset, scanned.hole_end - offset))
+            scanned.hole_end = sum(parts[0]) if parts and parts[0][0] == offset else 0
+
+    def _sole_copies(self, span: Span) -> list[Span]:
+        """Return the parts of a span that no other replica has, and that are not listed as bad.
+
+        Any other block may be damaged here and good on the peer, which a digest would then accuse.
+        """
+        volume, spans = self._volume, [span]
+        if volume.peers and not (volume.is_primary and volume.record.alone):
+            return []
+        for dirty in volume.maps.dirty.values():
+            spans = [part for each in spans for part in spans_in(dirty, *each, True)]
+        for start, end, _ in overlapping(volume.listed, span[0], sum(span)):
+            spans = _within(spans, 0, start) + _within(spans, end, volume.size_bytes)
+        return spans
+
+    def _adopt(self, request: Request) -> None:
+        if self._coverage.is_on:
+            assert len(request.data) == -(-request.length // BLOCK_BYTES) * STORED_BYTES
+            entry = Entry(Offer(request.offset, request.length, b"", request.data), request.spans)
+            self._enqueue(_Accepted(self.watch(), [entry], [], replaces=True))
+
+    def _enqueue(self, accepted: _Accepted) -> None:
+        if not self._queue:
+            self._queued_s = self._volume.now
+        self._queue.append(accepted)
+
+    def _answer_in_time(self, is_flush: bool, answer: Callable[[], None]) -> None:
+        """Answer a flush when all is stored, and hold others back only while the queue is full."""
+        if is_flush:
+            self._after_start.append(lambda: self._after_end.append(answer))
+        elif sum(len(each.entries) or 1 for each in self._queue) >= BATCH_OFFERS:
+            self._after_start.append(answer)
+        else:
+            answer()
+            return
+        self._start_batch()
+
+    def _drop_scan(self, offset: int) -> None:
+        if (scanned := self._scanned.pop(offset, None)) is not None:
+            self._coverage.release(scanned.watch)
+
+    def tick(self) -> None:
+        """Drop old offers, and store the digests that have waited long enough."""
+        now = self._volume.now
+        for offset, scanned in list(self._scanned.items()):
+            if now - scanned.ended_s >= OFFER_KEPT_S:
+                self._drop_scan(offset)
+        if self._queue and now - self._queued_s >= BATCH_WAIT_S:
+            self._start_batch()
+
+    # Storing.
+
+    def _start_batch(self) -> None:
+        volume, coverage = self._volume, self._coverage
+        if self._is_storing or volume.failed:
+            return
+        batch, self._queue, self._is_storing = self._queue, [], True
+        extents: dict[int, Cover] = {}
+        for accepted in batch:
+            entries = [self._still_true(accepted, entry) for entry in accepted.entries]
+            accepted.entries = []
+            for entry in entries:
+                needed = _extents_of(entry.spans)
+                if not entry.offer.digests and not any(map(coverage.tabled.is_set, needed)):
+                    accepted.holes += entry.spans
+                    continue
+                accepted.entries.append(entry)
+                for extent in needed - extents.keys():
+                    start = extent << EXTENT_SHIFT
+                    length = min(EXTENT_BYTES, coverage.tabled.size_bytes - start)
+                    extents[extent] = coverage.cover(start, length)
+        started, self._after_start = self._after_start, []
+        for then in started:
+            then()
+        if not extents:
+            self._end_batch(batch)
+            return
+        entries = [entry for accepted in batch for entry in accepted.entries]
+        digests_id, serial = coverage.digests_id, volume.record.digests_serial + 1
+        number = self._number(lambda result: self._on_written(batch, job, result))
+        job = jobs.StoreDigests(number, digests_id, serial, extents, entries)
+        volume.outbox.add_verify_job(job)
+
+    def _still_true(self, accepted: _Accepted, entry: Entry) -> Entry:
+        spans = [part for span in entry.spans for part in accepted.watch.untouched(*span)]
+        if not accepted.replaces:
+            # A covered block never gets a fresh digest: it may be damaged.
+            uncovered = self._coverage.uncovered
+            spans = [part for span in spans for part in spans_in(uncovered, *span, True)]
+        return replace(entry, spans=spans)
+
+    def _on_written(self, batch: list[_Accepted], job: jobs.StoreDigests, result: Result) -> None:
+        volume = self._volume
+        if result.error and not self.error:
+            volume.emit("DIGESTS_NOT_STORED", reason=result.error)
+        self.error = result.error
+        if result.error or job.digests_id != self._coverage.digests_id:
+            for accepted in batch:
+                accepted.entries = []
+            self._end_batch(batch)
+            return
+        for extent in job.extents:
+            self._coverage.on_tabled(extent)
+        volume.change_record(volume.record.with_digests(job.digests_id, job.serial))
+        volume.commits.request(lambda: self._end_batch(batch), with_maps=True)
+
+    def _end_batch(self, batch: list[_Accepted]) -> None:
+        coverage, before = self._coverage, self._coverage.uncovered.count
+        for accepted in batch:
+            spans = [span for entry in accepted.entries for span in entry.spans]
+            for hole in () if accepted.watch.is_void else accepted.holes:
+                spans += spans_in(coverage.tabled, *hole, False)
+            for span in spans:
+                coverage.on_stored(accepted.watch, *span)
+            coverage.release(accepted.watch)
+        if coverage.uncovered.count != before:
+            self._volume.commits.request(with_maps=True)
+        ended, self._after_end, self._is_storing = self._after_end, [], False
+        for then in ended:
+            then()
+        if self._after_start:
+            self._start_batch()
+
+
+def _within(spans: list[Span], offset: int, length: int) -> list[Span]:
+    """Return the parts of the spans that lie in a range."""
+    cut = [(max(at, offset), min(at + size, offset + length)) for at, size in spans]
+    return [(start, end - start) for start, end in cut if start < end]
+
+
+def _extents_of(spans: list[Span]) -> set[int]:
+    return {
+        extent
+        for offset, length in spans
+        for extent in range(offset >> EXTENT_SHIFT, (offset + length - 1 >> EXTENT_SHIFT) + 1)
+    }

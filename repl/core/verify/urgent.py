@@ -1,0 +1,153 @@
+"""The checks that a read waits for: that of a client, of a snapshot, or of a resync's source.
+
+They run beside a verify, also while this node resyncs its peer. They use the peer's replica if it
+can be asked within `peer_timeout_s`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from repl.core.model.damage import Seen
+from repl.core.model.differences import BLOCK_BYTES, Span
+from repl.core.state.volume_state import VolumeState
+from repl.core.verify import pieces
+from repl.core.verify.pair import Pair
+from repl.core.verify.pieces import Aim, Outcome, Pieces
+
+
+@dataclass(slots=True)
+class Fetched:
+    """What a reader needs beside the local replica's content."""
+
+    #: (offset, data) of the blocks that the peer has supplied.
+    patches: list[tuple[int, bytes]] = field(default_factory=list)
+    #: The blocks that are damaged here, and that no replica could supply.
+    lost: list[Span] = field(default_factory=list)
+    #: The node has failed or changed its role, so a block may be damaged and in neither list.
+    is_interrupted: bool = False
+
+
+class Urgent:
+    """The urgent checks of one volume. `paired` is None without a peer."""
+
+    def __init__(
+        self,
+        volume: VolumeState,
+        paired: Pieces | None,
+        alone: Pieces,
+        on_started: Callable[[], None],
+        on_seen: Callable[[Seen], None],
+    ) -> None:
+        self._volume = volume
+        self._paired, self._alone = paired, alone
+        self._on_started = on_started
+        self._on_seen = on_seen
+        #: The checks that wait for a term, or for the peer.
+        self._postponed: list[Callable[[], None]] = []
+
+    def tick(self) -> None:
+        """Try the postponed checks again."""
+        postponed, self._postponed = self._postponed, []
+        for resume in postponed:
+            resume()
+
+    def mend(self, offset: int, length: int, then: Callable[[bool], None]) -> None:
+        """Rewrite the blocks of a range that this node cannot read, from the peer.
+
+        `then` learns whether all of the range can be read now. It may be called at once.
+        """
+        spans = self._pieces_of([(offset, length)])
+
+        def check_next(outcome: Outcome) -> None:
+            if outcome.is_readable_here and spans:
+                self._check(spans.pop(), Aim(), check_next, waits=False)
+            else:
+                then(outcome.is_readable_here)
+
+        check_next(Outcome(is_readable_here=True))
+
+    def fetch(self, spans: list[Span], then: Callable[[Fetched], None]) -> None:
+        """Get the current content of blocks that may be damaged here. `then` may run at once."""
+        self._visit(spans, then, heals=False)
+
+    def heal(self, spans: list[Span], then: Callable[[list[Span]], None]) -> None:
+        """Overwrite damaged blocks with the peer's. `then` gets those that are still damaged."""
+        self._visit(spans, lambda fetched: then(fetched.lost), heals=True)
+
+    def _visit(self, spans: list[Span], then: Callable[[Fetched], None], *, heals: bool) -> None:
+        left, fetched = self._pieces_of(spans), Fetched()
+        aim = Aim(heals=True) if heals else Aim(fetches=True)
+
+        def on_checked(outcome: Outcome) -> None:
+            seen = outcome.seen
+            if not outcome.is_complete:
+                fetched.is_interrupted = True
+            elif heals and seen is not None:
+                fetched.lost += seen.damaged[seen.node_ids[0]]
+            else:
+                fetched.patches += outcome.patches
+                fetched.lost += outcome.lost
+            if seen is not None:
+                self._on_seen(seen)
+            check_next()
+
+        def check_next() -> None:
+            if left:
+                self._check(left.pop(), aim, on_checked, waits=True)
+            else:
+                then(fetched)
+
+        check_next()
+
+    def _pieces_of(self, spans: list[Span]) -> list[Span]:
+        """Return the pieces with the blocks of these spans, the first one last."""
+        size_bytes = self._volume.size_bytes
+        return [
+            piece
+            for offset, length in spans
+            for piece in pieces.split(
+                offset - offset % BLOCK_BYTES,
+                min(offset + length + -(offset + length) % BLOCK_BYTES, size_bytes),
+            )
+        ][::-1]
+
+    def _check(self, span: Span, aim: Aim, then: Callable[[Outcome], None], *, waits: bool) -> None:
+        """Check one piece. With `waits`, outlast interruptions, and do without a missing peer."""
+        volume, paired = self._volume, self._paired
+        until_s = volume.now + volume.timeouts.peer_timeout_s
+        pair = None if paired is None else paired.replicas
+        assert pair is None or isinstance(pair, Pair)
+
+        def on_checked(outcome: Outcome) -> None:
+            # The peer declines until it has stored a promotion. Ask again at the next tick.
+            is_interrupted = outcome.is_declined or (waits and not outcome.is_complete)
+            if is_interrupted and not outcome.error and volume.now < until_s:
+                self._postponed.append(attempt)
+            elif waits and not outcome.is_complete:
+                check_alone()
+            else:
+                then(outcome)
+
+        def attempt() -> None:
+            is_resyncing = pair is not None and pair.peer.source is not None
+            may_come = pair is not None and pair.peer_verifies and volume.now < until_s
+            is_awaited = may_come and (is_resyncing or volume.is_primary) if waits else is_resyncing
+            if paired is not None and pair is not None and pair.check_term() and pair.is_leader:
+                self._on_started()
+                paired.check(span, aim, on_checked)
+            elif is_awaited and not volume.failed:
+                # A resync is starting or ending, or this node is being promoted.
+                self._postponed.append(attempt)
+            else:
+                check_alone()
+
+        def check_alone() -> None:
+            if waits and self._alone.replicas.check_term():
+                self._on_started()
+                self._alone.check(span, aim, then)
+            else:
+                then(Outcome())
+
+        attempt()
