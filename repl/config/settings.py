@@ -23,6 +23,7 @@ from repl.config.addresses import Address
 from repl.config.backing_checks import identities
 from repl.config.backups import BackupSettings, StoreSettings
 from repl.config.both_nodes import narrow_to_node
+from repl.config.cluster import ClusterSettings
 from repl.config.constants import CONTROL_DEFAULT
 from repl.config.failover import FailoverSettings, check_failover, check_pacemaker_volume
 from repl.config.files import FileContents, KeyPath, misnamed_files, read_files
@@ -341,6 +342,20 @@ class VolumeSettings:
         default_text="none",
     )
 
+    # No file sets the following. They come from the catalogue, and can change while it runs.
+    #: The id of the volume's entry. 0 for a volume of the files.
+    entry_id: int = 0
+    #: Whether two blank replicas may create the first generation.
+    may_create: bool = True
+    #: The id that the replicas' lineage must have, or 0 for any.
+    volume_id: int = 0
+    #: The node whose replica is to succeed the peer's. Set only on the node that stays.
+    newcomer: str = ""
+    #: The move does not wait for the peer, which is dead or has failed.
+    is_replacement: bool = False
+    #: The move is to end without the newcomer, unless that has joined already.
+    is_move_cancelled: bool = False
+
 
 @dataclass(frozen=True, slots=True)
 class TimeoutSettings:
@@ -424,6 +439,12 @@ class Config:
         "Automatic failover, for all volumes.",
         default=FailoverSettings(),
     )
+    cluster: ClusterSettings | None = setting(
+        Table.of(ClusterSettings),
+        "With this table, the node takes part in the cluster's catalogue of nodes and volumes. "
+        'It needs `engine = "etcd"`.',
+        default=None,
+    )
     #: One line for each value that was read in another way than it was written.
     notes: tuple[str, ...] = dataclasses.field(default=(), compare=False)
     #: The `node` that `load_config` was given. A reload must pass it again.
@@ -464,6 +485,7 @@ def load_config(path: str | os.PathLike[str], node: str | None = None) -> Config
     for check in (_check_listeners, _check_peers, _check_volumes, _check_backings, _check_tls):
         check(config, contents)
     _check_failover(config, contents)
+    _check_cluster(config, contents)
     _check_backups(config, contents)
     _check_web(config.node, contents)
     check_services({name: volume.start for name, volume in config.volumes.items()}, contents)
@@ -604,6 +626,18 @@ def _check_failover(config: Config, contents: FileContents) -> None:
             contents.report((*path, "serve_after_outage_s"), 'needs [failover] engine = "etcd"')
         if engine == "pacemaker":
             check_pacemaker_volume(volume.name, contents)
+
+
+def _check_cluster(config: Config, contents: FileContents) -> None:
+    if config.cluster is None:
+        return
+    if config.failover.engine != "etcd":
+        contents.report(("cluster",), 'needs [failover] engine = "etcd"')
+    address = config.cluster.address or config.node.listen
+    if config.node.listen is None:
+        contents.report(("node", "listen"), 'required by [cluster]; add  listen = "10.0.0.1:7790"')
+    elif address is not None and address.is_wildcard:
+        contents.report(("cluster", "address"), 'required; add  address = "10.0.0.1:7790"')
 
 
 def _check_backups(config: Config, contents: FileContents) -> None:

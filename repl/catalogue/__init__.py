@@ -1,0 +1,1 @@
+"""What should exist in a cluster, and the decisions about it. Pure code without I/O."""

@@ -1,0 +1,182 @@
+"""The entries of the catalogue, which etcd holds and every node stores.
+
+Each entry has a counter of its own, because etcd's revisions start anew when it is rebuilt. Of two
+copies of an entry, `newer` picks the one that counts. docs/internals/catalogue.md gives the rules.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, TypeVar
+
+FORMAT_VERSION: Final = 1
+
+
+class NodeState(enum.Enum):
+    """What an operator wants of a node."""
+
+    ACTIVE = "active"
+    #: It gives up its primaries, and gets no new replica.
+    DRAINED = "drained"
+    #: It also gives up its replicas.
+    EVACUATED = "evacuated"
+    REMOVED = "removed"
+
+
+@dataclass(frozen=True, slots=True)
+class NodeEntry:
+    """A data node. It enters itself, from its own configuration."""
+
+    name: str
+    #: Where peers connect, as HOST:PORT.
+    address: str
+    #: Where NBD clients connect over TLS. Empty if the node has no such listener.
+    nbd_address: str = ""
+    zone: str = ""
+    state: NodeState = NodeState.ACTIVE
+    counter: int = 0
+    #: Random for each write. It decides between two copies with the same counter.
+    nonce: int = 0
+
+    @property
+    def key(self) -> str:
+        return f"nodes/{self.name}"
+
+
+@dataclass(frozen=True, slots=True)
+class Replica:
+    """One placement of a volume on a node. A later placement on that node has another id."""
+
+    node: str
+    id: int
+    #: The path of the file or the device on that node.
+    backing: str
+    #: The size of the file that the node may create. 0 for a backing that must exist.
+    size_bytes: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Creation:
+    """What is left to do for a new volume. Only while an entry has one may its data be made."""
+
+    #: The filesystem to make, or "".
+    filesystem: str = ""
+    #: VOLUME@SNAPSHOT to copy, or "".
+    source: str = ""
+    #: Wall-clock time, for display and for giving up.
+    began_s: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Move:
+    """The replica on `leaving` is to be succeeded by `newcomer`. The other replica stays."""
+
+    leaving: str
+    newcomer: Replica
+    #: The leaving replica is dead or has failed, so the move does not wait for it.
+    is_replacement: bool = False
+    #: It is to end without the newcomer, unless that has joined already.
+    is_cancelled: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Retired:
+    """A replica that the volume no longer uses. Its node removes it, if that loses no write."""
+
+    replica: Replica
+    #: The ids of the serving primary's generations when the replica was retired, newest first.
+    generations: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeEntry:
+    """A volume. With `is_deleted` it is a tombstone, which outranks every other copy."""
+
+    #: Random. It is not the id of the replicas' lineage, which is `volume_id`.
+    id: int
+    name: str
+    size_bytes: int
+    replicas: tuple[Replica, ...]
+    #: The keys of a `[volumes.NAME]` table, without `size`, `backing` and `peers`.
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    #: 0 until the first generation exists.
+    volume_id: int = 0
+    creation: Creation | None = None
+    move: Move | None = None
+    retired: tuple[Retired, ...] = ()
+    is_deleted: bool = False
+    counter: int = 0
+    nonce: int = 0
+
+    @property
+    def key(self) -> str:
+        return f"volumes/{self.id:016x}"
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        """The nodes of its replicas, without a newcomer."""
+        return tuple(each.node for each in self.replicas)
+
+    @property
+    def placed(self) -> tuple[Replica, ...]:
+        """Its replicas, and a newcomer."""
+        return (*self.replicas, *([self.move.newcomer] if self.move else []))
+
+    @property
+    def staying(self) -> str:
+        """The node whose replica stays during the move."""
+        assert self.move is not None
+        return next(node for node in self.nodes if node != self.move.leaving)
+
+    def replica_on(self, node: str) -> Replica | None:
+        """Return the node's replica, which may be a newcomer."""
+        return next((each for each in self.placed if each.node == node), None)
+
+
+Entry = NodeEntry | VolumeEntry
+_Entry = TypeVar("_Entry", NodeEntry, VolumeEntry)
+
+
+def newer(one: _Entry, other: _Entry) -> _Entry:
+    """Return the copy of an entry that counts."""
+    return max(one, other, key=_rank)
+
+
+def _rank(entry: Entry) -> tuple[bool, int, int]:
+    return isinstance(entry, VolumeEntry) and entry.is_deleted, entry.counter, entry.nonce
+
+
+@dataclass(frozen=True, slots=True)
+class Catalogue:
+    """All entries that are known: nodes by name, and volumes by id."""
+
+    nodes: Mapping[str, NodeEntry] = field(default_factory=dict)
+    volumes: Mapping[int, VolumeEntry] = field(default_factory=dict)
+
+    @property
+    def live(self) -> list[VolumeEntry]:
+        """The volumes that are not deleted, by name."""
+        found = (each for each in self.volumes.values() if not each.is_deleted)
+        return sorted(found, key=lambda each: (each.name, each.id))
+
+    @property
+    def entries(self) -> list[Entry]:
+        return [*self.nodes.values(), *self.volumes.values()]
+
+    def named(self, name: str) -> VolumeEntry | None:
+        """Return the volume with this name, unless it is deleted."""
+        found = (v for v in self.volumes.values() if v.name == name and not v.is_deleted)
+        return min(found, key=lambda each: each.id, default=None)
+
+    def merged(self, entries: Iterable[Entry]) -> Catalogue:
+        """Add entries, and keep the newer of two copies. No entry is ever dropped."""
+        nodes, volumes = dict(self.nodes), dict(self.volumes)
+        for entry in entries:
+            if isinstance(entry, NodeEntry):
+                nodes[entry.name] = newer(nodes.get(entry.name, entry), entry)
+            else:
+                volumes[entry.id] = newer(volumes.get(entry.id, entry), entry)
+        is_same = (nodes, volumes) == (self.nodes, self.volumes)
+        return self if is_same else replace(self, nodes=nodes, volumes=volumes)

@@ -1,0 +1,47 @@
+"""The `[cluster]` table, with which a node takes part in the cluster's catalogue."""
+
+# ruff: noqa: RUF009
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from repl.config import kinds
+from repl.config.addresses import Address
+from repl.config.schema import setting
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterSettings:
+    backings: str = setting(
+        kinds.PATH,
+        "The directory for the backings of new replicas. It must exist.",
+        default="/srv/repl",
+    )
+    address: Address | None = setting(
+        kinds.address(kinds.PEER_PORT),
+        "The address at which the other nodes reach `[node] listen`.",
+        default=None,
+        default_text="`[node] listen`, unless that is a wildcard",
+    )
+    zone: str = setting(
+        kinds.NAME,
+        "What fails together with this node, such as a rack. The replicas of a volume are never "
+        "placed in one zone.",
+        default="",
+        default_text="a zone of its own",
+    )
+    commands: str = setting(
+        kinds.PATH,
+        "The directory with the programs that the catalogue may run on this node, as root.",
+        default="",
+        default_text="none",
+    )
+    replace_after_s: float = setting(
+        kinds.seconds(1, 30 * 86400, or_off=True),
+        "How long a node may be dead before this node rebuilds the replicas of its primaries "
+        "elsewhere. 0 means never.",
+        name="replace_after",
+        default=1800.0,
+        default_text='`"30m"`',
+    )
