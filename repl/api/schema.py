@@ -539,6 +539,20 @@ class GrowthStatus(TypedDict):
     problem: Annotated[ProblemStatus | None, "Set while that stops the replication."]
 
 
+# `from` is a keyword, so this type cannot be written as a class.
+MoveStatus = TypedDict(
+    "MoveStatus",
+    {
+        "from": Annotated[Word, "The node whose replica leaves."],
+        "to": Annotated[Word, "The node whose replica succeeds it."],
+        "state": Annotated[Word, "`waiting`, `copying`, `done` or `cancelled`."],
+        "why": Annotated[str, "What it waits for; empty otherwise."],
+        "progress": Annotated[ProgressStatus | None, "The resync of the new replica."],
+    },
+)
+MoveStatus.__doc__ = "A move or a replacement of the peer's replica."
+
+
 class VolumeStatus(TypedDict):
     """A volume on this node."""
 
@@ -561,6 +575,9 @@ class VolumeStatus(TypedDict):
     worker_pid: Annotated[int | None, "The process id of its worker."]
 
     # The worker reports these while the volume is open.
+    volume_id: NotRequired[Annotated[str, "Its lineage's id in hexadecimal; empty without one."]]
+    lineage: NotRequired[Annotated[list[str], "The ids of its stored generations, newest first."]]
+    move: NotRequired[Annotated[MoveStatus | None, "Set on the node whose replica stays."]]
     frozen: NotRequired[Annotated[bool, "True while client requests wait."]]
     disk_full: NotRequired[Annotated[str, "Why writes find no free space; empty if they do."]]
     resume_pending: NotRequired[

@@ -9,11 +9,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
 
-from repl.core.membership import adopt, full_resync, splitbrain
+from repl.core.membership import adopt, full_resync, placement, splitbrain
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.catalogue import OPERATOR
 from repl.core.model.failover import NOTICE_CHARACTERS_MAX
 from repl.core.model.growth import GrowOrder
+from repl.core.model.placement import Placement
 from repl.core.model.states import AGREED
 from repl.core.model.throttle import ThrottleSettings
 from repl.core.model.undo import Cause
@@ -162,6 +163,17 @@ class StartFullResync:
 
     def apply(self, parts: Parts, number: int) -> None:
         full_resync.start(parts.state, parts.roles, number, self.source, self.by)
+
+
+@dataclass
+class Place:
+    """Take what the catalogue says. Give it before the first `Volume.take` too."""
+
+    placement: Placement
+
+    def apply(self, parts: Parts, number: int) -> None:
+        placement.place(parts.state, parts.generations, self.placement)
+        parts.state.answer(number, granted())
 
 
 @dataclass

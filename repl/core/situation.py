@@ -89,6 +89,8 @@ def _of_this_node(parts: Parts, link: LinkAdvice) -> list[Reason]:
         return [volume.reason("revalidating"), step]
     if volume.failed:
         return [promotion.failure(volume)]
+    if volume.placement.excludes(volume.record.volume_id):
+        return [volume.reason("foreign-replica")]
     if volume.full and not volume.is_primary:
         return [reason("full-secondary", reason=volume.full)]
     if volume.full:
@@ -173,7 +175,9 @@ def _of_the_pair(parts: Parts, cut_by: str, link: LinkAdvice) -> list[Reason]:
         return _resuming(volume, away, cut_by)
     if away is not None:
         return _away(away, cut_by, link)
-    return [volume.reason("no-data")] if volume.record.fresh and not volume.peers else []
+    if volume.record.fresh and not volume.peers:
+        return [volume.reason("no-data" if volume.placement.may_create else "may-not-create")]
+    return []
 
 
 def _of_the_connection(peer: Peer) -> list[Reason]:

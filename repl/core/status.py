@@ -39,7 +39,7 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
 
     `cut_by` describes the operator who disconnected this node, or is empty.
     """
-    volume = parts.state
+    volume, stored = parts.state, parts.state.commits.stored
     promotable = _promotable(volume)
     serving = volume.is_primary and not (volume.failed or volume.is_withheld)
     why, next_step = several(*situation(parts, cut_by, link or LinkAdvice())).words
@@ -50,6 +50,9 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         "role": volume.role_text,
         "disk_state": volume.disk_state_text,
         "generation": _generation(volume),
+        "volume_id": f"{stored.volume_id:016x}" if stored.volume_id else "",
+        "lineage": [f"{entry.id:016x}" for entry in stored.lineage],
+        "move": None,
         "serving": serving,
         "frozen": serving and (parts.writes.frozen or volume.reads_wait or bool(volume.full)),
         "repaired_sectors": volume.sectors.status(),

@@ -18,7 +18,7 @@ from repl.core.failover.automatic import AutomaticFailover
 from repl.core.failover.managed import ManagedFailover
 from repl.core.forwarding.view import View
 from repl.core.handshake.hello import Hello
-from repl.core.membership import dismissal
+from repl.core.membership import dismissal, placement
 from repl.core.membership.permits import AskOperator, Manual, Provider
 from repl.core.model.bitmap import Bitmap, runs_of
 from repl.core.model.coverage import Coverage
@@ -151,8 +151,7 @@ class Volume:
 
     def _opened(self) -> None:
         self.parts.roles.on_opened()
-        if self.state.record.fresh and not self.state.peers and self.state.record.known_zeroes:
-            self.parts.generations.adopt(lambda: None)
+        placement.create_if_alone(self.state, self.parts.generations)
 
     # A turn.
 

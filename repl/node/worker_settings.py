@@ -18,6 +18,7 @@ from repl.api.schema import ThrottleStatus
 from repl.config.addresses import Address, parse_address
 from repl.config.settings import Config, TimeoutSettings, VolumeSettings
 from repl.core.model.failover import FailoverPolicy
+from repl.core.model.placement import Placement
 from repl.node.ipc import Message
 from repl.tls.files import TlsFiles
 
@@ -42,6 +43,8 @@ class WorkerVolume:
     snapshot_dir: str = ""
     #: None for the default, which depends on the stored size.
     snapshot_bytes_max: int | None = None
+    may_create: bool = True
+    volume_id: int = 0
 
     # Each of these is None until an earlier worker has left it.
     #: The resync pause and rate limit that an operator has set.
@@ -107,6 +110,10 @@ class WorkerSettings:
     def peer_names(self) -> tuple[str, ...]:
         return () if self.peer is None else (self.peer.name,)
 
+    @property
+    def placement(self) -> Placement:
+        return Placement(self.volume.may_create, self.volume.volume_id)
+
     @classmethod
     def of(cls, config: Config, volume: VolumeSettings) -> WorkerSettings:
         """Return the settings for the first worker of `volume`."""
@@ -129,6 +136,8 @@ class WorkerSettings:
                 undo_bytes_max=volume.undo_bytes_max,
                 snapshot_dir=volume.snapshot_dir,
                 snapshot_bytes_max=volume.snapshot_bytes_max,
+                may_create=volume.may_create,
+                volume_id=volume.volume_id,
             ),
             state_dir=config.node.state_dir,
             run_dir=os.path.dirname(config.node.control),

@@ -68,6 +68,7 @@ CODES: dict[str, str] = {
     "PROMOTE_OUTDATED": "This replica is outdated: it lacks writes that another replica has.",
     "PROMOTE_INCONSISTENT": "This replica is inconsistent: a resync to it has not finished.",
     "PROMOTE_CACHE_LOST": "This replica may have lost unsynced writes in a power failure.",
+    "PROMOTE_FOREIGN": "The replica belongs to another volume than the cluster's of that name.",
     "PROMOTE_FRESH": "The volume has no generation of data yet.",
     "PROMOTE_PEER_REFUSED": "The connected peer does not agree to the promotion.",
     "PROMOTE_HANDSHAKE": "A handshake with the peer is in progress.",

@@ -21,6 +21,12 @@ TEMPLATES = {
     "other-volume": "The volume called {volume} on {peer} is another volume. "
     "→ to keep both, rename one; or, on the node whose replica may be overwritten: replctl volume "
     "adopt {volume} --discard",
+    "foreign-replica": "The replica on {node} does not belong to the cluster's volume {volume}. "
+    "→ if the wrong disk is mounted there, mount the right one; or, if that replica may be "
+    "overwritten, on {node}: replctl volume adopt {volume} --discard",
+    "may-not-create": "No replica of {volume} holds data, and the volume is not being created. "
+    "→ if a disk with its data is only not mounted, mount it and restart repld there; or, if the "
+    "backing of one node has the data, on that node: replctl volume adopt {volume}",
     "both-fresh": "Neither replica is known to be the right one. "
     "→ on the node with the good replica: replctl volume adopt {volume}",
     "both-zero": "Both replicas are new and all zeroes.",

@@ -135,6 +135,7 @@ REMEDIES = {
     "PROMOTE_INCONSISTENT": TEMPLATES["inconsistent"]
     + ". That also needs `--accept-half-copied`, and a check of the filesystem",
     "PROMOTE_CACHE_LOST": TEMPLATES["cache-lost"],
+    "PROMOTE_FOREIGN": "Mount the right disk, or discard this replica as the message says.",
     "PROMOTE_FRESH": "Let the nodes connect, and wait for any resync. If no other node has the "
     "data, run the command that the message gives.",
     "PROMOTE_PEER_REFUSED": "The message gives the peer's reason. If the peer is primary, run "

@@ -154,11 +154,17 @@ def _identity(mine: Hello, theirs: Hello) -> Decision | None:
         return _refuse(reason("size", node=mine.node, peer=theirs.node, sizes=sizes, advice=advice))
     if mine.volume_id and theirs.volume_id and mine.volume_id != theirs.volume_id:
         return _refuse(reason("other-volume", volume=mine.volume, peer=theirs.node))
+    for holder in (mine, theirs):
+        wanted = {mine.wanted_volume_id, theirs.wanted_volume_id} - {0, holder.volume_id}
+        if wanted and not holder.fresh:
+            return _refuse(reason("foreign-replica", volume=mine.volume, node=holder.node))
     return None
 
 
 def _freshness(mine: Hello, theirs: Hello) -> Decision | None:
     if mine.fresh and theirs.fresh:
+        if not (mine.may_create and theirs.may_create):
+            return Decision(Action.WAIT, reason("may-not-create", volume=mine.volume))
         if not (mine.known_zeroes and theirs.known_zeroes):
             return Decision(Action.WAIT, reason("both-fresh", volume=mine.volume))
         action = (

@@ -11,6 +11,7 @@ from itertools import pairwise
 from typing import Any
 
 from repl.core.model.lineage import STANDBY_CHARACTERS_MAX, Generation, Lineage, Origin
+from repl.core.model.placement import Placement
 from repl.core.model.record import VolumeRecord
 from repl.core.wire import Fields, PeerError
 
@@ -22,6 +23,7 @@ LINEAGE_MAX = 256
 COUNTER_MAX = 1 << 48
 #: The range of a lease that a peer may announce.
 LEASE_MS_MIN, LEASE_MS_MAX = 100, 600_000
+_ANYWHERE = Placement()
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +80,9 @@ class Hello:
     snapshots: bool = False
     #: Whether the sender keeps clients away from a standby.
     standbys: bool = False
+    #: As in the sender's `Placement`. They are sent only while they can decide something.
+    may_create: bool = True
+    wanted_volume_id: int = 0
 
     @property
     def fresh(self) -> bool:
@@ -103,6 +108,7 @@ def build(
     is_exact: bool = False,
     doubt: int = 0,
     snapshots: bool = False,
+    placement: Placement = _ANYWHERE,
 ) -> Hello:
     """Build this node's hello for `peer`. `primary` is the active role, not the stored one."""
     known = record.peer(peer)
@@ -139,6 +145,8 @@ def build(
         doubt=doubt,
         snapshots=snapshots,
         standbys=snapshots,
+        may_create=placement.may_create or not record.fresh,
+        wanted_volume_id=0 if placement.volume_id == record.volume_id else placement.volume_id,
     )
 
 
@@ -240,6 +248,10 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["snapshots"] = True
     if hello.standbys:
         body["standbys"] = True
+    if not hello.may_create:
+        body["may_create"] = False
+    if hello.wanted_volume_id:
+        body["wanted_volume_id"] = hello.wanted_volume_id
     return body if hello.crashed is None else body | {"crashed": hello.crashed}
 
 
@@ -279,6 +291,8 @@ def from_json(body: dict[str, Any]) -> Hello:
         digests=fields.has("digests") and fields.flag("digests"),
         snapshots=fields.has("snapshots") and fields.flag("snapshots"),
         standbys=fields.has("standbys") and fields.flag("standbys"),
+        may_create=not fields.has("may_create") or fields.flag("may_create"),
+        wanted_volume_id=fields.number("wanted_volume_id") if fields.has("wanted_volume_id") else 0,
     )
     if (hello.lease_ms or hello.arbiter) and not LEASE_MS_MIN <= hello.lease_ms <= LEASE_MS_MAX:
         raise PeerError(f"HELLO: a lease of {hello.lease_ms} ms is out of range")

@@ -242,6 +242,7 @@ class Session:
             is_exact=self.peer.is_exact,
             doubt=volume.trust.doubt,
             snapshots=volume.keeps_snapshots,
+            placement=volume.placement,
         )
 
     def on_hello(self, body: dict[str, Any]) -> None:

@@ -293,7 +293,8 @@ class Generations:
         first = Generation(
             1, volume.random_id(), primary, members, answered, origin, volume.wall_clock_s
         )
-        volume.change_record(volume.record.create(volume.random_id(), first))
+        volume_id = volume.placement.volume_id or volume.random_id()
+        volume.change_record(volume.record.create(volume_id, first))
 
     # The promotion-set rule. `Roles` has already checked that the promotion is allowed.
 

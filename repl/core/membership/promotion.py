@@ -126,6 +126,8 @@ def _busy_or_unusable(volume: VolumeState) -> Verdict | None:
             if peer.refusal_code == replacement.REFUSAL_CODE:
                 return refused("PROMOTE_FRESH", several(*identity.refusal(peer)))
         return refused("PROMOTE_FRESH", volume.reason("fresh", resort=last_resort(volume)))
+    if volume.placement.excludes(volume.record.volume_id):
+        return refused("PROMOTE_FOREIGN", volume.reason("foreign-replica"))
     if volume.is_changing_generation or volume.is_changing_role:
         return refused("VOLUME_BUSY", reason("changing"))
     if volume.abandoned_writes:

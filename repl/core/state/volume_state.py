@@ -32,6 +32,7 @@ from repl.core.model.lineage import sole_and_answered
 from repl.core.model.liveness import Liveness, RejoinBackoff
 from repl.core.model.outbox import Op, Outbox, SendJob
 from repl.core.model.pins import Trust
+from repl.core.model.placement import Placement
 from repl.core.model.progress import Progress
 from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
 from repl.core.model.states import (
@@ -259,6 +260,9 @@ class VolumeState:
         #: The number of handshakes decided. A `--peer-dead` confirmation may be stale after
         #: another.
         self.handshakes_decided = 0
+
+        # Owner: membership/placement.py
+        self.placement = Placement()
 
         # Owner: membership/generations.py
         #: The generation change in progress. Hellos and further changes wait until it ends.

@@ -159,6 +159,7 @@ class ServedVolume:
             wide_intents=self.settings.volume.wide_intents,
             trust=store.trust,
         )
+        core.command(0, actions.Place(self.settings.placement))
         self._engine = DataPath(
             self._loop,
             core,
@@ -199,6 +200,7 @@ class ServedVolume:
         core, rate = self._engine.volume, settings.volume.resync_rate_bytes_max
         core.set_failover_policy(settings.failover)
         self._limit_snapshots(core)
+        self._engine.command(actions.Place(settings.placement))
         if rate != before.volume.resync_rate_bytes_max:
             throttle = replace(core.query(queries.throttle_settings), rate_bytes_per_s=rate)
             self._engine.command(actions.SetThrottle(throttle))
