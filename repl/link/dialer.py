@@ -91,6 +91,19 @@ class Dialer:
         """Reset the backoff delay. Call it when the connection has proved usable."""
         self._backoff_s = self._backoff_min_s
 
+    async def connect_once(self) -> socket.socket | TlsSocket:
+        """Try each address once, without `start`. Raises LinkFailure with the plainest cause."""
+        found = []
+        for resolver in self._resolvers:
+            self.is_engaged = False
+            try:
+                return await self._connect(resolver, 0)
+            except (OSError, LinkFailure) as error:
+                cause = self._cause(error, resolver)
+                found.append(cause.after(f"connecting to {resolver.address} failed"))
+        cause = min(found, key=lambda each: each.rank)
+        raise LinkFailure(cause.code, cause.why, cause.refusal)
+
     async def _dial(self) -> None:
         while True:
             self._is_backing_off = True

@@ -20,6 +20,9 @@ VERSION = 1
 NAME_BYTES = 64
 FLAG_TLS = 1
 FLAG_FORWARDING = 2
+FLAG_CALL = 4
+#: In place of the volume, in the preamble of a call. No volume can have this name.
+NO_VOLUME = "*"
 #: What the node whose name sorts lower sends first on a connection that the other node has dialled.
 TAKEN = b"REPLTAKE"
 
@@ -50,6 +53,8 @@ class Preamble:
     tls: bool = False
     #: Whether the connection carries the requests of the sender's NBD clients, not replication.
     forwarding: bool = False
+    #: Whether it carries a call to the supervisor, and concerns no worker.
+    call: bool = False
 
 
 def encode(preamble: Preamble) -> bytes:
@@ -57,7 +62,7 @@ def encode(preamble: Preamble) -> bytes:
     body = _LAYOUT.pack(
         MAGIC,
         VERSION,
-        (FLAG_TLS if preamble.tls else 0) | (FLAG_FORWARDING if preamble.forwarding else 0),
+        FLAG_TLS * preamble.tls | FLAG_FORWARDING * preamble.forwarding | FLAG_CALL * preamble.call,
         _name(preamble.volume),
         _name(preamble.sender),
         _name(preamble.expected),
@@ -78,11 +83,11 @@ def decode(data: bytes) -> Preamble:
         raise PreambleVersionError(why, volume)
     if crc32c(data[:-4]) != checksum:
         raise PreambleError("the preamble's checksum is wrong")
-    if flags & ~(FLAG_TLS | FLAG_FORWARDING):
+    if flags & ~(FLAG_TLS | FLAG_FORWARDING | FLAG_CALL):
         why = f"the preamble has flags that this node does not know: {flags:#x}"
         raise PreambleVersionError(why, volume)
-    tls, forwarding = bool(flags & FLAG_TLS), bool(flags & FLAG_FORWARDING)
-    return Preamble(_text(volume), _text(sender), _text(expected), tls, forwarding)
+    tls, forwarding, call = (bool(flags & each) for each in (FLAG_TLS, FLAG_FORWARDING, FLAG_CALL))
+    return Preamble(_text(volume), _text(sender), _text(expected), tls, forwarding, call)
 
 
 def encode_refusal(code: str, sentence: str, *, primary: bool = False) -> bytes:

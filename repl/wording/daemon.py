@@ -32,6 +32,12 @@ REMEDIES = {
     "`ip address` shows those that it has.",
     "STATE_DIR_IN_USE": "Stop the other repld, or give this one a `[node] state_dir` of its own.",
     "CALLER_GONE": "Check `replctl status`, and repeat the command if it is still needed.",
+    "NODE_UNREACHABLE": "Check that repld runs on that node, in this release, and that its "
+    "`[node] listen` can be reached.",
+    "NODE_REFUSES": "Give both nodes a `[cluster]` table, and certificates of the same CA. "
+    "`replctl list` must show both.",
+    "NODE_SILENT": "Check `replctl status` on that node, and repeat the command if it is still "
+    "needed.",
     "SHUTTING_DOWN": "Run the command again when the daemon has started.",
     "EVENTS_FOLLOWERS": "End a `replctl events --follow` that is no longer needed.",
     "EVENTS_LOST": "Read the stream faster. `journalctl --unit repld` may have the missing events.",

@@ -20,9 +20,10 @@ from repl.api.schema import VolumeStatus
 from repl.config.addresses import Address
 from repl.config.settings import Config
 from repl.link import preamble
-from repl.link.causes import Cause, code_of_refusal
+from repl.link.causes import Cause, LinkFailure, code_of_refusal
 from repl.link.preamble import Preamble, PreambleError, PreambleVersionError
 from repl.node.logs import RepeatLimit, logger
+from repl.node.supervisor.remote_callers import RemoteCallers
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.system.background import spawn
 from repl.wording.link import KINDS
@@ -50,7 +51,13 @@ STOPPED: Final = "stopped"
 class PeerListener:
     """The peer listener. It accepts connections on each socket passed to `serve`."""
 
-    def __init__(self, config: Config, workers: Mapping[str, WorkerProcess]) -> None:
+    def __init__(
+        self,
+        config: Config,
+        workers: Mapping[str, WorkerProcess],
+        callers: RemoteCallers | None = None,
+    ) -> None:
+        self._callers = callers
         self._config = config
         self._workers = workers
         #: The tasks of unverified connections, as an ordered set, oldest first.
@@ -142,11 +149,16 @@ class PeerListener:
                 if isinstance(error, PreambleVersionError):
                     self._note([error.volume], "LINK_VERSION", str(error))
                 self._drop(host, str(error))
+            except LinkFailure as failure:
+                self._drop(host, str(failure))
             except OSError as error:
                 self._drop(host, str(error.strerror))
 
     async def _route(self, sock: socket.socket, host: str, port: int) -> None:
         asked = preamble.decode(await _read_exactly(sock, preamble.PREAMBLE_BYTES))
+        if asked.call:
+            await self._take_call(sock, asked, host)
+            return
         # The volume may be stopped during the wait. The peer must learn that at once, because it
         # cannot be promoted while its connection is in the handshake.
         while (refusal := self._refusal(asked, host)) is None:
@@ -180,6 +192,24 @@ class PeerListener:
         if not worker.pass_socket(message, sock):
             self._drop(host, f"the worker of {asked.volume} cannot accept a connection now")
 
+    async def _take_call(self, sock: socket.socket, asked: Preamble, host: str) -> None:
+        config, callers = self._config, self._callers
+        me, refusal = config.node.name, self._wrong_node(asked) or self._wrong_tls(asked, host)
+        if refusal is None:
+            if config.cluster is None or callers is None:
+                refusal = "no-cluster", f"{me} has no [cluster] table."
+            elif asked.sender not in config.peers:
+                refusal = "unknown-sender", f"{me} knows no node {asked.sender}."
+            elif callers.is_full:
+                refusal = "busy", f"{me} has too many calls in progress."
+            else:
+                await callers.take(sock, config.peers[asked.sender], has_tls=asked.tls)
+                return
+        code, sentence = refusal
+        text = f"Refused a node's call: {sentence}"
+        self._limit.write(self._log.warning, f"{host} {code}", text, code=code, address=host)
+        await _send_refusal(sock, preamble.encode_refusal(code, sentence))
+
     def _concerned(self, asked: Preamble) -> list[str]:
         """Return the volumes that a refused peer may have meant."""
         volumes = self._config.volumes
@@ -190,7 +220,30 @@ class PeerListener:
     def _refusal(self, asked: Preamble, host: str) -> tuple[str, str] | None:
         """Return the code and message of a refusal, or None if the connection is acceptable."""
         config = self._config
-        me, has_tls = config.node.name, config.tls is not None
+        me = config.node.name
+        if refusal := self._wrong_node(asked):
+            return refusal
+        if asked.volume not in config.volumes or asked.volume not in self._workers:
+            return "unknown-volume", f"{me} has no volume {asked.volume}."
+        if asked.sender not in config.volumes[asked.volume].peers:
+            return "unknown-sender", (
+                f"{asked.sender} is not a peer of the volume {asked.volume} on {me}."
+            )
+        if refusal := self._wrong_tls(asked, host):
+            return refusal
+        if self._workers[asked.volume].why_stopped is not None:
+            return STOPPED, f"{asked.volume} is stopped on {me}."
+        if by := self._workers[asked.volume].cut_by:
+            return CUT_OFF, f"{by} disconnected {asked.volume} from {asked.sender} there."
+        if asked.forwarding and config.volumes[asked.volume].export != "any":
+            return "export-primary", (
+                f"{me} takes no forwarded requests for {asked.volume}: its configuration does not "
+                'say export = "any".'
+            )
+        return None
+
+    def _wrong_node(self, asked: Preamble) -> tuple[str, str] | None:
+        me = self._config.node.name
         if asked.sender == me:
             return "own-address", (
                 f"{me} reached a node that is named {me} as well: the address of "
@@ -200,12 +253,11 @@ class PeerListener:
             return "wrong-node", (
                 f"{asked.sender} expects {asked.expected} at this address, but this is {me}."
             )
-        if asked.volume not in config.volumes or asked.volume not in self._workers:
-            return "unknown-volume", f"{me} has no volume {asked.volume}."
-        if asked.sender not in config.volumes[asked.volume].peers:
-            return "unknown-sender", (
-                f"{asked.sender} is not a peer of the volume {asked.volume} on {me}."
-            )
+        return None
+
+    def _wrong_tls(self, asked: Preamble, host: str) -> tuple[str, str] | None:
+        config = self._config
+        me, has_tls = config.node.name, config.tls is not None
         if has_tls and not asked.tls:
             return "tls-required", (
                 f"{me} accepts encrypted connections only: {asked.sender} needs a [tls] table too."
@@ -218,15 +270,6 @@ class PeerListener:
             return "plaintext", (
                 f"{me} accepts plaintext connections from its own machine only, as long as its "
                 "configuration has no [tls] table and does not say [node] insecure = true."
-            )
-        if self._workers[asked.volume].why_stopped is not None:
-            return STOPPED, f"{asked.volume} is stopped on {me}."
-        if by := self._workers[asked.volume].cut_by:
-            return CUT_OFF, f"{by} disconnected {asked.volume} from {asked.sender} there."
-        if asked.forwarding and config.volumes[asked.volume].export != "any":
-            return "export-primary", (
-                f"{me} takes no forwarded requests for {asked.volume}: its configuration does not "
-                'say export = "any".'
             )
         return None
 

@@ -47,6 +47,8 @@ from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.peer_listener import PeerListener
 from repl.node.supervisor.reload.listeners import Listeners
 from repl.node.supervisor.reload.reloader import Reloader
+from repl.node.supervisor.remote_callers import CallTls, RemoteCallers
+from repl.node.supervisor.remote_nodes import RemoteNodes
 from repl.node.supervisor.sockets import listen_unix
 from repl.node.supervisor.state_dir import StateDirLock
 from repl.node.supervisor.status_group import OWNER_MODE, StatusGroup
@@ -79,7 +81,10 @@ class Supervisor:
         self._listeners = Listeners(self._emit)
         self.reloader = Reloader(config, self._volumes, self._listeners, self._emit)
         self._nbd_listener: NbdListener | None = None
-        self._peer_listener = PeerListener(config, self.workers)
+        call_tls = CallTls(lambda: self._config)
+        self.remote_nodes = RemoteNodes(lambda: self._config, call_tls)
+        self._remote_callers = RemoteCallers(self, call_tls)
+        self._peer_listener = PeerListener(config, self.workers, self._remote_callers)
         self.reloader.follow(self._peer_listener.reconfigure)
         self._certificates = CertificateWatch(config, self._emit)
         self._event_file = EventFile(config.node.state_dir)
@@ -172,6 +177,7 @@ class Supervisor:
         self._stack.push_async_callback(self._volumes.stop_workers)
         for volume in self._volumes:
             volume.lifecycle.open()
+        self._stack.push_async_callback(self._remote_callers.close)
         self._stack.push_async_callback(self._peer_listener.close)
         self._stack.push_async_callback(self._nbd_listener.close)
         # Register `close` a second time, so that accepting stops before the servers are closed.
@@ -279,14 +285,28 @@ class Supervisor:
         return [worker.last_volume() for worker in self.workers.values()]
 
     async def volume(self, name: str) -> VolumeStatus:
+        return await self.volume_here(name)
+
+    async def run(self, command: Command, name: str = "", caller_fd: int | None = None) -> Message:
+        return await self.run_here(command, name, caller_fd)
+
+    async def volume_here(self, name: str) -> VolumeStatus:
         volume = await self._worker(name).ask_volume()
         self._worker(name)  # a reload may have removed it meanwhile
         return self._completed(volume)
 
-    async def run(self, command: Command, name: str = "", caller_fd: int | None = None) -> Message:
+    async def run_here(self, command: Command, name: str, caller_fd: int | None) -> Message:
         if name:
             self._worker(name)
-        call = Call(name, caller_fd, self._volumes, self.reloader, self._up, self.volume)
+        call = Call(
+            name,
+            caller_fd,
+            self._volumes,
+            self.reloader,
+            self._up,
+            self.volume_here,
+            self.remote_nodes,
+        )
         return await commands.run(call, command)
 
     def _node_status(self, volumes: Iterable[VolumeStatus]) -> NodeStatus:

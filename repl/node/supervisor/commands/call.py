@@ -17,6 +17,7 @@ from repl.node.clock import volume_now_s
 from repl.node.handlers import Handlers
 from repl.node.supervisor.lifecycle import Lifecycle
 from repl.node.supervisor.reload.reloader import Reloader
+from repl.node.supervisor.remote_nodes import RemoteNodes
 from repl.node.supervisor.volumes import Volumes
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.vocabulary.errors import Refused
@@ -34,6 +35,7 @@ class Call:
     #: False while the daemon starts or stops.
     is_up: bool
     status_of: Callable[[str], Awaitable[VolumeStatus]]
+    remote_nodes: RemoteNodes
 
     @property
     def config(self) -> Config:
