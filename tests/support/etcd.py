@@ -20,21 +20,20 @@ ETCD = ROOT / ".cache/etcd/etcd"
 
 
 class Voters:
-    """The voters 0, 1 and 2, or with `count=1` one voter that listens on all three endpoints."""
+    """The voters 0, 1 and 2."""
 
-    def __init__(self, folder, count=3):
-        self.numbers = range(count)
+    def __init__(self, folder):
         self.folder = folder
         self.endpoints = [f"http://127.0.0.1:{PORTS.take()}" for _ in range(3)]
-        self.peer_urls = [f"http://127.0.0.1:{PORTS.take()}" for _ in self.numbers]
+        self.peer_urls = [f"http://127.0.0.1:{PORTS.take()}" for _ in range(3)]
         self._processes = {}
 
     @classmethod
     @contextlib.contextmanager
-    def make(cls, count=3):
+    def make(cls):
         """Start the voters without waiting for them; kill them at the end."""
         with tempfile.TemporaryDirectory(prefix="repl-etcd-") as folder:
-            voters = cls(Path(folder), count)
+            voters = cls(Path(folder))
             try:
                 voters.start()
                 yield voters
@@ -53,9 +52,8 @@ class Voters:
 
     def start(self, *numbers):
         """Start these voters, or all, unless they run."""
-        for number in set(numbers or self.numbers) - set(self._processes):
-            client = ",".join(self.endpoints[number :: len(self.numbers)])
-            peer = self.peer_urls[number]
+        for number in set(numbers or range(3)) - set(self._processes):
+            client, peer = self.endpoints[number], self.peer_urls[number]
             with open(self.folder / f"v{number}.log", "ab") as log:
                 self._processes[number] = subprocess.Popen(
                     [
@@ -86,19 +84,19 @@ class Voters:
             return int(json.load(answer)["dbSize"])
 
     def kill(self, *numbers):
-        for number in set(numbers or self.numbers) & set(self._processes):
+        for number in set(numbers or range(3)) & set(self._processes):
             process = self._processes.pop(number)
             process.kill()
             process.wait()
 
     def send_signal(self, signal_number, *numbers):
-        for number in set(numbers or self.numbers) & set(self._processes):
+        for number in set(numbers or range(3)) & set(self._processes):
             self._processes[number].send_signal(signal_number)
 
     def wipe(self, snapshot=None):
         """Start all voters again without their data, or with that of `etcdctl snapshot save`."""
         self.kill()
-        for number in self.numbers:
+        for number in range(3):
             shutil.rmtree(self.folder / f"v{number}", ignore_errors=True)
             if snapshot is not None:
                 self.etcdctl("snapshot", "restore", snapshot, *self._identity(number))

@@ -1,4 +1,4 @@
-"""Any number of real `repld` with a `[cluster]` table, on loopback, and one real etcd voter.
+"""Any number of real `repld` with a `[cluster]` table, on loopback, and one real etcd of three voters.
 
 with Nodes.make(3, tls=True) as nodes:
     nodes.start()
@@ -82,7 +82,7 @@ class Nodes:
 
         tls: between the nodes, and for NBD clients over TCP. cluster: lines for `[cluster]`.
         """
-        with tempfile.TemporaryDirectory(prefix="repl-nodes-") as name, Voters.make(1) as voters:
+        with tempfile.TemporaryDirectory(prefix="repl-nodes-") as name, Voters.make() as voters:
             folder, names = Path(name), NAMES[:count]
             certificates = make_certificates(folder / "tls", *names) if tls else None
             made = tuple(
