@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Final
 
+from repl.api import cluster_commands as cluster_commands  # it declares more commands
 from repl.api.declaration import DECLARED, Command, Names, Place
 from repl.vocabulary.errors import Refused
 

@@ -745,6 +745,62 @@ class ReloadResult(TypedDict):
     notes: Annotated[list[str], "Remarks, such as why an added volume is not open."]
 
 
+class ListedNode(TypedDict):
+    """A node of the cluster."""
+
+    name: Annotated[Word, "The node's name."]
+    address: Annotated[str, "Where its peers connect."]
+    zone: Annotated[str, "Its `[cluster] zone`; empty without one."]
+    state: Annotated[Word, "`active`, `drained`, `evacuated` or `removed`."]
+    up: Annotated[bool, "True if its heartbeat has changed in the last 10 s."]
+    version: Annotated[str, "Its daemon's version."]
+    room_bytes: Annotated[int, "The largest new replica that fits, if all files fill up."]
+    replicas: Annotated[int, "The number of its replicas."]
+    primaries: Annotated[int, "The number of volumes that it serves."]
+
+
+class ListedMove(TypedDict):
+    """A move that is ordered."""
+
+    leaving: Annotated[Word, "The node that gives up its replica."]
+    to: Annotated[Word, "The node that gets one."]
+    is_replacement: Annotated[bool, "True if the old replica is dead or has failed."]
+
+
+class ListedVolume(TypedDict):
+    """A volume of the cluster. It also has `settings`, the keys that `replctl set` has given it."""
+
+    name: Annotated[Word, "The volume's name."]
+    id: Annotated[str | None, "Its entry's id; null for a volume of the nodes' files."]
+    size_bytes: Annotated[int, "Its size."]
+    nodes: Annotated[list[str], "The nodes of its replicas."]
+    primary: Annotated[str | None, "The node that serves it."]
+    holder: Annotated[str | None, "The node that has it attached."]
+    in_sync: Annotated[bool, "True while both replicas have every write."]
+    level: Annotated[Word, "`ok`, `degraded` or `critical`."]
+    why: Annotated[str, "Why it needs attention; empty if it does not."]
+    next: Annotated[str, "What to run or do next, if that is known."]
+    percent: Annotated[int | None, "The progress of a resync or a move."]
+    is_creating: Annotated[bool, "True until its creation has finished."]
+    move: Annotated[ListedMove | None, "Null unless a replica moves."]
+
+
+class ClusterStatus(TypedDict):
+    """The cluster: the result of `GET /v1/cluster`."""
+
+    node: Annotated[Word, "The node that answers."]
+    stale: Annotated[str, "Why etcd could not be read; empty if it could."]
+    nodes: Annotated[list[ListedNode], "The nodes, by name."]
+    volumes: Annotated[list[ListedVolume], "The volumes, those that need attention first."]
+
+
+class MemberStatus(TypedDict):
+    """This node in the cluster's catalogue."""
+
+    state: Annotated[Word, "`active`, `drained`, `evacuated` or `removed`."]
+    problems: Annotated[list[ProblemStatus], "Why it does not match the catalogue, or cannot heal."]
+
+
 class NodeStatus(TypedDict):
     """The node: the result of `GET /v1/status`."""
 
@@ -759,6 +815,7 @@ class NodeStatus(TypedDict):
     volumes: Annotated[list[VolumeStatus], "The configured volumes."]
     certificates: NotRequired[Annotated[list[CertificateStatus], "The certificates in use."]]
     voters: NotRequired[Annotated[list[VoterStatus], "With the engine `etcd`: its voters."]]
+    cluster: NotRequired[Annotated[MemberStatus, "With a `[cluster]` table."]]
     hook: NotRequired[Annotated[HookStatus | None, "Null without a `[hook]` table."]]
     watchdog: NotRequired[Annotated[WatchdogStatus | None, "Null without a `[watchdog]` table."]]
     health: NotRequired[Annotated[HealthStatus, "The worst health of its volumes and listeners."]]

@@ -23,11 +23,12 @@ def read_volume(fields: object) -> VolumeStatus:
 
 
 def node_problems(node: NodeStatus) -> list[ProblemStatus]:
-    """Return the problems of the node's certificates, its watchdog and its voters."""
+    """Return the problems of the node's certificates, watchdog, voters and catalogue."""
     found = [certificate["problem"] for certificate in node.get("certificates", ())]
     found.append(watchdog["problem"] if (watchdog := node.get("watchdog")) else None)
     # All voters hold the same data, so one warning stands for all.
     found += [voter["warning"] for voter in node.get("voters", ()) if voter.get("warning")][:1]
+    found += node["cluster"]["problems"] if "cluster" in node else []
     return [problem for problem in found if problem is not None]
 
 

@@ -53,8 +53,10 @@ class Replica:
     id: int
     #: The path of the file or the device on that node.
     backing: str
-    #: The size of the file that the node may create. 0 for a backing that must exist.
-    size_bytes: int = 0
+    #: It exists already, and takes no room in the node's directory.
+    is_device: bool = False
+    #: It was a volume of the node's files.
+    is_imported: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +90,8 @@ class Retired:
     replica: Replica
     #: The ids of the serving primary's generations when the replica was retired, newest first.
     generations: tuple[int, ...] = ()
+    #: An operator has ordered its deletion, whatever it holds.
+    is_given_up: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,8 +15,12 @@ from pathlib import Path
 from typing import Any, cast
 
 from repl.api.client import Client
+from repl.api.cluster_commands import ClusterList
 from repl.api.commands import Reload
 from repl.api.schema import ReloadResult
+from repl.config.editing import edited
+from repl.config.files import files_of
+from repl.config.text import decode, parse
 from repl.system.files import opened_folder, replace_file
 from repl.vocabulary.errors import (
     DaemonUnreachable,
@@ -102,6 +106,47 @@ def apply(client: Client, main: Path, edits: Edits, **arguments: Any) -> ReloadR
         if not is_sent or (is_refusal and not isinstance(error, DaemonUnreachable)):
             _write_all(before, main)
         raise
+
+
+def without_volume(main: Path, name: str) -> Edits:
+    """Return the files without the volume. One of `conf.d` goes if no key or comment is left."""
+    edits: dict[Path, bytes | None] = {}
+    for path in map(Path, files_of(str(main))):
+        data = path.read_bytes()
+        try:
+            table = parse(data)
+            if name not in table.get("volumes", {}):
+                continue
+            del table["volumes"][name]
+            rest = edited(data, table)
+            is_empty = table == {"volumes": {}} and "#" not in decode(rest)
+            edits[path] = None if is_empty and path != main else rest
+        except ValueError as problem:
+            raise Refused(
+                f"Cannot remove {name} from {path}.",
+                str(problem),
+                f"remove it there yourself, then:  replctl volume stop {name}; "
+                "replctl config reload",
+                code="CONFIG_NOT_EDITED",
+            ) from None
+    return edits
+
+
+def remove_table(client: Client, name: str) -> list[str]:
+    """Remove a volume that runs by the catalogue from the files, and return those. No reload."""
+    if not any(each["id"] for each in client.run(ClusterList())["volumes"] if each["name"] == name):
+        raise Refused(f"{name} is not in the catalogue.", code="NOT_IN_CATALOGUE")
+    main = Path(client.status()["config"]["file"])
+    try:
+        with opened_folder(main.parent) as folder:
+            fcntl.flock(folder, fcntl.LOCK_EX)
+            edits = without_volume(main, name)
+            _write_all(edits, main)
+    except OSError as error:
+        what, why = f"Cannot change {error.filename or main}.", str(error.strerror)
+        advice = f"remove [volumes.{name}] there, then:  replctl config reload"
+        raise ReplError(what, why, advice, code="CONFIG_NOT_EDITED") from None
+    return [str(path) for path in edits]
 
 
 def _write_all(edits: Edits, main: Path) -> None:

@@ -13,6 +13,13 @@ import click
 #: A verb of two words joins the group that its first word names.
 VERBS = {
     "status": "status:status",
+    "list": "listing:list_",
+    "create": "catalogue:create",
+    "set": "catalogue:set_",
+    "move": "catalogue:move",
+    "delete": "catalogue:delete",
+    "import": "catalogue:import_",
+    "node": "catalogue:node",
     "promote": "role:promote",
     "demote": "role:demote",
     "switch": "switch:switch",

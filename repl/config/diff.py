@@ -104,13 +104,15 @@ def as_running(wanted: Config, running: Config, restarted: Collection[str] = ())
     volumes, peers = dict(wanted.volumes), dict(wanted.peers)
     for name in (volumes.keys() & running.volumes.keys()).difference(restarted):
         before = running.volumes[name]
-        kept = {field: getattr(before, field) for field in _FIELDS_READ_AT_START}
-        volumes[name] = replace(volumes[name], **kept)
-        for peer in before.peers:
-            peers.setdefault(peer, running.peers[peer])
+        fields = _FIELDS_READ_AT_START - (_LIVE_IN_CATALOGUE if volumes[name].entry_id else set())
+        volumes[name] = replace(volumes[name], **{each: getattr(before, each) for each in fields})
+        for peer in volumes[name].peers:
+            if peer not in peers:
+                peers[peer] = running.peers[peer]
     return replace(wanted, volumes=volumes, peers=peers)
 
 
+_LIVE_IN_CATALOGUE: Final = frozenset({"peers", "start"})
 _FIELDS_READ_AT_START: Final = frozenset(
     key.field
     for key in Table.of(VolumeSettings).keys

@@ -14,6 +14,7 @@ import dataclasses
 import os
 from dataclasses import dataclass
 from pathlib import PurePath
+from typing import Any
 
 from nbdserver import limits as nbd_limits
 from nbdserver.admission import TlsMode
@@ -447,6 +448,8 @@ class Config:
     )
     #: One line for each value that was read in another way than it was written.
     notes: tuple[str, ...] = dataclasses.field(default=(), compare=False)
+    #: Each volume's keys as they are written, for `replctl import`.
+    volume_tables: dict[str, Any] = dataclasses.field(default_factory=dict, compare=False)
     #: The `node` that `load_config` was given. A reload must pass it again.
     chosen_node: str | None = dataclasses.field(default=None, compare=False)
     hook: HookSettings | None = setting(
@@ -493,7 +496,10 @@ def load_config(path: str | os.PathLike[str], node: str | None = None) -> Config
         counted = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
         what = f"Cannot use the configuration {file}: {counted}."
         raise ConfigMistake(what, "\n".join(problems), file)
-    return dataclasses.replace(config, notes=tuple(top.notes), chosen_node=node)
+    tables = contents.values.get("volumes", {})
+    return dataclasses.replace(
+        config, notes=tuple(top.notes), chosen_node=node, volume_tables=tables
+    )
 
 
 def _check_listeners(config: Config, contents: FileContents) -> None:

@@ -1,4 +1,4 @@
-"""A linearizable read and a compare-and-swap on one key, through etcd's JSON gateway.
+"""Linearizable reads and a compare-and-swap, through etcd's JSON gateway.
 
 No etcd lease or watch is used, and a swap compares no revision. Revisions go back and the cluster
 id stays the same when etcd is wiped or restored, so neither proves that the data is intact.
@@ -23,7 +23,7 @@ import os
 import re
 import ssl
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
@@ -45,6 +45,7 @@ CLOSE_TIMEOUT_S: Final = 1.0
 LOGIN_PAUSE_S: Final = 5.0
 ANSWER_BYTES_MAX: Final = 16 << 10
 PAGE_BYTES_MAX: Final = 1 << 20
+RANGE_BYTES_MAX: Final = 64 << 20
 _LOGIN_PATH: Final = "/v3/auth/authenticate"
 _TOKEN: Final = re.compile(r"[!-~]+")
 _DECIMAL: Final = re.compile(r"[0-9]{1,20}")
@@ -65,7 +66,7 @@ class _InterruptedError(EtcdError):
 
 class _Read(NamedTuple):
     header: dict[str, Any]
-    value: str | None
+    value: Any
 
 
 class EtcdClient:
@@ -110,15 +111,37 @@ class EtcdClient:
 
     async def read(self, key: str) -> str | None:
         """Return the key's value, or None if it is missing. Raises EtcdError."""
-        _, answer = await self._read(key)
-        return answer.value
+        _, answer = await self._read(partial(self._read_at, key=key))
+        return cast(str | None, answer.value)
+
+    async def read_prefix(self, prefix: str, after_revision: int = 0) -> tuple[dict[str, str], int]:
+        """Return the values under a prefix, by the rest of their keys, and etcd's revision.
+
+        It leaves out the keys that have not changed since `after_revision`. Raises EtcdError.
+        """
+        _, answer = await self._read(partial(self._read_prefix_at, prefix, after_revision))
+        return answer.value, number_in(answer.header, "revision") or 0
+
+    async def _read_prefix_at(self, prefix: str, after_revision: int, endpoint: str) -> _Read:
+        body = {"key": _encoded(prefix), "range_end": _encoded(prefix + "\xff")}
+        body |= {"min_mod_revision": str(after_revision + 1)} if after_revision else {}
+        answer = await self.post(endpoint, "/v3/kv/range", body, SWAP_TIMEOUT_S)
+        with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError):
+            values = {
+                _decoded(pair["key"]).removeprefix(prefix): _decoded(pair.get("value", ""))
+                for pair in answer.get("kvs", ())
+            }
+            return _Read(answer["header"], values)
+        raise EtcdError(f"{endpoint}: its answer does not fit the question")
 
     async def read_header(self, key: str) -> tuple[str, dict[str, Any]]:
         """Read the key. Return the endpoint that answered, and its header. Raises EtcdError."""
-        endpoint, answer = await self._read(key)
+        endpoint, answer = await self._read(partial(self._read_at, key=key))
         return endpoint, answer.header
 
-    async def _read(self, key: str) -> tuple[str, _Read]:
+    async def _read(
+        self, read_at: Callable[[str], Coroutine[Any, Any, _Read]]
+    ) -> tuple[str, _Read]:
         waiting = list(self._endpoints)
         asked: dict[asyncio.Task[_Read], str] = {}
         answers: dict[str, _Read] = {}
@@ -127,7 +150,7 @@ class EtcdClient:
             while waiting or asked:
                 if waiting:
                     endpoint = waiting.pop(0)
-                    asked[asyncio.create_task(self._read_at(endpoint, key))] = endpoint
+                    asked[asyncio.create_task(read_at(endpoint))] = endpoint
                 timeout_s = HEDGE_S if waiting else None
                 done, _ = await asyncio.wait(
                     asked, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
@@ -165,23 +188,37 @@ class EtcdClient:
                 return _Read(header, None)
             case [{"key": found} as pair] if found == _encoded(key):
                 with contextlib.suppress(ValueError, TypeError):
-                    value = base64.b64decode(pair.get("value", ""), validate=True)
-                    return _Read(header, value.decode(_ENCODING))
+                    return _Read(header, _decoded(pair.get("value", "")))
         raise EtcdError(f"{endpoint}: its answer does not fit the question")
 
-    async def swap(self, key: str, expected: str | None, value: str) -> bool:
-        """Store `value` if the key holds `expected`, or is missing for None. Raises EtcdError."""
+    async def swap(
+        self, key: str, expected: str | None, value: str, also: Mapping[str, str] | None = None
+    ) -> bool:
+        """Store `value` if the key holds `expected`, or is missing for None. Raises EtcdError.
+
+        The keys and values of `also` are stored with it, or not at all.
+        """
         compare = {"key": _encoded(key), "result": "EQUAL"}
         if expected is None:
             compare |= {"target": "CREATE", "create_revision": "0"}
         else:
             compare |= {"target": "VALUE", "value": _encoded(expected)}
-        put = {"request_put": {"key": _encoded(key), "value": _encoded(value)}}
-        endpoint, body = self._endpoints[0], {"compare": [compare], "success": [put]}
+        return await self._transact([compare], {key: value, **(also or {})})
+
+    async def put(self, values: Mapping[str, str]) -> None:
+        """Store these keys together. Raises EtcdError."""
+        await self._transact([], values)
+
+    async def _transact(self, compare: list[dict[str, str]], values: Mapping[str, str]) -> bool:
+        puts = [
+            {"request_put": {"key": _encoded(key), "value": _encoded(value)}}
+            for key, value in values.items()
+        ]
+        endpoint, body = self._endpoints[0], {"compare": compare, "success": puts}
         match await self.post(endpoint, "/v3/kv/txn", body, SWAP_TIMEOUT_S):
             case {"header": {"cluster_id": cluster_id}} if not self._has_majority(cluster_id):
                 raise EtcdError(f"{endpoint}: {_MINORITY}")
-            case {"succeeded": True, "responses": [{"response_put": dict()}]}:
+            case {"succeeded": True, "responses": [{"response_put": dict()}, *_]}:
                 return True
             case answer if answer.get("succeeded", False) is False:  # the gateway omits false
                 return False
@@ -251,11 +288,12 @@ class EtcdClient:
         self, endpoint: str, path: str, body: dict[str, Any], token: str
     ) -> dict[str, Any]:
         headers = {"Authorization": token} if token else {}
+        bytes_max = RANGE_BYTES_MAX if "range_end" in body else ANSWER_BYTES_MAX
         status, data = await self._exchange(
-            "POST", endpoint, path, ANSWER_BYTES_MAX, json=body, headers=headers
+            "POST", endpoint, path, bytes_max, json=body, headers=headers
         )
         try:
-            answer = json.loads(data) if len(data) <= ANSWER_BYTES_MAX else None
+            answer = json.loads(data) if len(data) <= bytes_max else None
         except (ValueError, RecursionError):
             answer = None
         match answer:
@@ -279,7 +317,7 @@ class EtcdClient:
         self, method: str, endpoint: str, path: str, bytes_max: int, **options: Any
     ) -> tuple[int, bytes]:
         """Return the HTTP status and the body. A body is cut off only after `bytes_max`."""
-        data = b""
+        data = bytearray()
         try:
             async with self._session.request(
                 method, endpoint + path, allow_redirects=False, ssl=self._context or True, **options
@@ -288,7 +326,7 @@ class EtcdClient:
                     data += more
         except (aiohttp.ClientError, OSError) as error:
             raise _failure(endpoint, error) from None
-        return response.status, data
+        return response.status, bytes(data)
 
 
 def number_in(fields: dict[str, Any], name: str) -> int | None:
@@ -300,6 +338,10 @@ def number_in(fields: dict[str, Any], name: str) -> int | None:
 
 def _encoded(text: str) -> str:
     return base64.b64encode(text.encode(_ENCODING)).decode()
+
+
+def _decoded(text: str) -> str:
+    return base64.b64decode(text, validate=True).decode(_ENCODING)
 
 
 def client_context(files: TlsFiles) -> ssl.SSLContext:

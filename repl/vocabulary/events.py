@@ -150,6 +150,11 @@ EVENTS: dict[str, tuple[str, str]] = {
     "DIGESTS_NOT_STORED": (WARNING, "New digests cannot be written to `state_dir`."),
     "REPAIR_STARTED": (WARNING, "An operator has the blocks that differ overwritten."),
     "REPAIR_FINISHED": (INFO, "A repair has finished; the text gives the bytes that it copied."),
+    "MOVE_STARTED": (INFO, "A replica moves away from a node that is drained."),
+    "MOVE_FINISHED": (INFO, "A new replica has joined in place of an old one."),
+    "MOVE_CANCELLED": (WARNING, "A move has ended without its new replica."),
+    "REPLICA_REBUILDING": (WARNING, "A dead or failed replica is rebuilt on another node."),
+    "CATALOGUE_DAMAGED": (ERROR, "A stored copy of the catalogue, or an entry, cannot be read."),
     "COPY_ADOPTED": (WARNING, "An operator declared this replica to be the volume's data."),
     "COPY_DISCARDED": (
         WARNING,

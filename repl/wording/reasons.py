@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from repl.vocabulary.units import format_rate, format_size
 from repl.wording import (
+    catalogue,
     failover,
     fitness,
     grow,
@@ -40,6 +41,7 @@ _SUBJECTS: Final = (
     splitbrain,
     status,
     verify,
+    catalogue,
 )
 TEMPLATES: Final[dict[str, str]] = {
     **{name: text for subject in _SUBJECTS for name, text in subject.TEMPLATES.items()},

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import click
 
 from repl.api.schema import VolumeStatus
@@ -12,10 +10,6 @@ from repl.api.usage import local_use
 from repl.cli import config_edits, parameters
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
-from repl.config.editing import edited
-from repl.config.files import files_of
-from repl.config.text import decode, parse
-from repl.vocabulary.errors import Refused
 from repl.vocabulary.sanitize import one_line
 
 
@@ -39,7 +33,7 @@ def remove(session: Session, name: str, delete_data: bool, confirm: str | None) 
         name, confirm, f"{command} --confirm {name}", lambda: _stake(volume, delete_data), loss
     )
     with config_edits.editing(client, name, removing=True) as (main, _node):
-        edits = _edits(main, name)
+        edits = config_edits.without_volume(main, name)
         doomed = name if delete_data else ""
         plan = config_edits.apply(client, main, edits, remove=name, delete_data=doomed)
     files, peers = [str(path) for path in edits], [peer["name"] for peer in volume["peers"]]
@@ -62,27 +56,3 @@ def _stake(volume: VolumeStatus, delete_data: bool) -> str:
     if not (volume["peers"] and is_in_sync(volume)):
         lines.append("No other replica is known to have all of its data.")
     return "\n".join(lines)
-
-
-def _edits(main: Path, name: str) -> config_edits.Edits:
-    """Return the files without the volume. One of `conf.d` goes if no key or comment is left."""
-    edits: dict[Path, bytes | None] = {}
-    for path in map(Path, files_of(str(main))):
-        data = path.read_bytes()
-        try:
-            table = parse(data)
-            if name not in table.get("volumes", {}):
-                continue
-            del table["volumes"][name]
-            rest = edited(data, table)
-            is_empty = table == {"volumes": {}} and "#" not in decode(rest)
-            edits[path] = None if is_empty and path != main else rest
-        except ValueError as problem:
-            raise Refused(
-                f"Cannot remove {name} from {path}.",
-                str(problem),
-                f"remove it there yourself, then:  replctl volume stop {name}; "
-                "replctl config reload",
-                code="CONFIG_NOT_EDITED",
-            ) from None
-    return edits

@@ -52,18 +52,18 @@ class EtcdArbiter:
         context, login = _read_credentials(settings, node)
         # A long lease is for slow machines, where a TLS handshake can outlast a short timeout.
         patience_s = min(settings.lease_s / 2, PATIENCE_MAX_S)
-        self._client = EtcdClient([str(each) for each in settings.endpoints], context, patience_s)
-        self._client.use_login(login)
-        self._meter = PositionMeter(self._client)
+        self.client = EtcdClient([str(each) for each in settings.endpoints], context, patience_s)
+        self.client.use_login(login)
+        self._meter = PositionMeter(self.client)
         self._tasks = Tasks()
-        self._watch = VoterWatch(self._client, settings, emit)
+        self._watch = VoterWatch(self.client, settings, emit)
         self._tasks.start(self._watch.run(), "watch the etcd voters")
         if settings.warning:
             emit("VOTERS_ON_LOOPBACK", f"For trying it out only: {settings.warning}.")
 
     async def close(self) -> None:
         await self._tasks.close()
-        await self._client.close()
+        await self.client.close()
 
     def add(self, _config: Config, worker: WorkerProcess, _lifecycle: Lifecycle) -> None:
         worker.serve_register = self.serve
@@ -77,8 +77,8 @@ class EtcdArbiter:
             raise ConfigMistake(what, str(error), config.file) from None
 
         async def commit() -> None:
-            self._client.use_context(context)
-            self._client.use_login(login)
+            self.client.use_context(context)
+            self.client.use_login(login)
 
         return commit
 
@@ -93,9 +93,9 @@ class EtcdArbiter:
         deadline_s = asyncio.get_running_loop().time() + POSITION_DEADLINE_S
         try:
             if request.value is None:
-                result = RegisterResult(number, value=await self._client.read(key))
+                result = RegisterResult(number, value=await self.client.read(key))
             else:
-                swapped = await self._client.swap(key, request.expected, request.value)
+                swapped = await self.client.swap(key, request.expected, request.value)
                 result = RegisterResult(number, swapped=swapped)
         except EtcdError as error:
             result = RegisterResult(number, error=str(error), remedy=error.remedy)

@@ -36,6 +36,7 @@ from repl.node.logs import log_event, logger
 from repl.node.supervisor import commands
 from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.attachment_status import attachment_of
+from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.certificates import CertificateWatch
 from repl.node.supervisor.commands.call import Call
 from repl.node.supervisor.event_log import EventFile
@@ -96,6 +97,11 @@ class Supervisor:
         self.reloader.follow(self._watchdog.reconfigure)
         self._page = Page(self.last_status, self._last_volumes, self.events, self._emit)
         self.reloader.subscribe(self._page.prepare)
+        #: None without a `[cluster]` table.
+        self._member: Member | None = None
+        if config.cluster is not None:
+            self._member = Member(self.reloader, self._volumes, self._completed, self.run)
+            self.locate = self._member.locate
         self._up = False
         self._started_s = time.monotonic()
         self._stack = AsyncExitStack()
@@ -154,6 +160,8 @@ class Supervisor:
         await self._page.open(self._config)
         await self._listeners.open(self._config)
         # All file work comes before the control server, so a daemon that answers takes commands.
+        if self._member is not None:
+            await self._member.load()
         await self._volumes.free_names()
         await self.reloader.remember_files()
         self._stack.push_async_callback(self._certificates.close)
@@ -197,6 +205,10 @@ class Supervisor:
         self._watchdog.open()
         self._stack.push_async_callback(self.reloader.close)
         self.reloader.open()
+        if self._member is not None:
+            assert isinstance(self._volumes.arbiter, EtcdArbiter)
+            self._stack.push_async_callback(self._member.close)
+            self._member.open(self._volumes.arbiter.client)
 
     def _holdings(self) -> Iterable[Holding]:
         for volume in self._volumes:
@@ -306,6 +318,7 @@ class Supervisor:
             self._up,
             self.volume_here,
             self.remote_nodes,
+            member=self._member,
         )
         return await commands.run(call, command)
 
@@ -336,6 +349,8 @@ class Supervisor:
         }
         if isinstance(self._volumes.arbiter, EtcdArbiter):
             status["voters"] = self._volumes.arbiter.voters()
+        if self._member is not None:
+            status["cluster"] = self._member.status()
         return status | {"health": judge_node(status).to_json()}
 
     def _completed(self, volume: VolumeStatus) -> VolumeStatus:

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from repl.api.schema import AttachmentStatus
 from repl.api.usage import in_use, local_use
 from repl.config.settings import Config, VolumeSettings
 from repl.node.ipc import Message
@@ -86,6 +87,13 @@ class Volumes:
 
     # With the daemon.
 
+    def declare(self, config: Config) -> None:
+        """Add the volumes of the stored catalogue, before any volume has started."""
+        self._config = config
+        for name, settings in config.volumes.items():
+            if settings.entry_id:
+                self._make(config, name)
+
     async def free_names(self) -> None:
         """Deal with the metadata of volumes that were removed, and are configured again."""
         for volume in self:
@@ -123,10 +131,16 @@ class Volumes:
         volume.backups.open()
         return note
 
-    def reconfigure(self, config: Config) -> None:
+    def reconfigure(self, config: Config, *, only_changed: bool = False) -> None:
         """Give each worker the settings that can change while it runs."""
-        self._config = config
+        before, self._config = self._config, config
         for name, worker in self.workers.items():
+            volume = config.volumes[name]
+            if only_changed and (volume, config.peers) == (before.volumes.get(name), before.peers):
+                continue
+            if volume.entry_id:
+                self[name].settings = volume
+                self[name].lifecycle.services.change(volume.start)
             settings = WorkerSettings.of(config, config.volumes[name])
             worker.reconfigure(settings, self._times_of(config))
 
@@ -205,7 +219,7 @@ class Volumes:
             and self.arbiter.is_managing(name)
         ):
             raise in_use(name, "Pacemaker runs it", f"delete its resource;  then:  {stop}")
-        refusal = local_use(status | {"attachment": attachment_of(self._run, name)})
+        refusal = local_use(status | {"attachment": self.attachment_of(name)})
         if refusal is not None:
             raise refusal
         if not is_running:
@@ -225,16 +239,24 @@ class Volumes:
             await volume.lifecycle.stop(by, drop_clients=False)
             undo.push_async_callback(self.reopen, name, by)
 
-    async def remove(self, name: str, by: str, delete_data: bool) -> str:
-        """Forget a stopped volume. Return a note on its data for the operator."""
-        volume = self[name]
-        await volume.backups.close()
-        await volume.lifecycle.retire()
+    def attachment_of(self, name: str) -> AttachmentStatus | None:
+        """Return the volume's local block device, if it has one."""
+        return attachment_of(self._run, name)
+
+    async def forget(self, name: str) -> None:
+        """Forget a stopped volume, and leave its files as they are."""
+        await self[name].backups.close()
+        await self[name].lifecycle.retire()
         # etcd keeps the volume's record, because the peer may still need it. Its key is the
         # volume's random id, so it is in the way of no later volume.
         if isinstance(self.arbiter, PacemakerLink):
             await self.arbiter.remove(name)
         del self._volumes[name], self.workers[name]
+
+    async def remove(self, name: str, by: str, delete_data: bool) -> str:
+        """Forget a stopped volume. Return a note on its data for the operator."""
+        volume = self[name]
+        await self.forget(name)
         if delete_data:
             note = await self._in_state_dir(
                 removed_volumes.delete_data, volume.settings, self._node

@@ -15,6 +15,7 @@ from repl.config.settings import Config
 from repl.node.caller import Caller
 from repl.node.clock import volume_now_s
 from repl.node.handlers import Handlers
+from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.lifecycle import Lifecycle
 from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.remote_nodes import RemoteNodes
@@ -36,6 +37,8 @@ class Call:
     is_up: bool
     status_of: Callable[[str], Awaitable[VolumeStatus]]
     remote_nodes: RemoteNodes
+    #: None without a `[cluster]` table.
+    member: Member | None = None
 
     @property
     def config(self) -> Config:

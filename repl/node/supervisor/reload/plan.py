@@ -97,7 +97,8 @@ def size_notes(wanted: Config, volumes: Mapping[str, VolumeStatus]) -> Iterator[
 def _sizes(wanted: Config, volumes: Mapping[str, VolumeStatus]) -> Iterator[tuple[str, int, int]]:
     """Yield each volume's name, stored size and configured size. Only an open one shows its own."""
     for name, volume in wanted.volumes.items():
-        if volume.size_bytes and name in volumes and not volumes[name]["problem"]:
+        is_open = name in volumes and not volumes[name]["problem"]
+        if volume.size_bytes and is_open and not volume.entry_id:
             yield name, volumes[name]["size_bytes"], volume.size_bytes
 
 

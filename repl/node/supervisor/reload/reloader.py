@@ -12,6 +12,7 @@ import os
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -20,7 +21,7 @@ from repl.api.placeholders import error_status
 from repl.api.schema import ChangeStatus, ConfigStatus, ReloadResult, VolumeStatus
 from repl.config import diff
 from repl.config.diff import Change, Effect
-from repl.config.settings import Config, load_config
+from repl.config.settings import Config, PeerSettings, VolumeSettings, load_config
 from repl.node.supervisor import file_work
 from repl.node.supervisor.reload import plan as plans
 from repl.node.supervisor.reload import reading
@@ -45,6 +46,9 @@ class Reloader:
         #: What is in effect. It lacks the changes of `_wanted` that wait for a volume's start.
         self.config = config
         self._wanted = config
+        #: The volumes and peers that the files define, and those that the catalogue adds.
+        self.file_volumes, self._file_peers = set(config.volumes), config.peers
+        self._catalogue: tuple[dict[str, VolumeSettings], dict[str, PeerSettings]] = {}, {}
         self._texts: reading.Texts = {}
         self._volumes = volumes
         self._listeners = listeners
@@ -71,6 +75,38 @@ class Reloader:
         with contextlib.suppress(ReplError):  # without the texts, only one check is weaker
             async with self._in_time():
                 self._texts = await reading.read_texts(self.config.file)
+
+    def paused(self) -> asyncio.Lock:
+        """Return a context in which no reload runs."""
+        return self._turn
+
+    def set_catalogue(
+        self, volumes: dict[str, VolumeSettings], peers: dict[str, PeerSettings]
+    ) -> None:
+        """Add the catalogue's volumes and nodes to the configuration. No volume starts or stops."""
+        if (volumes, peers) != self._catalogue:
+            self._catalogue = volumes, peers
+            self._wanted = self._with_catalogue(self._wanted, self._file_peers)
+            self._take_effect(diff.as_running(self._wanted, self.config))
+
+    def _with_catalogue(self, config: Config, file_peers: dict[str, PeerSettings]) -> Config:
+        volumes, peers = self._catalogue
+        own = {name: each for name, each in config.volumes.items() if not each.entry_id}
+        return replace(config, volumes=own | volumes, peers=peers | file_peers)
+
+    async def forget_file_volume(self, name: str) -> None:
+        """Note that the table of an imported volume was removed from the files."""
+        async with self._turn:
+            await self.remember_files()
+            self.file_volumes.discard(name)
+
+    def pending_keys(self, name: str) -> tuple[str, ...]:
+        """Return the keys of a volume that wait for its next start."""
+        running, wanted = self.config.volumes.get(name), self._wanted.volumes.get(name)
+        if running == wanted or running is None or wanted is None:
+            return ()
+        one, other = (replace(self.config, volumes={name: each}) for each in (running, wanted))
+        return tuple(change.path[-1] for change in diff.changes(one, other))
 
     def open(self) -> None:
         """Allow reloads. Call it when all parts have started."""
@@ -115,9 +151,14 @@ class Reloader:
         file, dry_run, delete_data = self.config.file, order.dry_run, order.delete_data
         load = partial(load_config, file, self.config.chosen_node)
         async with self._in_time():
-            wanted, texts = await reading.read_whole(file, load, self._texts)
+            files, texts = await reading.read_whole(file, load, self._texts)
+            wanted = self._with_catalogue(files, files.peers)
             await file_work.run(plans.check_backings, self.config, wanted)
         plan = plans.make_plan(self.config, wanted, self._last_volumes())
+        for name in {order.create, order.remove} & self._catalogue[0].keys():
+            what, why = f"{name} is a volume of the catalogue.", "it is not in this node's files"
+            advice = f"replctl delete {name}" if order.remove else "choose another name"
+            raise Refused(what, why, advice, code="NAME_IN_BOTH")
         if delete_data and delete_data not in plan.removed:
             why = "its data can be deleted only by the reload that removes it"
             advice = (
@@ -133,6 +174,7 @@ class Reloader:
             notes.append("With several volumes, an NBD client must name its export.")
         if not dry_run:
             notes += await self._apply(plan, order)
+            self.file_volumes, self._file_peers = set(files.volumes), files.peers
             self._texts, self._failure, self._loaded_s = texts, None, time.time()
         notes += plans.size_notes(wanted, self._last_volumes())
         result: ReloadResult = {

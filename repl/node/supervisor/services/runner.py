@@ -164,6 +164,10 @@ class Runner:
                 State.UNKNOWN
             )
         if self.services or left:
+            self._start_tasks()
+
+    def _start_tasks(self) -> None:
+        if not self._tasks:
             self._tasks = [self._spawn(self._work(), "run"), self._spawn(self._watch(), "watch")]
 
     async def close(self) -> None:
@@ -264,6 +268,27 @@ class Runner:
             self._cancel_start()
             if self._started:
                 self.cut_off()
+        self._notify()
+
+    def change(self, settings: Sequence[ServiceSettings]) -> None:
+        """Take another list. The services before the first one that differs keep running."""
+        old = self.services
+        if [each.settings for each in old] == list(settings):
+            return
+        same = 0
+        while same < min(len(old), len(settings)) and old[same].settings == settings[same]:
+            same += 1
+        self.services = old[:same] + [
+            _KINDS[each.kind](each, self._site) for each in settings[same:]
+        ]
+        if same < len(old):
+            kept = self._kept if self._must_restart else old
+            self._must_restart, self._kept = True, [each for each in kept if each in old[:same]]
+            self._cancel_start()
+        self.error, self.obstacles, self._stop_error = None, [], None
+        self._has_given_up = self._is_repeating = False
+        self._reset_backoffs()
+        self._start_tasks()
         self._notify()
 
     def cut_off(self) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 from repl.attach.registry import Folder, Record
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Site:
     """A volume on this node, as its services see it."""
 

@@ -10,13 +10,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from repl.api import commands
 from repl.api.schema import ProblemStatus, VolumeStatus
+from repl.config.services import ServiceSettings
 from repl.config.settings import Config, VolumeSettings
 from repl.core.failover.controller import HEAD_START_S
 from repl.node.clock import volume_now_s
@@ -75,7 +76,7 @@ class VolumeServices:
             address_lifetime_s=MANUAL_LIFETIME_S
             if config.failover.engine == "manual"
             else lifetime_s,
-            directory=next((each.words[0] for each in volume.start if each.kind == "mount"), ""),
+            directory=_mount_point(volume.start),
             is_confirmed=lambda: volume_now_s() < self._confirmed_until_s,
             is_closing=lambda: Hold.CLOSING in self._runner.holds,
             emit=emit,
@@ -125,6 +126,11 @@ class VolumeServices:
         closing = (self._switch.close(), self._calls.close())
         await asyncio.gather(*self._tasks, *closing, return_exceptions=True)
         self._next_handover.cancel()
+
+    def change(self, services: Sequence[ServiceSettings]) -> None:
+        """Take another `start` list while the volume runs."""
+        self._site.directory = _mount_point(services)
+        self._runner.change(services)
 
     @property
     def has_started(self) -> bool:
@@ -332,6 +338,10 @@ class VolumeServices:
         if error is not None and not isinstance(error, ReplError):
             context = {"message": f"A switch of {self._site.volume} failed", "exception": error}
             task.get_loop().call_exception_handler(context)
+
+
+def _mount_point(services: Sequence[ServiceSettings]) -> str:
+    return next((each.words[0] for each in services if each.kind == "mount"), "")
 
 
 def _is_connected(status: VolumeStatus) -> bool:

@@ -1,0 +1,130 @@
+"""The commands on the cluster's catalogue. Any node takes them, and each is safe to repeat."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from repl.api.declaration import Command, Place
+
+_SUPERVISOR: Final = Place.SUPERVISOR
+_OF_VOLUME: Final = "done waiting entry notes"
+_Node = Annotated[str, "the node's name"]
+_Settings = Annotated[str, "lines of KEY=VALUE, KEY+=VALUE or KEY-=VALUE"]
+
+
+class Order(Command):
+    """The arguments that all changes of the catalogue share."""
+
+    wait_s: Annotated[int, "whole seconds to wait for the effect"] = 30
+    only_wait: Annotated[bool, "true to wait for an earlier request, and change nothing"] = False
+
+
+class VolumeOrder(Order):
+    """A change of one volume's entry."""
+
+    name: Annotated[str, "the volume's name"] = ""
+
+
+class NodeOrder(Order):
+    """A change of one node's entry."""
+
+    node: _Node = ""
+
+
+class ClusterList(
+    Command,
+    verb="list",
+    route="GET /v1/cluster",
+    result="node stale nodes volumes",
+    runs_in=_SUPERVISOR,
+):
+    """Describe all nodes and volumes. The result is a [ClusterStatus](#clusterstatus)."""
+
+
+class ClusterCreate(
+    VolumeOrder,
+    verb="create",
+    route="POST /v1/cluster/create",
+    result=_OF_VOLUME,
+    runs_in=_SUPERVISOR,
+):
+    """Place and create a volume. If that fails, nothing is left of it."""
+
+    size_bytes: Annotated[int, "the size in bytes"] = 0
+    nodes: Annotated[str, "one or two nodes, joined by a comma, or empty for any"] = ""
+    backings: Annotated[str, "lines of NODE=DEVICE"] = ""
+    filesystem: Annotated[str, "`ext4` or `xfs` to make one"] = ""
+    settings: _Settings = ""
+
+
+class ClusterSet(
+    VolumeOrder, verb="set", route="POST /v1/cluster/set", result=_OF_VOLUME, runs_in=_SUPERVISOR
+):
+    """Change a volume's settings while it runs."""
+
+    settings: _Settings = ""
+
+
+class ClusterMove(
+    VolumeOrder, verb="move", route="POST /v1/cluster/move", result=_OF_VOLUME, runs_in=_SUPERVISOR
+):
+    """Move a replica to another node, or rebuild a dead node's."""
+
+    leaving: Annotated[str, "the node that gives up its replica"] = ""
+    to: Annotated[str, "the node that gets one, or empty for any"] = ""
+    backing: Annotated[str, "a device on that node, or empty for a file"] = ""
+    cancel: Annotated[bool, "true to end the running move instead"] = False
+
+
+class ClusterImport(
+    VolumeOrder,
+    verb="import",
+    route="POST /v1/cluster/import",
+    result=_OF_VOLUME,
+    runs_in=_SUPERVISOR,
+):
+    """Take a volume from the nodes' files into the catalogue."""
+
+
+class ClusterDelete(
+    VolumeOrder,
+    verb="delete",
+    route="POST /v1/cluster/delete",
+    result="done waiting",
+    runs_in=_SUPERVISOR,
+):
+    """Delete a volume with all its data and snapshots."""
+
+    former_on: Annotated[str, "a node, to delete only the former replica that it has kept"] = ""
+
+
+class NodeDrain(
+    NodeOrder,
+    verb="node-drain",
+    route="POST /v1/cluster/node-drain",
+    result="done waiting",
+    runs_in=_SUPERVISOR,
+):
+    """Move a node's primaries away, and place no replica on it."""
+
+    replicas: Annotated[bool, "true to move its replicas away too"] = False
+
+
+class NodeResume(
+    NodeOrder,
+    verb="node-resume",
+    route="POST /v1/cluster/node-resume",
+    result="done waiting",
+    runs_in=_SUPERVISOR,
+):
+    """Use a drained or removed node again."""
+
+
+class NodeRemove(
+    NodeOrder,
+    verb="node-remove",
+    route="POST /v1/cluster/node-remove",
+    result="done waiting",
+    runs_in=_SUPERVISOR,
+):
+    """Remove a node that is empty or down. The replicas of one that is down are rebuilt at once."""

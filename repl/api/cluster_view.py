@@ -1,0 +1,98 @@
+"""The words for the whole cluster, which `replctl list` and the web page share."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from repl.api.remarks import listed
+from repl.api.schema import ClusterStatus, ListedNode, ListedVolume
+from repl.vocabulary import units
+
+NODE_HEADS: Final = ("NODE", "STATE", "ADDRESS", "ZONE", "ROOM", "REPLICAS", "PRIMARIES")
+VOLUME_HEADS: Final = ("VOLUME", "HEALTH", "SIZE", "PRIMARY", "REPLICAS", "STATE")
+_NAMES_MAX: Final = 4
+_EXPLANATIONS_MAX: Final = 10
+
+
+def level(cluster: ClusterStatus) -> str:
+    """Return `ok`, `degraded` or `critical`."""
+    levels = {each["level"] for each in cluster["volumes"]}
+    if "critical" in levels and not cluster["stale"]:
+        return "critical"
+    return "degraded" if levels - {"ok"} or cluster["stale"] or _down(cluster) else "ok"
+
+
+def _down(cluster: ClusterStatus) -> list[str]:
+    return [each["name"] for each in cluster["nodes"] if not each["up"]]
+
+
+def headline(cluster: ClusterStatus) -> str:
+    """Return the verdict in one line."""
+    word, total = level(cluster).upper(), len(cluster["volumes"])
+    if cluster["stale"]:
+        return (
+            f"{word}  Without etcd, {cluster['node']} knows only its own state: {cluster['stale']}"
+        )
+    needy, down = sum(each["level"] != "ok" for each in cluster["volumes"]), _down(cluster)
+    nodes = f"{_counted(len(cluster['nodes']), 'node')} up."
+    if down:
+        nodes = f"{listed(down, _NAMES_MAX)} {'is' if len(down) == 1 else 'are'} down."
+    volumes = f"{_counted(total, 'volume')} healthy." if total else "There is no volume yet."
+    if needy:
+        volumes = f"{needy} of {total} {'needs' if needy == 1 else 'need'} attention."
+    return f"{word}  {nodes} {volumes}"
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"1 {noun} is" if count == 1 else f"{count} {noun}s are"
+
+
+def node_row(node: ListedNode) -> tuple[str, ...]:
+    """Return the cells under `NODE_HEADS`."""
+    states = ["up" if node["up"] else "down", *([node["state"]] * (node["state"] != "active"))]
+    return (
+        node["name"],
+        ", ".join(states),
+        node["address"],
+        node["zone"] or "-",
+        units.format_size(node["room_bytes"]) if node["up"] else "-",
+        str(node["replicas"]),
+        str(node["primaries"]),
+    )
+
+
+def volume_row(volume: ListedVolume) -> tuple[str, ...]:
+    """Return the cells under `VOLUME_HEADS`."""
+    states = ["in sync" if volume["in_sync"] else "not in sync"]
+    if volume["is_creating"]:
+        states = ["being created"]
+    if move := volume["move"]:
+        verb = "rebuilding" if move["is_replacement"] else "moving"
+        states.append(f"{verb} from {move['leaving']} to {move['to']}")
+    states += [f"{volume['percent']} %"] if volume["percent"] is not None else []
+    states += [f"attached on {volume['holder']}"] if volume["holder"] else []
+    states += ["in the files"] if volume["id"] is None else []
+    size = units.format_size(volume["size_bytes"]) if volume["size_bytes"] else "-"
+    nodes = ", ".join(volume["nodes"])
+    return volume["name"], volume["level"], size, volume["primary"] or "-", nodes, ", ".join(states)
+
+
+def explanations(cluster: ClusterStatus) -> list[tuple[str, str, str]]:
+    """Return (volumes, why, next). One cause is told once for all its volumes."""
+    names: dict[tuple[str, str], list[str]] = {}
+    for volume in cluster["volumes"]:
+        if volume["why"] and not cluster["stale"]:
+            names.setdefault((volume["why"], volume["next"]), []).append(volume["name"])
+    told = [(listed(each, _NAMES_MAX), why, advice) for (why, advice), each in names.items()]
+    return told[:_EXPLANATIONS_MAX]
+
+
+def settings_lines(settings: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
+    """Yield each setting in the form that `replctl set` takes."""
+    for key, value in settings.items():
+        if isinstance(value, dict):
+            yield from settings_lines(value, f"{prefix}{key}.")
+        else:
+            yield f"{prefix}{key}={value if isinstance(value, str) else json.dumps(value)}"

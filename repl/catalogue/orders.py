@@ -1,0 +1,204 @@
+"""An operator's orders, as the entry that each one writes.
+
+Each function returns the entry unchanged if it already says what is ordered, so every order is safe
+to repeat. Each raises ReplError, with nothing changed.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from repl.catalogue import keys, placement
+from repl.catalogue.entries import Creation, Move, NodeEntry, NodeState, Replica, VolumeEntry
+from repl.catalogue.placement import RandomId
+from repl.catalogue.reports import View
+from repl.vocabulary import units
+from repl.vocabulary.errors import NoSuchThing, Refused, UsageError
+
+
+@dataclass(frozen=True, slots=True)
+class NewVolume:
+    """The arguments of `create`."""
+
+    name: str
+    size_bytes: int
+    creation: Creation
+    changes: Sequence[str] = ()
+    nodes: Sequence[str] = ()
+    #: By node: the device for its replica.
+    devices: Mapping[str, str] = field(default_factory=dict)
+
+
+def find(view: View, name: str) -> VolumeEntry:
+    """Return the entry of a volume."""
+    if (volume := view.catalogue.named(name)) is not None:
+        return volume
+    if holders := _in_files(view, name):
+        why = f"it is defined in the files of {' and '.join(holders)}"
+        what = f"{name} is not in the catalogue."
+        raise Refused(what, why, f"replctl import {name}", code="NOT_IN_CATALOGUE")
+    raise NoSuchThing(f"The cluster has no volume {name}.", "", "replctl list")
+
+
+def _in_files(view: View, name: str) -> list[str]:
+    nodes = [node for node, report in view.reports.items() if name in report.files]
+    return sorted(node for node in nodes if view.state_of(node) is not NodeState.REMOVED)
+
+
+def create(view: View, order: NewVolume, asked: str, random_id: RandomId) -> VolumeEntry:
+    """Place a new volume. If it can, the node that was `asked` becomes its first primary."""
+    name, wanted = order.name, list(dict.fromkeys([*order.nodes, *order.devices]))
+    if len(wanted) > 2 or len(set(order.nodes)) < len(order.nodes):
+        why = f"a volume has two replicas on two nodes, not on {', '.join(order.nodes or wanted)}"
+        raise UsageError(f"Cannot create {name}.", why, "replctl create --help")
+    settings = keys.edited(name, {}, order.changes)
+    if (old := view.catalogue.named(name)) is not None:
+        return _created_again(old, order, wanted)
+    if holders := _in_files(view, name):
+        why = f"the files of {' and '.join(holders)} have a volume of that name"
+        raise Refused(f"Cannot create {name}.", why, "choose another name", code="VOLUME_EXISTS")
+    volume = VolumeEntry(random_id(), name, order.size_bytes, (), settings, creation=order.creation)
+    nodes = placement.choose_pair(view, volume, wanted, list(order.devices))
+    # The first replica makes the data. A device's content counts, because it is not zeroed.
+    ranked = sorted(nodes, key=lambda n: (n not in order.devices, not wanted and n != asked))
+    replicas = [
+        _replica(view, name, node, order.devices.get(node, ""), random_id) for node in ranked
+    ]
+    return _checked(view, replace(volume, replicas=tuple(replicas)))
+
+
+def _created_again(old: VolumeEntry, order: NewVolume, wanted: list[str]) -> VolumeEntry:
+    is_same = keys.edited(old.name, old.settings, order.changes) == old.settings
+    if not is_same or old.size_bytes != order.size_bytes or not {*wanted} <= {*old.nodes}:
+        size, nodes = units.format_size(old.size_bytes), " and ".join(old.nodes)
+        why = f"a volume of that name exists, with {size} on {nodes}, and other arguments"
+        raise Refused(f"Cannot create {old.name}.", why, "replctl list", code="VOLUME_EXISTS")
+    return old if old.creation is None else replace(old, creation=order.creation)
+
+
+def _replica(view: View, name: str, node: str, device: str, random_id: RandomId) -> Replica:
+    if device and not (os.path.isabs(device) and device.isprintable()):
+        raise UsageError(f"{device!r} cannot be a backing.", "it is no absolute path")
+    users = [n for n, each in view.reports[node].files.items() if each.backing == device]
+    for volume in view.catalogue.live if device else ():
+        held = [*volume.placed, *(each.replica for each in volume.retired)]
+        users += [volume.name for each in held if (each.node, each.backing) == (node, device)]
+    if users:
+        what = f"{device} on {node} cannot be the backing of {name}."
+        why = f"it is the backing of {users[0]}"
+        raise Refused(what, why, "choose another device", code="BACKING_IN_USE")
+    return placement.new_replica(view, name, node, device, random_id)
+
+
+def _checked(view: View, volume: VolumeEntry) -> VolumeEntry:
+    keys.check(volume, view.catalogue.live)
+    for node in (each.node for each in volume.placed if each.node in view.reports):
+        for key, why in keys.refused_by(view.reports[node], volume.name, volume.settings).items():
+            what = f"{node} does not accept the {key} of {volume.name}."
+            advice = f"change that, or the configuration of {node}"
+            raise Refused(what, why, advice, code="SETTING_REFUSED")
+    return volume
+
+
+def change(view: View, name: str, changes: Sequence[str]) -> VolumeEntry:
+    """Edit a volume's settings."""
+    volume = find(view, name)
+    return _checked(view, replace(volume, settings=keys.edited(name, volume.settings, changes)))
+
+
+def delete(view: View, volume: VolumeEntry) -> VolumeEntry:
+    """Make a tombstone, unless something other than its services uses the volume."""
+    for replica in volume.placed:
+        report = view.report_of(volume.name, replica)
+        if report is not None and report.user:
+            what, why = (
+                f"Cannot delete {volume.name}: it is in use.",
+                f"{replica.node}: {report.user}",
+            )
+            raise Refused(what, why, "unmount or detach it first", code="VOLUME_IN_USE")
+    return tombstone(volume)
+
+
+def tombstone(volume: VolumeEntry) -> VolumeEntry:
+    """Return the entry of a deleted volume."""
+    retired = tuple(replace(each, generations=()) for each in volume.retired)
+    return replace(volume, is_deleted=True, settings={}, creation=None, retired=retired)
+
+
+def move(
+    view: View, name: str, leaving: str, to: str, device: str, random_id: RandomId
+) -> VolumeEntry:
+    """Begin to move a replica. Without `to`, the placement chooses."""
+    volume, what = find(view, name), f"Cannot move {name} from {leaving}."
+    for node in filter(None, (leaving, to)):
+        placement.require_node(view, node)
+    if (running := volume.move) is not None:
+        is_same = running.leaving == leaving and to in ("", running.newcomer.node)
+        if is_same and not running.is_cancelled:
+            return volume
+        why = f"it is moving from {running.leaving} to {running.newcomer.node}"
+        raise Refused(what, why, f"wait, or:  replctl move {name} --cancel", code="VOLUME_BUSY")
+    if leaving not in volume.nodes and to in ("", *volume.nodes):
+        return volume
+    if leaving not in volume.nodes:
+        why = f"its replicas are on {' and '.join(volume.nodes)}"
+        raise NoSuchThing(what, why, "replctl list", code="NO_SUCH_PEER")
+    if volume.creation is not None:
+        raise Refused(what, "it is being created", "replctl list", code="VOLUME_BUSY")
+    staying = next(each for each in volume.replicas if each.node != leaving)
+    if (report := view.report_of(name, staying)) is None or report.has_failed:
+        why = f"the replica that would stay, on {staying.node}, is down or has failed"
+        advice = f"replace that one:  replctl move {name} --from {staying.node}"
+        raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
+    if to:
+        placement.require_able(view, volume, to, staying.node, is_device=bool(device))
+    elif not (to := next(iter(placement.candidates(view, volume, staying.node)), "")):
+        raise placement.no_place(view, volume, staying.node)
+    old = view.report_of(name, next(each for each in volume.replicas if each.node == leaving))
+    is_lost = not report.is_in_sync and (old is None or old.has_failed)
+    return replace(volume, move=Move(leaving, _replica(view, name, to, device, random_id), is_lost))
+
+
+def cancel_move(view: View, name: str) -> VolumeEntry:
+    """End a move without its newcomer, unless that has joined."""
+    volume = find(view, name)
+    return replace(volume, move=volume.move and replace(volume.move, is_cancelled=True))
+
+
+def set_state(view: View, node: str, state: NodeState) -> NodeEntry:
+    """Drain, resume or remove a node."""
+    placement.require_node(view, node)
+    entry = view.catalogue.nodes[node]
+    held = [each.name for each in view.catalogue.live if each.replica_on(node)]
+    if state is NodeState.REMOVED and held and view.is_up(node) and entry.state is not state:
+        what, why = f"Cannot remove {node}.", f"it runs, and has replicas, such as of {held[0]}"
+        raise Refused(what, why, f"replctl node drain {node} --replicas", code="NODE_IN_USE")
+    return replace(entry, state=state)
+
+
+def take_over(view: View, name: str, random_id: RandomId) -> VolumeEntry:
+    """Describe a volume of the files as an entry, so that the nodes go on with it as it is."""
+    if (volume := view.catalogue.named(name)) is not None:
+        return volume
+    what, nodes = f"Cannot import {name}.", _in_files(view, name)
+    if not nodes:
+        raise NoSuchThing(what, "no node of the cluster has it in its files", "replctl list")
+    reports = [view.reports[node].replicas.get(name) for node in nodes if view.is_up(node)]
+    ready = [each for each in reports if each and each.is_in_sync and each.peer in nodes]
+    if len(nodes) != 2 or len(ready) != 2:
+        why = f"it needs two replicas in sync on nodes with [cluster], and is on {', '.join(nodes)}"
+        raise Refused(what, why, f"replctl status {name}", code="PEER_NOT_IN_SYNC")
+    files = [view.reports[node].files[name] for node in nodes]
+    one, other = (each.settings for each in files)
+    if odd := sorted(key for key in {*one, *other} if one.get(key) != other.get(key)):
+        why = f"{nodes[0]} and {nodes[1]} differ in: {', '.join(odd)}"
+        advice = "give both the same values, then on each:  replctl config reload"
+        raise Refused(what, why, advice, code="SETTING_REFUSED")
+    replicas = tuple(
+        Replica(node, random_id(), each.backing, each.is_device, is_imported=True)
+        for node, each in zip(nodes, files, strict=True)
+    )
+    size_bytes, volume_id = ready[0].size_bytes, ready[0].volume_id
+    return _checked(view, VolumeEntry(random_id(), name, size_bytes, replicas, one, volume_id))

@@ -1,0 +1,102 @@
+"""Which node gets a new replica. The one with the most room wins, never in the other's zone."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+
+from repl.catalogue import keys
+from repl.catalogue.entries import NodeState, Replica, VolumeEntry
+from repl.catalogue.reports import View
+from repl.vocabulary import units
+from repl.vocabulary.errors import NoSuchThing, Refused
+
+RandomId = Callable[[], int]
+#: An error names the obstacles of no more nodes than this.
+_NAMED_MAX = 8
+
+
+def require_node(view: View, node: str) -> None:
+    """Raise NoSuchThing unless the catalogue has the node."""
+    if node not in view.catalogue.nodes:
+        known = [n for n in sorted(view.catalogue.nodes) if view.state_of(n) != NodeState.REMOVED]
+        why = f"its nodes are: {', '.join(known)}"
+        raise NoSuchThing(
+            f"The cluster has no node {node}.", why, "replctl list", code="NO_SUCH_NODE"
+        )
+
+
+def obstacle(
+    view: View, volume: VolumeEntry, node: str, beside: str, *, is_device: bool = False
+) -> str:
+    """Return why a node cannot take a new replica whose peer is on `beside`; "" if it can."""
+    nodes = view.catalogue.nodes
+    if node == beside or volume.replica_on(node) is not None:
+        return "it has a replica already"
+    if (state := view.state_of(node)) is not NodeState.ACTIVE:
+        return "it is removed" if state is NodeState.REMOVED else "it is drained"
+    if not view.is_up(node):
+        return "it is down"
+    report, zone = view.reports[node], nodes[node].zone
+    if zone and beside in nodes and nodes[beside].zone == zone:
+        return f"it is in the zone {zone}, like {beside}"
+    if any(each.replica.node == node for each in volume.retired):
+        return "it still has a former replica"
+    if volume.name in report.files:
+        return "its files have a volume of that name"
+    if not is_device and view.room_bytes(node) < volume.size_bytes:
+        return f"it has room for {units.format_size(view.room_bytes(node))} in {report.backings}"
+    return next(iter(keys.refused_by(report, volume.name, volume.settings).values()), "")
+
+
+def candidates(view: View, volume: VolumeEntry, beside: str) -> list[str]:
+    """Return the nodes that can take a new replica, the best first."""
+    able = [node for node in view.catalogue.nodes if not obstacle(view, volume, node, beside)]
+    return sorted(able, key=lambda node: (-view.room_bytes(node), node))
+
+
+def choose_pair(
+    view: View, volume: VolumeEntry, wanted: Sequence[str], devices: Sequence[str]
+) -> tuple[str, str]:
+    """Return two nodes for a new volume, beginning with those that are wanted. Raises ReplError."""
+    for node, beside in zip(wanted, ("", *wanted), strict=False):
+        require_able(view, volume, node, beside, is_device=node in devices)
+    if len(wanted) == 2:
+        return wanted[0], wanted[1]
+    firsts = wanted or candidates(view, volume, "")
+    for first in firsts:
+        for second in candidates(view, volume, first)[:1]:
+            return first, second
+    raise no_place(view, volume, firsts[0] if firsts else "")
+
+
+def require_able(
+    view: View, volume: VolumeEntry, node: str, beside: str, *, is_device: bool
+) -> None:
+    """Raise ReplError unless this node can take a new replica."""
+    require_node(view, node)
+    if why := obstacle(view, volume, node, beside, is_device=is_device):
+        what = f"{node} cannot take a replica of {volume.name}."
+        raise Refused(
+            what, why, "choose another node, or leave the choice:  replctl list", code="NO_PLACE"
+        )
+
+
+def no_place(view: View, volume: VolumeEntry, beside: str) -> Refused:
+    """Return the error that says why each node cannot take a new replica."""
+    others = [node for node in sorted(view.catalogue.nodes) if node != beside]
+    lines = [f"{node}: {obstacle(view, volume, node, beside)}" for node in others[:_NAMED_MAX]]
+    size = units.format_size(volume.size_bytes)
+    return Refused(
+        f"No {'further ' if beside else ''}node can take a replica of {volume.name} ({size}).",
+        "\n".join(lines) or "the cluster has no other node",
+        "make room, or add a node:  replctl cluster add NODE=IP --dir DIR",
+        code="NO_PLACE",
+    )
+
+
+def new_replica(view: View, name: str, node: str, device: str, random_id: RandomId) -> Replica:
+    """Return a replica on a device, or else in a file whose name no earlier replica has had."""
+    replica_id = random_id()
+    file = os.path.join(view.reports[node].backings, f"{name}.{replica_id & 0xFFFFFFFF:08x}.img")
+    return Replica(node, replica_id, device or file, is_device=bool(device))

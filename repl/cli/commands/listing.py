@@ -1,0 +1,62 @@
+"""`replctl list`: all nodes and volumes of the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import click
+
+from repl.api import cluster_view
+from repl.api.cluster_commands import ClusterList
+from repl.api.schema import ClusterStatus, conform
+from repl.cli import parameters
+from repl.cli.commands.catalogue import request
+from repl.cli.output import Session, pass_session
+from repl.vocabulary.errors import NoSuchThing
+from repl.vocabulary.sanitize import one_line
+
+#: Without --all, no more healthy volumes are shown than fill this many rows.
+ROWS_MAX = 40
+
+
+@click.command("list")
+@click.argument("name", metavar="[VOL]", type=parameters.VOLUME, required=False)
+@click.option("--all", "shows_all", is_flag=True, help="Show every healthy volume, also of many.")
+@pass_session
+def list_(session: Session, name: str | None, shows_all: bool) -> None:
+    """Show the cluster's nodes and volumes, those that need attention first.
+
+    With VOL, show that volume and its settings.
+    """
+    reply = request(session, ClusterList())
+    if name is not None:
+        reply["volumes"] = [each for each in reply["volumes"] if each["name"] == name]
+        if not reply["volumes"]:
+            raise NoSuchThing(f"The cluster has no volume {name}.", "", "replctl list")
+    session.object(reply)
+    cluster = conform(ClusterStatus, reply)
+    volumes = cluster["volumes"]
+    needy = sum(each["level"] != "ok" or bool(each["why"]) for each in volumes)
+    shown = volumes if shows_all else volumes[: max(needy, ROWS_MAX)]
+    lines = []
+    if name is None:
+        lines += [cluster_view.headline(cluster), ""]
+        lines += [
+            *_table(cluster_view.NODE_HEADS, map(cluster_view.node_row, cluster["nodes"])),
+            "",
+        ]
+    if shown:
+        lines += _table(cluster_view.VOLUME_HEADS, map(cluster_view.volume_row, shown))
+    if len(shown) < len(volumes):
+        lines.append(f"and {len(volumes) - len(shown)} more healthy volumes:  replctl list --all")
+    for names, why, advice in cluster_view.explanations(cluster):
+        lines += ["", f"{names}: {why}", *([f"Next  {advice}"] if advice else [])]
+    if name is not None:
+        lines += ["", *cluster_view.settings_lines(reply["volumes"][0]["settings"])]
+    session.data("\n".join(map(one_line, lines)).rstrip())
+
+
+def _table(heads: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> list[str]:
+    table = [heads, *rows]
+    widths = [max(len(row[column]) for row in table) for column in range(len(heads))]
+    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in table]

@@ -1,0 +1,145 @@
+"""Keeping this node's copy of the catalogue and etcd's equal, and changing entries."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import time
+from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
+from typing import Final, TypeVar
+
+from repl.catalogue import encoding
+from repl.catalogue.entries import Catalogue, NodeEntry, VolumeEntry, newer
+from repl.catalogue.reports import DOWN_AFTER_S, NodeReport, View
+from repl.etcd.catalogue import WRITES_MAX, EtcdCatalogue
+from repl.etcd.causes import EtcdError
+from repl.vocabulary.errors import Refused, UsageError
+
+#: How long a change is tried while other nodes keep writing first.
+CHANGE_TIMEOUT_S: Final = 10.0
+ENTRY_BYTES_MAX: Final = 64 << 10
+
+_Entry = TypeVar("_Entry", NodeEntry, VolumeEntry)
+_Decided = TypeVar("_Decided", NodeEntry, VolumeEntry, VolumeEntry | None)
+
+
+def random_id() -> int:
+    return secrets.randbits(63) or 1
+
+
+class Copy:
+    """The catalogue as this node knows it. `on_change` is called when an entry has changed."""
+
+    def __init__(self, node: str, catalogue: Catalogue, on_change: Callable[[], None]) -> None:
+        self._node = node
+        self.catalogue = catalogue
+        self._on_change = on_change
+        self._etcd: EtcdCatalogue | None = None
+        self._turn = asyncio.Lock()
+        self.own_report = NodeReport()
+        #: Why the last use of etcd has failed. Empty if it has succeeded.
+        self.error = "it has not answered yet"
+        #: The version of etcd's entries that was found to equal the catalogue.
+        self._compared: int | None = None
+
+    def connect(self, etcd: EtcdCatalogue) -> None:
+        self._etcd = etcd
+
+    @property
+    def etcd(self) -> EtcdCatalogue:
+        assert self._etcd is not None
+        return self._etcd
+
+    @property
+    def is_fresh(self) -> bool:
+        """Whether etcd has answered lately."""
+        return self._etcd is not None and time.monotonic() - self._etcd.polled_s < DOWN_AFTER_S
+
+    def view(self) -> View:
+        """Return the cluster as last read. Without etcd, every other node counts as down."""
+        reports, silent_s = {}, {}
+        if self._etcd is not None:
+            reports = self._etcd.reports
+            silent_s = self._etcd.silent_s(list(self.catalogue.nodes)) if self.is_fresh else {}
+        return View(
+            self.catalogue, reports | {self._node: self.own_report}, silent_s | {self._node: 0.0}
+        )
+
+    async def refresh(self, *, with_reports: bool) -> View:
+        """Read what has changed, and publish the entries that etcd lacks. Raises Refused."""
+        async with self._using_etcd():
+            await self._refresh(with_reports)
+        return self.view()
+
+    async def _refresh(self, with_reports: bool) -> bool:
+        """Return whether etcd had all entries."""
+        etcd = self.etcd
+        await etcd.poll()
+        if with_reports:
+            await etcd.read_reports()
+        if self._compared == etcd.version:
+            return True
+        self._take(self.catalogue.merged(etcd.entries.values()))
+        lacking = [
+            entry
+            for entry in self.catalogue.entries
+            if etcd.entries.get(entry.key) != entry and entry.key not in etcd.unreadable
+        ]
+        if lacking:
+            await etcd.write(lacking[:WRITES_MAX])
+        else:
+            self._compared = etcd.version
+        return not lacking
+
+    def _take(self, catalogue: Catalogue) -> None:
+        if catalogue is not self.catalogue:
+            self.catalogue, self._compared = catalogue, None
+            self._on_change()
+
+    async def change(self, decide: Callable[[View], _Decided]) -> _Decided:
+        """Write the entry that `decide` returns for the current view, and return it as written.
+
+        `decide` may run several times. Raises its ReplError, or Refused if etcd cannot be used.
+        """
+        until_s = time.monotonic() + CHANGE_TIMEOUT_S
+        async with self._using_etcd():
+            while time.monotonic() < until_s:
+                if await self._refresh(True):
+                    entry = decide(self.view())
+                    if entry is None or (written := await self._write(entry)) is not None:
+                        return entry if entry is None else written
+                await asyncio.sleep(secrets.randbelow(50) / 1000)
+            raise EtcdError("other nodes kept changing it first")
+
+    async def _write(self, entry: _Entry) -> _Entry | None:
+        known = self.etcd.entries.get(entry.key)
+        if known == entry:
+            return entry
+        if why := self.etcd.unreadable.get(entry.key):
+            raise EtcdError(f"this node cannot read the entry of {entry.name}: {why}")
+        new = replace(entry, counter=(known.counter if known else 0) + 1, nonce=random_id())
+        assert not isinstance(known, type(new)) or newer(known, new) is new, "an entry goes back"
+        if len(encoding.encode(new)) > ENTRY_BYTES_MAX:
+            why = f"they take over {ENTRY_BYTES_MAX} bytes"
+            raise UsageError(f"The settings of {entry.name} cannot be used.", why)
+        if not await self.etcd.write([new]):
+            return None
+        self._take(self.catalogue.merged([new]))
+        return new
+
+    @contextlib.asynccontextmanager
+    async def _using_etcd(self) -> AsyncIterator[None]:
+        try:
+            async with self._turn:
+                yield
+            self.error = ""
+        except EtcdError as error:
+            self.error = str(error)
+            raise Refused(
+                "The cluster's catalogue cannot be used. The volumes go on without it.",
+                f"etcd: {error}",
+                error.remedy or "replctl failover status;  then repeat the command",
+                code="CATALOGUE_UNAVAILABLE",
+            ) from None

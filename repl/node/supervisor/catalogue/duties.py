@@ -1,0 +1,196 @@
+"""What a node does for one volume beyond running it: creating it, handing it over, and importing.
+
+Each duty is a task, and is safe to repeat after a crash at any point.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import replace
+from typing import Any, Final
+
+from repl.api import commands
+from repl.api.commands import JsonObject
+from repl.api.declaration import Command
+from repl.api.schema import VolumeStatus
+from repl.api.status import is_in_sync, problem_code
+from repl.catalogue.entries import VolumeEntry
+from repl.catalogue.reports import Trouble, View
+from repl.node.supervisor import file_work
+from repl.node.supervisor.catalogue.reconciler import BY, Reconciler
+from repl.node.supervisor.reload.reloader import Reloader
+from repl.node.supervisor.services import local_device
+from repl.node.supervisor.volumes import Volumes
+from repl.node.tasks import Tasks
+from repl.vocabulary.errors import Refused, ReplError
+
+#: A node hands over at most so many volumes at a time.
+SWITCHES_MAX: Final = 4
+RETRY_PAUSE_S: Final = 5.0
+#: A device counts as blank if it begins with so many zeroes. Every signature lies within them.
+BLANK_BYTES: Final = 1 << 20
+#: The errors of a creation that a later attempt can outlast.
+_PASSING: Final = (
+    "CATALOGUE_UNAVAILABLE",
+    "WORKER_SILENT",
+    "VOLUME_BUSY",
+    "NOT_PRIMARY",
+    "TIMED_OUT",
+)
+
+Run = Callable[[Command, str], Awaitable[JsonObject]]
+
+
+class Duties:
+    """The duties in progress. `run` runs a command on a volume of this node."""
+
+    def __init__(
+        self,
+        reconciler: Reconciler,
+        reloader: Reloader,
+        volumes: Volumes,
+        run: Run,
+        on_change: Callable[[], None],
+    ) -> None:
+        self._reconciler, self._reloader, self._volumes = reconciler, reloader, volumes
+        self._run = run
+        self._on_change = on_change
+        self._node = reloader.config.node.name
+        #: By volume: the running duty's verb, and why the last one has failed.
+        self.running: dict[str, str] = {}
+        self.troubles: dict[str, Trouble] = {}
+        self._retry_s: dict[str, float] = {}
+        self._tasks = Tasks()
+
+    async def close(self) -> None:
+        await self._tasks.close()
+
+    def look_after(self, entry: VolumeEntry | None, status: VolumeStatus, gives_way: bool) -> None:
+        """Begin the duty that is due for a volume, if any. `entry` is None for one of the files."""
+        name, reconciler = status["name"], self._reconciler
+        replica = None if entry is None else reconciler.replica_of(entry)
+        if entry is not None and replica is not None:
+            is_new = reconciler.may_create(entry)
+            is_newcomer = entry.move is not None and entry.move.newcomer == replica
+            is_first = is_new and entry.replicas[0] == replica
+            if (
+                replica.is_device
+                and (is_new or is_newcomer)
+                and problem_code(status) == "BACKING_UNKNOWN"
+            ):
+                return self._begin(name, "adopt", lambda: self._adopt(entry, is_first), is_new)
+            if is_new and status["serving"] and is_in_sync(status):
+                return self._begin(name, "create", lambda: self._finish_creation(entry), True)
+            if is_first and is_in_sync(status) and status["promotable"]["ok"]:
+                return self._begin(name, "promote", lambda: self._promote(name))
+            if replica.is_imported and name in self._reloader.file_volumes:
+                return self._begin(name, "import", lambda: self._leave_files(name), True)
+        if gives_way and status["serving"] and is_in_sync(status):
+            if list(self.running.values()).count("switch") < SWITCHES_MAX:
+                self._begin(name, "switch", lambda: self._switch(name))
+        elif name not in self.running:
+            self.troubles.pop(name, None)
+        return None
+
+    def _begin(
+        self,
+        name: str,
+        verb: str,
+        work: Callable[[], Coroutine[Any, Any, None]],
+        is_final: bool = False,
+    ) -> None:
+        async def run() -> None:
+            try:
+                await work()
+                self.troubles.pop(name, None)
+            except ReplError as error:
+                why = f"{error.what.rstrip('.')}: {error.why}"
+                is_stuck = (is_final or verb == "adopt") and error.code not in _PASSING
+                self.troubles[name] = Trouble(error.code, why, error.next_step, is_stuck)
+                self._retry_s[name] = time.monotonic() + RETRY_PAUSE_S
+            finally:
+                del self.running[name]
+                self._on_change()
+
+        if name not in self.running and time.monotonic() >= self._retry_s.get(name, 0.0):
+            self.running[name] = verb
+            self._tasks.start(run(), f"{verb} {name}")
+
+    async def _promote(self, name: str) -> None:
+        with contextlib.suppress(Refused):  # the failover engine may have been faster
+            await self._run(commands.Promote(by=BY), name)
+
+    async def _switch(self, name: str) -> None:
+        peer = self._volumes.workers[name].last_volume()["peers"][0]["name"]
+        await self._run(commands.Switch(to=peer, by=BY), name)
+
+    async def _adopt(self, entry: VolumeEntry, is_first: bool) -> None:
+        device = self._reconciler.replica_of(entry).backing
+        await file_work.run(_require_blank, device, self._node)
+        await self._run(commands.Adopt(discard=not is_first, by=BY), entry.name)
+
+    async def _finish_creation(self, entry: VolumeEntry) -> None:
+        """Make the filesystem, then record that the volume exists."""
+        assert entry.creation is not None
+        name = entry.name
+        if entry.creation.filesystem:
+            await self._make_filesystem(name, entry.creation.filesystem)
+        status = await self._volumes.workers[name].ask_volume()
+        volume_id = int(status.get("volume_id") or "0", 16)
+
+        def created(view: View) -> VolumeEntry | None:
+            current = view.catalogue.volumes[entry.id]
+            is_due = volume_id and current.creation is not None
+            return replace(current, creation=None, volume_id=volume_id) if is_due else None
+
+        await self._reconciler.copy.change(created)
+
+    async def _make_filesystem(self, name: str, kind: str) -> None:
+        """Mount it where its service will. That service then takes the mount over."""
+        site = self._volumes[name].lifecycle.services.site
+        directory = site.directory or str(site.run / f"mkfs-{name}")
+        try:
+            await file_work.run(os.makedirs, directory, 0o755, True)
+        except OSError as error:
+            what = f"{directory} cannot be created on {self._node}."
+            raise Refused(what, str(error.strerror), code="MOUNT_FAILED") from None
+        mount = ("mount", name, directory, "--if-needed", "--allow-nonempty")
+        try:
+            await local_device.replctl(site, *mount, f"--mkfs={kind}")
+        except ReplError as error:
+            if error.code != "HOLDS_DATA":
+                raise
+            try:  # an interrupted attempt may have made it
+                await local_device.replctl(site, *mount)
+            except ReplError:
+                raise error from None
+        if site.directory:
+            with contextlib.suppress(ReplError):  # the status shows a service that fails
+                await self._run(commands.ServicesStart(by=BY), name)
+        else:
+            await local_device.replctl(site, "umount", directory)
+            with contextlib.suppress(OSError):
+                await file_work.run(os.rmdir, directory)
+
+    async def _leave_files(self, name: str) -> None:
+        """Have an imported volume's table removed. The daemon's unit may not write the files."""
+        site = self._volumes[name].lifecycle.services.site
+        await local_device.replctl(site, "import", name, "--only-edit-files")
+        await self._reloader.forget_file_volume(name)
+
+
+def _require_blank(device: str, node: str) -> None:
+    what = f"{device} on {node} is not used."
+    try:
+        with open(device, "rb", buffering=0) as file:
+            head = file.read(BLANK_BYTES)
+    except OSError as error:
+        raise Refused(
+            what, str(error.strerror), f"ls -l {device}", code="BACKING_UNKNOWN"
+        ) from None
+    if any(head):
+        advice = f"if you need none of it, erase it on {node}:  blkdiscard --zeroout {device}"
+        raise Refused(what, "it holds data", advice, code="BACKING_UNKNOWN")

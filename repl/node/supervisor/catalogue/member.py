@@ -1,0 +1,351 @@
+"""This node as a member of the cluster: it reads the catalogue, follows it, reports and heals.
+
+Two loops run. One talks to etcd and may wait for it. The other works on this node, and never does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from repl.api.schema import MemberStatus, VolumeStatus
+from repl.api.status import is_connected
+from repl.catalogue import healing
+from repl.catalogue.entries import NodeEntry, NodeState, VolumeEntry
+from repl.catalogue.healing import Primary
+from repl.catalogue.reports import FileVolume, NodeReport, ReplicaReport, Trouble, View
+from repl.etcd.catalogue import EtcdCatalogue
+from repl.etcd.causes import EtcdError
+from repl.etcd.client import EtcdClient
+from repl.node.supervisor import file_work
+from repl.node.supervisor.catalogue import reporting
+from repl.node.supervisor.catalogue.copy import random_id
+from repl.node.supervisor.catalogue.duties import Duties, Run
+from repl.node.supervisor.catalogue.reconciler import Reconciler
+from repl.node.supervisor.reload.reloader import Reloader
+from repl.node.supervisor.volumes import Volumes
+from repl.node.tasks import Tasks, set_within
+from repl.vocabulary.errors import ReplError
+
+POLL_PAUSE_S: Final = 0.5
+HEARTBEAT_S: Final = 2.0
+#: The pause between two looks at the volumes: at rest, and for `BUSY_S` after a change.
+IDLE_PAUSE_S: Final = 2.0
+BUSY_PAUSE_S: Final = 0.1
+BUSY_S: Final = 8.0
+MEASURE_PAUSE_S: Final = 10.0
+
+
+class Member:
+    """`complete` adds the supervisor's part to a worker's status. Call `load`, `open`, `close`."""
+
+    def __init__(
+        self,
+        reloader: Reloader,
+        volumes: Volumes,
+        complete: Callable[[VolumeStatus], VolumeStatus],
+        run: Run,
+    ) -> None:
+        self._reloader, self._volumes, self._complete = reloader, volumes, complete
+        self.node = reloader.config.node.name
+        self._woken, self._has_news = asyncio.Event(), asyncio.Event()
+        self._busy_until_s = 0.0
+        self._reconciler = Reconciler(reloader, volumes, self._wake)
+        self.copy = self._reconciler.copy
+        self._duties = Duties(self._reconciler, reloader, volumes, run, self._wake)
+        self._tasks = Tasks()
+        #: By volume: since when its peer is disconnected, and why it is not healed.
+        self._away_since_s: dict[str, float] = {}
+        self._unhealed: dict[str, Trouble] = {}
+        #: The primaries for which healing may have work, as of the last look.
+        self._primaries: dict[str, Primary] = {}
+        self._capacity_bytes = 0
+        self._files: dict[str, FileVolume] = {}
+        self._measure_now = asyncio.Event()
+        #: The report that etcd was last given, its version, and the time of the last heartbeat.
+        self._published: tuple[NodeReport, str, float] = (NodeReport(), "", 0.0)
+        reloader.follow(lambda _config: self._measure_now.set())
+
+    async def load(self) -> None:
+        """Declare the volumes of the stored catalogue. It needs no etcd."""
+        await self._reconciler.load()
+
+    def open(self, client: EtcdClient) -> None:
+        self.copy.connect(EtcdCatalogue(client, self._reloader.config.failover.prefix))
+        self._tasks.start(self._measure(), "measure the room for replicas", essential=True)
+        self._tasks.start(self._follow(), "follow the catalogue", essential=True)
+        self._tasks.start(self._talk(), "read the catalogue", essential=True)
+
+    async def close(self) -> None:
+        await self._tasks.close()
+        await self._duties.close()
+        await self._reconciler.close()
+
+    def _wake(self) -> None:
+        self._woken.set()
+
+    def locate(self, name: str) -> tuple[str, ...]:
+        """Return the other nodes that have a volume, the serving one first."""
+        view = self.copy.view()
+        if (entry := view.catalogue.named(name)) is None:
+            return ()
+
+        def rank(node: str) -> tuple[bool, bool]:
+            report = view.reports[node].replicas.get(name) if view.is_up(node) else None
+            return not (report and report.is_serving), node not in entry.nodes or report is None
+
+        return tuple(sorted((r.node for r in entry.placed if r.node != self.node), key=rank))
+
+    def status(self) -> MemberStatus:
+        """Return `cluster` of the node's status."""
+        return {
+            "state": self.copy.view().state_of(self.node).value,
+            "problems": [
+                {"code": each.code, "why": each.why, "next": each.next}
+                for each in self._troubles(self.copy.own_report)
+            ],
+        }
+
+    def _troubles(self, report: NodeReport) -> list[Trouble]:
+        found = [*self._reconciler.troubles.values(), *self._unhealed.values()]
+        if not self._reconciler.is_informed:
+            why = f"this node has not read the catalogue, so it may lack volumes: {self.copy.error}"
+            found.append(Trouble("CATALOGUE_UNAVAILABLE", why, "replctl failover status"))
+        return [*found, *report.troubles]
+
+    # This node.
+
+    async def _measure(self) -> None:
+        """Keep what needs a disk current. A disk that hangs holds up only this task."""
+        while True:
+            self._measure_now.clear()
+            config, reconciler = self._reloader.config, self._reconciler
+            assert config.cluster is not None
+            replicas = [reconciler.replica_of(each) for each in reconciler.held.values()]
+            files = [each.backing for each in replicas if not each.is_device]
+            with contextlib.suppress(OSError):
+                self._files = await file_work.run(reporting.file_volumes, config)
+                self._capacity_bytes = await file_work.run(
+                    reporting.capacity_bytes, config.cluster.backings, files
+                )
+            self._wake()
+            await set_within(self._measure_now, MEASURE_PAUSE_S)
+
+    async def _follow(self) -> None:
+        while True:
+            self._woken.clear()
+            before = self._reconciler.held
+            await self._reconciler.step()
+            if self._reconciler.held != before or self._duties.running:
+                self._busy_until_s = time.monotonic() + BUSY_S
+            self._look()
+            is_busy = time.monotonic() < self._busy_until_s
+            await asyncio.sleep(BUSY_PAUSE_S / 2)
+            await set_within(self._woken, BUSY_PAUSE_S / 2 if is_busy else IDLE_PAUSE_S)
+
+    def _look(self) -> None:
+        """Make this node's report, and begin the duties that it shows."""
+        view, reconciler = self.copy.view(), self._reconciler
+        replicas, self._primaries = {}, {}
+        for name, worker in self._volumes.workers.items():
+            entry = reconciler.held.get(name) if reconciler.is_running(name) else None
+            status = self._complete(worker.last_volume())
+            replicas[name] = report = self._report_of(status, entry)
+            if entry is not None and reconciler.is_doomed(entry):
+                continue
+            gives_way = healing.should_give_way(view, entry, self.node, report.peer)
+            self._duties.look_after(entry, status, gives_way and bool(report.peer))
+            primary = self._as_primary(status, report)
+            if entry is not None and report.is_serving:
+                self._primaries[name] = primary
+        for name in reconciler.held.keys() - replicas.keys():
+            replica_id = reconciler.replica_of(reconciler.held[name]).id
+            trouble = reconciler.troubles.get(name)
+            replicas[name] = ReplicaReport(
+                name, replica_id, sentence="it is retired", trouble=trouble
+            )
+        self._unhealed = {n: each for n, each in self._unhealed.items() if n in self._primaries}
+        own = view.catalogue.nodes.get(self.node)
+        unreadable = [
+            Trouble("CATALOGUE_DAMAGED", f"the entry {key} is ignored: {why}", "upgrade this node")
+            for key, why in list(self.copy.etcd.unreadable.items())[:1]
+        ]
+        self.copy.own_report = replace(
+            reporting.accepting(self._reloader.config),
+            capacity_bytes=self._capacity_bytes,
+            counter=own.counter if own else 0,
+            replicas=replicas,
+            files={n: each for n, each in self._files.items() if not reconciler.is_running(n)},
+            troubles=tuple(unreadable),
+        )
+        if self.copy.own_report != self._published[0] and time.monotonic() < self._busy_until_s:
+            self._has_news.set()
+
+    def _report_of(self, status: VolumeStatus, entry: VolumeEntry | None) -> ReplicaReport:
+        name, reconciler = status["name"], self._reconciler
+        report = reporting.of_status(status, entry)
+        is_adopted_next = entry is not None and reconciler.replica_of(entry).is_device
+        if is_adopted_next and report.trouble and report.trouble.code == "BACKING_UNKNOWN":
+            report = replace(report, trouble=replace(report.trouble, is_final=False))
+        if entry is not None and entry.creation and report.services == "unformatted":
+            report = replace(report, trouble=None)
+        found = (self._duties.troubles, reconciler.troubles, self._unhealed)
+        return replace(
+            report,
+            replica_id=0 if entry is None else reconciler.replica_of(entry).id,
+            counter=0 if entry is None else reconciler.counters.get(name, 0),
+            pending=self._reloader.pending_keys(name),
+            trouble=next((each[name] for each in found if name in each), report.trouble),
+        )
+
+    def _as_primary(self, status: VolumeStatus, report: ReplicaReport) -> Primary:
+        name, now_s, cluster = status["name"], time.monotonic(), self._reloader.config.cluster
+        assert cluster is not None
+        if any(map(is_connected, status["peers"])):
+            self._away_since_s.pop(name, None)
+        else:
+            self._away_since_s.setdefault(name, now_s - 1e-3)
+        return Primary(
+            self.node,
+            report,
+            generations=tuple(int(each, 16) for each in status.get("lineage", ())),
+            peer_away_s=now_s - self._away_since_s.get(name, now_s),
+            is_degraded=not any(peer.get("member", True) for peer in status["peers"]),
+            replace_after_s=cluster.replace_after_s,
+        )
+
+    # etcd.
+
+    async def _talk(self) -> None:
+        while True:
+            self._has_news.clear()
+            with contextlib.suppress(ReplError, EtcdError):  # the status and commands tell of it
+                await self._exchange()
+            await set_within(self._has_news, POLL_PAUSE_S)
+
+    async def _exchange(self) -> None:
+        copy, was_fresh = self.copy, self.copy.is_fresh
+        view = await copy.refresh(with_reports=False)
+        if not was_fresh:
+            self._wake()
+        if (entry := self._own_entry(view)) != view.catalogue.nodes.get(self.node):
+            await copy.change(self._own_entry)
+        if entry.counter:
+            await self._publish()
+        for volume in view.catalogue.live:
+            if any(each.replica.node == self.node for each in volume.retired):
+                await self._forget_retired(volume)
+        due = [name for name in self._primaries if self._may_need_healing(view, name)]
+        self._unhealed = {name: each for name, each in self._unhealed.items() if name in due}
+        if due:
+            view = await copy.refresh(with_reports=True)
+        for name in due:
+            await self._heal(view, name)
+            await self._publish()
+
+    def _own_entry(self, view: View) -> NodeEntry:
+        config = self._reloader.config
+        assert config.cluster is not None
+        entry = view.catalogue.nodes.get(self.node) or NodeEntry(self.node, "")
+        address = str(config.cluster.address or config.node.listen)
+        if entry.counter and entry.address != address and self._is_name_taken():
+            return entry
+        return replace(entry, address=address, zone=config.cluster.zone)
+
+    def _is_name_taken(self) -> bool:
+        """Return whether another running machine has this name, so that neither fights for it."""
+        return bool(self._published[1]) and not self.copy.etcd.has_report(
+            self.node, self._published[1]
+        )
+
+    async def _publish(self) -> None:
+        etcd, report = self.copy.etcd, self.copy.own_report
+        last, version, published_s = self._published
+        if report == NodeReport():
+            return
+        is_lost = etcd.polled_s > published_s and not etcd.has_report(self.node, version)
+        if report != last or is_lost:
+            version = secrets.token_hex(4)
+            await etcd.publish(self.node, version, report)
+        elif time.monotonic() - published_s >= HEARTBEAT_S:
+            await etcd.publish(self.node, version, None)
+        else:
+            return
+        self._published = report, version, time.monotonic()
+
+    async def _forget_retired(self, volume: VolumeEntry) -> None:
+        """Take this node's retired replicas out of an entry once their files are gone."""
+        reconciler = self._reconciler
+
+        def without(view: View) -> VolumeEntry | None:
+            entry, held = view.catalogue.volumes[volume.id], reconciler.held.get(volume.name)
+            if not reconciler.is_settled:
+                return None
+            held_id = reconciler.replica_of(held).id if held else 0
+            left = [
+                r for r in entry.retired if r.replica.node != self.node or r.replica.id == held_id
+            ]
+            return None if len(left) == len(entry.retired) else replace(entry, retired=tuple(left))
+
+        if without(self.copy.view()) is not None:
+            await self.copy.change(without)
+
+    def _may_need_healing(self, view: View, name: str) -> bool:
+        """Return False for a volume at rest, so that an idle node reads no reports."""
+        entry, report = self._entry_of(view, name), self._primaries[name].report
+        return entry is not None and (
+            not report.is_in_sync
+            or entry.move is not None
+            or report.size_bytes > entry.size_bytes
+            or any(view.state_of(node) is NodeState.EVACUATED for node in entry.nodes)
+        )
+
+    def _entry_of(self, view: View, name: str) -> VolumeEntry | None:
+        held = self._reconciler.held.get(name)
+        return None if held is None else view.catalogue.volumes[held.id]
+
+    def _decide(self, view: View, name: str, primary: Primary | None) -> VolumeEntry | None:
+        entry = self._entry_of(view, name)
+        if entry is None or primary is None or not primary.report.is_serving:
+            return None
+        decided = healing.decide(view, entry, primary, random_id)
+        self._unhealed.pop(name, None)
+        if not isinstance(decided, Trouble):
+            return decided
+        self._unhealed[name] = decided
+        return None
+
+    async def _heal(self, view: View, name: str) -> None:
+        if self._decide(view, name, self._primaries.get(name)) is None:
+            return
+        # The worker answers after it has taken the settings, so it speaks of this very entry.
+        held, counter = self._reconciler.held[name], self._reconciler.counters.get(name)
+        answer = await self._volumes.workers[name].ask_volume()
+        if not self._reconciler.is_running(name) or counter != self._reconciler.counters.get(name):
+            return
+        status = self._complete(answer)
+        primary = self._as_primary(status, self._report_of(status, held))
+        new = await self.copy.change(partial(self._decide, name=name, primary=primary))
+        if new is not None:
+            self._tell(held, new)
+
+    def _tell(self, old: VolumeEntry, new: VolumeEntry) -> None:
+        name, move = new.name, new.move or old.move
+        if move is None or (old.move is not None and new.move is not None):
+            return
+        leaving, to = move.leaving, move.newcomer.node
+        if new.move is not None and move.is_replacement:
+            code, text = "REPLICA_REBUILDING", f"the replica on {leaving} is rebuilt on {to}"
+        elif new.move is not None:
+            code, text = "MOVE_STARTED", f"the replica on {leaving} moves to {to}"
+        elif to in new.nodes:
+            code, text = "MOVE_FINISHED", f"{to} has the replica that was on {leaving}"
+        else:
+            code, text = "MOVE_CANCELLED", f"the move from {leaving} to {to} is given up"
+        self._volumes.emit(name, code, text, leaving=leaving, to=to)

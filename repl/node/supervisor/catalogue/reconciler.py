@@ -1,0 +1,272 @@
+"""Making this node's volumes match the catalogue: starting, changing and removing replicas.
+
+An entry is stored before it takes effect, so a restart never goes back behind what has run. A
+replica stops only for its volume's tombstone, or because its own id is retired.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
+
+from repl.catalogue import keys
+from repl.catalogue.encoding import Unreadable
+from repl.catalogue.entries import Catalogue, NodeState, Replica, VolumeEntry
+from repl.catalogue.reports import Trouble
+from repl.config.addresses import parse_address
+from repl.config.settings import PeerSettings, VolumeSettings
+from repl.node.supervisor import file_work
+from repl.node.supervisor.catalogue import removal, stored
+from repl.node.supervisor.catalogue.copy import Copy
+from repl.node.supervisor.catalogue.reporting import accepting
+from repl.node.supervisor.catalogue.stored import Stored
+from repl.node.supervisor.reload.reloader import Reloader
+from repl.node.supervisor.volumes import Volumes
+from repl.node.tasks import Tasks
+from repl.vocabulary.errors import ReplError
+
+BY: Final = "the catalogue"
+#: Blank replicas make no first generation for a `create` that was ordered longer ago than this.
+CREATION_VALID_S: Final = 600
+FILES_TIMEOUT_S: Final = 10.0
+RETRY_PAUSE_S: Final = 2.0
+
+
+class Reconciler:
+    """This node's replicas of the catalogue's volumes. `on_change` is called after each step."""
+
+    def __init__(self, reloader: Reloader, volumes: Volumes, on_change: Callable[[], None]) -> None:
+        self._reloader, self._volumes = reloader, volumes
+        self._node = reloader.config.node.name
+        self._state_dir = reloader.config.node.state_dir
+        self._on_change = on_change
+        self.copy = Copy(self._node, Catalogue(), on_change)
+        #: By name: the last entry that named this node's replica.
+        self.held: dict[str, VolumeEntry] = {}
+        #: By name: the counter of the entry that is in effect.
+        self.counters: dict[str, int] = {}
+        #: By name, or "" for the node: what keeps it from matching the catalogue.
+        self.troubles: dict[str, Trouble] = {}
+        #: False on a blank machine, until etcd has told it what it should have.
+        self.is_informed = False
+        self._stored = Stored()
+        #: The catalogue that `held` follows, and the replicas whose files are removed.
+        self._followed: Catalogue | None = None
+        self._gone: set[int] = set()
+        self._removing: dict[str, asyncio.Task[None]] = {}
+        self._retry_s: dict[str, float] = {}
+        self._tasks = Tasks()
+
+    async def load(self) -> None:
+        """Read the stored catalogue, and declare its volumes. Call it before any volume starts."""
+        try:
+            found = await file_work.run(stored.load, self._state_dir)
+        except (OSError, Unreadable) as error:
+            path = stored.path_of(self._state_dir)
+            self._volumes.emit("", "CATALOGUE_DAMAGED", f"{path} is ignored: {error}")
+            found = None
+        if found is not None:
+            self._stored, self.is_informed = found, True
+            self.copy.catalogue = Catalogue().merged([*found.nodes, *found.volumes])
+            self.held = {each.name: each for each in found.held}
+        wanted = {name: each for name, each in self.held.items() if not self.is_doomed(each)}
+        self._reloader.set_catalogue(self._settings_of(wanted), self._peers())
+        self._volumes.declare(self._reloader.config)
+        self.counters = {name: each.counter for name, each in wanted.items()}
+
+    async def close(self) -> None:
+        await self._tasks.close()
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether `held` follows the newest catalogue that this node knows."""
+        return self._followed is self.copy.catalogue
+
+    def replica_of(self, held: VolumeEntry) -> Replica:
+        """Return this node's replica in an entry that it holds."""
+        replica = held.replica_on(self._node)
+        assert replica is not None
+        return replica
+
+    def is_doomed(self, held: VolumeEntry) -> bool:
+        """Return whether the catalogue has deleted the volume, or retired this very replica."""
+        entry, replica = self.copy.catalogue.volumes.get(held.id, held), self.replica_of(held)
+        return entry.is_deleted or any(each.replica.id == replica.id for each in entry.retired)
+
+    def is_running(self, name: str) -> bool:
+        """Return whether the node has a volume of this name that is the catalogue's."""
+        return name in self._volumes.workers and bool(self._volumes[name].settings.entry_id)
+
+    async def step(self) -> None:
+        """Store what is new, apply it, and begin the removals that are due."""
+        catalogue, troubles = self.copy.catalogue, dict[str, Trouble]()
+        held = self._next_held(catalogue, troubles)
+        if not await self._store(catalogue, held):
+            return
+        self.held, self._followed = held, catalogue
+        self.counters = {name: each for name, each in self.counters.items() if name in held}
+        async with self._reloader.paused():
+            await self._apply(troubles)
+        for name, entry in self.held.items():
+            if self.is_doomed(entry):
+                self._start_removal(name, entry)
+                troubles |= {name: self.troubles[name]} if name in self.troubles else {}
+        self.troubles = troubles
+
+    def _next_held(
+        self, catalogue: Catalogue, troubles: dict[str, Trouble]
+    ) -> dict[str, VolumeEntry]:
+        config = self._reloader.config
+        held = {n: e for n, e in self.held.items() if self.replica_of(e).id not in self._gone}
+        for entry in catalogue.live:
+            name, replica, old = entry.name, entry.replica_on(self._node), held.get(entry.name)
+            if replica is None:
+                continue
+            if old is not None and self.replica_of(old).id != replica.id:
+                if not self.is_doomed(old):
+                    troubles[name] = _same_name(name, "another volume of the catalogue")
+            elif (
+                old is None
+                and name in config.volumes
+                and not _is_imported(replica, config.volumes[name])
+            ):
+                troubles[name] = _same_name(name, "a volume of this node's files")
+            else:
+                held[name] = self._accepted(entry, old, troubles)
+        return held
+
+    def _accepted(
+        self, entry: VolumeEntry, old: VolumeEntry | None, troubles: dict[str, Trouble]
+    ) -> VolumeEntry:
+        """Return the entry with the former values of the keys that this node refuses."""
+        refused = keys.refused_by(accepting(self._reloader.config), entry.name, entry.settings)
+        if not refused:
+            return entry
+        key, why = next(iter(refused.items()))
+        why = f"{self._node} does not accept the {key} of {entry.name}: {why}"
+        troubles[entry.name] = Trouble("SETTING_REFUSED", why, "correct either", is_final=True)
+        kept = {k: v for k, v in (old.settings if old else {}).items() if k in refused}
+        settings = {k: v for k, v in entry.settings.items() if k not in refused} | kept
+        return replace(entry, settings=settings)
+
+    async def _store(self, catalogue: Catalogue, held: dict[str, VolumeEntry]) -> bool:
+        nodes, volumes = tuple(catalogue.nodes.values()), tuple(catalogue.volumes.values())
+        new = Stored(nodes, volumes, tuple(held.values()))
+        if new != self._stored:
+            try:
+                # No time limit: a late write would replace a newer file.
+                await file_work.run(stored.save, self._state_dir, new)
+            except OSError as error:
+                why = f"{stored.path_of(self._state_dir)} cannot be written: {error.strerror}"
+                self.troubles[""] = Trouble("NODE_LAGS", why, "make room, or check that disk")
+                return False
+            self._stored = new
+        self.is_informed |= self.copy.is_fresh
+        return True
+
+    # Starting and changing.
+
+    def _settings_of(self, entries: dict[str, VolumeEntry]) -> dict[str, VolumeSettings]:
+        return {
+            name: keys.settings_on(self._node, entry, may_create=self.may_create(entry))
+            for name, entry in entries.items()
+        }
+
+    def may_create(self, entry: VolumeEntry) -> bool:
+        """Return whether an operator's order to create this volume is known to be current."""
+        creation, replica = entry.creation, self.replica_of(entry)
+        is_current = creation is not None and abs(time.time() - creation.began_s) < CREATION_VALID_S
+        return is_current and self.copy.is_fresh and not replica.is_imported
+
+    def _peers(self) -> dict[str, PeerSettings]:
+        catalogue = self.copy.catalogue
+        needed = {each.node for entry in self.held.values() for each in entry.placed}
+        found = {
+            name: PeerSettings(name, (parse_address(node.address),))
+            for name, node in catalogue.nodes.items()
+            if node.state is not NodeState.REMOVED or name in needed
+        }
+        # A node whose entry is unreadable can still connect to this one.
+        found |= {name: PeerSettings(name) for name in needed - found.keys()}
+        return {name: peer for name, peer in found.items() if name != self._node}
+
+    async def _apply(self, troubles: dict[str, Trouble]) -> None:
+        reloader, volumes = self._reloader, self._volumes
+        wanted = {
+            name: entry
+            for name, entry in self.held.items()
+            if self.is_running(name) or not self.is_doomed(entry)
+        }
+        before, settings = reloader.config, self._settings_of(wanted)
+        for name, each in settings.items():
+            if name not in before.volumes or before.volumes[name].start != each.start:
+                await self._make_mount_point(each)
+        reloader.set_catalogue(settings, self._peers())
+        if reloader.config != before:
+            volumes.reconfigure(reloader.config, only_changed=True)
+        for name, entry in wanted.items():
+            if name not in volumes.workers:
+                is_newcomer = entry.move is not None and entry.move.newcomer.node == self._node
+                await volumes.add(reloader.config, name, BY, is_newcomer or bool(entry.creation))
+            self.counters[name] = entry.counter
+            if name in reloader.file_volumes:
+                # An imported volume's table is about to be removed.
+                is_final = not self.replica_of(entry).is_imported
+                trouble = _same_name(name, "a volume of this node's files")
+                troubles.setdefault(name, replace(trouble, is_final=is_final))
+
+    async def _make_mount_point(self, volume: VolumeSettings) -> None:
+        for directory in (each.words[0] for each in volume.start if each.kind == "mount"):
+            with contextlib.suppress(OSError):  # the service then says that it is missing
+                async with asyncio.timeout(RETRY_PAUSE_S):
+                    await file_work.run(os.makedirs, directory, 0o755, True)
+
+    # Removing.
+
+    def _start_removal(self, name: str, held: VolumeEntry) -> None:
+        is_busy = name in self._removing and not self._removing[name].done()
+        is_busy |= self.replica_of(held).id in self._gone
+        if not is_busy and time.monotonic() >= self._retry_s.get(name, 0.0):
+            self._removing[name] = self._tasks.start(self._remove(name, held), f"remove {name}")
+
+    async def _remove(self, name: str, held: VolumeEntry) -> None:
+        settings = keys.settings_on(self._node, held, may_create=False)
+        try:
+            if self.is_running(name):
+                await removal.stop(self._volumes, name, BY)
+                async with self._reloader.paused():
+                    await self._volumes.forget(name)
+                    await self._apply({})
+            entry = self.copy.catalogue.volumes[held.id]
+            async with asyncio.timeout(FILES_TIMEOUT_S * 6):
+                note = await file_work.run(
+                    removal.discard,
+                    self._state_dir,
+                    self._node,
+                    settings,
+                    entry,
+                    self.replica_of(held),
+                )
+        except (ReplError, OSError) as error:
+            self.troubles[name] = removal.trouble_of(name, error)
+            self._retry_s[name] = time.monotonic() + RETRY_PAUSE_S
+        else:
+            verb = "deleted" if entry.is_deleted else "moved away"
+            self._volumes.emit(name, "VOLUME_REMOVED", f"{name} was {verb}. {note}", by=BY)
+            self._gone.add(self.replica_of(held).id)
+        self._on_change()
+
+
+def _is_imported(replica: Replica, volume: VolumeSettings) -> bool:
+    return replica.is_imported and replica.backing == volume.backing
+
+
+def _same_name(name: str, other: str) -> Trouble:
+    why = f"{name} is also the name of {other}. The one that was here first keeps running"
+    advice = f"remove [volumes.{name}] from the files and reload, or:  replctl delete {name}"
+    return Trouble("NAME_IN_BOTH", why, advice, is_final=True)

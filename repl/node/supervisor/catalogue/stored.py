@@ -1,0 +1,37 @@
+"""This node's copy of the catalogue, in `STATE_DIR/catalogue.json`. All functions block."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass
+from pathlib import Path
+
+from repl.catalogue import encoding
+from repl.catalogue.entries import NodeEntry, VolumeEntry
+from repl.system.files import replace_file
+
+
+@dataclass(frozen=True, slots=True)
+class Stored:
+    """All entries that this node has seen, and those by which it runs its own replicas."""
+
+    nodes: tuple[NodeEntry, ...] = ()
+    volumes: tuple[VolumeEntry, ...] = ()
+    #: For each replica that may have files here: the last entry that named it.
+    held: tuple[VolumeEntry, ...] = ()
+
+
+def path_of(state_dir: str) -> Path:
+    return Path(state_dir, "catalogue.json")
+
+
+def load(state_dir: str) -> Stored | None:
+    """Return None if there is no file. Raises OSError and Unreadable."""
+    with contextlib.suppress(FileNotFoundError):
+        return encoding.decode(Stored, path_of(state_dir).read_bytes().decode("latin-1"))
+    return None
+
+
+def save(state_dir: str, stored: Stored) -> None:
+    """Replace the file durably. Raises OSError."""
+    replace_file(path_of(state_dir), encoding.encode(stored).encode(), 0o600)

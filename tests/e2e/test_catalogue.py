@@ -1,0 +1,229 @@
+"""The cluster's catalogue on real daemons and a real etcd: its commands, and what it outlasts."""
+
+from __future__ import annotations
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from repl.api.client import Client
+from repl.api.cluster_commands import ClusterList
+from tests.support import libnbd
+from tests.support.daemon import MIB, VolumeSpec, wait_for
+from tests.support.nodes import Nodes
+
+DATA = b"kept" * 1024
+
+
+def ctl(node, *arguments, exit_status=0):
+    done = node.ctl("--json", *arguments, deadline_s=120)
+    assert done.returncode == exit_status, done.stdout + done.stderr
+    return json.loads(done.stdout)
+
+
+def code_of(node, *arguments):
+    done = node.ctl("--json", *arguments, deadline_s=120)
+    assert done.returncode, done.stdout
+    return json.loads(done.stdout)["error"]["code"]
+
+
+def listed(node, name=None):
+    volumes = {
+        each["name"]: each for each in Client(str(node.control)).run(ClusterList())["volumes"]
+    }
+    return volumes if name is None else volumes.get(name)
+
+
+def wait_listed(node, name, condition, deadline_s=60):
+    wait_for(
+        lambda: (each := listed(node, name)) and condition(each), what=name, deadline_s=deadline_s
+    )
+    return listed(node, name)
+
+
+def wait_healthy(node, name):
+    return wait_listed(node, name, lambda v: v["in_sync"] and v["primary"] and not v["move"])
+
+
+def start(nodes):
+    nodes.start()
+    for node in nodes:
+        wait_for(
+            lambda: (
+                [
+                    n["up"] and n["room_bytes"] > 0
+                    for n in Client(str(node.control)).run(ClusterList())["nodes"]
+                ]  # noqa: B023
+                == [True] * len(nodes.all)
+            ),
+            what="all nodes are listed",
+        )
+    return nodes.all
+
+
+def transfer(node, name, data=None):
+    client = libnbd.load().NBD()
+    client.connect_uri(node.uri(name))
+    if data is not None:
+        client.pwrite(data, 0, libnbd.load().CMD_FLAG_FUA)
+    found = bytes(client.pread(len(DATA), 0))
+    client.shutdown()
+    return found
+
+
+def files_of(nodes):
+    return {node.name for node in nodes if any(node.backings.iterdir())}
+
+
+def names_on(node):
+    return [each["name"] for each in node.status()["volumes"]]
+
+
+def test_a_volume_is_created_changed_and_deleted_from_any_node():
+    with Nodes.make(3) as nodes:
+        alpha, beta, gamma = start(nodes)
+        create = ("create", "db", "8MiB", "--nodes", "alpha,beta")
+        entry = ctl(gamma, *create)["entry"]
+        assert (entry["nodes"], entry["primary"]) == (["alpha", "beta"], "alpha")
+        assert transfer(alpha, "db", DATA) == DATA
+        assert ctl(beta, *create)["entry"]["id"] == entry["id"]
+        worker = alpha.worker_pid("db")
+        ctl(gamma, "set", "db", "resync_rate_limit=1MiB/s")
+        for node in (alpha, beta):
+            node.wait_volume(lambda v: v["resync_order"]["rate_limit_bytes_per_s"] == MIB, "", "db")
+        assert alpha.worker_pid("db") == worker
+        ctl(gamma, "delete", "db", "--confirm", "db")
+        assert not files_of(nodes) and not listed(alpha) and not names_on(alpha)
+
+
+@pytest.mark.slow
+def test_a_wrong_order_gets_its_code_and_leaves_nothing(tmp_path):
+    with Nodes.make(3) as nodes:
+        nodes["beta"].cluster = nodes["gamma"].cluster = ('zone = "east"',)
+        for node in nodes:
+            node.write_config()
+        alpha, _beta, _gamma = start(nodes)
+        (used := tmp_path / "used").write_bytes(b"data" + bytes(9 * MIB))
+        ctl(alpha, "create", "db", "8MiB")
+        for code, arguments in (
+            ("VOLUME_EXISTS", "create db 16MiB"),
+            ("NO_SUCH_NODE", "create new 8MiB --nodes alpha,omega"),
+            ("NO_PLACE", "create new 8MiB --nodes beta,gamma"),
+            ("NO_PLACE", "create new 60TiB"),
+            ("USAGE", "create new 8MiB --nodes alpha,beta,gamma"),
+            ("USAGE", "create new 8MiB colour=red"),
+            ("BACKING_UNKNOWN", f"create new 8MiB --backing beta={used}"),
+            ("SETTING_REFUSED", "set db start+=command:/bin/true"),
+            ("USAGE", "set db size=1G"),
+            ("USAGE", "set db cache=sometimes"),
+            ("NO_SUCH_VOLUME", "delete new2 --confirm new2"),
+            ("NOT_CONFIRMED", "delete db"),
+            ("NAME_IN_BOTH", "volume remove db --confirm db"),
+            ("NODE_IN_USE", "node remove alpha"),
+        ):
+            assert code_of(alpha, *arguments.split()) == code, arguments
+        assert list(listed(alpha)) == ["db"]
+        assert sum(len(list(node.backings.iterdir())) for node in nodes) == 2
+        assert used.read_bytes().startswith(b"data")
+
+
+@pytest.mark.slow
+def test_two_operators_at_once_make_one_volume_of_a_name():
+    with Nodes.make(3) as nodes, ThreadPoolExecutor() as pool:
+        alpha, beta, gamma = start(nodes)
+        runs = [
+            pool.submit(n.ctl, "create", "db", size) for n, size in ((alpha, "8M"), (beta, "9M"))
+        ]
+        assert sorted(each.result().returncode for each in runs) == [0, 5]
+        keys = ((alpha, "snapshots.hourly=2"), (beta, "snapshots.daily=3"), (gamma, "spin=false"))
+        for each in [pool.submit(ctl, node, "set", "db", key) for node, key in keys]:
+            each.result()
+        wanted = {"snapshots": {"hourly": 2, "daily": 3}, "spin": False}
+        assert listed(alpha, "db")["settings"] == wanted
+
+
+@pytest.mark.slow
+def test_nodes_serve_without_etcd_and_rebuild_an_empty_or_restored_one(tmp_path):
+    with Nodes.make(3) as nodes:
+        alpha, beta, gamma = start(nodes)
+        ctl(alpha, "create", "old", "8MiB", "--nodes", "alpha,gamma")
+        nodes.voters.etcdctl("snapshot", "save", str(tmp_path / "backup"))
+        gamma.stop()
+        assert code_of(alpha, "delete", "old", "--confirm", "old") == "NODE_LAGS"
+        ctl(alpha, "create", "db", "8MiB", "--nodes", "alpha,beta")
+        transfer(alpha, "db", DATA)
+        nodes.voters.kill()
+        for node in (alpha, beta):
+            node.kill()
+        nodes.start(alpha, beta)
+        alpha.wait_volume(lambda v: v["serving"], "serves", "db")
+        assert transfer(alpha, "db") == DATA
+        assert ctl(alpha, "list")["stale"]
+        assert code_of(alpha, "set", "db", "spin=false") == "CATALOGUE_UNAVAILABLE"
+        for snapshot in (None, tmp_path / "backup"):
+            nodes.voters.wipe(snapshot)
+            gamma.start()
+            wait_for(
+                lambda: list(listed(gamma)) == ["db"] and not names_on(gamma), what="caught up"
+            )
+            gamma.wipe()
+        assert files_of(nodes) == {"alpha", "beta"} and transfer(alpha, "db") == DATA
+
+
+@pytest.mark.slow
+def test_a_blank_machine_fetches_its_volumes_and_two_make_no_empty_one():
+    with Nodes.make(3) as nodes:
+        alpha, beta, gamma = start(nodes)
+        ctl(alpha, "create", "db", "8MiB", "--nodes", "alpha,beta")
+        transfer(alpha, "db", DATA)
+        beta.wipe()
+        nodes.voters.kill()
+        beta.start()
+        assert beta.status()["health"]["level"] != "ok"
+        nodes.voters.start()
+        wait_for(lambda: names_on(beta) == ["db"], what="beta has it")
+        beta.wait_volume(lambda v: v["disk_state"] == "up-to-date", "is in sync", "db")
+        assert next(beta.backings.iterdir()).read_bytes().startswith(DATA)
+        for node in (alpha, beta):
+            node.wipe()
+        nodes.start(alpha, beta)
+        wait_for(lambda: names_on(alpha) == names_on(beta) == ["db"], what="both have it")
+        found = alpha.wait_volume(
+            lambda v: any(p.get("last_handshake") for p in v["peers"]), "met", "db"
+        )
+        assert not found["generation"]["counter"] and listed(gamma, "db")["level"] == "critical"
+
+
+@pytest.mark.slow
+def test_a_volume_of_the_files_is_imported_while_it_is_in_use():
+    with Nodes.make(3) as nodes:
+        alpha, beta, gamma = nodes
+        nodes.share(alpha, beta, VolumeSpec())
+        start(nodes)
+        primary = nodes[wait_healthy(gamma, "r0")["primary"]]
+        assert code_of(gamma, "set", "r0", "spin=false") == "NOT_IN_CATALOGUE"
+        assert code_of(gamma, "create", "r0", "8MiB") == "VOLUME_EXISTS"
+        client, old_text = libnbd.load().NBD(), beta.config_path.read_text()
+        client.connect_uri(primary.uri())
+        assert ctl(gamma, "import", "r0")["entry"]["id"]
+        client.pwrite(DATA, 0)
+        client.shutdown()
+        assert not any("[volumes.r0]" in each.config_path.read_text() for each in nodes)
+        ctl(alpha, "config", "reload")
+        beta.stop()
+        beta.config_path.write_text(old_text)
+        beta.start()
+        assert transfer(nodes[wait_healthy(gamma, "r0")["primary"]], "r0") == DATA
+
+
+@pytest.mark.slow
+def test_a_drained_node_gives_up_its_primaries_and_gets_no_replica():
+    with Nodes.make(3) as nodes:
+        alpha, beta, gamma = start(nodes)
+        ctl(alpha, "create", "db", "8MiB", "--nodes", "alpha,beta")
+        ctl(gamma, "node", "drain", "alpha")
+        assert beta.volume("db")["serving"]
+        assert "alpha" not in ctl(alpha, "create", "new", "8MiB")["entry"]["nodes"]
+        ctl(beta, "node", "resume", "alpha")
+        ctl(alpha, "create", "third", "8MiB", "--nodes", "alpha")
