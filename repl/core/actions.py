@@ -111,9 +111,10 @@ class SendNotice:
 
     def apply(self, parts: Parts, number: int) -> None:
         assert len(self.text) <= NOTICE_CHARACTERS_MAX
-        to = parts.state.peers[self.peer]
-        if to.phase not in AGREED or to.their_hello is None:
-            verdict = refused("PEER_NOT_IN_SYNC", to.reason("not-connected"))
+        to = parts.state.peers.get(self.peer)
+        if to is None or to.phase not in AGREED or to.their_hello is None:
+            cause = parts.state.reason("not-connected", peer=self.peer)
+            verdict = refused("PEER_NOT_IN_SYNC", cause)
         elif (protocol := to.their_hello.protocol) < _NOTICES_SINCE:
             verdict = refused("PEER_TOO_OLD", to.reason("takes-no-notices", protocol=protocol))
         else:
@@ -167,12 +168,15 @@ class StartFullResync:
 
 @dataclass
 class Place:
-    """Take what the catalogue says. Give it before the first `Volume.take` too."""
+    """Take what the catalogue says. `peer` is the configured peer, if there is one."""
 
     placement: Placement
+    peer: str = ""
 
     def apply(self, parts: Parts, number: int) -> None:
-        placement.place(parts.state, parts.generations, self.placement)
+        before = parts.state.placement
+        placement.place(parts.state, parts.generations, self.placement, self.peer)
+        parts.moves.on_placed(before.move)
         parts.state.answer(number, granted())
 
 

@@ -28,6 +28,7 @@ _STREAM = frozenset(
         Type.PROMOTE_ASK,
         Type.LEAVE,
         Type.CUT,
+        Type.RETIRE,
     }
 )
 #: The stream frames whose payload is a JSON object.
@@ -76,7 +77,8 @@ def _route(parts: Parts, session: Session, frame: Frame) -> None:
             raise PeerError("DIFFERENT: nothing is being compared")
         session.source.different(seq, bytes(payload))  # type: ignore[call-overload]
     elif kind in _VERIFY:
-        parts.verification.on_frame(frame)
+        if not session.peer.is_guest:
+            parts.verification.on_frame(frame)
     elif kind in _SNAPSHOTS:
         parts.snapshots.on_frame(session.peer, frame)
     elif kind is Type.PINNED:
@@ -93,7 +95,9 @@ def _route(parts: Parts, session: Session, frame: Frame) -> None:
 
 _VERIFY = frozenset({Type.VERIFY_STATE, Type.VERIFY_ASK, Type.VERIFY_ANSWER, Type.VERIFY_CANCEL})
 _SNAPSHOTS = frozenset({Type.SNAPSHOTS, Type.CUT_ANSWER, Type.SNAPSHOT_ASK, Type.SNAPSHOT_DATA})
-_BARE = frozenset({Type.PING, Type.PONG, Type.GENERATION_STORED, Type.LEAVE_STORED})
+_BARE = frozenset(
+    {Type.PING, Type.PONG, Type.GENERATION_STORED, Type.LEAVE_STORED, Type.RETIRE_STORED}
+)
 #: These frames are valid only while both nodes know that they are in a split-brain.
 _SPLIT_BARE = frozenset({Type.DISCARD, Type.DISCARDED})
 _SPLIT_OBJECTS = frozenset({Type.FORK, Type.RESOLVE_ASK, Type.RESOLVE_ANSWER})
@@ -112,6 +116,8 @@ def _bare(parts: Parts, session: Session, kind: Type, seq: int) -> None:
         parts.generations.confirmed(peer, seq)
     elif kind is Type.LEAVE_STORED:
         parts.roles.on_leave_stored(peer)
+    elif kind is Type.RETIRE_STORED:
+        parts.moves.on_retire_stored(peer)
 
 
 def _split(session: Session, kind: Type, seq: int, payload: object) -> None:
@@ -149,7 +155,8 @@ def _object(parts: Parts, session: Session, kind: Type, body: dict[str, Any]) ->
         if parts.readiness is not None:
             parts.readiness.on_status(session.peer, fields)
         parts.examination.on_status(session.peer, fields)
-        parts.giving_way.on_status(fields)
+        if not session.peer.is_guest:
+            parts.giving_way.on_status(fields)
     elif kind is Type.GROW:
         parts.growth.on_ask(session.peer, fields)
     elif kind is Type.GROW_ANSWER:

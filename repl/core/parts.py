@@ -14,6 +14,7 @@ from repl.core.failover.readiness import Readiness
 from repl.core.fitness.examination import Examination
 from repl.core.fitness.giving_way import GivingWay
 from repl.core.fitness.slow_peers import SlowPeers
+from repl.core.membership import newcomers
 from repl.core.membership.connect import Session
 from repl.core.membership.generations import Generations
 from repl.core.membership.growth import Growth
@@ -23,6 +24,7 @@ from repl.core.membership.roles import Roles
 from repl.core.membership.splitbrain import SplitBrain
 from repl.core.model.failover import PACEMAKER, Arming, FailoverPolicy
 from repl.core.model.record import VolumeRecord
+from repl.core.moves import Moves
 from repl.core.replication.checkpoint import Checkpoints
 from repl.core.replication.eager import Eagerness
 from repl.core.replication.pinning import Pinning
@@ -53,12 +55,9 @@ class Parts:
             state, self.writes, self.checkpoints, self.process_pause, self.generations
         )
         self.growth = Growth(state, self.writes)
-        self.sessions = {
-            name: Session(
-                peer, self.writes, self.process_pause, self.generations, self.roles, self.growth
-            )
-            for name, peer in state.peers.items()
-        }
+        #: Those of the peer and of the guest, by name.
+        self.sessions: dict[str, Session] = {}
+        self.on_guest_changed()
         self.verification.digests.in_flight = self._changes_in_flight
         self.pinning = Pinning(state, self.writes, self._receiver_of)
         self.snapshots = Snapshots(state, self.writes, self.generations, self._receiver_of)
@@ -82,6 +81,15 @@ class Parts:
         self.examination = Examination(state)
         self.giving_way = GivingWay(state, self.roles, self.readiness)
         self.slow_peers = SlowPeers(state, self.permits, self.failover)
+        self.moves = Moves(
+            state,
+            self.writes,
+            self.generations,
+            self.roles,
+            self.process_pause,
+            self.snapshots,
+            self,
+        )
         state.hooks = self
 
     def _receiver_of(self, peer: Peer) -> Receiver:
@@ -99,10 +107,32 @@ class Parts:
         """The open split-brains, by peer name."""
         return {name: each.split for name, each in self.sessions.items() if each.split is not None}
 
+    # `moves.Wiring`, where these methods are described.
+
+    def on_guest_changed(self) -> None:
+        peers = {peer.name: peer for peer in self.state.peers_and_guest()}
+        for name in [name for name in self.sessions if name not in peers]:
+            del self.sessions[name]
+        for name, peer in peers.items():
+            if name not in self.sessions:
+                self.sessions[name] = Session(
+                    peer, self.writes, self.process_pause, self.generations, self.roles, self.growth
+                )
+
+    def on_peer_changed(self, peer: Peer) -> None:
+        self.verification.on_peer_changed(peer)
+        self.snapshots.on_peer_changed(peer)
+        self.state.limit_width()
+
+    def awaits_permit(self) -> bool:
+        is_claiming = self.failover is not None and self.failover.wait is not None
+        return is_claiming or self.permits.question is not None
+
     # `Hooks`, where these methods are described.
 
     def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
         events.stored(self.state, old, new)
+        self.moves.on_record_stored(old, new)
         if new.size_bytes != old.size_bytes:
             for session in self.sessions.values():
                 session.on_resized()
@@ -116,6 +146,9 @@ class Parts:
             self.failover.on_record_stored()
 
     def on_handshake_agreed(self, peer: Peer) -> None:
+        if peer.is_guest:
+            self.lease.ping(peer)
+            return
         self.verification.on_handshake_agreed(peer)
         self.snapshots.on_handshake_agreed(peer)
         self.lease.ping(peer)
@@ -137,6 +170,8 @@ class Parts:
             self.roles.on_ask(peer, _fields(frame))
         elif kind is Type.LEAVE:
             self.roles.handover.on_leave(peer, _fields(frame))
+        elif kind is Type.RETIRE:
+            newcomers.on_retire(peer)
         elif kind is Type.CUT:
             self.snapshots.on_frame(peer, frame)
         else:
@@ -149,11 +184,14 @@ class Parts:
         self.snapshots.keep_image()
 
     def on_resync_done(self, peer: Peer) -> None:
-        self.generations.join(peer)
+        if not peer.is_guest:
+            self.generations.join(peer)
 
     def on_peer_in_sync(self, peer: Peer) -> None:
         self.verification.on_peer_in_sync(peer)
         self.sessions[peer.name].established()
+        if self.failover is not None and self.state.placement.volume_id:
+            self.failover.arbiter.refresh()  # after a move, no other node could take over
 
     def on_peer_dropped(self, peer: Peer, reason: str, broken: bool) -> None:
         self.sessions[peer.name].down(reason, broken=broken)

@@ -6,6 +6,7 @@ from typing import Any
 
 from repl.core import status
 from repl.core.handshake.decision import Action
+from repl.core.handshake.hello import Hello
 from repl.core.membership import adopt, full_resync, promotion
 from repl.core.model.differences import RANGES_MAX
 from repl.core.model.throttle import ThrottleSettings
@@ -65,7 +66,35 @@ def has_lost_split_brain(parts: Parts) -> bool:
 
 def refusal_code(parts: Parts, peer: str) -> str:
     """Return the code with which the peer refuses connections; "" if it does not."""
-    return parts.state.peers[peer].refusal_code
+    return parts.sessions[peer].peer.refusal_code if peer in parts.sessions else ""
+
+
+def wanted_peers(parts: Parts) -> list[str]:
+    """Return the nodes that are to be connected now: the peer, and perhaps a newcomer."""
+    state = parts.state
+    is_wanted = state.guest is not None and parts.moves.wants_guest
+    return [each.name for each in state.peers_and_guest() if is_wanted or not each.is_guest]
+
+
+def settled_peer(parts: Parts) -> str:
+    """Return the peer, or "" without one. A newcomer counts only once it has confirmed its join."""
+    record = parts.state.record
+    return record.moved_from if record.move_generation else next(iter(parts.state.peers), "")
+
+
+def hello_of(parts: Parts, peer: str) -> Hello | None:
+    """Return the HELLO that a peer or a newcomer has sent on its current connection."""
+    return parts.sessions[peer].peer.their_hello if peer in parts.sessions else None
+
+
+def is_replicating_to(parts: Parts, peer: str) -> bool:
+    """Return whether the connection has proved usable: it is in sync, or copies to a newcomer."""
+    found = parts.sessions[peer].peer if peer in parts.sessions else None
+    return found is not None and (found.is_established or (found.is_guest and found.mirroring))
+
+
+def move(parts: Parts, link_why: str) -> dict[str, Any] | None:
+    return parts.moves.status(link_why)
 
 
 def findings(parts: Parts) -> dict[str, Any] | None:

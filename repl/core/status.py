@@ -52,7 +52,7 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         "generation": _generation(volume),
         "volume_id": f"{stored.volume_id:016x}" if stored.volume_id else "",
         "lineage": [f"{entry.id:016x}" for entry in stored.lineage],
-        "move": None,
+        "move": parts.moves.status(),
         "serving": serving,
         "frozen": serving and (parts.writes.frozen or volume.reads_wait or bool(volume.full)),
         "repaired_sectors": volume.sectors.status(),

@@ -18,8 +18,9 @@ from repl.core.failover.automatic import AutomaticFailover
 from repl.core.failover.managed import ManagedFailover
 from repl.core.forwarding.view import View
 from repl.core.handshake.hello import Hello
-from repl.core.membership import dismissal, placement
+from repl.core.membership import dismissal
 from repl.core.membership.permits import AskOperator, Manual, Provider
+from repl.core.membership.placement import create_if_alone
 from repl.core.model.bitmap import Bitmap, runs_of
 from repl.core.model.coverage import Coverage
 from repl.core.model.differences import Span, overlapping
@@ -33,13 +34,15 @@ from repl.core.model.fitness import Ailment
 from repl.core.model.liveness import LinkAdvice
 from repl.core.model.outbox import Op, Outbox, WriteKind
 from repl.core.model.pins import PinTable, Trust
+from repl.core.model.placement import Placement
 from repl.core.model.record import Bitmaps, VolumeRecord
-from repl.core.model.states import Phase, Task
+from repl.core.model.states import Ending, Phase, Task
 from repl.core.model.throttle import ThrottleSettings
 from repl.core.model.timeouts import PAUSE_S, Timeouts
 from repl.core.model.undo import Room
 from repl.core.model.verdict import Verdict
 from repl.core.parts import Parts
+from repl.core.resync.source import Source
 from repl.core.state import invariants, undo
 from repl.core.state.volume_state import VolumeState
 from repl.core.status import out_of_sync, volume_status
@@ -81,7 +84,11 @@ class Volume:
         arming: Arming | None = None,
         wide_intents: bool = True,
         trust: Trust = Trust.PROVEN,
+        placement: Placement | None = None,
     ) -> None:
+        placement = placement or Placement()
+        if placement.move is not None and not placement.move.guest_in(record):
+            maps.dirty.pop(placement.move.leaving, None)
         policy = failover or FailoverPolicy()
         uses_lease = bool(policy.arbiter_id) or isinstance(provider, AskOperator)
         self.state = VolumeState(
@@ -99,6 +106,7 @@ class Volume:
             lease_s=policy.lease_s if uses_lease else 0.0,
             wide_intents=wide_intents,
             trust=trust,
+            placement=placement,
         )
         self.parts = Parts(self.state, provider or Manual(), policy, arming)
         self._timers = Timers(self.parts)
@@ -108,7 +116,6 @@ class Volume:
         self._is_closing = False  # a clean stop waits for its sync
         self.name = name
         self.node = node
-        self.peer_names = tuple(maps.dirty)
         # The data path reads the next two in every turn, so they are not properties.
         #: The monotonic time at which the current turn began.
         self.now = now_s
@@ -132,10 +139,13 @@ class Volume:
         # cost a comparison of wide intents.
         is_few = state.intents.suspect.set_bytes <= DATED_BYTES_MAX
         is_few_and_dated = is_few and trust is Trust.DATED
-        state.change_record(state.record.open(boot_id, state.peers))
+        state.change_record(state.record.open(boot_id, state.maps.dirty))
+        self.parts.moves.on_opened()
+        if state.placement.excludes(state.record.volume_id):
+            state.cancel_resume()
         # After an unclean close, the remaining write intents become dirty bits for every peer
         # outside the in-sync set. Members get a crash-recovery resync instead.
-        for peer in state.peers.values():
+        for peer in state.peers_and_guest():
             if not peer.is_member and state.record.lineage:
                 peer.mark_intents_in(state.maps.dirty[peer.name], hot=False)
             elif peer.is_member and (was_eager or trust is Trust.UNPROVEN or is_few_and_dated):
@@ -151,7 +161,7 @@ class Volume:
 
     def _opened(self) -> None:
         self.parts.roles.on_opened()
-        placement.create_if_alone(self.state, self.parts.generations)
+        create_if_alone(self.state, self.parts.generations)
 
     # A turn.
 
@@ -179,6 +189,8 @@ class Volume:
             self.verification.poll()
         if self.parts.permits.question is not None:
             self.parts.permits.poll()
+        if state.guest is not None:
+            self.parts.moves.poll()
         for session in self._sessions.values():
             if session.source is not None:
                 session.source.advance()
@@ -352,17 +364,21 @@ class Volume:
 
         If the result is False, the caller must call `disk_failed` instead.
         """
-        session = self._sessions[peer]
-        failed = None if session.source is None else session.source.chunk_failed(number)
+        source = self._source_for(peer)
+        failed = None if source is None else source.chunk_failed(number)
         if failed is None:
             return True
         offset, length, retry = failed
-        read = (session.peer.connection_number, offset)
+        read = (self._sessions[peer].peer.connection_number, offset)
         return self._failed_reads.on_error(read, offset, length, retry)
+
+    def _source_for(self, peer: str) -> Source | None:
+        # A result of the disk may come after a move has ended.
+        return self._sessions[peer].source if peer in self._sessions else None
 
     def chunk_damaged(self, peer: str, number: int, data: bytes, spans: list[Span]) -> None:
         """Report a `CopyJob` whose `data` differs from the stored digests in these spans."""
-        source = self._sessions[peer].source
+        source = self._source_for(peer)
         if source is not None:
             source.chunk_damaged(number, data, spans, self.verification.urgent.heal)
 
@@ -429,7 +445,7 @@ class Volume:
 
     def chunk_read(self, peer: str, number: int, hole_end: int, digests: bytes | None) -> None:
         """Report a finished `CopyJob`. If `hole_end` > 0, the chunk is in a hole ending there."""
-        source = self._sessions[peer].source
+        source = self._source_for(peer)
         if source is not None:
             source.chunk_read(number, hole_end, digests)
 
@@ -473,6 +489,12 @@ class Volume:
     def peer_up(self, peer: str) -> None:
         """Report a new connection. The data path must hold nothing from an earlier one."""
         state = self.state
+        if peer not in state.peers:
+            if peer == self.guest_name and self.parts.moves.wants_guest:
+                self._sessions[peer].up()
+            else:
+                state.outbox.drop.append((peer, "it is not the peer now", Ending.CHOSEN))
+            return
         is_shunned = state.is_primary and state.now < state.peers[peer].shunned_until_s
         if state.failed or is_shunned or (state.full and not state.is_primary):
             dismissal.dismiss(state.peers[peer])
@@ -481,11 +503,13 @@ class Volume:
 
     def peer_unheard(self, peer: str) -> None:
         """Report that the data path does not read from the peer, whose silence so means nothing."""
-        self.state.peers[peer].live.on_received(self.state.now)
+        if peer in self._sessions:
+            self._sessions[peer].peer.live.on_received(self.state.now)
 
     def peer_down(self, peer: str, reason: str, *, broken: bool = False) -> None:
         """Report the end of a connection. `broken` means that its bytes were damaged."""
-        self._sessions[peer].down(reason, broken=broken)
+        if peer in self._sessions:
+            self._sessions[peer].down(reason, broken=broken)
 
     def peer_frames(self, peer: str, frames: list[Frame]) -> None:
         """Process a peer's checksum-verified frames, in order.
@@ -497,26 +521,31 @@ class Volume:
 
     def backlog(self, peer: str) -> int:
         """Return the number of the peer's frames whose payloads the core still needs."""
-        return self._sessions[peer].receiver.backlog
+        session = self._sessions.get(peer)
+        return 0 if session is None else session.receiver.backlog
 
     def drop_peer(self, peer: str, reason: str) -> None:
         """Close the connection to the peer, if there is one."""
-        self.state.peers[peer].drop(reason)
+        if peer in self._sessions and self._sessions[peer].peer.connected:
+            self._sessions[peer].peer.drop(reason)
+        elif peer == self.guest_name:
+            self.state.outbox.drop.append((peer, reason, Ending.CHOSEN))
 
     def peer_broke_protocol(self, peer: str, error: PeerError) -> None:
         """Drop the peer after `peer_frames` raised `error`."""
-        self.state.peers[peer].broke_protocol(error)
+        self._sessions[peer].peer.broke_protocol(error)
 
     def peer_unreachable(self, peer: str, refusal: str = "", code: str = "") -> None:
         """Report a failed connection attempt, with the peer's reason and code if it gave any."""
-        self._sessions[peer].on_unreachable(refusal, code)
+        if peer in self._sessions:
+            self._sessions[peer].on_unreachable(refusal, code)
 
     def probe_peer(self, peer: str) -> Callable[[], bool] | None:
         """Ping the peer. Return a test of whether it has replied or its connection has ended.
 
         Returns None, and sends nothing, if the peer is disconnected or still in its handshake.
         """
-        probed = self.state.peers[peer]
+        probed = self._sessions[peer].peer
         if probed.phase in (Phase.DOWN, Phase.HANDSHAKE):
             return None
         number, ping = probed.connection_number, probed.ping()
@@ -591,6 +620,17 @@ class Volume:
     # What the data path reads. It must not modify the results.
 
     @property
+    def peer_names(self) -> tuple[str, ...]:
+        """The peer, if there is one. A move changes it."""
+        return tuple(self.state.peers)
+
+    @property
+    def guest_name(self) -> str:
+        """The third node of a move, or "". Its connection must never hold clients back."""
+        guest = self.state.guest
+        return "" if guest is None else guest.name
+
+    @property
     def record(self) -> VolumeRecord:
         """The volume record in memory."""
         return self.state.record
@@ -656,11 +696,6 @@ class Volume:
         for peer in self.state.peers.values():
             return peer.their_hello
         return None
-
-    @property
-    def has_peer_in_sync(self) -> bool:
-        """Whether any peer is connected and in sync."""
-        return any(peer.is_established for peer in self.state.peers.values())
 
     def forwarding_view(self) -> View:
         """Return all that this node's gateway knows of the volume."""

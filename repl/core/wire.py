@@ -98,6 +98,8 @@ class Type(enum.IntEnum):
     CUT_ANSWER = 42
     SNAPSHOT_ASK = 43
     SNAPSHOT_DATA = 44
+    RETIRE = 48
+    RETIRE_STORED = 49
 
 
 _JSON_TYPES = frozenset(
@@ -146,6 +148,8 @@ _BARE_TYPES = frozenset(
         Type.RESIZED,
         Type.VERIFY_CANCEL,
         Type.PINNED,
+        Type.RETIRE,
+        Type.RETIRE_STORED,
     }
 )
 

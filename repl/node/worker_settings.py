@@ -18,7 +18,7 @@ from repl.api.schema import ThrottleStatus
 from repl.config.addresses import Address, parse_address
 from repl.config.settings import Config, TimeoutSettings, VolumeSettings
 from repl.core.model.failover import FailoverPolicy
-from repl.core.model.placement import Placement
+from repl.core.model.placement import Move, Placement
 from repl.node.ipc import Message
 from repl.tls.files import TlsFiles
 
@@ -45,6 +45,8 @@ class WorkerVolume:
     snapshot_bytes_max: int | None = None
     may_create: bool = True
     volume_id: int = 0
+    is_replacement: bool = False
+    is_move_cancelled: bool = False
 
     # Each of these is None until an earlier worker has left it.
     #: The resync pause and rate limit that an operator has set.
@@ -76,6 +78,10 @@ class WorkerPeer:
     addresses: tuple[Address, ...]
     fingerprint: str = ""
 
+    @classmethod
+    def of(cls, config: Config, name: str) -> WorkerPeer:
+        return cls(name, config.peers[name].addresses, config.peers[name].fingerprint)
+
     def to_json(self) -> Message:
         """Return the `peer` object of the message."""
         addresses = [str(address) for address in self.addresses]
@@ -105,6 +111,8 @@ class WorkerSettings:
     failover: FailoverPolicy = dataclasses.field(default_factory=FailoverPolicy)
     #: The directory of the control socket.
     run_dir: str = ""
+    #: The node whose replica is to succeed that of `peer`, or has done so.
+    newcomer: WorkerPeer | None = None
 
     @property
     def peer_names(self) -> tuple[str, ...]:
@@ -112,12 +120,28 @@ class WorkerSettings:
 
     @property
     def placement(self) -> Placement:
-        return Placement(self.volume.may_create, self.volume.volume_id)
+        volume, move = self.volume, None
+        if self.peer is not None and self.newcomer is not None:
+            names = self.peer.name, self.newcomer.name
+            move = Move(*names, volume.is_replacement, volume.is_move_cancelled)
+        return Placement(volume.may_create, volume.volume_id, move)
+
+    @property
+    def linked_names(self) -> tuple[str, ...]:
+        """The peer, and a newcomer."""
+        return tuple(each.name for each in (self.peer, self.newcomer) if each is not None)
+
+    def towards(self, name: str) -> WorkerSettings:
+        """Return the settings for a link to the peer or the newcomer, which is their `peer`."""
+        if self.newcomer is None or self.newcomer.name != name:
+            return self
+        return dataclasses.replace(self, peer=self.newcomer, newcomer=None)
 
     @classmethod
     def of(cls, config: Config, volume: VolumeSettings) -> WorkerSettings:
         """Return the settings for the first worker of `volume`."""
-        peer = config.peers[volume.peers[0]] if volume.peers else None
+        peer = WorkerPeer.of(config, volume.peers[0]) if volume.peers else None
+        newcomer = WorkerPeer.of(config, volume.newcomer) if peer and volume.newcomer else None
         return cls(
             node=config.node.name,
             volume=WorkerVolume(
@@ -138,10 +162,13 @@ class WorkerSettings:
                 snapshot_bytes_max=volume.snapshot_bytes_max,
                 may_create=volume.may_create,
                 volume_id=volume.volume_id,
+                is_replacement=volume.is_replacement,
+                is_move_cancelled=volume.is_move_cancelled,
             ),
             state_dir=config.node.state_dir,
             run_dir=os.path.dirname(config.node.control),
-            peer=None if peer is None else WorkerPeer(peer.name, peer.addresses, peer.fingerprint),
+            peer=peer,
+            newcomer=newcomer,
             tls=config.tls,
             listen_peer_port=None if config.node.listen is None else config.node.listen.port,
             insecure=config.node.insecure,
@@ -166,17 +193,19 @@ class WorkerSettings:
             **dataclasses.asdict(self),
             "volume": self.volume.to_json(),
             "peer": None if self.peer is None else self.peer.to_json(),
+            "newcomer": None if self.newcomer is None else self.newcomer.to_json(),
         }
 
     @classmethod
     def from_message(cls, message: Message) -> WorkerSettings:
         """Read the message of a supervisor of any release."""
-        peer, tls = message.get("peer"), message.get("tls")
+        peer, newcomer, tls = message.get("peer"), message.get("newcomer"), message.get("tls")
         return _build(
             cls,
             message,
             volume=_build(WorkerVolume, message["volume"]),
             peer=None if peer is None else WorkerPeer.from_json(peer),
+            newcomer=None if newcomer is None else WorkerPeer.from_json(newcomer),
             tls=None if tls is None else _build(TlsFiles, tls),
             timeouts=_build(TimeoutSettings, message.get("timeouts", {})),
             nbd_limits=_build(Limits, message.get("nbd_limits", {})),

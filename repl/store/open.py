@@ -112,7 +112,7 @@ class Store:
         """Create the metadata file that a commit with this size needs. Blocks. Raises OSError."""
         self._drop_successor()
         layout = Layout.for_volume(size_bytes)
-        reserved_bytes = layout.used_bytes(len(self._dirty))
+        reserved_bytes = layout.used_bytes(len(self._dirty.keys() | self.maps.dirty.keys()))
         self._successor = size_bytes, self._file.make_successor(layout.file_bytes, reserved_bytes)
         _make_room_for_changes(self._successor[1], size_bytes)
 

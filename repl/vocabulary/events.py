@@ -70,6 +70,8 @@ EVENTS: dict[str, tuple[str, str]] = {
     "SECTOR_REPAIRED": (WARNING, "An unreadable range was rewritten with the peer's data."),
     "VOLUME_RENAMED": (INFO, "The volume has taken over the metadata of its former name."),
     "PEER_RENAMED": (INFO, "A peer with a new name has shown the replica of the former peer."),
+    "REPLICA_MOVED": (INFO, "A new replica has joined in place of the peer's."),
+    "MOVE_SET_BACK": (WARNING, "A new replica has not completed its join. The former peer stays."),
     "MARKED_OUTDATED": (
         WARNING,
         "This replica lacks newer writes of its peer and is marked outdated.",

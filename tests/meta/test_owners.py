@@ -151,7 +151,7 @@ def test_only_its_owner_changes_a_field() -> None:
 
 def test_every_field_has_an_owner_that_changes_it() -> None:
     changed = {(".".join(target.split(".")[:2]), module) for target, module, _line in changes()}
-    constant = {"VolumeState.peers", "Peer.connection_number"}  # changed only while declared
+    constant = {"Peer.connection_number"}  # changed only while declared
     idle = {field for field in owners().items() if field[1] != "none" and field not in changed}
     assert {field for field, _owner in idle} == constant
 

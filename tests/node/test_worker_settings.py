@@ -53,6 +53,7 @@ def test_the_message_of_the_first_release_reads_back_unchanged():
     assert message["volume"].pop("wide_intents") is True
     assert message["volume"].pop("snapshot_dir") == ""
     assert (message["volume"].pop("may_create"), message["volume"].pop("volume_id")) == (True, 0)
+    assert not any(map(message["volume"].pop, ("is_replacement", "is_move_cancelled")))
     assert message["timeouts"].pop("disk_timeout_s") == 10
     assert {key: message[key] for key in MESSAGE} == MESSAGE
     assert settings.failover.engine == "manual"

@@ -15,7 +15,7 @@ Only frames sent after the handshake count. A node that was promoted answers pin
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import defaultdict, deque
 from typing import Final, NamedTuple
 
 from repl.core.model.states import AGREED
@@ -36,16 +36,17 @@ class _Ping(NamedTuple):
 class Lease:
     """The leases from all members. `always` asks for one even from a peer without an arbiter.
 
-    A secondary keeps its leases too, so that they are valid at once after a promotion.
+    A secondary keeps its leases too, so that they are valid at once after a promotion. A primary
+    keeps one from a newcomer, for the same reason.
     """
 
     def __init__(self, volume: VolumeState, writes: ClientWrites, *, always: bool) -> None:
         self._volume = volume
         self._writes = writes
         self._always = always
-        self._pings: dict[str, deque[_Ping]] = {name: deque() for name in volume.peers}
-        self._pinged_s = dict.fromkeys(volume.peers, -math.inf)
-        self._ends_s = dict.fromkeys(volume.peers, -math.inf)
+        self._pings: dict[str, deque[_Ping]] = defaultdict(deque)
+        self._pinged_s: dict[str, float] = defaultdict(lambda: -math.inf)
+        self._ends_s: dict[str, float] = defaultdict(lambda: -math.inf)
 
     def length_s(self, peer: Peer) -> float:
         """Return the length of the lease that this peer gives."""
@@ -58,7 +59,7 @@ class Lease:
     def tick(self) -> None:
         """Send the pings that are due, and start the peer-loss rule for reads that wait."""
         volume = self._volume
-        for peer in volume.peers.values():
+        for peer in volume.peers_and_guest():
             if volume.now - self._pinged_s[peer.name] >= self.length_s(peer) / PINGS_PER_LEASE:
                 self.ping(peer)
         self.update()
@@ -77,7 +78,7 @@ class Lease:
     def update(self) -> None:
         """Hold or release reads. Call it when a lease may have ended, or the members changed."""
         volume = self._volume
-        for peer in volume.peers.values():
+        for peer in volume.peers_and_guest():
             self._renew(peer)
         givers = [peer for peer in volume.members() if self._needs(peer)]
         ends_s = min((self._ends_s[peer.name] for peer in givers), default=math.inf)

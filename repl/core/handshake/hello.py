@@ -83,6 +83,8 @@ class Hello:
     #: As in the sender's `Placement`. They are sent only while they can decide something.
     may_create: bool = True
     wanted_volume_id: int = 0
+    #: Whether the sender can be a newcomer, and knows RETIRE.
+    moves: bool = False
 
     @property
     def fresh(self) -> bool:
@@ -145,6 +147,7 @@ def build(
         doubt=doubt,
         snapshots=snapshots,
         standbys=snapshots,
+        moves=True,
         may_create=placement.may_create or not record.fresh,
         wanted_volume_id=0 if placement.volume_id == record.volume_id else placement.volume_id,
     )
@@ -248,6 +251,8 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["snapshots"] = True
     if hello.standbys:
         body["standbys"] = True
+    if hello.moves:
+        body["moves"] = True
     if not hello.may_create:
         body["may_create"] = False
     if hello.wanted_volume_id:
@@ -291,6 +296,7 @@ def from_json(body: dict[str, Any]) -> Hello:
         digests=fields.has("digests") and fields.flag("digests"),
         snapshots=fields.has("snapshots") and fields.flag("snapshots"),
         standbys=fields.has("standbys") and fields.flag("standbys"),
+        moves=fields.has("moves") and fields.flag("moves"),
         may_create=not fields.has("may_create") or fields.flag("may_create"),
         wanted_volume_id=fields.number("wanted_volume_id") if fields.has("wanted_volume_id") else 0,
     )

@@ -21,7 +21,7 @@ from repl.core.handshake.decision import (
     decide,
 )
 from repl.core.handshake.hello import Hello
-from repl.core.membership import dismissal, identity, peer_names, replacement
+from repl.core.membership import dismissal, identity, newcomers, peer_names, replacement
 from repl.core.membership.generations import Generations
 from repl.core.membership.growth import HELLO_FIELDS, Growth
 from repl.core.membership.process_pause import ProcessPause
@@ -136,7 +136,8 @@ class Session:
             identity.mark_superseded(volume)
         returns = has_newer_generation or was in (Phase.ESTABLISHED, Phase.JOINING)
         peer.move(Phase.DOWN)
-        self._writes.lost(peer)
+        if not peer.is_guest:
+            self._writes.lost(peer)
         if returns:
             peer.down_since_s = volume.now
         # Discard the frames that the data path has not been given yet. They were not acknowledged.
@@ -154,7 +155,8 @@ class Session:
         # The peer stays a member. The peer-loss rule applies only when an acknowledgement needs it.
         self._roles.connection_ended(peer)
         self._process_pause.connection_ended(peer)
-        self._growth.connection_ended(peer)
+        if not peer.is_guest:
+            self._growth.connection_ended(peer)
 
     def established(self) -> None:
         """Enter ESTABLISHED: the replicas are equal, and this node has stored that.
@@ -183,7 +185,7 @@ class Session:
         self.peer.their_throttle = throttle.settings_from(fields)
         self.peer.undo_room = undo.room_from(fields)
         self.token_renewal.on_status(fields)
-        if fields.has("notice"):
+        if fields.has("notice") and not self.peer.is_guest:
             text = fields.text("notice", NOTICE_CHARACTERS_MAX)
             self._volume.outbox.add_message(Notice(self.peer.name, text))
         self._volume.outbox.changed = True
@@ -213,8 +215,11 @@ class Session:
         if fields.has("ailment"):
             peer.refusal_code = fields.text("ailment", 40)
         by = fields.text("by") if fields.has("by") else ""
-        if any(fields.has(key) and fields.flag(key) for key in ("alone", "primary")):
+        has_gone_on = any(fields.has(key) and fields.flag(key) for key in ("alone", "primary"))
+        if has_gone_on and not peer.is_guest:
             identity.mark_superseded(self._volume)
+        if peer.refusal_code == newcomers.RETIRED:
+            newcomers.on_retired(self._volume)
         events.refused(peer)
         peer.drop(f"{peer.name} refused: {peer.refusal}")
         if dismissal.take_grant(peer, fields) and by and not self._volume.disk_trouble:
@@ -282,6 +287,10 @@ class Session:
             peer.drop("this side's facts changed during the handshake")
             return
         decision = decide(mine, theirs)
+        peer.objection = newcomers.objection(peer, decision) if peer.is_guest else None
+        if peer.objection is not None:
+            newcomers.refuse(peer, peer.objection)
+            return
         if replacement.needs_confirmation(peer, theirs, decision):
             # This node's role or promotion grant may have ended since the peer's hello arrived.
             replacement.refuse(peer)

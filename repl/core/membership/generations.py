@@ -229,6 +229,33 @@ class Generations:
         # client requests need not wait for the peer's disk.
         self._writes.thaw("joining")
 
+    def begin_swap(self) -> None:
+        """Freeze for the join of a newcomer. `swap` or `abort_swap` must follow."""
+        self._begin(ChangeKind.JOIN)
+        self._syncs_before = self._volume.syncs.ended
+        self._writes.freeze("joining")
+
+    def abort_swap(self) -> None:
+        self._join_aborted()
+
+    def swap(self, newcomer: Peer, leaving: Peer) -> None:
+        """Create the generation that has the newcomer in place of the former peer."""
+        volume = self._volume
+        assert volume.is_primary and self._writes.drained, "swap rule: a request is in flight"
+        is_durable = newcomer.durable_seq == newcomer.sent_seq
+        is_equal = newcomer.source is not None and newcomer.source.is_complete
+        assert is_equal and is_durable, "join rule: the newcomer may lack a write"
+        newcomer.move(Phase.JOINING)
+        members = tuple(sorted({volume.record.node_id, newcomer.node_id}))
+        self._extend(members, volume.record.node_id, Origin.JOINED, "", False)
+        volume.offer(newcomer.name)
+        volume.change_record(volume.record.begin_move(leaving.name, newcomer.name))
+        volume.commits.request(lambda: self._swap_stored(newcomer, leaving), with_maps=True)
+
+    def _swap_stored(self, newcomer: Peer, leaving: Peer) -> None:
+        self._writes.release_waiting(leaving)
+        self._join_stored(newcomer)
+
     def announce(self, peer: Peer) -> None:
         """Send the stored current generation and its lineage to a connected peer."""
         record = self._volume.commits.stored

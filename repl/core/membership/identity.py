@@ -91,7 +91,7 @@ def has_newer_generation(peer: Peer) -> bool:
     mine, theirs = peer.volume.record, peer.their_hello
     if peer.phase is not Phase.HANDSHAKE or theirs is None or theirs.fresh or mine.fresh:
         return False
-    return relate(mine.lineage, theirs.lineage) in _PEER_IS_NEWER
+    return not peer.is_guest and relate(mine.lineage, theirs.lineage) in _PEER_IS_NEWER
 
 
 def may_still_report(peer: Peer, since_s: float) -> bool:
@@ -146,8 +146,9 @@ def record_handshake(peer: Peer, decision: Decision, theirs: Hello) -> int:
     record = volume.record
     # A primary peer that is due to discard its generation may acknowledge a write before it acts on
     # the decision. It then keeps the generation and continues without this node.
-    volume.superseded = decision.action in AWAITED and theirs.is_primary
-    volume.handshakes_decided += 1
+    if not peer.is_guest:
+        volume.superseded = decision.action in AWAITED and theirs.is_primary
+        volume.handshakes_decided += 1
     if decision.action in UNRECORDED:
         if not (theirs.fresh or record.fresh):
             relation = relate(record.lineage, theirs.lineage)
@@ -208,7 +209,8 @@ def on_handshake_agreed(peer: Peer, action: Action) -> None:
 def _record_contact(peer: Peer) -> None:
     """Record contact with the peer: this replica has every write that the peer acknowledged."""
     peer.in_contact = True
-    peer.volume.note_contact()
+    if not peer.is_guest:
+        peer.volume.note_contact()
     known = peer.volume.record.peer(peer.name)
     if known.contact_lost_s:
         peer.volume.update_peer(replace(known, contact_lost_s=0))
@@ -263,7 +265,8 @@ def on_peer_decision(peer: Peer, action: Action, token: int) -> None:
     known = volume.record.peer(peer.name)
     if token and token not in known.tokens:
         volume.update_peer(replace(known, tokens=(token, *known.tokens)[:TOKENS_KEPT]))
-    if volume.record.released and action not in UNRECORDED and not removed_members(volume):
+    is_holder = action not in UNRECORDED and not peer.is_guest
+    if volume.record.released and is_holder and not removed_members(volume):
         volume.change_record(volume.record.end_handover())
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from repl.core.membership.identity import possibly_newer
-from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
+from repl.core.model.record import PEERS_MAX, Bitmaps, PeerRecord, VolumeRecord
 from repl.core.state.volume_state import Peer
 
 
@@ -34,6 +34,18 @@ def configure_peers(
     for peer in record.peers:
         if peer.heir_of and peer.name not in names:
             record = record.with_peer(replace(peer, heir_of=0))
+    return _fit(record, names, slots)
+
+
+def with_newcomer(record: VolumeRecord, name: str, peer: str) -> VolumeRecord:
+    """Return the record with an entry for a newcomer. It has no base, so its resync is full."""
+    known = next((each for each in record.peers if each.name == name), None)
+    if known is not None:
+        return record.with_peer(replace(known, base_from=0, base_to=0, heir_of=0))
+    return _fit(replace(record, peers=(*record.peers, PeerRecord(name))), (peer, name), PEERS_MAX)
+
+
+def _fit(record: VolumeRecord, names: tuple[str, ...], slots: int) -> VolumeRecord:
     while len(record.peers) > slots:
         retired = [peer for peer in record.peers if peer.name not in names]
         unneeded = min(retired, key=lambda peer: _worth(record, peer))

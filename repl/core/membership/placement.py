@@ -2,28 +2,41 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from repl.core.membership.generations import Generations
-from repl.core.model.placement import Placement
+from repl.core.model.placement import Move, Placement
 from repl.core.state.volume_state import VolumeState
 
 
-def place(volume: VolumeState, generations: Generations, placement: Placement) -> None:
-    """Take the placement. A handshake that it may decide in another way begins anew."""
-    before, volume.placement = volume.placement, placement
+def place(volume: VolumeState, generations: Generations, placement: Placement, peer: str) -> None:
+    """Take the placement. A handshake that it may decide in another way begins anew.
+
+    `peer` is the configured peer, or "" if that has not changed. Only a swap changes the peer of a
+    running volume, so settings that would do that leave the move as it is.
+    """
+    before, record = volume.placement, volume.record
+    if not _keeps_peer(volume, placement.move, peer):
+        placement = replace(placement, move=before.move)
+    volume.placement = placement
     if placement == before:
         return
     volume.outbox.changed = True
-    record = volume.record
     if placement.excludes(record.volume_id):
         volume.cancel_resume()
-    for peer in volume.peers.values():
-        if (theirs := peer.their_hello) is None:
+    for each in volume.peers.values():
+        if (theirs := each.their_hello) is None:
             continue  # `Session` notices that its HELLO is stale
         is_blank = record.fresh and theirs.fresh and placement.may_create != before.may_create
         ids = (record.volume_id, theirs.volume_id)
-        if is_blank or any(placement.excludes(each) != before.excludes(each) for each in ids):
-            peer.drop("the volume's entry has changed: the handshake begins anew")
+        if is_blank or any(placement.excludes(one) != before.excludes(one) for one in ids):
+            each.drop("the volume's entry has changed: the handshake begins anew")
     create_if_alone(volume, generations)
+
+
+def _keeps_peer(volume: VolumeState, move: Move | None, peer: str) -> bool:
+    wanted = peer if move is None else move.peer_in(volume.record)
+    return not wanted or wanted in volume.peers
 
 
 def create_if_alone(volume: VolumeState, generations: Generations) -> None:

@@ -179,7 +179,7 @@ class Resizing:
         volume, before_bytes = self._volume, self._volume.size_bytes
         assert self._is_prepared(size_bytes), "zero-first rule: the new space is not prepared"
         self._blank = None
-        for peer in volume.peers.values():
+        for peer in volume.peers_and_guest():
             if not _survives_resize(peer):
                 peer.drop("this replica's size changes: the handshake begins anew")
 

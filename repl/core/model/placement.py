@@ -4,6 +4,34 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from repl.core.model.record import VolumeRecord
+
+
+@dataclass(frozen=True, slots=True)
+class Move:
+    """The replica on `newcomer` is to succeed that of the peer `leaving`."""
+
+    leaving: str
+    newcomer: str
+    #: The move does not wait for the leaving node.
+    is_replacement: bool = False
+    #: It is to end without the newcomer, unless that has joined already.
+    is_cancelled: bool = False
+
+    def is_swapped_in(self, record: VolumeRecord) -> bool:
+        """Whether the record has the newcomer as its peer, confirmed or not."""
+        return (record.moved_from, record.moved_to) == (self.leaving, self.newcomer)
+
+    def peer_in(self, record: VolumeRecord) -> str:
+        """Return which of the two nodes is the peer."""
+        return self.newcomer if self.is_swapped_in(record) else self.leaving
+
+    def guest_in(self, record: VolumeRecord) -> str:
+        """Return the other one, or "" once the move is done."""
+        if not self.is_swapped_in(record):
+            return self.newcomer
+        return self.leaving if record.move_generation else ""
+
 
 @dataclass(frozen=True, slots=True)
 class Placement:
@@ -13,6 +41,8 @@ class Placement:
     may_create: bool = True
     #: The id that the lineage must have, or 0 for any.
     volume_id: int = 0
+    #: Set only on the node whose replica stays.
+    move: Move | None = None
 
     def excludes(self, volume_id: int) -> bool:
         """Whether a replica with this volume id belongs to another volume. A fresh one has 0."""

@@ -21,6 +21,8 @@ BLOCK_SHIFT_MIN = 12
 #: Write-intent extents are 1 MiB for volumes up to this size, and 4 MiB for larger ones.
 LARGE_VOLUME_BYTES = 1 << 40
 TOKENS_KEPT = 2
+#: The most peers in a record, former ones included.
+PEERS_MAX = 4
 #: A bit of the change map covers 16 blocks.
 CHANGE_SHIFT = 4
 
@@ -101,6 +103,11 @@ class VolumeRecord:
     #: The id of the digest file, or 0, and a serial that the file has had. Any other file is void.
     digests_id: int = 0
     digests_serial: int = 0
+    #: The nodes of the last move: the former peer, and the one that has taken its place.
+    moved_from: str = ""
+    moved_to: str = ""
+    #: The id of the generation in which it did, until it is known to have stored that. Then 0.
+    move_generation: int = 0
 
     @property
     def fresh(self) -> bool:
@@ -240,6 +247,23 @@ class VolumeRecord:
     def confirm_join(self) -> VolumeRecord:
         """Record on the resync source that the peer has stored its join."""
         return replace(self, cache_lost=False, crashed=False, outdated=False, released=False)
+
+    # Moves.
+
+    def begin_move(self, leaving: str, newcomer: str) -> VolumeRecord:
+        """Record that the current generation has the newcomer in place of the former peer."""
+        swap_id = self.generation.id
+        return replace(self, moved_from=leaving, moved_to=newcomer, move_generation=swap_id)
+
+    def confirm_move(self) -> VolumeRecord:
+        """Record that the newcomer has stored its join."""
+        return replace(self, move_generation=0) if self.move_generation else self
+
+    def forget_move(self) -> VolumeRecord:
+        """Record that the configured peer is the peer."""
+        if not self.moved_to:
+            return self
+        return replace(self, moved_from="", moved_to="", move_generation=0)
 
     # Roles and promotion grants.
 

@@ -497,6 +497,11 @@ class Receiver:
                 self.sync()
         elif kind is Type.CLEAR_INTENTS:
             self._clear_intents(seq)
+        elif kind is Type.CUT and self._peer.phase is _TARGET and not self.has_applied_all:
+            # The primary has not waited for a newcomer's ACKs.
+            self._inbox.appendleft(frame)
+            self.hold()
+            self._volume.syncs.request(self.release)
         else:
             self._volume.hooks.on_control_frame(self._peer, frame)
 

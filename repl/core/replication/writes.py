@@ -595,6 +595,8 @@ class ClientWrites:
             elif must_know and peer.keeps_log:
                 write.holds += 1
                 peer.unreceived.append((peer.sent_seq, write))
+        if volume.guest is not None:
+            _replicate_to_guest(volume.guest, write)
         assert write.waiting >= len(volume.record.lineage[0].members), (
             "all-members rule: one is not waited for"
         )
@@ -814,6 +816,16 @@ def replicate(peer: Peer, write: Write, flags: int) -> None:
         peer.awaiting.append((seq, write))
         if write.syncs_early:
             peer.ask_sync()
+
+
+def _replicate_to_guest(guest: Peer, write: Write) -> None:
+    """Send a write to the third node of a move, or mark it for later. It is never waited for."""
+    source = guest.source
+    if source is None or not guest.mirroring:
+        guest.mark_dirty(write.intent_offset, write.intent_bytes)
+    elif source.takes_write(write.offset, write.length, write.length * (write.kind is _WRITE)):
+        assert not guest.is_member, "guest rule: a write would wait for it"
+        replicate(guest, write, 0)
 
 
 def _mark_for_absent(peer: Peer, write: Write) -> None:

@@ -54,6 +54,10 @@ COMPARE_ONE_IN = 16
 SPARSE_CHUNKS = 4
 #: Bytes between two commits that store the resync's progress.
 PERSIST_BYTES = 256 << 20
+#: A newcomer that has not applied this much gets no further client write, and copies it later.
+LAG_BYTES_MAX = 16 << 20
+#: What each write adds to that, beside its payload.
+FRAME_COST_BYTES = 512
 
 
 @dataclass(slots=True)
@@ -117,6 +121,10 @@ class Source:
         #: bitmap until the target is durable up to `_kept_seq`.
         self._kept = Bitmap(blank.size_bytes, blank.block_shift, blank.page_bytes)
         self._kept_seq = 0
+        #: For a newcomer: its unapplied writes as (seq, bytes), and those that were not sent.
+        self._lag: deque[tuple[int, int]] = deque()
+        self._lag_bytes = 0
+        self._skipped = Bitmap(blank.size_bytes, blank.block_shift, blank.page_bytes)
         #: Unacknowledged frames: (sequence number, bytes of the window that the frame takes).
         self._window: deque[tuple[int, int]] = deque()
         self._window_bytes = 0
@@ -315,6 +323,17 @@ class Source:
             elif chunk.offset < end and offset < chunk.reach:
                 chunk.reach = chunk.offset + chunk.length
 
+    def takes_write(self, offset: int, length: int, payload_bytes: int) -> bool:
+        """Return whether a newcomer is sent this write. Otherwise the next pass copies it."""
+        if self._lag_bytes >= LAG_BYTES_MAX:
+            # A dirty bit would be cleared by a chunk that was sent before this write.
+            self._skipped.mark(offset, length)
+            self.write_launched(offset, length)
+            return False
+        self._lag.append((self._peer.sent_seq + 1, payload_bytes + FRAME_COST_BYTES))
+        self._lag_bytes += payload_bytes + FRAME_COST_BYTES
+        return True
+
     def chunk_read(self, number: int, hole_end: int, digests: bytes | None) -> None:
         """Send a chunk that the data path has read, or retry it if it is stale.
 
@@ -507,6 +526,8 @@ class Source:
         while window and window[0][0] <= applied:
             self._window_bytes -= window.popleft()[1]
             self._peer.progress.moved(self._volume.now)
+        while self._lag and self._lag[0][0] <= applied:
+            self._lag_bytes -= self._lag.popleft()[1]
         if self._kept.count and durable >= self._kept_seq:
             self._kept.clear_all()
         # Replies to digests interleave with copied chunks, so `_equal` is not sorted. Scan it all.
@@ -540,6 +561,16 @@ class Source:
         before_bytes = self._dirty.set_bytes
         self._dirty.clear(offset, length)
         self._peer.progress.done(before_bytes - self._dirty.set_bytes, self._volume.now)
+
+    @property
+    def remaining_bytes(self) -> int:
+        """What is left to copy or compare."""
+        return self._dirty.set_bytes + self._skipped.set_bytes
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the target is equal once it has applied what was sent."""
+        return self._finishing and not (self._dirty.count or self._skipped.count)
 
     # Wait states that `why_stalled` cannot see from the `Peer`.
 
@@ -582,6 +613,9 @@ class Source:
             return
         if peer.durable_seq < self._target_durable:
             return
+        if self._skipped.count:
+            self._dirty.merge(self._skipped)
+            self._skipped.clear_all()
         if self._dirty.count:
             # Blocks were marked dirty or skipped in the meantime. Compare them in another pass.
             self._finishing = False

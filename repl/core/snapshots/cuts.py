@@ -218,11 +218,20 @@ class Cuts:
     def _ask_peer(self, snapshot: Snapshot) -> tuple[Awaited[str], Callable[[], bool]]:
         """Send CUT if the peer is in sync. Return its answer, and whether that can still come."""
         peer, self._answer = self._exchange.peer, Awaited()
+        if (newcomer := self._equal_newcomer()) is not None:
+            newcomer.send_control(Type.CUT, asdict(snapshot) | {"newcomer": True})
         if peer is None or not peer.is_established or self._exchange.is_peer_old:
             return self._answer, bool
         peer.send_control(Type.CUT, asdict(snapshot))
         number = peer.connection_number
         return self._answer, lambda: peer.connection_number == number
+
+    def _equal_newcomer(self) -> Peer | None:
+        """Return a newcomer whose stream leads to this replica's content. No cut waits for it."""
+        guest = self._volume.guest
+        if guest is None or guest.source is None or self._exchange.of_guest is None:
+            return None
+        return guest if guest.source.is_complete else None
 
     def on_answer(self, fields: Fields) -> None:
         """Handle CUT_ANSWER."""
@@ -270,6 +279,8 @@ class Cuts:
             assert exchange.peer is not None
             is_leader = volume.is_primary or volume.record.node_id < exchange.peer.node_id
             is_needed = exchange.needs_anchor or exchange.theirs.needs_anchor
+            if exchange.of_guest is not None and self._equal_newcomer() is not None:
+                is_needed |= exchange.of_guest.needs_anchor
             if is_needed and is_leader and self.judge("", ANCHOR).ok:
                 self.take(Order("", ANCHOR, self._on_anchored))
         self._procedure.advance()
@@ -292,7 +303,9 @@ class Cuts:
             if peer.connection_number == connection:
                 peer.send_control(Type.CUT_ANSWER, {"id": snapshot.id, "error": error[:400]})
 
-        is_equal = peer.is_established and self._receiver_of(peer).has_applied_all
+        is_newcomer = fields.has("newcomer") and fields.flag("newcomer")
+        is_copied = peer.is_established or (is_newcomer and peer.phase is Phase.TARGET)
+        is_equal = is_copied and self._receiver_of(peer).has_applied_all
         is_passive = not (volume.is_primary or volume.role_task is not None)
         if is_equal and is_passive and snapshot.size_bytes <= volume.size_bytes:
             self._keeper.cut(snapshot, stored)

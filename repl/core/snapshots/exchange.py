@@ -15,7 +15,7 @@ from repl.core import wire
 from repl.core.model import snapshot_jobs as jobs
 from repl.core.model.catalogue import ANCHOR, DELETED_MAX, IMAGE, Snapshot
 from repl.core.model.snapshot_jobs import Result
-from repl.core.model.states import AGREED
+from repl.core.model.states import AGREED, Phase
 from repl.core.snapshots.keeper import Keeper
 from repl.core.snapshots.listing import LISTED_MAX, Listing, listing_from
 from repl.core.snapshots.procedure import Awaited, Procedure, Steps
@@ -67,6 +67,9 @@ class Exchange:
         self._retry_at_s, self._retry_s = 0.0, RETRY_S
         self._losses = 0
         self.needs_anchor = False
+        #: Like `theirs`, `_heard_on`, `their_room_bytes` and `_told`, for a newcomer.
+        self._guests, self._guest_heard_on, self._guest_room_bytes = Listing(), 0, 0
+        self._guest_told = self._told
 
     # Queries.
 
@@ -100,6 +103,21 @@ class Exchange:
             nodes.append(self.peer.name)
         return sorted(nodes)
 
+    @property
+    def of_guest(self) -> Listing | None:
+        """The listing that a newcomer has sent on its present connection."""
+        guest = self._volume.guest
+        is_current = guest is not None and self._guest_heard_on == guest.connection_number
+        return self._guests if is_current else None
+
+    def lacking_on_guest(self) -> list[str]:
+        """Return the names of the snapshots that a newcomer needs before the peer may leave."""
+        listing, doubted = self.of_guest or Listing(), self._keeper.catalogue.doubted
+        held = {each.id for each in listing.snapshots}.difference(listing.doubted)
+        offered = {each.id for each in self.theirs.snapshots}.difference(self.theirs.doubted)
+        mine = {each.id for each in self._keeper.catalogue.snapshots}.difference(doubted)
+        return [each.name for each in self.known() if each.id in (mine | offered) - held]
+
     def next_order(self) -> int:
         # A bookmark counts too, because only an older one's changes are offered to a client.
         catalogue = self._keeper.catalogue
@@ -129,13 +147,27 @@ class Exchange:
         self.is_peer_old = not peer.their_hello.snapshots
         self.retry_now()
 
+    def on_peer_changed(self, peer: Peer) -> None:
+        """Keep the snapshots alike with another node from now on."""
+        self.peer, self.is_peer_old = peer, False
+        is_heard = self._guest_heard_on == peer.connection_number
+        self.theirs = self._guests if is_heard else Listing()
+        self._heard_on, self.their_room_bytes = self._guest_heard_on, self._guest_room_bytes
+        self._guest_heard_on = 0
+
     def retry_now(self) -> None:
         """End the wait after a failed fetch, because its cause may be gone."""
         self._retry_at_s, self._retry_s = 0.0, RETRY_S
 
     def on_listing(self, peer: Peer, body: dict[str, Any]) -> None:
         """Handle SNAPSHOTS. Raises `PeerError`."""
-        self.their_room_bytes = Fields("SNAPSHOTS", body).number("room_bytes")
+        room_bytes = Fields("SNAPSHOTS", body).number("room_bytes")
+        if peer.is_guest:
+            self._guest_room_bytes = room_bytes
+            if "snapshots" in body and peer.phase in AGREED:
+                self._guests, self._guest_heard_on = listing_from(body), peer.connection_number
+            return
+        self.their_room_bytes = room_bytes
         if "snapshots" in body and peer.phase in AGREED:
             self.theirs, self._heard_on = listing_from(body), peer.connection_number
             self._volume.outbox.changed = True
@@ -201,7 +233,8 @@ class Exchange:
         if not keeper.has_area or keeper.is_running(jobs.Edit):
             return
         deleted, unnamed = {*self._deleted, *self.theirs.deleted}, {volume.image_id}
-        if self.is_current and (keeper.is_fetching or self.theirs.is_fetching):
+        is_fetched = self.is_current and (keeper.is_fetching or self.theirs.is_fetching)
+        if is_fetched or (self.of_guest is not None and self.of_guest.is_fetching):
             anchors = [each.id for each in catalogue.snapshots if each.kind == ANCHOR]
             unnamed.update(anchors[-1:])
         dropped = [
@@ -241,9 +274,14 @@ class Exchange:
         return renamed
 
     def _tell(self) -> None:
-        peer, keeper, catalogue = self.peer, self._keeper, self._keeper.catalogue
-        if peer is None or not self.is_expected:
-            return
+        guest = self._volume.guest
+        if self.peer is not None and self.is_expected:
+            self._told = self._tell_one(self.peer, self._told)
+        if guest is not None and guest.phase is Phase.SOURCE and self._volume.keeps_snapshots:
+            self._guest_told = self._tell_one(guest, self._guest_told)
+
+    def _tell_one(self, peer: Peer, before: tuple[int, Listing, int]) -> tuple[int, Listing, int]:
+        keeper, catalogue = self._keeper, self._keeper.catalogue
         mine = Listing(
             tuple(each for each in catalogue.snapshots if each.kind != IMAGE)[-LISTED_MAX:],
             catalogue.doubted[-LISTED_MAX:],
@@ -251,13 +289,15 @@ class Exchange:
             self.in_use,
             keeper.is_fetching,
             self.needs_anchor,
+            peer.is_guest,
         )
         room_bytes = max(0, keeper.limit_bytes - keeper.holdings.used_bytes)
         room_bytes -= room_bytes % ROOM_STEP_BYTES
-        before, self._told = self._told, (peer.connection_number, mine, room_bytes)
-        if self._told != before:
-            body = {} if before[:2] == self._told[:2] else mine.to_json()
+        told = (peer.connection_number, mine, room_bytes)
+        if told != before:
+            body = {} if before[:2] == told[:2] else mine.to_json()
             peer.send_control(Type.SNAPSHOTS, body | {"room_bytes": room_bytes})
+        return told
 
     # Fetching.
 
@@ -288,7 +328,9 @@ class Exchange:
     def _wanted(self) -> Snapshot | None:
         """Return the snapshot to fetch next: the target of a rollback, or else the newest."""
         volume, keeper, catalogue = self._volume, self._keeper, self._keeper.catalogue
-        if not (self.peer is not None and self.peer.is_established and self.is_current):
+        if self.peer is None or not self.is_current:
+            return None
+        if not (self.peer.is_established or self.theirs.is_for_newcomer):
             return None
         if (
             volume.failed

@@ -25,6 +25,8 @@ class Listing:
     #: It wants some of the other node's snapshots, and then perhaps an anchor for them.
     is_fetching: bool = False
     needs_anchor: bool = False
+    #: The other node is a newcomer, and is to fetch them before it joins.
+    is_for_newcomer: bool = False
 
     def to_json(self) -> dict[str, Any]:
         # Lists, because the names of the fields would not leave room for all in one frame.
@@ -36,7 +38,7 @@ class Listing:
             "in_use": self.in_use,
             "fetching": self.is_fetching,
             "needs_anchor": self.needs_anchor,
-        }
+        } | ({"newcomer": True} if self.is_for_newcomer else {})
 
 
 def listing_from(body: dict[str, Any]) -> Listing:
@@ -54,6 +56,7 @@ def listing_from(body: dict[str, Any]) -> Listing:
         fields.numbers("in_use", LISTED_MAX),
         fields.flag("fetching"),
         fields.flag("needs_anchor"),
+        fields.has("newcomer") and fields.flag("newcomer"),
     )
 
 

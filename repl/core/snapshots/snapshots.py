@@ -111,6 +111,16 @@ class Snapshots:
         self.exchange.on_handshake_agreed(peer)
         self.is_due = True
 
+    def on_peer_changed(self, peer: Peer) -> None:
+        self.exchange.on_peer_changed(peer)
+        self.is_due = True
+
+    @property
+    def is_working(self) -> bool:
+        """Whether a cut, a rollback or a restore is under way, or the area is being loaded."""
+        is_running = self.cuts.is_running or self.rollback.is_running or self.restore.is_running
+        return is_running or self._volume.is_rolling_back or not self.is_known
+
     def keep_image(self) -> None:
         self.keeper.keep_image()
         self.is_due = True
@@ -131,7 +141,7 @@ class Snapshots:
             self.exchange.on_ask(peer, seq, offset, Fields(kind.name, body))
         elif kind is Type.CUT:
             self.cuts.on_cut(peer, Fields(kind.name, body))
-        else:
+        elif not peer.is_guest:
             self.cuts.on_answer(Fields(kind.name, body))
 
     # Deleting.

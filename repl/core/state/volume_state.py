@@ -118,6 +118,11 @@ class ResyncObserver(Protocol):
     def write_launched(self, offset: int, length: int) -> None: ...
     def acked(self, applied: int, durable: int) -> None: ...
     def keep_marked(self) -> None: ...
+    def takes_write(self, offset: int, length: int, payload_bytes: int) -> bool: ...
+    @property
+    def is_complete(self) -> bool: ...
+    @property
+    def remaining_bytes(self) -> int: ...
     def target_has(self, offset: int, length: int) -> bool: ...
 
 
@@ -144,6 +149,7 @@ class VolumeState:
         lease_s: float,
         wide_intents: bool,
         trust: Trust,
+        placement: Placement,
     ) -> None:
         # Owner: none. These are never replaced. The objects among them have their own operations.
         self.name = name
@@ -208,8 +214,15 @@ class VolumeState:
         self.had_contact = False
         self._chunk_number = 0
         self.peers: dict[str, Peer] = {}
+        #: The third node of a move. It is no member, and only `Moves` and a resync deal with it.
+        self.guest: Peer | None = None
+        self._guests_added = 0
+        guest_name = "" if placement.move is None else placement.move.guest_in(record)
         for peer_name in maps.dirty:
-            self.peers[peer_name] = Peer(self, peer_name)
+            if peer_name == guest_name:
+                self._make_guest(peer_name)
+            else:
+                self.peers[peer_name] = Peer(self, peer_name, 0)
 
         # Owner: state/undo.py
         #: The room in this node's undo area; None until the caller has reported it.
@@ -262,7 +275,7 @@ class VolumeState:
         self.handshakes_decided = 0
 
         # Owner: membership/placement.py
-        self.placement = Placement()
+        self.placement = placement
 
         # Owner: membership/generations.py
         #: The generation change in progress. Hellos and further changes wait until it ends.
@@ -471,9 +484,44 @@ class VolumeState:
 
     def send_status(self) -> None:
         """Send this node's role, disk state and resync settings to all connected peers."""
-        for peer in self.peers.values():
+        for peer in self.peers_and_guest():
             if peer.phase is not Phase.DOWN:
                 peer.send_status({})
+
+    def peers_and_guest(self) -> list[Peer]:
+        """Return all nodes that may have a connection."""
+        peers = list(self.peers.values())
+        return peers if self.guest is None else [*peers, self.guest]
+
+    def add_guest(self, name: str) -> None:
+        """Take a newcomer. The record must have an entry for it."""
+        like = self.maps.remaining
+        self.maps.dirty[name] = Bitmap(like.size_bytes, like.block_shift, like.page_bytes)
+        self._make_guest(name)
+        self.outbox.changed = True
+
+    def _make_guest(self, name: str) -> None:
+        assert self.guest is None and name not in self.peers
+        # Parts that outlive a move tell connections apart by their numbers alone.
+        self._guests_added += 1
+        self.guest = Peer(self, name, self._guests_added << 32)
+
+    def remove_guest(self) -> None:
+        """Forget the guest, which must be disconnected and have no base."""
+        guest, self.guest = self.guest, None
+        assert guest is not None and not guest.connected
+        assert not self.record.peer(guest.name).base_to, "bitmap-base rule: no bitmap is kept"
+        del self.maps.dirty[guest.name]
+        self.outbox.changed = True
+
+    def swap_peer_and_guest(self) -> None:
+        """Make the guest the peer, and the disconnected peer the guest."""
+        guest = self.guest
+        assert guest is not None and len(self.peers) == 1
+        self.guest = self.peers.popitem()[1]
+        assert not self.guest.connected
+        self.peers[guest.name] = guest
+        self.outbox.changed = True
 
     def note_contact(self) -> None:
         self.had_contact = True
@@ -527,7 +575,7 @@ class Peer:
     the peer. Sequence numbers, watermarks and the phase belong to one connection.
     """
 
-    def __init__(self, volume: VolumeState, name: str) -> None:
+    def __init__(self, volume: VolumeState, name: str, first_connection: int) -> None:
         # Owner: none
         self.volume = volume
         self.name = name
@@ -540,7 +588,7 @@ class Peer:
         self.phase = Phase.DOWN
         self._in_mirroring_phase = self._in_receiving_phase = False
         #: Changes whenever a connection begins or ends, so that late callbacks can detect that.
-        self.connection_number = 0
+        self.connection_number = first_connection
         #: Cache for `is_member`: the volume record in memory, the stored record, and the result.
         self._judged: tuple[VolumeRecord | None, VolumeRecord | None, bool] = (None, None, False)
         #: `heard_s` for connections that have ended. An earlier process may have heard the peer
@@ -571,6 +619,8 @@ class Peer:
         #: The peer's last HELLO was from a version that cannot change a replica's size.
         self.cannot_grow = False
         self.decision: Decision | None = None
+        #: Why this node has refused the newcomer's last HELLO.
+        self.objection: Reason | None = None
         #: Whether the peer named this node's arbiter in the last agreed handshake; None before one.
         self.shares_arbiter: bool | None = None
         #: The read lease that the peer announced in that handshake, or 0.
@@ -668,6 +718,11 @@ class Peer:
     def connected(self) -> bool:
         """Whether a connection exists, in any phase."""
         return self.phase is not Phase.DOWN
+
+    @property
+    def is_guest(self) -> bool:
+        """Whether this is the third node of a move, whose word has no effect on this replica."""
+        return self.volume.guest is self
 
     @property
     def shows_data(self) -> bool:

@@ -162,6 +162,15 @@ class Verification:
             source_id = volume.record.node_id if is_source else peer.node_id
             self._change(self.findings.void(volume.wall_clock_s, source_id))
 
+    def on_peer_changed(self, peer: Peer) -> None:
+        """Compare with another node from now on. A newcomer is a copy of this replica."""
+        pair, volume = self._pair, self._volume
+        assert pair is not None
+        pair.check_term()
+        pair.peer = pair.other = peer
+        if peer.connected:
+            self._change(self.findings.void(volume.wall_clock_s, volume.record.node_id))
+
     def on_peer_in_sync(self, peer: Peer) -> None:
         """Report what a full resync has found, if one has just ended."""
         report.emit_full_resync(peer)

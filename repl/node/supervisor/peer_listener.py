@@ -214,7 +214,10 @@ class PeerListener:
         """Return the volumes that a refused peer may have meant."""
         volumes = self._config.volumes
         if asked.volume in volumes:
-            return [asked.volume]
+            volume = volumes[asked.volume]
+            # A retired replica dials until its node removes it.
+            is_retired = volume.entry_id and asked.sender not in (*volume.peers, volume.newcomer)
+            return [] if is_retired else [asked.volume]
         return [name for name, volume in volumes.items() if asked.sender in volume.peers]
 
     def _refusal(self, asked: Preamble, host: str) -> tuple[str, str] | None:
@@ -225,7 +228,8 @@ class PeerListener:
             return refusal
         if asked.volume not in config.volumes or asked.volume not in self._workers:
             return "unknown-volume", f"{me} has no volume {asked.volume}."
-        if asked.sender not in config.volumes[asked.volume].peers:
+        volume = config.volumes[asked.volume]
+        if asked.sender not in (*volume.peers, volume.newcomer):
             return "unknown-sender", (
                 f"{asked.sender} is not a peer of the volume {asked.volume} on {me}."
             )

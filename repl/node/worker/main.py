@@ -91,7 +91,9 @@ class Worker:
             volume.take_client(NegotiatedClient(sock, wire, agreed, leftover, name, primary_only))
         elif kind == "peer":
             sock = socket.socket(fileno=fds.pop(0))
-            volume.take_peer(sock, forwards=bool(message.get("forwarding")))
+            volume.take_peer(
+                sock, message.get("from", ""), forwards=bool(message.get("forwarding"))
+            )
         elif kind in ("register", "cluster"):
             volume.take_register_result(message)
         elif kind == "ailments":

@@ -92,11 +92,12 @@ class PeerLink:
         """Note the progress of the handshake."""
         if self._engine is None or not self._is_connected():
             return
-        if not self._is_answered and self._engine.volume.peer_hello is not None:
+        core, name = self._engine.volume, self._peer.name
+        if not self._is_answered and core.query(queries.hello_of, name) is not None:
             self._is_answered = True
             self._reported.clear()
             self._diagnosis.on_answered()
-        if self._engine.volume.has_peer_in_sync:
+        if core.query(queries.is_replicating_to, name):
             self._connector.established()
 
     def on_lost(self, _name: str, reason: str) -> None:
@@ -203,6 +204,11 @@ class PeerLink:
         next_step = check if is_plain else status["next"]
         peer["link_problem"] = {"code": cause.code, "why": cause.why, "next": next_step}
         return status
+
+    def why_apart(self) -> str:
+        """Return why there is no connection; "" if that is not known."""
+        cause = self._diagnosis.while_apart(self._loop.time())
+        return "" if cause is None else f"{self._peer.name} is not connected: {cause.why}"
 
     def _cause(self, peer: PeerStatus) -> Cause | None:
         now_s, handshake = self._loop.time(), peer.get("last_handshake")

@@ -26,7 +26,6 @@ from repl.api.schema import SnapshotsStatus, SpaceStatus, UndoStatus, VolumeStat
 from repl.core import actions, queries
 from repl.core.membership.permits import AskOperator, Manual
 from repl.core.model.fitness import Ailment
-from repl.core.model.liveness import LinkAdvice
 from repl.core.model.throttle import ThrottleSettings
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.undo import Room
@@ -39,7 +38,7 @@ from repl.node.worker.clients import ClientTally, NegotiatedClient, VolumeClient
 from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.failover_link import FailoverLink
 from repl.node.worker.live_timeouts import LiveTimeouts
-from repl.node.worker.peer_link import PeerLink
+from repl.node.worker.peer_links import PeerLinks
 from repl.node.worker.snapshot_exports import SnapshotExports
 from repl.node.worker_settings import WorkerSettings, WorkerVolume
 from repl.node.writeback_watch import WritebackGuard
@@ -86,9 +85,7 @@ class ServedVolume:
         self._on_fatal = on_fatal
         self.name = settings.volume.name
         self.node = settings.node
-        self._link: PeerLink | None = None
-        if settings.peer is not None:
-            self._link = PeerLink(loop, settings, on_change=on_change, on_event=on_event)
+        self._links = PeerLinks(loop, settings, on_change=on_change, on_event=on_event)
         self._engine: DataPath | None = None
         self._exports: SnapshotExports | None = None
         #: Set once a volume with `export = "any"` has been opened. It then has all clients.
@@ -124,7 +121,7 @@ class ServedVolume:
         self._serve(store)
 
     def _store_by(self, opener: Callable[..., Store]) -> Store:
-        volume, peers = self.settings.volume, self.settings.peer_names
+        volume, peers = self.settings.volume, self.settings.linked_names
         state_dir = self.settings.state_dir
         return opener(state_dir, self.name, volume.size_bytes, volume.backing, peers, random_id)
 
@@ -139,7 +136,7 @@ class ServedVolume:
             self._reserve_space(store)
         # Only configured peers are replicated to. Former peers keep their entries in the volume
         # record.
-        for name in set(store.maps.dirty) - set(self.settings.peer_names):
+        for name in set(store.maps.dirty) - set(self.settings.linked_names):
             del store.maps.dirty[name]
         core = Volume(
             self.name,
@@ -158,15 +155,15 @@ class ServedVolume:
             arming=self._failover_link.inherited_arming(self.settings),
             wide_intents=self.settings.volume.wide_intents,
             trust=store.trust,
+            placement=self.settings.placement,
         )
-        core.command(0, actions.Place(self.settings.placement))
         self._engine = DataPath(
             self._loop,
             core,
             store,
             on_note=self._on_event,
             on_change=self._changed,
-            on_lost=self._peer_lost,
+            on_lost=self._links.on_lost,
             on_fatal=self._on_fatal,
             on_message=self._failover_link.for_new_core(),
             cut_device_off=lambda: Thread(target=self._cut_device_off, daemon=True).start(),
@@ -192,18 +189,25 @@ class ServedVolume:
         before, self.settings = self.settings, settings
         self._timeouts.reconfigure(settings)
         self._clients.set_limits(settings.nbd_limits)
-        for part in (self._link, self.forwarding):
-            if part is not None:
-                part.reconfigure(settings)
         if self._engine is None:
+            self._links.reconfigure(settings)
             return
         core, rate = self._engine.volume, settings.volume.resync_rate_bytes_max
         core.set_failover_policy(settings.failover)
         self._limit_snapshots(core)
-        self._engine.command(actions.Place(settings.placement))
+        self._engine.command(actions.Place(settings.placement, "".join(settings.peer_names)))
+        self._links.reconfigure(settings, keep=(*core.peer_names, core.guest_name))
+        self._point_forwarding()
         if rate != before.volume.resync_rate_bytes_max:
             throttle = replace(core.query(queries.throttle_settings), rate_bytes_per_s=rate)
             self._engine.command(actions.SetThrottle(throttle))
+
+    def _point_forwarding(self) -> None:
+        """Give the forwarding link the settings for the peer, which a move may have changed."""
+        if self.forwarding is not None and self._engine is not None:
+            name = self._engine.volume.query(queries.settled_peer)
+            if not name or name in self.settings.linked_names:
+                self.forwarding.reconfigure(self.settings.towards(name))
 
     def _limit_snapshots(self, core: Volume) -> None:
         """Give the core the limit on the snapshots' space, whose default follows the size."""
@@ -220,13 +224,14 @@ class ServedVolume:
     def _start_forwarding(self, engine: DataPath) -> None:
         if self.forwarding is not None:
             self.forwarding.use(engine)
+            self._point_forwarding()
         elif self.settings.volume.export == "any":
             # Imported here, so that other volumes' workers do not pay for it at their start.
             from repl.node.worker.forwarding.service import Forwarding
 
             self.forwarding = Forwarding(
                 self._loop,
-                self.settings,
+                self.settings.towards(engine.volume.query(queries.settled_peer)),
                 engine,
                 random_id,
                 on_change=self._on_change,
@@ -271,7 +276,7 @@ class ServedVolume:
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(left, HANDOVER_TIMEOUT_S)
         engine.abandon_clients()
-        for name in self.settings.peer_names:
+        for name in self.settings.linked_names:
             engine.drop_peer(name, "this node is stopping")
         closed: asyncio.Future[None] = self._loop.create_future()
         engine.last_commit(lambda: resolve(closed, None))
@@ -279,8 +284,7 @@ class ServedVolume:
         self._close_engine()
 
     def _close_engine(self) -> None:
-        if self._link is not None:
-            self._link.use(None)
+        self._links.use(None)
         if self._engine is not None:
             if self.forwarding is not None:
                 self.forwarding.use(None)
@@ -293,28 +297,28 @@ class ServedVolume:
     # The link to the peer.
 
     def _update_link(self) -> None:
-        if self._link is not None:
-            self._link.use(None if self.cut_by or self._stopping else self._engine)
+        self._links.use(None if self.cut_by or self._stopping else self._engine)
 
-    def take_peer(self, sock: socket.socket, *, forwards: bool) -> None:
+    def take_peer(self, sock: socket.socket, sender: str = "", *, forwards: bool) -> None:
         """Take an incoming connection or forwarding link. The supervisor has read its preamble."""
-        if (taker := self.forwarding if forwards else self._link) is None:
-            sock.close()
+        sender = sender or "".join(self.settings.peer_names)
+        if not forwards:
+            self._links.take(sock, sender)
+        elif self.forwarding is not None and self.forwarding.peer_name == sender:
+            self.forwarding.take(sock)
         else:
-            taker.take(sock)
+            sock.close()
 
     def _changed(self) -> None:
         if self._engine is not None:
             self._client_sizes.update(self._engine.volume)
-        if self._link is not None:
-            self._link.on_volume_changed()
+        self._links.on_volume_changed()
         if self.forwarding is not None:
             self.forwarding.on_volume_changed()
+            core = None if self._engine is None else self._engine.volume
+            if core and core.query(queries.settled_peer) != self.forwarding.peer_name:
+                self._loop.call_soon(self._point_forwarding)
         self._on_change()
-
-    def _peer_lost(self, name: str, reason: str) -> None:
-        assert self._link is not None
-        self._link.on_lost(name, reason)
 
     def take_register_result(self, message: dict[str, Any]) -> None:
         """Take the supervisor's answer to a request for the arbiter."""
@@ -412,7 +416,7 @@ class ServedVolume:
             self.forwarding.enable_link(enabled)
         self._update_link()
         if not enabled:
-            for name in self.settings.peer_names:
+            for name in self.settings.linked_names:
                 engine.drop_peer(name, "an operator disconnected it")
 
     def reopen(self, *, discard: bool, in_contact: bool) -> None:
@@ -446,8 +450,7 @@ class ServedVolume:
             self._writeback_guard.check(self._engine.volume)
             self._poll_undo(self._engine.volume, self._engine.store)
             self._limit_snapshots(self._engine.volume)
-        if self._link is not None:
-            self._link.poll()
+        self._links.poll()
         self._tally.report(self.client_names(), time.monotonic())
 
     def _poll_undo(self, volume: Volume, store: Store) -> None:
@@ -474,13 +477,7 @@ class ServedVolume:
                 os.getpid(),
             )
         core = self._engine.volume
-
-        def of_core(advice: LinkAdvice) -> VolumeStatus:
-            # The core's status lacks the fields that only the worker knows. They are added below.
-            return cast(VolumeStatus, core.status(self.cut_by, advice))
-
-        link = self._link
-        status = of_core(LinkAdvice()) if link is None else link.status(of_core, self.cut_by)
+        status = self._links.status(self._engine, self.cut_by)
         space = self._engine.space
         primary = self.node if core.is_primary else status["fitness"]["successor"]
         for peer in status["peers"]:

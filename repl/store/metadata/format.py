@@ -19,7 +19,13 @@ from crc32c import crc32c
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES
 from repl.core.model.coverage import EXTENT_SHIFT
 from repl.core.model.pins import PIN_BYTES
-from repl.core.model.record import CHANGE_SHIFT, VolumeRecord, block_shift_for, extent_shift_for
+from repl.core.model.record import (
+    CHANGE_SHIFT,
+    PEERS_MAX,
+    VolumeRecord,
+    block_shift_for,
+    extent_shift_for,
+)
 from repl.store.metadata.record_json import FormatError, from_json, to_json
 from repl.store.stamp import Stamp
 
@@ -31,7 +37,7 @@ PIECE_BYTES = 64 << 10
 #: The unit that a disk writes atomically. The marker and the intent pages rely on that.
 SECTOR_BYTES = 512
 #: The number of dirty bitmaps that the file can hold. The first release uses one.
-PEER_SLOTS = 4
+PEER_SLOTS = PEERS_MAX
 
 MARKER_OFFSET = 0
 SUPERBLOCK_SLOT_BYTES = 64 << 10
@@ -273,6 +279,7 @@ def _migrate(fields: Any, version: int) -> None:
     if version < 7:
         if isinstance(record := fields.get("facts"), dict):
             record |= {"digests_id": 0, "digests_serial": 0}
+            record |= {"moved_from": "", "moved_to": "", "move_generation": 0}
         if isinstance(epochs := fields.get("epochs"), list):
             epochs += [1, 1]
 

@@ -26,7 +26,10 @@ async def run(call: Call, command: Command) -> JsonObject:
 
 
 def _check_name(call: Call, node: str, names: Names) -> None:
-    kind, known = "peer", [*call.config.volumes[call.name].peers]
+    settings = call.config.volumes[call.name]
+    kind, known = "peer", [*settings.peers]
+    if settings.newcomer:  # only the worker knows whether the move is done
+        known = [peer["name"] for peer in call.worker.last_volume()["peers"]]
     if names is Names.NODE:
         kind, known = "node", [call.config.node.name, *known]
     removed = call.worker.last_volume().get("removed_members", ()) if names is Names.MEMBER else ()

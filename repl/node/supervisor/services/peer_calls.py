@@ -48,7 +48,7 @@ class PeerCalls:
         self.handlers: Mapping[str, Handler] = {}
         self.on_report: Callable[[Message], None] = lambda _report: None
         self._volume = volume
-        self._peer = peer
+        self.peer = peer
         self._send_text = send
         self._replies: dict[str, asyncio.Future[Message]] = {}
         #: The peer's calls whose reply has not been sent yet.
@@ -99,7 +99,7 @@ class PeerCalls:
 
     def _silence(self) -> TimedOut:
         return TimedOut(
-            f"{self._peer} did not answer about {self._volume}.",
+            f"{self.peer} did not answer about {self._volume}.",
             "its daemon hangs or was restarted, or the connection broke",
             f"replctl status {self._volume}",
         )
@@ -123,7 +123,7 @@ class PeerCalls:
             case {"call": str(name), "verb": str(verb), "args": dict(args), "clock_s": float(at_s)}:
                 if len(name) <= ID_CHARACTERS_MAX and name not in self._running:
                     self._running.add(name)
-                    self._tasks.start(self._serve(name, verb, args, at_s), f"answer {self._peer}")
+                    self._tasks.start(self._serve(name, verb, args, at_s), f"answer {self.peer}")
 
     async def _serve(self, name: str, verb: str, args: Message, clock_s: float) -> None:
         try:
@@ -154,7 +154,7 @@ class PeerCalls:
         await self._send_text(text)
 
     def _post(self, notice: Message) -> None:
-        self._tasks.start(self._send_if_possible(notice), f"answer {self._peer}")
+        self._tasks.start(self._send_if_possible(notice), f"answer {self.peer}")
 
     async def _send_if_possible(self, notice: Message) -> None:
         with contextlib.suppress(ReplError):

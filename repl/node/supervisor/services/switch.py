@@ -63,7 +63,7 @@ class Switch:
         self.is_busy = False
         self._site = site
         self._volume = site.volume
-        self._peer = peer
+        self.peer = peer
         self._worker = worker
         self._runner = runner
         self._calls = calls
@@ -82,7 +82,7 @@ class Switch:
         """
         node = self._site.node
         primary = (await self._status())["export"]["primary"]
-        to = to or (self._peer if primary == node else node)
+        to = to or (self.peer if primary == node else node)
         if not to:
             why, advice = "it has no peer", f"replctl status {self._volume}"
             raise NoSuchThing(f"Cannot switch {self._volume}.", why, advice, code="NO_SUCH_PEER")
@@ -132,7 +132,7 @@ class Switch:
 
         or_back: take the volume back if the peer's services fail.
         """
-        volume, node, peer = self._volume, self._site.node, self._peer
+        volume, node, peer = self._volume, self._site.node, self.peer
         with self._exclusive():
             await self._check_movable(drop_clients)
             await self._check_peer()
@@ -163,11 +163,11 @@ class Switch:
             # With an engine, the core may have withdrawn by itself meanwhile.
             if not _has_withdrawn(await self._worker.ask_volume()):
                 raise
-        if not await self._reaches(lambda s: s["export"]["primary"] == self._peer, SUCCESSION_S):
+        if not await self._reaches(lambda s: s["export"]["primary"] == self.peer, SUCCESSION_S):
             raise TimedOut(
-                f"{self._peer} has not taken {self._volume} over within {SUCCESSION_S:g} s.",
+                f"{self.peer} has not taken {self._volume} over within {SUCCESSION_S:g} s.",
                 f"{self._site.node} has stepped down without its disk",
-                f"on {self._peer}:  replctl status {self._volume}",
+                f"on {self.peer}:  replctl status {self._volume}",
             )
         return {"unsynced": True}
 
@@ -202,13 +202,13 @@ class Switch:
 
     async def _check_movable(self, drop_clients: bool) -> None:
         volume, node, status = self._volume, self._site.node, await self._status()
-        what, advice = f"Cannot switch {volume} to {self._peer}.", f"replctl status {volume}"
+        what, advice = f"Cannot switch {volume} to {self.peer}.", f"replctl status {volume}"
         if status["role"] != "primary":
             raise Refused(what, f"{node} is no longer primary", advice, code="NOT_PRIMARY")
-        _refuse_unfit(status, self._peer)
+        _refuse_unfit(status, self.peer)
         if not (is_peer_in_sync(status) or _can_hand_over(status)):
             advice = f"replctl wait {volume} --for in-sync"
-            why = f"{self._peer} is not in sync"
+            why = f"{self.peer} is not in sync"
             if (sick := self._own_sickness(status)) is not None:
                 why, advice = f"{why}, and {sick['why']}", sick["next"]
             raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
@@ -236,7 +236,7 @@ class Switch:
                 f"{dropping(f'replctl switch {volume}')}"
             )
         return Refused(
-            f"Cannot switch {volume} to {self._peer}.",
+            f"Cannot switch {volume} to {self.peer}.",
             f"it is attached on {node} as {device}, and no service in `start` removes that device",
             advice,
             code="DEVICE_IN_USE",
@@ -312,8 +312,8 @@ class Switch:
             except ReplError as error:
                 why = error.why
         if why:
-            if (await self._worker.ask_volume())["export"]["primary"] == self._peer:
-                return f"{self._peer} is primary, but its services may not be running"
+            if (await self._worker.ask_volume())["export"]["primary"] == self.peer:
+                return f"{self.peer} is primary, but its services may not be running"
             if not self._returning:
                 self._returning.start(self._return_when_possible(by), f"take {self._volume} back")
             return f"{node} is not primary either ({why}), and takes the role back when it can"
@@ -382,7 +382,7 @@ class Switch:
         """Return who gave the command that the peer passes on."""
         by = args.get("by")
         by = by[:80] if isinstance(by, str) and by else "an operator"
-        return by if " on " in by else f"{by} on {self._peer}"
+        return by if " on " in by else f"{by} on {self.peer}"
 
     def _check_idle(self) -> None:
         what, node = f"Cannot change the role of {self._volume} now.", self._site.node

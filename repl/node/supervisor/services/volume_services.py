@@ -267,7 +267,10 @@ class VolumeServices:
         disk_wait_s = status["fitness"]["disk_wait_s"] if "fitness" in status else 0.0
         if not is_confirmed or status.get("alone") or disk_wait_s > DISTURBING_WAIT_S:
             self._disturbed_s = time.monotonic()
-        if not _is_connected(status):
+        peer = next((each["name"] for each in status["peers"]), self._peer)
+        has_moved, self._peer = peer != self._peer, peer
+        self._calls.peer = self._switch.peer = peer
+        if has_moved or not _is_connected(status):
             self._theirs = self._sent = None
         self._tenure.follow(status)
         self._on_change()

@@ -366,8 +366,8 @@ class DataPath:
 
     def _congested(self) -> bool:
         """Return whether requests must wait for a peer's send queue to drain."""
-        for peer in self._peers.values():  # noqa: SIM110 (a generator costs more than the rest)
-            if peer.congested:
+        for peer in self._peers.values():
+            if peer.congested and peer is not self._peers.get(self.volume.guest_name):
                 return True
         return False
 
@@ -395,7 +395,8 @@ class DataPath:
         while self._arrived and not self._applier.orphans:
             name, peer = self._arrived.popitem()
             self._peers[name] = peer
-            self.latency.on_connected()
+            if name != self.volume.guest_name:
+                self.latency.on_connected()
             self.volume.peer_up(name)
             peer.start()
             self.run()
@@ -416,7 +417,8 @@ class DataPath:
             return
         self._now()
         volume = self.volume
-        self.latency.on_received(frames, volume.now)
+        if name != volume.guest_name:
+            self.latency.on_received(frames, volume.now)
         try:
             volume.peer_frames(name, frames)
         except PeerError as error:
@@ -521,8 +523,10 @@ class DataPath:
             self._commit(box.commit)
         for name, jobs in box.send.items():
             if (peer := self._peers.get(name)) is not None:
-                send_frames(peer, jobs, self._resync_reader)
-                self.latency.on_sent(jobs, self.volume.now)
+                is_guest = name == self.volume.guest_name
+                send_frames(peer, jobs, self._resync_reader, is_guest)
+                if not is_guest:
+                    self.latency.on_sent(jobs, self.volume.now)
         if box.replies or box.reads:
             self._reply_to_clients(box)  # first, so that disk I/O cannot delay or fail the replies
         if box.disk:
@@ -678,10 +682,13 @@ def _succeeded(_result: object, error: Exception | None) -> None:
 _WRITE_FRAME: Final = Type.WRITE
 
 
-def send_frames(peer: PeerConnection, jobs: list[SendJob], resync_reader: ResyncReader) -> None:
+def send_frames(
+    peer: PeerConnection, jobs: list[SendJob], resync_reader: ResyncReader, copies: bool = False
+) -> None:
     """Send `jobs` in order. `resync_reader` supplies the payloads of resync writes.
 
-    Payloads are never copied: each is sent from the buffer into which it was received or read.
+    Each payload is sent from the buffer into which it was received or read. With `copies`, a
+    client's is copied, so that a slow connection holds none of the client's buffers.
     """
     pieces: list[Piece] = []
     owners: list[Owner] = []
@@ -693,7 +700,9 @@ def send_frames(peer: PeerConnection, jobs: list[SendJob], resync_reader: Resync
             if length != source.length:
                 start = offset - source.offset
                 payload = payload[start : start + length]
-            if source.chunk is not None:
+            if copies:
+                payload = bytes(payload)
+            elif source.chunk is not None:
                 owners.append(source.chunk)
         elif kind == Type.RESYNC_WRITE and not isinstance(source, bytes):
             payload = resync_reader.take(source, owners)

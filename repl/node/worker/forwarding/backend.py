@@ -165,6 +165,11 @@ class ForwardingBackend:
         self.gateway.link_down()
         self._run()
 
+    def on_peer_changed(self, name: str) -> None:
+        """Close the link to the former peer, after a move."""
+        self._peer_contexts.add(OUT_OF_SYNC_PREFIX + name)
+        self.drop_link()
+
     def _close_link(self) -> None:
         link, self.link = self.link, None
         if link is not None:

@@ -62,6 +62,9 @@ class Report:
         self._closed: Counter[str] = Counter()
         self._last_closed: ClosedClientsStatus | None = None
 
+    def on_peer_changed(self, name: str) -> None:
+        self._peer = name
+
     def update(self) -> None:
         """Emit the events for what has changed. Call it several times a second."""
         route, now_s = self._current_route(), volume_now_s()

@@ -44,18 +44,21 @@ class Forwarding:
         self.report: Report = Report(settings, self.backend, data_path.volume.timeouts, on_event)
         self._is_enabled = False
         self._peer_forwards: bool | None = None
-        self._connector: Connector | None = None
-        if settings.peer is not None:
-            self._connector = Connector(
-                loop,
-                settings,
-                forwarding=True,
-                is_connected=lambda: self.backend.link is not None,
-                connected=lambda sock, _is_dialled: self.backend.add_link(sock),
-                failed=lambda _source, cause: self._on_failure(cause.why),
-            )
+        #: The node at the other end of the link, or "".
+        self.peer_name = "".join(settings.peer_names)
+        self._connector = self._new_connector(settings) if self.peer_name else None
         self._timer = loop.call_later(TICK_S, self._tick)
         self.use(data_path)
+
+    def _new_connector(self, settings: WorkerSettings) -> Connector:
+        return Connector(
+            self._loop,
+            settings,
+            forwarding=True,
+            is_connected=lambda: self.backend.link is not None,
+            connected=lambda sock, _is_dialled: self.backend.add_link(sock),
+            failed=lambda _source, cause: self._on_failure(cause.why),
+        )
 
     def use(self, data_path: DataPath | None) -> None:
         """Take the volume's data path before its first hello, or None when it closes."""
@@ -96,9 +99,18 @@ class Forwarding:
     # The link's connections.
 
     def reconfigure(self, settings: WorkerSettings) -> None:
-        """Use new settings for the links to come. The current one stays."""
-        if self._connector is not None:
+        """Use new settings for the links to come. The current one stays, unless the peer is new."""
+        if self._connector is None or settings.peer is None:
+            return
+        if settings.peer.name == self.peer_name:
             self._connector.reconfigure(settings)
+            return
+        self._connector.allow(accepts=False, dials=False)
+        self.peer_name = settings.peer.name
+        self.report.on_peer_changed(self.peer_name)
+        self.backend.on_peer_changed(self.peer_name)
+        self._connector = self._new_connector(settings)
+        self._update_connector()
 
     def enable_link(self, is_enabled: bool) -> None:
         """Allow the link, or close it and keep it closed."""

@@ -1,0 +1,63 @@
+"""The parts of a move that a handshake and the leaving node play. See docs/internals/moves.md."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from repl.core.handshake.decision import Action, Decision
+from repl.core.model.states import Ending, Phase
+from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.wire import PeerError, Type
+from repl.wording.reasons import Reason
+
+#: The codes of the GOODBYE frames to a newcomer that cannot join, and to the node that has left.
+REFUSED: Final = "NEWCOMER_REFUSED"
+RETIRED: Final = "REPLICA_RETIRED"
+
+
+def objection(guest: Peer, decision: Decision) -> Reason | None:
+    """Return why this newcomer is not resynced. Its handshake must never change this replica."""
+    volume, theirs = guest.volume, guest.their_hello
+    assert theirs is not None
+    if decision.action is Action.REFUSE:
+        return decision.cause
+    if not theirs.moves:
+        return guest.reason("cannot-move")
+    if theirs.arbiter != volume.arbiter_id:
+        return guest.reason("newcomer-other-arbiter")
+    is_known = any(peer.node_id == theirs.node_id for peer in volume.peers.values())
+    is_larger = theirs.size_bytes > volume.size_bytes and not theirs.fresh
+    if is_known or is_larger or decision.action is not Action.FULL_SOURCE:
+        return guest.reason("newcomer-not-blank")
+    return None
+
+
+def refuse(guest: Peer, cause: Reason) -> None:
+    """Close the newcomer's connection, and tell it why."""
+    guest.drop(cause.why)
+    guest.send_control(Type.GOODBYE, {"code": REFUSED, "sentence": cause.why[:500]})
+
+
+def on_retire(peer: Peer) -> None:
+    """Handle RETIRE: store that this node takes nothing over before the next handshake.
+
+    The replica does not become outdated, because the newcomer may never join. Raises `PeerError`.
+    """
+    volume = peer.volume
+    if peer.phase is not Phase.ESTABLISHED or volume.is_primary:
+        raise PeerError("RETIRE: this node is not a secondary in sync")
+    volume.change_record(volume.record.give_grant(outdated=volume.record.outdated))
+    volume.commits.request(peer.on_this_connection(lambda: peer.send(Type.RETIRE_STORED)))
+
+
+def say_retired(left: Peer) -> None:
+    """Close the connection that the swap has left open, and tell that node of its successor."""
+    why = left.volume.reason("retired", left=left.name).why
+    left.volume.outbox.drop.append((left.name, why, Ending.CHOSEN))
+    left.send_control(Type.GOODBYE, {"code": RETIRED, "sentence": why})
+
+
+def on_retired(volume: VolumeState) -> None:
+    """Store that the volume has gone on without this replica, so that `--peer-dead` fails."""
+    if volume.record.released and not (volume.is_primary or volume.is_changing_generation):
+        volume.change_record(volume.record.mark_outdated())

@@ -1,0 +1,357 @@
+"""Moving or replacing the peer's replica, on the node whose replica stays.
+
+The rest of the core knows one peer. The third node is the **guest**: the newcomer until the swap,
+and from then on the leaving node, until the newcomer has confirmed its join. The rules that
+comments name are in `docs/internals/moves.md`.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, Protocol
+
+from repl.core.membership import identity, newcomers, peer_names
+from repl.core.membership.generations import Generations
+from repl.core.membership.process_pause import ProcessPause
+from repl.core.membership.roles import Roles
+from repl.core.model import lineage
+from repl.core.model.failover import PACEMAKER
+from repl.core.model.placement import Move
+from repl.core.model.record import VolumeRecord
+from repl.core.model.states import Ending, Phase
+from repl.core.replication.writes import ClientWrites
+from repl.core.snapshots.procedure import Awaited, Procedure, Steps
+from repl.core.snapshots.snapshots import Snapshots
+from repl.core.state.durability import Waiter
+from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.wire import PeerError, Type
+from repl.wording.reasons import Reason, quoted, reason
+
+#: Clients wait this much longer for the newcomer than for the pair, or as long again.
+NEWCOMER_GRACE_S: Final = 0.15
+#: The first and the longest wait after a swap that was called off.
+RETRY_S: Final = 0.5
+RETRY_S_MAX: Final = 16.0
+#: In these phases, the connection has carried no announcement of the join.
+_UNANNOUNCED: Final = (Phase.HANDSHAKE, Phase.SOURCE_STARTING, Phase.SOURCE)
+
+
+class Wiring(Protocol):
+    """What a move needs of the other parts. `Parts` implements it."""
+
+    def on_guest_changed(self) -> None:
+        """The guest has come or gone."""
+
+    def on_peer_changed(self, peer: Peer) -> None:
+        """The guest and the peer have changed places."""
+
+    def awaits_permit(self) -> bool:
+        """Whether a wait for a permit or a claim still names the peer."""
+
+
+class Moves:
+    """The move in `Placement.move`, if any."""
+
+    def __init__(
+        self,
+        volume: VolumeState,
+        writes: ClientWrites,
+        generations: Generations,
+        roles: Roles,
+        process_pause: ProcessPause,
+        snapshots: Snapshots,
+        wiring: Wiring,
+    ) -> None:
+        self._volume = volume
+        self._writes = writes
+        self._generations = generations
+        self._roles = roles
+        self._process_pause = process_pause
+        self._snapshots = snapshots
+        self._wiring = wiring
+        self._procedure = Procedure()
+        self._is_frozen = False
+        #: Set once the leaving node has been sent RETIRE.
+        self._retired: Awaited[None] | None = None
+        self._retry_at_s, self._retry_s = 0.0, RETRY_S
+        self._was_slow = False
+
+    @property
+    def _peer(self) -> Peer:
+        return next(iter(self._volume.peers.values()))
+
+    # The settings.
+
+    def on_opened(self) -> None:
+        """Make the record fit the settings with which the volume starts."""
+        volume, move = self._volume, self._volume.placement.move
+        record = volume.record
+        if move is None or not move.is_swapped_in(record):
+            is_kept = record.moved_to in volume.peers
+            volume.change_record(record.confirm_move() if is_kept else record.forget_move())
+            if volume.guest is not None:
+                volume.set_base(volume.guest.name, 0)
+
+    def on_placed(self, before: Move | None) -> None:
+        """Give the volume the guest that its new placement asks for."""
+        volume, move = self._volume, self._volume.placement.move
+        names = [None if each is None else (each.leaving, each.newcomer) for each in (before, move)]
+        if names[0] == names[1]:
+            return
+        self._call_off()
+        self._retry_at_s, self._retry_s, self._was_slow = 0.0, RETRY_S, False
+        if volume.guest is not None:
+            self._dismiss(volume.guest)
+        if move is not None and (name := move.guest_in(volume.record)):
+            volume.change_record(peer_names.with_newcomer(volume.record, name, self._peer.name))
+            volume.add_guest(name)
+            self._wiring.on_guest_changed()
+
+    def _dismiss(self, guest: Peer) -> None:
+        volume = self._volume
+        if volume.record.move_generation:
+            newcomers.say_retired(guest)
+            volume.change_record(volume.record.confirm_move())
+        guest.drop("the move has ended")
+        volume.set_base(guest.name, 0)
+        volume.remove_guest()
+        self._wiring.on_guest_changed()
+
+    @property
+    def wants_guest(self) -> bool:
+        """Whether the newcomer is to be connected now."""
+        volume, move = self._volume, self._volume.placement.move
+        if move is None or move.is_cancelled or move.is_swapped_in(volume.record):
+            return False
+        return self._why_no_copy() is None
+
+    def _why_no_copy(self) -> Reason | None:
+        volume, theirs = self._volume, self._peer.their_hello
+        if volume.arbiter_id == PACEMAKER:
+            return reason("no-move-under-pacemaker")
+        if not volume.is_primary or volume.is_changing_role:
+            return volume.reason("move-needs-primary")
+        if self._peer.is_established and theirs is not None and not theirs.moves:
+            return self._peer.reason("cannot-move")
+        return None
+
+    # Each turn, while there is a guest.
+
+    def poll(self) -> None:
+        volume, guest = self._volume, self._volume.guest
+        assert guest is not None
+        if volume.record.move_generation:
+            self._settle(guest)
+            return
+        if guest.connected and not self.wants_guest:
+            guest.drop("the move does not go on now")
+        if self._procedure.is_running:
+            if self._why_no_swap(guest) is not None:
+                self._call_off()
+        elif _is_copied(guest) and volume.now >= self._retry_at_s and not self._why_no_swap(guest):
+            self._procedure.start(self._swap(guest))
+        self._procedure.advance()
+
+    def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
+        """Tell the newcomer of a new generation, which all later frames carry."""
+        volume, guest = self._volume, self._volume.guest
+        if (old.moved_to, old.move_generation) != (new.moved_to, new.move_generation):
+            volume.outbox.changed = True
+        if guest is None or not guest.connected or old.generation.id == new.generation.id:
+            return
+        if guest.phase is Phase.SOURCE and volume.is_primary:
+            self._generations.announce(guest)
+        else:
+            guest.drop("the generation has changed: the handshake begins anew")
+
+    # The swap.
+
+    def _why_no_swap(self, guest: Peer) -> Reason | None:
+        volume, peer, move = self._volume, self._peer, self._volume.placement.move
+        assert move is not None
+        if not _is_copied(guest):
+            return guest.reason("newcomer-behind")
+        if move.is_replacement and not peer.is_established:
+            is_rival = peer.phase is Phase.SPLIT_BRAIN or identity.has_newer_generation(peer)
+            if peer.is_member or is_rival or volume.superseded:
+                return volume.reason("not-alone-yet")
+        elif not (peer.is_established and peer.confirmed) or peer.is_leaving:
+            return peer.reason("move-needs-peer")
+        elif volume.listed:
+            return volume.reason("move-needs-repair")
+        elif lacking := self._snapshots.exchange.lacking_on_guest():
+            return guest.reason("newcomer-lacks-snapshots", names=lacking)
+        is_changing = volume.is_changing_generation and not self._is_frozen
+        is_held = volume.unconfirmed_peers or volume.reads_wait or self._wiring.awaits_permit()
+        is_growing = not volume.served_bytes == volume.record.size_bytes == guest.size_bytes
+        if is_changing or is_held or is_growing or volume.full or self._snapshots.is_working:
+            return reason("changing")
+        return None
+
+    def _swap(self, newcomer: Peer) -> Steps:
+        volume, writes = self._volume, self._writes
+        # This takes the long part of the syncs out of the clients' pause.
+        yield from self._make_durable(newcomer)
+        self._generations.begin_swap()
+        self._is_frozen, frozen_s = True, volume.now
+        yield lambda: writes.drained
+        yield from self._make_durable(newcomer, frozen_s)
+        if newcomer.durable_seq < newcomer.sent_seq:
+            self._was_slow = True
+            self._call_off()
+            return
+        leaving = self._peer
+        if leaving.is_member:
+            retired = self._retired = Awaited[None]()
+            until_s = volume.now + volume.timeouts.peer_timeout_s
+            leaving.send(Type.RETIRE)
+            yield lambda: retired() or volume.now > until_s
+            if not retired():
+                self._call_off()
+                return
+        is_released = self._retired is not None and self._retired()
+        assert is_released or not leaving.is_member, "release rule: it could take over"
+        self._is_frozen, self._retired = False, None
+        self._exchange_for(newcomer, leaving)
+
+    def _make_durable(self, newcomer: Peer, frozen_s: float | None = None) -> Steps:
+        """Sync all replicas. While clients are held, give up on a newcomer that takes longer."""
+        volume, wanted = self._volume, newcomer.sent_seq
+        newcomer.ask_sync()
+        synced: Awaited[None] = Awaited()
+        self._writes.barrier(Waiter.ROLE, synced.end)
+        yield synced
+        if frozen_s is None:
+            yield lambda: newcomer.durable_seq >= wanted
+            return
+        until_s = volume.now + max(NEWCOMER_GRACE_S, volume.now - frozen_s)
+        yield (
+            lambda: (
+                newcomer.durable_seq >= wanted
+                or (volume.now > until_s and self._writes.pending > 0)
+            )
+        )
+
+    def on_retire_stored(self, peer: Peer) -> None:
+        """Handle RETIRE_STORED. Raises `PeerError`."""
+        if self._retired is None or peer is not self._peer:
+            raise PeerError("RETIRE_STORED: nothing was asked")
+        self._retired.end()
+
+    def _exchange_for(self, newcomer: Peer, leaving: Peer) -> None:
+        volume = self._volume
+        if leaving.is_member:
+            # The connection stays open for the GOODBYE.
+            volume.hooks.on_peer_dropped(leaving, f"{newcomer.name} takes its place", False)
+        else:
+            leaving.drop(f"{newcomer.name} takes its place")
+        leaving.mark_intents_in(volume.maps.dirty[leaving.name], hot=False)
+        self._change_places()
+        self._generations.swap(newcomer, leaving)
+
+    def _change_places(self) -> None:
+        self._volume.swap_peer_and_guest()
+        self._wiring.on_peer_changed(self._peer)
+
+    def _call_off(self) -> None:
+        """End a swap that has not created its generation."""
+        volume = self._volume
+        self._procedure.abort()
+        if not self._is_frozen:
+            return
+        if self._retired is not None or self._peer.is_leaving:
+            self._peer.drop("the swap is called off: a handshake takes its release back")
+        self._is_frozen, self._retired = False, None
+        self._retry_at_s = volume.now + self._retry_s
+        self._retry_s = min(2 * self._retry_s, RETRY_S_MAX)
+        self._generations.abort_swap()
+
+    # After the swap, until it is known whether the newcomer has stored its join.
+
+    def _settle(self, left: Peer) -> None:
+        volume, newcomer, record = self._volume, self._peer, self._volume.record
+        theirs = newcomer.their_hello
+        shown = [] if theirs is None else [entry.id for entry in theirs.lineage]
+        if newcomer.is_established or record.move_generation in shown:
+            volume.emit("REPLICA_MOVED", former=left.name, peer=newcomer.name)
+            self._dismiss(left)
+        elif self._process_pause.may_be_replaced:
+            self._roles.step_down(f"it was paused in a move, and {left.name} may be primary")
+        elif not self._is_steady():
+            return
+        elif newcomer.node_id not in identity.possibly_newer(record):
+            if not self._writes.marked_ahead:
+                self._go_back(left, record)
+        elif (before := self._before_unseen_swap(newcomer)) is not None:
+            self._go_back(left, record.start_generation(before))
+
+    def _is_steady(self) -> bool:
+        volume = self._volume
+        is_changing = volume.is_changing_generation or volume.is_changing_role or volume.failed
+        is_stored = volume.record.lineage == volume.commits.stored.lineage
+        is_held = volume.unconfirmed_peers or self._wiring.awaits_permit()
+        return is_stored and not (is_changing or is_held)
+
+    def _before_unseen_swap(self, newcomer: Peer) -> lineage.Lineage | None:
+        """Return the lineage without the swap, if no client and no other node knows of that."""
+        volume, record, theirs = self._volume, self._volume.record, newcomer.their_hello
+        if volume.is_primary or theirs is None or newcomer.phase not in _UNANNOUNCED:
+            return None
+        before = record.lineage[len(lineage.since(record.lineage, record.move_generation)) + 1 :]
+        if not before or lineage.answered_since(record.lineage, before[0].id):
+            return None
+        is_older = theirs.fresh or any(entry.id == theirs.lineage[0].id for entry in before)
+        return before if is_older and theirs.node_id == newcomer.node_id else None
+
+    def _go_back(self, left: Peer, record: VolumeRecord) -> None:
+        volume, newcomer = self._volume, self._peer
+        assert newcomer.node_id not in identity.possibly_newer(record), "return rule: it may serve"
+        newcomer.drop(f"{left.name} is the peer again")
+        volume.outbox.drop.append((left.name, "the handshake begins anew", Ending.CHOSEN))
+        volume.change_record(record.forget_move())
+        volume.set_base(newcomer.name, 0)
+        volume.commits.request(with_maps=True)
+        self._change_places()
+        self._retry_at_s = volume.now + RETRY_S
+        volume.emit("MOVE_SET_BACK", newcomer=newcomer.name, peer=left.name)
+
+    # Status.
+
+    def status(self, link_why: str = "") -> dict[str, Any] | None:
+        """Return the `move` object. `link_why` says why the newcomer is not connected."""
+        volume, move, guest = self._volume, self._volume.placement.move, self._volume.guest
+        if move is None:
+            return None
+        stored, progress = volume.commits.stored, None
+        state, why = "waiting", quoted()
+        if move.is_swapped_in(stored) and not stored.move_generation:
+            state = "done"
+        elif guest is None or move.is_swapped_in(stored) or move.is_swapped_in(volume.record):
+            why = volume.reason("join-unconfirmed", peer=move.newcomer)
+        elif move.is_cancelled:
+            state = "cancelled"
+        elif (cause := self._why_no_copy()) is not None:
+            why = cause
+        elif guest.phase is not Phase.SOURCE or guest.source is None:
+            why = _why_away(guest, link_why)
+        else:
+            progress = guest.progress.forecast(guest.source.remaining_bytes, volume.now) | {
+                "rate_limit_bytes_per_s": volume.throttle.limit(guest.their_throttle)
+            }
+            cause = self._why_no_swap(guest) if _is_copied(guest) else None
+            if cause is None or cause.name == "newcomer-lacks-snapshots":
+                state = "copying"
+            why = cause or (guest.reason("newcomer-slow") if self._was_slow else why)
+        names = {"from": move.leaving, "to": move.newcomer}
+        return names | {"state": state, "why": why.why, "progress": progress}
+
+
+def _is_copied(guest: Peer) -> bool:
+    return guest.source is not None and guest.source.is_complete
+
+
+def _why_away(guest: Peer, link_why: str) -> Reason:
+    if guest.objection is not None:
+        return guest.objection
+    if guest.refusal:
+        return guest.reason("peer-refuses", refusal=guest.refusal)
+    return quoted(link_why) if link_why else guest.reason("away")

@@ -1,0 +1,104 @@
+"""A volume's replication links: one to its peer, and in a move one to the third node."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable
+from typing import cast
+
+from repl.api.schema import MoveStatus, VolumeStatus
+from repl.core import queries
+from repl.core.model.liveness import LinkAdvice
+from repl.node.worker.datapath.loop import DataPath
+from repl.node.worker.peer_link import PeerLink
+from repl.node.worker_settings import WorkerSettings
+from repl.vocabulary.events import Note
+
+
+class PeerLinks:
+    """A `PeerLink` for each node in the settings. The core says which are to be connected."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        settings: WorkerSettings,
+        *,
+        on_change: Callable[[], None],
+        on_event: Callable[[Note], None],
+    ) -> None:
+        self._loop = loop
+        self._on_change = on_change
+        self._on_event = on_event
+        self._engine: DataPath | None = None
+        self._links: dict[str, PeerLink] = {}
+        self._wanted: list[str] = []
+        self.reconfigure(settings)
+
+    def use(self, engine: DataPath | None) -> None:
+        """Connect `engine` from now on. With None, neither dial nor accept a connection."""
+        self._engine = engine
+        self._follow_core()
+
+    def _follow_core(self) -> None:
+        engine = self._engine
+        self._wanted = [] if engine is None else engine.volume.query(queries.wanted_peers)
+        for name, link in self._links.items():
+            link.use(engine if name in self._wanted else None)
+
+    def reconfigure(self, settings: WorkerSettings, keep: tuple[str, ...] = ()) -> None:
+        """Take new settings. The links to the nodes in `keep` stay, even if those lack them."""
+        for name in set(self._links).difference(settings.linked_names, keep):
+            self._links.pop(name).use(None)
+        for name in settings.linked_names:
+            if name in self._links:
+                self._links[name].reconfigure(settings.towards(name))
+            else:
+                self._links[name] = PeerLink(
+                    self._loop,
+                    settings.towards(name),
+                    on_change=self._on_change,
+                    on_event=self._on_event,
+                )
+        self._follow_core()
+
+    def take(self, sock: socket.socket, sender: str) -> None:
+        """Take an incoming connection whose preamble the supervisor has checked."""
+        if sender in self._links:
+            self._links[sender].take(sock)
+        else:
+            sock.close()
+
+    def on_volume_changed(self) -> None:
+        """Note the progress of the handshakes, and of a move."""
+        for link in self._links.values():
+            link.on_volume_changed()
+        engine = self._engine
+        is_moving = engine is not None and len(self._links) > 1
+        if is_moving and engine and engine.volume.query(queries.wanted_peers) != self._wanted:
+            self._loop.call_soon(self._follow_core)  # a new connection must not begin in a turn
+
+    def on_lost(self, name: str, reason: str) -> None:
+        """Handle the end of a connection."""
+        if name in self._links:
+            self._links[name].on_lost(name, reason)
+
+    def poll(self) -> None:
+        for link in self._links.values():
+            link.poll()
+
+    def status(self, engine: DataPath, cut_by: str) -> VolumeStatus:
+        """Return the core's status of the volume, with the cause of any trouble with a link."""
+        core = engine.volume
+
+        def of_core(advice: LinkAdvice) -> VolumeStatus:
+            # The core's status lacks the fields that only the worker knows. The caller adds them.
+            return cast(VolumeStatus, core.status(cut_by, advice))
+
+        if not core.peer_names:
+            return of_core(LinkAdvice())
+        status = self._links[core.peer_names[0]].status(of_core, cut_by)
+        if (to_guest := self._links.get(core.guest_name)) is not None:
+            why = f"{cut_by} disconnected the volume" if cut_by else to_guest.why_apart()
+            status["move"] = cast(MoveStatus, core.query(queries.move, why))
+        return status
