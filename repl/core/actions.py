@@ -73,7 +73,8 @@ class Leave:
 
     def apply(self, parts: Parts, number: int) -> None:
         volume = parts.state
-        is_needed = volume.is_primary and (bool(volume.client_names) or volume.is_standby)
+        is_used = bool(volume.client_names or volume.record.hold.node)
+        is_needed = volume.is_primary and (is_used or volume.is_standby)
         parts.roles.leave(number, resume=is_needed or volume.resume_pending)
 
 
@@ -309,6 +310,32 @@ class FinishRestore:
 class Activate:
     def apply(self, parts: Parts, number: int) -> None:
         parts.snapshots.restore.activate(number)
+
+
+# The holder.
+
+
+@dataclass
+class Acquire:
+    node: str
+    force: bool = False
+    #: A number that the node has, and no longer uses.
+    stale: int = 0
+    #: The names of the clients that are connected now, other than a holder's.
+    clients: tuple[str, ...] = ()
+
+    def apply(self, parts: Parts, number: int) -> None:
+        parts.holding.acquire(number, self.node, self.force, self.stale, self.clients)
+
+
+@dataclass
+class Release:
+    node: str
+    #: If not 0, only the hold with this number ends.
+    only: int = 0
+
+    def apply(self, parts: Parts, number: int) -> None:
+        parts.holding.release(number, self.node, self.only)
 
 
 # Forwarding.

@@ -14,6 +14,7 @@ from repl.core.failover.readiness import Readiness
 from repl.core.fitness.examination import Examination
 from repl.core.fitness.giving_way import GivingWay
 from repl.core.fitness.slow_peers import SlowPeers
+from repl.core.holding import Holding
 from repl.core.membership import newcomers
 from repl.core.membership.connect import Session
 from repl.core.membership.generations import Generations
@@ -61,6 +62,7 @@ class Parts:
         self.verification.digests.in_flight = self._changes_in_flight
         self.pinning = Pinning(state, self.writes, self._receiver_of)
         self.snapshots = Snapshots(state, self.writes, self.generations, self._receiver_of)
+        self.holding = Holding(state, self.writes, self.generations, self.snapshots.rollback)
         self.lease = Lease(state, self.writes, always=isinstance(provider, AskOperator))
         #: Both are None for manual failover.
         self.failover: Failover | None = None

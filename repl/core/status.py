@@ -41,7 +41,9 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
     """
     volume, stored = parts.state, parts.state.commits.stored
     promotable = _promotable(volume)
-    serving = volume.is_primary and not (volume.failed or volume.is_withheld)
+    serving = volume.is_primary and not (
+        volume.failed or volume.is_rolling_back or volume.is_standby
+    )
     why, next_step = several(*situation(parts, cut_by, link or LinkAdvice())).words
     return {
         "name": volume.name,

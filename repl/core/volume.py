@@ -31,6 +31,7 @@ from repl.core.model.failover import (
     RegisterResult,
 )
 from repl.core.model.fitness import Ailment
+from repl.core.model.holder import Ticket
 from repl.core.model.liveness import LinkAdvice
 from repl.core.model.outbox import Op, Outbox, WriteKind
 from repl.core.model.pins import PinTable, Trust
@@ -199,6 +200,8 @@ class Volume:
             if session.peer.phase is not _DOWN and not state.failed:
                 # A failed replica sends no ACK: its last writes and syncs cannot be trusted.
                 session.receiver.acknowledge()
+        if state.has_holder_command:
+            self.parts.holding.poll()
         if self.snapshots.is_due:
             self.snapshots.poll()
         if state.gate.is_wanted:
@@ -249,6 +252,15 @@ class Volume:
         """Whether client requests are accepted. They still wait while the volume is frozen."""
         state = self.state
         return state.is_primary and not state.failed and not state.is_withheld
+
+    @property
+    def is_changing_holder(self) -> bool:
+        """Whether the holder changes. The data path must then submit what it has kept back."""
+        return self.state.is_changing_holder
+
+    def judge_client(self, ticket: Ticket | None) -> Verdict:
+        """Return whether the holder rule admits a new connection. The data path must ask."""
+        return self.parts.holding.judge_client(ticket)
 
     def client_write(self, op: Op, kind: WriteKind, offset: int, length: int, fua: bool) -> None:
         """Accept a write, trim or zeroing. It must be in bounds and have its whole payload."""
@@ -702,6 +714,7 @@ class Volume:
         state, stored, hello = self.state, self.stored_record, self.peer_hello
         task = state.role_task
         serving = self.serving and (task is None or task not in (Task.DEMOTING, Task.LEAVING))
+        serving = serving and not state.record.hold.node  # its device uses no gateway
         forwards = None if hello is None and state.peers else bool(hello and hello.forwards)
         return View(
             serving, stored.node_id, stored.volume_id, state.served_bytes, stored.lineage, forwards

@@ -160,6 +160,8 @@ CODES: dict[str, str] = {
     "UNDO_PARTIAL": "The undo version is no longer whole.",
     "UNDO_FILE": "An undo command cannot read or write a file, or listen on a socket.",
     "MOUNT_DIRECTORY": "The directory cannot be used as a mount point.",
+    "VOLUME_HELD": "Another node has the volume attached.",
+    "HOLD_LOST": "A device on a node without a replica may no longer use its volume.",
     "MOUNT_CLIENTS": "Other NBD clients use the volume that is to be mounted.",
     "ALREADY_MOUNTED": "The volume is mounted on this node.",
     "NOT_MOUNTED": "No attached volume is mounted on the directory.",

@@ -199,6 +199,8 @@ EVENTS: dict[str, tuple[str, str]] = {
     "RESTORE_STARTED": (INFO, "A backup is being written onto the volume."),
     "RESTORE_FINISHED": (INFO, "The volume has the data of a backup."),
     "RESTORE_INTERRUPTED": (WARNING, "A restore has not ended, and its writes are undone."),
+    "HOLDER_CHANGED": (INFO, "A node has acquired the volume, and no other client is served."),
+    "HOLDER_RELEASED": (INFO, "A node's hold on the volume has been released."),
     "STANDBY_ACTIVATED": (INFO, "An operator has made a standby an ordinary volume."),
     "STANDBY_FAILED": (WARNING, "A standby could not look for a new backup, or not apply it."),
     "SPLIT_BRAIN_RESOLVED": (INFO, "The diverged replicas share one lineage again."),

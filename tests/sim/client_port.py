@@ -48,6 +48,10 @@ class ClientPort:
         return any(op.kind in WRITES for op in self._in_flight)
 
     @property
+    def writes(self) -> list[Op]:
+        return [op for op in self._in_flight if op.kind in WRITES]
+
+    @property
     def ghosts(self) -> int:
         """Requests of closed connections that may still have an effect."""
         return sum(1 for op in self._in_flight if not cast("Client", op.owner).holds(op))
@@ -109,8 +113,9 @@ class ClientPort:
 
     def resume(self) -> None:
         """The turn is over: what was stalled goes on if the socket has room."""
-        if self._stalled and not self._node.port.congested:
-            self._node.later(0.0, self._feed_stalled)
+        node = self._node
+        if self._stalled and (not node.port.congested or node.core.is_changing_holder):
+            node.later(0.0, self._feed_stalled)
 
     def _feed_stalled(self) -> None:
         stalled, self._stalled = self._stalled, []

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import traceback
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from repl.core.failover.register import READ_INTERVAL_S, REQUEST_TIMEOUT_S
 from repl.core.model.states import ChangeKind, Role, Task
 from repl.core.model.verdict import Verdict
-from tests.sim import actions, failover, growth, orders, sick_disks, unfit, unmounted
+from tests.sim import actions, failover, growth, holders, orders, sick_disks, unfit, unmounted
 from tests.sim.bad_sectors import BadSectors, with_bad_sectors
 from tests.sim.cells import Coverage, Row
 from tests.sim.client import Client
@@ -116,6 +116,8 @@ class Scenario:
         outcome = Outcome(self.plan.seed)
         try:
             self._begin()
+            if holders.has_holders(self.plan.seed):
+                holders.Holders(self).drill()
             for number, steps in enumerate(self.plan.rounds):
                 if number >= self.plan.rounds_wanted and self._counts:
                     break
@@ -231,6 +233,13 @@ class Scenario:
 
     def calm(self) -> None:
         """End all faults, wait until the pair is well, and compare the replicas."""
+        self.settle()
+        self._quiet()
+        if self.plan.snapshot_bytes:
+            snapshots.settle(self)
+
+    def settle(self) -> None:
+        """End all faults, and wait until the pair is well and has a primary."""
         world = self.world
         world.say("world", "the faults stop")
         self.heal()
@@ -245,9 +254,6 @@ class Scenario:
         self._until_primary()
         if self.plan.snapshot_bytes:
             self._wait_until_well()  # the new primary may have a rollback to finish
-        self._quiet()
-        if self.plan.snapshot_bytes:
-            snapshots.settle(self)
 
     # covers: field/stuck-resync
     def _drill(self, name: str, drills: dict[str, Callable[[Scenario, Node, Node], None]]) -> None:
@@ -443,9 +449,12 @@ def plan_of(seed: int) -> Plan:
         plan = forced(plan, honest)
     if seed in growth.SEEDS:
         plan = growth.with_growth(plan)
-    if forwarding.has_forwarding(seed):
+    if has_holders := holders.has_holders(seed):
+        # Their devices use no gateway, and check every sector. The drill has rounds of its own.
+        plan = replace(plan, rounds_wanted=0)
+    if forwarding.has_forwarding(seed) and not has_holders:
         plan = forwarding.with_forwarding(plan)
-    if verifying.has_verify(seed):
+    if verifying.has_verify(seed) and not has_holders:
         plan = sick_disks.with_sick_disks(with_bad_sectors(verifying.with_verify(plan)))
     return restores.with_restores(snapshots.with_snapshots(unfit.with_fitness(plan)))
 

@@ -82,6 +82,8 @@ class Rule(enum.Enum):
     #: A client is served during a rollback or from a standby, or a member has other data at the end
     #: of a rollback or a restore.
     ROLLBACK = "rollback"
+    #: A former holder's write lands, a grant comes early, or a device meets data unlike its cache.
+    HOLDER = "holder"
 
 
 class Violation(AssertionError):

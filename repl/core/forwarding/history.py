@@ -42,6 +42,8 @@ class History:
             return Reason.DATA_LOST
         if any(entry.rollback_to for entry in self._news(lineage)):
             return Reason.ROLLED_BACK
+        if any(entry.holder for entry in self._news(lineage)):
+            return Reason.SUPERSEDED
         if self._seen and all(entry.id != self._seen for entry in lineage):
             return Reason.HISTORY_LOST
         return None

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
 
+from repl.core.model.holder import HOLDER_CHARACTERS_MAX
 from repl.core.model.lineage import STANDBY_CHARACTERS_MAX, Generation, Lineage, Origin
 from repl.core.model.placement import Placement
 from repl.core.model.record import VolumeRecord
@@ -80,6 +81,8 @@ class Hello:
     snapshots: bool = False
     #: Whether the sender keeps clients away from a standby.
     standbys: bool = False
+    #: As in the volume record. None if the sender's version knows no holders.
+    voided_holder: int | None = None
     #: As in the sender's `Placement`. They are sent only while they can decide something.
     may_create: bool = True
     wanted_volume_id: int = 0
@@ -148,6 +151,7 @@ def build(
         snapshots=snapshots,
         standbys=snapshots,
         moves=True,
+        voided_holder=record.voided_holder,
         may_create=placement.may_create or not record.fresh,
         wanted_volume_id=0 if placement.volume_id == record.volume_id else placement.volume_id,
     )
@@ -155,7 +159,12 @@ def build(
 
 def generation_to_json(generation: Generation) -> dict[str, Any]:
     """Return a generation as the object that HELLO and GENERATION frames carry."""
-    marks = {"rollback_to": generation.rollback_to, "standby": generation.standby}
+    marks = {
+        "rollback_to": generation.rollback_to,
+        "standby": generation.standby,
+        "holder": generation.holder,
+        "holder_number": generation.holder_number,
+    }
     return {
         "counter": generation.counter,
         "id": generation.id,
@@ -190,7 +199,16 @@ def generation_from_fields(fields: Fields) -> Generation:
         permit=fields.text("permit", 400),
         rollback_to=fields.number("rollback_to") if fields.has("rollback_to") else 0,
         standby=fields.text("standby", STANDBY_CHARACTERS_MAX) if fields.has("standby") else "",
+        holder=fields.text("holder", HOLDER_CHARACTERS_MAX) if fields.has("holder") else "",
+        holder_number=_holder_number(fields, "holder_number") or 0,
     )
+
+
+def _holder_number(fields: Fields, key: str) -> int | None:
+    number = fields.number(key) if fields.has(key) else None
+    if number is not None and number > COUNTER_MAX:
+        raise PeerError("a holder's number is beyond all that can be reached")
+    return number
 
 
 def lineage_from_fields(fields: Fields) -> Lineage:
@@ -253,6 +271,8 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["standbys"] = True
     if hello.moves:
         body["moves"] = True
+    if hello.voided_holder is not None:
+        body["voided_holder"] = hello.voided_holder
     if not hello.may_create:
         body["may_create"] = False
     if hello.wanted_volume_id:
@@ -297,6 +317,7 @@ def from_json(body: dict[str, Any]) -> Hello:
         snapshots=fields.has("snapshots") and fields.flag("snapshots"),
         standbys=fields.has("standbys") and fields.flag("standbys"),
         moves=fields.has("moves") and fields.flag("moves"),
+        voided_holder=_holder_number(fields, "voided_holder"),
         may_create=not fields.has("may_create") or fields.flag("may_create"),
         wanted_volume_id=fields.number("wanted_volume_id") if fields.has("wanted_volume_id") else 0,
     )

@@ -17,6 +17,7 @@ from repl.core.handshake import hello as hellos
 from repl.core.handshake.decision import Action
 from repl.core.membership import identity, promotion
 from repl.core.membership.permits import Permits
+from repl.core.model.holder import Hold
 from repl.core.model.lineage import Generation, Origin, extend
 from repl.core.model.outbox import MapName
 from repl.core.model.states import ChangeKind, Phase
@@ -45,6 +46,8 @@ class Generations:
         self._rollback_to: int | None = None
         #: The same for the text of a standby.
         self._standby: str | None = None
+        #: The same for the holder.
+        self._hold: Hold | None = None
 
     def poll(self) -> None:
         """Run the pending step if its condition is now met. Called once a turn."""
@@ -182,6 +185,8 @@ class Generations:
             return  # its release would ignore the mark, and serve the unfinished rollback
         if volume.is_standby and not peer.knows_standbys:
             return  # its release would let clients write
+        if volume.record.hold.node and not peer.knows_holders:
+            return  # its release would drop the holder
         if volume.full:
             return  # disk full: writes cannot drain, and a freeze would block all other requests
         self._begin(ChangeKind.JOIN)
@@ -392,7 +397,7 @@ class Generations:
                 self.announce(peer)
         self._end(then)
 
-    # The rollback rule: a generation that only changes the marks of a rollback and a standby.
+    # The rollback rule: a generation that only changes marks: a rollback, a standby, a holder.
 
     @property
     def may_renew(self) -> bool:
@@ -404,14 +409,14 @@ class Generations:
             for peer in volume.peers.values()
         )
 
-    def renew(self, rollback_to: int, standby: str, then: Step) -> None:
+    def renew(self, rollback_to: int, standby: str, then: Step, hold: Hold | None = None) -> None:
         """Start a generation with the same set and these marks. No write may be in flight.
 
         `then` is also called if this node has ceased to be primary, and nothing was changed.
         """
         assert self.may_renew
         self._begin(ChangeKind.RENEW)
-        self._rollback_to, self._standby = rollback_to, standby
+        self._rollback_to, self._standby, self._hold = rollback_to, standby, hold
         self._sync(lambda: self._renew_synced(then))
 
     def _renew_synced(self, then: Step) -> None:
@@ -455,6 +460,10 @@ class Generations:
         assert volume.syncs.ended > self._syncs_before, "sync-first rule: no sync has ended"
         added = {*members} - {*record.generation.members, record.node_id}
         assert not added or origin is Origin.JOINED, "join rule: only a join adds a member"
+        hold = record.hold if self._hold is None else self._hold
+        assert hold.number >= record.hold.number, "holder rule: the number goes back"
+        # The holder's cache may then differ from the volume. An operator's word is no proof.
+        ends_hold = bool(self._rollback_to) or origin in (Origin.DATA_LOST, Origin.PEER_DEAD)
         newest = Generation(
             counter=record.generation.counter + 1,
             id=volume.random_id(),
@@ -468,6 +477,8 @@ class Generations:
                 record.generation.rollback_to if self._rollback_to is None else self._rollback_to
             ),
             standby=record.generation.standby if self._standby is None else self._standby,
+            holder="" if ends_hold else hold.node,
+            holder_number=hold.number,
         )
         keep = [
             identifier for peer in record.peers for identifier in (peer.base_from, peer.base_to)
@@ -487,6 +498,7 @@ class Generations:
         decided.
         """
         self._volume.generation_change = self._rollback_to = self._standby = None
+        self._hold = None
         self._step = None
         then()
         self._volume.hooks.on_handshakes_unblocked()

@@ -55,6 +55,10 @@ class Generation:
     rollback_to: int = 0
     #: What a standby follows and holds, as a text that the core does not read. Otherwise empty.
     standby: str = ""
+    #: The node that alone may use the volume, or "". `VolumeRecord.hold` says whether that counts.
+    holder: str = ""
+    #: It grows with each new holder, and stays when a hold ends.
+    holder_number: int = 0
 
     def __post_init__(self) -> None:
         assert self.id > 0 and self.counter > 0, self

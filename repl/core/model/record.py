@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES, Bitmap
 from repl.core.model.coverage import EXTENT_SHIFT
+from repl.core.model.holder import Hold
 from repl.core.model.lineage import Generation, Lineage, mark_answered
 
 #: Size limit of a dirty bitmap. Larger volumes use a larger block size to stay within it.
@@ -108,6 +109,8 @@ class VolumeRecord:
     moved_to: str = ""
     #: The id of the generation in which it did, until it is known to have stored that. Then 0.
     move_generation: int = 0
+    #: The number of a holder whose acknowledged writes this replica may have lost with its power.
+    voided_holder: int = 0
 
     @property
     def fresh(self) -> bool:
@@ -123,6 +126,15 @@ class VolumeRecord:
     def alone(self) -> bool:
         """Whether the in-sync set is this node only."""
         return bool(self.lineage) and self.lineage[0].members == (self.node_id,)
+
+    @property
+    def hold(self) -> Hold:
+        """The current hold. One that a power loss has voided names no node."""
+        if not self.lineage:
+            return Hold()
+        current = self.lineage[0]
+        is_void = current.holder_number == self.voided_holder
+        return Hold("" if is_void else current.holder, current.holder_number)
 
     @property
     def lacking(self) -> int:
@@ -162,8 +174,10 @@ class VolumeRecord:
             known if known.name in configured_peers else replace(known, base_from=0, base_to=0)
             for known in (replace(each, is_exact=False) for each in self.peers)
         )
+        voids_hold = rebooted and not self.clean and self.hold.node
         return replace(
             self,
+            voided_holder=self.hold.number if voids_hold else self.voided_holder,
             clean=False,
             is_eager=False,
             boot_id=boot_id,
@@ -195,6 +209,10 @@ class VolumeRecord:
     def with_digests(self, digests_id: int, serial: int) -> VolumeRecord:
         """Name the digest file, and record how far it has come."""
         return replace(self, digests_id=digests_id, digests_serial=serial)
+
+    def with_voided_holder(self, number: int) -> VolumeRecord:
+        """Take the source's `voided_holder` at the end of a resync, together with its data."""
+        return self if number == self.voided_holder else replace(self, voided_holder=number)
 
     # The size.
 

@@ -94,6 +94,7 @@ class Target:
             raise PeerError("SETTLED: no crash-recovery resync is running")
         volume, name = self._volume, self._peer.name
         volume.change_record(volume.record.finish_crash_recovery())
+        self._follow_voided_holder()
         volume.commits.empty(MapName.REMAINING)
         self._receiver.hold()
         volume.intents.clear_suspects()
@@ -125,11 +126,18 @@ class Target:
         volume.change_record(volume.record.join(volume_id, entries, released=released))
         if peer.phase is Phase.TARGET:
             # By the join rule, the source announces this only when all it sent is durable here.
+            self._follow_voided_holder()
             volume.intents.clear_suspects()
             volume.commits.empty(MapName.REMAINING)
             volume.commits.empty(MapName.DIRTY, peer.name)
         volume.set_base(peer.name, entries[0].id)
         volume.commits.request(lambda: self._generation_stored(entries[0].id))
+
+    def _follow_voided_holder(self) -> None:
+        """This replica now lacks exactly those writes of the holder that the source lacks."""
+        hello = self._peer.their_hello
+        assert hello is not None
+        self._volume.change_record(self._volume.record.with_voided_holder(hello.voided_holder or 0))
 
     def _check_lineage(self, entries: Lineage) -> None:
         mine = self._volume.record.lineage

@@ -77,7 +77,7 @@ class Rollback:
         self._keeper.pinned_id = target_id
         is_rolling_back = bool(target_id) or self._is_held
         is_standby = bool(_standby(volume.record) or _standby(volume.commits.stored))
-        volume.is_withheld = is_rolling_back or is_standby
+        volume.is_withheld = is_rolling_back or is_standby or volume.is_changing_holder
         if volume.is_standby != is_standby:
             volume.is_standby, volume.outbox.changed = is_standby, True
         if volume.is_rolling_back != is_rolling_back:
@@ -155,7 +155,8 @@ class Rollback:
             return refused("NOT_PRIMARY", volume.reason("rollback-on-primary"))
         if self.is_running or self._is_held:
             return refused("VOLUME_BUSY", volume.reason("other-rollback"))
-        if volume.is_changing_role or volume.is_changing_generation or self._writes.pending:
+        is_changing = volume.is_changing_role or volume.is_changing_generation
+        if is_changing or volume.has_holder_command or self._writes.pending:
             return refused("VOLUME_BUSY", reason("changing"))
         return granted()
 

@@ -239,8 +239,13 @@ class VolumeState:
         self.is_rolling_back = False
         #: Whether the volume follows the backups of another one. Also set by `Rollback`.
         self.is_standby = False
-        #: Either of the two, so no client may use the backing.
+        #: Either of the two, or the holder changes. No client may use the backing.
         self.is_withheld = False
+
+        # Owner: holding.py
+        #: Whether a command acquires or releases the volume, and whether that changes the holder.
+        self.has_holder_command = False
+        self.is_changing_holder = False
 
         # Owner: replication/writes.py
         #: Abandoned writes that the local disk still works on. No handshake starts meanwhile,
@@ -803,6 +808,11 @@ class Peer:
     def is_established(self) -> bool:
         """Whether the peer is established, so that its durable watermark covers all our data."""
         return self.phase is Phase.ESTABLISHED
+
+    @property
+    def knows_holders(self) -> bool:
+        """Whether the peer's release keeps the holder of a generation."""
+        return self.their_hello is not None and self.their_hello.voided_holder is not None
 
     @property
     def knows_standbys(self) -> bool:

@@ -150,6 +150,8 @@ def _generation_line(entry: dict[str, Any]) -> str:
         line += f" rollback to snapshot {entry['rollback_to']:016x}"
     if entry["standby"]:
         line += " standby"
+    if entry["holder"]:
+        line += f" holder {entry['holder']} number {entry['holder_number']}"
     return f"{line} ({entry['permit']})" if entry["permit"] else line
 
 

@@ -278,8 +278,9 @@ def _migrate(fields: Any, version: int) -> None:
         _add_to_each(record.get("lineage"), {"standby": ""})
     if version < 7:
         if isinstance(record := fields.get("facts"), dict):
-            record |= {"digests_id": 0, "digests_serial": 0}
             record |= {"moved_from": "", "moved_to": "", "move_generation": 0}
+            record |= {"digests_id": 0, "digests_serial": 0, "voided_holder": 0}
+            _add_to_each(record.get("lineage"), {"holder": "", "holder_number": 0})
         if isinstance(epochs := fields.get("epochs"), list):
             epochs += [1, 1]
 

@@ -1503,6 +1503,36 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.SNAPSHOT_KEPT,
         first_seed=_RESTORE_SEED,
     ),
+    # The holder.
+    *(
+        _mutant(name, function, old, new, Rule.HOLDER, first_seed=16_000_000)
+        for name, function, old, new in (
+            (
+                "keep-the-former-holder-connected",
+                "Holding._start",
+                "self._keep_clients_out(True)\n            volume.outbox.abandon_clients = True",
+                "pass",
+            ),
+            (
+                "grant-before-the-member-has-the-holder",
+                "Holding._change",
+                "yield self._rollback.flush()\n        yield self._is_final",
+                "yield self._is_final",
+            ),
+            (
+                "admit-any-holder",
+                "Holding.judge_client",
+                "if hold == ticket.hold and hold.node:",
+                "if hold.node:",
+            ),
+            (
+                "keep-the-holder-through-a-power-loss",
+                "VolumeRecord.open",
+                "rebooted and not self.clean and self.hold.node",
+                "False",
+            ),
+        )
+    ),
     # The metadata file.
     _mutant(
         "overwrite-the-newest-superblock",

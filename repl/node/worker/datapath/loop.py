@@ -495,7 +495,7 @@ class DataPath:
         self.turns += 1
         if time.monotonic() - begun > SLOW_TURN_S:
             self.slow_turns += 1
-        if self._stalled and not self._congested():
+        if self._stalled and (not self._congested() or self.volume.is_changing_holder):
             self._loop.call_soon(self._resume_stalled)
 
     def _after_outbox(self) -> None:

@@ -1,0 +1,31 @@
+"""The holder: a node that uses a volume over the network, and alone."""
+
+from repl.wording import STATUS
+
+TEMPLATES = {
+    "held": "{holder} holds {volume}, and a volume is attached on one node at a time "
+    "→ unmount and detach it on {holder}; if {holder} is dead, repeat the command with "
+    "--take-over, which loses the writes that {holder} has not synced",
+    "used-by-clients": "{node} serves it to other clients: {names:, } → stop them; or close them "
+    "with --take-over, which loses the writes that they have not synced",
+    "holder-on-primary": "{node} is not the primary of {volume} → " + STATUS,
+    "holder-interrupted": "the primary of {volume} has changed, or cannot reach its peer "
+    "→ repeat the command; if it fails again: " + STATUS,
+    "keeps-no-holders": "{peer} runs a version of repld that would forget the holder "
+    "→ upgrade {peer}, then repeat the command",
+    # Why a device fails.
+    "hold-taken": "{holder} has taken {volume} over",
+    "hold-ended": "the hold on {volume} has ended: it was released, or a power loss, a forced "
+    "promotion or a rollback may have changed the data under the device",
+    "hold-older": "{node} serves an older or another {volume} than the device has used",
+    # Events.
+    "HOLDER_CHANGED": "{holder} holds {volume} now, with the number {number}",
+    "HOLDER_RELEASED": "{holder} no longer holds {volume}",
+}
+
+REMEDIES = {
+    "VOLUME_HELD": "Unmount and detach the volume on the node that the message names. If that node "
+    "is dead, add `--take-over` to `replctl mount` or `replctl attach`.",
+    "HOLD_LOST": "Treat it as a crash: mount the volume again, and let the filesystem and the "
+    "applications recover.",
+}
