@@ -64,6 +64,8 @@ class Credentials:
     signature: Signature = field(default=Signature(), compare=False)
     #: When the certificate expires, in seconds since 1970; 0 without one.
     expires_time_s: float = field(default=0.0, compare=False)
+    #: Those of `names` that the certificate has as DNS names.
+    dns_names: tuple[str, ...] = field(default=(), compare=False)
 
     @property
     def shown(self) -> str:

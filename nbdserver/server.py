@@ -215,21 +215,26 @@ class Server:
                 await asyncio.sleep(ACCEPT_RETRY_S)
                 continue
             failed = False
-            self.counters.accepted += 1
-            try:
-                negotiation = _Negotiation(self, sock, client_address(sock))
-            except Exception:  # a bug must end only this client, not the listener
-                log.exception("closed a new client after an internal error")
-                sock.close()
-                continue
-            # Count here rather than in the task, so that a burst of clients cannot exceed the limit
-            # before their tasks start.
-            self.handshakes += 1
-            negotiation.task = self._start(self._negotiate(negotiation))
-            negotiation.task.add_done_callback(partial(self._clean_up_unstarted, negotiation))
-            evicted = self._slots.enter(negotiation, negotiation.origin, loop.time())
-            if evicted is not None:
-                self._evict(evicted)
+            self.take(sock)
+
+    def take(self, sock: socket.socket) -> asyncio.Task[None] | None:
+        """Negotiate on a connected socket, and own it. Return the task, or None if it is closed."""
+        self.counters.accepted += 1
+        try:
+            negotiation = _Negotiation(self, sock, client_address(sock))
+        except Exception:  # a bug must end only this client, not the listener
+            log.exception("closed a new client after an internal error")
+            sock.close()
+            return None
+        # Count here rather than in the task, so that a burst of clients cannot exceed the limit
+        # before their tasks start.
+        self.handshakes += 1
+        task = negotiation.task = self._start(self._negotiate(negotiation))
+        task.add_done_callback(partial(self._clean_up_unstarted, negotiation))
+        evicted = self._slots.enter(negotiation, negotiation.origin, task.get_loop().time())
+        if evicted is not None:
+            self._evict(evicted)
+        return task
 
     def _evict(self, negotiation: _Negotiation) -> None:
         self.counters.turned_away("handshakes")

@@ -221,6 +221,7 @@ class _Proxy:
                 names=names,
                 fingerprint=fingerprint,
                 expires_time_s=message.get("expires_time_s", 0.0),
+                dns_names=tuple(message.get("dns_names", ())),
             )
             answer.set_result((plain, credentials))
         else:

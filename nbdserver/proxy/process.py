@@ -215,6 +215,7 @@ def identity_of(session: ssl.SSLObject) -> dict[str, Any]:
     names = [name for name in names if len(json.dumps(name)) <= NAME_BYTES_MAX][:NAMES_MAX]
     return {
         "names": names,
+        "dns_names": [name for name in names if ("DNS", name) in alternatives],
         "fingerprint": hashlib.sha256(raw).hexdigest() if raw else "",
         "expires_time_s": ssl.cert_time_to_seconds(certificate["notAfter"]) if raw else 0.0,
     }

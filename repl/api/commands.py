@@ -194,6 +194,48 @@ class GrowStop(Command, verb="grow-stop"):
     """Stop a grow that is still checking the new space."""
 
 
+# The holder.
+
+
+class Acquire(
+    Command,
+    verb="acquire",
+    result="number ticket volume",
+    runs_in=BOTH,
+    timeout_s=40,
+    needs_caller=True,
+):
+    """Let only this node's device use the volume. A node that holds it already keeps its number."""
+
+    node: Annotated[str, "the node that is to hold the volume"] = ""
+    force: Annotated[bool, "true to take it from another holder, and to close all clients"] = False
+    stale: Annotated[int, "a number that the node holds and replaces by a new one, or 0"] = 0
+
+
+class Release(
+    Command, verb="release", result="volume", runs_in=BOTH, timeout_s=40, needs_caller=True
+):
+    """End a node's hold, if it has one. No write of its device lands afterwards."""
+
+    node: Annotated[str, "the node that is to hold the volume no longer"] = ""
+    number: Annotated[int, "the number of the hold to end, or 0 for any"] = 0
+
+
+class Route(
+    Command, verb="route", route="POST /v1/route", result="node tls replicas", runs_in=SUPERVISOR
+):
+    """Tell a holder's monitor where the volume's replicas are, and how to connect to them."""
+
+    volume: Annotated[str, "the volume's name"] = ""
+
+
+class Admit(Command, verb="admit", route="", result="size_bytes ticket", timeout_s=3):
+    """Check a device's ticket, and return an up-to-date one."""
+
+    node: str
+    ticket: str
+
+
 # Snapshots.
 
 SnapshotName = Annotated[str, "the snapshot's name"]

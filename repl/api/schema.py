@@ -270,6 +270,13 @@ class RollbackStatus(TypedDict):
     restoring: Annotated[bool, "On the primary: it only follows if a running restore fails."]
 
 
+class HolderStatus(TypedDict):
+    """The node whose device alone may use the volume."""
+
+    node: Annotated[str, "Its name."]
+    number: Annotated[int, "It grows with each new holder."]
+
+
 class StandbyStatus(TypedDict):
     """What a standby follows, and the backup that it holds."""
 
@@ -610,6 +617,7 @@ class VolumeStatus(TypedDict):
     repaired_sectors: NotRequired[Annotated[RepairedSectorsStatus, "Its unreadable sectors."]]
     snapshots: NotRequired[Annotated[SnapshotsStatus, "Its snapshots."]]
     standby: NotRequired[Annotated[StandbyStatus | None, "Null for an ordinary volume."]]
+    holder: NotRequired[Annotated[HolderStatus | None, "Null unless a node has acquired it."]]
     undo: NotRequired[Annotated[UndoStatus, "Its discarded versions."]]
     disk_io: NotRequired[Annotated[DiskIoStatus, "How the worker reads and writes the backing."]]
     slow_turns: NotRequired[Annotated[int, "Turns of the worker that took unusually long."]]

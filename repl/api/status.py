@@ -125,8 +125,18 @@ def failover_blockers(volume: VolumeStatus) -> list[ProblemStatus]:
     return failover["blockers"] if (failover := volume.get("failover")) else []
 
 
+def holder_client(node: str) -> str:
+    """Return the name by which a holder's device appears among the clients."""
+    return f"holder {node}"
+
+
+def is_holder_client(name: str) -> bool:
+    """Return whether this client is a holder's device, which follows the primary by itself."""
+    return name.startswith(holder_client(""))
+
+
 def clients_that_hold(volume: VolumeStatus) -> list[str]:
     """Return the names of the clients that a demotion would have to disconnect."""
     if (forwarding := volume.get("forwarding")) is None or forwarding["refusal"] is not None:
-        return volume["client_names"]
+        return [name for name in volume["client_names"] if not is_holder_client(name)]
     return [client["name"] for client in forwarding["clients"] if client["primary_only"]]

@@ -14,6 +14,7 @@ from repl.api.status import (
     has_diverged,
     is_connected,
     is_forwarding,
+    is_holder_client,
     is_in_sync,
     is_resuming,
     is_rolling_back,
@@ -105,6 +106,14 @@ def device(volume: VolumeStatus) -> str:
         return ""
     points = ", ".join(found["mount_points"])
     return f"{found['device']}, " + (f"mounted on {points}" if points else "not mounted")
+
+
+def holder(volume: VolumeStatus) -> str:
+    """Return the node that holds the volume; "" if none does."""
+    if (found := volume.get("holder")) is None:
+        return ""
+    is_away = volume["serving"] and not any(map(is_holder_client, volume["client_names"]))
+    return f"attached on {found['node']}" + (", which is not connected" if is_away else "")
 
 
 def failover(volume: VolumeStatus) -> str:
@@ -296,6 +305,7 @@ def lines(volume: VolumeStatus) -> Iterator[Line]:
     """Yield one line for each thing that the volume has, such as a device or services."""
     for label, summary in (
         ("Device", device),
+        ("Holder", holder),
         ("Growing", growth),
         ("Verified", verified),
         ("Snapshot", snapshots),

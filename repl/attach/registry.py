@@ -76,6 +76,8 @@ class Record:
     frozen: str = ""
     #: The signal that makes this monitor force-detach. One of version 0.1.0 takes SIGUSR1.
     force_signal: signal.Signals = FORCE_SIGNAL
+    #: The number with which this node holds the volume. 0 for a device on the local replica.
+    holder: int = 0
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self) | {"phase": self.phase.value, "force_signal": self.force_signal.name}
@@ -95,6 +97,7 @@ class Record:
             program=None if program is None else ProcessId.from_json(program),
             frozen=str(fields["frozen"]),
             force_signal=signal.Signals[fields.get("force_signal", "SIGUSR1")],
+            holder=int(fields.get("holder", 0)),
         )
 
 
@@ -110,6 +113,7 @@ class Folder:
     """The files of one volume's attachment."""
 
     def __init__(self, run: Path, volume: str) -> None:
+        self.run = run
         self.volume = volume
         self._attached = run / FOLDER_NAME
         self.path = self._attached / volume
@@ -117,6 +121,7 @@ class Folder:
         self._lost_path = self._attached / ".lost" / volume
         self.proxy_socket = self.path / "relay.sock"
         self.growth_socket = self.path / "grow.sock"
+        self.tunnel_socket = self.path / "hold.sock"
         #: The stable name of the device, whose number depends on what else is attached.
         self.link = run / LINKS_NAME / volume
 

@@ -83,7 +83,12 @@ class DaemonVolumes:
         facts = self._client.run(MetadataDump(), volume).get("metadata", {}).get("facts", {})
         try:
             entries = [
-                Generation(int(entry["id"]), int(entry["primary"]), entry["origin"] == DATA_LOST)
+                Generation(
+                    int(entry["id"]),
+                    int(entry["primary"]),
+                    entry["origin"] == DATA_LOST,
+                    entry.get("holder", ""),
+                )
                 for entry in facts["lineage"]
             ]
             return Lineage(int(facts["node_id"]), entries)

@@ -23,8 +23,10 @@ from repl.attach.host.host import Host, logs_to_journal
 from repl.attach.host.processes import ignore_habitual_signals
 from repl.attach.monitor.daemon_liveness import DaemonProcess
 from repl.attach.monitor.process import Monitor, MonitorSettings, protect_process
+from repl.attach.monitor.tunnel import Tunnel
 from repl.attach.registry import Folder
 from repl.cli.daemon_volumes import DaemonVolumes
+from repl.cli.holding import Hold
 from repl.system import log_stream
 from repl.vocabulary.errors import ReplError
 
@@ -48,9 +50,14 @@ def main() -> int:
     host = Host()
     try:
         driver = choose(drivers_for(host, folder), fields["way"])
-        daemon = DaemonVolumes(Client(fields["control"]))
-        process = DaemonProcess(fields["control"])
-        monitor = Monitor(settings, folder, driver, host, daemon, _announce, process)
+        client = Client(fields["control"])
+        if "hold" in fields:
+            hold = Hold(client, settings.volume, **fields["hold"])
+            tunnel = Tunnel(settings.volume, folder.tunnel_socket, hold)
+            monitor = Monitor(settings, folder, driver, host, hold, _announce, tunnel=tunnel)
+        else:
+            daemon, process = DaemonVolumes(client), DaemonProcess(fields["control"])
+            monitor = Monitor(settings, folder, driver, host, daemon, _announce, process)
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             return runner.run(monitor.run())
     except ReplError as error:

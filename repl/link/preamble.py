@@ -21,6 +21,9 @@ NAME_BYTES = 64
 FLAG_TLS = 1
 FLAG_FORWARDING = 2
 FLAG_CALL = 4
+FLAG_DEVICE = 8
+#: In the order of their fields in `Preamble`.
+_FLAGS = (FLAG_TLS, FLAG_FORWARDING, FLAG_CALL, FLAG_DEVICE)
 #: In place of the volume, in the preamble of a call. No volume can have this name.
 NO_VOLUME = "*"
 #: What the node whose name sorts lower sends first on a connection that the other node has dialled.
@@ -55,14 +58,17 @@ class Preamble:
     forwarding: bool = False
     #: Whether it carries a call to the supervisor, and concerns no worker.
     call: bool = False
+    #: Whether it carries the requests of a device on the sender, which holds the volume.
+    device: bool = False
 
 
 def encode(preamble: Preamble) -> bytes:
     """Return the 256 bytes that open a connection."""
+    chosen = (preamble.tls, preamble.forwarding, preamble.call, preamble.device)
     body = _LAYOUT.pack(
         MAGIC,
         VERSION,
-        FLAG_TLS * preamble.tls | FLAG_FORWARDING * preamble.forwarding | FLAG_CALL * preamble.call,
+        sum(flag for flag, is_set in zip(_FLAGS, chosen, strict=True) if is_set),
         _name(preamble.volume),
         _name(preamble.sender),
         _name(preamble.expected),
@@ -83,11 +89,11 @@ def decode(data: bytes) -> Preamble:
         raise PreambleVersionError(why, volume)
     if crc32c(data[:-4]) != checksum:
         raise PreambleError("the preamble's checksum is wrong")
-    if flags & ~(FLAG_TLS | FLAG_FORWARDING | FLAG_CALL):
+    if flags & ~sum(_FLAGS):
         why = f"the preamble has flags that this node does not know: {flags:#x}"
         raise PreambleVersionError(why, volume)
-    tls, forwarding, call = (bool(flags & each) for each in (FLAG_TLS, FLAG_FORWARDING, FLAG_CALL))
-    return Preamble(_text(volume), _text(sender), _text(expected), tls, forwarding, call)
+    chosen = (bool(flags & each) for each in _FLAGS)
+    return Preamble(_text(volume), _text(sender), _text(expected), *chosen)
 
 
 def encode_refusal(code: str, sentence: str, *, primary: bool = False) -> bytes:

@@ -104,6 +104,15 @@ def ask_for(name: str) -> Steps:
     return (yield from _offered())[0]
 
 
+def refusal_of_go(why: str) -> bytes:
+    """Return all that a server sends to refuse the handshake of `ask_for`."""
+    text = why.encode()[:4096]
+    greeting = GREETING.pack(NBD_MAGIC, NBD_OPTION_MAGIC, NBD_FLAG_FIXED_NEWSTYLE)
+    return (
+        greeting + OPTION_REPLY.pack(NBD_REP_MAGIC, Option.GO, Reply.ERR_POLICY, len(text)) + text
+    )
+
+
 def ask_for_description(name: str) -> Generator[Send | Need, bytes, tuple[Offer, str]]:
     """Run the client handshake; return the offer and its description. Raises HandshakeFailed."""
     client_flags = yield from _greeted()

@@ -20,6 +20,8 @@ class Generation:
     id: int
     primary: int
     data_lost: bool = False
+    #: The node that held the volume, or "".
+    holder: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,4 +46,6 @@ def taken_over(lineage: Lineage, since: int) -> str:
             return TAKEN_OVER
         if generation.data_lost:
             return "the volume was promoted with data loss meanwhile (--lose-data)"
+        if generation.holder:
+            return f"{generation.holder} has taken the volume over"
     return "the volume's lineage no longer contains the generation that the device last used"

@@ -5,7 +5,7 @@ The monitor runs from `attach` until the device is detached, which happens in on
 - On SIGTERM or SIGINT, as soon as the device is unused.
 - On SIGWINCH from systemd, after the monitor has unmounted it (see `Release`).
 - By force, when the attachment is dead (see `DaemonLiveness`), the program that serves the device
-  has exited, or an operator sends `FORCE_SIGNAL`.
+  has exited, its hold is lost (see `Tunnel`), or an operator sends `FORCE_SIGNAL`.
 
 Invariant: everything that the monitor creates is either in its record or disappears when it dies.
 """
@@ -33,6 +33,7 @@ from repl.attach.drivers import nbdfuse
 from repl.attach.drivers.driver import Driver
 from repl.attach.drivers.force_detach import force_detach
 from repl.attach.drivers.fuse import FuseDriver
+from repl.attach.growth_request import grow_attachment
 from repl.attach.host import stack, systemd
 from repl.attach.host.host import Host
 from repl.attach.host.processes import ProcessId
@@ -40,6 +41,7 @@ from repl.attach.host.release import Release
 from repl.attach.monitor.daemon_liveness import DaemonLiveness, DaemonProcess
 from repl.attach.monitor.growth import DeviceGrowth
 from repl.attach.monitor.reconnect import Daemon, DaemonConnection
+from repl.attach.monitor.tunnel import PATIENCE_S, Tunnel
 from repl.attach.registry import FORCE_SIGNAL, Folder, Phase, Record
 from repl.vocabulary.errors import Refused, ReplError
 
@@ -74,7 +76,9 @@ class Monitor:
         daemon: Daemon,
         announce: Callable[[str], None],
         daemon_process: DaemonProcess | None = None,
+        tunnel: Tunnel | None = None,
     ) -> None:
+        self._tunnel = tunnel
         self._settings = settings
         self._folder = folder
         self._driver = driver
@@ -95,6 +99,8 @@ class Monitor:
         )
         me = ProcessId.of(os.getpid())
         self._record = Record(settings.volume, driver.name, me, settings.made_by, Phase.ATTACHING)
+        # Until the number is known, any marks the device as a holder's.
+        self._record = replace(self._record, holder=int(tunnel is not None))
         self._detach_requested = asyncio.Event()
         self._force_requested = asyncio.Event()
         self._force_reason = "an operator requested it"
@@ -126,6 +132,8 @@ class Monitor:
                 with contextlib.closing(await self._serve_growth(device)):
                     self._on_attached(device)
                     tasks.append(asyncio.create_task(self._release_on_request(device)))
+                    if self._tunnel is not None:
+                        tasks.append(asyncio.create_task(self._follow_hold(self._tunnel, device)))
                     return await self._watch(device, reconnecting)
             except BaseException:
                 # A bug, or the process is exiting. Do not leave a device without a monitor.
@@ -137,7 +145,28 @@ class Monitor:
             await asyncio.gather(*tasks, return_exceptions=True)
             threading.excepthook = former_hook
             self._proxy.drop_server()
+            if self._tunnel is not None:
+                await self._tunnel.close()
             self._folder.remove(lost=self._is_force_detached)
+
+    async def _follow_hold(self, tunnel: Tunnel, device: Path) -> None:
+        """Let the device grow with the volume, and fail it when the hold is lost."""
+
+        async def grow() -> None:
+            while True:
+                await asyncio.sleep(PATIENCE_S)
+                with contextlib.suppress(ReplError, OSError):  # `DeviceGrowth` has logged it
+                    if tunnel.size_bytes > stack.size_bytes(device) and not self._record.frozen:
+                        folder = self._folder
+                        await grow_attachment(folder.run, folder.volume, tunnel.size_bytes)
+
+        growing = asyncio.create_task(grow())
+        try:
+            await tunnel.lost.wait()
+        finally:
+            growing.cancel()
+        self._force_reason = tunnel.why_lost
+        self._force_requested.set()
 
     def _on_thread_failure(
         self, loop: asyncio.AbstractEventLoop, failure: threading.ExceptHookArgs
@@ -225,6 +254,9 @@ class Monitor:
     async def _open_connection(self) -> Offer:
         volume = self._settings.volume
         try:
+            if self._tunnel is not None:
+                await self._tunnel.open()
+                self._record = replace(self._record, holder=self._tunnel.number)
             offer = await self._connection.open()
         except HandshakeFailed as refusal:
             unknown = refusal.cause is Cause.UNKNOWN

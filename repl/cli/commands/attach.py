@@ -5,9 +5,8 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +23,8 @@ from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S, listener_pid
 from repl.cli import parameters
 from repl.cli.commands.switch import act_on_services
 from repl.cli.commands.wait import DURATION
-from repl.cli.daemon_volumes import DaemonVolumes
+from repl.cli.confirm import confirm_by_name
+from repl.cli.holding import AnyVolumes
 from repl.cli.output import Session, pass_session, write_words
 from repl.system.spawn import own_environment, own_program
 from repl.vocabulary.errors import NoSuchThing, Refused, ReplError
@@ -41,10 +41,47 @@ dead_after_option = click.option(
 )
 
 
-def attachments(session: Session) -> Attachments:
-    """Return this node's attachments, whose records are beside the daemon's control socket."""
+def take_over_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add --take-over, and its --confirm."""
+    take_over = click.option(
+        "--take-over",
+        is_flag=True,
+        help="Take VOL from the node that has it attached. That node's device fails, and its "
+        "unsynced writes are lost.",
+    )
+    confirm = click.option("--confirm", metavar="VOL", help="Confirm --take-over without a prompt.")
+    return take_over(confirm(command))
+
+
+def confirm_take_over(volume: str, given: str | None, command: str) -> None:
+    """Raise NotConfirmed unless the operator accepts what --take-over loses."""
+    loss = f"the node that has {volume} attached loses its device and its unsynced writes"
+    command += f" --take-over --confirm {volume}"
+    confirm_by_name(volume, given, command, lambda: f"With --take-over, {loss}.", loss)
+
+
+def attachments(session: Session, volumes: AnyVolumes | None = None) -> Attachments:
+    """Return this node's attachments, whose records are beside the daemon's control socket.
+
+    volumes: has chosen the way to the volume by the time that a monitor starts.
+    """
     control = Path(parameters.absolute(session.client.socket_path))
-    return Attachments(control.parent, Host(), partial(_start_monitor, control))
+
+    def start(settings: dict[str, Any]) -> subprocess.Popen[bytes]:
+        return _start_monitor(control, settings | (volumes.settings if volumes else {}))
+
+    return Attachments(control.parent, Host(), start)
+
+
+def release_left_hold(session: Session, volume: str) -> list[str]:
+    """Release the volume if its monitor could not. Return a warning if that fails too."""
+    try:
+        with attachments(session).locked(volume):
+            AnyVolumes(session.client).release_unused(volume)
+    except ReplError as error:
+        why = f"{error.what.rstrip('.')}: {error.why}"
+        return [f"This node may still hold {volume} ({why}). Later, run:  replctl detach {volume}"]
+    return []
 
 
 def _start_monitor(control: Path, settings: dict[str, Any]) -> subprocess.Popen[bytes]:
@@ -96,19 +133,30 @@ driver_option = click.option(
 @parameters.volume
 @dead_after_option
 @driver_option
+@take_over_options
 @pass_session
-def attach(session: Session, volume: str, dead_after_s: float, driver: str | None) -> None:
+def attach(
+    session: Session,
+    volume: str,
+    dead_after_s: float,
+    driver: str | None,
+    take_over: bool,
+    confirm: str | None,
+) -> None:
     """Attach VOL as a block device of this node and print its path.
 
-    If VOL is already attached, print the existing path. The volume must be primary on this node.
-    Its partitions appear as PATHp1, PATHp2 and so on.
+    If VOL is already attached, print the existing path. A node with a replica must be the
+    primary. Any other node of the cluster uses VOL over the network. Its partitions appear as
+    PATHp1, PATHp2 and so on.
     """
-    here = attachments(session)
+    volumes = AnyVolumes(session.client, take_over=take_over)
+    here = attachments(session, volumes)
     here.check_allowed()
+    if take_over:
+        confirm_take_over(volume, confirm, f"replctl attach {volume}")
     with here.locked(volume):
         found = here.find(volume)
         if found is None:
-            volumes = DaemonVolumes(session.client)
             role = volumes.role(volume)
             if role != "primary":
                 raise not_primary(volume, role, f"replctl promote {volume}")
@@ -148,6 +196,7 @@ def detach(session: Session, volume: str, force: bool, release: bool) -> None:
     """
     here = attachments(session)
     here.check_allowed()
+    record = here.folder(volume).load()
     if release and not force and volume in here.recorded():
         _release_all(here, [volume])
     else:
@@ -155,21 +204,24 @@ def detach(session: Session, volume: str, force: bool, release: bool) -> None:
             try:
                 here.detach(volume, force=force)
             except Refused as refusal:
-                if refusal.code == "NOT_ATTACHED":
-                    _check_known(session, volume)
-                raise
-    session.done({"volume": volume, "detached": True}, f"{volume} is detached.")
+                if refusal.code != "NOT_ATTACHED" or not _release_after_crash(session, volume):
+                    raise
+    result: dict[str, Any] = {"volume": volume, "detached": True}
+    if record is not None and record.holder:
+        result["warnings"] = release_left_hold(session, volume)
+    session.done(result, f"{volume} is detached.")
 
 
-def _check_known(session: Session, volume: str) -> None:
-    """Raise NoSuchThing for a volume that a running daemon does not have."""
+def _release_after_crash(session: Session, volume: str) -> bool:
+    """Return whether this node held the volume. Raises NoSuchThing if a daemon does not know it."""
     try:
         session.client.volume(volume)
     except NoSuchThing:
         raise
     except ReplError:
         # The daemon is unreachable. The caller's NOT_ATTACHED error is still correct.
-        return
+        return False
+    return AnyVolumes(session.client).release_unused(volume)
 
 
 @click.command("detach-all")

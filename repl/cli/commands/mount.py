@@ -20,9 +20,16 @@ from repl.attach.mount.mount import Mounting
 from repl.attach.mount.request import MountRequest
 from repl.attach.mount.unmount import Unmounting
 from repl.cli import parameters
-from repl.cli.commands.attach import attachments, dead_after_option, driver_option
+from repl.cli.commands.attach import (
+    attachments,
+    confirm_take_over,
+    dead_after_option,
+    driver_option,
+    release_left_hold,
+    take_over_options,
+)
 from repl.cli.commands.role import peer_dead_statement
-from repl.cli.daemon_volumes import DaemonVolumes
+from repl.cli.holding import AnyVolumes
 from repl.cli.output import Session, pass_session, write_words
 from repl.vocabulary.errors import ReplError, UsageError
 
@@ -51,11 +58,21 @@ POLL_PAUSE_S = 0.1
 @click.option("--allow-nonempty", is_flag=True, help="Mount even if that hides files in DIR.")
 @dead_after_option
 @driver_option
+@take_over_options
 @pass_session
-def mount(session: Session, /, mkfs: str | None, driver: str | None, **fields: Any) -> None:
+def mount(
+    session: Session,
+    /,
+    mkfs: str | None,
+    driver: str | None,
+    take_over: bool,
+    confirm: str | None,
+    **fields: Any,
+) -> None:
     """Mount the filesystem on VOL at DIR: promote, attach, check, mount.
 
-    If a step fails, what was done before it is undone.
+    A node without a replica uses VOL over the network. If a step fails, what was done before
+    it is undone.
     """
     request = MountRequest(mkfs=mkfs or "", driver=driver or "", **fields)
     volume, peer_dead = request.volume, request.peer_dead
@@ -68,10 +85,12 @@ def mount(session: Session, /, mkfs: str | None, driver: str | None, **fields: A
     if peer_dead is not None:
         write_words(peer_dead_statement(session, volume, peer_dead))
     attachments(session).check_allowed()
+    if take_over:
+        confirm_take_over(volume, confirm, request.command())
     _await_own_services(session, volume)
-    volumes = DaemonVolumes(session.client)
+    volumes = AnyVolumes(session.client, take_over=take_over, promote=request.promote)
     # Write to stderr even with --json: an interrupted command prints no JSON for a failed rollback.
-    mounting = Mounting(attachments(session), volumes, Host(), _undisturbed, write_words)
+    mounting = Mounting(attachments(session, volumes), volumes, Host(), _undisturbed, write_words)
     with _ended_by_signals():
         done = mounting.mount(request)
     session.done(
@@ -90,7 +109,10 @@ def umount(session: Session, directory: str, demote: bool, force: bool) -> None:
 
     With --force, unflushed writes are lost.
     """
-    unmounting = Unmounting(attachments(session), DaemonVolumes(session.client), Host())
+    here = attachments(session)
+    unmounting = Unmounting(here, AnyVolumes(session.client), Host())
+    here.check_allowed()
+    held = [name for name in here.recorded() if (it := here.folder(name).load()) and it.holder]
     with _ended_by_signals():
         done = unmounting.umount(directory, demote=demote, force=force)
     sentence = f"{done.volume} is unmounted from {done.directory}"
@@ -98,7 +120,10 @@ def umount(session: Session, directory: str, demote: bool, force: bool) -> None:
     sentence += ", and secondary on this node." if done.demoted else "."
     if done.lost:
         sentence += f" Unflushed writes are lost: {done.lost}."
-    session.done(dataclasses.asdict(done), sentence)
+    result = dataclasses.asdict(done)
+    if done.detached and done.volume in held:
+        result["warnings"] = release_left_hold(session, done.volume)
+    session.done(result, sentence)
 
 
 def _await_own_services(session: Session, volume: str) -> None:

@@ -36,7 +36,8 @@ def attachment_of(run: Path, volume: str) -> AttachmentStatus | None:
 def current_record(run: Path, volume: str) -> Record | None:
     """Return the record of the volume's device, if that is attached and still exists."""
     record = Folder(run, volume).load()
-    if record is None or record.phase is Phase.ATTACHING:
+    # A holder's device does not depend on the replica that a move may have brought to its node.
+    if record is None or record.phase is Phase.ATTACHING or record.holder:
         return None
     is_of_this_boot = record.guardian.boot_id == shared_boot_id()
     return record if is_of_this_boot and (record.guardian.alive or _device_exists(record)) else None

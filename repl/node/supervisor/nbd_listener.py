@@ -16,6 +16,7 @@ worker has decided, or is disconnected so that it reconnects.
 | is secondary, or cannot be opened | refused with the reason; held if when_secondary = "hold" |
 | is stopped | the same, but a block device is never held |
 | is being rolled back or restored | held |
+| has a holder, whose device connects to the peer port instead | refused |
 | is a standby | granted read-only, on either node: the snapshot of the backup that it holds |
 
 For a block device (`DEVICE_SIGNATURE`), the row for `export = "any"` does not apply. A snapshot,
@@ -45,6 +46,7 @@ from repl.api.commands import SnapshotExport
 from repl.api.schema import NegotiationStatus, VolumeStatus
 from repl.config.settings import Config
 from repl.node.contexts import contexts_of, contexts_of_snapshot
+from repl.node.ipc import Message
 from repl.node.logs import logger
 from repl.node.supervisor.waiting_clients import Refusals
 from repl.node.supervisor.worker_process import WorkerProcess
@@ -91,7 +93,7 @@ class NbdListener:
         self._config = config
         self._node_name = config.node.name
         self._workers = workers
-        limits, files = _negotiation_limits(config), _tls_files(config)
+        limits, files = negotiation_limits(config), _tls_files(config)
         self._server = Server(self, self._on_agreed, limits, config.nbd.tls, files, proxy_lost)
         self._log = logger("nbd")
         #: Both are keyed by volume name.
@@ -101,7 +103,7 @@ class NbdListener:
     def reconfigure(self, config: Config) -> None:
         """Apply a new configuration to the clients that negotiate from now on."""
         self._config = config
-        self._server.set_limits(_negotiation_limits(config))
+        self._server.set_limits(negotiation_limits(config))
         if (files := _tls_files(config)) is not None:
             self._server.use_tls_files(files)
 
@@ -220,6 +222,8 @@ class NbdListener:
     ) -> ExportInfo | Refusal | None:
         """Return the reply that the worker's last status calls for, or None to hold the client."""
         volume = worker.last_volume()
+        if begins and (holder := volume.get("holder")) and not volume.get("resume_pending"):
+            return Refusal(Reply.ERR_POLICY, f"{worker.name} is attached on {holder['node']}")
         export = volume["export"]
         forwarding = volume.get("forwarding")
         may_forward = forwarding is not None and forwarding["refusal"] is None and not is_device
@@ -277,16 +281,7 @@ class NbdListener:
     ) -> None:
         # From here on the worker counts and limits its clients.
         self._server.client_gone()
-        # A snapshot offers hundreds of contexts, and only the chosen ones matter now.
-        export = dataclasses.replace(agreed.export, contexts=agreed.terms.contexts)
-        message = {
-            "kind": "client",
-            "peer_name": client,
-            "leftover": base64.b64encode(agreed.leftover).decode(),
-            "agreed": terms.to_json(export, agreed.terms),
-            "primary_only": agreed.signature == DEVICE_SIGNATURE,
-        }
-        name = export.name.partition("@")[0]
+        message, name = client_message(agreed, client), agreed.export.name.partition("@")[0]
         with sock, wire or contextlib.nullcontext():
             sockets = [sock] if wire is None else [sock, wire]
             worker = self._workers.get(name)
@@ -296,6 +291,19 @@ class NbdListener:
                     volume=name,
                     client=client,
                 )
+
+
+def client_message(agreed: Agreed, client: str) -> Message:
+    """Return the message that passes a negotiated client to its worker."""
+    # A snapshot offers hundreds of contexts, and only the chosen ones matter now.
+    export = dataclasses.replace(agreed.export, contexts=agreed.terms.contexts)
+    return {
+        "kind": "client",
+        "peer_name": client,
+        "leftover": base64.b64encode(agreed.leftover).decode(),
+        "agreed": terms.to_json(export, agreed.terms),
+        "primary_only": agreed.signature == DEVICE_SIGNATURE,
+    }
 
 
 async def _snapshot_export(worker: WorkerProcess, name: str) -> ExportInfo | Refusal:
@@ -316,6 +324,6 @@ async def _snapshot_export(worker: WorkerProcess, name: str) -> ExportInfo | Ref
     )
 
 
-def _negotiation_limits(config: Config) -> Limits:
+def negotiation_limits(config: Config) -> Limits:
     limits = config.nbd.limits
     return dataclasses.replace(limits, waiting_bytes=min(limits.waiting_bytes, LEFTOVER_BYTES_MAX))

@@ -23,6 +23,7 @@ from repl.link import preamble
 from repl.link.causes import Cause, LinkFailure, code_of_refusal
 from repl.link.preamble import Preamble, PreambleError, PreambleVersionError
 from repl.node.logs import RepeatLimit, logger
+from repl.node.supervisor.holder_listener import HolderListener
 from repl.node.supervisor.remote_callers import RemoteCallers
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.system.background import spawn
@@ -56,8 +57,10 @@ class PeerListener:
         config: Config,
         workers: Mapping[str, WorkerProcess],
         callers: RemoteCallers | None = None,
+        holders: HolderListener | None = None,
     ) -> None:
         self._callers = callers
+        self._holders = holders
         self._config = config
         self._workers = workers
         #: The tasks of unverified connections, as an ordered set, oldest first.
@@ -156,6 +159,9 @@ class PeerListener:
 
     async def _route(self, sock: socket.socket, host: str, port: int) -> None:
         asked = preamble.decode(await _read_exactly(sock, preamble.PREAMBLE_BYTES))
+        if asked.device:
+            await self._take_device(sock, asked, host)
+            return
         if asked.call:
             await self._take_call(sock, asked, host)
             return
@@ -191,6 +197,16 @@ class PeerListener:
         }
         if not worker.pass_socket(message, sock):
             self._drop(host, f"the worker of {asked.volume} cannot accept a connection now")
+
+    async def _take_device(self, sock: socket.socket, asked: Preamble, host: str) -> None:
+        config, me = self._config, self._config.node.name
+        is_known = asked.sender in (me, *config.peers) and asked.expected == me
+        if refusal := self._wrong_tls(asked, host):
+            self._drop(host, refusal[1].rstrip("."))
+        elif config.cluster is None or self._holders is None or not is_known:
+            self._drop(host, f"{me} serves no device of {asked.sender} as {asked.expected}")
+        else:
+            await self._holders.take(sock, asked)
 
     async def _take_call(self, sock: socket.socket, asked: Preamble, host: str) -> None:
         config, callers = self._config, self._callers

@@ -40,6 +40,7 @@ from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.certificates import CertificateWatch
 from repl.node.supervisor.commands.call import Call
 from repl.node.supervisor.event_log import EventFile
+from repl.node.supervisor.holder_listener import HolderListener
 from repl.node.supervisor.monitoring.hook import Hook
 from repl.node.supervisor.monitoring.log_losses import dropped_lines, reporting_losses
 from repl.node.supervisor.monitoring.page import Page
@@ -85,7 +86,11 @@ class Supervisor:
         call_tls = CallTls(lambda: self._config)
         self.remote_nodes = RemoteNodes(lambda: self._config, call_tls)
         self._remote_callers = RemoteCallers(self, call_tls)
-        self._peer_listener = PeerListener(config, self.workers, self._remote_callers)
+        proxy_lost = partial(self._emit, "TLS_PROXY_ENDED")
+        self._holders = HolderListener(lambda: self._config, self.workers, proxy_lost)
+        self._peer_listener = PeerListener(
+            config, self.workers, self._remote_callers, self._holders
+        )
         self.reloader.follow(self._peer_listener.reconfigure)
         self._certificates = CertificateWatch(config, self._emit)
         self._event_file = EventFile(config.node.state_dir)
@@ -182,6 +187,7 @@ class Supervisor:
         # The stack unwinds in reverse, so the TLS proxies stop after the workers. The workers' last
         # replies to TLS clients still pass through them.
         self._stack.push_async_callback(self._nbd_listener.end_tls)
+        self._stack.push_async_callback(self._holders.close)
         self._stack.push_async_callback(self._volumes.stop_workers)
         for volume in self._volumes:
             volume.lifecycle.open()

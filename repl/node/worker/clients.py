@@ -47,6 +47,8 @@ class NegotiatedClient(NamedTuple):
     peer_name: str
     #: The client is a block device of `replctl`, which is never forwarded.
     primary_only: bool = True
+    #: For a holder's device: its node and its ticket.
+    holder: tuple[str, str] | None = None
 
     def close(self) -> None:
         """Close the sockets of a client that cannot be served."""
@@ -90,10 +92,12 @@ class VolumeClients:
             client.close()
             return None
         export, terms = client.agreed
+        # A device's write on a new connection must shut out the late ones of its former connection.
+        writers = self.writers if client.holder is None else "one"
         connection = Connection(
             self._loop,
             client.sock,
-            dataclasses.replace(export, writers=self.writers),
+            dataclasses.replace(export, writers=writers),
             backend,
             client.leftover,
             self.limits,

@@ -88,7 +88,10 @@ class Worker:
             agreed = terms.from_json(message["agreed"])
             leftover = base64.b64decode(message["leftover"])
             name, primary_only = message["peer_name"], message.get("primary_only", True)
-            volume.take_client(NegotiatedClient(sock, wire, agreed, leftover, name, primary_only))
+            client = NegotiatedClient(sock, wire, agreed, leftover, name, primary_only)
+            if holder := message.get("holder"):
+                client = client._replace(holder=(holder[0], holder[1]))
+            volume.take_client(client)
         elif kind == "peer":
             sock = socket.socket(fileno=fds.pop(0))
             volume.take_peer(

@@ -32,7 +32,7 @@ from repl.core.model.undo import Room
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.node.clock import volume_now_s
-from repl.node.worker import restore_export
+from repl.node.worker import restore_export, tickets
 from repl.node.worker.client_sizes import ClientSizes
 from repl.node.worker.clients import ClientTally, NegotiatedClient, VolumeClients
 from repl.node.worker.datapath.loop import DataPath
@@ -315,6 +315,9 @@ class ServedVolume:
         self._links.on_volume_changed()
         if self.forwarding is not None:
             self.forwarding.on_volume_changed()
+            backend = self.forwarding.backend
+            if backend.clients and self._engine and self._engine.volume.record.hold.node:
+                self._loop.call_soon(backend.abandon_clients)
             core = None if self._engine is None else self._engine.volume
             if core and core.query(queries.settled_peer) != self.forwarding.peer_name:
                 self._loop.call_soon(self._point_forwarding)
@@ -336,7 +339,7 @@ class ServedVolume:
 
         with contextlib.suppress(OSError, ReplError):
             record = Folder(Path(self.settings.run_dir), self.name).load()
-            if record is not None:
+            if record is not None and not record.holder:
                 record.guardian.signal(record.force_signal)
 
     # Clients.
@@ -353,7 +356,11 @@ class ServedVolume:
             else:
                 self._take_reader(client, snapshot)
             return
-        backend = None if self.forwarding is None else self.forwarding.backend
+        core, holder = engine.volume, client.holder
+        if not (core.judge_client(None) if holder is None else tickets.judge(core, *holder)).ok:
+            client.close()  # the holder has changed since the handshake
+            return
+        backend = None if self.forwarding is None or holder else self.forwarding.backend
         others = self._connections()
         connection = self._clients.connection(client, backend or engine, others)
         if connection is None:
@@ -384,9 +391,10 @@ class ServedVolume:
             exports.add(connection, export)
 
     def _connections(self) -> Collection[Connection]:
+        direct = () if self._engine is None else self._engine.clients
         if self.forwarding is not None:
-            return self.forwarding.backend.clients
-        return () if self._engine is None else self._engine.clients
+            return {*self.forwarding.backend.clients, *direct}  # a holder uses no gateway
+        return direct
 
     def client_names(self) -> list[str]:
         return sorted(connection.peer_name for connection in self._connections())
@@ -485,6 +493,7 @@ class ServedVolume:
                 primary = peer["name"]
         names, forwarding = self.client_names(), self.forwarding
         followed = standby.decode(core.snapshots.rollback.standby)
+        hold = core.record.hold
         is_awaited = core.is_primary and not core.serving and followed is None
         return status | {
             "clients": len(names),
@@ -504,6 +513,7 @@ class ServedVolume:
             "undo": cast(UndoStatus, self._engine.store.undo.summary()),
             "snapshots": cast(SnapshotsStatus, core.snapshots.status()),
             "standby": followed,
+            "holder": {"node": hold.node, "number": hold.number} if hold.node else None,
             "disk_io": {
                 "cache": self._engine.cache,
                 "engine": self._engine.disk.engine,

@@ -44,4 +44,5 @@ class Site:
 
     def attachment(self) -> Record | None:
         """Return the record of the volume's local block device, if it has one."""
-        return Folder(self.run, self.volume).load()
+        record = Folder(self.run, self.volume).load()
+        return None if record is None or record.holder else record

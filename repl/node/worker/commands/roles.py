@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from repl.api.commands import Continue, Demote, FailoverPause, FailoverResume, JsonObject, Promote
+from repl.api.status import is_holder_client
 from repl.api.usage import dropping
 from repl.core import actions, queries
 from repl.core.membership.promotion import PromoteRequest
@@ -89,7 +90,8 @@ async def demote(call: Call, command: Demote) -> JsonObject:
     if is_guarded:
         _check_forwarding(call)
     call.served.demotions += 1
-    if is_guarded and (names := call.data_path.client_names):
+    names = [name for name in call.data_path.client_names if not is_holder_client(name)]
+    if is_guarded and names:
         holders = "1 client holds" if len(names) == 1 else f"{len(names)} clients hold"
         raise _held(call, f"{holders} it", f"attached: {', '.join(names[:8])}")
     # Always tell the core to drop clients. Without `drop_clients`, any remaining requests are from
@@ -103,7 +105,8 @@ async def demote(call: Call, command: Demote) -> JsonObject:
 
 def _check_forwarding(call: Call) -> None:
     """Raise Refused if a demotion would close clients that expect to ride through it."""
-    forwarding, names = call.served.forwarding, call.served.client_names()
+    forwarding = call.served.forwarding
+    names = [name for name in call.served.client_names() if not is_holder_client(name)]
     if forwarding is not None and names and forwarding.backend.gateway.view.peer_forwards is False:
         refusal = forwarding.report.refusal()
         cause = "the volume has no peer" if refusal is None else refusal["why"]

@@ -128,6 +128,8 @@ def require_no_clients(call: Call, what: str) -> None:
     served, names = call.served, call.served.client_names()
     if served.forwarding is not None and served.forwarding.backend.gateway.peer_clients:
         names.append("clients of the other node")
+    if (holder := call.volume.record.hold.node) and not names:
+        names.append(f"a device on {holder}")
     if names and call.volume.serving:
         raise Refused(
             f"{what}.",

@@ -1,0 +1,107 @@
+"""The commands with which a node uses a volume over the network. See docs/internals/holder.md."""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+
+from repl.api.commands import Acquire, JsonObject, Release, Route
+from repl.api.status import is_connected
+from repl.config.addresses import Address
+from repl.config.settings import Config, PeerSettings
+from repl.link import preamble
+from repl.node.supervisor.attachment_status import current_record
+from repl.node.supervisor.commands.call import Call, handles
+from repl.vocabulary.errors import NoSuchThing, Refused
+
+
+@handles(Acquire)
+async def acquire(call: Call, command: Acquire) -> JsonObject:
+    config, name = call.config, call.name
+    me, what = config.node.name, f"Cannot attach {name} on {command.node}."
+    _require_cluster(config)
+    if command.node != me and command.node not in config.peers:
+        why = f"the nodes are: {', '.join(sorted([me, *config.peers]))}"
+        raise NoSuchThing(what, why, "replctl list", code="NO_SUCH_PEER")
+    if primary := await _primary_elsewhere(call):
+        return await call.remote_nodes.run(primary, command, name, caller_fd=call.caller_fd)
+    if own := [
+        each.name for each in config.volumes[name].start if each.kind in ("mount", "device")
+    ]:
+        why = f"its service {own[0]} attaches it on its primary, {me}"
+        advice = f"use it on {me}, or take that service out of its `start`"
+        raise Refused(what, why, advice, code="VOLUME_HELD")
+    record = current_record(Path(config.node.control).parent, name)
+    if record is not None and not command.force:
+        advice = f"unmount and detach it on {me}; or repeat the command with --take-over, which "
+        advice += f"loses the writes that {me} has not synced"
+        raise Refused(what, f"{me} has it attached, as {record.device}", advice, code="VOLUME_HELD")
+    result = await call.forward(command)
+    if record is not None:
+        # A monitor of an older release would reconnect once the hold has ended.
+        record.guardian.signal(record.force_signal)
+    return result
+
+
+@handles(Release)
+async def release(call: Call, command: Release) -> JsonObject:
+    if primary := await _primary_elsewhere(call):
+        return await call.remote_nodes.run(primary, command, call.name, caller_fd=call.caller_fd)
+    return await call.forward(command)
+
+
+async def _primary_elsewhere(call: Call) -> str:
+    """Return the peer if it is connected and primary, or else ""."""
+    volume = await call.worker.ask_volume()
+    if volume["role"] == "primary" or call.config.cluster is None:
+        return ""
+    primaries = (p["name"] for p in volume["peers"] if is_connected(p) and p["role"] == "primary")
+    return next(primaries, "")
+
+
+@handles(Route)
+async def route(call: Call, command: Route) -> JsonObject:
+    config = call.config
+    _require_cluster(config)
+    me, has_tls = config.node.name, config.tls is not None
+    known = {**config.peers, me: _self_as_peer(config)}
+    nodes = list(call.member.locate(command.volume) if call.member else ())
+    if (here := config.volumes.get(command.volume)) is not None:
+        nodes += [me, *here.peers]
+    replicas = [
+        {
+            "node": node,
+            "addresses": [
+                [each.host, each.port]
+                for each in known[node].addresses
+                if has_tls or config.node.insecure or each.is_loopback
+            ],
+            "fingerprint": known[node].fingerprint,
+            "preamble": preamble.encode(
+                preamble.Preamble(command.volume, me, node, has_tls, device=True)
+            ).hex(),
+        }
+        for node in dict.fromkeys(nodes)
+        if node in known
+    ]
+    tls = None if config.tls is None else dataclasses.asdict(config.tls)
+    return {"node": me, "tls": tls, "replicas": replicas}
+
+
+def _self_as_peer(config: Config) -> PeerSettings:
+    """A move may bring a replica to the holder's own node."""
+    if (listen := config.node.listen) is None:
+        return PeerSettings(name=config.node.name)
+    if listen.is_wildcard:
+        listen = Address("::1" if ":" in listen.host else "127.0.0.1", listen.port)
+    return PeerSettings(name=config.node.name, addresses=(listen,))
+
+
+def _require_cluster(config: Config) -> None:
+    if config.cluster is None:
+        raise Refused(
+            f"{config.node.name} cannot lend or borrow a volume.",
+            "it has no [cluster] table",
+            "attach the volume on its primary:  replctl status",
+            code="ATTACH_IMPOSSIBLE",
+        )

@@ -1,0 +1,51 @@
+"""The commands that acquire and release a volume, and admit its holder's device."""
+
+from __future__ import annotations
+
+from repl.api.commands import Acquire, Admit, JsonObject, Release
+from repl.api.status import is_holder_client
+from repl.core import actions
+from repl.core.model.verdict import Verdict, refused
+from repl.node.worker import tickets
+from repl.node.worker.commands.call import Call, handles, require_granted, retry
+from repl.wording.reasons import reason
+
+
+@handles(Acquire)
+async def acquire(call: Call, command: Acquire) -> JsonObject:
+    volume, served = call.volume, call.served
+    result: JsonObject = {}
+
+    async def attempt() -> Verdict:
+        # No client can connect between this list and the start of the change.
+        names = [name for name in served.client_names() if not is_holder_client(name)]
+        if served.forwarding is not None and served.forwarding.backend.gateway.peer_clients:
+            names.append("clients of the other node")
+        action = actions.Acquire(command.node, command.force, command.stale, tuple(names[:8]))
+        verdict = await call.ask(action)
+        hold = volume.stored_record.hold
+        if verdict.ok and hold.node != command.node:
+            return refused("VOLUME_BUSY", reason("changing"))
+        if verdict.ok:
+            result.update(number=hold.number, ticket=tickets.issue(volume))
+        return verdict
+
+    what = f"Cannot attach {served.name} on {command.node}"
+    require_granted(what, await retry(attempt, call.is_wanted))
+    return result
+
+
+@handles(Release)
+async def release(call: Call, command: Release) -> JsonObject:
+    action = actions.Release(command.node, command.number)
+    verdict = await retry(lambda: call.ask(action), call.is_wanted)
+    require_granted(f"Cannot release {call.served.name} from {command.node}", verdict)
+    return {}
+
+
+@handles(Admit)
+async def admit(call: Call, command: Admit) -> JsonObject:
+    volume = call.volume
+    verdict = tickets.judge(volume, command.node, command.ticket)
+    require_granted(f"{call.here} does not serve {command.node}", verdict)
+    return {"size_bytes": volume.served_bytes, "ticket": tickets.issue(volume)}

@@ -1,0 +1,1 @@
+"""Devices on nodes that hold a volume over the network."""
