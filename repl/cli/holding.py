@@ -143,6 +143,7 @@ def _at_the_primary(call: Callable[[], T]) -> T:
         try:
             return call()
         except ReplError as error:
-            if error.code != "NOT_PRIMARY" or time.monotonic() > deadline_s:
+            is_passing = error.code in ("NOT_PRIMARY", "NODE_UNREACHABLE")
+            if not is_passing or time.monotonic() > deadline_s:
                 raise
         time.sleep(RETRY_PAUSE_S)

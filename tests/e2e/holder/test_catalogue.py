@@ -28,7 +28,7 @@ def create(nodes):
     alpha, beta, *_others = nodes
     wait_for(lambda: alpha.ctl_ok("create", "r0", "64MiB", "--nodes", "alpha,beta") or 1, 90)
     for node in nodes:
-        wait_for(lambda node=node: node.ctl_ok("status", "r0"), DEADLINE_S)
+        wait_for(lambda node=node: node.ctl_ok("snapshot", "list", "r0") or 1, DEADLINE_S)
     return wait_ready(alpha, beta)
 
 
