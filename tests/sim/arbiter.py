@@ -71,9 +71,9 @@ class Register:
         self.values: dict[str, str] = {}
         #: Every value that was ever stored, oldest first: (key, value).
         self.history: list[tuple[str, str]] = []
-        self.paths = {"alpha": Path.UP, "beta": Path.UP}
-        self._path_changes = {"alpha": 0, "beta": 0}
-        self._delayed: dict[str, list[Callable[[], None]]] = {"alpha": [], "beta": []}
+        self.paths = dict.fromkeys(world.names, Path.UP)
+        self._path_changes = dict.fromkeys(world.names, 0)
+        self._delayed: dict[str, list[Callable[[], None]]] = {name: [] for name in world.names}
         #: The serial that each node was told last since its boot, unless it found no record.
         self._seen: dict[str, int] = {}
         #: Counts the losses of data. Each restarts the arbiter, which ends the requests under way.
@@ -82,7 +82,7 @@ class Register:
         #: The log at each value of `history`.
         self.logs: list[Log] = []
         #: How many of each node's next measurements of the position fail.
-        self.failing_measurements: dict[str, float] = {"alpha": 0, "beta": 0}
+        self.failing_measurements: dict[str, float] = dict.fromkeys(world.names, 0)
         #: Whether other volumes, elections and compactions add to the log by chance.
         self.is_busy = False
         #: By daemon: its last measurement with its time.

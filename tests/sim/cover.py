@@ -128,9 +128,12 @@ class Cover:
         """If both died now: does the next meeting make them one?"""
         if any(node.is_tampered for node in self._world.nodes.values()):
             return  # only the other node's memory may know what that backing lacks
+        if self._is_swapping():
+            return
         self.asked += 1
         choice = choice or self._choice
-        cut = choice.choice(_CUTS)
+        names = dict(zip(("alpha", "beta"), self._world.nodes, strict=True))
+        cut = frozenset(names[place] for place in choice.choice(_CUTS))
         alpha, beta = (
             self._dead(node, node.name in cut, choice) for node in self._world.nodes.values()
         )
@@ -148,6 +151,8 @@ class Cover:
 
     def check_apart(self) -> None:
         """The nodes are apart: would the next meeting, as they are, make them one?"""
+        if self._is_swapping():
+            return
         alpha, beta = (self._present(node) for node in self._world.nodes.values())
         if alpha is None or beta is None:
             return
@@ -175,6 +180,14 @@ class Cover:
                     blocks.mark(write.offset, write.length)
             self._check_blocks(blocks, source, target, when)
         self._check_winner(source, target, when, frozenset())
+
+    def _is_swapping(self) -> bool:
+        """Whether it depends on the newcomer which two nodes would meet."""
+        node = None if self._world.mover is None else self._world.mover.staying
+        if node is None:
+            return False
+        records = [node.laws.record, node.core.record] if node.running else [node.stored_facts()]
+        return any(record.move_generation for record in records)
 
     # The two sides.
 

@@ -427,7 +427,7 @@ class DiskWork:
             node.later(node.world.disk_delay_s(node), lambda: node.unless_held("reads", told))
 
         def report(hole_end: int, digests: bytes | None) -> None:
-            if node.core.state.peers[peer].phase is Phase.SOURCE:
+            if peer == node.peer and node.core.state.peers[peer].phase is Phase.SOURCE:
                 # A late answer to an earlier connection is no event.
                 node.note(Event.CHUNK_READ)
             node.core.chunk_read(peer, number, hole_end, digests)

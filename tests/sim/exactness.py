@@ -78,6 +78,9 @@ class Exactness:
             self._excuse = f"the backing of {node.name} is {trust.value}"
         self.on_stored(node)
 
+    def on_swap(self) -> None:
+        self._excuse = "the new pair was never in sync"
+
     def on_stored(self, node: Node) -> None:
         """Only its intents tell what a crashed node has changed without its peer."""
         record = node.laws.record
@@ -89,6 +92,8 @@ class Exactness:
     def check(self, target: Node, jobs: list[ApplyJob]) -> None:
         """Hold the frames that a node is about to apply against the rule."""
         source = self._world.other(target)
+        if self._world.is_spare(target):
+            return
         if not source.running or source.core.state.peers[target.name].source is None:
             return  # no resync runs, or these frames have outlived their sender
         if source.is_tampered and any(job[1] in _RESYNC for job in jobs):

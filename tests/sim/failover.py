@@ -66,11 +66,11 @@ def with_pacemaker(policy: FailoverPolicy) -> FailoverPolicy:
     return FailoverPolicy(PACEMAKER, PACEMAKER, policy.lease_s, fence_after_s=4.0)
 
 
-def with_failover(plan: Plan) -> Plan:
+def with_failover(plan: Plan, *, may_be_managed: bool = True) -> Plan:
     """Return the plan with an engine on both nodes, and with steps that suit it."""
     choice = random.Random(f"failover {plan.seed}")
     is_attended = choice.random() < 0.3
-    is_managed = has_pacemaker(plan.seed)
+    is_managed = may_be_managed and has_pacemaker(plan.seed)
     foreign = _ONLY_ETCD if is_managed else _ONLY_PACEMAKER
     own = [drawn for drawn in actions.drawn(lie=False, failover=True) if drawn[0] not in foreign]
     pool = [*actions.drawn(lie=False), *own, *own]
@@ -111,7 +111,7 @@ def _draw_path(choice: random.Random) -> Values:
 def arbiter(scenario: Scenario, node: Node, values: Values) -> None:
     """The arbiter misbehaves for a while, towards one node or both."""
     world = scenario.world
-    for name in NODE_NAMES if values[1] else (node.name,):
+    for name in world.names if values[1] else (node.name,):
         world.fault("etcd", f"is {values[0]} for {name}")
         world.register.set_path_for(name, Path(values[0]), cast(float, values[2]))
 
@@ -169,7 +169,7 @@ def partition(scenario: Scenario, node: Node, values: Values) -> None:
     world.fault("link", f"is partitioned, and etcd is {values[1]} for {node.name}")
     world.register.set_path(node.name, Path(values[1]))
     if values[0]:
-        world.network.stall(*[NODE_NAMES, (node.name,), (node.peer,)][cast(int, values[0]) - 1])
+        world.network.stall(*[world.names, (node.name,), (node.peer,)][cast(int, values[0]) - 1])
     else:
         world.network.cut = True
         world.network.reset()
@@ -408,7 +408,7 @@ def _expect_write(scenario: Scenario, nodes: list[Node], what: str) -> None:
 
 def _silence_link(world: World) -> None:
     """Hold both directions. Unlike a stall, that is not ended by the timer of an earlier one."""
-    for name in NODE_NAMES:
+    for name in scenario.world.names:
         world.network.hold(name)
 
 
@@ -471,7 +471,7 @@ def _link_goes_silent(scenario: Scenario, primary: Node, _secondary: Node) -> No
 
 def _arbiter_is_away(scenario: Scenario, primary: Node, _secondary: Node) -> None:
     world, generation_id = scenario.world, primary.laws.record.generation.id
-    for name in NODE_NAMES:
+    for name in scenario.world.names:
         world.register.set_path(name, world.dice.arbiter.choice(list(Path)[1:]))
     for _ in range(4):
         answered = world.answered_ops

@@ -8,7 +8,7 @@ from collections.abc import Hashable, Iterable
 from typing import TYPE_CHECKING, cast
 
 from repl.core.model.bitmap import Bitmap
-from repl.core.model.lineage import Origin
+from repl.core.model.lineage import Origin, answered_since
 from repl.core.model.outbox import Commit, MapName, SendJob
 from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.wire import Type
@@ -20,7 +20,9 @@ if TYPE_CHECKING:
 
 
 #: Frames by which a side gives a right or a copy away.
-_LAST_WORDS = frozenset({Type.DISCARD, Type.DISCARDED, Type.RESOLVE_ANSWER, Type.LEAVE})
+_LAST_WORDS = frozenset(
+    {Type.DISCARD, Type.DISCARDED, Type.RESOLVE_ANSWER, Type.LEAVE, Type.RETIRE_STORED}
+)
 #: The in-sync set, and whether the copy was inconsistent.
 Decided = tuple[tuple[int, ...], bool]
 
@@ -109,6 +111,12 @@ class Laws:
         forced = new.generation.origin is Origin.DATA_LOST
         if forced and new.generation.counter > old.generation.counter:
             return  # it names no generation of which it may lack writes
+        if (
+            old.move_generation
+            and not new.moved_to
+            and not answered_since(old.lineage, new.generation.id)
+        ):
+            return  # a swap that only this node knew of
         # Only a fork that answered nothing is ever given up, and then the copy is a target.
         older = {entry.id for entry in old.lineage}
         if not new.inconsistent or not new.lineage or new.generation.id not in older:
@@ -197,6 +205,8 @@ class Laws:
             assert isinstance(source, bytes)
             if json.loads(source)["agree"] and not record.outdated:
                 raise self._broken("it agrees to be given up, which is not stored")
+        if kind == Type.RETIRE_STORED and not record.released:
+            raise self._broken("it retires without having stored the release")
         if kind == Type.LEAVE:
             assert isinstance(source, bytes)
             if not (record.released or record.inconsistent):

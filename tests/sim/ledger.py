@@ -128,7 +128,8 @@ class _Sector:
 class Ledger:
     """The history of all requests to one line of copies."""
 
-    def __init__(self, size_bytes: int) -> None:
+    def __init__(self, size_bytes: int, nodes: frozenset[str] = NODES) -> None:
+        self._nodes = nodes
         self.size_bytes = size_bytes
         self._moment = 0
         #: What every sector without an entry in `_open` holds, and the others held before.
@@ -144,7 +145,7 @@ class Ledger:
         self.acked_writes = 0
         self.acked_flushes = 0
         #: By node: acknowledged writes that it does not hold.
-        self._without = dict.fromkeys(sorted(NODES), 0)
+        self._without = dict.fromkeys(sorted(nodes), 0)
         #: Writes that were answered without one of the nodes.
         self.acked_alone = 0
         self._parent: Ledger | None = None
@@ -191,8 +192,8 @@ class Ledger:
             return self._make_permanent(op.submitted, only_on)
         if op.kind in WRITES:
             self.acked_writes += 1
-            self.acked_alone += holders != NODES
-            for node in NODES - holders:
+            self.acked_alone += len(holders) < 2
+            for node in self._nodes - holders:
                 self.behind.add(node)
                 self._without[node] += 1
             # What a node applied before it lost power is in no cache any more.
@@ -402,7 +403,7 @@ class Ledger:
 
         `lacks`: this line acknowledged writes that the copy does not hold and nobody gave up.
         """
-        line = Ledger(self.size_bytes)
+        line = Ledger(self.size_bytes, self._nodes)
         line._moment = self._moment
         line._power_lost = dict(self._power_lost)
         line._settled[:] = image[: self.size_bytes]

@@ -79,6 +79,8 @@ class Lines:
                 self._behind_since_s.pop(node.name, None)
             self._generation_stored(node, after.generation)
             self._world.fencing.on_generation_stored(node, after)
+        if self._world.mover is not None:
+            self._world.mover.on_stored(node, before, after)
         self._check_choice(node, before, after)
         self._check_time(node, after)
 
@@ -90,7 +92,7 @@ class Lines:
         """An operator who knows that the other node did nothing after the time that is shown may
         vouch for it. Only a copy that nobody may promote need not keep to that."""
         barred = record.inconsistent or record.outdated
-        if barred or node.name not in node.ledger.behind:
+        if barred or node.name not in node.ledger.behind or self._world.is_spare(node):
             return
         since_s = self._behind_since_s.get(node.name)
         lost_s = record.peer(node.peer).contact_lost_s
@@ -101,7 +103,7 @@ class Lines:
 
     def _left_behind(self, node: Node) -> None:
         """It leaves the volume to the other node, which need not be there any more."""
-        if not self._world.complete(self._world.other(node)):
+        if not (self._world.is_spare(node) or self._world.complete(self._world.other(node))):
             self._world.excuse("the only complete copy agreed to be left behind")
 
     def _generation_stored(self, node: Node, generation: Generation) -> None:
@@ -217,6 +219,8 @@ class Lines:
         if after.generation.id in theirs.discarded and theirs.generation.id in after.discarded:
             raise Violation(Rule.KEPT, "each copy is chosen against the other")
         went_back = after.generation.id in {entry.id for entry in before.lineage[1:]}
+        if before.move_generation and not after.moved_to:
+            return  # it gives up only a swap
         if went_back and theirs.inconsistent and not theirs.everything_suspect:
             # One whose disk failed meanwhile was a whole one when the choice was made.
             text = f"{node.name} gives up its own, and the other copy is no whole one"

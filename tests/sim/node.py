@@ -11,11 +11,13 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
 from repl.core import actions, queries
+from repl.core.membership.peer_names import configure_peers
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import Arming, FailoverPolicy, PacemakerRequest, RegisterRequest
 from repl.core.model.outbox import Outbox
 from repl.core.model.pins import Trust
-from repl.core.model.record import PeerRecord, VolumeRecord
+from repl.core.model.placement import Placement
+from repl.core.model.record import PEERS_MAX, PeerRecord, VolumeRecord
 from repl.core.model.states import ChangeKind, Phase, Role, Task
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
@@ -67,7 +69,9 @@ class Node:
     def __init__(self, world: World, name: str, peer: str, node_id: int) -> None:
         self.world = world
         self.name = name
-        self.peer = peer
+        self.configured_peer = peer
+        #: With a move, on the node that stays.
+        self.placement = Placement()
         self.node_id = node_id
         self.ledger: Ledger = world.ledger
         size_bytes = world.geometry.size_bytes
@@ -83,7 +87,8 @@ class Node:
         self.laws: Laws
         self.last_known: Laws | None = None
         self.work: DiskWork
-        self.port = PeerPort(self)
+        self._ports: dict[str, PeerPort] = {}
+        self._swap_id = 0
         self.client_port = ClientPort(self)
         self.health = Health(self)
         #: Set in a seed with snapshots.
@@ -138,6 +143,33 @@ class Node:
         self._seen: Seen = _NOTHING_SEEN
         self._working_since = 0
 
+    @property
+    def peer(self) -> str:
+        if self.placement.move is None:
+            return self.configured_peer
+        return self.world.mover.peer_of_staying()
+
+    def set_peer(self, name: str) -> None:
+        self.configured_peer = name
+
+    @property
+    def linked_names(self) -> tuple[str, ...]:
+        move = self.placement.move
+        return (self.configured_peer,) if move is None else (move.leaving, move.newcomer)
+
+    @property
+    def port(self) -> PeerPort:
+        return self.port_to(self.peer)
+
+    def port_to(self, name: str) -> PeerPort:
+        if name not in self._ports:
+            self._ports[name] = PeerPort(self, name)
+        return self._ports[name]
+
+    def phase_towards(self, other: Node) -> Phase:
+        session = self.core.parts.sessions.get(other.name)
+        return Phase.DOWN if session is None else session.peer.phase
+
     def say(self, text: str) -> None:
         """A line of the trace."""
         self.world.say(self.name, text)
@@ -187,11 +219,15 @@ class Node:
         self, loaded: Loaded, boot_number: int, random_id: Callable[[], int], trust: Trust
     ) -> Volume:
         """Make the core of a process that starts with this metadata."""
-        world = self.world
+        world, record = self.world, loaded.record
+        if world.mover is not None:
+            record = configure_peers(record, loaded.maps, self.linked_names, PEERS_MAX)
+            for name in set(loaded.maps.dirty).difference(self.linked_names):
+                del loaded.maps.dirty[name]
         return Volume(
             VOLUME,
             self.name,
-            loaded.record,
+            record,
             loaded.maps,
             boot_id=f"{self.name}-{boot_number}",
             random_id=random_id,
@@ -203,6 +239,7 @@ class Node:
             failover=self.policy,
             arming=self._arming,
             trust=trust,
+            placement=self.placement,
         )
 
     def start(self, gateway_port: GatewayPort | None = None) -> bool:
@@ -238,10 +275,12 @@ class Node:
         self._waiting.clear()
         self._answers.clear()
         self._seen = _NOTHING_SEEN
-        self.port = PeerPort(self)
+        self._ports, self._swap_id = {}, loaded.record.move_generation
         self.laws = self.last_known = Laws(self.name, loaded.record, loaded.maps)
         self.world.exactness.on_started(self, has_crashed=not loaded.record.clean, trust=trust)
         self.volume = self.open(loaded, self.boot_number, self.world.random_id, trust)
+        if self.world.mover is not None:
+            self.volume.set_zeroes_test(_is_zeroes)  # only these seeds restore a grown volume
         if gateway_port is not None:
             self.client_port = gateway_port
             gateway_port.on_reopened()
@@ -287,6 +326,7 @@ class Node:
         self.crash()
         # The kernel dropped the pages that it could not write.
         self.meta.lose_power(Loss.SOME, self.world.dice.disks)
+        self._on_disks_changed()
 
     def sync_failed(self) -> None:
         """The kernel drops the pages of the backing that it could not write."""
@@ -324,7 +364,12 @@ class Node:
         self.meta.lose_power(loss, choice, tear=TEAR)
         if self.snapshots is not None:
             self.snapshots.place.lose_power(choice)
+        self._on_disks_changed()
         self.world.cache_lost(self)
+
+    def _on_disks_changed(self) -> None:
+        if self.world.mover is not None:
+            self.world.mover.on_disks_changed()
 
     @property
     def is_armed(self) -> bool:
@@ -353,7 +398,10 @@ class Node:
         self.volume = None
         self.backlog = Backlog()
         self.incarnation += 1
-        self.port.end(silent=silent)
+        self._on_disks_changed()
+        for port in self._ports.values():
+            port.end(silent=silent)
+        self._ports = {}
         self.client_port.end(silent=silent)
         if self.snapshots is not None:
             self.snapshots.port.end(silent=silent)
@@ -375,7 +423,8 @@ class Node:
 
         def close() -> None:
             self.client_port.abandon()
-            self.core.state.peers[self.peer].drop("this node is stopping")
+            for name in self.linked_names:
+                self.core.drop_peer(name, "this node is stopping")
             self._on_closed = closed
             self.core.close()
 
@@ -480,6 +529,8 @@ class Node:
                 growth_work.check_served(self)
         if self.snapshots is not None:
             self.snapshots.look()
+        if world.mover is not None:
+            world.mover.look()
         session = volume.state.peers[self.peer]
         seen = (
             volume.is_primary,
@@ -517,6 +568,9 @@ class Node:
     # Carrying out.
 
     def _carry_out(self, box: Outbox) -> None:
+        if self.core.record.move_generation not in (0, self._swap_id):
+            self._swap_id = self.core.record.move_generation
+            self.world.mover.on_swap_created(self)
         if box.closed:
             self.later(0.0, self._on_closed)
         for message in box.messages or ():
@@ -539,8 +593,8 @@ class Node:
         if box.commit is not None:
             self.effect()
             self.work.commit(box.commit)
-        for jobs in box.send.values():
-            self.port.send(jobs)
+        for name, jobs in box.send.items():
+            self.port_to(name).send(jobs)
         self.core.before_replies(box.replies)
         for op in box.replies:
             self.effect()
@@ -568,8 +622,8 @@ class Node:
             self.client_port.abandon()
         for op in box.forget:
             (self.snapshots if self._is_own(op) else self.client_port).forget(cast(Op, op))
-        for _peer, reason, _ending in box.drop:
-            self.port.drop(reason)
+        for name, reason, _ending in box.drop:
+            self.port_to(name).drop(reason)
         for note in box.notes:
             self.say(f"{note.code or note.level}: {note.text}")
             if self.snapshots is not None:
@@ -627,9 +681,9 @@ class Node:
 
     # Operators and peers.
 
-    def attach(self, end: Socket) -> None:
+    def attach(self, end: Socket, sender: str = "") -> None:
         """A new connection to the peer."""
-        self.backlog.unless_frozen(lambda: self.port.attach(end))
+        self.backlog.unless_frozen(lambda: self.port_to(sender or self.peer).attach(end))
 
     def admin(self, ask: Callable[[int], None], answer: Callable[[Verdict], None]) -> None:
         """Ask the core something; the verdict comes to `answer`."""
@@ -731,3 +785,8 @@ class Node:
     @property
     def writes_in_flight(self) -> bool:
         return self.client_port.writes_in_flight
+
+
+def _is_zeroes(source: object, start: int, end: int) -> bool:
+    payload = source.payload if isinstance(source, Op) else cast(bytes, source)
+    return not any(payload[start:end])

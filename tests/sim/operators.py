@@ -71,7 +71,7 @@ class Operators:
 
     def repair(self) -> None:
         """Mend the disks, restart what failed, start what is down; every second of a calm."""
-        for node in self._world.nodes.values():
+        for node in [each for each in self._world.every.values() if each.started]:
             node.data.mend()
             node.meta.mend()
             node.fuse = None

@@ -32,8 +32,9 @@ _DULL = frozenset({Type.PING, Type.PONG, Type.STATUS})
 class PeerPort:
     """The connection of one process to its peer, if there is one."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, peer: str) -> None:
         self._node = node
+        self._peer = peer
         self._loop = Loop(node.world.clock, node.backlog)
         self._connection: PeerConnection | None = None
         self._socket: Socket | None = None
@@ -54,8 +55,8 @@ class PeerPort:
         if (old := self._connection) is not None:
             self._connection = None
             old.close()
-            node.work.discard(node.peer)
-            node.turn(lambda: volume.peer_down(node.peer, "replaced by a newer connection"))
+            node.work.discard(self._peer)
+            node.turn(lambda: volume.peer_down(self._peer, "replaced by a newer connection"))
             if not node.running:
                 end.close()
                 return
@@ -73,8 +74,12 @@ class PeerPort:
 
     def _up(self, connection: PeerConnection) -> None:
         if connection is self._connection:
-            self._node.note(Event.PEER_UP)
-            self._node.core.peer_up(self._node.peer)
+            self._note(Event.PEER_UP)
+            self._node.core.peer_up(self._peer)
+
+    def _note(self, event: Event) -> None:
+        if self._peer == self._node.peer:
+            self._node.note(event)
 
     # What arrives.
 
@@ -85,21 +90,21 @@ class PeerPort:
         node.turn(lambda: self._frames(frames))
         if not node.running or connection.closed:
             return
-        if node.core.parts.sessions[node.peer].receiver.backlog or node.work.applier_busy:
+        if node.core.backlog(self._peer) or node.work.applier_busy:
             connection.keep_received()
 
     def _frames(self, frames: list[Frame]) -> None:
         node, volume = self._node, self._node.core
-        session = volume.state.peers[node.peer]
+        session = volume.parts.sessions[self._peer].peer
         verbose = node.world.verbose
         try:
             for run in _runs(frames):
                 for kind, seq, offset, *_ in run:
                     if verbose and kind not in _DULL:
                         node.say(f"  ← {kind.name} {seq} {offset}")
-                    if session.connected and not volume.failed:
+                    if session.connected and not (volume.failed or session.is_guest):
                         node.note(kind)
-                volume.peer_frames(node.peer, run)
+                volume.peer_frames(self._peer, run)
         except PeerError as error:
             node.world.peer_error(node, str(error))
             session.broke_protocol(error)
@@ -116,9 +121,9 @@ class PeerPort:
         volume = node.core
 
         def down() -> None:
-            node.work.discard(node.peer)
-            node.note(Event.PEER_DOWN)
-            volume.peer_down(node.peer, reason, broken=connection.broken)
+            node.work.discard(self._peer)
+            self._note(Event.PEER_DOWN)
+            volume.peer_down(self._peer, reason, broken=connection.broken)
 
         node.turn(down)
 
@@ -140,7 +145,8 @@ class PeerPort:
     def _encoded(self, job: SendJob) -> list[bytes]:
         node = self._node
         node.laws.sent(job)
-        node.world.fencing.on_sent(node, job[0])
+        if self._peer == node.peer:
+            node.world.fencing.on_sent(node, job[0])
         if job[0] == Type.GOODBYE and b'"grants"' in cast(bytes, job[6]):
             node.world.fencing.on_withdrawn(node)
         kind, seq, offset, length, generation, flags, source = job
@@ -166,10 +172,11 @@ class PeerPort:
 
     def drop(self, reason: str) -> None:
         """The core wants the connection closed."""
-        self._node.work.discard(self._node.peer)
+        self._node.work.discard(self._peer)
         if self._connection is not None:
             self._node.say(f"drops the connection: {reason}")
-            self._node.note_drop()
+            if self._peer == self._node.peer:
+                self._node.note_drop()
             connection, self._connection = self._connection, None
             connection.close()
 

@@ -89,6 +89,8 @@ class Plan:
     sick_disks: bool = False
     #: With a disk timeout: one of `unfit.DRILLS`.
     fitness_drill: str = ""
+    #: There is a third node, and replicas move.
+    moves: bool = False
 
     @property
     def has_engine(self) -> bool:

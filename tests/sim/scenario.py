@@ -10,7 +10,7 @@ from functools import partial
 from repl.core.failover.register import READ_INTERVAL_S, REQUEST_TIMEOUT_S
 from repl.core.model.states import ChangeKind, Role, Task
 from repl.core.model.verdict import Verdict
-from tests.sim import actions, failover, growth, holders, orders, sick_disks, unfit, unmounted
+from tests.sim import actions, failover, growth, holders, moves, orders, sick_disks, unfit, unmounted
 from tests.sim.bad_sectors import BadSectors, with_bad_sectors
 from tests.sim.cells import Coverage, Row
 from tests.sim.client import Client
@@ -31,7 +31,18 @@ from tests.sim.violation import Rule, Violation
 from tests.sim.world import World
 
 #: Where the kinds of steps are.
-KINDS = (actions, failover, forwarding, growth, orders, snapshots, unfit, unmounted, verifying)
+KINDS = (
+    actions,
+    failover,
+    forwarding,
+    growth,
+    moves,
+    orders,
+    snapshots,
+    unfit,
+    unmounted,
+    verifying,
+)
 #: Virtual time in which everything must be well again once the faults stop; longer where a person
 #: has to find out and act.
 CONVERGENCE_S = 60.0
@@ -83,6 +94,7 @@ class Scenario:
             verbose=verbose,
             swap_ids=plan.swap_ids,
             alone_asks=plan.alone_asks,
+            moves=plan.moves,
         )
         world = self.world
         for node, factor in zip(world.nodes.values(), plan.slow, strict=True):
@@ -123,6 +135,8 @@ class Scenario:
                     break
                 self._faults(steps)
                 self.calm()
+            if self.plan.moves:
+                moves.drill(self)
             if self.plan.sick_disks:
                 sick_disks.Drill(self).run()
             if self.plan.bad_sectors:
@@ -158,7 +172,7 @@ class Scenario:
             world.say("FAIL", outcome.failure)
         outcome.acked_writes, outcome.acked_flushes = world.acked_writes, world.acked_flushes
         outcome.faults, outcome.live_faults = world.faults, world.live_faults
-        outcome.turns = sum(node.turns for node in world.nodes.values())
+        outcome.turns = sum(node.turns for node in world.every.values())
         outcome.virtual_s = world.clock.now_s
         outcome.forced, outcome.chosen = len(world.lines.all) - 1, world.lines.granted
         outcome.log, outcome.coverage = world.log, world.coverage
@@ -217,7 +231,7 @@ class Scenario:
         world.network.link = plan.link
         world.sheltered = False
         for step in steps:
-            node = world.nodes.get(step.node, world.alpha)
+            node = world.beta if step.node == "beta" else world.alpha
             actions.ACTIONS[step.action].do(self, node, step.values)
             self.run(step.wait_s)
             if step.action in actions.AIMS:
@@ -246,10 +260,19 @@ class Scenario:
         world.register.heal()
         if world.dialer is not None:
             world.dialer.is_blocked, world.may_replicate = False, True
-        for node in world.nodes.values():
+        for node in world.every.values():
             world.set_slow(node, 1.0)
         world.network.link = Link(split=self.plan.link.split)
         self.operators.repair()
+        if self.plan.moves:
+            moves.settle(self)
+        self.wait_until_served()
+        self._quiet()
+        if self.plan.snapshot_bytes:
+            snapshots.settle(self)
+
+    def wait_until_served(self) -> None:
+        """Wait until the pair is well, and has a primary."""
         self._wait_until_well()
         self._until_primary()
         if self.plan.snapshot_bytes:
@@ -384,7 +407,7 @@ class Scenario:
         choice = self.world.dice.world
         if eager and choice.random() >= eager:
             return
-        down = [node for node in self.world.nodes.values() if not node.running]
+        down = [node for node in self.world.every.values() if node.started and not node.running]
         if down:
             node = choice.choice(down)
             node.say("starts")
@@ -443,6 +466,8 @@ def plan_of(seed: int) -> Plan:
     """Draw the plan of a seed."""
     honest = actions.drawn(lie=False)
     plan = make_plan(seed, honest, actions.drawn(lie=True), actions.drawn(lie=False, aimed=True))
+    if moves.has_moves(seed):
+        return _plan_with_moves(plan)
     if failover.has_engine(seed):
         plan = failover.with_failover(plan)
     elif seed % 10 in FORCED_SEEDS:
@@ -459,9 +484,32 @@ def plan_of(seed: int) -> Plan:
     return restores.with_restores(snapshots.with_snapshots(unfit.with_fitness(plan)))
 
 
+def _plan_with_moves(plan: Plan) -> Plan:
+    """Leave out what knows only two nodes: Pacemaker, gateways, damage and wrong words."""
+    seed = plan.seed
+    honest = actions.drawn(lie=False)
+    plan = make_plan(seed, honest, [], actions.drawn(lie=False, aimed=True))
+    if seed % 2:
+        plan = failover.with_failover(plan, may_be_managed=False)
+        policies = [replace(each, serve_after_outage_s=0.0) for each in plan.policies]
+        plan = replace(plan, policies=(policies[0], policies[1]))
+    if seed % 5 == 0:
+        plan = growth.with_growth(plan)
+    if seed % 3 == 0:
+        plan = unfit.with_fitness(plan)
+    if seed // 2 % 2:
+        plan = restores.with_restores(snapshots.with_snapshots(plan))
+    return moves.with_moves(plan)
+
+
 def run_plan(plan: Plan, *, verbose: bool = False) -> Outcome:
     """Run one plan to its end."""
-    with applied(plan.geometry), verifying.small_units(plan), snapshots.small_steps():
+    with (
+        applied(plan.geometry),
+        verifying.small_units(plan),
+        snapshots.small_steps(),
+        moves.small_lag(plan),
+    ):
         return Scenario(plan, verbose=verbose).execute()
 
 

@@ -41,6 +41,7 @@ _RECEIVERS = _rows(_SECONDARY, Phase.TARGET, Phase.ESTABLISHED)
 _SOURCES = _both(Phase.SOURCE)
 _VERIFY_FRAMES = (Type.VERIFY_STATE, Type.VERIFY_ASK, Type.VERIFY_ANSWER, Type.VERIFY_CANCEL)
 _GROW_FRAMES = (Type.GROW, Type.GROW_ANSWER, Type.RESIZED)
+_MOVE_FRAMES = (Type.RETIRE, Type.RETIRE_STORED)
 _SNAPSHOT_FRAMES = (
     Type.SNAPSHOTS,
     Type.CUT,
@@ -174,7 +175,7 @@ _ONLY: tuple[tuple[tuple[Column, ...], frozenset[Row], str], ...] = (
         "elsewhere it is refused (full_compare.py)",
     ),
     (
-        (Type.PING, Type.PONG, Type.STATUS, *_GROW_FRAMES, *_SNAPSHOT_FRAMES),
+        (Type.PING, Type.PONG, Type.STATUS, *_GROW_FRAMES, *_SNAPSHOT_FRAMES, *_MOVE_FRAMES),
         _both(*_CONNECTED),
         "frames of an ended connection are discarded",
     ),
@@ -293,6 +294,11 @@ _RARE: tuple[tuple[Iterable[Row], Iterable[Column], str], ...] = (
         _both(*_CONNECTED),
         _GROW_FRAMES,
         "only the seeds of growth.py grow the volume",
+    ),
+    (
+        _both(*_CONNECTED),
+        _MOVE_FRAMES,
+        "only the seeds of moves.py have moves",
     ),
     (
         _both(*_CONNECTED),

@@ -84,6 +84,9 @@ class Rule(enum.Enum):
     ROLLBACK = "rollback"
     #: A former holder's write lands, a grant comes early, or a device meets data unlike its cache.
     HOLDER = "holder"
+    #: A move runs on one replica or on three, holds clients back, leaves no promotable replica, or
+    #: reports an outcome that does not last. A retired replica serves.
+    MOVE = "move"
 
 
 class Violation(AssertionError):

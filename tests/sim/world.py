@@ -7,6 +7,7 @@ so that a seed replays exactly.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 
 from repl.core import actions, queries
 from repl.core.membership.full_resync import FullResyncMethod
@@ -32,6 +33,7 @@ from tests.sim.forwarding.link import Dialer
 from tests.sim.geometry import Geometry
 from tests.sim.ledger import WRITES, Ledger, Op
 from tests.sim.lines import Lines
+from tests.sim.mover import Mover
 from tests.sim.network import Link, Network, Socket
 from tests.sim.node import Node
 from tests.sim.pacemaker import Pacemaker
@@ -55,14 +57,18 @@ class World:
         verbose: bool = False,
         swap_ids: bool = False,
         alone_asks: bool = False,
+        moves: bool = False,
     ) -> None:
+        self.names = (*NODE_IDS, "gamma") if moves else tuple(NODE_IDS)
+        #: Set in a seed with a third node.
+        self.mover: Mover | None = None
         self.dice = Dice(seed)
         self.geometry = geometry or Geometry()
         self.timeouts = timeouts or Timeouts()
         self.verbose = verbose
         self.clock = Clock()
         self.network = Network(self.clock, self.dice.link, link or Link())
-        self.ledger = Ledger(self.geometry.size_bytes)
+        self.ledger = Ledger(self.geometry.size_bytes, frozenset(self.names))
         self.lines = Lines(self, self.ledger)
         self.register = Register(self, self.dice.arbiter)
         self.pacemaker = Pacemaker(self, self.dice.arbiter)
@@ -115,10 +121,32 @@ class World:
         if swap_ids:
             ids = {"alpha": ids["beta"], "beta": ids["alpha"]}
         self._names = {number: name for name, number in ids.items()}
-        self.alpha = Node(self, "alpha", "beta", ids["alpha"])
-        self.beta = Node(self, "beta", "alpha", ids["beta"])
-        self.nodes = {"alpha": self.alpha, "beta": self.beta}
+        #: All nodes, by name.
+        self.every = {
+            "alpha": Node(self, "alpha", "beta", ids["alpha"]),
+            "beta": Node(self, "beta", "alpha", ids["beta"]),
+        }
+        if moves:
+            self.every["gamma"] = Node(self, "gamma", "alpha", 0)
+            self.mover = Mover(self)
         self.clock.after(DIAL_INTERVAL_S, self._dial)
+
+    # The pair. After a move, `alpha` or `beta` is the node that has taken that place.
+
+    @property
+    def nodes(self) -> dict[str, Node]:
+        return self.every if self.mover is None else {node.name: node for node in self.mover.pair}
+
+    @property
+    def alpha(self) -> Node:
+        return self.every["alpha"] if self.mover is None else self.mover.pair[0]
+
+    @property
+    def beta(self) -> Node:
+        return self.every["beta"] if self.mover is None else self.mover.pair[1]
+
+    def is_spare(self, node: Node) -> bool:
+        return self.mover is not None and node is self.mover.spare
 
     # Small services.
 
@@ -147,7 +175,7 @@ class World:
         self.log.append(f"{self.clock.now_s:10.4f} {who:6} {text}")
 
     def other(self, node: Node) -> Node:
-        return self.nodes[node.peer]
+        return self.every[node.peer]
 
     @property
     def acked_writes(self) -> int:
@@ -167,22 +195,31 @@ class World:
 
     def _dial(self) -> None:
         self.clock.after(DIAL_INTERVAL_S * (0.5 + self.dice.world.random()), self._dial)
-        alpha, beta = self.alpha, self.beta
         if self.network.cut or self.network.stalled or not self.may_replicate:
             return
-        ready = alpha.running and beta.running and not alpha.stopping and not beta.stopping
-        ready = ready and not (alpha.backlog.frozen or beta.backlog.frozen)
-        if ready and not alpha.port.connected:
-            ours, theirs = self.network.connect("alpha", "beta")
-            # The dialler's side is up at once; the other accepts a little later.
-            alpha.attach(ours)
-            self.clock.after(self.network.link.delay_s, lambda: self._accept(theirs))
+        self._connect(self.alpha, self.beta)
+        staying = None if self.mover is None else self.mover.staying
+        if staying is not None and staying.running:
+            # A connection may also arrive just after the core has ceased to want it.
+            is_wanted = self.mover.spare.name in staying.core.query(queries.wanted_peers)
+            if is_wanted or self.dice.world.random() < 0.02:
+                self._connect(staying, self.mover.spare)
 
-    def _accept(self, end: Socket) -> None:
-        if self.beta.backlog.frozen:
-            self.beta.backlog.unless_frozen(lambda: self._accept(end))
-        elif self.beta.running and not self.beta.stopping:
-            self.beta.attach(end)
+    def _connect(self, first: Node, second: Node) -> None:
+        ready = first.running and second.running and not first.stopping and not second.stopping
+        ready = ready and not (first.backlog.frozen or second.backlog.frozen)
+        if ready and not first.port_to(second.name).connected:
+            ours, theirs = self.network.connect(first.name, second.name)
+            # The dialler's side is up at once; the other accepts a little later.
+            first.attach(ours, second.name)
+            accept = partial(self._accept, second, theirs, first.name)
+            self.clock.after(self.network.link.delay_s, accept)
+
+    def _accept(self, node: Node, end: Socket, sender: str) -> None:
+        if node.backlog.frozen:
+            node.backlog.unless_frozen(lambda: self._accept(node, end, sender))
+        elif node.running and not node.stopping and sender in node.linked_names:
+            node.attach(end, sender)
         else:
             end.close()
 
@@ -221,6 +258,7 @@ class World:
             node.lose_power(loss, choice)
             record = node.stored_facts()
             counted_on = record.lineage and self.other(node).node_id in record.generation.members
+            counted_on = counted_on or record.move_generation or self.is_spare(node)
             if record.lineage and not (record.clean or record.alone or counted_on):
                 self.excuse("it may lack what only the former disk of its peer has")
 
@@ -238,6 +276,8 @@ class World:
         """`volume adopt --discard`: fresh metadata with another node id, on a new disk or, unless
         `blank`, on the old one as it is."""
         assert not node.running
+        if self.mover is not None and node is self.mover.staying:
+            self.mover.end()  # its new record would not know the outcome
         other = self.other(node)
         one_line = other.ledger is node.ledger and node.name not in other.ledger.behind
         if one_line and not self.complete(other):
@@ -253,9 +293,9 @@ class World:
         self.lines.discarded.add(node.name)
         self.copy_lost(node)
 
-    def new_identity(self, node: Node) -> None:
+    def new_identity(self, node: Node, *, loses_snapshots: bool = True) -> None:
         node.node_id = 1000 + self.next_version()
-        if node.snapshots is not None:
+        if node.snapshots is not None and loses_snapshots:
             self.snapshots.on_loss()
         self._names[node.node_id] = node.name
 
@@ -279,7 +319,7 @@ class World:
     def complete(self, node: Node) -> bool:
         """Whether this node's copy has all that was acknowledged in its line, and says so."""
         source = self.other(node)
-        if source.running and source.core.state.peers[node.name].phase in _MADE_EQUAL:
+        if source.running and source.phase_towards(node) in _MADE_EQUAL:
             # It is inconsistent meanwhile, or will be when what is under way to it arrives.
             return False
         record = node.laws.record if node.running else node.stored_facts()
@@ -300,6 +340,8 @@ class World:
 
     def seen(self, node: Node) -> None:
         """A node's role or phase changed."""
+        if self.is_spare(node):
+            return
         if self.established():
             self.exactness.on_in_sync()
         for listener in list(self.on_seen):
@@ -315,6 +357,8 @@ class World:
         if node.laws.record.generation.standby and op.owner is not node.snapshots:
             raise Violation(Rule.ROLLBACK, f"{node.name} serves {op} from a standby")
         self.check_lone_primary(node, op)
+        if self.mover is not None:
+            self.mover.check_serves(node, op)
         if node.policy.arbiter_id:
             self.fencing.check_alone(node)
         else:
@@ -366,7 +410,7 @@ class World:
             return
         permit = entries[0].permit
         unasked = reasons.reason("no-answer-needed", peer=node.peer).why
-        if not permit.startswith(node.peer) or unasked in permit:
+        if not permit.startswith(node.linked_names) or unasked in permit:
             text = f"{node.name} answers alone: {entries[0].permit!r}"
             raise Violation(Rule.PERMIT, text)
 
@@ -374,6 +418,8 @@ class World:
         """The node serves from now on: what it holds is what was promised."""
         self.say(node.name, "is primary")
         self.fencing.on_primary(node)
+        if self.mover is not None:
+            self.mover.on_primary(node)
         if len(node.core.record.lineage) > 1:
             # Whoever promotes a node that is alone already has said that it may go on so.
             self.continued.add((node.name, node.core.record.lineage[1].id))
@@ -391,7 +437,7 @@ class World:
         """What was just acknowledged is where the promise says, and `made` is on stable storage."""
         line = op.ledger
         assert line is not None
-        for holder in self.nodes.values():
+        for holder in self.every.values():
             if holder.node_id not in members or holder.ledger is not line:
                 continue
             what = f"{op} is acknowledged by {node.name}; {holder.name}"
@@ -435,7 +481,7 @@ class World:
     def overwritten(self, node: Node) -> None:
         """From now on this node's copy is made like the other's: it must be allowed to vanish."""
         source = self.other(node)
-        if source.running and source.core.state.peers[node.name].phase not in _MADE_EQUAL:
+        if source.running and source.phase_towards(node) not in _MADE_EQUAL:
             return  # it has let go of this node meanwhile: nothing will be copied
         if source.hidden_failure and node.laws.record.crashed:
             # Both processes died, and one sync failed unseen: nobody can know which copy is better.
@@ -447,6 +493,8 @@ class World:
         nothing after contact was lost."""
         other = self.other(node)
         if not node.running or other.ledger is not node.ledger or not self._stands_still(node):
+            return False
+        if self.mover is not None and not self.mover.may_vouch(node):
             return False
         mine, theirs = node.stored_facts(), other.stored_facts()
         if not mine.lineage or not theirs.lineage:

@@ -81,6 +81,7 @@ _DATA = (Rule.DIRTY, Rule.EQUAL, Rule.LEDGER)
 #: Two nodes that both continue are found by one of these.
 _FORK = (Rule.TWO_PRIMARIES, Rule.LEDGER, Rule.CLAIM)
 
+_MOVE_SEED = 14_000_000
 #: About one seed in two hundred has a recovery that needs the target's own intents.
 _RARE_SEED = 700_150
 _SNAPSHOT_SEED = 10_000_801
@@ -1447,7 +1448,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "fetch-a-deleted-snapshot-back",
-        "Exchange._tell",
+        "Exchange._tell_one",
         "            self._deleted,\n",
         "            (),\n",
         Rule.SNAPSHOT_KEPT,
@@ -1532,6 +1533,57 @@ MUTANTS: tuple[Mutant, ...] = (
                 "False",
             ),
         )
+    ),
+    # Moves.
+    _mutant(
+        "swap-without-a-release",
+        "Moves._swap",
+        "if leaving.is_member:",
+        "if False:",
+        Rule.MOVE,
+        first_seed=_MOVE_SEED,
+    ),
+    _mutant(
+        "move-on-one-replica",
+        "Moves._why_no_swap",
+        "if move.is_replacement and not peer.is_established:",
+        "if not peer.is_established:",
+        Rule.MOVE,
+        first_seed=_MOVE_SEED,
+    ),
+    _mutant(
+        "forget-what-a-newcomer-was-not-sent",
+        "Source.takes_write",
+        "self._skipped.mark(offset, length)",
+        "pass",
+        *_DATA,
+        Rule.SNAPSHOT,
+        first_seed=_MOVE_SEED,
+    ),
+    _mutant(
+        "wait-for-a-hung-newcomer",
+        "Moves._make_durable",
+        "volume.now > until_s and",
+        "False and",
+        Rule.MOVE,
+        first_seed=_MOVE_SEED,
+    ),
+    _mutant(
+        "swap-without-the-snapshots",
+        "Moves._why_no_swap",
+        "self._snapshots.exchange.lacking_on_guest()",
+        "[]",
+        Rule.SNAPSHOT_KEPT,
+        first_seed=_MOVE_SEED,
+    ),
+    _mutant(
+        "go-on-with-a-swap-that-no-node-has-seen",
+        "Moves._before_unseen_swap",
+        "if volume.is_primary or",
+        "if True or",
+        Rule.MOVE,
+        *_FORK,
+        first_seed=_MOVE_SEED,
     ),
     # The metadata file.
     _mutant(

@@ -121,7 +121,7 @@ class Checker:
         for node in self._world.nodes.values():
             if node.is_tampered:
                 self.tampered.add(node.name)
-        for node in self._world.nodes.values():
+        for node in self._world.every.values():
             if node.running and node.snapshots is not None and not node.data.failing:
                 area = node.snapshots.jobs.area
                 if area is not None and not area.is_void and not node.snapshots.place.failing:

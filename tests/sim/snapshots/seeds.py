@@ -85,7 +85,7 @@ def small_steps() -> Iterator[None]:
 def enable(world: World, bytes_max: int) -> Checker:
     """Give both nodes snapshots from their next process on."""
     checker = world.snapshots = Checker(world)
-    for node in world.nodes.values():
+    for node in world.every.values():
         node.snapshots = SnapshotWork(node, checker, bytes_max)
         if bytes_max < 1 << 30:
             checker.excused.add(node.name)
@@ -216,7 +216,7 @@ def snapshots_rot(scenario: Scenario, node: Node, values) -> None:
 
 def mend(world: World) -> None:
     """End the faults of the snapshots' disks, a standby, and a rollback that no node can finish."""
-    for node in world.nodes.values():
+    for node in world.every.values():
         place = node.snapshots.place
         place.failing.clear()
         place.size_bytes, node.snapshots.hangs_until_s = 1 << 40, 0.0

@@ -1,0 +1,245 @@
+"""Seeds in which replicas move: their plans, their steps, and their drills."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import TYPE_CHECKING, cast
+from unittest import mock
+
+from repl.core import queries
+from repl.core.failover.forcing import FORCED_WAIT_S
+from repl.core.membership.promotion import PromoteRequest
+from repl.core.resync import source
+from tests.sim import actions
+from tests.sim.actions import ACTIONS, Values, action
+from tests.sim.mover import STAGES
+from tests.sim.plan import NODE_NAMES, Plan, Step
+from tests.sim.violation import Rule, Violation
+
+if TYPE_CHECKING:
+    from tests.sim.node import Node
+    from tests.sim.scenario import Scenario
+
+#: From this seed on, replicas move in every other 1600 seeds.
+FIRST_SEED = 14_000_000
+#: How long a move may take once the faults have stopped.
+MOVE_S = 90.0
+PAUSE_S_MAX = 0.5
+#: What can happen to any of the three nodes without an operator.
+_FAULTS = ("crash", "power", "fuse", "stop", "pause", "hang", "slow", "fill", "metadata-fails")
+_STRIKES = (*_FAULTS, "kill", "cut", "stall", "demote", "burst", "cancel-move")
+#: These steps know the names or the disks of only two nodes.
+_OF_TWO = frozenset({"engine", "unmounted"})
+
+
+def has_moves(seed: int) -> bool:
+    return seed >= FIRST_SEED and (seed - FIRST_SEED) // 1600 % 2 == 0
+
+
+def with_moves(plan: Plan) -> Plan:
+    """Return the plan with moves among its steps, and with faults aimed at their swaps."""
+    choice = random.Random(f"moves {plan.seed}")
+
+    def step(name: str, wait_s: float) -> Step:
+        return Step(name, choice.choice(NODE_NAMES), wait_s, ACTIONS[name].draw(choice))
+
+    rounds = []
+    for steps in plan.rounds:
+        kept = [each for each in steps if _OF_TWO.isdisjoint((each.action, *each.values[1:2]))]
+        for number in range(choice.randint(2, 4)):
+            group = [step("at-swap", 0.0) for _ in range(choice.choice((0, 1, 1, 2)))]
+            group.append(step("move-replica", choice.choice((0.05, 0.5, 2.0, 4.0))))
+            extras = ("spare", "spare", "cancel-move", "promote-spare")
+            group += [step(name, choice.random()) for name in extras if choice.random() < 0.25]
+            place = choice.randint(0, len(kept)) if number else 0
+            kept[place:place] = group
+        rounds.append(tuple(kept))
+    return replace(plan, rounds=tuple(rounds), rounds_wanted=1, moves=True)
+
+
+@contextlib.contextmanager
+def small_lag(plan: Plan) -> Iterator[None]:
+    """Scale a newcomer's lag down to the simulated volume."""
+    with mock.patch.object(source, "LAG_BYTES_MAX", plan.geometry.window_bytes * 2):
+        yield
+
+
+# Steps.
+
+
+@action(
+    "move-replica", lambda choice: (choice.random() < 0.35, choice.random() < 0.6), own_seeds=True
+)
+def move_replica(scenario: Scenario, node: Node, values: Values) -> None:
+    """Move or replace the secondary's replica, or now and then the primary's."""
+    world = scenario.world
+    if world.mover.staying is not None or world.mover.spare.clients:
+        return
+    primary = world.primary()
+    staying = node if primary is None or world.dice.world.random() < 0.15 else primary
+    if values[0] and world.dice.world.random() < 0.7:
+        actions.power(scenario, world.other(staying), ())
+    world.mover.begin(staying, is_replacement=bool(values[0]), is_zeroes=bool(values[1]))
+
+
+@action("cancel-move", own_seeds=True)
+def cancel_move(scenario: Scenario, _node: Node, _values: Values) -> None:
+    scenario.world.mover.cancel()
+
+
+def _draw_fault(choice: random.Random, names: tuple[str, ...] = _FAULTS) -> Values:
+    name = choice.choice(names)
+    return (name, *ACTIONS[name].draw(choice))
+
+
+@action("spare", _draw_fault, own_seeds=True)
+def spare(scenario: Scenario, _node: Node, values: Values) -> None:
+    """A fault strikes the third node."""
+    if (node := scenario.world.mover.spare).started:
+        ACTIONS[cast(str, values[0])].do(scenario, node, values[1:])
+
+
+@action("promote-spare", own_seeds=True)
+def promote_spare(scenario: Scenario, _node: Node, _values: Values) -> None:
+    """A plain promotion of the newcomer, or of the retired replica."""
+    scenario.world.promote(scenario.world.mover.spare)
+
+
+def _draw_strike(choice: random.Random) -> Values:
+    victim = choice.choice(("staying", "staying", "leaving", "newcomer"))
+    return (choice.choice(STAGES), victim, *_draw_fault(choice, _STRIKES))
+
+
+@action("at-swap", _draw_strike, own_seeds=True)
+def at_swap(scenario: Scenario, _node: Node, values: Values) -> None:
+    """A fault strikes one of the three nodes when the next move reaches a stage."""
+    world, (stage, victim, name, *parameters) = scenario.world, values
+
+    def strike() -> None:
+        if (now := world.mover.move) is not None and not world.sheltered:
+            names = {"leaving": now.leaving, "newcomer": now.newcomer}
+            node = world.every[names[victim]] if victim in names else world.mover.staying
+            scenario.struck_s = world.clock.now_s
+            ACTIONS[cast(str, name)].do(scenario, node, tuple(parameters))
+
+    world.mover.on_stage[cast(str, stage)] = strike
+
+
+# Calm.
+
+
+def settle(scenario: Scenario) -> None:
+    """The faults have stopped: the move must end, if the staying node is primary."""
+    world, mover = scenario.world, scenario.world.mover
+    mover.on_stage.clear()
+    until_s = world.clock.now_s + MOVE_S
+    while (staying := mover.staying) is not None:
+        scenario.wait_until_served()
+        if mover.staying is None:
+            return
+        status = staying.core.query(queries.move, "")
+        if world.clock.now_s > until_s:
+            if not (_may_stick(scenario) and not mover.move.is_cancelled):
+                raise Violation(Rule.CONVERGENCE, f"the move does not end: {status}")
+            until_s += MOVE_S
+            mover.cancel()
+        elif not staying.core.is_primary and status["state"] == "waiting":
+            actions.switch(scenario, staying, (0.2,))
+        scenario.pause_clients(0.7)
+        scenario.run(1.5)
+
+
+def _may_stick(scenario: Scenario) -> bool:
+    """Whether the newcomer may lack room for the snapshots, or hold a line of its own."""
+    world = scenario.world
+    has_no_room = bool(scenario.plan.snapshot_bytes and world.snapshots.excused)
+    return has_no_room or len(world.lines.all) > 1
+
+
+# Drills.
+
+
+def drill(scenario: Scenario) -> None:
+    """End the seed with one move under the promises that random faults would excuse."""
+    world = scenario.world
+    if scenario.plan.snapshot_bytes and world.snapshots.excused:
+        return
+    world.set_slow(world.mover.spare, 1.0)
+    world.mover.spare.health.heal()
+    scenario.wait_until_served()
+    primary = world.primary()
+    drills = (_beside_a_sick_newcomer, _lose_the_primary, _lose_the_primary, _replace_for_good)
+    drills[scenario.plan.seed // 4 % len(drills)](scenario, primary, world.other(primary))
+    scenario.calm()
+
+
+def _beside_a_sick_newcomer(scenario: Scenario, primary: Node, _leaving: Node) -> None:
+    """The newcomer hangs for a while. Clients notice nothing, and every write has two replicas."""
+    world, mover, newcomer = scenario.world, scenario.world.mover, scenario.world.mover.spare
+    faults = (
+        ("copying", lambda: actions.pause(scenario, newcomer, (3.0,))),
+        ("copying", lambda: actions.hang(scenario, newcomer, ("commits", 3.0))),
+        ("frozen", lambda: actions.hang(scenario, newcomer, ("syncs", 3.0))),
+    )
+    stage, mover.on_stage[stage] = world.dice.world.choice(faults)
+    scenario.run(1.0)
+    alone, incarnation = primary.ledger.acked_alone, primary.incarnation
+    mover.begin(primary, is_replacement=False, is_zeroes=True)
+    until_s, answered, since_s = world.clock.now_s + MOVE_S, world.answered_ops, world.clock.now_s
+    while mover.staying is not None:
+        scenario.run(0.05)
+        if world.answered_ops != answered or not primary.client_port.in_flight:
+            answered, since_s = world.answered_ops, world.clock.now_s
+        if world.clock.now_s - since_s > PAUSE_S_MAX:
+            raise Violation(Rule.MOVE, f"clients wait for more than {PAUSE_S_MAX} s")
+        if world.clock.now_s > until_s:
+            raise Violation(Rule.CONVERGENCE, f"{primary.core.query(queries.move, '')}")
+    if primary.ledger.acked_alone != alone or not (
+        primary.serving and primary.incarnation == incarnation
+    ):
+        raise Violation(Rule.MOVE, "a move without a loss has run on one replica, or not served")
+
+
+def _lose_the_primary(scenario: Scenario, primary: Node, leaving: Node) -> None:
+    """The primary dies in the swap. One of the two other replicas must be promotable."""
+    world, mover, newcomer = scenario.world, scenario.world.mover, scenario.world.mover.spare
+    stage = world.dice.world.choice(STAGES)
+
+    def die() -> None:
+        world.fault(primary.name, "is cut off from power")
+        world.power_loss(primary)
+
+    mover.on_stage[stage] = die
+    mover.begin(primary, is_replacement=False, is_zeroes=True)
+    scenario.run_until(MOVE_S, lambda: not primary.running or mover.staying is None)
+    if primary.running:
+        mover.on_stage.clear()
+        return
+    scenario.run(world.timeouts.peer_timeout_s + 5.0)
+    heir = leaving if newcomer.core.record.fresh else newcomer
+    is_automatic = scenario.plan.has_engine and stage in ("copying", "frozen")
+    if not (heir.serving or is_automatic):
+        world.promote(heir, PromoteRequest(peer_dead=primary.name))
+    scenario.run_until(FORCED_WAIT_S + 2.0, lambda: heir.serving)
+    if not heir.serving:
+        raise Violation(Rule.MOVE, f"{primary.name} died at {stage}; {heir.name} cannot serve")
+    scenario.run(1.0)
+
+
+def _replace_for_good(scenario: Scenario, primary: Node, dead: Node) -> None:
+    """The secondary stays dead, and the volume must get two replicas again."""
+    world, mover = scenario.world, scenario.world.mover
+    actions.power(scenario, dead, ())
+    mover.begin(primary, is_replacement=True, is_zeroes=True)
+    until_s = world.clock.now_s + MOVE_S
+    while mover.staying is not None:
+        if world.clock.now_s > until_s:
+            raise Violation(Rule.CONVERGENCE, f"{primary.core.query(queries.move, '')}")
+        if primary.core.parts.permits.question is not None:
+            world.let_go_on(primary)
+        scenario.run(0.5)
+    if not world.established():
+        raise Violation(Rule.MOVE, "a replacement is done, and the volume has one replica")
