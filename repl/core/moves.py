@@ -181,6 +181,7 @@ class Moves:
         elif lacking := self._snapshots.exchange.lacking_on_guest():
             return guest.reason("newcomer-lacks-snapshots", names=lacking)
         is_changing = volume.is_changing_generation and not self._is_frozen
+        is_changing = is_changing or volume.has_holder_command
         is_held = volume.unconfirmed_peers or volume.reads_wait or self._wiring.awaits_permit()
         is_growing = not volume.served_bytes == volume.record.size_bytes == guest.size_bytes
         if is_changing or is_held or is_growing or volume.full or self._snapshots.is_working:

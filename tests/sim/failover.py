@@ -408,7 +408,7 @@ def _expect_write(scenario: Scenario, nodes: list[Node], what: str) -> None:
 
 def _silence_link(world: World) -> None:
     """Hold both directions. Unlike a stall, that is not ended by the timer of an earlier one."""
-    for name in scenario.world.names:
+    for name in world.names:
         world.network.hold(name)
 
 

@@ -60,6 +60,15 @@ class Mover:
         return (self.staying, peer) if self._pair[0] is self.staying else (peer, self.staying)
 
     @property
+    def settled_pair(self) -> tuple[Node, Node]:
+        """The pair without a newcomer that has yet to confirm its join."""
+        staying = self.staying
+        if staying is None or not staying.running:
+            return self.pair
+        peer = self._world.every[staying.core.query(queries.settled_peer)]
+        return (staying, peer) if self._pair[0] is staying else (peer, staying)
+
+    @property
     def spare(self) -> Node:
         pair = self.pair
         return next(node for node in self._world.every.values() if node not in pair)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from tests.sim.node import Node
     from tests.sim.scenario import Scenario
 
-#: From this seed on, replicas move in every other 1600 seeds.
+#: From this seed on, replicas move in every fourth 1600 seeds.
 FIRST_SEED = 14_000_000
 #: How long a move may take once the faults have stopped.
 MOVE_S = 90.0
@@ -36,7 +36,7 @@ _OF_TWO = frozenset({"engine", "unmounted"})
 
 
 def has_moves(seed: int) -> bool:
-    return seed >= FIRST_SEED and (seed - FIRST_SEED) // 1600 % 2 == 0
+    return seed >= FIRST_SEED and seed // 1600 % 4 == 2
 
 
 def with_moves(plan: Plan) -> Plan:

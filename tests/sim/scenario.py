@@ -10,7 +10,17 @@ from functools import partial
 from repl.core.failover.register import READ_INTERVAL_S, REQUEST_TIMEOUT_S
 from repl.core.model.states import ChangeKind, Role, Task
 from repl.core.model.verdict import Verdict
-from tests.sim import actions, failover, growth, holders, moves, orders, sick_disks, unfit, unmounted
+from tests.sim import (
+    actions,
+    failover,
+    growth,
+    holders,
+    moves,
+    orders,
+    sick_disks,
+    unfit,
+    unmounted,
+)
 from tests.sim.bad_sectors import BadSectors, with_bad_sectors
 from tests.sim.cells import Coverage, Row
 from tests.sim.client import Client
@@ -485,7 +495,7 @@ def plan_of(seed: int) -> Plan:
 
 
 def _plan_with_moves(plan: Plan) -> Plan:
-    """Leave out what knows only two nodes: Pacemaker, gateways, damage and wrong words."""
+    """Leave out what knows only two nodes: Pacemaker, damage and wrong words."""
     seed = plan.seed
     honest = actions.drawn(lie=False)
     plan = make_plan(seed, honest, [], actions.drawn(lie=False, aimed=True))
@@ -495,6 +505,8 @@ def _plan_with_moves(plan: Plan) -> Plan:
         plan = replace(plan, policies=(policies[0], policies[1]))
     if seed % 5 == 0:
         plan = growth.with_growth(plan)
+    if seed % 7 in (3, 6):
+        plan = forwarding.with_forwarding(plan)
     if seed % 3 == 0:
         plan = unfit.with_fitness(plan)
     if seed // 2 % 2:

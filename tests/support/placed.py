@@ -95,7 +95,7 @@ def main() -> int:
     def load_placed(path: str, node: str | None = None) -> settings.Config:
         config = load_config(path, node)
         fields = json.loads(Path(path).with_name(PLACEMENT).read_text())
-        fields |= {"peers": tuple(fields["peers"]), "entry_id": 1}
+        fields |= {"peers": tuple(fields["peers"])}
         volumes = {name: replace(each, **fields) for name, each in config.volumes.items()}
         return replace(config, volumes=volumes)
 

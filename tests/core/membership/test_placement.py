@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from repl.core import actions
-from repl.core.model.placement import Placement
+from repl.core import actions, queries
+from repl.core.model.placement import Move, Placement
+from repl.core.model.record import PEERS_MAX
 from tests.core.pair_of_cores import Node, Pair, established_pair
 
 
@@ -55,3 +58,46 @@ def test_a_foreign_replica_does_not_fill_a_blank_one() -> None:
     pair.run()
     assert rule(pair.beta) == "foreign-replica"
     assert pair.beta.volume.record.fresh
+
+
+def place_move(node: Node, newcomer: str, **fields: bool) -> dict:
+    node.ask(actions.Place(Placement(move=Move("beta", newcomer, **fields)), "beta"))
+    node.pair.run()
+    return node.volume.status()["move"]
+
+
+def test_more_newcomers_than_slots_never_displace_the_peer() -> None:
+    pair = established_pair()
+    known = pair.alpha.volume.record.peer("beta")
+    for name in ("c", "d", "e", "f", "g", "c"):
+        assert place_move(pair.alpha, name)["state"] == "waiting"
+        assert pair.alpha.volume.query(queries.wanted_peers) == ["beta", name]
+        assert place_move(pair.alpha, name, is_cancelled=True)["state"] == "cancelled"
+        assert pair.alpha.volume.query(queries.wanted_peers) == ["beta"]
+        assert len(pair.alpha.volume.stored_record.peers) <= PEERS_MAX
+    assert pair.alpha.volume.record.peer("beta") == known
+    assert pair.alpha.peer_state.is_established
+
+
+def test_no_move_begins_beside_a_peer_that_could_not_leave() -> None:
+    pair = established_pair()
+    peer = pair.alpha.peer_state
+    peer.their_hello = replace(peer.their_hello, moves=False)
+    move = place_move(pair.alpha, "gamma")
+    assert move["state"] == "waiting" and move["why"]
+    assert pair.alpha.volume.query(queries.wanted_peers) == ["beta"]
+
+
+def test_only_a_primary_connects_to_a_newcomer() -> None:
+    pair = established_pair(primary=False)
+    assert place_move(pair.alpha, "gamma")["state"] == "waiting"
+    assert pair.alpha.volume.query(queries.wanted_peers) == ["beta"]
+
+
+def test_settings_alone_do_not_change_the_peer_of_a_running_volume() -> None:
+    pair = established_pair()
+    place_move(pair.alpha, "gamma")
+    pair.alpha.ask(actions.Place(Placement(), "gamma"))
+    pair.run()
+    assert pair.alpha.volume.peer_names == ("beta",)
+    assert pair.alpha.peer_state.is_established

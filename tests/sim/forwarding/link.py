@@ -74,18 +74,33 @@ class Dialer:
     def _dial(self) -> None:
         world = self._world
         world.clock.after(DIAL_INTERVAL_S * (0.5 + world.dice.forwarding.random()), self._dial)
+        first, second = world.alpha, world.beta
+        if world.mover is not None:
+            first, second = world.mover.settled_pair
+            self._part_from_the_third(first, second)
         if self.is_blocked or world.network.cut or world.network.stalled:
             return
-        alpha: GatewayPort | None = world.alpha.gateway_port
-        beta: GatewayPort | None = world.beta.gateway_port
-        if alpha is None or beta is None or alpha.link is not None or world.alpha.backlog.frozen:
+        alpha: GatewayPort | None = first.gateway_port
+        beta: GatewayPort | None = second.gateway_port
+        if alpha is None or beta is None or alpha.link is not None or first.backlog.frozen:
             return
-        if world.alpha.stopping or world.beta.stopping:
+        if first.stopping or second.stopping:
             return
-        ours, theirs = world.network.connect("alpha", "beta")
+        ours, theirs = world.network.connect(first.name, second.name)
         there, back = deque(), deque()
         beta.ends.append(LinkEnd(beta, theirs, there, back))
         end = LinkEnd(alpha, ours, back, there)
         end.send(PREAMBLE)
         alpha.ends.append(end)
         alpha.on_messages(end, [PREAMBLE])
+
+    def _part_from_the_third(self, *pair) -> None:
+        """A worker closes the link to a node that has left, whose clients then go elsewhere."""
+        names = {node.name for node in pair}
+        for node in self._world.every.values():
+            port = node.gateway_port
+            for client in [] if node in pair else list(node.clients):
+                client.leave()
+            for end in [] if port is None or node.backlog.frozen else list(port.ends):
+                if node in pair and end.socket.outgoing.receiver not in names:
+                    port.on_link_lost(end)
