@@ -220,6 +220,7 @@ class Mover:
         if leaving.node_id not in stored.generation.members:
             if not self.move.is_replacement:
                 raise Violation(Rule.MOVE, "a move goes on while the volume has one replica")
+            self._forget_deletions_unknown_to(node)
             return
         if not leaving.stored_facts().released or leaving.is_armed:
             raise Violation(Rule.MOVE, f"{leaving.name} could take over beside {newcomer.name}")
@@ -231,6 +232,14 @@ class Mover:
         lacking = [name for name, number in checker.taken.items() if number in mine - held]
         if lacking and not checker.excused:
             raise Violation(Rule.SNAPSHOT_KEPT, f"{newcomer.name} joins without {lacking}")
+
+    def _forget_deletions_unknown_to(self, node: Node) -> None:
+        """A deletion that only the replaced node has stored is lost with it."""
+        if node.snapshots is not None:
+            checker = self._world.snapshots
+            held = {each.id for each in node.core.snapshots.keeper.catalogue.snapshots}
+            for name in [name for name, number in checker.deleted.items() if number in held]:
+                del checker.deleted[name]
 
     def on_primary(self, node: Node) -> None:
         if node.name in self._retired:

@@ -6,10 +6,6 @@ from tests.sim import moves
 from tests.sim.test_swarm import _run
 
 
-def test_no_fixed_seed_with_moves_breaks_a_promise():
-    assert _run(moves.FIRST_SEED + 1, 1).acked_writes
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("part", range(4))

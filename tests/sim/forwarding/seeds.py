@@ -240,7 +240,7 @@ def drill(scenario: Scenario) -> None:
 def _write(scenario: Scenario, riders: dict[Node, Client], after: str, *, wait: bool) -> None:
     world = scenario.world
     for node, rider in riders.items():
-        offset = NODE_NAMES.index(node.name) * (64 << 10)
+        offset = list(world.every).index(node.name) * (64 << 10)
         for kind in (OpKind.WRITE, OpKind.READ, OpKind.WRITE):
             rider.submit(Op(world.next_version(), kind, offset, 4096, False))
     deadline_s = world.clock.now_s + DRILL_S
