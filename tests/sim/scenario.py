@@ -277,9 +277,6 @@ class Scenario:
         if self.plan.moves:
             moves.settle(self)
         self.wait_until_served()
-        self._quiet()
-        if self.plan.snapshot_bytes:
-            snapshots.settle(self)
 
     def wait_until_served(self) -> None:
         """Wait until the pair is well, and has a primary."""
