@@ -126,7 +126,7 @@ class Holding:
         volume, writes, generations = self._volume, self._writes, self._generations
         former = volume.record.hold
         if wanted != former:
-            yield lambda: not writes.pending
+            yield lambda: writes.drained and not writes.pending
         while volume.record.hold != wanted:
             yield self._rollback.flush()
             since_s = volume.now
@@ -136,7 +136,7 @@ class Holding:
                 self._stop(refused("PEER_TOO_OLD", old[0].reason("keeps-no-holders")))
                 return
             else:
-                assert not writes.pending, "holder rule: a request of the former holder is left"
+                assert writes.drained, "holder rule: a request of the former holder is left"
                 renewed: Awaited[None] = Awaited()
                 current = volume.record.generation
                 generations.renew(current.rollback_to, current.standby, renewed.end, wanted)
