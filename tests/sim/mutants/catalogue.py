@@ -1272,9 +1272,9 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "repair-in-the-wrong-direction",
-        "_Check._on_compared",
-        "self._source_id != self._pair.peer.node_id",
-        "self._source_id == self._pair.peer.node_id",
+        "_Check._copies",
+        "self._aim.source_id != self._peer.node_id",
+        "self._aim.source_id == self._peer.node_id",
         Rule.REPAIR,
         first_seed=5_000_700,
     ),

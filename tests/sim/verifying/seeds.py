@@ -161,7 +161,7 @@ def read_bad(scenario: Scenario, _node: Node, _values) -> None:
         return
     for place, mark in list(scenario.damage.marks(node).items()):
         if mark is Mark.BAD:
-            node.turn(lambda at=place: node.core.verification.mend(at, 512, lambda _: None))
+            node.turn(lambda at=place: node.core.verification.urgent.mend(at, 512, lambda _: None))
 
 
 def drill(scenario: Scenario) -> None:
