@@ -24,6 +24,7 @@ FACTS = VolumeRecord(
     known_zeroes=True,
     peers=(PeerRecord("beta"),),
     snapshots_id=5,
+    digests_id=6,
 )
 
 #: A map's place: which map, and whose if it is a dirty map.
@@ -54,6 +55,7 @@ def new_disk(record: VolumeRecord = FACTS) -> tuple[PowerLossDisk, Metadata]:
 def places(maps: Bitmaps) -> dict[Place, Bitmap]:
     found = {(MapName.INTENTS, ""): maps.intents, (MapName.REMAINING, ""): maps.remaining}
     found[MapName.CHANGED, ""] = maps.changed
+    found[MapName.UNCOVERED, ""], found[MapName.TABLED, ""] = maps.uncovered, maps.tabled
     found.update({(MapName.DIRTY, peer): bitmap for peer, bitmap in maps.dirty.items()})
     return found
 
@@ -73,6 +75,8 @@ def copy_maps(maps: Bitmaps) -> Bitmaps:
         maps.intents.copy(),
         maps.remaining.copy(),
         maps.changed.copy(),
+        maps.uncovered.copy(),
+        maps.tabled.copy(),
         {peer: bitmap.copy() for peer, bitmap in maps.dirty.items()},
     )
 

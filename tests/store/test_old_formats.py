@@ -1,4 +1,4 @@
-"""Metadata files of each older format open whole, and can then hold a change map."""
+"""Metadata files of each older format open whole, and can then hold the later maps."""
 
 import json
 import os
@@ -25,11 +25,12 @@ ADDED = {
     ],
     5: ["facts.lineage.rollback_to", *(f"facts.snapshots_{k}" for k in ("id", "serial", "length"))],
     6: ["facts.lineage.standby"],
+    7: ["facts.digests_id", "facts.digests_serial"],
 }
-#: The formats 1 to 4 have six maps, and their file of `SIZE_BYTES` ends with a page of each.
-OLD_MAPS = 6
-OLD_FILE_BYTES = (192 << 10) + OLD_MAPS * 4096
+#: Format → the number of its maps. A file of `SIZE_BYTES` ends with a page of each.
+MAPS = {1: 6, 2: 6, 3: 6, 4: 6, 5: 7, 6: 7}
 PAGE = b"\x06" + bytes(4031)
+LATER_MAPS = {MapName.CHANGED: PAGE, MapName.UNCOVERED: PAGE, MapName.TABLED: b"\1" + bytes(4031)}
 
 
 @pytest.fixture
@@ -59,43 +60,45 @@ def store_as(site, version):
         for offset in map(formats.superblock_offset, (0, 1)):
             superblock = formats.decode_superblock(os.pread(file.fileno(), 1 << 16, offset))
             body = to_json(superblock.body)
-            if version < 5:
-                del body["epochs"][OLD_MAPS:]
+            del body["epochs"][MAPS[version] :]
             for newer in range(formats.FORMAT_VERSION, version, -1):
                 for path in ADDED[newer]:
                     remove(body, path)
             text = json.dumps(body).encode()
             header = formats._SUPERBLOCK.pack(b"REPLMETA", 0, version, superblock.serial, len(text))
             os.pwrite(file.fileno(), formats._with_crc(header + text), offset)
-        if version < 5:
-            file.truncate(OLD_FILE_BYTES)
+        file.truncate((192 << 10) + MAPS[version] * 4096)
     return record
 
 
 @pytest.mark.parametrize("version", range(1, formats.FORMAT_VERSION))
-def test_an_older_file_opens_whole_and_takes_a_change_map(site, version):
+def test_an_older_file_opens_whole_and_takes_the_later_maps(site, version):
     record = store_as(site, version)
     assert dump_json(site.state_dir, "r0")["facts"] == to_json(record)
     store = site.open()
     assert (store.record, store.reports, store.maps.changed.count) == (record, [], 0)
     assert store.maps.dirty["beta"].page(0) == PAGE
     record = replace(record, lineage=(replace(GENERATION, rollback_to=3),)).with_snapshots(7, 8, 9)
-    page = MapPage(MapName.CHANGED, "", 0, PAGE)
-    store.commit(Commit(1, record, [page], emptied=[(MapName.CHANGED, "")]))
+    record = record.with_digests(10, 11)
+    pages = [MapPage(name, "", 0, bits) for name, bits in LATER_MAPS.items()]
+    store.commit(Commit(1, record, pages, emptied=[(name, "") for name in LATER_MAPS]))
     site.close()
     store = site.open()
     assert (store.record, store.reports) == (record, [])
     assert store.maps.dirty["beta"].page(0) == store.maps.changed.page(0) == PAGE
-    assert dump_json(site.state_dir, "r0")["maps"]["changed"]["set_bytes"] == 2 << 16
+    dumped = dump_json(site.state_dir, "r0")["maps"]
+    assert [dumped[name]["set_bytes"] for name in ("changed", "uncovered")] == [2 << 16, 2 << 12]
+    assert store.maps.uncovered.page(0) == PAGE and store.maps.tabled.is_set(0)
     assert f"{3:016x}" in dump_text(site.state_dir, "r0")
 
 
-def test_the_file_is_long_enough_before_a_record_names_a_snapshot_area(site, tmp_path, monkeypatch):
-    record = store_as(site, 4)
+@pytest.mark.parametrize("version", [4, 6])
+def test_the_file_is_long_enough_before_a_record_needs_a_map(site, tmp_path, monkeypatch, version):
+    record = store_as(site, version)
     folder = PowerLossFolder(site.root)
     with monkeypatch.context() as recording:
         folder.install(recording)
-        site.open().commit(Commit(1, record.with_snapshots(7, 8, 9)))
+        site.open().commit(Commit(1, record.with_snapshots(7, 8, 9).with_digests(10, 0)))
     site.close()
     for name in ("fsync", "fdatasync"):
         monkeypatch.setattr(os, name, lambda _fd: None)

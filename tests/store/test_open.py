@@ -296,12 +296,14 @@ def test_corrupt_metadata_is_refused_and_can_be_discarded(site: Site) -> None:
     assert site.adopt(discard=True).record.fresh
 
 
-@pytest.mark.parametrize(("area_id", "lost_pages"), [(0, 2), (5, 1)])
-def test_truncated_metadata_is_refused(site: Site, area_id: int, lost_pages: int) -> None:
-    """The last page is the change map, which counts only with a snapshot area."""
+@pytest.mark.parametrize(("area_id", "digests_id", "lost_pages"), [(0, 0, 4), (5, 0, 3), (0, 6, 1)])
+def test_truncated_metadata_is_refused(
+    site: Site, area_id: int, digests_id: int, lost_pages: int
+) -> None:
+    """The last three pages are maps that count only with a snapshot area, or with digests."""
     site.use()
     store = site.open()
-    store.commit(Commit(1, store.record.with_snapshots(area_id, 0, 0)))
+    store.commit(Commit(1, store.record.with_snapshots(area_id, 0, 0).with_digests(digests_id, 0)))
     site.close()
     os.truncate(site.meta, site.meta.stat().st_size - lost_pages * 4096)
     refusal = site.refusal(site.open)

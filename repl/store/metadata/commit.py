@@ -184,7 +184,11 @@ class Metadata:
                 reports += _page_reports(_map_title(body.slot_names, map_id), scan)
                 bitmap.take_changed()
             if map_id == TABLED_ID and scan.damaged:
-                maps.uncovered.mark_all()  # a table that was never in force may be stale
+                # A table that was never in force may be stale. The repair makes this durable.
+                maps.uncovered.mark_all()
+                state.damaged.update(
+                    PageKey(UNCOVERED_ID, n) for n in maps.uncovered.take_changed()
+                )
         metadata = cls(
             file,
             state,
@@ -348,16 +352,21 @@ class Metadata:
         atomic and prevents both.
         """
         layout, node_id = self._state.body.layout, self._state.body.facts.node_id
-        for key, epoch in prepared.repairs:
-            region = layout.region(key.map_id)
-            offset = region.offset + key.page_no * region.page_bytes
-            self._file.pwrite(offset, encode_all_set(key, epoch, node_id))
         clear_slot = bool(prepared.record) and self._other_torn
         if clear_slot:
             self._file.pwrite(superblock_offset(1 - self._newest_slot), bytes(SECTOR_BYTES))
             self._other_torn = False
-        if prepared.repairs or clear_slot:
-            self._file.sync()
+        # A damaged page of `tabled` uncovers all blocks. It must stay until that is durable.
+        for is_last in (False, True):
+            repairs = [
+                each for each in prepared.repairs if (each[0].map_id == TABLED_ID) == is_last
+            ]
+            for key, epoch in repairs:
+                region = layout.region(key.map_id)
+                offset = region.offset + key.page_no * region.page_bytes
+                self._file.pwrite(offset, encode_all_set(key, epoch, node_id))
+            if repairs or (clear_slot and not is_last):
+                self._file.sync()
 
     def _write_record(self, prepared: Prepared) -> None:
         slot = 1 - self._newest_slot

@@ -286,6 +286,18 @@ def test_a_damaged_page_reads_as_all_ones_is_reported_and_repaired_once(
     assert snapshot(again.maps) == snapshot(loaded.maps)
 
 
+def test_a_damaged_map_of_tables_uncovers_every_block_through_any_crash() -> None:
+    disk, _ = new_disk()
+    flip(disk, page_offset(fmt.TABLED_ID, 0))
+    metadata = Metadata.load(disk, NAME).metadata
+    disk.start_recording()
+    carry(metadata, Commit(1, None))
+    for operations in range(len(disk.log) + 1):
+        loaded = Metadata.load(disk.cut_after(operations, random.Random(operations)), NAME)
+        assert loaded.maps.uncovered.all_in(0, SIZE_BYTES)
+    assert not loaded.reports
+
+
 def test_a_torn_rewrite_of_a_damaged_page_cannot_bring_an_older_page_back() -> None:
     """Sectors of two torn writes can together be the page from before the first one."""
     disk, metadata = new_disk()

@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, INTENT_PAGE_BYTES
+from repl.core.model.coverage import EXTENT_SHIFT
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.record import CHANGE_SHIFT, PeerRecord, VolumeRecord
 from repl.store.metadata import format as fmt
@@ -53,6 +54,8 @@ FACTS = st.builds(
     snapshots_id=NUMBERS,
     snapshots_serial=NUMBERS,
     snapshots_length=NUMBERS,
+    digests_id=NUMBERS,
+    digests_serial=NUMBERS,
     peers=st.lists(PEERS, max_size=2, unique_by=lambda peer: peer.name).map(tuple),
 )
 STAMP = Stamp(BackingKind.BLOCK, 1 << 30, device=5, serial="wwid:é")
@@ -166,8 +169,8 @@ def raw_superblock(body: bytes, version: int) -> bytes:
 
 def test_a_whole_record_of_another_version_is_told_by_its_number() -> None:
     with pytest.raises(fmt.OtherVersion) as caught:
-        fmt.decode_superblock(raw_superblock(b"whatever", 7))
-    assert caught.value.version == 7
+        fmt.decode_superblock(raw_superblock(b"whatever", fmt.FORMAT_VERSION + 1))
+    assert caught.value.version == fmt.FORMAT_VERSION + 1
 
 
 def test_a_record_that_does_not_fit_is_refused() -> None:
@@ -224,6 +227,11 @@ def test_the_marker_reads_back_and_damage_is_noticed(closed: bool) -> None:
 def test_regions_lie_one_after_the_other_aligned_and_never_overlap(size_bytes: int) -> None:
     layout = fmt.Layout.for_volume(size_bytes)
     end = fmt.superblock_offset(1) + fmt.SUPERBLOCK_SLOT_BYTES
+    shifts = {
+        fmt.INTENTS_ID: layout.extent_shift,
+        fmt.CHANGED_ID: layout.block_shift + CHANGE_SHIFT,
+        fmt.TABLED_ID: EXTENT_SHIFT,
+    }
     for map_id in range(fmt.MAP_COUNT):
         region = layout.region(map_id)
         assert region.offset >= end
@@ -231,6 +239,5 @@ def test_regions_lie_one_after_the_other_aligned_and_never_overlap(size_bytes: i
         assert region.page_count > 0
         end = region.end
         bits = region.page_count * (region.page_bytes - fmt.PAGE_HEADER_BYTES) * 8
-        shift = layout.extent_shift if map_id == fmt.INTENTS_ID else layout.block_shift
-        assert bits << shift + (CHANGE_SHIFT if map_id == fmt.CHANGED_ID else 0) >= size_bytes
+        assert bits << shifts.get(map_id, layout.block_shift) >= size_bytes
     assert end == layout.file_bytes
