@@ -125,8 +125,14 @@ PROOFS = {
         "store/test_samples.py::test_an_image_that_was_just_copied_is_synced_before_it_is_sampled"
     ),
     "repl/store/metadata/file.py::DiskMetadataFile.extend": (
-        "store/test_old_formats.py::"
-        "test_the_file_is_long_enough_before_a_record_names_a_snapshot_area"
+        "store/test_old_formats.py::test_the_file_is_long_enough_before_a_record_needs_a_map"
+    ),
+    **dict.fromkeys(
+        (
+            f"repl/store/digests.py::{scope}"
+            for scope in ("DigestFile.store", "DigestFile.store 2", "in_state_dir.has_room")
+        ),
+        "store/test_digests.py::test_stored_digests_outlive_a_power_loss",
     ),
     "repl/delta/delta.py::Delta.create": _CUTS,
     "repl/delta/delta.py::Delta.open": (

@@ -11,15 +11,18 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from repl.core.model import differences, findings
-from repl.core.model.differences import BLOCK_BYTES, Difference, revise, total_bytes
+from repl.core.model.damage import Seen
+from repl.core.model.differences import BLOCK_BYTES, Difference, revise, total_bytes, union
 from repl.core.model.findings import Findings, Run, RunState, merge
 from repl.core.wire import PeerError
 
 BLOCKS = 48
 RUN = Run(7, 0, 0, 8 * BLOCK_BYTES, 0, True, "uid 0", 100)
 RUNNING = Findings().begin(RUN)
-AHEAD = RUNNING.advance(BLOCK_BYTES, (Difference(0, BLOCK_BYTES, BLOCK_BYTES),), 0)
-FINISHED = AHEAD.advance(RUN.end, AHEAD.differences, 0).finish(120)
+AHEAD = RUNNING.record(Seen(0, BLOCK_BYTES, (1, 2), [(0, BLOCK_BYTES)]), 0, 105).advance(
+    BLOCK_BYTES, 0
+)
+FINISHED = AHEAD.advance(RUN.end, 0).finish(120)
 
 
 @given(st.lists(st.sets(st.integers(0, BLOCKS - 1)), max_size=3), st.integers(1, 9))
@@ -39,6 +42,24 @@ def test_list_is_bounded_covers_every_difference_and_counts_exactly(passes, chun
             assert findings.from_json(findings.to_json(value)) == value
         assert total_bytes(known) == len(truth) * BLOCK_BYTES
         unseen = truth
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "both"),
+    [
+        ([], [], []),
+        ([(0, 1, 1)], [], [(0, 1, 1)]),
+        ([(4, 5, 1)], [(0, 1, 1)], [(0, 1, 1), (4, 5, 1)]),
+        ([(0, 1, 1)], [(1, 2, 1)], [(0, 2, 2)]),
+        ([(0, 3, 3)], [(2, 5, 3)], [(0, 5, 5)]),
+        ([(0, 9, 2)], [(3, 4, 1)], [(0, 9, 2)]),
+    ],
+)
+def test_union_has_each_range_once(one, other, both) -> None:
+    def ranges(blocks):
+        return tuple(Difference(*(n * BLOCK_BYTES for n in each)) for each in blocks)
+
+    assert union(ranges(one), ranges(other)) == union(ranges(other), ranges(one)) == ranges(both)
 
 
 def test_both_nodes_merge_to_the_same_findings() -> None:

@@ -122,7 +122,7 @@ def test_mend_needs_one_readable_copy(rig: Rig, bad_on: list[str], is_mended: bo
     for name in bad_on:
         rig.damage.plant(rig.world.nodes[name], PLACE, Mark.BAD)
     results: list[bool] = []
-    rig.alpha.turn(lambda: rig.alpha.core.verification.mend(100, 300 << 10, results.append))
+    rig.alpha.turn(lambda: rig.alpha.core.verification.urgent.mend(100, 300 << 10, results.append))
     rig.until(lambda: results)
     assert results == [is_mended] == [not rig.damage.marks(rig.alpha)]
 
@@ -133,7 +133,7 @@ def test_mend_waits_a_while_for_a_peer_that_declines(rig: Rig, is_brief: bool) -
     beta = rig.beta.core.state
     beta.agreed_to = beta.peers["alpha"]  # until it has stored the new primary's generation
     results: list[bool] = []
-    rig.alpha.turn(lambda: rig.alpha.core.verification.mend(PLACE, 512, results.append))
+    rig.alpha.turn(lambda: rig.alpha.core.verification.urgent.mend(PLACE, 512, results.append))
     rig.run(0.5)
     assert results == []
     if is_brief:

@@ -9,10 +9,15 @@ from pathlib import Path
 import pytest
 
 from nbdserver.linux.writeback import LostWrites
+from repl.core.model.coverage import Coverage
+from repl.core.model.differences import Span
 from repl.core.model.record import Bitmaps
+from repl.delta.files import DiskFolder
 from repl.link.framed_socket import Owner
 from repl.node.worker.datapath.resync_reads import ResyncReader
 from repl.store.backing import Backing
+from repl.store.digests import DigestFile
+from tests.store.test_digests import store
 from tests.support.held_disk import HeldThreads, held_queue
 
 KIB = 1 << 10
@@ -25,6 +30,8 @@ class Core:
 
     def __init__(self) -> None:
         self.maps = Bitmaps.empty(SIZE_BYTES, ("beta",))
+        self.coverage = Coverage(self.maps.uncovered, self.maps.tabled, 0)
+        self.damaged: dict[int, list[Span]] = {}
         self.holes: dict[int, int] = {}
         self.sent: dict[int, bytes] = {}
         #: Who owns the bytes that were sent: to be retained while a socket still needs them.
@@ -33,6 +40,9 @@ class Core:
         #: Chunks that a write made stale meanwhile.
         self.stale: set[int] = set()
         self.copier: ResyncReader
+
+    def chunk_damaged(self, peer: str, number: int, data: bytes, spans: list[Span]) -> None:
+        self.damaged[number] = spans
 
     def chunk_read(self, peer: str, number: int, hole_end: int, digests: bytes | None) -> None:
         assert peer == "beta" and digests is None
@@ -54,7 +64,10 @@ class Bench:
         self.core, self.threads = Core(), HeldThreads()
         self.failures: list[str] = []
         self.queue = held_queue(self.backing, self.threads, in_turn=self.turn)
-        self.copier = ResyncReader(self.core, self.backing, self.queue, self.failures.append)
+        self.digests = DigestFile(DiskFolder(str(path.parent)), "digests")
+        self.copier = ResyncReader(
+            self.core, self.backing, self.queue, self.failures.append, self.digests.expected
+        )
         self.core.copier = self.copier
 
     def turn(self, feed: Callable[[], None]) -> None:
@@ -79,6 +92,25 @@ def test_where_data_was_found_cached_chunks_are_read_inside_the_turn(bench: Benc
     bench.read(2, 64 * KIB)
     assert not bench.threads.work()
     assert bench.core.sent == {1: bench.data[: 64 * KIB], 2: bench.data[64 * KIB : 128 * KIB]}
+
+
+@pytest.mark.parametrize("offset", [68 * KIB, DATA_END - 4 * KIB], ids=["data", "new hole"])
+def test_chunk_that_contradicts_its_digests_is_not_sent(
+    bench: Bench, tmp_path: Path, offset: int
+) -> None:
+    bench.core.coverage.restart(7, is_zeroes=False)
+    store(bench.digests, bench.core.coverage, 0, bench.data + bytes(SIZE_BYTES - DATA_END))
+    with (tmp_path / "r0.img").open("r+b", buffering=0) as image:
+        if offset + 4 * KIB == DATA_END:
+            image.truncate(offset)
+            image.truncate(SIZE_BYTES)
+        else:
+            os.pwrite(image.fileno(), b"rotten", offset)
+    for number, start in enumerate((0, offset)):
+        bench.read(number, start)
+        bench.threads.work()
+    assert (list(bench.core.sent), bench.core.holes) == ([0], {})
+    assert bench.core.damaged == {1: [(offset, 4 * KIB)]}
 
 
 def test_chunk_that_is_not_cached_is_left_to_a_thread(

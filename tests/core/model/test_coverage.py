@@ -1,0 +1,123 @@
+"""Which blocks are covered: the stale-digest rule, and the share that the status shows."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from repl.core.model.coverage import EXTENT_BYTES, Coverage, mask_of, spans_in, spans_of
+from repl.core.model.record import Bitmaps
+
+BLOCK, MIB = 4096, EXTENT_BYTES
+SIZE_BYTES = 4 * MIB
+
+
+def new_coverage(size_bytes=SIZE_BYTES, *, is_zeroes=True):
+    maps = Bitmaps.empty(size_bytes, ())
+    coverage = Coverage(maps.uncovered, maps.tabled, 0)
+    coverage.restart(7, is_zeroes=is_zeroes)
+    return coverage
+
+
+def uncovered(coverage):
+    return spans_in(coverage.uncovered, 0, coverage.uncovered.size_bytes, True)
+
+
+def cover(coverage, offset, length):
+    watch = coverage.watch(0.0, ())
+    coverage.on_stored(watch, offset, length)
+    coverage.release(watch)
+
+
+@pytest.mark.parametrize(
+    ("in_flight", "meanwhile", "left"),
+    [
+        ([], lambda c: None, []),
+        ([(BLOCK, 1)], lambda c: None, [(BLOCK, BLOCK)]),
+        ([], lambda c: c.on_change(BLOCK - 1, 2), [(0, 2 * BLOCK)]),
+        ([], lambda c: c.restart(8, is_zeroes=False), [(0, SIZE_BYTES)]),
+        ([], lambda c: c.resize(2 * SIZE_BYTES, 12), [(0, SIZE_BYTES)]),
+    ],
+    ids=["quiet", "in flight", "written", "dropped", "grown"],
+)
+def test_a_read_covers_only_what_nothing_has_touched(in_flight, meanwhile, left):
+    coverage = new_coverage(is_zeroes=False)
+    watch = coverage.watch(0.0, in_flight)
+    meanwhile(coverage)
+    coverage.on_stored(watch, 0, SIZE_BYTES)
+    coverage.release(watch)
+    assert uncovered(coverage) == left
+
+
+def test_every_watch_sees_a_change_however_many_share_one():
+    coverage = new_coverage()
+    watches = [coverage.watch(now_s / 2, ()) for now_s in range(20)]
+    for watch in watches[:10]:
+        coverage.release(watch)
+    coverage.on_change(0, 1)
+    assert [watch.untouched(0, 2 * BLOCK) for watch in watches[10:]] == [[(BLOCK, BLOCK)]] * 10
+
+
+def test_a_large_block_is_covered_only_as_a_whole():
+    coverage = new_coverage(4 << 40)
+    coverage.on_change(0, 1)
+    large = 1 << coverage.uncovered.block_shift
+    cover(coverage, 0, large - BLOCK)
+    assert coverage.cover(0, large + BLOCK).covered == 1 << large // BLOCK
+
+
+def test_zeroing_a_hole_uncovers_only_extents_with_a_table():
+    coverage = new_coverage()
+    coverage.on_tabled(1)
+    coverage.on_hole_zeroed(BLOCK, 3 * MIB)
+    assert uncovered(coverage) == [(MIB, MIB)]
+
+
+def test_growing_uncovers_only_a_short_last_block():
+    coverage = new_coverage(MIB + 512)
+    coverage.resize(SIZE_BYTES, 12)
+    assert uncovered(coverage) == [(MIB, BLOCK)]
+
+
+def test_a_hole_ends_at_the_next_table():
+    coverage = new_coverage()
+    coverage.on_tabled(2)
+    found = [coverage.cover(extent * MIB, BLOCK) for extent in (0, 2, 3)]
+    assert [each.tabled for each in found] == [(), (2,), ()]
+    assert [each.untabled_end for each in found] == [2 * MIB, 2 * MIB + BLOCK, SIZE_BYTES]
+
+
+def test_uncovered_extents_are_listed_once_and_within_the_window():
+    coverage = new_coverage()
+    for span in ((0, 1), (2 * BLOCK, 1), (3 * MIB - 1, 2)):
+        coverage.on_change(*span)
+    assert list(coverage.uncovered_extents(0, 4)) == [0, 2, 3]
+    assert list(coverage.uncovered_extents(1, 3)) == [2]
+
+
+QUARTERS = st.integers(0, 15)
+
+
+@given(st.lists(st.tuples(st.sampled_from("wct"), QUARTERS, QUARTERS), max_size=12))
+def test_the_share_counts_tabled_extents_and_uncovered_blocks_as_data(steps):
+    coverage, written, tabled = new_coverage(), set(), set()
+    assert coverage.share == 1
+    for step, *ends in steps:
+        quarters = range(min(ends), max(ends) + 1)
+        span = quarters.start * MIB // 4, len(quarters) * MIB // 4
+        if step == "w":
+            coverage.on_change(*span)
+            written.update(quarters)
+        elif step == "c":
+            cover(coverage, *span)
+            written.difference_update(quarters)
+        else:
+            coverage.on_tabled(extent := ends[0] // 4)
+            tabled.update(range(4 * extent, 4 * extent + 4))
+        assert coverage.share == pytest.approx(1 - len(written) / max(1, len(written | tabled)))
+
+
+@given(st.integers(0, 255))
+def test_masks_and_spans_are_the_same_blocks(mask):
+    spans = spans_of(MIB, 7 * BLOCK + 512, mask)
+    assert mask_of(MIB, spans) == mask
+    assert all(offset + length <= MIB + 7 * BLOCK + 512 for offset, length in spans)

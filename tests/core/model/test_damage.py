@@ -1,0 +1,85 @@
+"""The damage of a replica: its counts, its episodes, and what a merge keeps of it."""
+
+from itertools import product
+
+import pytest
+
+from repl.core.model import findings
+from repl.core.model.damage import EPISODE_GAP_S, EPISODES_KEPT_S, Damage, Seen
+from repl.core.model.findings import Findings, merge
+from tests.core.model.test_differences import AHEAD, FINISHED, RUN
+
+BLOCK = 4096
+ALPHA, BETA = 1, 2
+NOW_S = 1_700_000_000
+
+
+def seen(damaged=(), healed=(), node_ids=(ALPHA, BETA)):
+    """Return a check of eight blocks, with these blocks of the first node damaged or healed."""
+    left, done = ([(n * BLOCK, BLOCK) for n in each] for each in (damaged, healed))
+    return Seen(0, 8 * BLOCK, node_ids, left, {node_ids[0]: left}, {node_ids[0]: done})
+
+
+def blocks(damage):
+    return [at // BLOCK for start, end, _ in damage.ranges for at in range(start, end, BLOCK)]
+
+
+@pytest.mark.parametrize(
+    ("second", "number", "later_s", "listed", "found", "healed", "episodes"),
+    [
+        pytest.param(seen([0]), 2, EPISODE_GAP_S, [0], 1, 0, 1, id="seen again"),
+        pytest.param(seen(healed=[0]), 2, 1, [], 1, 1, 1, id="healed"),
+        pytest.param(seen(), 2, 1, [], 1, 0, 1, id="overwritten"),
+        pytest.param(seen([0, 2]), 1, 1, [0, 2], 2, 0, 1, id="more in the same run"),
+        pytest.param(seen([0, 2]), 1, EPISODE_GAP_S, [0, 2], 2, 0, 2, id="more much later"),
+        pytest.param(seen(healed=[0, 2]), 2, 1, [], 2, 2, 2, id="more in the next run"),
+        pytest.param(seen([2]), 2, EPISODES_KEPT_S, [2], 2, 0, 1, id="more after half a year"),
+    ],
+)
+def test_each_block_counts_once(second, number, later_s, listed, found, healed, episodes):
+    damage = Damage(ALPHA).revise(seen([0]), 1, NOW_S).revise(second, number, NOW_S + later_s)
+    counts = damage.found_bytes // BLOCK, damage.healed_bytes // BLOCK, damage.episodes
+    assert (blocks(damage), counts) == (listed, (found, healed, episodes))
+    assert damage.is_repeated(NOW_S + later_s) == (episodes > 1)
+    assert not damage.is_repeated(NOW_S + later_s + EPISODES_KEPT_S)
+
+
+ALONE = {node: FINISHED.note(seen([node], node_ids=(node,)), NOW_S) for node in (ALPHA, BETA)}
+LISTED = FINISHED.begin(RUN).record(seen([3]), 0, NOW_S)
+HEALED = LISTED.begin(RUN).record(seen(healed=[3]), BLOCK, NOW_S)
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "on_alpha", "on_beta"),
+    [
+        pytest.param(ALONE[ALPHA], ALONE[BETA], [1], [2], id="news of both"),
+        pytest.param(ALONE[ALPHA], LISTED, [1, 3], [], id="news, and a later run"),
+        pytest.param(LISTED, HEALED, [], [], id="an old list, and a heal"),
+        pytest.param(merge(ALONE[ALPHA], FINISHED), HEALED, [], [], id="news that was told"),
+    ],
+)
+def test_a_merge_keeps_news_and_revives_nothing(one, other, on_alpha, on_beta):
+    merged = merge(one, other)
+    assert [blocks(merged.damage_of(each)) for each in (ALPHA, BETA)] == [on_alpha, on_beta]
+
+
+def test_both_nodes_merge_to_the_same_damage_and_then_rest():
+    for one, other in product([Findings(), AHEAD, *ALONE.values(), LISTED, HEALED], repeat=2):
+        merged = merge(one, other)
+        assert merged == merge(other, one) == merge(merged, one) == merge(merged, merged)
+        assert findings.from_json(findings.to_json(one)) == one
+        assert merged.damage_of(ALPHA).found_bytes >= one.damage_of(ALPHA).found_bytes
+
+
+def test_one_replica_alone_leaves_the_differences_and_the_other_node_listed():
+    after = LISTED.note(seen([5], node_ids=(BETA,)), NOW_S)
+    assert after.differences == LISTED.differences
+    assert after.damage_of(ALPHA) == LISTED.damage_of(ALPHA)
+
+
+def test_a_full_resync_keeps_only_the_damage_of_its_source():
+    voided = merge(*ALONE.values()).void(NOW_S, ALPHA)
+    assert [(blocks(each), each.found_bytes) for each in voided.damage] == [
+        ([1], BLOCK),
+        ([], BLOCK),
+    ]
