@@ -102,8 +102,45 @@ groups:
 
   - name: repl-upkeep
     rules:
+      - alert: ReplDataLost
+        expr: repl_verify_lost_bytes > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Data of {{ $labels.volume }} is damaged on every replica"
+          next: "replctl verify {{ $labels.volume }} --show"
+
+      - alert: ReplReplicaDamaged
+        expr: repl_damage_bytes > ignoring (replica) group_left repl_verify_lost_bytes
+        labels: {severity: critical}
+        annotations:
+          summary: "The replica of {{ $labels.volume }} on {{ $labels.replica }} is damaged"
+          next: "replctl verify {{ $labels.volume }} --heal"
+
+      - alert: ReplDamageHealed
+        expr: increase(repl_damage_healed_bytes_total[1d]) > 0 unless repl_damage_repeated == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.volume }} on {{ $labels.replica }} had damaged data, which was healed"
+          next: "check that disk, for example with smartctl"
+
+      - alert: ReplDamageRepeated
+        expr: repl_damage_repeated == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.volume }} on {{ $labels.replica }} has damaged data again"
+          next: "replace that disk"
+
+      - alert: ReplDigestsNotStored
+        expr: repl_digests_failing == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot store new digests of {{ $labels.volume }}"
+          next: "make room in state_dir, or check its disk"
+
+      # Proven damage has the alerts above.
       - alert: ReplReplicasDiffer
-        expr: repl_verify_differing_bytes > 0
+        expr: repl_verify_differing_bytes > 0 unless ignoring (replica) repl_damage_bytes > 0
         labels: {severity: critical}
         annotations:
           summary: "A verify found that the replicas of {{ $labels.volume }} differ"
@@ -116,7 +153,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.volume }} was last verified over 8 weeks ago"
-          next: "replctl verify {{ $labels.volume }}"
+          next: "replctl verify {{ $labels.volume }} --heal"
 
       - alert: ReplSectorsRepaired
         expr: increase(repl_volume_repaired_sectors_total[1d]) > 0

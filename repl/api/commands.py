@@ -374,9 +374,7 @@ class VerifyRun(Command):
     length: Annotated[int, "whole bytes, 0 for the rest of the volume"] = 0
     rate_bytes_per_s: Rate = 0
     duration_s: Annotated[int, "whole seconds after which it stops, 0 for no limit"] = 0
-    alone: Annotated[bool, "true to check this replica against its digests, without the peer"] = (
-        False
-    )
+    alone: Annotated[bool, "true for a self-check, which is the default without a peer"] = False
 
 
 class VerifyStart(VerifyRun, verb="verify-start", result="verify reason", timeout_s=15):

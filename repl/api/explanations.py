@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
-from repl.api import health, remarks
+from repl.api import health, progress, remarks
 from repl.api.health import Finding, Level
 from repl.api.remarks import Statement
 from repl.api.schema import NodeStatus, ProblemStatus, VolumeStatus
@@ -126,6 +126,9 @@ def _why_and_next(volume: VolumeStatus, finding: Finding) -> tuple[str, str]:
         return trouble
     if (growth := volume.get("growth")) and growth["problem"]:
         return growth["problem"]["why"], growth["problem"]["next"]
+    if finding.cause in ("data-lost", "damaged"):
+        steps = filter(None, (volume["next"], *_against_damage(volume)))
+        return "; ".join(filter(None, (finding.sentence, volume["why"]))), "; ".join(steps)
     if finding.level is Level.OK:
         return volume["why"], volume["next"]
     why = volume["why"] or finding.sentence
@@ -133,6 +136,19 @@ def _why_and_next(volume: VolumeStatus, finding: Finding) -> tuple[str, str]:
         blocker = finding.sentence.removeprefix(verdict).removeprefix(": ")
         why = "; ".join(filter(None, (verdict, blocker, volume["why"])))
     return why, volume["next"] or _default_next_step(volume)
+
+
+def _against_damage(volume: VolumeStatus) -> Iterator[str]:
+    name, run = volume["name"], unfinished_verify(volume)
+    if health.describe_damage(volume):
+        if run and run["state"] == "running" and run["heals"]:
+            yield "wait for the heal to end"
+        else:
+            when = "" if is_in_sync(volume) else "once the replicas are in sync, "
+            yield f"{when}heal it from the good replica:  replctl verify {name} --heal"
+    if health.describe_loss(volume):
+        yield f"see the lost ranges:  replctl verify {name} --show"
+        yield f"write them again from a snapshot or a backup, then:  replctl verify {name}"
 
 
 def _default_next_step(volume: VolumeStatus) -> str:
@@ -170,8 +186,15 @@ def _notes(volume: VolumeStatus) -> Iterator[Statement]:
         sectors = "1 unreadable sector was" if count == 1 else f"{count} unreadable sectors were"
         yield Statement("Note", f"{sectors} rewritten from the peer. Check this node's disk.")
     if (run := unfinished_verify(volume)) and (run["kind"], run["state"]) == ("verify", "stopped"):
-        resume = f"replctl verify {volume['name']} --resume"
-        yield Statement("Note", f"To continue the verify:  {resume}")
+        resume = progress.resume_command(volume["name"], run)
+        yield Statement("Note", f"To continue the {progress.run_name(run)}:  {resume}")
+    for node, damage in found["damage"].items() if (found := volume.get("verify")) else ():
+        if damage["is_repeated"]:
+            text = f"The disk of {node} has damaged data {damage['episodes']} times. Replace it."
+            yield Statement("Note", f"{text}  [DAMAGE_REPEATED]")
+    if (digests := volume.get("digests")) and digests["error"]:
+        text = f"New digests cannot be stored: {digests['error']}."
+        yield Statement("Note", f"{text}  [DIGESTS_NOT_STORED]")
 
 
 # Several volumes. Their texts are compared only with each other, so they are told together only

@@ -2,11 +2,11 @@
 
 CRITICAL needs an operator now: a volume that cannot be opened, a split-brain, a primary that is
 frozen, unfit or does not serve, a takeover that is due and blocked, services that have failed on
-the primary, or clients that wait for a volume without a primary. DEGRADED is lost redundancy, a
-stopped volume, an unfit node, a silent worker, a slow peer, any other waiting client, services that
-are held or would not start, an automatic failover that would not work, a peer that takes no
-forwarded requests, replicas that differ, a grow that this node cannot follow, or a scheduled backup
-that has failed or is overdue.
+the primary, clients that wait for a volume without a primary, or data that is damaged on every
+replica. DEGRADED is lost redundancy, a stopped volume, an unfit node, a silent worker, a slow peer,
+any other waiting client, services that are held or would not start, an automatic failover that
+would not work, a peer that takes no forwarded requests, a damaged replica, replicas that differ, a
+grow that this node cannot follow, or a scheduled backup that has failed or is overdue.
 
 The verdict depends only on the status. The daemon publishes it as `health`. `replctl` computes it
 with the same functions, so that it also works with a daemon that lacks the field.
@@ -110,6 +110,8 @@ def _critical(volume: VolumeStatus) -> Iterator[tuple[str, str]]:
         yield "services", trouble[0]
     if primary_services(volume) == "running":
         yield from (("unfit", a["why"]) for a in ailments if a["code"] == "SERVICE_UNAVAILABLE")
+    if loss := describe_loss(volume):
+        yield "data-lost", loss
 
 
 def _degraded(volume: VolumeStatus) -> Iterator[tuple[str, str]]:
@@ -139,6 +141,8 @@ def _degraded(volume: VolumeStatus) -> Iterator[tuple[str, str]]:
         yield "clients-wait", clients["why"]
     if volume.get("frozen"):
         yield "frozen", "frozen: its requests wait"
+    if damage := describe_damage(volume):
+        yield "damaged", damage
     if differences := describe_differences(volume):
         yield "replicas-differ", differences
     if (space := volume.get("space")) and space["low"]:
@@ -264,6 +268,26 @@ def describe_differences(volume: VolumeStatus) -> str:
         return ""
     ranges = "1 range" if found["range_count"] == 1 else f"{found['range_count']} ranges"
     return f"the replicas differ in {units.format_size(found['differing_bytes'])}, in {ranges}"
+
+
+def describe_damage(volume: VolumeStatus) -> str:
+    """Return how much is damaged on which node, apart from what is lost; "" for nothing."""
+    if (found := volume.get("verify")) is None:
+        return ""
+    parts = [
+        f"{units.format_size(count_bytes)} is damaged on {node}"
+        for node, damage in sorted(found["damage"].items())
+        if (count_bytes := damage["damaged_bytes"] - found["lost_bytes"]) > 0
+    ]
+    return " and ".join(parts)
+
+
+def describe_loss(volume: VolumeStatus) -> str:
+    """Return how much is damaged on every replica; "" for nothing."""
+    if (found := volume.get("verify")) is None or not found["lost_bytes"]:
+        return ""
+    where = "both replicas" if volume["peers"] else "its only replica"
+    return f"{units.format_size(found['lost_bytes'])} is lost: it is damaged on {where}"
 
 
 def describe_slow(peer: PeerStatus) -> str:

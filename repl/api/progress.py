@@ -32,6 +32,19 @@ def of_verify(run: VerifyRunStatus) -> list[str]:
     return _parts(run, run["reason"] and f"waiting: {run['reason']}")
 
 
+def run_name(run: VerifyRunStatus) -> str:
+    """Return "verify", "heal", "self-check" or "repair"."""
+    if run["kind"] != "verify":
+        return run["kind"]
+    return "self-check" if run["alone_on"] else "heal" if run["heals"] else "verify"
+
+
+def resume_command(volume: str, run: VerifyRunStatus) -> str:
+    """Return the command that continues a stopped verify in the same manner."""
+    manner = " --alone" if run["alone_on"] else " --heal" if run["heals"] else ""
+    return f"replctl verify {volume} --resume{manner}"
+
+
 def line(work: ProgressStatus, parts: list[str]) -> str:
     """Return the percentage and `parts` for a terminal: "62.3 %   6.1 GiB left ..."."""
     return "   ".join([f"{percent(work):4.1f} %", *parts])

@@ -496,11 +496,34 @@ class AttachmentStatus(TypedDict):
 
 
 class DifferenceStatus(TypedDict):
-    """A range in which the replicas differ."""
+    """A range in which the replicas differ, or that is damaged."""
 
     offset: Annotated[int, "Its first byte."]
     length: Annotated[int, "Its length."]
     differing_bytes: Annotated[int, "Less than `length` if close ranges were joined into this one."]
+    damaged_on: Annotated[
+        str | None, "The node whose replica is damaged; null without a proof, or if both are."
+    ]
+    lost: Annotated[bool, "True if it is damaged on every replica."]
+
+
+class DamageStatus(TypedDict):
+    """The blocks of one node's replica that differ from their stored digests."""
+
+    damaged_bytes: Annotated[int, "The bytes that are damaged now, also the lost ones."]
+    found_bytes: Annotated[int, "All damage that was ever found in this replica."]
+    healed_bytes: Annotated[int, "The part of that which was healed from the other replica."]
+    episodes: Annotated[int, "How often new damage was found. It begins anew after 180 clean days."]
+    found_s: Annotated[int | None, "When damage was last found."]
+    is_repeated: Annotated[bool, "True from the second episode on: replace that disk."]
+
+
+class DigestsStatus(TypedDict):
+    """The stored digests of this node's replica."""
+
+    covered_share: Annotated[float, "The part of the data that has a valid digest, from 0 to 1."]
+    uncovered_bytes: Annotated[int, "The bytes that have none, mostly because they have changed."]
+    error: Annotated[str, "Why new digests cannot be stored; empty if they can."]
 
 
 class VerifyRunStatus(ProgressStatus):
@@ -510,23 +533,27 @@ class VerifyRunStatus(ProgressStatus):
     kind: Annotated[str, "`verify` or `repair`."]
     state: Annotated[str, "`running`, `stopped` or `finished`."]
     source: Annotated[str | None, "For a repair: the node whose replica is kept."]
+    heals: Annotated[bool, "True for a verify that overwrites the blocks that are proven damaged."]
+    alone_on: Annotated[str | None, "For a self-check: the only node whose replica is read."]
     by: Annotated[str, "Who started it."]
     started_s: Annotated[int, "When it was first started, in seconds since 1970."]
     ended_s: Annotated[int | None, "When it was stopped or finished."]
     start_bytes: Annotated[int, "The start of its range."]
     end_bytes: Annotated[int, "The end of its range."]
-    repaired_bytes: Annotated[int, "The bytes that a repair has copied."]
+    repaired_bytes: Annotated[int, "The bytes that a repair has copied, or a verify has healed."]
     reason: Annotated[str, "Why it waits or was stopped; empty otherwise."]
 
 
 class VerifyStatus(TypedDict):
-    """What `replctl verify` has found. Both nodes show the same."""
+    """What verifies and other checks have found. Connected nodes show the same."""
 
-    differing_bytes: Annotated[int, "The bytes that are known to differ, in blocks of 4 KiB."]
+    differing_bytes: Annotated[int, "The bytes that differ or are damaged, in blocks of 4 KiB."]
     range_count: Annotated[int, "The number of ranges that hold them; at most 1,000."]
     ranges: Annotated[list[DifferenceStatus], "The first 8. `GET .../verify` lists all."]
     verified_s: Annotated[int | None, "When the last verify of the whole volume finished."]
-    run: Annotated[VerifyRunStatus | None, "The latest verify or repair."]
+    run: Annotated[VerifyRunStatus | None, "The latest verify or repair; null before the first."]
+    lost_bytes: Annotated[int, "The part of `differing_bytes` that is damaged on every replica."]
+    damage: Annotated[dict[str, DamageStatus], "The damage of each replica, by its node's name."]
 
 
 class GrowthStatus(TypedDict):
@@ -586,7 +613,8 @@ class VolumeStatus(TypedDict):
     removed_members: NotRequired[
         Annotated[list[RemovedMemberStatus], "Members that were removed from the configuration."]
     ]
-    verify: NotRequired[Annotated[VerifyStatus | None, "Null if it was never verified."]]
+    verify: NotRequired[Annotated[VerifyStatus | None, "Null until a verify, or a finding."]]
+    digests: NotRequired[Annotated[DigestsStatus | None, "Null with `digests = false`."]]
     failover: NotRequired[Annotated[FailoverStatus | None, "Null if failover is manual."]]
     fitness: NotRequired[Annotated[FitnessStatus, "Whether the nodes can serve it."]]
     space: NotRequired[Annotated[SpaceStatus | None, "The free space; null for a block device."]]

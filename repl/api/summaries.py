@@ -162,7 +162,29 @@ def verified(volume: VolumeStatus) -> str:
     when = remarks.moment(found["verified_s"])
     last = f"the last full verify ended at {when}" if when else ""
     differences = health.describe_differences(volume) or (last and "no difference is known")
+    if not volume["peers"] or 0 < found["lost_bytes"] == found["differing_bytes"]:
+        return last  # `damage` tells the rest
     return "; ".join(filter(None, (differences, last)))
+
+
+def damage(volume: VolumeStatus) -> str:
+    """Return what is damaged or lost, and what was healed; "" if no damage was ever found."""
+    if (found := volume.get("verify")) is None:
+        return ""
+    parts = [health.describe_loss(volume), health.describe_damage(volume)]
+    parts += [
+        f"{units.format_size(each['healed_bytes'])} healed on {node} so far"
+        for node, each in sorted(found["damage"].items())
+        if each["healed_bytes"]
+    ]
+    return "; ".join(filter(None, parts))
+
+
+def digests(volume: VolumeStatus) -> str:
+    """Return the share of the data that has digests, rounded down; "" if none are kept."""
+    if (found := volume.get("digests")) is None:
+        return ""
+    return f"cover {int(found['covered_share'] * 1000) / 10:g} % of the data"
 
 
 def growth(volume: VolumeStatus) -> str:
@@ -298,6 +320,8 @@ def lines(volume: VolumeStatus) -> Iterator[Line]:
         ("Device", device),
         ("Growing", growth),
         ("Verified", verified),
+        ("Damage", damage),
+        ("Digests", digests),
         ("Snapshot", snapshots),
         ("Rollback", _rollback),
         ("Backup", backup),

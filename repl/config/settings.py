@@ -311,6 +311,13 @@ class VolumeSettings:
         default=None,
         default_text='`true`; `false` with `alone = "ask"`',
     )
+    digests: bool = setting(
+        kinds.FLAG,
+        "Store a digest for each block in `state_dir`, so that a verify can name and "
+        "[heal](../operations/verify.md) a damaged replica. They take 0.08 % of the data's size. "
+        "`false` deletes them, and the nodes may differ.",
+        default=True,
+    )
     writers: str = setting(
         kinds.choice("many", "one"),
         'With `"one"`, the newest NBD connection that writes evicts the previous writer.',

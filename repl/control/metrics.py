@@ -33,6 +33,8 @@ from repl.api.schema import (
     BackupStatus,
     CertificateStatus,
     ConfigStatus,
+    DamageStatus,
+    DigestsStatus,
     EventCounts,
     FailoverStatus,
     ForwardingStatus,
@@ -51,6 +53,7 @@ from repl.api.schema import (
     VolumeNbdStatus,
     VolumeStatus,
     WatchdogStatus,
+    conform,
 )
 from repl.control.server import Backend, http_logger
 from repl.control.web.access import is_loopback_host
@@ -182,6 +185,16 @@ def _of_volumes(part: Callable[[VolumeStatus], Part | None]) -> Scope[Part]:
     )
 
 
+def _damage_of_replicas(status: NodeStatus) -> Iterator[tuple[Labels, DamageStatus]]:
+    """Yield zeroes before the first finding, because `increase` misses a counter's first value."""
+    for volume in status["volumes"]:
+        if "verify" in volume:
+            known = volume["verify"].get("damage", {}) if volume["verify"] else {}
+            for node in (status["node"], *(peer["name"] for peer in volume["peers"])):
+                yield (volume["name"], node), known.get(node) or _UNDAMAGED
+
+
+_UNDAMAGED: Final = conform(DamageStatus, {})
 _BUILD: Scope[None] = Scope(("build", "version"), lambda s: [((s["build"], s["version"]), None)])
 _NODE: Scope[NodeStatus] = Scope((), lambda s: [((), s)])
 _EVENTS: Scope[EventCounts] = Scope((), lambda s: [((), s["events"])])
@@ -200,6 +213,8 @@ _BACKUP: Scope[BackupStatus] = _of_volumes(lambda volume: volume.get("backup"))
 _STANDBY: Scope[StandbyStatus] = _of_volumes(lambda volume: volume.get("standby"))
 _UNDO: Scope[UndoStatus] = _of_volumes(lambda volume: volume.get("undo"))
 _VERIFY: Scope[VerifyStatus] = _of_volumes(lambda volume: volume.get("verify"))
+_DAMAGE: Scope[DamageStatus] = Scope(("volume", "replica"), _damage_of_replicas)
+_DIGESTS: Scope[DigestsStatus] = _of_volumes(lambda volume: volume.get("digests"))
 # During a renewal, two certificates have the same use and name.
 _CERTIFICATE: Scope[CertificateStatus] = Scope(
     ("use", "name", "fingerprint"),
@@ -322,7 +337,7 @@ METRICS: Final = (
     ),
     _VERIFY.metric(
         "repl_verify_differing_bytes",
-        "Bytes in which the replicas are known to differ. Absent until a verify has begun.",
+        "Bytes that are known to differ or to be damaged. Absent until a verify or a finding.",
         lambda verify: verify["differing_bytes"],
     ),
     _VERIFY.metric(
@@ -334,6 +349,41 @@ METRICS: Final = (
         "repl_verify_completed_timestamp_seconds",
         "When the last verify of the whole volume finished.",
         lambda verify: verify["verified_s"],
+    ),
+    _VERIFY.metric(
+        "repl_verify_lost_bytes",
+        "Bytes that are damaged on every replica.",
+        lambda verify: verify.get("lost_bytes"),
+    ),
+    _DAMAGE.metric(
+        "repl_damage_bytes",
+        "Bytes that are damaged now on the node `replica`. Both nodes report both replicas.",
+        lambda damage: damage["damaged_bytes"],
+    ),
+    _DAMAGE.metric(
+        "repl_damage_found_bytes_total",
+        "All damage that was found in that replica. It survives a restart.",
+        lambda damage: damage["found_bytes"],
+    ),
+    _DAMAGE.metric(
+        "repl_damage_healed_bytes_total",
+        "The part of it that was healed from the other replica.",
+        lambda damage: damage["healed_bytes"],
+    ),
+    _DAMAGE.metric(
+        "repl_damage_repeated",
+        "1 if that replica's disk has damaged data more than once, and should be replaced.",
+        lambda damage: damage["is_repeated"],
+    ),
+    _DIGESTS.metric(
+        "repl_digests_covered_ratio",
+        "The part of this node's data that has a valid digest. Absent with `digests = false`.",
+        lambda digests: digests["covered_share"],
+    ),
+    _DIGESTS.metric(
+        "repl_digests_failing",
+        "1 while new digests cannot be stored.",
+        lambda digests: bool(digests["error"]),
     ),
     _SNAPSHOTS.metric(
         "repl_snapshots",

@@ -36,6 +36,7 @@ class WorkerVolume:
     cache: str = "writeback"
     alone: str = "continue"
     wide_intents: bool = True
+    digests: bool = True
     resync_rate_bytes_max: int = 0
     export: str = "primary"
     undo_bytes_max: int = 4 << 30
@@ -124,6 +125,7 @@ class WorkerSettings:
                 wide_intents=(
                     volume.alone != "ask" if volume.wide_intents is None else volume.wide_intents
                 ),
+                digests=volume.digests,
                 resync_rate_bytes_max=volume.resync_rate_bytes_max,
                 export=volume.export,
                 undo_bytes_max=volume.undo_bytes_max,

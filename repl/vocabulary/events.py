@@ -140,7 +140,7 @@ EVENTS: dict[str, tuple[str, str]] = {
     "FULL_RESYNC_COMPARED": (INFO, "A full resync has ended; the text gives what differed."),
     "VERIFY_STARTED": (INFO, "A verify has started, or continues where it was stopped."),
     "VERIFY_STOPPED": (INFO, "A verify or a repair was stopped before its end."),
-    "VERIFY_FINISHED": (INFO, "A verify has finished; the text gives the bytes that differ."),
+    "VERIFY_FINISHED": (INFO, "A verify has finished; the text gives what it healed and left."),
     "REPLICAS_DIFFER": (WARNING, "The replicas differ, although both count as in sync."),
     "DAMAGE_FOUND": (WARNING, "Blocks of a replica differ from their stored digests."),
     "DAMAGE_HEALED": (INFO, "Damaged blocks were overwritten with the other replica's good ones."),

@@ -15,6 +15,8 @@ TEMPLATES = {
     f"→ wait for its end, or: {_VERIFY} --stop",
     "no-digests": "{volume} keeps no digests on {node}, so one replica proves nothing "
     "→ set `digests = true` in [volumes.{volume}]",
+    "knows-no-digests": "{peer} runs a release that knows no self-check "
+    "→ upgrade {peer}, or compare both replicas: " + _VERIFY,
     "nothing-to-check": "the replica on {node} is new or incomplete → " + WAIT_IN_SYNC,
     # Results.
     "verified-lately": "the last verify ended {age_s} s ago",
@@ -27,10 +29,18 @@ TEMPLATES = {
     # Events.
     "REPAIR_STARTED": "{by:operator} started a repair from the replica on {source}",
     "VERIFY_STARTED": "{by:operator} started a verify of {bytes:size}",
-    "verify-resumed": "{by:operator} started a verify of {bytes:size}, from byte {offset}",
+    "heal-started": "{by:operator} started a verify of {bytes:size} that heals damage",
+    "self-check-started": "{by:operator} started a self-check of {bytes:size} on {on}",
+    "verify-resumed": "{started}, from byte {offset}",
     "VERIFY_STOPPED": "the {kind} was stopped at byte {offset}: {reason}",
     "repaired": "the repair has copied {done_bytes:size}; {outcome}",
     "verified": "the verify has compared {done_bytes:size}; {outcome}",
+    "healed": "the verify has compared {done_bytes:size} and healed {healed_bytes:size}; {outcome}",
+    "self-checked": "the self-check has read {done_bytes:size}; {outcome}",
+    "accepted": "the repair has accepted the present content as right; {outcome}",
+    "damaged": "{bytes:size} of the replica on {on} is damaged",
+    "no-damage": "no damage is known on {on}",
+    "lost": "{bytes:size} is damaged on both replicas",
     "differ": "the replicas differ in {bytes:size}",
     "differ-from": "{outcome}, first at byte {offset}",
     "DAMAGE_FOUND": "{bytes:size} of the replica on {damaged_on} is not what was written",
@@ -49,14 +59,17 @@ REMEDIES = {
     "VERIFY_RUNNING": TEMPLATES["other-run"],
     "VERIFY_RANGE": "Give `--offset` and `--length` within the size that `replctl status` shows.",
     "NOTHING_TO_REPAIR": "Run `replctl verify VOL` first. A repair copies only what it has found.",
-    "VERIFY_STOPPED": "Continue a verify with `replctl verify VOL --resume`. Repeat a repair.",
+    "VERIFY_STOPPED": "Continue a verify with `replctl verify VOL --resume`, and its `--heal` or "
+    "`--alone`. Repeat a repair.",
     "REPLICAS_DIFFER": (
-        "List the ranges with `replctl verify VOL --show`. Find out which replica is right, from "
-        "the kernel's log and the data. Then `replctl verify VOL --repair --from NODE` "
-        "overwrites those ranges on the other node."
+        "`replctl verify VOL --show` lists the ranges, and `replctl verify VOL --heal` heals those "
+        "that name a damaged node. For the others, find out which replica is right, from the "
+        "kernel's log and the data. Then `replctl verify VOL --repair --from NODE` overwrites "
+        "those ranges on the other node."
     ),
     "NO_DIGESTS": "Run `replctl verify VOL` while both replicas are in sync.",
-    "DAMAGE_FOUND": "Run `replctl verify VOL --heal`, and read that node's kernel log.",
+    "DAMAGE_FOUND": "Unless `DAMAGE_HEALED` follows, run `replctl verify VOL --heal` while both "
+    "replicas are in sync. Read that node's kernel log.",
     "DAMAGE_HEALED": "Read that node's kernel log, and check its disk's SMART data.",
     "DAMAGE_REPEATED": "Replace that node's disk. Suspect its memory and its controller too.",
     "DATA_LOST": "`replctl verify VOL --show` names the newest snapshot or backup that has it.",

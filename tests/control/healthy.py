@@ -5,6 +5,7 @@ import dataclasses
 from nbdserver.counters import HandshakeCounters, TransmissionCounters
 from nbdserver.latency import BOUNDS_S
 from repl.api.activity import KINDS
+from repl.api.schema import DamageStatus, conform
 from tests.cli import recorded
 
 DAY_S = 86400
@@ -63,7 +64,14 @@ def volume(minute):
             "entries": [{"service": "mount:/srv", "state": "running"}],
             "blockers": [],
         },
-        verify={"differing_bytes": 0, "verified_s": 1, "run": None},
+        verify={
+            "differing_bytes": 0,
+            "lost_bytes": 0,
+            "verified_s": 1,
+            "run": None,
+            "damage": {node: conform(DamageStatus, {}) for node in ("alpha", "beta")},
+        },
+        digests={"covered_share": 1.0, "uncovered_bytes": 0, "error": ""},
         repaired_sectors={"total": 0, "recent": 0},
         undo={"versions": 1, "whole": 1, "used_bytes": 4096},
         snapshots=snapshots(),

@@ -25,6 +25,8 @@ MINUTES = 20
 
 VOLUME = ("volumes", 0)
 PEER = (*VOLUME, "peers", 0)
+DAMAGE = (*VOLUME, "verify", "damage", "beta")
+DAMAGED = {(*VOLUME, "verify", "differing_bytes"): 4096, (*DAMAGE, "damaged_bytes"): 4096}
 BLOCKER = [{"code": "ANY"}]
 #: What is wrong → the alerts that fire, and the changes to the status. A function takes the minute.
 TROUBLES = {
@@ -64,6 +66,14 @@ TROUBLES = {
     "manual failover": ((), {(*VOLUME, "failover"): None}),
     "voter": (("ReplVoterLost",), {("voters", 0, "usable"): False}),
     "differ": (("ReplReplicasDiffer",), {(*VOLUME, "verify", "differing_bytes"): 512}),
+    "damaged": (("ReplReplicaDamaged",), DAMAGED),
+    "lost": (("ReplDataLost",), DAMAGED | {(*VOLUME, "verify", "lost_bytes"): 4096}),
+    "healed": (("ReplDamageHealed",), {(*DAMAGE, "healed_bytes"): lambda m: m // 9}),
+    "healed again": (
+        ("ReplDamageRepeated",),
+        {(*DAMAGE, "healed_bytes"): lambda m: m // 9, (*DAMAGE, "is_repeated"): True},
+    ),
+    "digests": (("ReplDigestsNotStored",), {(*VOLUME, "digests", "error"): "full"}),
     "overdue": (("ReplVerifyOverdue",), {(*VOLUME, "verify", "verified_s"): -56 * DAY_S}),
     "longest pause of the timer": ((), {(*VOLUME, "verify", "verified_s"): -(14 + 35 + 1) * DAY_S}),
     "never verified": ((), {(*VOLUME, "verify"): None}),

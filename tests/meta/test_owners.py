@@ -27,7 +27,7 @@ CHANGING_CALLS = re.compile(
 #: The core's names for a `VolumeState`. They tell it from a `Peer` where both have a field.
 VOLUMES = {"volume", "_volume", "state"}
 #: Names of other objects that have a field named like one of the state's.
-STRANGERS = {"box", "command", "commit", "outbox", "reported"}
+STRANGERS = {"box", "command", "commit", "outbox", "reported", "seen"}
 
 
 class Change(NamedTuple):

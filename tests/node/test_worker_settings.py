@@ -51,6 +51,7 @@ def test_the_message_of_the_first_release_reads_back_unchanged():
     assert message["volume"].pop("undo_bytes_max") == 4 << 30
     assert message["volume"].pop("cache") == "writeback"
     assert message["volume"].pop("wide_intents") is True
+    assert message["volume"].pop("digests") is True
     assert message["volume"].pop("snapshot_dir") == ""
     assert message["timeouts"].pop("disk_timeout_s") == 10
     assert {key: message[key] for key in MESSAGE} == MESSAGE

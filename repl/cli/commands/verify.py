@@ -1,4 +1,4 @@
-"""`replctl verify`: compare the replicas of a volume in use, and repair what differs.
+"""`replctl verify`: check the replicas of a volume in use, and heal or repair what is wrong.
 
 The daemons do the work. The command starts it, follows it by polling, and prints the result.
 """
@@ -13,6 +13,7 @@ import click
 
 from repl.api.commands import VerifyRepair, VerifyShow, VerifyStart, VerifyStop
 from repl.api.progress import percent
+from repl.api.schema import DifferenceStatus, VerifyRunStatus, VerifyStatus, conform
 from repl.cli import parameters
 from repl.cli.commands.undo import undo_outlook
 from repl.cli.commands.wait import DURATION, UNREACHABLE_GRACE_S
@@ -27,15 +28,14 @@ from repl.vocabulary.errors import DaemonUnreachable, Refused, ReplError, TimedO
 DIFFERENT_EXIT_STATUS = 10
 POLL_INTERVAL_S = 0.1
 _RESTARTING = frozenset({"WORKER_SILENT", "SHUTTING_DOWN"})
-_NEVER: dict[str, Any] = {"ranges": [], "verified_s": None, "run": None}
 _RATE = parameters.Parsed("rate", kinds.rate)
 _SIZE = parameters.Parsed("size", units.parse_size)
 _LIMITS = {"--offset", "--length", "--rate", "--for", "--background"}
 #: For each action, the options that go with it besides --progress.
 _OPTIONS = {
     "": _LIMITS | {"--all", "--older-than", "--heal", "--alone"},
-    "--resume": {"--all", "--rate", "--for", "--older-than", "--background"},
-    "--repair": _LIMITS | {"--from", "--confirm"},
+    "--resume": {"--all", "--rate", "--for", "--older-than", "--background", "--heal", "--alone"},
+    "--repair": _LIMITS | {"--from", "--confirm", "--alone"},
     "--stop": {"--all"},
     "--show": {"--all"},
 }
@@ -43,7 +43,7 @@ _OPTIONS = {
 
 @click.command()
 @parameters.optional_volume
-@click.option("--all", is_flag=True, help="Every volume that has a peer, one after the other.")
+@click.option("--all", is_flag=True, help="Every volume, one after the other.")
 @click.option("--rate", type=_RATE, help="Read at most RATE on each node, such as 200M.")
 @click.option("--for", metavar="TIME", type=DURATION, help="Stop after TIME, such as 2h.")
 @click.option("--offset", type=_SIZE, help="Begin at this byte.")
@@ -68,13 +68,15 @@ _OPTIONS = {
 @click.option("--progress", "plain", is_flag=True, help="Print progress even without a terminal.")
 @pass_session
 def verify(session: Session, /, volume: str | None, plain: bool, **options: Any) -> int:
-    """Compare the replicas of VOL while it is in use.
+    """Compare the replicas of VOL while it is in use, and name the damaged one.
 
-    It runs on either node and overwrites nothing but unreadable sectors. It goes on after a restart
-    or a lost link, and after Ctrl-C. If a verify is running already, the command follows that one.
+    It runs on either node. Without --heal it overwrites nothing but unreadable sectors. It goes on
+    after a restart or a lost link, and after Ctrl-C. If a verify is running already, the command
+    follows that one. Without a peer in sync, this node checks its replica against its digests.
 
-    Exit status 0 if the replicas are equal, 10 if they differ, and 6 if it was stopped before its
-    end without a difference.
+    Exit status 0 if the replicas are equal, or if the only one or that of --alone is undamaged. 10
+    if a difference or damage is left. Otherwise 5 if the peer is not in sync, and 6 if the verify
+    was stopped before its end.
     """
     given = {
         f"--{key.replace('_', '-')}": value
@@ -101,6 +103,9 @@ def _check_usage(volume: str | None, given: dict[str, Any]) -> None:
             "a repair needs the name of the node whose replica is right",
             f"{example} --repair --from NODE",
         )
+    if "--heal" in given and "--alone" in given:
+        why = "a heal takes the good blocks from the peer"
+        raise UsageError("--heal does not go with --alone.", why, f"{example} --heal")
     for option, value in given.items():
         if option != action and option not in _OPTIONS[action]:
             what = f"{option} does not go with {action or 'a plain verify'}."
@@ -114,7 +119,7 @@ def _run_all(session: Session, given: dict[str, Any], plain: bool) -> int:
     """Go through all volumes. A difference outranks any other failure in the exit status."""
     results, statuses = [], [0]
     for volume in session.client.status()["volumes"]:
-        if not volume["peers"]:
+        if not _can_be_checked(volume, given):
             continue
         try:
             found = _run(session, volume["name"], given, plain)
@@ -131,6 +136,13 @@ def _run_all(session: Session, given: dict[str, Any], plain: bool) -> int:
     return max(statuses)
 
 
+def _can_be_checked(volume: dict[str, Any], given: dict[str, Any]) -> bool:
+    """Return whether --all includes a volume. A closed one with a peer gives its error."""
+    if not volume["peers"]:
+        return bool(volume.get("digests"))
+    return "--alone" not in given or volume.get("digests", True) is not None
+
+
 def _run(session: Session, name: str, given: dict[str, Any], plain: bool) -> dict[str, Any]:
     """Do what the options ask for one volume, and return its result."""
     client = session.client
@@ -144,19 +156,70 @@ def _run(session: Session, name: str, given: dict[str, Any], plain: bool) -> dic
         "rate_bytes_per_s": given.get("--rate", 0),
         "duration_s": math.ceil(given.get("--for", 0)),
     }
+    # A daemon of an earlier release refuses an argument that it does not know.
+    arguments |= {key: True for key in ("heal", "alone") if f"--{key}" in given}
     if "--repair" in given:
         arguments["source"] = given["--from"]
         _confirm_repair(session, name, arguments, given)
         reply = client.run(VerifyRepair(**arguments), name)
     else:
-        arguments |= {key: True for key in ("heal", "alone") if f"--{key}" in given}
         arguments["resume"] = "--resume" in given
         arguments["older_than_s"] = math.ceil(given.get("--older-than", 0))
-        reply = client.run(VerifyStart(**arguments), name)
+        try:
+            reply = _start(session, name, arguments)
+        except Refused as refusal:
+            # An unattended self-check would hold up the next comparison, and any self-check takes
+            # the place of the stopped one that --resume is meant for.
+            if refusal.code != "PEER_NOT_IN_SYNC" or given.keys() & {"--background", "--resume"}:
+                raise
+            return _check_alone(session, name, arguments, given, plain, refusal)
     session.say(f"{name}: {reply['reason']}.")
     if "--background" not in given:
         reply = _follow(session, name, reply, plain)
     return _result(name, reply, given)
+
+
+def _start(session: Session, name: str, arguments: dict[str, Any]) -> dict[str, Any]:
+    """Start a verify. After an upgrade, the timer may meet a daemon that cannot heal yet."""
+    try:
+        return session.client.run(VerifyStart(**arguments), name)
+    except UsageError:
+        if "heal" not in arguments:
+            raise
+    plain = {key: value for key, value in arguments.items() if key != "heal"}
+    reply = session.client.run(VerifyStart(**plain), name)
+    write_words(f"{name} is only compared: the daemon must be restarted before it can heal.")
+    return reply
+
+
+def _check_alone(
+    session: Session,
+    name: str,
+    arguments: dict[str, Any],
+    given: dict[str, Any],
+    plain: bool,
+    refusal: Refused,
+) -> dict[str, Any]:
+    """Check this replica in place of a comparison. Raises `refusal` unless it is damaged.
+
+    Exit status 0 would tell a script that the replicas are equal.
+    """
+    try:
+        reply = session.client.run(VerifyStart(**arguments | {"alone": True}), name)
+    except (Refused, UsageError):
+        raise refusal from None
+    if (run := _findings(reply)["run"]) is None or not run["alone_on"]:
+        raise refusal  # --older-than has spared it
+    if is_read := run["state"] == "running":
+        session.say(f"{name}: {refusal.why}, so {run['alone_on']} checks only its own replica.")
+        reply = _follow(session, name, reply, plain)
+    found = _result(name, reply, given | {"--alone": True})
+    if found["ranges"]:
+        return found
+    if is_read or "--older-than" not in given:
+        extent = "" if found["complete"] else " before it was stopped"
+        refusal.why += f"; a self-check has found no damage on {run['alone_on']}{extent}"
+    raise refusal
 
 
 def _confirm_repair(
@@ -167,8 +230,17 @@ def _confirm_repair(
     found = _result(name, session.client.run(VerifyRepair(**arguments, dry_run=True), name), given)
     status = session.client.status()
     volume = next(each for each in status["volumes"] if each["name"] == name)
-    nodes = [status["node"], *(peer["name"] for peer in volume["peers"])]
-    target = next(node for node in nodes if node != source)
+    nodes = [status["node"], *(peer["name"] for peer in volume["peers"] if "--alone" not in given)]
+    limits = "".join(f" {key} {given[key]}" for key in ("--offset", "--length") if key in given)
+    limits += " --alone" * ("--alone" in given)
+    command = f"replctl verify {name} --repair --from {source}{limits} --confirm {name}"
+    for warning in render.repair_warnings(found, source):
+        write_words(warning)
+    if (target := next((node for node in nodes if node != source), None)) is None:
+        stake = f"The present content of {name} on {source} counts as right from now on."
+        loss = "the damaged blocks count as right from then on, and the proof is lost"
+        confirm_by_name(name, given.get("--confirm"), command, lambda: stake, loss)
+        return
     outlook = undo_outlook(session, name, target, found["differing_bytes"])
     lines = [
         f"Up to {units.format_size(found['differing_bytes'])} of {name} on {target} are "
@@ -176,8 +248,6 @@ def _confirm_repair(
     ]
     if volume["export"]["primary"] == target:
         lines.append(f"{target} is primary: its clients will read the new content.")
-    limits = "".join(f" {key} {given[key]}" for key in ("--offset", "--length") if key in given)
-    command = f"replctl verify {name} --repair --from {source}{limits} --confirm {name}"
     loss = f"the blocks that differ are overwritten on {target}"
     confirm_by_name(
         name, given.get("--confirm"), command, lambda: "\n".join([*lines, outlook.text]), loss
@@ -192,7 +262,9 @@ def _follow(session: Session, name: str, reply: dict[str, Any], plain: bool) -> 
     try:
         with ProgressLine(plain) as line:
             while (run := reply["verify"]["run"])["state"] == "running":
-                text = render.progress(run, reply["verify"]["differing_bytes"])
+                text = render.progress(
+                    conform(VerifyRunStatus, run), reply["verify"]["differing_bytes"]
+                )
                 line.show(name, text, percent(run))
                 time.sleep(POLL_INTERVAL_S)
                 try:
@@ -201,7 +273,7 @@ def _follow(session: Session, name: str, reply: dict[str, Any], plain: bool) -> 
                     is_restart = isinstance(error, DaemonUnreachable) or error.code in _RESTARTING
                     if not is_restart or time.monotonic() - answered_s > UNREACHABLE_GRACE_S:
                         raise
-                if not _covers((reply["verify"] or _NEVER)["run"], ordered):
+                if not _covers(reply["verify"] and reply["verify"]["run"], ordered):
                     raise Refused(
                         f"The {run['kind']} of {name} did not run to its end.",
                         "another command has taken its place",
@@ -218,23 +290,46 @@ def _covers(run: dict[str, Any] | None, ordered: dict[str, Any]) -> bool:
     """Return whether `run` does the work of `ordered`. Its range grows with the volume."""
     if run is None or run["end_bytes"] < ordered["end_bytes"]:
         return False
-    return all(run[key] == ordered[key] for key in ("kind", "source", "start_bytes"))
+    keys = ("kind", "source", "alone_on", "start_bytes")
+    return all(run.get(key) == ordered.get(key) for key in keys)
+
+
+def _findings(reply: dict[str, Any]) -> VerifyStatus:
+    """Return the `verify` object of a reply, with the fields that an earlier release lacks."""
+    return conform(VerifyStatus, reply["verify"])
 
 
 def _result(name: str, reply: dict[str, Any], given: dict[str, Any]) -> dict[str, Any]:
-    """Return the command's JSON object. With a range, it has only the differences that touch it."""
-    found = reply["verify"] or _NEVER
+    """Return the command's JSON object.
+
+    With a range, it has only the differences that touch it. With --alone, it has only this node's.
+    """
+    found = _findings(reply)
+    run, ranges = found["run"], found["ranges"]
+    if "--alone" in given and run is not None and run["alone_on"]:
+        ranges = _damaged_ranges(found, run["alone_on"])
     start = given.get("--offset", 0)
     end = start + given.get("--length", math.inf)
-    ranges = [r for r in found["ranges"] if r["offset"] < end and start < r["offset"] + r["length"]]
+    ranges = [r for r in ranges if r["offset"] < end and start < r["offset"] + r["length"]]
     return {
         "volume": name,
-        "complete": found["run"] is not None and found["run"]["state"] == "finished",
+        "complete": run is not None and run["state"] == "finished",
         "differing_bytes": sum(each["differing_bytes"] for each in ranges),
+        "lost_bytes": sum(each["differing_bytes"] for each in ranges if each["lost"]),
         "ranges": ranges,
+        "damage": found["damage"],
         "verified_s": found["verified_s"],
-        "run": found["run"],
+        "run": run,
     }
+
+
+def _damaged_ranges(found: VerifyStatus, node: str) -> list[DifferenceStatus]:
+    """Return the ranges with damage on a node. A joined range may hold some and name no node."""
+    named = [each for each in found["ranges"] if each["lost"] or each["damaged_on"] == node]
+    damaged_bytes = found["damage"][node]["damaged_bytes"] if node in found["damage"] else 0
+    if sum(each["differing_bytes"] for each in named) >= damaged_bytes:
+        return named
+    return [each for each in found["ranges"] if each["damaged_on"] in (node, None)]
 
 
 def _exit_status(found: dict[str, Any], given: dict[str, Any]) -> int:

@@ -133,5 +133,6 @@ def _progress(volume: VolumeStatus, is_unicode: bool) -> Iterable[Line]:
             yield "Resync", f"{drawn}  {way.get(peer['replication_state'], '')}"
             yield "", progress.line(resync, progress.of_resync(peer, resync))
     if run := unfinished_verify(volume):
-        yield run["kind"].capitalize(), bar(progress.percent(run), is_unicode)
+        drawn, name = bar(progress.percent(run), is_unicode), progress.run_name(run)
+        yield run["kind"].capitalize(), drawn if name == run["kind"] else f"{drawn}  {name}"
         yield "", progress.line(run, progress.of_verify(run))

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from typing import Any
 
-from repl.api.progress import percent
-from repl.api.schema import VerifyRunStatus
+from repl.api.progress import percent, resume_command, run_name
+from repl.api.schema import DifferenceStatus, VerifyRunStatus
 from repl.vocabulary.sanitize import one_line
 from repl.vocabulary.units import describe_duration, format_rate, format_size
 
@@ -17,8 +18,10 @@ LISTED_RANGES = 20
 def progress(run: VerifyRunStatus, differing_bytes: int) -> str:
     """Return one line on a run that goes on."""
     parts = [f"{percent(run):4.1f} %", f"{format_size(run['remaining_bytes'])} left"]
+    if run["repaired_bytes"] and run["heals"]:
+        parts.append(f"{format_size(run['repaired_bytes'])} healed")
     if differing_bytes and run["kind"] == "verify":
-        parts.append(f"{format_size(differing_bytes)} differ")
+        parts.append(f"{format_size(differing_bytes)} {'listed' if run['alone_on'] else 'differ'}")
     if run["reason"]:
         parts.append(f"waits: {one_line(run['reason'])}")
     elif run["rate_bytes_per_s"]:
@@ -33,31 +36,78 @@ def result(found: dict[str, Any]) -> str:
     name, run, ranges = found["volume"], found["run"], found["ranges"]
     lines = [f"{name}: {_describe_run(run)}"]
     if ranges:
-        count = f"{len(ranges)} range{'s' * (len(ranges) > 1)}"
-        lines += [
-            f"The replicas differ in {found['differing_bytes']} bytes "
-            f"({format_size(found['differing_bytes'])}), in {count}:",
-            f"{'OFFSET':>16} {'LENGTH':>14} {'DIFFERING':>14}",
-        ]
-        lines += [
-            f"{each['offset']:>16} {each['length']:>14} {each['differing_bytes']:>14}"
-            for each in ranges[:LISTED_RANGES]
-        ]
-        if len(ranges) > LISTED_RANGES:
-            more = len(ranges) - LISTED_RANGES
-            lines.append(f"and {more} more:  replctl verify {name} --show --json")
-    elif found["complete"]:
-        lines.append("No difference is left." if run["source"] else "No difference was found.")
+        lines += _table(found)
     elif run is not None:
-        lines.append("No difference is known so far.")
+        what = "damage" if run["alone_on"] else "difference"
+        ending = "is left" if run["source"] or run["repaired_bytes"] else "was found"
+        lines.append(f"No {what} {ending if found['complete'] else 'is known so far'}.")
+    lines += [f"Next  {step}" for step in _next_steps(found)]
+    return "\n".join(lines)
+
+
+def _table(found: dict[str, Any]) -> Iterator[str]:
+    ranges, count_bytes = found["ranges"], found["differing_bytes"]
+    amount = f"{count_bytes} bytes ({format_size(count_bytes)})"
+    count = f"{len(ranges)} range{'s' * (len(ranges) > 1)}"
+    if all(map(_is_proven, ranges)):
+        yield f"{amount} are damaged, in {count}:"
+    else:
+        yield f"The replicas differ in {amount}, in {count}:"
+    yield f"{'OFFSET':>16} {'LENGTH':>14} {'DIFFERING':>14}  DAMAGED ON"
+    for each in ranges[:LISTED_RANGES]:
+        node = one_line(each["damaged_on"] or ("both" if each["lost"] else "unknown"))
+        numbers = f"{each['offset']:>16} {each['length']:>14} {each['differing_bytes']:>14}"
+        yield f"{numbers}  {node}{' (lost)' * each['lost']}"
+    if len(ranges) > LISTED_RANGES:
+        more = len(ranges) - LISTED_RANGES
+        yield f"and {more} more:  replctl verify {found['volume']} --show --json"
+
+
+def _is_proven(each: DifferenceStatus) -> bool:
+    return each["lost"] or each["damaged_on"] is not None
+
+
+def _next_steps(found: dict[str, Any]) -> Iterator[str]:
+    name, run, ranges = found["volume"], found["run"], found["ranges"]
+    if run is not None and run["state"] == "running":
+        return
     if run is not None and run["state"] == "stopped" and run["kind"] == "verify":
-        lines.append(f"Next  replctl verify {name} --resume")
-    elif ranges and (run is None or run["state"] != "running"):
-        lines.append(
-            "Next  find out which node is right, then overwrite these ranges on the other:  "
+        yield resume_command(name, run)
+        return
+    # A heal comes first, because a repair would also overwrite the proven ranges.
+    if any(each["damaged_on"] and not each["lost"] for each in ranges):
+        when = "once the peer is in sync, " if run is None or run["alone_on"] else ""
+        yield f"{when}heal the damage from the good replica:  replctl verify {name} --heal"
+    elif not all(map(_is_proven, ranges)):
+        yield (
+            "find out which node is right, then overwrite these ranges on the other:  "
             f"replctl verify {name} --repair --from NODE"
         )
-    return "\n".join(lines)
+    if found["lost_bytes"]:
+        yield "write the lost ranges again, from a snapshot or a backup, then verify again"
+    for node, damage in found["damage"].items():
+        if damage["is_repeated"]:
+            yield f"replace the disk of {one_line(node)}: it has damaged data repeatedly"
+
+
+def repair_warnings(found: dict[str, Any], source: str) -> Iterator[str]:
+    """Yield what the stored digests say against a repair from `source`."""
+    damaged_bytes = sum(
+        each["differing_bytes"]
+        for each in found["ranges"]
+        if each["damaged_on"] == source and not each["lost"]
+    )
+    if damaged_bytes:
+        yield (
+            f"WARNING: {format_size(damaged_bytes)} of the replica on {source} is PROVEN TO BE "
+            "DAMAGED, and this repair keeps that damage in place of the good data.\n"
+            f"To keep the good data instead:  replctl verify {found['volume']} --heal"
+        )
+    if found["lost_bytes"]:
+        yield (
+            f"WARNING: {format_size(found['lost_bytes'])} is damaged on every replica. This repair "
+            f"brings nothing back: it accepts the present content on {source} as right."
+        )
 
 
 def _describe_run(run: VerifyRunStatus | None) -> str:
@@ -65,12 +115,19 @@ def _describe_run(run: VerifyRunStatus | None) -> str:
         return "never verified."
     done = format_size(run["done_bytes"])
     if run["state"] == "running":
-        return f"a {run['kind']} is running:  {progress(run, 0)}"
+        return f"a {run_name(run)} is running:  {progress(run, 0)}"
     ended = time.strftime("%Y-%m-%d %H:%M", time.localtime(run["ended_s"]))
     if run["state"] == "stopped":
         why = one_line(run["reason"])
-        return f"the {run['kind']} was stopped on {ended} at {percent(run):.1f} %: {why}."
-    if run["source"]:
-        return f"copied {done} from {run['source']}; finished on {ended}."
+        return f"the {run_name(run)} was stopped on {ended} at {percent(run):.1f} %: {why}."
     start = f" from byte {run['start_bytes']}" if run["start_bytes"] else ""
-    return f"compared {done}{start}; finished on {ended}."
+    if run["source"] and run["alone_on"]:
+        did = f"accepted the content on {run['source']}"
+    elif run["source"]:
+        did = f"copied {done} from {run['source']}"
+    elif run["alone_on"]:
+        did = f"checked {done}{start} on {run['alone_on']} against its digests"
+    else:
+        healed = f" and healed {format_size(run['repaired_bytes'])}"
+        did = f"compared {done}{start}{healed if run['repaired_bytes'] else ''}"
+    return f"{did}; finished on {ended}."

@@ -147,11 +147,12 @@ def _volume(node: str, volume: VolumeStatus, explanation: list[Line]) -> JsonObj
     own = _replica(node, volume["role"], volume["disk_state"], summaries.service(volume))
     if has_diverged(volume):
         own |= _DIVERGED
+    others = [_peer_replica(volume, peer) for peer in volume["peers"]]
     return {
         "name": volume["name"],
         "summary": f"{size} · {summaries.redundancy(volume)}",
         "state": _state(level.name.lower(), "healthy" if level is Level.OK else level.name.lower()),
-        "replicas": [own, *(_peer_replica(volume, peer) for peer in volume["peers"])],
+        "replicas": [_with_damage(volume, replica) for replica in (own, *others)],
         "progress": list(_progress(volume)),
         "facts": [*summaries.lines(volume), *explanation],
         "idle": _why_idle(volume),
@@ -161,6 +162,16 @@ def _volume(node: str, volume: VolumeStatus, explanation: list[Line]) -> JsonObj
 def _replica(node: str, role: str, disk: str, detail: str) -> JsonObject:
     level = _DISK_LEVELS.get(disk, "degraded")
     return {"node": node, "role": role, "disk": disk, "level": level, "detail": detail}
+
+
+def _with_damage(volume: VolumeStatus, replica: JsonObject) -> JsonObject:
+    """Mark a replica that would otherwise look well, if it has damaged blocks."""
+    found = volume.get("verify")
+    damage = found["damage"].get(replica["node"]) if found else None
+    if not (found and damage and damage["damaged_bytes"]) or replica["level"] != "ok":
+        return replica
+    disk = f"{units.format_size(damage['damaged_bytes'])} damaged"
+    return replica | {"disk": disk, "level": "critical" if found["lost_bytes"] else "degraded"}
 
 
 def _peer_replica(volume: VolumeStatus, peer: PeerStatus) -> JsonObject:
@@ -181,7 +192,7 @@ def _progress(volume: VolumeStatus) -> Iterator[JsonObject]:
             )
             yield _bar(f"Resync {way} {peer['name']}", resync, progress.of_resync(peer, resync))
     if run := unfinished_verify(volume):
-        yield _bar(run["kind"].capitalize(), run, progress.of_verify(run))
+        yield _bar(progress.run_name(run).capitalize(), run, progress.of_verify(run))
 
 
 def _bar(title: str, work: ProgressStatus, parts: list[str]) -> JsonObject:

@@ -10,6 +10,7 @@ from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify.pair import Pair
+from repl.core.verify.report import healable
 from repl.wording.reasons import reason
 
 
@@ -70,7 +71,7 @@ def _refusal_alone(volume: VolumeState, pair: Pair | None, order: Order) -> Verd
     if volume.record.inconsistent or volume.record.fresh:
         return refused("NO_DIGESTS", volume.reason("nothing-to-check"))
     if pair is not None and pair.peer_verifies and not pair.peer_knows_digests:
-        return refused("PEER_TOO_OLD", pair.peer.reason("cannot-verify"))
+        return refused("PEER_TOO_OLD", pair.peer.reason("knows-no-digests"))
     return None
 
 
@@ -100,15 +101,16 @@ def plan(volume: VolumeState, findings: Findings, order: Order) -> Run | Verdict
     )
     last = findings.run
     age_s = abs(volume.wall_clock_s - findings.verified_s)
-    if findings.running is None and findings.verified_s and age_s < order.older_than_s:
+    is_recent = findings.verified_s and age_s < order.older_than_s
+    if findings.running is None and is_recent and _first_to_heal(volume, findings, run) is None:
         return granted(reason("verified-lately", age_s=age_s))
     if last is not None and last.state is RunState.RUNNING:
-        return _beside(volume, last, run, order)
+        return _beside(volume, findings, run, order)
     if run.source_id and not any(each.start < end and start < each.end for each in findings.ranges):
         return refused("NOTHING_TO_REPAIR", volume.reason("no-difference"))
     is_resumable = last is not None and last.state is RunState.STOPPED and not last.source_id
     if order.resumes and last is not None and is_resumable and last.alone_id == run.alone_id:
-        return _continued(last, run)
+        return _continued(volume, findings, run)
     return run
 
 
@@ -118,26 +120,34 @@ def _node_id(volume: VolumeState, name: str) -> int:
     return volume.record.node_id if name == volume.node else volume.peers[name].node_id
 
 
-def _beside(volume: VolumeState, running: Run, run: Run, order: Order) -> Run | Verdict:
-    """Leave the work to the run that is running. New limits apply to the rest of it."""
+def _beside(volume: VolumeState, findings: Findings, run: Run, order: Order) -> Run | Verdict:
+    """Leave the work to the run that is running. New limits and `heals` apply to the rest of it."""
+    running = findings.running
+    assert running is not None
     has_range = bool(order.offset or order.length)
     is_same_range = (run.start, run.end) == (running.start, running.end)
     covers = is_same_range or order.resumes or (running.is_whole and not has_range)
     is_same_kind = (running.source_id, running.alone_id) == (run.source_id, run.alone_id)
-    if not is_same_kind or not covers or (run.heals and not running.heals):
+    if not is_same_kind or not covers:
         return refused("VERIFY_RUNNING", volume.reason("other-run", kind=running.kind))
-    if order.rate_bytes_per_s in (0, running.rate_bytes_per_s) and not order.duration_s:
+    heals = run.heals or running.heals
+    has_limits = order.rate_bytes_per_s not in (0, running.rate_bytes_per_s) or order.duration_s
+    if not has_limits and heals == running.heals:
         return granted(reason("same-run", kind=running.kind))
     rate = run.rate_bytes_per_s or running.rate_bytes_per_s
     until_s = run.until_s or running.until_s
-    return _continued(
-        running, replace(run, rate_bytes_per_s=rate, until_s=until_s, heals=running.heals)
-    )
+    changed = replace(run, rate_bytes_per_s=rate, until_s=until_s, heals=heals)
+    return _continued(volume, findings, changed)
 
 
-def _continued(last: Run, run: Run) -> Run:
-    """Return a run with the range and the progress of `last`, and the limits of `run`."""
-    return replace(
+def _continued(volume: VolumeState, findings: Findings, run: Run) -> Run:
+    """Return a run with the range and the progress of the last one, and the limits of `run`.
+
+    If only `run` heals, it goes back to the first damage that the last one has passed.
+    """
+    last = findings.run
+    assert last is not None
+    run = replace(
         run,
         start=last.start,
         end=last.end,
@@ -146,3 +156,13 @@ def _continued(last: Run, run: Run) -> Run:
         started_s=last.started_s,
         repaired_bytes=last.repaired_bytes,
     )
+    first = None if last.heals else _first_to_heal(volume, findings, run)
+    return run if first is None else replace(run, cursor=min(run.cursor, first))
+
+
+def _first_to_heal(volume: VolumeState, findings: Findings, run: Run) -> int | None:
+    """Return the offset of the first known damage that a run would heal."""
+    for start, end, _ in healable(volume, findings) if run.heals else ():
+        if start < run.end and run.start < end:
+            return max(start, run.start)
+    return None

@@ -7,11 +7,18 @@ from typing import Any
 
 from repl.core.handshake.decision import Action
 from repl.core.model.damage import Damage
-from repl.core.model.differences import Difference, Differences, is_exact, overlapping, total_bytes
+from repl.core.model.differences import (
+    Difference,
+    Differences,
+    is_exact,
+    overlapping,
+    total_bytes,
+    union,
+)
 from repl.core.model.findings import Findings, Run, RunState
 from repl.core.model.progress import STALLED_AFTER_S, Progress
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.wording.reasons import reason
+from repl.wording.reasons import Reason, reason
 
 #: The most ranges in the status and in an event.
 STATUS_RANGES = 8
@@ -101,6 +108,16 @@ def _lost(volume: VolumeState, findings: Findings) -> list[Difference]:
     return [part for part, _nodes, is_lost in _parts(volume, findings) if is_lost]
 
 
+def healable(volume: VolumeState, findings: Findings) -> list[Difference]:
+    """Return the ranges that have damage, and that are not known to be lost."""
+    damaged = union(*(findings.damage_of(each).ranges for each in _names(volume)))
+    return [
+        part
+        for part, _nodes, is_lost in _parts(volume, findings)
+        if not is_lost and overlapping(damaged, part.start, part.end)
+    ]
+
+
 def _names(volume: VolumeState) -> dict[int, str]:
     """Return the names of the nodes by their ids, as far as those are known."""
     names = {
@@ -168,24 +185,46 @@ def emit_changes(volume: VolumeState, old: Findings, new: Findings) -> None:
     if run is None or (old.run and (old.run.id, old.run.state) == (run.id, run.state)):
         return
     summary = _summary(volume, new)
-    differing_bytes, left = summary["differing_bytes"], run.end - run.cursor
-    outcome = volume.reason("differ" if differing_bytes else "no-difference", bytes=differing_bytes)
+    left, outcome = run.end - run.cursor, _outcome(volume, new, run)
+    manner: dict[str, Any] = {"heals": run.heals, "alone_on": _names(volume).get(run.alone_id)}
     if run.state is RunState.RUNNING and run.source_id:
         volume.emit("REPAIR_STARTED", source=_source(volume, run), by=run.by, **summary)
     elif run.state is RunState.RUNNING:
-        resumed = reason("verify-resumed", offset=run.cursor, bytes=left, by=run.by)
-        told = resumed if run.cursor else None
-        volume.emit("VERIFY_STARTED", told, offset=run.cursor, bytes=left, by=run.by)
+        told = reason("heal-started" if run.heals else "VERIFY_STARTED", bytes=left, by=run.by)
+        if run.alone_id:
+            told = reason("self-check-started", bytes=left, by=run.by, on=manner["alone_on"])
+        if run.cursor:
+            told = reason("verify-resumed", started=told, offset=run.cursor)
+        volume.emit("VERIFY_STARTED", told, offset=run.cursor, bytes=left, by=run.by, **manner)
     elif run.state is RunState.STOPPED:
         volume.emit("VERIFY_STOPPED", kind=run.kind, offset=run.cursor, reason=run.reason)
     elif run.source_id:
         told = reason("repaired", done_bytes=run.repaired_bytes, outcome=outcome)
+        told = reason("accepted", outcome=outcome) if run.alone_id else told
         volume.emit("REPAIR_FINISHED", told, repaired_bytes=run.repaired_bytes, **summary)
     else:
-        told = reason("verified", done_bytes=done_bytes(run), outcome=outcome)
-        volume.emit("VERIFY_FINISHED", told, done_bytes=done_bytes(run), **summary)
+        done, healed = done_bytes(run), run.repaired_bytes
+        told = reason(
+            "self-checked" if run.alone_id else "verified", done_bytes=done, outcome=outcome
+        )
+        if healed:
+            told = reason("healed", done_bytes=done, healed_bytes=healed, outcome=outcome)
+        fields = manner | summary
+        volume.emit("VERIFY_FINISHED", told, done_bytes=done, healed_bytes=healed, **fields)
     if run.state is not RunState.RUNNING and not run.alone_id:
         emit_differences(volume, new)
+
+
+def _outcome(volume: VolumeState, findings: Findings, run: Run) -> Reason:
+    """Say what is left after a run. A self-check speaks only of its own replica."""
+    if run.alone_id:
+        count_bytes = total_bytes(findings.damage_of(run.alone_id).ranges)
+        node = _names(volume).get(run.alone_id)
+        return reason("damaged" if count_bytes else "no-damage", bytes=count_bytes, on=node)
+    if not (count_bytes := total_bytes(findings.ranges)):
+        return volume.reason("no-difference")
+    is_lost = count_bytes == total_bytes(_lost(volume, findings))
+    return reason("lost" if is_lost else "differ", bytes=count_bytes)
 
 
 def emit_differences(volume: VolumeState, findings: Findings) -> None:

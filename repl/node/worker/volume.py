@@ -180,7 +180,9 @@ class ServedVolume:
         self.jobs = {}
         self._writeback_guard.open(core, store.backing.path)
         self._start_forwarding(self._engine)
-        self._engine.verify_host.open(self.settings.state_dir)
+        self._engine.verify_host.open(
+            self.settings.state_dir, keeps_digests=self.settings.volume.digests
+        )
         self._poll_undo(core, store)
         self._engine.start()
         self._update_link()

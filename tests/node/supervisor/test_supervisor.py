@@ -206,6 +206,7 @@ def test_worker_gets_its_settings_and_its_events_reach_the_log(tmp_path: Path) -
                     "export": "primary",
                     "cache": "direct",
                     "wide_intents": True,
+                    "digests": True,
                     "undo_bytes_max": 4 << 30,
                     "snapshot_dir": "",
                 }

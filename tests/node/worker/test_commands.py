@@ -45,6 +45,7 @@ class EngineWithAnswers:
         self.volume = CoreWithAnswers(list(verdicts))
         self.client_names = list(clients)
         self.served = served_by(self)
+        self.served.settings = SimpleNamespace(peer="beta")
 
     def _next(self) -> Verdict:
         verdicts = self.volume.verdicts

@@ -48,7 +48,9 @@ async def _begin(call: Call, command: VerifyRun, order: Order) -> JsonObject:
     """Complete the order with the shared arguments, and return when its run has begun."""
     what = f"Cannot {'repair' if order.source else 'verify'} {call.volume.name}"
     shared = {key: getattr(command, key) for key in arguments_of(VerifyRun)}
-    order = replace(order, is_alone=shared.pop("alone"))
+    settings = call.served.settings
+    if shared.pop("alone") or (settings.peer is None and settings.volume.digests):
+        order = replace(order, is_alone=True, heals=False)
     for key, number in (shared | {"older_than_s": order.older_than_s}).items():
         if not 0 <= number <= NUMBER_MAX:
             why = f"it must be 0 (not given) to {NUMBER_MAX}"
