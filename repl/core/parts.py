@@ -61,7 +61,10 @@ class Parts:
         }
         self.verification.digests.in_flight = self._changes_in_flight
         self.pinning = Pinning(state, self.writes, self._receiver_of)
-        self.snapshots = Snapshots(state, self.writes, self.generations, self._receiver_of)
+        self.snapshots = Snapshots(
+            state, self.writes, self.generations, self._receiver_of, self.verification
+        )
+        self.verification.awaits_snapshots = self.snapshots.check.is_awaited
         self.lease = Lease(state, self.writes, always=isinstance(provider, AskOperator))
         #: Both are None for manual failover.
         self.failover: Failover | None = None

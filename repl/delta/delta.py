@@ -161,6 +161,10 @@ class Delta:
                 raise Damaged("a saved block does not match its checksum")
         return blocks
 
+    def forget_cached(self) -> None:
+        """Make the next reads go to the disk."""
+        self._file.forget_cached(0)
+
     def _read_unchecked(self, entries: Sequence[int]) -> list[Buffer]:
         blocks: list[Buffer] = []
         step = BLOCK_BYTES // SECTOR_BYTES
@@ -374,7 +378,7 @@ class Delta:
             for block, entry in zip(batch.blocks, batch.entries, strict=True):
                 checksum = ZERO_SUM if entry == ZEROES else entry & SUM_MASK
                 assert read_backing is not None
-                if crc32c(read_backing(block)) & SUM_MASK != checksum:
+                if not _was_saved_as(read_backing(block), checksum):
                     raise Damaged("a log has lost its last records")
         if file_end > self.length:
             self._cut_off()
@@ -405,10 +409,9 @@ class Delta:
                     yield batch
 
     def _is_whole(self, batch: Batch) -> bool:
-        try:
-            self.read(batch.entries)
-        except Damaged:
-            return False
+        for entry, data in zip(batch.entries, self._read_unchecked(batch.entries), strict=True):
+            if entry != ZEROES and not _was_saved_as(data, entry & SUM_MASK):
+                return False
         return self._file.size_bytes() >= self._layout.log_offset + batch.end
 
 
@@ -432,6 +435,17 @@ class _Wanted:
             return False
         self._taken.add(block)
         return True
+
+
+def spoiled(saved: Saved) -> Saved:
+    """Return a block with its checksum inverted, so that every read of it fails."""
+    block, checksum, data = saved
+    return block, checksum ^ SUM_MASK, ZERO_BLOCK if data is None else data
+
+
+def _was_saved_as(data: Buffer, checksum: int) -> bool:
+    """Return whether this is what a save has written, as a good block or a `spoiled` one."""
+    return crc32c(data) & SUM_MASK in (checksum, checksum ^ SUM_MASK)
 
 
 def bytes_for(blocks: list[Saved]) -> int:

@@ -63,6 +63,7 @@ TEMPLATES = {
     "restore-writer-left": "the command has left",
     "restore-activated": "an operator activates the standby",
     "restore-unknown": "the daemon has given it up",
+    "checking-snapshots": "the snapshots are being checked",
     # Results.
     "restore-begun": "The data from before the restore is kept as snapshot {undo}.",
     "snapshot-on-one-node": "{lacking} does not hold {name}, and fetches it when it can: {why}",

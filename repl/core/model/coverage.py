@@ -12,7 +12,7 @@ docs/internals/digests.md gives the rules.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from repl.core.model.bitmap import Bitmap
@@ -69,14 +69,63 @@ class Coverage:
         self._watches: list[Watch] = []
         #: The uncovered bytes in the extents without a table. Negative until they are counted.
         self._untabled_bytes = -1
+        #: The blocks that were covered when a change touched them, since the last snapshot. Such a
+        #: block keeps its content until it is saved. None while no snapshot saves blocks.
+        self._outgoing: Bitmap | None = None
 
     def on_change(self, offset: int, length: int) -> None:
         """Record that a range is about to change."""
         uncovered = self.uncovered
         if not uncovered.all_in(offset, length):
+            if self._outgoing is not None:
+                self._mark_outgoing(self._outgoing, offset, length)
             self._count(offset, length, uncovered.mark(offset, length))
         for watch in self._watches:
             watch.touched.mark(offset, length)
+
+    def _mark_outgoing(self, outgoing: Bitmap, offset: int, length: int) -> None:
+        if not self.uncovered.any_in(offset, length):
+            outgoing.mark(offset, length)
+            return
+        for start, size in spans_in(self.uncovered, offset, length, False):
+            outgoing.mark(start, size)
+
+    def on_repair(self, offset: int, length: int) -> None:
+        """Record a change that no snapshot saves. The old digests then describe nothing."""
+        self.on_change(offset, length)
+        if self._outgoing is not None:
+            shift = self._outgoing.block_shift
+            self._outgoing.clear_blocks(offset >> shift, ((offset + length - 1) >> shift) + 1)
+
+    def track_outgoing(self, is_wanted: bool) -> None:
+        """Forget the outgoing blocks. If wanted, every later change must wait for its save."""
+        like = self.uncovered
+        blank = Bitmap(like.size_bytes, like.block_shift, like.page_bytes)
+        self._outgoing = blank if is_wanted else None
+
+    @property
+    def has_outgoing(self) -> bool:
+        """Whether `covers_of_unsaved` also knows the blocks that wait for their save."""
+        return self._outgoing is not None
+
+    def covers_of_unsaved(self, offset: int, length: int) -> list[Cover]:
+        """Describe a range for a snapshot, with a cover for each extent that has a digest for it.
+
+        The covers hold only for blocks that the live delta still lacks after the check.
+        """
+        assert not offset % BLOCK_BYTES, "a cover begins on a block"
+        covers: list[Cover] = []
+        end = min(offset + length, self.uncovered.size_bytes) if self.is_on else offset
+        while offset < end:
+            size = min(end - offset, EXTENT_BYTES - offset % EXTENT_BYTES)
+            cover = self.cover(offset, size)
+            if self._outgoing is not None:
+                outgoing = mask_of(offset, spans_in(self._outgoing, offset, size, True))
+                cover = replace(cover, covered=cover.covered | outgoing)
+            if cover.covered:
+                covers.append(cover)
+            offset += size
+        return covers
 
     def _count(self, offset: int, length: int, blocks: int) -> None:
         """Record that a range has so many more uncovered blocks, or fewer."""
@@ -101,6 +150,7 @@ class Coverage:
         """Drop all digests. The caller has emptied both bitmaps."""
         self.digests_id, self.is_on = digests_id, bool(digests_id)
         self._void_watches()
+        self.track_outgoing(self.has_outgoing)
         if self.is_on and not is_zeroes:
             self.uncovered.mark_all()
 
@@ -110,6 +160,7 @@ class Coverage:
         self._void_watches()
         self.uncovered.resize(size_bytes, block_shift)
         self.tabled.resize(size_bytes, EXTENT_SHIFT)
+        self.track_outgoing(self.has_outgoing)
         if self.is_on and (last + 1) % BLOCK_BYTES:
             self.uncovered.mark(last, 1)  # its digest is that of a short block
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.catalogue import Catalogue, Snapshot
+from repl.core.model.coverage import Cover
 
 #: (offset, length).
 Span = tuple[int, int]
@@ -48,6 +49,8 @@ class Save:
     writes: list[Span]
     #: Zeroing does not change a hole, so the holes in these need not be saved.
     zeroings: list[Span]
+    #: A block that differs from its digest in these is saved as damaged.
+    covers: tuple[Cover, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +92,24 @@ class Send:
     base_id: int
     cursor: int
     payload_bytes_max: int
+    #: To check the blocks that are read from the backing.
+    covers: tuple[Cover, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Lend:
+    """Read a range of a snapshot for the peer, which checks it."""
+
+    snapshot_id: int
+    offset: int
+    length: int
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    """Compare the next saved blocks of all snapshots, from `cursor` on, with their checksums."""
+
+    cursor: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,8 +129,9 @@ class Measure:
     checks: bool = False
 
 
-#: The last three only read, and may run beside the others.
-Work = Load | Purge | Cut | Save | Edit | Tidy | Receive | Send | Restore | Measure
+#: These only read, and may run beside the others.
+Read = Send | Lend | Check | Restore | Measure
+Work = Load | Purge | Cut | Save | Edit | Tidy | Receive | Read
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,9 +167,13 @@ class Result:
     is_damaged: bool = False
     #: The snapshots that the job has given up, each with the damage found, or "" for lack of room.
     given_up: tuple[tuple[Snapshot, str], ...] = ()
+    #: The id of each snapshot in which a save or a check has found damage, and what it is.
+    damaged: tuple[tuple[int, str], ...] = ()
     payload: bytes = b""
+    #: What a `Send` has read from the backing. With an error: what differs from its digests.
+    unsaved: tuple[Span, ...] = ()
     #: (request, offset, length, whether it zeroes). The core submits each like a client's.
     writes: tuple[tuple[Hashable, int, int, bool], ...] = ()
-    #: Where the next `Send` or `Restore` goes on; None at the end.
+    #: Where the next `Send`, `Check` or `Restore` goes on; None at the end.
     cursor: int | None = None
     count_bytes: int = 0

@@ -20,6 +20,7 @@ from repl.core.snapshots.keeper import Keeper
 from repl.core.snapshots.listing import LISTED_MAX, Listing, listing_from
 from repl.core.snapshots.procedure import Awaited, Procedure, Steps
 from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.verify.urgent import Urgent
 from repl.core.wire import Fields, Frame, PeerError, Type
 
 #: The wait after a fetch that has failed, or a loss. It doubles, until a fetch or a connection.
@@ -42,9 +43,10 @@ class Answer(enum.IntEnum):
 class Exchange:
     """This node's knowledge of its peer's snapshots, and what follows from it."""
 
-    def __init__(self, volume: VolumeState, keeper: Keeper) -> None:
+    def __init__(self, volume: VolumeState, keeper: Keeper, urgent: Urgent) -> None:
         self._volume = volume
         self._keeper = keeper
+        self._urgent = urgent
         self.peer: Peer | None = next(iter(volume.peers.values()), None)
         #: The last listing of the peer. It is current only while `is_current`.
         self.theirs = Listing()
@@ -56,13 +58,19 @@ class Exchange:
         self.in_use: tuple[int, ...] = ()
         #: The ids of the snapshots in which a read has found damage.
         self.damaged: set[int] = set()
+        #: Those of them that only a verify has found. They stay until a heal.
+        self._only_listed: set[int] = set()
+        #: The id of the last verify for which this node has checked its snapshots.
+        self.checked = 0
         self._deleted: tuple[int, ...] = ()
         #: The connection, the listing and the room that the peer was last told.
         self._told: tuple[int, Listing, int] = (0, Listing(), 0)
         self._fetch = Procedure()
         #: The snapshot that is being fetched.
         self.fetched: Snapshot | None = None
-        self._asked: tuple[int, Awaited[Frame]] = (0, Awaited())
+        #: The number of the last SNAPSHOT_ASK, and those that wait for their answers.
+        self._asks = 0
+        self._asked: dict[int, Awaited[Frame]] = {}
         self._sends = 0
         self._retry_at_s, self._retry_s = 0.0, RETRY_S
         self._losses = 0
@@ -100,6 +108,13 @@ class Exchange:
             nodes.append(self.peer.name)
         return sorted(nodes)
 
+    @property
+    def is_replacing(self) -> bool:
+        """Whether the peer's snapshots are about to replace damaged ones, or are doing so."""
+        is_undoubted = not self.damaged <= set(self._keeper.catalogue.doubted)
+        is_due = is_undoubted or self._fetch.is_running or self._wanted() is not None
+        return bool(self.damaged) and is_due
+
     def next_order(self) -> int:
         # A bookmark counts too, because only an older one's changes are offered to a client.
         catalogue = self._keeper.catalogue
@@ -116,16 +131,26 @@ class Exchange:
     def _remember_deleted(self, ids: tuple[int, ...]) -> None:
         self._deleted = tuple(dict.fromkeys((*self._deleted, *ids)))[-DELETED_MAX:]
 
-    def on_damage(self, snapshot_id: int, error: str) -> None:
-        """Record that a read of a snapshot has failed, so that the peer's replaces it."""
+    def on_damage(self, snapshot_id: int, error: str, *, replaces: bool = True) -> None:
+        """Record that a snapshot is damaged. With `replaces`, the peer's takes its place."""
         snapshot = self._keeper.catalogue.find(snapshot_id)
+        if replaces:
+            self._only_listed.discard(snapshot_id)
         if snapshot is not None and snapshot_id not in self.damaged:
             self.damaged.add(snapshot_id)
+            if not replaces:
+                self._only_listed.add(snapshot_id)
             self._volume.emit("SNAPSHOT_DAMAGED", name=snapshot.name or snapshot.kind, error=error)
             self._volume.outbox.changed = True
 
+    def replace_damaged(self) -> None:
+        """Have the peer's snapshots replace all that are damaged here."""
+        self._only_listed.clear()
+        self.retry_now()
+
     def on_handshake_agreed(self, peer: Peer) -> None:
         assert peer.their_hello is not None
+        self._asked.clear()
         self.is_peer_old = not peer.their_hello.snapshots
         self.retry_now()
 
@@ -141,13 +166,28 @@ class Exchange:
             self._volume.outbox.changed = True
 
     def on_ask(self, peer: Peer, number: int, cursor: int, fields: Fields) -> None:
-        """Handle SNAPSHOT_ASK: send the next blocks of a snapshot."""
+        """Handle SNAPSHOT_ASK: send the next blocks of a snapshot, or one range of it."""
         ids = fields.number("id"), fields.number("base")
         catalogue = self._keeper.catalogue
         is_held = all(catalogue.find(each) and each not in catalogue.doubted for each in ids)
 
+        work: jobs.Send | jobs.Lend = jobs.Send(*ids, cursor, wire.PAYLOAD_BYTES_MAX)
+        if fields.has("length"):
+            work = jobs.Lend(ids[0], cursor, fields.number("length"))
+            is_held = bool(catalogue.find(ids[0])) and work.length <= wire.PAYLOAD_BYTES_MAX
+
+        def read_again_if_unchecked(result: Result) -> None:
+            spans = () if result.error else result.unsaved
+            covers = [c for span in spans for c in self._volume.coverage.covers_of_unsaved(*span)]
+            if covers and isinstance(work, jobs.Send):
+                self._keeper.submit(replace(work, covers=tuple(covers)), read)
+            else:
+                read(result)
+
         def read(result: Result) -> None:
             self._sends -= 1
+            if result.error and result.unsaved:
+                self._urgent.fetch(list(result.unsaved), lambda _fetched: None)  # that lists it
             if result.is_damaged:
                 self.on_damage(ids[0], result.error)
             flags = Answer.MORE if result.cursor is not None else Answer.LAST
@@ -160,18 +200,26 @@ class Exchange:
         connection = peer.connection_number
         self._sends += 1
         if is_held and self._sends <= 4:
-            self._keeper.submit(jobs.Send(*ids, cursor, wire.PAYLOAD_BYTES_MAX), read)
+            self._keeper.submit(work, read_again_if_unchecked)
         else:
             read(Result(error="not held"))
+
+    def ask(self, cursor: int, body: dict[str, int]) -> Awaited[Frame]:
+        """Send SNAPSHOT_ASK. The answer never comes if the connection ends."""
+        assert self.peer is not None
+        self._asks += 1
+        self._asked[self._asks] = Awaited()
+        self.peer.send(Type.SNAPSHOT_ASK, self._asks, cursor, source=wire.encode_body(body))
+        return self._asked[self._asks]
 
     def on_data(self, frame: Frame) -> None:
         """Handle SNAPSHOT_DATA. Raises `PeerError`."""
         kind, number, cursor, _length, _generation, flags, payload = frame
-        if number > self._asked[0] or flags > Answer.FAILED:
+        if number > self._asks or flags > Answer.FAILED:
             raise PeerError("SNAPSHOT_DATA: it answers no request")
-        if number == self._asked[0]:
+        if (answer := self._asked.pop(number, None)) is not None:
             data = bytes(payload)  # type: ignore[call-overload]
-            self._asked[1].set((kind, number, cursor, 0, 0, flags, data))
+            answer.set((kind, number, cursor, 0, 0, flags, data))
 
     # Each turn in which something may have changed.
 
@@ -214,7 +262,8 @@ class Exchange:
         assert all(each.id != target_id for each in dropped), "rollback rule: its target is dropped"
         # The peer tells of a deletion before it has stored it, so a crash can make it forget.
         self._remember_deleted(tuple(each.id for each in dropped if each.id in deleted))
-        doubted, renamed = self.damaged - set(catalogue.doubted), self._renamed(deleted)
+        doubted = self.damaged - self._only_listed - set(catalogue.doubted)
+        renamed = self._renamed(deleted)
         if not (dropped or doubted or renamed or self._deleted != catalogue.deleted):
             return
 
@@ -251,6 +300,8 @@ class Exchange:
             self.in_use,
             keeper.is_fetching,
             self.needs_anchor,
+            tuple(sorted(self.damaged))[-LISTED_MAX:],
+            self.checked,
         )
         room_bytes = max(0, keeper.limit_bytes - keeper.holdings.used_bytes)
         room_bytes -= room_bytes % ROOM_STEP_BYTES
@@ -316,6 +367,7 @@ class Exchange:
         self.fetched, self._volume.outbox.changed = None, True
         if not error():
             self.damaged.discard(snapshot.id)
+            self._only_listed.discard(snapshot.id)
             self._volume.emit("SNAPSHOT_FETCHED", name=snapshot.name)
             self._retry_s = RETRY_S
             if all(self._keeper.catalogue.find(each.id) for each in self.known()):
@@ -336,10 +388,8 @@ class Exchange:
             return peer.connection_number != connection or not (is_held and is_wanted)
 
         while not is_pointless():
-            answer: Awaited[Frame] = Awaited()
-            self._asked, until_s = (self._asked[0] + 1, answer), volume.now + ANSWER_S
-            body = wire.encode_body({"id": snapshot.id, "base": base.id})
-            peer.send(Type.SNAPSHOT_ASK, self._asked[0], cursor, source=body)
+            answer = self.ask(cursor, {"id": snapshot.id, "base": base.id})
+            until_s = volume.now + ANSWER_S
             yield lambda: answer() or is_pointless() or volume.now > until_s  # noqa: B023
             # The catalogue must not change between a cut and its commit.
             yield lambda: not self._keeper.is_busy

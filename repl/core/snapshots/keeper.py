@@ -18,6 +18,7 @@ from repl.core.model.catalogue import IMAGE, Catalogue, Snapshot
 from repl.core.model.outbox import MapName
 from repl.core.model.snapshot_jobs import Holdings, Result, SnapshotJob, Work
 from repl.core.model.timeouts import PAUSE_S
+from repl.core.snapshots.guard import Guard
 from repl.core.snapshots.procedure import Awaited, Procedure, Steps
 from repl.core.state.volume_state import VolumeState
 from repl.wording.reasons import Reason, quoted, reason
@@ -31,8 +32,6 @@ TIDY_INTERVAL_S = 2.0
 #: The share of the limit from which the operator is warned.
 LOW_SHARE: Final = 0.8
 
-_READS: Final = (jobs.Send, jobs.Restore, jobs.Measure)
-
 Then = Callable[[Result], None]
 
 
@@ -42,6 +41,7 @@ class Keeper:
     def __init__(self, volume: VolumeState) -> None:
         self._volume = volume
         self._gate = volume.gate
+        self._guard = Guard(volume)
         #: The limit on the area's space. With 0, this node keeps no snapshots.
         self.bytes_max = 0
         #: The target of a rollback, or 0.
@@ -75,6 +75,7 @@ class Keeper:
             # The change map is stored only before an intent is cleared.
             volume.intents.mark_suspects_in(volume.maps.changed)
         self._gate.close()
+        volume.coverage.track_outgoing(True)
         self.is_loading = True
         load = jobs.Load(record.snapshots_serial, record.snapshots_length, is_doubted)
         self._procedure.start(self._load(load, record.inconsistent))
@@ -146,7 +147,7 @@ class Keeper:
 
     def on_job_done(self, number: int, result: Result) -> None:
         job, then = self._jobs.pop(number)
-        if not isinstance(job.work, _READS):
+        if not isinstance(job.work, jobs.Read):
             self._silent_s = self._waited_s = 0.0
         if isinstance(job.work, jobs.Purge):
             if result.error:
@@ -158,7 +159,7 @@ class Keeper:
             if isinstance(job.work, jobs.Save):
                 assert not result.error, "save-first rule: a failed save lets writes pass"
                 self._gate.on_saved()
-        elif not isinstance(job.work, _READS):
+        elif not isinstance(job.work, jobs.Read):
             self.give_up(quoted(result.error))
         if then is not None:
             then(result)
@@ -213,6 +214,7 @@ class Keeper:
             then(self._volume.reason("area-stuck" if self.is_stuck else "snapshots-off").why)
             return
         self._gate.close()
+        self._volume.coverage.track_outgoing(True)
         self._cuts.append((snapshot, then))
 
     def keep_image(self) -> None:
@@ -318,6 +320,8 @@ class Keeper:
                 self._procedure.start(self._cut(self._cuts[0][0]))
             else:
                 gate.open(tracks=self.has_area, saves=self.catalogue.live is not None)
+        if volume.coverage.has_outgoing and self.catalogue.live is None:
+            volume.coverage.track_outgoing(False)
         if not volume.record.inconsistent:
             volume.image_id = 0
         if self._area_id and not (self.catalogue.links or self.catalogue.bookmarks):
@@ -329,7 +333,7 @@ class Keeper:
     def start_save(self) -> None:
         """Save the blocks that this turn's writes wait for."""
         if (save := self._gate.take()) is not None:
-            self.submit(save)
+            self.submit(self._guard.with_covers(save, self.catalogue))
 
     def _tidy(self) -> None:
         if not self.is_running(jobs.Tidy):
@@ -338,7 +342,7 @@ class Keeper:
     def tick(self) -> None:
         volume = self._volume
         passed_s, self._ticked_s = min(volume.now - self._ticked_s, PAUSE_S), volume.now
-        if any(not isinstance(job.work, _READS) for job, _then in self._jobs.values()):
+        if any(not isinstance(job.work, jobs.Read) for job, _then in self._jobs.values()):
             self._silent_s += passed_s
             is_awaited = self._gate.is_closed or self._gate.is_saving
             # A disk that the volume shares is a matter of its fitness, and may recover.

@@ -25,6 +25,10 @@ class Listing:
     #: It wants some of the other node's snapshots, and then perhaps an anchor for them.
     is_fetching: bool = False
     needs_anchor: bool = False
+    #: The ids of those in which it has found damage.
+    damaged: tuple[int, ...] = ()
+    #: The id of the last verify for which it has checked them. None if its release checks none.
+    checked: int | None = None
 
     def to_json(self) -> dict[str, Any]:
         # Lists, because the names of the fields would not leave room for all in one frame.
@@ -36,6 +40,8 @@ class Listing:
             "in_use": self.in_use,
             "fetching": self.is_fetching,
             "needs_anchor": self.needs_anchor,
+            "damaged": self.damaged,
+            "checked": self.checked or 0,
         }
 
 
@@ -54,6 +60,8 @@ def listing_from(body: dict[str, Any]) -> Listing:
         fields.numbers("in_use", LISTED_MAX),
         fields.flag("fetching"),
         fields.flag("needs_anchor"),
+        fields.numbers("damaged", LISTED_MAX) if fields.has("damaged") else (),
+        fields.number("checked") if fields.has("checked") else None,
     )
 
 

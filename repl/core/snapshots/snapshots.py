@@ -8,16 +8,19 @@ from typing import Any, Final
 from repl.core.membership.generations import Generations
 from repl.core.model import snapshot_jobs as jobs
 from repl.core.model.catalogue import Snapshot
-from repl.core.model.snapshot_jobs import Result
+from repl.core.model.snapshot_jobs import Result, Span
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.receiver import Receiver
 from repl.core.replication.writes import ClientWrites
+from repl.core.snapshots.check import Check
 from repl.core.snapshots.cuts import Cuts
 from repl.core.snapshots.exchange import Exchange
 from repl.core.snapshots.keeper import Keeper
 from repl.core.snapshots.restore import Restore
 from repl.core.snapshots.rollback import Rollback, problem_status
+from repl.core.snapshots.supply import Supply, Then
 from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.verify.verification import Verification
 from repl.core.wire import Fields, Frame, PeerError, Type, decode_body
 
 #: How long a deletion waits for the two disks. It takes effect later in any case.
@@ -33,10 +36,13 @@ class Snapshots:
         writes: ClientWrites,
         generations: Generations,
         receiver_of: Callable[[Peer], Receiver],
+        verification: Verification,
     ) -> None:
         self._volume = volume
         self.keeper = Keeper(volume)
-        self.exchange = Exchange(volume, self.keeper)
+        self.exchange = Exchange(volume, self.keeper, verification.urgent)
+        self.check = Check(volume, self.keeper, self.exchange, verification)
+        self._supply = Supply(volume, self.exchange, verification.urgent)
         self.cuts = Cuts(volume, writes, self.keeper, self.exchange, receiver_of)
         self.rollback = Rollback(volume, writes, generations, self.keeper, self.exchange, self.cuts)
         self.restore = Restore(volume, writes, self.exchange, self.cuts, self.rollback)
@@ -59,10 +65,14 @@ class Snapshots:
         is_save = self.keeper.is_save(number)
         self.keeper.on_job_done(number, result)
         self.is_due |= not is_save or bool(result.error or result.given_up)
+        for damage in result.damaged if is_save else ():
+            self.on_damage(*damage)
 
     def job_moved(self, number: int, result: Result) -> None:
         """Report a step of a long save, which goes on."""
         self.keeper.on_job_moved(number, result)
+        for damage in result.damaged:
+            self.on_damage(*damage)
         self.is_due = True
 
     def set_in_use(self, ids: Iterable[int]) -> None:
@@ -73,6 +83,10 @@ class Snapshots:
         """Report that a client's read of a snapshot has failed."""
         self.exchange.on_damage(snapshot_id, error)
         self.is_due = True
+
+    def supply(self, snapshot_id: int, spans: list[Span], then: Then) -> None:
+        """Report that a snapshot shares damaged blocks with the backing, and get good ones."""
+        self._supply.fetch(snapshot_id, spans, then)
 
     def on_writer_left(self, ticket: int) -> None:
         """Report that the writer of a restore has disconnected."""
@@ -93,6 +107,8 @@ class Snapshots:
         rollback.poll()
         cuts.poll()
         keeper.poll()
+        self.check.poll()
+        self._supply.poll()
         self.exchange.poll(is_cutting=cuts.is_running)
         if self._deletions:
             self._deletions = [each for each in self._deletions if not self._end_deletion(*each)]
@@ -202,6 +218,20 @@ class Snapshots:
                 "damaged": each.id in exchange.damaged,
             }
             for each in exchange.known()
+        ]
+
+    def damaged(self) -> list[dict[str, Any]]:
+        """Return an object for each damaged copy of a snapshot, oldest first."""
+        exchange, volume = self.exchange, self._volume
+        there = exchange.theirs.damaged if exchange.is_current else ()
+        if not (exchange.damaged or there):
+            return []
+        holders = [(volume.node, exchange.damaged), *((name, set(there)) for name in volume.peers)]
+        return [
+            {"name": each.name, "damaged_on": node}
+            for each in exchange.known()
+            for node, ids in sorted(holders)
+            if each.id in ids
         ]
 
     def status(self) -> dict[str, Any]:

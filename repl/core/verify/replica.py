@@ -98,5 +98,5 @@ class Replica:
             if request.step is Step.HEAL:
                 volume.pins.admits(offset, length, None)  # a pin may be of the damaged content
             elif volume.coverage.is_on:
-                volume.coverage.on_change(offset, length)
+                volume.coverage.on_repair(offset, length)
         volume.commits.request(write, with_maps=volume.gate.is_on or volume.coverage.is_on)

@@ -50,6 +50,8 @@ class Verification:
         #: Whether `poll` has work. `Volume` reads this in every turn.
         self.is_active = False
         self.count_client_reads: Callable[[], int] = lambda: 0
+        #: Whether a node has yet to check its snapshots for a run whose cursor is at its end.
+        self.awaits_snapshots: Callable[[Run], bool] = lambda _run: False
         self._sweep: Sweep | None = None
         self._progress = Progress(volume.now)
         #: The repaired bytes of the pieces beyond the cursor, by offset.
@@ -76,7 +78,7 @@ class Verification:
         for checks in self._all_checks:
             checks.replicas.on_term_ended = partial(self._on_term_ended, checks)
         self.urgent = Urgent(volume, self._paired, self._alone, self._activate, self._note)
-        self._background = Background(volume, self._count_client_requests, self._note)
+        self._background = Background(volume, self.count_client_requests, self._note)
 
     def open(self, findings: Findings) -> None:
         """Offer comparisons to the peer, and continue with the findings of the last process."""
@@ -211,10 +213,12 @@ class Verification:
             self._sweep.advance()
         elif run.end > self._volume.size_bytes or run.source_id not in self._source_ids():
             self.on_sweep_failed("the volume has changed since it began")
+        elif self._is_checking_snapshots:
+            return
         elif not checks:  # an earlier sweep's repairs must be durable first
             known = self.findings.ranges
             only = known if run.source_id else None
-            self._sweep = Sweep(checks, run, self._count_client_requests, self, only)
+            self._sweep = Sweep(checks, run, self.count_client_requests, self, only)
             self.is_active = True
             self._sweep.start(has_known_ranges=bool(known))
 
@@ -238,6 +242,11 @@ class Verification:
         pair = self._pair
         return pair is not None and pair.peer_verifies and not pair.peer_knows_digests
 
+    @property
+    def _is_checking_snapshots(self) -> bool:
+        run = self.findings.running
+        return run is not None and run.cursor == run.end and self.awaits_snapshots(run)
+
     def _activate(self) -> None:
         self.is_active = True
 
@@ -248,7 +257,8 @@ class Verification:
     def _source_ids(self) -> tuple[int, ...]:
         return 0, *self._volume.record.generation.members
 
-    def _count_client_requests(self) -> int:
+    def count_client_requests(self) -> int:
+        """Return a number that grows with each request of a client."""
         return self._writes.number + self.count_client_reads()
 
     def _end_sweep(self) -> None:
@@ -279,6 +289,9 @@ class Verification:
         assert run is not None
         has_read_all = not run.alone_id or self._pair is None
         at_end = self.findings.advance(run.end, 0)
+        if self.awaits_snapshots(run):
+            self._change(at_end)  # a later sweep finds nothing to do, and finishes the run
+            return
         self._change(at_end.finish(self._volume.wall_clock_s, has_read_all=has_read_all))
 
     def on_sweep_failed(self, reason: str) -> None:
@@ -358,6 +371,8 @@ class Verification:
         run = self.findings.running
         order = Order(is_alone=run is not None and run.alone_id == self._volume.record.node_id)
         refusal = orders.refusal(self._volume, self._pair, order)
+        if refusal is None and self._is_checking_snapshots:
+            return self._volume.reason("checking-snapshots").why
         return "" if refusal is None else refusal.reason
 
     def status(self, ranges_max: int = report.STATUS_RANGES) -> dict[str, Any] | None:

@@ -1,11 +1,13 @@
 """The read-only NBD exports `VOLUME@SNAPSHOT` of one volume.
 
-Their clients are not the volume's: they need no primary, and stand in the way of no demotion.
+Their clients are not the volume's: they need no primary, and stand in the way of no demotion. What
+they read from the backing is compared with its stored digests.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import groupby, islice
@@ -19,15 +21,20 @@ from nbdserver.requests import Extents, Request, StatusRequest
 from nbdserver.wire.contexts import BASE_ALLOCATION
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.catalogue import BACKUP, Catalogue, Snapshot
+from repl.core.model.coverage import EXTENT_BYTES, Cover, Coverage, spans_in
+from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.node.clock import volume_now_s
 from repl.node.contexts import DIRTY_BITMAP_PREFIX
 from repl.node.worker.datapath.loop import DataPath
 from repl.store.snapshots import reading
 from repl.store.snapshots.area import Area
+from repl.store.snapshots.checking import Checker, Contradicted, Patch
 
 STATE_DIRTY: Final = 1
 #: A reply to a read tells of zeroes in units of this size.
 _HOLE_BYTES: Final = 64 << 10
+#: One reply to a block status checks the holes of at most so many extents that have a table.
+HOLE_CHECKS_MAX: Final = 64
 #: A backup makes way for clients. If the volume has used its disk during a read of a backup's
 #: snapshot, the reply waits this many times as long as the read took, but at most `REST_S_MAX`.
 REST_FACTOR: Final = 15
@@ -83,14 +90,11 @@ class SnapshotExport:
     def submit(self, connection: Connection, requests: Sequence[Request]) -> None:
         threads = self._exports.engine.snapshot_jobs.read_threads
         for request in requests:
-            done = partial(self._reply, connection, request)
             if isinstance(request, StatusRequest):
+                done = partial(self._on_statuses, connection, request)
                 threads.run(self._statuses, request, done=done)
             elif request.command == NBD_CMD_READ:
-                place = self.snapshot.id, request.offset, request.length
-                is_backup = self.snapshot.kind == BACKUP
-                then = making_way(self._exports.engine.disk, done) if is_backup else done
-                threads.run(reading.read, self._area, *place, done=then)
+                self._read(connection, request, None)
             else:
                 connection.reply(request)  # FLUSH and CACHE have nothing to do
         connection.send_replies()
@@ -99,13 +103,64 @@ class SnapshotExport:
         self._exports.clients.pop(connection, None)
         self._exports.report()
 
+    def _read(self, connection: Connection, request: Request, patches: list[Patch] | None) -> None:
+        """Begin a read. `patches` is None unless it has met damage of the backing before."""
+        engine, offset, length = self._exports.engine, request.offset, request.length
+        start, end = (
+            offset - offset % BLOCK_BYTES,
+            offset + length + -(offset + length) % BLOCK_BYTES,
+        )
+        covers = engine.volume.coverage.covers_of_unsaved(start, end - start)
+        checker = Checker(engine.verify_host.expected, covers, patches or ())
+
+        def read() -> bytearray:
+            if patches is not None:
+                # Only the cache may be wrong.
+                os.posix_fadvise(
+                    engine.store.backing.fileno(), start, end - start, os.POSIX_FADV_DONTNEED
+                )
+            return reading.read(self._area, self.snapshot.id, offset, length, checker)
+
+        def done(result: bytearray | None, error: Exception | None) -> None:
+            if isinstance(error, Contradicted) and patches is None:
+                again, snapshots = partial(self._read, connection, request), engine.volume.snapshots
+                engine.run_turn(partial(snapshots.supply, self.snapshot.id, error.spans, again))
+            else:
+                self._reply(connection, request, result, error)
+
+        then = making_way(engine.disk, done) if self.snapshot.kind == BACKUP else done
+        engine.snapshot_jobs.read_threads.run(read, done=then)
+
+    def _on_statuses(
+        self, connection: Connection, request: StatusRequest, result: Any, error: Exception | None
+    ) -> None:
+        """Check the holes before the reply. A hole may be damage, and a backup would skip it."""
+        engine, done = self._exports.engine, partial(self._reply, connection, request)
+        context = next((k for k, name in request.contexts.items() if name == BASE_ALLOCATION), None)
+        if error is not None or context is None:
+            done(result, error)
+            return
+        extents, covers = _holes_to_check(engine.volume.coverage, request.offset, result[context])
+        if not covers:
+            done(result | {context: extents}, None)
+            return
+
+        def check() -> dict[int, Extents]:
+            expected = engine.verify_host.expected
+            bad = [span for each in covers for span in expected(each).damaged(bytes(each.length))]
+            checked = _as_data(request.offset, extents, bad)
+            is_one = request.flags & NBD_CMD_FLAG_REQ_ONE
+            return {**result, context: checked[: 1 if is_one else EXTENTS_MAX]}
+
+        engine.snapshot_jobs.read_threads.run(check, done=done)
+
     def _reply(
         self, connection: Connection, request: Request, result: Any, error: Exception | None
     ) -> None:
         if isinstance(error, OSError):
             text = str(error.strerror or error)
             connection.reply(request, NBD_EIO, text=text)
-            if not isinstance(error, reading.Gone):
+            if not isinstance(error, reading.Gone | Contradicted):
                 engine = self._exports.engine
                 engine.run_turn(partial(engine.volume.snapshots.on_damage, self.snapshot.id, text))
         elif error is not None:
@@ -143,6 +198,39 @@ class SnapshotExport:
             return [(length, STATE_DIRTY)]
         extents = islice(changes.extents(offset, known), EXTENTS_MAX)
         return [(size, STATE_DIRTY if is_changed else 0) for size, is_changed in extents]
+
+
+def _holes_to_check(
+    coverage: Coverage, offset: int, extents: Extents
+) -> tuple[list[tuple[int, int]], list[Cover]]:
+    """Return as many of the extents as one reply can check, and the covers of their holes."""
+    kept: list[tuple[int, int]] = []
+    covers: list[Cover] = []
+    left_bytes = HOLE_CHECKS_MAX * EXTENT_BYTES
+    for length, flags in extents:
+        for start, size in spans_in(coverage.tabled, offset, length, True) if flags else ():
+            first = start - start % BLOCK_BYTES
+            end = min(start + size + -(start + size) % BLOCK_BYTES, first + left_bytes)
+            covers += coverage.covers_of_unsaved(first, end - first)
+            left_bytes -= end - first + -(end - first) % EXTENT_BYTES
+            if left_bytes <= 0:
+                return [*kept, (min(end - offset, length), flags)], covers
+        kept.append((length, flags))
+        offset += length
+    return kept, covers
+
+
+def _as_data(offset: int, extents: Extents, spans: list[Span]) -> list[tuple[int, int]]:
+    """Return the extents from `offset` on, up to the first of the spans, which counts as data."""
+    found: list[tuple[int, int]] = []
+    for length, flags in extents:
+        if spans and spans[0][0] < offset + length:
+            before = max(0, spans[0][0] - offset)
+            inside = min(sum(spans[0]) - offset, length) - before
+            return [*found, *([(before, flags)] if before else []), (inside, 0)]
+        found.append((length, flags))
+        offset += length
+    return found
 
 
 def making_way(disk: DiskQueue, done: Callable[..., None]) -> Callable[..., None]:

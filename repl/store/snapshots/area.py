@@ -21,11 +21,13 @@ from repl.core.model import snapshot_jobs as jobs
 from repl.core.model.bitmap import DIRTY_PAGE_BYTES, Bitmap
 from repl.core.model.catalogue import IMAGE, Bookmark, Catalogue, Snapshot
 from repl.core.model.snapshot_jobs import Holdings
-from repl.delta.delta import Delta, Piece, Saved, bytes_for
+from repl.delta import chain
+from repl.delta.delta import Delta, Piece, Saved, bytes_for, spoiled
 from repl.delta.files import Folder, SyncFailed
 from repl.delta.format import BLOCK_BYTES, Damaged
 from repl.store.backing import is_no_space
 from repl.store.snapshots import records, transfer
+from repl.store.snapshots.checking import Checker, blocks_of
 from repl.store.snapshots.place import Place
 
 #: A step of a merge, or of saving a range that is to be zeroed, moves about this much.
@@ -60,6 +62,11 @@ class View:
     catalogue: Catalogue
     deltas: Mapping[int, Delta]
 
+    def look_up(self, snapshot_id: int, first: int, count: int) -> list[chain.Found]:
+        """Return where each of `count` blocks of a snapshot is. Raises Damaged."""
+        deltas = [self.deltas[number] for number in self.catalogue.chain(snapshot_id)]
+        return chain.look_up(deltas, first, count)
+
 
 @dataclass(slots=True)
 class _Fetch:
@@ -83,6 +90,7 @@ class Area:
         self._place = place
         self._folder: Folder | None = None
         self._given_up: list[tuple[Snapshot, str]] = []
+        self._damaged: dict[int, str] = {}
         self._last_number = 0
         self._fetch: _Fetch | None = None
         #: For each merge (base, child), in the order of their turns: how much of the base's log is
@@ -113,6 +121,11 @@ class Area:
         """Return what `Result.given_up` is to have."""
         given_up, self._given_up = tuple(self._given_up), []
         return given_up
+
+    def take_damaged(self) -> tuple[tuple[int, str], ...]:
+        """Return what `Result.damaged` is to have."""
+        damaged, self._damaged = tuple(self._damaged.items()), {}
+        return damaged
 
     @property
     def _used_bytes(self) -> int:
@@ -279,18 +292,41 @@ class Area:
                 records.write_changes(self.folder, self.id, newest.snapshot.id, job.changes)
             self._store(catalogue.with_cut(snapshot, number), {number: delta})
 
-    def save(self, pieces: list[Piece]) -> None:
-        """Put blocks into the live delta, durably unless it is fleeting. May give up snapshots."""
+    def save(self, pieces: list[Piece], checker: Checker | None = None) -> None:
+        """Put blocks into the live delta, durably unless it is fleeting. May give up snapshots.
+
+        A block that differs from its stored digest is saved so that no read accepts it.
+        """
+        bad: set[int] = set()
+        for first, data in pieces if checker is not None else ():
+            assert checker is not None
+            bad |= blocks_of(checker.damaged(first * BLOCK_BYTES, data))
         while (live := self._live) is not None and (blocks := live.lacking(pieces)):
+            if bad:
+                bad &= {block for block, _checksum, _data in blocks}
+                blocks = [spoiled(each) if each[0] in bad else each for each in blocks]
             size_bytes = bytes_for(blocks)
             # A cut may have to sync what is left, while clients wait.
             syncs = not self._is_fleeting or self._unsynced_bytes + size_bytes > STEP_BYTES
             if self._has_room(size_bytes) and _appends(live, blocks, syncs):
                 self._unsynced_bytes = 0 if syncs else self._unsynced_bytes + size_bytes
+                if bad:
+                    self._note_spoiled(live, sorted(bad))
                 return
             self._make_room()
 
-    def save_data(self, offset: int, end: int) -> int:
+    def _note_spoiled(self, live: Delta, blocks: list[int]) -> None:
+        """Record the snapshots that read one of these blocks from the live delta."""
+        for snapshot in self.view.catalogue.snapshots:
+            for block in blocks:
+                with contextlib.suppress(Damaged):  # a read or a check reports a damaged index
+                    (found,) = self.view.look_up(snapshot.id, block, 1)
+                    if found and found[0] is live and block * BLOCK_BYTES < snapshot.size_bytes:
+                        text = f"the replica was damaged at byte {block * BLOCK_BYTES}"
+                        self._damaged[snapshot.id] = f"{text} when that block was saved"
+                        break
+
+    def save_data(self, offset: int, end: int, checker: Checker | None = None) -> int:
         """Save the next step of the data in a range. Return where to go on, which may be `end`."""
         pieces: list[Piece] = []
         left_bytes = STEP_BYTES
@@ -303,7 +339,7 @@ class Area:
             length = min(found[1], end, start + left_bytes) - start
             pieces.append((start // BLOCK_BYTES, read_blocks(self.backing, start, length)))
             offset, left_bytes = start + len(pieces[-1][1]), left_bytes - len(pieces[-1][1])
-        self.save(pieces)
+        self.save(pieces, checker)
         return end if self._live is None else min(offset, end)
 
     def _has_room(self, needed_bytes: int) -> bool:

@@ -5,23 +5,28 @@ Every function blocks, may run in any thread, and raises OSError.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 from functools import partial
 from itertools import groupby
 from typing import Any, Final
 
 from repl.core.model.bitmap import Bitmap
-from repl.core.model.catalogue import Snapshot
+from repl.core.model.catalogue import BACKUP, Snapshot
+from repl.core.model.differences import Span
 from repl.delta import chain
 from repl.delta import format as formats
 from repl.delta.delta import Delta
 from repl.delta.format import ABSENT, BLOCK_BYTES, PAGE_BLOCKS, ZEROES
 from repl.store.snapshots import records, transfer
 from repl.store.snapshots.area import Area, View, read_blocks
+from repl.store.snapshots.checking import Checker, Contradicted
 
 #: One step of a rollback reads about this much, and zeroes at most that much behind the snapshot.
 RESTORE_BYTES = 4 << 20
 ZERO_BYTES_MAX: Final = 1 << 30
+#: One step of a check reads about this much.
+CHECK_BYTES = 4 << 20
 
 #: (offset, length, data). The data is None for zeroes.
 Write = tuple[int, int, bytes | None]
@@ -36,16 +41,35 @@ def _held(area: Area, snapshot_id: int) -> tuple[View, Snapshot]:
 
 
 def _look_up(area: Area, snapshot_id: int, first: int, count: int) -> list[chain.Found]:
-    view, _snapshot = _held(area, snapshot_id)
-    deltas = [view.deltas[number] for number in view.catalogue.chain(snapshot_id)]
-    return chain.look_up(deltas, first, count)
+    return _held(area, snapshot_id)[0].look_up(snapshot_id, first, count)
 
 
-def read(area: Area, snapshot_id: int, offset: int, length: int) -> bytearray:
-    """Return a range of a snapshot. Beyond its size, that is zeroes. Raises Gone and Damaged."""
+def read(
+    area: Area, snapshot_id: int, offset: int, length: int, checker: Checker | None = None
+) -> bytearray:
+    """Return a range of a snapshot. Beyond its size, that is zeroes.
+
+    Raises Gone and Damaged, and with a checker Contradicted.
+    """
     size_bytes = _held(area, snapshot_id)[1].size_bytes
-    find, read_backing = partial(_look_up, area, snapshot_id), partial(read_blocks, area.backing)
-    return chain.read(find, read_backing, size_bytes, offset, length)
+    find = partial(_look_up, area, snapshot_id)
+    bad: list[Span] = []
+
+    def read_backing(start: int, size: int) -> bytearray:
+        blocks = read_blocks(area.backing, start, size)
+        if checker is not None:
+            checker.patch(start, blocks)
+            bad.extend(checker.damaged(start, blocks))
+        return blocks
+
+    while True:
+        data = chain.read(find, read_backing, size_bytes, offset, length)
+        if not bad:
+            return data
+        # A block that was saved meanwhile may have changed, so its digest proves nothing.
+        if not any(any(find(at // BLOCK_BYTES, -(-size // BLOCK_BYTES))) for at, size in bad):
+            raise Contradicted(bad)
+        bad.clear()
 
 
 def holes(area: Area, snapshot_id: int, offset: int, length: int) -> list[tuple[int, bool]]:
@@ -89,7 +113,12 @@ def _differences(area: Area, one_id: int, other_id: int, block: int) -> Iterator
 
 
 def send(
-    area: Area, snapshot_id: int, base_id: int, cursor: int, bytes_max: int
+    area: Area,
+    snapshot_id: int,
+    base_id: int,
+    cursor: int,
+    bytes_max: int,
+    checker: Checker | None = None,
 ) -> tuple[bytes, int | None]:
     """Return the payload and the cursor for a `Send`."""
     payload, total = b"", 0
@@ -98,7 +127,7 @@ def send(
             fitting = (bytes_max - len(payload)) // transfer.BYTES_PER_BLOCK_MAX
             if not (step := min(count, fitting, transfer.BLOCKS_MAX - total)):
                 return payload, first
-            data = read(area, snapshot_id, first * BLOCK_BYTES, step * BLOCK_BYTES)
+            data = read(area, snapshot_id, first * BLOCK_BYTES, step * BLOCK_BYTES, checker)
             payload += transfer.encode(first, bytes(data))
             first, count, total = first + step, count - step, total + step
     return payload, None
@@ -134,6 +163,62 @@ def measure(area: Area, snapshot_id: int, checks: bool = False) -> int:
     while offset < area.backing.size_bytes and (data := area.backing.next_data(offset)) is not None:
         count_bytes, offset = count_bytes + data[1] - data[0], data[1]
     return count_bytes
+
+
+def check(area: Area, cursor: int) -> tuple[dict[int, str], int, int | None]:
+    """Return the damage by snapshot, the bytes that were read, and the cursor for a `Check`.
+
+    The cursor is a page of all deltas, so no merge moves a block behind it.
+    """
+    if area.is_void:
+        raise Gone
+    view, read_bytes = area.view, 0
+    damaged: dict[int, str] = {}
+    for delta in () if cursor else view.deltas.values():
+        delta.forget_cached()
+    while (page_no := chain.next_page(list(view.deltas.values()), cursor)) is not None:
+        if read_bytes >= CHECK_BYTES:
+            return damaged, read_bytes, page_no
+        for number, delta in view.deltas.items():
+            if not delta.has_page(page_no):
+                continue
+            read_bytes += BLOCK_BYTES
+            try:
+                blocks = delta.read(sorted(each for each in delta.page(page_no) if each > ZEROES))
+                read_bytes += len(blocks) * BLOCK_BYTES
+            except OSError:
+                for snapshot_id in view.catalogue.readers_of(number) - damaged.keys():
+                    if error := _damage_in(view, snapshot_id, delta, page_no):
+                        damaged[snapshot_id] = error
+        cursor = page_no + 1
+    return damaged, read_bytes, None
+
+
+def _damage_in(view: View, snapshot_id: int, delta: Delta, page_no: int) -> str:
+    """Return why a snapshot cannot read the blocks of a page that it takes from a delta, or ""."""
+    snapshot, first = view.catalogue.find(snapshot_id), page_no * PAGE_BLOCKS
+    assert snapshot is not None
+    count = min(PAGE_BLOCKS, -(-snapshot.size_bytes // BLOCK_BYTES) - first)
+    try:
+        found = view.look_up(snapshot_id, first, count)
+        delta.read([each[1] for each in found if each and each[0] is delta])
+    except Gone:
+        return ""
+    except OSError as error:
+        return str(error.strerror)
+    return ""
+
+
+def saved_block(area: Area, block: int) -> tuple[Snapshot, bytes] | None:
+    """Return the newest named snapshot that has saved a block intact, and that content."""
+    view = area.view
+    for snapshot in reversed(view.catalogue.snapshots):
+        length = min(BLOCK_BYTES, snapshot.size_bytes - block * BLOCK_BYTES)
+        if snapshot.name and snapshot.kind != BACKUP and length > 0:
+            with contextlib.suppress(OSError):
+                if found := _look_up(area, snapshot.id, block, 1)[0]:
+                    return snapshot, bytes(found[0].read([found[1]])[0][:length])
+    return None
 
 
 def changes(area: Area, older_id: int, newer_id: int) -> Bitmap | None:

@@ -163,6 +163,7 @@ class DataPath:
             snapshot_threads,
             OwnWrites().request,
             self.run_turn,
+            self.verify_host.expected,
         )
         #: The free space, as last seen by a thread: the filesystem may hang.
         self.space = space_of(backing)

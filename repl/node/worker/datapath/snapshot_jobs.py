@@ -7,7 +7,7 @@ through the disk queue. All saves whose blocks have been read then share one wri
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Final, Protocol, cast
@@ -15,11 +15,14 @@ from typing import Final, Protocol, cast
 from nbdserver.disk.queue import DiskQueue, Io
 from nbdserver.disk.threads import IoThreads
 from repl.core.model import snapshot_jobs as jobs
+from repl.core.model.coverage import Cover
 from repl.core.model.snapshot_jobs import Result, SnapshotJob, Span
 from repl.delta.delta import Piece
 from repl.delta.format import BLOCK_BYTES
+from repl.store.digests import Expected
 from repl.store.snapshots import reading
 from repl.store.snapshots.area import Area, Declined, Image
+from repl.store.snapshots.checking import Checker, Contradicted
 from repl.store.snapshots.place import Place
 
 #: A longer span is read in several operations.
@@ -50,7 +53,10 @@ class _Waiting:
 
 
 class SnapshotJobs:
-    """An executor of `Outbox.snapshots`. `run_turn` runs a turn that starts with its argument."""
+    """An executor of `Outbox.snapshots`. `run_turn` runs a turn that starts with its argument.
+
+    `expected` reads the stored digests. Without it, no block of the backing is checked.
+    """
 
     def __init__(
         self,
@@ -61,7 +67,9 @@ class SnapshotJobs:
         threads: tuple[IoThreads, IoThreads],
         make_request: MakeRequest,
         run_turn: Callable[[Callable[[], None]], None],
+        expected: Callable[[Cover], Expected] | None = None,
     ) -> None:
+        self._expected = expected
         self._core = core
         self._place = place
         self._backing = backing
@@ -82,7 +90,7 @@ class SnapshotJobs:
                 self._give_up()
             elif job.area_id and self.area is None:
                 self.area = Area(self._place, job.area_id, self._backing)
-            if isinstance(work, jobs.Send | jobs.Restore | jobs.Measure):
+            if isinstance(work, jobs.Read):
                 done = partial(self._on_read, job.number)
                 self.read_threads.run(partial(self._read, self.area, work), done=done)
                 continue
@@ -147,14 +155,20 @@ class SnapshotJobs:
                 return Result(error="the snapshots were given up")
             area.bytes_max, area.pinned_id = job.bytes_max, job.pinned_id
             try:
-                _change(area, batch)
+                saves = [each.job.work for each in batch if isinstance(each.job.work, jobs.Save)]
+                covers = [cover for save in saves for cover in save.covers]
+                _change(area, batch, self._checker(covers) if covers else None)
             except Declined as refusal:
                 error = str(refusal.strerror)
-            return Result(area.holdings(), error, given_up=area.take_given_up())
+            given_up, damaged = area.take_given_up(), area.take_damaged()
+            return Result(area.holdings(), error, given_up=given_up, damaged=damaged)
         except OSError as failure:
             if area is not None:
                 area.is_void = True
             return Result(error=_describe(failure))
+
+    def _checker(self, covers: Iterable[Cover]) -> Checker | None:
+        return None if self._expected is None else Checker(self._expected, covers)
 
     def _on_worked(
         self, batch: list[_Waiting], result: Result | None, bug: Exception | None
@@ -180,22 +194,32 @@ class SnapshotJobs:
 
     # Jobs that only read.
 
-    def _read(self, area: Area | None, work: jobs.Send | jobs.Restore | jobs.Measure) -> Result:
+    def _read(self, area: Area | None, work: jobs.Read) -> Result:
         try:
             if area is None:
                 raise reading.Gone
             if isinstance(work, jobs.Measure):
                 return Result(count_bytes=reading.measure(area, work.snapshot_id, work.checks))
             if isinstance(work, jobs.Send):
-                ids = work.snapshot_id, work.base_id
-                payload, cursor = reading.send(area, *ids, work.cursor, work.payload_bytes_max)
-                return Result(payload=payload, cursor=cursor)
+                place = work.snapshot_id, work.base_id, work.cursor
+                checker = self._checker(work.covers)
+                payload, cursor = reading.send(area, *place, work.payload_bytes_max, checker)
+                unsaved = tuple(checker.seen) if checker else ()
+                return Result(payload=payload, cursor=cursor, unsaved=unsaved)
+            if isinstance(work, jobs.Lend):
+                lent = reading.read(area, work.snapshot_id, work.offset, work.length)
+                return Result(payload=bytes(lent))
+            if isinstance(work, jobs.Check):
+                damaged, count_bytes, cursor = reading.check(area, work.cursor)
+                return Result(damaged=(*damaged.items(),), count_bytes=count_bytes, cursor=cursor)
             found, cursor = reading.restore(area, work.snapshot_id, work.cursor)
             writes = tuple(
                 (self._make_request(offset, length, data), offset, length, data is None)
                 for offset, length, data in found
             )
             return Result(writes=writes, cursor=cursor)
+        except Contradicted as error:
+            return Result(error=_describe(error), unsaved=tuple(error.spans))
         except OSError as error:
             return Result(error=_describe(error), is_damaged=not isinstance(error, reading.Gone))
 
@@ -211,17 +235,17 @@ def _share_a_sync(earlier: _Waiting, later: _Waiting) -> bool:
     return are_saves and earlier.area is later.area and not (earlier.zeroings or later.reads)
 
 
-def _change(area: Area, batch: list[_Waiting]) -> None:
+def _change(area: Area, batch: list[_Waiting], checker: Checker | None) -> None:
     last = batch[-1]
     work = last.job.work
     if isinstance(work, jobs.Save):
         for each in batch:
             if each.error:
                 raise OSError(0, each.error)
-        area.save([piece for each in batch for piece in each.pieces])
+        area.save([piece for each in batch for piece in each.pieces], checker)
         if last.zeroings:
             offset, length = last.zeroings.popleft()
-            if (reached := area.save_data(offset, offset + length)) < offset + length:
+            if (reached := area.save_data(offset, offset + length, checker)) < offset + length:
                 last.zeroings.appendleft((reached, offset + length - reached))
     elif isinstance(work, jobs.Load):
         area.load(work)

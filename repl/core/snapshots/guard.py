@@ -1,0 +1,54 @@
+"""Choosing the saves whose blocks are compared with their stored digests.
+
+A write waits for that comparison. So it has a budget, except where the **soundness rule** applies:
+known damage, and any damage that a running backup could read, is never saved as good data.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from repl.core.model.catalogue import BACKUP, Catalogue
+from repl.core.model.differences import overlapping
+from repl.core.model.snapshot_jobs import Save
+from repl.core.state.volume_state import VolumeState
+
+#: The budget: so many checks a second, of which so many can be saved up.
+CHECKS_PER_S: Final = 500
+CHECKS_MAX: Final = 4096
+#: A span counts as one check, and as one more for each so many bytes.
+CHECK_BYTES: Final = 256 << 10
+
+
+class Guard:
+    """The budget of one volume."""
+
+    def __init__(self, volume: VolumeState) -> None:
+        self._volume = volume
+        self._checks: float = CHECKS_MAX
+        self._counted_s = volume.now
+
+    def with_covers(self, save: Save, catalogue: Catalogue) -> Save:
+        """Return the save with the covers of the blocks that are to be checked."""
+        volume, coverage = self._volume, self._volume.coverage
+        if not coverage.has_outgoing:
+            return save
+        gained = (volume.now - self._counted_s) * CHECKS_PER_S
+        self._checks, self._counted_s = min(CHECKS_MAX, self._checks + gained), volume.now
+        is_backing_up = any(each.kind == BACKUP for each in catalogue.snapshots)
+        covers = []
+        for offset, length in (*save.writes, *save.zeroings):
+            if is_backing_up or self._affords(1 + length // CHECK_BYTES):
+                covers += coverage.covers_of_unsaved(offset, length)
+            elif volume.damaged:
+                for start, end, _ in overlapping(volume.damaged, offset, offset + length):
+                    start, end = max(start, offset), min(end, offset + length)
+                    covers += coverage.covers_of_unsaved(start, end - start)
+        return replace(save, covers=tuple(covers)) if covers else save
+
+    def _affords(self, checks: int) -> bool:
+        if checks > self._checks:
+            return False
+        self._checks -= checks
+        return True

@@ -1,0 +1,76 @@
+"""Getting good content for blocks that a snapshot shares with a damaged backing.
+
+The leader of the pair gets them from the peer's replica. Any node can ask for them from the peer's
+snapshot, because that never changes. The reader accepts only what matches its stored digests.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from repl.core import wire
+from repl.core.model.coverage import mask_of, spans_of
+from repl.core.model.differences import Span
+from repl.core.snapshots.exchange import Answer, Exchange
+from repl.core.snapshots.procedure import Procedure, Steps
+from repl.core.state.volume_state import VolumeState
+from repl.core.verify.urgent import Fetched, Urgent
+
+#: Gets (offset, data) for the blocks that could be supplied.
+Then = Callable[[list[tuple[int, bytes]]], None]
+
+
+class Supply:
+    """The readers that wait for blocks. One at a time asks the peer's snapshot."""
+
+    def __init__(self, volume: VolumeState, exchange: Exchange, urgent: Urgent) -> None:
+        self._volume = volume
+        self._exchange = exchange
+        self._urgent = urgent
+        self._procedure = Procedure()
+        self._waiting: deque[Steps] = deque()
+
+    def fetch(self, snapshot_id: int, spans: list[Span], then: Then) -> None:
+        """List the damage in these ascending spans, and get their content from the peer."""
+
+        def on_fetched(fetched: Fetched) -> None:
+            start, end = spans[0][0], sum(spans[-1])
+            got = [(offset, len(data)) for offset, data in fetched.patches]
+            left = spans_of(start, end - start, mask_of(start, spans) & ~mask_of(start, got))
+            if left:
+                self._waiting.append(self._ask(snapshot_id, left, fetched.patches, then))
+                self.poll()
+            else:
+                then(fetched.patches)
+
+        self._urgent.fetch(spans, on_fetched)
+
+    def poll(self) -> None:
+        self._procedure.advance()
+        while self._waiting and not self._procedure.is_running:
+            self._procedure.start(self._waiting.popleft())
+            self._procedure.advance()
+
+    def _ask(
+        self, snapshot_id: int, spans: list[Span], patches: list[tuple[int, bytes]], then: Then
+    ) -> Steps:
+        volume, exchange, step = self._volume, self._exchange, wire.PAYLOAD_BYTES_MAX
+        parts = [
+            (at, min(step, offset + length - at))
+            for offset, length in spans
+            for at in range(offset, offset + length, step)
+        ]
+        for offset, length in parts:
+            if exchange.peer is None or exchange.peer.name not in exchange.holders(snapshot_id):
+                break
+            # A release that does not know `length` holds no snapshot 0, and so refuses.
+            answer = exchange.ask(offset, {"id": snapshot_id, "base": 0, "length": length})
+            until_s = volume.now + volume.timeouts.peer_timeout_s
+            yield lambda: answer() or not exchange.is_current or volume.now > until_s  # noqa: B023
+            if not answer() or answer.value[5] == Answer.FAILED:
+                break
+            data = answer.value[6]
+            assert isinstance(data, bytes)
+            patches.append((offset, data[:length]))
+        then(patches)
