@@ -190,7 +190,7 @@ def _notes(volume: VolumeStatus) -> Iterator[Statement]:
         yield Statement("Note", f"To continue the {progress.run_name(run)}:  {resume}")
     for node, damage in found["damage"].items() if (found := volume.get("verify")) else ():
         if damage["is_repeated"]:
-            text = f"The disk of {node} has damaged data {damage['episodes']} times. Replace it."
+            text = f"Replace the disk of {node}: it has damaged data {damage['episodes']} times."
             yield Statement("Note", f"{text}  [DAMAGE_REPEATED]")
     if (digests := volume.get("digests")) and digests["error"]:
         text = f"New digests cannot be stored: {digests['error']}."

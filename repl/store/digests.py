@@ -191,6 +191,11 @@ class DigestFile:
         return _Table(bytearray(expected.digests.ljust(_DIGESTS_BYTES, b"\0")), expected.valid)
 
 
+def digests_path(state_dir: str, volume: str) -> str:
+    """Return the path of a volume's digest file."""
+    return os.path.join(state_dir, DIRECTORY, volume)
+
+
 def in_state_dir(state_dir: str, volume: str) -> DigestFile:
     """Return the digest file of a volume. Its directory is made when it is first needed."""
     path = os.path.join(state_dir, DIRECTORY)

@@ -483,8 +483,10 @@ def _check_content(
     is_same_disk = identified or mostly_equal
     reason = ""
     if record.everything_suspect and is_same_disk and (result.changed or trust is not Trust.PROVEN):
-        # The pending full comparison will repair the differences.
+        # The pending full comparison will repair the differences. An operator may also accept the
+        # replica as it is, and the digests may be those of other content.
         sampler.forget()
+        loaded.record = record.with_digests(0, 0)
         trust = Trust.PROVEN
     elif result.changed:
         reason = (

@@ -1,9 +1,9 @@
 """Finding the metadata of a volume that was renamed in the configuration.
 
 A volume is known by its backing's identity, which its metadata records. The rename takes three
-durable steps: the record gets the new name, the undo files move, and the file gets the name. After
-the first, the old name opens no more. So no write goes past a whole undo version. After a crash,
-the next open finds the file under its old name again and repeats the steps.
+durable steps: the record gets the new name, the undo files and the digests move, and the file gets
+the name. After the first, the old name opens no more. So no write goes past a whole undo version.
+After a crash, the next open finds the file under its old name again and repeats the steps.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import os
 from repl.core.model.outbox import Commit
 from repl.store.backing import Backing
 from repl.store.block_identity import attachment_of
+from repl.store.digests import digests_path
 from repl.store.metadata import file as metafile
 from repl.store.metadata.commit import OPENING_COMMIT, Metadata, read_body
 from repl.store.metadata.format import Body
@@ -44,6 +45,8 @@ def take_metadata(state_dir: str, name: str, backing: Backing) -> str:
         metadata.set_volume(name)
         metadata.carry_out(metadata.prepare(Commit(OPENING_COMMIT, metadata.record)))
         _move_undo_files(folder_of(state_dir, former), folder_of(state_dir, name))
+        with contextlib.suppress(FileNotFoundError):
+            _rename(digests_path(state_dir, former), digests_path(state_dir, name))
         _rename(file.path, metafile.metadata_path(state_dir, name))
     return former
 

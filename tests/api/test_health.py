@@ -11,6 +11,10 @@ from repl.api.health import Level, judge_volume
 from repl.api.status import read_node, read_volume
 from tests.cli import recorded
 
+DIFFERENT = {"differing_bytes": 4096, "range_count": 1}
+DAMAGED = DIFFERENT | {"damage": {"beta": {"damaged_bytes": 4096}}}
+HEALED = {"damage": {"beta": {"healed_bytes": 8192, "is_repeated": True}}}
+
 
 @pytest.mark.parametrize(
     ("fields", "level", "cause"),
@@ -40,6 +44,10 @@ from tests.cli import recorded
         (recorded.volume(backup={"running": {}}), Level.OK, "none"),
         (recorded.volume(backup={"failure": {}}), Level.DEGRADED, "backup"),
         (recorded.secondary(backup={"overdue": {}}), Level.DEGRADED, "backup"),
+        (recorded.volume(verify=DIFFERENT), Level.DEGRADED, "replicas-differ"),
+        (recorded.volume(verify=DAMAGED), Level.DEGRADED, "damaged"),
+        (recorded.volume(verify=DAMAGED | {"lost_bytes": 4096}), Level.CRITICAL, "data-lost"),
+        (recorded.volume(verify=HEALED), Level.OK, "none"),
         (recorded.hostile(), Level.DEGRADED, "peer-away"),
     ],
 )

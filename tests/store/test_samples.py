@@ -293,10 +293,11 @@ def test_a_close_with_a_write_in_flight_does_not_clear_its_intent(tmp_path):
 def test_a_failed_disk_with_damage_opens_for_its_full_comparison(tmp_path):
     image = blank(tmp_path / "r0.img")
     replica = Replica(tmp_path, image)
-    replica.commit(inconsistent=True, everything_suspect=True)
+    replica.commit(inconsistent=True, everything_suspect=True, digests_id=7)
     replica.end(clean=False)
     overwrite(image, 0, b"rot")
     replica.start()
+    assert not replica.store.record.digests_id, "it may be another image"
     replica.commit(inconsistent=False, everything_suspect=False)
     replica.end(clean=True)
     replica.start()

@@ -37,10 +37,15 @@ def result(found: dict[str, Any]) -> str:
     lines = [f"{name}: {_describe_run(run)}"]
     if ranges:
         lines += _table(found)
-    elif run is not None:
+    elif run is not None and not found["damaged_snapshots"]:
         what = "damage" if run["alone_on"] else "difference"
         ending = "is left" if run["source"] or run["repaired_bytes"] else "was found"
         lines.append(f"No {what} {ending if found['complete'] else 'is known so far'}.")
+    lines += _copies(found)
+    lines += [
+        f"Snapshot {one_line(each['name'])} is damaged on {one_line(each['damaged_on'])}."
+        for each in found["damaged_snapshots"]
+    ]
     lines += [f"Next  {step}" for step in _next_steps(found)]
     return "\n".join(lines)
 
@@ -63,6 +68,23 @@ def _table(found: dict[str, Any]) -> Iterator[str]:
         yield f"and {more} more:  replctl verify {found['volume']} --show --json"
 
 
+def _copies(found: dict[str, Any]) -> Iterator[str]:
+    """Yield where the lost ranges can be had."""
+    contents = {True: "their current content", False: "an older content", None: "them"}
+    for each in found["copies"][:LISTED_RANGES]:
+        made = time.strftime("%Y-%m-%d %H:%M", time.localtime(each["made_at_s"]))
+        place = f"snapshot {each['snapshot']}" if each["snapshot"] else f"backup {each['backup']}"
+        yield one_line(
+            f"{each['length']} lost bytes at {each['offset']}: {place} of {made} has "
+            f"{contents[each['is_current']]}."
+        )
+        yield f"  {each['command']}"
+    if (more := len(found["copies"]) - LISTED_RANGES) > 0:
+        yield f"and {more} more:  replctl verify {found['volume']} --show --json"
+    if (left_bytes := found["lost_bytes"] - sum(each["length"] for each in found["copies"])) > 0:
+        yield f"For {format_size(left_bytes)} that is lost, no snapshot or backup was found."
+
+
 def _is_proven(each: DifferenceStatus) -> bool:
     return each["lost"] or each["damaged_on"] is not None
 
@@ -83,9 +105,13 @@ def _next_steps(found: dict[str, Any]) -> Iterator[str]:
             "find out which node is right, then overwrite these ranges on the other:  "
             f"replctl verify {name} --repair --from NODE"
         )
+    if found["damaged_snapshots"] and run is not None and run["heals"]:
+        yield f"the peer has not replaced these snapshots:  replctl snapshot delete {name} NAME"
+    elif found["damaged_snapshots"]:
+        yield f"replace the snapshots with the peer's, or delete them:  replctl verify {name} --heal"
     if found["lost_bytes"]:
         yield "write the lost ranges again, from a snapshot or a backup, then verify again"
-    for node, damage in found["damage"].items():
+    for node, damage in sorted(found["damage"].items()):
         if damage["is_repeated"]:
             yield f"replace the disk of {one_line(node)}: it has damaged data repeatedly"
 

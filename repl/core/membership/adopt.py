@@ -28,6 +28,9 @@ def adopt(volume: VolumeState, generations: Generations, number: int) -> None:
         return
     for peer in volume.peers.values():
         peer.drop("this replica was adopted as the data source")
+    if volume.coverage.is_on:
+        # A new backing is covered as zeroes, but an operator may have copied an image into it.
+        volume.coverage.on_change(0, volume.size_bytes)
     generations.adopt(lambda: volume.answer(number, granted(reason("adopted"))))
 
 

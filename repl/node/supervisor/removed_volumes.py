@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from repl.config.settings import VolumeSettings
+from repl.store.digests import digests_path
 from repl.store.findings_file import FindingsFile
 from repl.store.metadata import file as metafile
 from repl.store.open import Store, open_store
@@ -63,6 +64,7 @@ def delete_data(state_dir: str, volume: VolumeSettings, node: str) -> str:
         os.unlink(metafile.metadata_path(state_dir, name))
     _marker(state_dir, name).unlink()
     Path(FindingsFile(state_dir, store.record.node_id).path).unlink(missing_ok=True)
+    Path(digests_path(state_dir, name)).unlink(missing_ok=True)
     with contextlib.suppress(FileNotFoundError):
         shutil.rmtree(folder_of(state_dir, name))
     if is_file:

@@ -8,6 +8,8 @@ from repl.vocabulary.units import describe_duration, format_size
 from tests.cli import recorded
 from tests.control import healthy
 
+DAMAGED = {"differing_bytes": 4096, "damage": {"beta": {"damaged_bytes": 4096}}}
+
 
 def view(*volumes, **node):
     return view_of(read_node(recorded.status(*volumes) | node), [])
@@ -18,6 +20,7 @@ def view(*volumes, **node):
     [
         ([recorded.volume()], "ok", "ok", True, ["ok", "ok"]),
         ([recorded.resyncing()], "degraded", "ok", True, ["ok", "degraded"]),
+        ([recorded.volume(verify=DAMAGED)], "degraded", "ok", True, ["ok", "degraded"]),
         ([recorded.alone()], "degraded", "degraded", False, ["ok", "unknown"]),
         ([recorded.volume("a"), recorded.alone()], "degraded", "degraded", True, ["ok", "unknown"]),
         ([recorded.split_brain()], "critical", "critical", True, ["critical", "critical"]),
