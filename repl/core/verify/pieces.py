@@ -158,9 +158,30 @@ class _Check:
                 then = partial(self._on_read, step, to_peer, mask)
                 self._replicas.ask(self._request(Step.READ, mask), then, is_remote=not to_peer)
                 return
-        if here.stored or there.stored:
+        lost = proof.damaged_here & ~proof.good_there
+        if lost and self._aim.heals and not self._is_in_sync:
+            self._outdate_there(proof, lost)
+            return
+        if self._is_in_sync and (here.stored or there.stored):
             self._adopt(proof, here)
         self._complete(proof)
+
+    def _outdate_there(self, proof: Proof, lost: int) -> None:
+        """Give a resync's target the digests of the blocks that the resync leaves out.
+
+        Wait until they are stored. Its own digests would prove its older blocks to be current.
+        """
+
+        def on_adopted(result: Result) -> None:
+            if self._goes_on(result):
+                self._replicas.ask(Request(Step.STORE), on_stored, is_remote=True)
+
+        def on_stored(result: Result) -> None:
+            if self._goes_on(result):
+                self._complete(proof)
+
+        request = self._request(Step.ADOPT, lost, proof.expected)
+        self._replicas.ask(request, on_adopted, is_remote=True)
 
     def _copies(self, proof: Proof) -> dict[tuple[Step, bool], int]:
         """Return the blocks for each kind of copy: (step, whether to the peer)."""
@@ -188,13 +209,6 @@ class _Check:
 
     def _adopt(self, proof: Proof, here: Result) -> None:
         """Have the digests stored that the replicas lack. The reservation keeps them true."""
-        replicas, lost = self._replicas, proof.damaged_here & ~proof.good_there
-        if not self._is_in_sync:
-            # The resync leaves these blocks out. The target must not take its own for current.
-            if lost and self._aim.heals:
-                request = self._request(Step.ADOPT, lost, proof.expected)
-                replicas.ask(request, lambda _result: None, is_remote=True)
-            return
         mask = 0 if self._peer is None else proof.adoptable
         if self._aim.source_id:
             accepted = proof.damaged_here & ~proof.unequal
@@ -203,7 +217,7 @@ class _Check:
             proof.damaged_there &= ~accepted
         if mask:
             request = self._request(Step.ADOPT, mask, stored_form(here.data))
-            replicas.ask_both(request, lambda _here, _there: None)
+            self._replicas.ask_both(request, lambda _here, _there: None)
 
     def _complete(self, proof: Proof, *, is_certain: bool = True) -> None:
         if self.is_over:
