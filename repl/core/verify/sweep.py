@@ -220,7 +220,9 @@ class Sweep:
 
     def _skip_to(self, hole_end: int) -> None:
         """Pass over the rest of a hole that both replicas have."""
-        end = min(hole_end - hole_end % BLOCK_BYTES, self._run.end)
+        # A block of the bitmaps is covered only by one read of all of it.
+        block_bytes = max(BLOCK_BYTES, 1 << self._volume.coverage.uncovered.block_shift)
+        end = min(hole_end - hole_end % block_bytes, self._run.end)
         if end > self._position:
             self._chunks.append(_Chunk(Seen(self._position, end, self._replicas.node_ids), 0))
             self._position = end
@@ -238,7 +240,8 @@ class Sweep:
         assert outcome.seen is not None
         chunk.seen.add(outcome.seen)
         self._checks -= 1
-        self._end_work(chunk, began_s)
+        # A heal mostly waits for syncs, so it earns no rest.
+        self._end_work(chunk, self._volume.now if outcome.repaired_bytes else began_s)
 
     def _end_work(self, chunk: _Chunk, began_s: float) -> None:
         """Count a read or a check as done, and make way for clients if there are any.
