@@ -20,6 +20,7 @@ from nbdserver.files.allocation import EXTENTS_MAX, HOLE, Allocation, NextData
 from nbdserver.protocol import NBD_CMD_FLAG_REQ_ONE, NBD_STATE_ZERO
 from nbdserver.requests import Extents, StatusRequest
 from nbdserver.wire.contexts import BASE_ALLOCATION
+from repl.core.model.differences import overlapping
 from repl.core.volume import Volume
 from repl.node.contexts import OUT_OF_SYNC_PREFIX
 from repl.store.backing import Backing
@@ -50,7 +51,7 @@ class BlockStatus:
     ) -> dict[int, Extents] | None:
         """Return the extents by context id.
 
-        If the request includes `base:allocation`, return None instead. `done` then gets the extents
+        If the backing must be searched for holes, return None instead. `done` then gets the extents
         when the I/O thread has finished.
         """
         count_max = 1 if request.flags & NBD_CMD_FLAG_REQ_ONE else EXTENTS_MAX
@@ -71,9 +72,13 @@ class BlockStatus:
             found = extents if error is None and extents else [(request.length, 0)]
             done(request, statuses | dict.fromkeys(holes_asked, found))
 
-        self._threads.run(
-            self._allocation.extents, request.offset, request.length, count_max, done=looked
-        )
+        # Damage may have left a hole where the client must read data. The reply ends before it.
+        offset, end = request.offset, request.offset + request.length
+        damaged = overlapping(self._volume.state.damaged, offset, end)
+        if damaged and damaged[0].start <= offset:
+            return statuses | {key: [(min(end, damaged[0].end) - offset, 0)] for key in holes_asked}
+        length = (damaged[0].start if damaged else end) - offset
+        self._threads.run(self._allocation.extents, offset, length, count_max, done=looked)
         return None
 
     def _behind(
