@@ -12,7 +12,7 @@ docs/internals/digests.md gives the rules.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
 from repl.core.model.bitmap import Bitmap
@@ -84,11 +84,19 @@ class Coverage:
             watch.touched.mark(offset, length)
 
     def _mark_outgoing(self, outgoing: Bitmap, offset: int, length: int) -> None:
-        if not self.uncovered.any_in(offset, length):
-            outgoing.mark(offset, length)
+        uncovered = self.uncovered
+        if length > EXTENT_BYTES:
+            for start, size in spans_in(uncovered, offset, length, False):
+                outgoing.mark(start, size)
             return
-        for start, size in spans_in(self.uncovered, offset, length, False):
-            outgoing.mark(start, size)
+        # For a write, `spans_in` would take longer than all else that the core does.
+        first = offset >> uncovered.block_shift
+        end = ((offset + length - 1) >> uncovered.block_shift) + 1
+        for block in range(first, end + 1):
+            if block == end or uncovered.is_set(block):
+                if first < block:
+                    outgoing.mark_blocks(first, block)
+                first = block + 1
 
     def on_repair(self, offset: int, length: int) -> None:
         """Record a change that no snapshot saves. The old digests then describe nothing."""
@@ -118,12 +126,13 @@ class Coverage:
         end = min(offset + length, self.uncovered.size_bytes) if self.is_on else offset
         while offset < end:
             size = min(end - offset, EXTENT_BYTES - offset % EXTENT_BYTES)
-            cover = self.cover(offset, size)
+            covered = _set_blocks(self.uncovered, offset, size) ^ _all_blocks(size)
             if self._outgoing is not None:
-                outgoing = mask_of(offset, spans_in(self._outgoing, offset, size, True))
-                cover = replace(cover, covered=cover.covered | outgoing)
-            if cover.covered:
-                covers.append(cover)
+                covered |= _set_blocks(self._outgoing, offset, size)
+            if covered:
+                extent = offset >> EXTENT_SHIFT
+                tabled = (extent,) if self.tabled.is_set(extent) else ()
+                covers.append(Cover(self.digests_id, offset, size, covered, tabled, offset + size))
             offset += size
         return covers
 
@@ -230,6 +239,22 @@ class Coverage:
             yield from range(start, min(first, last))
             if first >= last:
                 return
+
+
+def _all_blocks(length: int) -> int:
+    return (1 << -(-length // BLOCK_BYTES)) - 1
+
+
+def _set_blocks(bitmap: Bitmap, offset: int, length: int) -> int:
+    """Return the mask of a short range's set blocks. `spans_in` would convert a whole page."""
+    if bitmap.all_in(offset, length):
+        return _all_blocks(length)
+    mask = 0
+    if bitmap.count:
+        for at in range(offset, offset + length, BLOCK_BYTES):
+            if bitmap.is_set(at >> bitmap.block_shift):
+                mask |= 1 << (at - offset) // BLOCK_BYTES
+    return mask
 
 
 def spans_in(bitmap: Bitmap, offset: int, length: int, value: bool) -> list[Span]:

@@ -140,7 +140,7 @@ class SnapshotExport:
         if error is not None or context is None:
             done(result, error)
             return
-        extents, covers = _holes_to_check(engine.volume.coverage, request.offset, result[context])
+        extents, covers = holes_to_check(engine.volume.coverage, request.offset, result[context])
         if not covers:
             done(result | {context: extents}, None)
             return
@@ -148,7 +148,7 @@ class SnapshotExport:
         def check() -> dict[int, Extents]:
             expected = engine.verify_host.expected
             bad = [span for each in covers for span in expected(each).damaged(bytes(each.length))]
-            checked = _as_data(request.offset, extents, bad)
+            checked = as_data(request.offset, extents, bad)
             is_one = request.flags & NBD_CMD_FLAG_REQ_ONE
             return {**result, context: checked[: 1 if is_one else EXTENTS_MAX]}
 
@@ -200,7 +200,7 @@ class SnapshotExport:
         return [(size, STATE_DIRTY if is_changed else 0) for size, is_changed in extents]
 
 
-def _holes_to_check(
+def holes_to_check(
     coverage: Coverage, offset: int, extents: Extents
 ) -> tuple[list[tuple[int, int]], list[Cover]]:
     """Return as many of the extents as one reply can check, and the covers of their holes."""
@@ -220,7 +220,7 @@ def _holes_to_check(
     return kept, covers
 
 
-def _as_data(offset: int, extents: Extents, spans: list[Span]) -> list[tuple[int, int]]:
+def as_data(offset: int, extents: Extents, spans: list[Span]) -> list[tuple[int, int]]:
     """Return the extents from `offset` on, up to the first of the spans, which counts as data."""
     found: list[tuple[int, int]] = []
     for length, flags in extents:

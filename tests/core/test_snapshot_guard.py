@@ -1,0 +1,55 @@
+"""Which blocks of a save are compared with their stored digests."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from repl.core.model.catalogue import BACKUP, OPERATOR, Catalogue, Snapshot
+from repl.core.model.coverage import Coverage, spans_of
+from repl.core.model.differences import Difference
+from repl.core.model.record import Bitmaps
+from repl.core.model.snapshot_jobs import Save
+from repl.core.snapshots.guard import CHECKS_MAX, Guard
+
+BLOCK, SIZE_BYTES = 4096, 4 << 20
+
+
+@pytest.fixture
+def volume():
+    maps = Bitmaps.empty(SIZE_BYTES, ())
+    coverage = Coverage(maps.uncovered, maps.tabled, 7)
+    coverage.track_outgoing(True)
+    return SimpleNamespace(now=0.0, coverage=coverage, damaged=())
+
+
+def checked(guard, spans, kind=OPERATOR):
+    catalogue = Catalogue(snapshots=(Snapshot(1, 1, "s", kind, 0, SIZE_BYTES),))
+    covers = guard.with_covers(Save(spans, []), catalogue).covers
+    return [span for each in covers for span in spans_of(each.offset, each.length, each.covered)]
+
+
+@pytest.mark.parametrize(
+    ("since", "is_valid"),
+    [
+        (lambda coverage: None, True),
+        (lambda coverage: coverage.track_outgoing(True), False),
+        (lambda coverage: coverage.on_repair(BLOCK, BLOCK), False),
+        (lambda coverage: coverage.restart(8, is_zeroes=False), False),
+    ],
+    ids=["nothing", "a cut", "a repair", "digests dropped"],
+)
+def test_a_digest_outlives_only_the_change_that_waits_for_the_save(volume, since, is_valid):
+    volume.coverage.uncovered.mark(0, BLOCK)
+    volume.coverage.on_change(0, 2 * BLOCK)
+    since(volume.coverage)
+    assert checked(Guard(volume), [(0, 2 * BLOCK)]) == [(BLOCK, BLOCK)] * is_valid
+
+
+def test_beyond_the_budget_only_known_damage_and_a_backups_blocks_are_checked(volume):
+    guard, span = Guard(volume), (0, 4 * BLOCK)
+    assert len(checked(guard, [span] * (CHECKS_MAX + 9))) == CHECKS_MAX
+    assert checked(guard, [span], BACKUP) == [span]
+    volume.damaged = (Difference(3 * BLOCK, 5 * BLOCK, 2 * BLOCK),)
+    assert checked(guard, [span]) == [(3 * BLOCK, BLOCK)]
+    volume.now += 1
+    assert checked(guard, [span]) == [span]
