@@ -402,6 +402,12 @@ class VerifyShow(Command, verb="verify-show", route="GET /v1/volumes/NAME/verify
     """Show the latest verify and all its differences."""
 
 
+class LostShow(
+    Command, verb="lost", route="GET /v1/volumes/NAME/lost", result="blocks", timeout_s=30
+):
+    """List the first 1,024 lost blocks, with their digests and the newest snapshot of each."""
+
+
 # The actions of the resource agent, `deploy/pacemaker/repl`.
 
 _STATE: Final = "state why withdrawn"

@@ -191,7 +191,7 @@ def snapshots_trouble(volume: VolumeStatus) -> tuple[str, str] | None:
     if found["damaged"]:
         return (
             "a snapshot is damaged on this node",
-            f"delete it if its peer has no copy:  {listing}",
+            f"replctl verify {volume['name']} --heal; if it stays, delete it:  {listing}",
         )
     if (loss := found["loss"]) is not None:
         return loss["why"], loss["next"]

@@ -544,6 +544,13 @@ class VerifyRunStatus(ProgressStatus):
     reason: Annotated[str, "Why it waits or was stopped; empty otherwise."]
 
 
+class DamagedSnapshotStatus(TypedDict):
+    """One node's copy of a snapshot, in which a saved block is damaged."""
+
+    name: Annotated[str, "The snapshot's name."]
+    damaged_on: Annotated[str, "The node."]
+
+
 class VerifyStatus(TypedDict):
     """What verifies and other checks have found. Connected nodes show the same."""
 
@@ -554,6 +561,9 @@ class VerifyStatus(TypedDict):
     run: Annotated[VerifyRunStatus | None, "The latest verify or repair; null before the first."]
     lost_bytes: Annotated[int, "The part of `differing_bytes` that is damaged on every replica."]
     damage: Annotated[dict[str, DamageStatus], "The damage of each replica, by its node's name."]
+    damaged_snapshots: Annotated[
+        list[DamagedSnapshotStatus], "The first 8, on this node and on a connected peer."
+    ]
 
 
 class GrowthStatus(TypedDict):

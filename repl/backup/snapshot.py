@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from repl.api.client import Client
-from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList
+from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, VerifyShow
+from repl.api.schema import VerifyStatus, conform
 from repl.api.standby import snapshot_name
 from repl.attach.client.connect import NoConnection
 from repl.attach.client.export_image import ExportImage
@@ -45,12 +46,31 @@ class SnapshotSource:
         try:
             return self._image.read(offset, length)
         except OSError as error:
+            volume, node = self._new.volume, self._new.node
+            if (at := self._damage_in(offset, length)) is not None:
+                raise ReplError(
+                    f"The backup of {volume} is not published.",
+                    f"byte {at} is damaged on {node}, and no other replica supplies it",
+                    f"heal it, or see what has the lost data:  replctl verify {volume} --heal",
+                    code="DATA_DAMAGED",
+                ) from error
             raise ReplError(
                 f"The backup of {self._new.volume} is not published.",
                 f"{self._export} cannot be read: it is damaged or given up, or the daemon is away",
                 "see the cause, and then repeat the backup on either node:  replctl events",
                 code="SNAPSHOT_FAILED",
             ) from error
+
+    def _damage_in(self, offset: int, length: int) -> int | None:
+        """Return the first byte of a range that is listed as damaged on this node."""
+        with contextlib.suppress(ReplError):
+            found = self._client.run(VerifyShow(), self._new.volume)["verify"]
+            for each in conform(VerifyStatus, found)["ranges"]:
+                is_here = each["lost"] or each["damaged_on"] == self._new.node
+                start = max(offset, each["offset"])
+                if is_here and start < min(offset + length, each["offset"] + each["length"]):
+                    return start
+        return None
 
     def data(self) -> Ranges:
         return data_extents(self._address, self._export, self._new.size_bytes)

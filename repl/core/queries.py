@@ -69,7 +69,7 @@ def refusal_code(parts: Parts, peer: str) -> str:
 
 
 def findings(parts: Parts) -> dict[str, Any] | None:
-    return parts.verification.status(RANGES_MAX)
+    return status.verify_status(parts, RANGES_MAX)
 
 
 def undo_rooms(parts: Parts) -> dict[str, Room | None]:

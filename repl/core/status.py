@@ -25,6 +25,7 @@ from repl.core.situation import (
 )
 from repl.core.stalls import pause_reason, paused_on, why_stalled
 from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.verify.report import STATUS_RANGES
 from repl.wording.reasons import several
 
 _CONNECTION: dict[Phase, ConnectionState] = {
@@ -73,7 +74,7 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         "frozen_s_total": round(_frozen_s_total(parts), 1),
         "failover": None if parts.readiness is None else parts.readiness.status(),
         "fitness": _fitness(parts),
-        "verify": parts.verification.status(),
+        "verify": verify_status(parts),
         "digests": parts.verification.digests_status(),
         "permits": permits.standing(volume),
         "takeover": _takeover(volume),
@@ -129,6 +130,12 @@ def _takeover(volume: VolumeState) -> dict[str, Any] | None:
             primary, former = names[entry.primary], names[before.primary]
             return {"primary": primary, "former": former, "at_s": entry.made_at_s}
     return None
+
+
+def verify_status(parts: Parts, listed_max: int = STATUS_RANGES) -> dict[str, Any] | None:
+    """Return the `verify` object, with at most so many ranges and damaged snapshots."""
+    found = parts.verification.status(listed_max)
+    return found and found | {"damaged_snapshots": parts.snapshots.damaged()[:listed_max]}
 
 
 def split_brain_status(parts: Parts, cut_by: str = "") -> dict[str, Any]:

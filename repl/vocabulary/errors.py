@@ -132,6 +132,7 @@ CODES: dict[str, str] = {
     "STORE_DIFFERS": "The two nodes have different backup stores under one name or path.",
     "BACKUP_KEY_FILE": "The key file cannot be read or written, or holds no key.",
     "BACKUP_WRONG_KEY": "The key is missing, or is not the store's.",
+    "DATA_DAMAGED": "A backup has met a damaged block of the volume, and no replica supplies it.",
     "BACKUP_DAMAGED": "An object of the backup store is missing or changed.",
     "BACKUP_INTERRUPTED": "A process that the daemon ran for a backup ended without a result.",
     "BACKUP_FOREIGN": "A schedule finds that the newest backup is of another volume of that name.",

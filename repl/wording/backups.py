@@ -21,6 +21,8 @@ REMEDIES = {
     "BACKUP_WRONG_KEY": "Use the key file that `replctl backup init` used.",
     "BACKUP_DAMAGED": "Run `replctl backup check STORE --read-data`, and then back up again. That "
     "mends each chunk whose data the volume still has.",
+    "DATA_DAMAGED": "Run `replctl verify VOL --heal` with both nodes in sync. For what stays "
+    "lost, it names the newest snapshot or backup. Write that range again, and repeat the backup.",
     "BACKUP_INTERRUPTED": "See `dmesg` for a lack of memory. A schedule tries again by itself.",
     "BACKUP_FOREIGN": "If a far site has taken over, follow its backups. If two clusters share the "
     "name, give them different stores. Otherwise run `replctl backup create VOL STORE` once.",

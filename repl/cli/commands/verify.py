@@ -14,7 +14,7 @@ import click
 from repl.api.commands import VerifyRepair, VerifyShow, VerifyStart, VerifyStop
 from repl.api.progress import percent
 from repl.api.schema import DifferenceStatus, VerifyRunStatus, VerifyStatus, conform
-from repl.cli import parameters
+from repl.cli import lost, parameters
 from repl.cli.commands.undo import undo_outlook
 from repl.cli.commands.wait import DURATION, UNREACHABLE_GRACE_S
 from repl.cli.confirm import confirm_by_name
@@ -85,7 +85,7 @@ def verify(session: Session, /, volume: str | None, plain: bool, **options: Any)
     }
     _check_usage(volume, given)
     if volume is not None:
-        found = _run(session, volume, given, plain)
+        found = _with_copies(session, _run(session, volume, given, plain), given)
         session.object(found)
         session.data(render.result(found))
         return _exit_status(found, given)
@@ -122,7 +122,7 @@ def _run_all(session: Session, given: dict[str, Any], plain: bool) -> int:
         if not _can_be_checked(volume, given):
             continue
         try:
-            found = _run(session, volume["name"], given, plain)
+            found = _with_copies(session, _run(session, volume["name"], given, plain), given)
         except ReplError as error:
             results.append({"volume": volume["name"], "error": error.to_json()})
             statuses.append(error.exit_status)
@@ -179,6 +179,21 @@ def _run(session: Session, name: str, given: dict[str, Any], plain: bool) -> dic
     return _result(name, reply, given)
 
 
+def _with_copies(session: Session, found: dict[str, Any], given: dict[str, Any]) -> dict[str, Any]:
+    """Add the snapshots and backups that have the lost ranges of a result."""
+    if not found["lost_bytes"] or given.keys() & {"--stop", "--background"}:
+        return found
+    copies = lost.find_copies(
+        session.client, found["volume"], lambda text: write_words(f"Warning: {text}.")
+    )
+    spans = [(each["offset"], each["offset"] + each["length"]) for each in found["ranges"]]
+    return found | {
+        "copies": [
+            each for each in copies if any(start <= each["offset"] < end for start, end in spans)
+        ]
+    }
+
+
 def _start(session: Session, name: str, arguments: dict[str, Any]) -> dict[str, Any]:
     """Start a verify. After an upgrade, the timer may meet a daemon that cannot heal yet."""
     try:
@@ -214,7 +229,7 @@ def _check_alone(
         session.say(f"{name}: {refusal.why}, so {run['alone_on']} checks only its own replica.")
         reply = _follow(session, name, reply, plain)
     found = _result(name, reply, given | {"--alone": True})
-    if found["ranges"]:
+    if found["ranges"] or found["damaged_snapshots"]:
         return found
     if is_read or "--older-than" not in given:
         extent = "" if found["complete"] else " before it was stopped"
@@ -306,8 +321,11 @@ def _result(name: str, reply: dict[str, Any], given: dict[str, Any]) -> dict[str
     """
     found = _findings(reply)
     run, ranges = found["run"], found["ranges"]
+    is_partial = bool(given.keys() & {"--offset", "--length", "--repair"})
+    snapshots = [] if is_partial else found["damaged_snapshots"]
     if "--alone" in given and run is not None and run["alone_on"]:
         ranges = _damaged_ranges(found, run["alone_on"])
+        snapshots = [each for each in snapshots if each["damaged_on"] == run["alone_on"]]
     start = given.get("--offset", 0)
     end = start + given.get("--length", math.inf)
     ranges = [r for r in ranges if r["offset"] < end and start < r["offset"] + r["length"]]
@@ -317,6 +335,8 @@ def _result(name: str, reply: dict[str, Any], given: dict[str, Any]) -> dict[str
         "differing_bytes": sum(each["differing_bytes"] for each in ranges),
         "lost_bytes": sum(each["differing_bytes"] for each in ranges if each["lost"]),
         "ranges": ranges,
+        "copies": [],
+        "damaged_snapshots": snapshots,
         "damage": found["damage"],
         "verified_s": found["verified_s"],
         "run": run,
@@ -335,7 +355,7 @@ def _damaged_ranges(found: VerifyStatus, node: str) -> list[DifferenceStatus]:
 def _exit_status(found: dict[str, Any], given: dict[str, Any]) -> int:
     if "--stop" in given or "--background" in given:
         return 0
-    if found["differing_bytes"]:
+    if found["differing_bytes"] or found["damaged_snapshots"]:
         return DIFFERENT_EXIT_STATUS
     is_recent = time.time() - (found["verified_s"] or 0) < given.get("--older-than", 0)
     return 0 if found["complete"] or is_recent else TimedOut.exit_status

@@ -108,7 +108,7 @@ def _next_steps(found: dict[str, Any]) -> Iterator[str]:
     if found["damaged_snapshots"] and run is not None and run["heals"]:
         yield f"the peer has not replaced these snapshots:  replctl snapshot delete {name} NAME"
     elif found["damaged_snapshots"]:
-        yield f"replace the snapshots with the peer's, or delete them:  replctl verify {name} --heal"
+        yield f"delete these snapshots, or take the peer's:  replctl verify {name} --heal"
     if found["lost_bytes"]:
         yield "write the lost ranges again, from a snapshot or a backup, then verify again"
     for node, damage in sorted(found["damage"].items()):

@@ -49,7 +49,7 @@ async def list_snapshots(call: Call, _command: SnapshotList) -> JsonObject:
     snapshots, jobs = call.volume.snapshots, call.data_path.snapshot_jobs
     measured: asyncio.Future[dict[int, Any] | None] = asyncio.get_running_loop().create_future()
     if jobs.area is not None and not snapshots.keeper.is_stuck:
-        jobs.read_threads.run(reading.space, jobs.area, done=partial(_take_result, measured))
+        jobs.read_threads.run(reading.space, jobs.area, done=partial(take_result, measured))
         await asyncio.wait([measured], timeout=SIZES_S)
     sizes = (measured.done() and measured.result()) or {}
     unknown = {"used_bytes": None, "freed_bytes": None}
@@ -68,7 +68,8 @@ async def list_snapshots(call: Call, _command: SnapshotList) -> JsonObject:
     }
 
 
-def _take_result(future: asyncio.Future[Any], result: object, error: Exception | None) -> None:
+def take_result(future: asyncio.Future[Any], result: object, error: Exception | None) -> None:
+    """Give a future a thread's result, which is None after an OSError."""
     if error is not None and not isinstance(error, OSError):
         raise error
     resolve(future, result)
