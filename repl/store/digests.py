@@ -122,12 +122,15 @@ class DigestFile:
         self._id = 0
 
     def open(self, digests_id: int, serial: int) -> bool:
-        """Return whether the file has this id and has reached this serial. Remove it if not."""
+        """Return whether the file has this id and serial. Remove it if not.
+
+        A crash can leave it one batch ahead. A file that is further ahead may describe later data.
+        """
         try:
             file = self._folder.open(self._name)
             raw = file.read(0, _HEADER.size + _CHECKSUM_BYTES)
             its_serial = _HEADER.unpack_from(raw)[3] if len(raw) > _HEADER.size else 0
-            if its_serial >= serial > 0 and raw == _header(digests_id, its_serial):
+            if 0 < serial <= its_serial <= serial + 1 and raw == _header(digests_id, its_serial):
                 self._file, self._id = file, digests_id
                 return True
             self._folder.remove(self._name)

@@ -136,6 +136,10 @@ class Coverage:
             offset += size
         return covers
 
+    def uncover(self, offset: int, length: int) -> None:
+        """Drop the digests of a range that does not change."""
+        self._count(offset, length, self.uncovered.mark(offset, length))
+
     def _count(self, offset: int, length: int, blocks: int) -> None:
         """Record that a range has so many more uncovered blocks, or fewer."""
         if self._untabled_bytes < 0 or not blocks or self.tabled.all_in(offset, length):
@@ -165,13 +169,18 @@ class Coverage:
 
     def resize(self, size_bytes: int, block_shift: int) -> None:
         """Take a new size. New space reads as zeroes, and so is covered."""
-        last = min(size_bytes, self.uncovered.size_bytes) - 1
+        end = min(size_bytes, self.uncovered.size_bytes)
+        # The last extent's table, or one that is being stored, has no digests for the new space.
+        has_table = bool(self._watches) or self.tabled.is_set((end - 1) >> EXTENT_SHIFT)
         self._void_watches()
         self.uncovered.resize(size_bytes, block_shift)
         self.tabled.resize(size_bytes, EXTENT_SHIFT)
         self.track_outgoing(self.has_outgoing)
-        if self.is_on and (last + 1) % BLOCK_BYTES:
-            self.uncovered.mark(last, 1)  # its digest is that of a short block
+        if self.is_on and end % BLOCK_BYTES:
+            self.uncovered.mark(end - 1, 1)  # its digest is that of a short block
+        rest_bytes = min(-end % EXTENT_BYTES, size_bytes - end)
+        if self.is_on and has_table and rest_bytes:
+            self.uncovered.mark(end, rest_bytes)
 
     def _void_watches(self) -> None:
         for watch in self._watches:

@@ -82,6 +82,10 @@ def _blocks_of(spans: list[Span]) -> list[int]:
     return [at for offset, length in spans for at in range(offset, offset + length, BLOCK_BYTES)]
 
 
+def _ignore(_lost: list[Span]) -> None:
+    """End a heal that the resync does not wait for."""
+
+
 def _parts_around(offset: int, data: bytes, spans: list[Span]) -> list[tuple[int, bytes]]:
     others = spans_of(offset, len(data), ~mask_of(offset, spans))
     return [(at, data[at - offset : at - offset + length]) for at, length in others]
@@ -386,9 +390,15 @@ class Source:
         if chunk is None or chunk.stale:
             self.chunk_read(number, 0, None)
             return
-        if self._lost.issuperset(_blocks_of(spans)):
+        is_queued = bool(self._peer.waiting_writes or self._writes.slots.waiting)
+        # A write that waits for a member may keep the heal from its blocks until the resync ends.
+        # A member has had their content, which is older than any write in flight.
+        is_postponed = self._peer.is_member and is_queued
+        if is_postponed or self._lost.issuperset(_blocks_of(spans)):
             chunk.parts = _parts_around(chunk.offset, data, spans)
             self.chunk_read(number, 0, None)
+            if is_postponed:
+                heal(spans, _ignore)
             return
         failed = self.chunk_failed(number)
         assert failed is not None

@@ -26,6 +26,7 @@ from repl.core.model.coverage import (
 from repl.core.model.differences import BLOCK_BYTES, Span, overlapping
 from repl.core.model.outbox import MapName
 from repl.core.model.pins import Trust
+from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import Entry, Offer, Result
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify import requests
@@ -80,8 +81,12 @@ class Digests:
         self._after_end: list[Callable[[], None]] = []
 
     def on_opened(self, *, has_crashed: bool, trust: Trust) -> None:
-        """Drop the digests that the way in which the last process ended makes doubtful."""
-        if self._coverage.is_on and trust in (Trust.UNPROVEN, Trust.REFUTED):
+        """Drop the digests that the way in which the last process ended makes doubtful.
+
+        A backing that is merely unproven keeps them. If it is the wrong one, they keep its content
+        from the peer.
+        """
+        if self._coverage.is_on and trust is Trust.REFUTED:
             self.restart()
         elif self._coverage.is_on and has_crashed:
             # The bits of a change are stored only before its intent is cleared.
@@ -120,12 +125,22 @@ class Digests:
             then(self._wanted(request.offset, is_alone=bool(request.detail)))
         elif step in (Step.SCAN, Step.EXAMINE):
             self._scan(request, is_valid, then)
+        elif step is Step.ADOPT and self._coverage.is_on and self._is_target:
+            # The old digests must go even if the file cannot be written.
+            for span in request.spans:
+                self._coverage.uncover(*span)
+            self._adopt(request)
+            self._volume.commits.request(lambda: then(Result()), with_maps=True)
         else:
             if step is Step.ADOPT:
                 self._adopt(request)
             else:
                 self._accept(request)
             self._answer_in_time(not request.length, lambda: then(Result()))
+
+    @property
+    def _is_target(self) -> bool:
+        return any(peer.phase is Phase.TARGET for peer in self._volume.peers.values())
 
     # Reading.
 
@@ -159,7 +174,7 @@ class Digests:
         untouched = mask_of(offset, watch.untouched(offset, length))
         missing = spans_of(offset, length, cover.covered & ~found.valid & untouched)
         for span in missing:
-            self._coverage.uncovered.mark(*span)
+            self._coverage.uncover(*span)
         if request.step is Step.EXAMINE:
             self._coverage.release(watch)
             stored = requests.pack_stored(found.digests, found.valid & untouched)

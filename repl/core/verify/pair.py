@@ -52,6 +52,11 @@ class Pair(Replicas):
         return hello is not None and hello.verifies
 
     @property
+    def is_resync_with_digests(self) -> bool:
+        """Whether this node resyncs a peer that knows the requests about stored digests."""
+        return self.peer.source is not None and self.peer.keeps_log and self.peer_knows_digests
+
+    @property
     def is_leader(self) -> bool:
         """Whether this node leads: the primary does, and without one the lower node id."""
         if not self.peer.is_established:

@@ -210,14 +210,16 @@ class _Check:
     def _adopt(self, proof: Proof, here: Result) -> None:
         """Have the digests stored that the replicas lack. The reservation keeps them true."""
         mask = 0 if self._peer is None else proof.adoptable
-        if self._aim.source_id:
-            accepted = proof.damaged_here & ~proof.unequal
-            mask |= accepted
-            proof.damaged_here &= ~accepted
-            proof.damaged_there &= ~accepted
-        if mask:
-            request = self._request(Step.ADOPT, mask, stored_form(here.data))
-            self._replicas.ask_both(request, lambda _here, _there: None)
+        accepted = proof.damaged_here & ~proof.unequal if self._aim.source_id else 0
+        proof.damaged_here &= ~accepted
+        proof.damaged_there &= ~accepted
+        for blocks, digests in (
+            (mask & ~accepted, proof.expected),
+            (accepted, stored_form(here.data)),
+        ):
+            if blocks and not self.is_over:
+                request = self._request(Step.ADOPT, blocks, digests)
+                self._replicas.ask_both(request, lambda _here, _there: None)
 
     def _complete(self, proof: Proof, *, is_certain: bool = True) -> None:
         if self.is_over:

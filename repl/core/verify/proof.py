@@ -28,9 +28,9 @@ class Proof:
     #: The block matches the stored digest.
     good_here: int = 0
     good_there: int = 0
-    #: The replicas agree, and no digest says that they are wrong. A replica lacks their digest.
+    #: The block's right digest is beyond doubt, and a replica lacks it.
     adoptable: int = 0
-    #: The stored digest of each block, with zeroes where there is none.
+    #: The right digest of each block, with zeroes where none is known.
     expected: bytes = b""
 
     @property
@@ -68,12 +68,15 @@ def judge(here: Result, there: Result, *, is_in_sync: bool) -> Proof:
         is_equal = not proof.unequal & bit
         if is_equal and (not valid or mine in valid):
             proof.adoptable |= bit * (set(each) != {mine})
+            valid = {mine}
         elif is_equal or len(valid) == 1:
             for_here, for_there = bit & ~proof.unreadable_here, bit & ~proof.unreadable_there
             proof.good_here |= for_here * (mine in valid)
             proof.good_there |= for_there * (theirs in valid)
             proof.damaged_here |= for_here * (mine not in valid)
             proof.damaged_there |= for_there * (theirs not in valid)
+            # With it, the damaged node still knows when its peer is away.
+            proof.adoptable |= bit * (b"" in each)
         proof.expected += min(valid, default=bytes(STORED_BYTES))
     assert not proof.good_here & proof.damaged_here and not proof.good_there & proof.damaged_there
     return proof

@@ -84,6 +84,7 @@ class Urgent:
             seen = outcome.seen
             if not outcome.is_complete:
                 fetched.is_interrupted = True
+                left.clear()
             elif heals and seen is not None:
                 fetched.lost += seen.damaged[seen.node_ids[0]]
             else:
@@ -132,19 +133,22 @@ class Urgent:
 
         def attempt() -> None:
             is_resyncing = pair is not None and pair.peer.source is not None
-            may_come = pair is not None and pair.peer_verifies and volume.now < until_s
+            is_away = pair is not None and pair.peer.is_member and pair.peer.their_hello is None
+            may_come = pair is not None and (pair.peer_verifies or is_away) and volume.now < until_s
             is_awaited = may_come and (is_resyncing or volume.is_primary) if waits else is_resyncing
             if paired is not None and pair is not None and pair.check_term() and pair.is_leader:
                 self._on_started()
                 paired.check(span, aim, on_checked)
             elif is_awaited and not volume.failed:
-                # A resync is starting or ending, or this node is being promoted.
+                # A member reconnects, a resync starts or ends, or this node is being promoted.
                 self._postponed.append(attempt)
             else:
                 check_alone()
 
         def check_alone() -> None:
-            if waits and self._alone.replicas.check_term():
+            # A resync must not leave a block out before its target has been asked, and told.
+            needs_peer = aim.heals and pair is not None and pair.is_resync_with_digests
+            if waits and not needs_peer and self._alone.replicas.check_term():
                 self._on_started()
                 self._alone.check(span, aim, then)
             else:
