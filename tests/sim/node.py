@@ -38,6 +38,7 @@ from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
     from tests.sim.client import Client
+    from tests.sim.healing.work import DigestWork
     from tests.sim.snapshots.work import SnapshotWork
     from tests.sim.world import World
 
@@ -88,6 +89,8 @@ class Node:
         self.health = Health(self)
         #: Set in a seed with snapshots.
         self.snapshots: SnapshotWork | None = None
+        #: Set in a seed with stored digests.
+        self.digests: DigestWork | None = None
         #: What is held back for now: "commits", "syncs", "reads", "zeroings"; and the
         #: events that wait.
         self.held: set[str] = set()
@@ -170,7 +173,7 @@ class Node:
 
     def take_image(self) -> tuple[DataDisk, SectorDisk]:
         """Return a snapshot of both disks, with what is in the page cache."""
-        data, meta = DataDisk(self.data.size_bytes), SectorDisk(self.meta.size_bytes)
+        data, meta = type(self.data)(self.data.size_bytes), SectorDisk(self.meta.size_bytes)
         data.image[:], meta.image[:] = self.data.image, self.meta.image
         data.allocated[:] = self.data.allocated
         return data, meta
@@ -324,6 +327,8 @@ class Node:
         self.meta.lose_power(loss, choice, tear=TEAR)
         if self.snapshots is not None:
             self.snapshots.place.lose_power(choice)
+        if self.digests is not None:
+            self.digests.place.lose_power(choice)
         self.world.cache_lost(self)
 
     @property
@@ -450,6 +455,8 @@ class Node:
             else:
                 self.crash()
         if self.volume is volume:
+            if self.digests is not None:
+                self.digests.on_turn_ended()
             self._look()
             self.client_port.resume()
 

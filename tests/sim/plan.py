@@ -81,6 +81,8 @@ class Plan:
     verifies: bool = False
     #: Clients and resyncs meet the unreadable sectors of that damage.
     bad_sectors: bool = False
+    #: What alpha and beta do about stored digests; empty in a seed without them.
+    digests: tuple[str, ...] = ()
     #: Backups are restored onto the volume.
     restores: bool = False
     #: The limit on each node's snapshots; 0 in a seed without them.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import traceback
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,6 +18,8 @@ from tests.sim.client import Client
 from tests.sim.cover import Cover
 from tests.sim.forwarding import seeds as forwarding
 from tests.sim.geometry import applied
+from tests.sim.healing import seeds as healing
+from tests.sim.healing.checker import Checker as DigestChecker
 from tests.sim.ledger import Op, OpKind, sector_bytes
 from tests.sim.network import Link
 from tests.sim.node import Node
@@ -31,7 +34,18 @@ from tests.sim.violation import Rule, Violation
 from tests.sim.world import World
 
 #: Where the kinds of steps are.
-KINDS = (actions, failover, forwarding, growth, orders, snapshots, unfit, unmounted, verifying)
+KINDS = (
+    actions,
+    failover,
+    forwarding,
+    growth,
+    healing,
+    orders,
+    snapshots,
+    unfit,
+    unmounted,
+    verifying,
+)
 #: Virtual time in which everything must be well again once the faults stop; longer where a person
 #: has to find out and act.
 CONVERGENCE_S = 60.0
@@ -60,6 +74,8 @@ class Outcome:
     #: The broken rule's name, or the type of the exception that nobody foresaw.
     rule: str = ""
     failure: str = ""
+    #: In a seed with stored digests: how often each situation has come about.
+    reached: Counter[str] = field(default_factory=Counter)
     log: list[str] = field(default_factory=list)
     coverage: Coverage = field(default_factory=Coverage)
 
@@ -97,6 +113,8 @@ class Scenario:
             world.export_any(*world.nodes.values())
         if plan.verifies:
             self.damage = Damage(world)
+        if plan.digests:
+            self.digests = DigestChecker(world, plan.digests)
         if plan.bad_sectors:
             self.bad_sectors = BadSectors(self)
         if plan.snapshot_bytes:
@@ -129,6 +147,9 @@ class Scenario:
             if self.plan.verifies:
                 verifying.drill(self)
                 self.calm()
+            if self.plan.digests:
+                healing.drill(self)
+                self.calm()
             if self.plan.geometry.first_bytes:
                 growth.drill(self)
                 self.calm()
@@ -160,6 +181,8 @@ class Scenario:
         outcome.virtual_s = world.clock.now_s
         outcome.forced, outcome.chosen = len(world.lines.all) - 1, world.lines.granted
         outcome.log, outcome.coverage = world.log, world.coverage
+        if self.plan.digests:
+            outcome.reached = self.digests.reached
         return outcome
 
     @property
@@ -189,7 +212,8 @@ class Scenario:
         for client in self.clients:
             client.start()
         self.run(0.5)
-        self._cover.start()
+        if not self.plan.digests:
+            self._cover.start()
 
     def _make_image(self, node: Node) -> None:
         choice, size_bytes = self.world.dice.world, self.plan.geometry.size_bytes
@@ -235,8 +259,9 @@ class Scenario:
         world.say("world", "the faults stop")
         self.heal()
         world.register.heal()
+        world.may_replicate = True
         if world.dialer is not None:
-            world.dialer.is_blocked, world.may_replicate = False, True
+            world.dialer.is_blocked = False
         for node in world.nodes.values():
             world.set_slow(node, 1.0)
         world.network.link = Link(split=self.plan.link.split)
@@ -445,14 +470,21 @@ def plan_of(seed: int) -> Plan:
         plan = growth.with_growth(plan)
     if forwarding.has_forwarding(seed):
         plan = forwarding.with_forwarding(plan)
-    if verifying.has_verify(seed):
+    if healing.has_digests(seed):
+        plan = healing.with_digests(plan)
+    elif verifying.has_verify(seed):
         plan = sick_disks.with_sick_disks(with_bad_sectors(verifying.with_verify(plan)))
     return restores.with_restores(snapshots.with_snapshots(unfit.with_fitness(plan)))
 
 
 def run_plan(plan: Plan, *, verbose: bool = False) -> Outcome:
     """Run one plan to its end."""
-    with applied(plan.geometry), verifying.small_units(plan), snapshots.small_steps():
+    with (
+        applied(plan.geometry),
+        verifying.small_units(plan),
+        healing.small_pauses(plan),
+        snapshots.small_steps(),
+    ):
         return Scenario(plan, verbose=verbose).execute()
 
 

@@ -71,6 +71,20 @@ class Rule(enum.Enum):
     IDENTITY = "backing-identity"
     #: A resync overwrites a difference that a verify has listed, and keeps no undo version.
     LISTED = "listed-difference"
+    #: A covered block changes, or its stored digest is not that of its content.
+    STALE_DIGEST = "stale-digest"
+    #: A replica is named as damaged in a block that was always right there.
+    ACCUSED = "false-accusation"
+    #: Damage under a digest outlasts a heal, although the other replica is good.
+    UNHEALED = "unhealed"
+    #: Damage under a digest reaches the other replica through a resync, a mend or a heal.
+    SPREAD = "damage-spreads"
+    #: Damage under a digest gets a fresh one.
+    LAUNDERED = "fresh-digest"
+    #: A client reads damage that the primary lists.
+    READ_DAMAGE = "damage-read"
+    #: Cold data gets no digest, or a digest is dropped without a cause.
+    COVERED = "covered"
     #: A sick node keeps or takes the volume beside a fit peer, or a fit node is given up.
     FITNESS = "fitness"
     #: A snapshot lacks an acknowledged write, differs between the nodes, or changes later.

@@ -1,0 +1,401 @@
+"""The checkers of stored digests. They judge by the images and the flaws of both disks.
+
+A flaw is **guarded** while its block has had a valid digest of the right content ever since it was
+planted. The promises hold for those. An *exposed* flaw may spread, and may get a digest.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, cast
+
+from repl.core.model.coverage import STORED_BYTES
+from repl.core.model.differences import Differences, Span, overlapping
+from repl.core.model.findings import Findings, RunState
+from repl.core.model.states import Phase
+from repl.core.model.verify_jobs import StoreDigests
+from repl.core.verify.urgent import Fetched
+from repl.store.digests import stored_digests_of
+from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
+from tests.sim.healing.disk import TAG_AT, TAGS_MAX, Flaw, FlawedDisk, block_of
+from tests.sim.healing.work import KEEPS, OLDER, DigestWork
+from tests.sim.violation import Rule, Violation
+
+if TYPE_CHECKING:
+    from tests.sim.ledger import Op
+    from tests.sim.node import Node
+    from tests.sim.world import World
+
+#: No block of the bitmaps is larger.
+_WIDEST_BYTES = 64 << 10
+
+
+def disk_of(node: Node) -> FlawedDisk:
+    return cast(FlawedDisk, node.data)
+
+
+def work_of(node: Node) -> DigestWork:
+    assert node.digests is not None
+    return node.digests
+
+
+def blocks_in(ranges: Differences) -> set[int]:
+    return {at for start, end, _ in ranges for at in range(start, end, BLOCK_BYTES)}
+
+
+def _blocks_of(spans: list[Span]) -> list[int]:
+    return [at for offset, length in spans for at in range(offset, offset + length, BLOCK_BYTES)]
+
+
+class Checker:
+    """The damage of one world. It gives both nodes a `FlawedDisk` and their `DigestWork`."""
+
+    def __init__(self, world: World, modes: tuple[str, ...]) -> None:
+        self._world = world
+        #: How often each situation has come about.
+        self.reached: Counter[str] = Counter()
+        #: By node: the blocks that have ever been wrong or unreadable there.
+        self._spoiled: dict[str, set[int]] = {name: set() for name in world.nodes}
+        #: By block: the digests that it has had with an exposed flaw.
+        self._tolerated: dict[int, set[bytes]] = {}
+        #: The blocks that a resync's source has found damaged, and that it may leave out.
+        self._left_out: set[int] = set()
+        #: Spared blocks whose replicas differ by a write that need not last. Neither is wrong.
+        self._ambiguous: set[int] = set()
+        #: The nodes whose digest file has had a fault.
+        self._file_faults: set[str] = set()
+        #: An operator has chosen a replica, which may be the damaged one.
+        self.has_chosen = False
+        self._findings: dict[str, Findings] = {}
+        self._accused: set[tuple[int, int]] = set()
+        self._healing_runs: set[int] = set()
+        #: The blocks that were listed when the last resync began.
+        self._spared: set[int] = set()
+        self._looked: dict[str, tuple[int, ...]] = {}
+        self._phases: dict[str, Phase] = {}
+        known: dict[int, list[Flaw]] = {}
+        for node, mode in zip(world.nodes.values(), modes, strict=True):
+            disk = node.data = FlawedDisk(node.data.size_bytes)
+            disk.known, disk.on_change = known, lambda at, node=node: self._on_change(node, at)
+            node.digests = DigestWork(node, self, mode)
+        world.on_start.append(lambda node: work_of(node).on_start())
+        world.on_verify_jobs = lambda node, jobs: work_of(node).jobs.carry_out(jobs)
+
+    # Faults.
+
+    def plant(self, node: Node, place: int, pattern: int) -> Flaw | None:
+        """Flip a bit of a sector of a running node, unless the sector is being changed."""
+        disk, block = disk_of(node), block_of(place)
+        sector = disk.image[place : place + SECTOR_BYTES]
+        is_crowded = len(disk.known.get(place, ())) >= TAGS_MAX // 2
+        if place in disk._unsynced or place in disk.flaws or sector[TAG_AT] or is_crowded:
+            return None
+        sector[TAG_AT + 1 + pattern // 8 % 500] ^= 1 << pattern % 8
+        is_guarded = self.stored(node, block) == self._right(node, block)
+        is_guarded = is_guarded and block not in self._tolerated and block not in self._ambiguous
+        flaw = Flaw(bytes(sector), self._world.clock.wall_clock_s, not is_guarded)
+        disk.plant(place, flaw)
+        self._spoiled[node.name].add(block)
+        node.say(f"byte {place} is flipped, {'under' if is_guarded else 'without'} a digest")
+        return flaw
+
+    def spoil(self, node: Node, place: int) -> None:
+        """Make a sector unreadable."""
+        node.say(f"byte {place} is unreadable")
+        node.data.allocated[place // BLOCK_BYTES] = 1
+        disk_of(node).bad.add(place)
+        self._spoiled[node.name].add(block_of(place))
+
+    def on_file_fault(self, node: Node) -> None:
+        self._file_faults.add(node.name)
+        for flaw in disk_of(node).flaws.values():
+            flaw.is_exposed = True
+
+    def on_file_lost(self, node: Node) -> None:
+        self.reached["file lost"] += 1
+        if node.name not in self._file_faults:
+            raise Violation(Rule.COVERED, f"{node.name} drops its digest file without a cause")
+
+    # The digests.
+
+    def _length(self, node: Node, block: int) -> int:
+        return min(BLOCK_BYTES, node.core.coverage.uncovered.size_bytes - block)
+
+    def _right(self, node: Node, block: int) -> bytes:
+        return stored_digests_of(node.data.image[block : block + self._length(node, block)])
+
+    def stored(self, node: Node, block: int) -> bytes:
+        """Return a block's valid digest, or b""."""
+        coverage, length = node.core.coverage, self._length(node, block)
+        if not coverage.is_on or length <= 0:
+            return b""
+        expected = work_of(node).digests.expected(coverage.cover(block, length))
+        return expected.digests if expected.valid else b""
+
+    def _on_change(self, node: Node, place: int) -> None:
+        if not (node.running and node.core.coverage.is_on) or work_of(node).is_repairing:
+            return
+        if not node.core.coverage.uncovered.any_in(place, SECTOR_BYTES):
+            raise Violation(Rule.STALE_DIGEST, f"{node.name} changes the covered byte {place}")
+
+    def check_digests(self, node: Node) -> None:
+        """Each valid digest is that of its block's right content."""
+        coverage = node.core.coverage
+        if not coverage.is_on or node.core.failed:
+            return
+        size_bytes = coverage.uncovered.size_bytes
+        expected = work_of(node).digests.expected(coverage.cover(0, size_bytes))
+        for block in _blocks_of(expected.damaged(bytes(node.data.image[:size_bytes]))):
+            stored = expected.digests[block // BLOCK_BYTES * STORED_BYTES :][:STORED_BYTES]
+            if stored not in self._tolerated.get(block, ()) and block not in self._ambiguous:
+                text = f"the digest of byte {block} on {node.name} is not that of its content"
+                raise Violation(Rule.STALE_DIGEST, text)
+
+    def on_read(self, node: Node, offset: int, length: int) -> None:
+        """A check reads a range, and may take digests of it."""
+        disk, other = disk_of(node), disk_of(self._world.other(node))
+        for place, flaw in disk.in_range(offset, length).items():
+            block = block_of(place)
+            is_chosen = self.has_chosen and other.in_range(block, BLOCK_BYTES)
+            if flaw.is_exposed or is_chosen:
+                shown = disk.shown(block, self._length(node, block))
+                self._tolerated.setdefault(block, set()).add(stored_digests_of(shown))
+
+    def on_storing(self, node: Node, job: StoreDigests) -> None:
+        """A guarded flaw gets no digest, unless an operator accepts it."""
+        disk = disk_of(node)
+        self.reached["stored alone"] += not node.core.state.peers[node.peer].connected
+        for entry in job.entries:
+            for block in _blocks_of(entry.spans):
+                flaws = disk.in_range(block, BLOCK_BYTES).values()
+                at = (block - entry.offer.offset) // BLOCK_BYTES * STORED_BYTES
+                digest = entry.offer.digests[at : at + STORED_BYTES]
+                is_behind = node.core.record.inconsistent or block in self._left_out
+                if is_behind and not entry.offer.digest:
+                    self._on_adopted(node, block, digest)
+                if not flaws or digest != stored_digests_of(
+                    disk.shown(block, self._length(node, block))
+                ):
+                    continue
+                if digest not in self._tolerated.get(block, ()) and block not in self._ambiguous:
+                    raise Violation(Rule.LAUNDERED, f"{node.name} accepts the damaged byte {block}")
+                for flaw in flaws:
+                    flaw.is_exposed = True
+
+    def _on_adopted(self, node: Node, block: int, digest: bytes) -> None:
+        """A resync's target takes the digest of the content that it should have."""
+        if digest != self._right(node, block):
+            self._tolerated.setdefault(block, set()).add(digest)
+
+    # Copies.
+
+    def on_repair(self, node: Node, place: int, sector: bytes, *, is_chosen: bool) -> bytes:
+        """A heal, a mend or an operator's repair writes a sector. Return what reaches the disk."""
+        disk, other, block = disk_of(node), self._world.other(node), block_of(place)
+        if sector == disk.image[place : place + SECTOR_BYTES]:
+            is_source = node.core.state.peers[node.peer].phase is Phase.SOURCE
+            self.reached["source healed" if is_source else "healed"] += place in disk.flaws
+            self.reached["mended"] += place in disk.bad
+            return sector
+        if (flaw := disk_of(other).find(place, sector)) is not None:
+            if not (flaw.is_exposed or is_chosen):
+                raise Violation(Rule.SPREAD, f"{node.name} is given the damaged byte {place}")
+            flaw.is_exposed = True
+            self._spoiled[node.name].add(block)
+            return disk.tagged(place, flaw)
+        # Only a resync's target may supply other data: it can lack writes that need not last.
+        is_source = node.core.state.peers[node.peer].phase is Phase.SOURCE
+        if not is_source or sector != other.data.image[place : place + SECTOR_BYTES]:
+            raise Violation(Rule.REPAIR, f"{node.name}: a repair undoes a write at {place}")
+        try:
+            node.ledger.check(sector, f"the repair on {node.name}", place)
+        except Violation as lost:
+            raise Violation(Rule.REPAIR, f"a repair undoes a write: {lost}") from lost
+        return sector
+
+    def on_chunk_damaged(self, source: Node, spans: list[Span]) -> None:
+        for block in _blocks_of(spans):
+            self._check_accused(source, block, "a resync")
+            self._left_out.add(block)
+            target = self._world.other(source)
+            span = slice(block, block + BLOCK_BYTES)
+            if target.data.image[span] != source.data.image[span]:
+                self._spoiled[target.name].add(block)
+
+    def on_sent(self, source: Node, offset: int, data: bytes) -> bytes:
+        """A resync sends data. Return it with a tag in place of each flaw."""
+        disk, sent = disk_of(source), bytearray(data)
+        for place in [at for at in disk.known if offset <= at < offset + len(data)]:
+            part = slice(place - offset, place - offset + SECTOR_BYTES)
+            flaw = disk.find(place, data[part])
+            if flaw is not None and data[part] != disk.image[place : place + SECTOR_BYTES]:
+                if not flaw.is_exposed:
+                    raise Violation(Rule.SPREAD, f"{source.name} sends the damaged byte {place}")
+                self._spoiled[source.peer].add(block_of(place))
+                sent[part] = disk.tagged(place, flaw)
+        return bytes(sent)
+
+    def _even_out(self, source: Node) -> None:
+        """At the end of a resync, turn what it has left different on the target into flaws."""
+        target, writes = self._world.other(source), source.core.parts.writes
+        mine, theirs = disk_of(source), disk_of(target)
+        flawed = {block_of(place) for place in (*mine.flaws, *theirs.flaws)}
+        shift = source.core.maps.remaining.block_shift
+        spared = {
+            at
+            for block in self._spared
+            for at in range(block >> shift << shift, (block >> shift) + 1 << shift, BLOCK_BYTES)
+        }
+        for block in sorted(self._left_out | flawed | spared):
+            end = min(block + BLOCK_BYTES, source.core.size_bytes)
+            for place in range(block, end, SECTOR_BYTES):
+                right = bytes(mine.image[place : place + SECTOR_BYTES])
+                is_written = any(
+                    each.offset <= place < each.offset + each.length
+                    for each in writes.in_flight.values()
+                ) or any(
+                    at <= place < at + n for _, at, n in source.core.state.peers[target.name].recent
+                )
+                if is_written or right == theirs.image[place : place + SECTOR_BYTES]:
+                    continue
+                shown = bytes(theirs.shown(place, SECTOR_BYTES))
+                if block in self._left_out:
+                    self.reached["left out"] += 1
+                elif shown != mine.shown(place, SECTOR_BYTES):
+                    if block not in spared:
+                        continue  # the other checkers report it
+                    source.ledger.check(theirs.image[place:][:SECTOR_BYTES], "spared", place)
+                    self._ambiguous.add(block)
+                self._check_not_current(target, block)
+                theirs.overwrite_durably(place, right)
+                if shown != right:
+                    theirs.plant(place, Flaw(shown, self._world.clock.wall_clock_s, True))
+                theirs.allocated[place // BLOCK_BYTES] = 1
+                target.evened_out.add(block)
+                self._spoiled[target.name].add(block)
+        self._left_out.clear()
+
+    def _check_not_current(self, target: Node, block: int) -> None:
+        """No stored digest calls the old content of a block that was left out right."""
+        if block not in self._left_out or not target.running or target.core.record.crashed:
+            return
+        if work_of(target).mode == OLDER or target.stored().maps.uncovered.any_in(block, 1):
+            return
+        shown = disk_of(target).shown(block, self._length(target, block))
+        if self.stored(target, block) == stored_digests_of(shown):
+            text = f"{target.name} lacks byte {block}, and a digest calls its old content right"
+            raise Violation(Rule.STALE_DIGEST, text)
+
+    # Clients.
+
+    def on_fetched(self, node: Node, fetched: Fetched) -> None:
+        """What the peer supplies is current, and only a damaged block is lost."""
+        for block in _blocks_of(fetched.lost):
+            self.reached["read lost"] += 1
+            self._check_accused(node, block, "a read")
+        for offset, data in fetched.patches:
+            self.reached["read from the peer"] += 1
+            for start in range(0, len(data), SECTOR_BYTES):
+                place, sector = offset + start, data[start : start + SECTOR_BYTES]
+                if sector == node.data.image[place : place + SECTOR_BYTES]:
+                    continue
+                if (flaw := disk_of(self._world.other(node)).find(place, sector)) is None:
+                    node.ledger.check(sector, f"what {node.peer} supplies", place)
+                elif not flaw.is_exposed:
+                    raise Violation(Rule.READ_DAMAGE, f"{node.peer} supplies damage at {place}")
+
+    def listed_flaws(self, node: Node) -> dict[int, Flaw]:
+        """Return the flaws in the ranges that a node lists as its own damage."""
+        listed, flaws = node.core.state.damaged, disk_of(node).flaws
+        return {at: flaw for at, flaw in flaws.items() if overlapping(listed, at, at + 1)}
+
+    def on_client_read(self, node: Node, op: Op, listed: dict[int, Flaw], fetched: Fetched) -> None:
+        """A client reads no guarded flaw that was listed when its read began."""
+        if fetched.lost:
+            return  # it gets an error
+        disk, other = disk_of(node), disk_of(self._world.other(node))
+        for place, flaw in disk.in_range(op.offset, op.length).items():
+            block = block_of(place)
+            is_patched = any(at <= place < at + len(data) for at, data in fetched.patches)
+            is_same = disk.shown(block, BLOCK_BYTES) == other.shown(block, BLOCK_BYTES)
+            if listed.get(place) is flaw and not (flaw.is_exposed or is_patched or is_same):
+                raise Violation(Rule.READ_DAMAGE, f"{op} on {node.name} returns damage at {place}")
+
+    # After each turn.
+
+    def look(self, node: Node) -> None:
+        core, coverage = node.core, node.core.coverage
+        uncovered, before = coverage.uncovered, self._looked.get(node.name)
+        whole = (node.incarnation, coverage.digests_id, uncovered.size_bytes)
+        self._looked[node.name] = (*whole, uncovered.count)
+        is_new = before is None or before[:3] != whole
+        if is_new or uncovered.count < before[3]:
+            self.check_digests(node)
+        for place, flaw in disk_of(node).flaws.items():
+            is_kept = is_new and before is not None and before[1] and self._keeps_all(node)
+            if is_kept and not flaw.is_exposed and before[1] != coverage.digests_id:
+                raise Violation(Rule.COVERED, f"{node.name} drops all digests without a cause")
+            if is_new and not self.stored(node, block_of(place)):
+                flaw.is_exposed = True  # a loss of power can also tear a table
+            elif not flaw.is_exposed and (not coverage.is_on or uncovered.any_in(place, 1)):
+                flaw.is_exposed = True
+                self._check_uncovered(node, place)
+        phase = core.state.peers[node.peer].phase
+        if phase is not self._phases.get(node.name):
+            self._phases[node.name] = phase
+            if phase is Phase.SOURCE:
+                self._spared = blocks_in(core.state.listed)
+            elif phase is Phase.JOINING:
+                self._even_out(node)
+        findings = core.verification.findings
+        if findings is not self._findings.get(node.name):
+            self._findings[node.name] = findings
+            self._check_findings(node, findings)
+
+    def _keeps_all(self, node: Node) -> bool:
+        """Whether a node has no reason to drop all digests at its start."""
+        record = node.core.record
+        has_cause = record.fresh or record.inconsistent or node.name in self._file_faults
+        return not has_cause and node.core.state.peers[node.peer].phase is Phase.DOWN
+
+    def _check_uncovered(self, node: Node, place: int) -> None:
+        """A guarded flaw loses its digest only to a write, a resync or a fault."""
+        first = (place - place % _WIDEST_BYTES) // BLOCK_BYTES
+        near = range(first, first + _WIDEST_BYTES // BLOCK_BYTES)
+        is_target = node.phase_before is Phase.TARGET
+        is_target |= node.core.state.peers[node.peer].phase is Phase.TARGET
+        has_cause = is_target or self.has_chosen or node.name in self._file_faults
+        has_cause |= any(work_of(each).mode != KEEPS for each in self._world.nodes.values())
+        if not has_cause and self._world.exactness.written.isdisjoint(near):
+            raise Violation(Rule.COVERED, f"{node.name} drops the digest of byte {place}")
+
+    def _check_accused(self, node: Node, block: int, by: str) -> None:
+        is_doubtful = block in self._ambiguous or block in self._tolerated
+        if block not in self._spoiled[node.name] and not is_doubtful:
+            raise Violation(Rule.ACCUSED, f"{by} accuses {node.name} at byte {block}")
+
+    def _check_findings(self, node: Node, findings: Findings) -> None:
+        for each in self._world.nodes.values():
+            for block in blocks_in(findings.damage_of(each.node_id).ranges):
+                if (each.node_id, block) not in self._accused:
+                    self._accused.add((each.node_id, block))
+                    self.reached["listed"] += 1
+                    self._check_accused(each, block, f"the list of {node.name}")
+        run = findings.run
+        is_heal = run is not None and run.heals and not run.alone_id
+        if is_heal and run.state is RunState.FINISHED and run.id not in self._healing_runs:
+            self._healing_runs.add(run.id)
+            self._check_healed(findings)
+
+    def _check_healed(self, findings: Findings) -> None:
+        """A finished heal leaves no guarded flaw whose block was always good on the other node."""
+        run, nodes = findings.run, self._world.nodes.values()
+        if any(work_of(node).mode == OLDER for node in nodes):
+            return
+        self.reached["heals"] += 1
+        for node in nodes:
+            for place, flaw in disk_of(node).in_range(run.start, run.end - run.start).items():
+                is_due = not flaw.is_exposed and flaw.planted_s < run.started_s
+                if is_due and block_of(place) not in self._spoiled[node.peer]:
+                    text = f"byte {place} of {node.name} is still damaged after {run}"
+                    raise Violation(Rule.UNHEALED, text)

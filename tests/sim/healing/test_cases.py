@@ -1,0 +1,165 @@
+"""Single situations with stored digests that random seeds reach too rarely."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from unittest import mock
+
+import pytest
+
+from repl.core.model.growth import GrowOrder
+from repl.core.model.pins import Trust
+from repl.core.model.states import Phase
+from repl.core.model.timeouts import Timeouts
+from repl.core.verify import digests
+from repl.core.verify.orders import Order
+from repl.core.verify.urgent import Fetched
+from tests.sim import growth_work
+from tests.sim import node as nodes
+from tests.sim.client import Client
+from tests.sim.disk import BLOCK_BYTES
+from tests.sim.geometry import MIB, Geometry, applied
+from tests.sim.healing import seeds
+from tests.sim.healing.checker import blocks_in, disk_of, work_of
+from tests.sim.healing.work import FILE_NAME, KEEPS
+from tests.sim.ledger import Op, OpKind
+from tests.sim.network import Link
+from tests.sim.scenario import Scenario, plan_of
+from tests.sim.verifying.seeds import run_order
+
+AT = 40 * BLOCK_BYTES
+
+
+class Pair:
+    """Two nodes in sync without load. The block at `AT` has data, and a digest on both."""
+
+    def __init__(self, scenario: Scenario) -> None:
+        self.scenario, self.world, self.checker = scenario, scenario.world, scenario.digests
+        scenario._begin()
+        self.primary = self.world.primary()
+        self.secondary = self.world.other(self.primary)
+        self.write(AT)
+
+    def write(self, offset: int) -> None:
+        """Write a block, and wait for its digest on each node that runs."""
+        (op,) = seeds.ask(self.scenario, [(OpKind.WRITE, offset, BLOCK_BYTES)], 30.0)
+        running = [node for node in self.world.nodes.values() if node.running]
+        assert op.acked
+        self.until(lambda: all(self.checker.stored(node, offset) for node in running))
+        self.scenario.run(10.0)  # the intents are cleared
+
+    def until(self, condition, seconds: float = 30.0) -> None:
+        assert self.world.clock.run_until(self.world.clock.now_s + seconds, condition)
+
+    def fetch(self) -> Fetched:
+        found: list[Fetched] = []
+        core = self.primary.core
+        self.primary.turn(
+            lambda: core.fetch_damaged(AT, BLOCK_BYTES, found.append) or found.append(Fetched())
+        )
+        self.until(lambda: found)
+        return found[0]
+
+    def lose_secondary(self) -> None:
+        self.secondary.stop()
+        self.until(lambda: not self.secondary.running and self.primary.core.record.alone)
+
+
+@pytest.fixture
+def pair() -> Iterator[Pair]:
+    geometry = Geometry(size_bytes=2 * MIB, first_bytes=MIB // 2)
+    plan = replace(
+        plan_of(2),
+        geometry=geometry,
+        link=Link(),
+        timeouts=Timeouts(),
+        clients=0,
+        slow=(1.0, 1.0),
+        image_on=(),
+        alone_asks=False,
+        digests=(KEEPS, KEEPS),
+    )
+    with applied(geometry), seeds.small_pauses(plan):
+        yield Pair(Scenario(plan))
+
+
+@pytest.mark.parametrize("failing", [set(), {"write"}], ids=["stores", "cannot store"])
+def test_a_target_drops_its_old_digest_of_a_block_that_is_left_out(pair: Pair, failing) -> None:
+    pair.lose_secondary()
+    pair.write(AT)
+    pair.checker.plant(pair.primary, AT, 1)
+    work_of(pair.secondary).place.failing |= failing
+    with mock.patch.object(digests, "BATCH_WAIT_S", 60.0):
+        pair.secondary.start()
+        pair.until(pair.world.established)
+    pair.secondary.crash()
+    pair.secondary.start()
+    pair.until(pair.world.established)
+    findings = run_order(pair.scenario, [pair.primary], Order(heals=True))
+    assert [blocks_in(each.ranges) for each in findings.damage] == [{AT}, {AT}]
+
+
+def test_damage_that_the_peers_digest_has_proven_stays_known_without_the_peer(pair: Pair) -> None:
+    pair.checker.on_file_fault(pair.primary)
+    work_of(pair.primary).folder.files[FILE_NAME].data[4096] ^= 1
+    pair.checker.plant(pair.primary, AT, 1)
+    run_order(pair.scenario, [pair.primary], Order())
+    pair.lose_secondary()
+    assert pair.fetch().lost == [(AT, BLOCK_BYTES)]
+
+
+def test_a_read_of_damage_waits_for_a_member_that_reconnects(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    run_order(pair.scenario, [pair.primary], Order())
+    pair.primary.disconnect()
+    fetched = pair.fetch()
+    assert [offset for offset, _ in fetched.patches] == [AT] and not fetched.lost
+
+
+def test_a_fetch_of_many_pieces_ends_on_a_failed_replica(pair: Pair) -> None:
+    found: list[Fetched] = []
+    node = pair.primary
+    node.turn(lambda: node.disk_failed("read: the disk said no"))
+    node.turn(lambda: node.core.verification.urgent.fetch([(AT, 512)] * 2000, found.append))
+    assert [each.is_interrupted for each in found] == [True]
+
+
+def test_a_backing_that_a_start_cannot_prove_keeps_its_digests(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    pair.lose_secondary()
+    pair.primary.crash()
+    with mock.patch.object(nodes, "judge_backing", return_value=Trust.UNPROVEN):
+        pair.primary.start()
+    pair.world.replace_disk(pair.secondary, blank=False)
+    pair.secondary.start()
+    pair.until(pair.world.established)
+    assert not disk_of(pair.primary).flaws and not disk_of(pair.secondary).flaws
+
+
+def test_new_space_in_an_extent_with_a_table_gets_digests(pair: Pair) -> None:
+    verdicts = growth_work.order(pair.primary, GrowOrder(2 * MIB, frozenset()))
+    pair.until(lambda: verdicts)
+    pair.until(lambda: pair.checker.stored(pair.primary, MIB - BLOCK_BYTES))
+
+
+def test_a_digest_file_from_after_the_metadata_is_dropped(pair: Pair) -> None:
+    node, before = pair.primary, pair.primary.core.record
+    pair.write(AT)
+    pair.write(AT)
+    assert not work_of(node).digests.open(before.digests_id, before.digests_serial)
+
+
+def test_a_crash_recovery_ends_although_a_waiting_write_holds_a_damaged_block(pair: Pair) -> None:
+    world, primary, secondary = pair.world, pair.primary, pair.secondary
+    pair.checker.plant(primary, AT, 1)
+    client = Client(world, pair.scenario.plan.load)
+    client.attach_to(primary)
+    secondary.crash()
+    pair.until(lambda: primary.core.state.peers[secondary.name].phase is Phase.DOWN)
+    # The first waits for the secondary, and the second for the first.
+    for offset in (AT - BLOCK_BYTES, AT - 512):
+        client.submit(Op(world.next_version(), OpKind.WRITE, offset, BLOCK_BYTES, False))
+    with mock.patch.object(nodes, "judge_backing", return_value=Trust.UNPROVEN):
+        secondary.start()
+    pair.until(lambda: client.idle and world.established(), 4.0)

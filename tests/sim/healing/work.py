@@ -1,0 +1,258 @@
+"""One node's digest file, and its real verify jobs and resync reads on a `FlawedDisk`."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, cast
+
+from nbdserver.disk.queue import DiskQueue
+from repl.core.model.differences import Span
+from repl.core.model.findings import Findings
+from repl.core.model.outbox import CopyJob, SendJob
+from repl.core.model.states import Phase
+from repl.core.model.verify_jobs import StoreDigests
+from repl.core.verify.urgent import Fetched
+from repl.core.wire import Type
+from repl.node.worker.datapath.resync_reads import ResyncReader
+from repl.node.worker.datapath.verify_jobs import VerifyJobs
+from repl.store.backing import Backing
+from repl.store.digests import DigestFile
+from tests.sim.cells import Event
+from tests.sim.disk import SECTOR_BYTES
+from tests.sim.healing.disk import FlawedDisk
+from tests.sim.ledger import Op
+from tests.sim.snapshots.memory_folder import MemoryFolder, MemoryPlace
+
+if TYPE_CHECKING:
+    from tests.sim.healing.checker import Checker
+    from tests.sim.node import Node
+
+FILE_NAME = "r0"
+#: What a node does about digests: its release has none, or its configuration says no.
+KEEPS, OLDER, OFF = "keeps", "older", "off"
+
+
+class DigestWork:
+    """The host and the backing of a node's jobs, and what stands between them and the core."""
+
+    #: No resync read is served from a cache.
+    direct = True
+
+    def __init__(self, node: Node, checker: Checker, mode: str) -> None:
+        self._node = node
+        self._checker = checker
+        self.mode = mode
+        self.place = MemoryPlace()
+        self.folder = self.place.create(0)
+        self.digests: DigestFile
+        self.jobs: VerifyJobs
+        self._reader: ResyncReader
+        #: The stored findings, by node id.
+        self._files: dict[int, Findings] = {}
+        #: A repair's write is reaching the backing, which the checker judges by itself.
+        self.is_repairing = False
+
+    @property
+    def disk(self) -> FlawedDisk:
+        return cast(FlawedDisk, self._node.data)
+
+    def on_start(self) -> None:
+        node, core = self._node, self._node.core
+        work, verification, backing = node.work, core.verification, cast(Backing, self)
+        self.place.step, self.is_repairing = lambda: None, False
+        self.digests = _CheckedFile(self.folder, partial(self._checker.on_storing, node))
+        verification.open(self._files.get(node.node_id, Findings()))
+        if self.mode != OLDER:
+            verification.digests.configure(self.mode == KEEPS)
+            if not self.digests.open(core.record.digests_id, core.record.digests_serial):
+                self._checker.on_file_lost(node)
+                verification.digests.on_file_lost()
+        self.place.step = node.effect
+        self.jobs = VerifyJobs(self, backing, work.disk, verification.job_done, node.disk_failed)
+        self._reader = ResyncReader(self, backing, work.disk, self._failed, self.digests.expected)
+        work.copy, work._backing.preadv = self._copy, self.preadv
+        node.port._encoded = partial(self._encoded, node.port._encoded)
+        if node.snapshots is not None:
+            node.snapshots.jobs._disk = _SavingQueue(work.disk)
+        port = node.client_port
+        port._read = partial(self._client_read, partial(type(port)._read, port))
+
+    def on_turn_ended(self) -> None:
+        self._reader.turn_ended()
+        self._checker.look(self._node)
+
+    # `verify_jobs.Host`.
+
+    def in_thread(self, work, done) -> None:
+        node = self._node
+
+        def carry_out() -> None:
+            result, failure = None, None
+            try:
+                result = work()
+            except OSError as error:
+                failure = error
+            node.later(self._delay_s(), lambda: done(result, failure))
+
+        node.later(self._delay_s(), lambda: node.unless_held("reads", carry_out))
+
+    def _delay_s(self) -> float:
+        world = self._node.world
+        return world.disk_delay_s(self._node) * 20 * world.dice.disks.random() ** 3
+
+    def after(self, delay_s: float, action: Callable[[], None]) -> None:
+        self._node.later(delay_s, action)
+
+    def hole_end(self, offset: int) -> int:
+        return min(self.disk.hole_end(offset), self.size_bytes)
+
+    def read(self, offset: int, length: int) -> memoryview:
+        self._checker.on_read(self._node, offset, length)
+        return memoryview(self.disk.seen(offset, length))
+
+    def exempt(self, spans: list[Span]) -> None:
+        """The simulated store takes no samples."""
+
+    def keep(self, findings: Findings) -> None:
+        self._node.later(0.01, partial(self._files.__setitem__, self._node.node_id, findings))
+
+    # The backing.
+
+    @property
+    def size_bytes(self) -> int:
+        return self._node.core.size_bytes
+
+    def next_data(self, offset: int) -> tuple[int, int] | None:
+        found = self.disk.next_data(offset)
+        return None if found is None or found[0] >= self.size_bytes else found
+
+    def preadv(self, buffers, offset: int) -> None:
+        (buffer,) = buffers
+        read = self.disk.pread if isinstance(buffer, _Saved) else self.disk.seen
+        buffer[:] = read(offset, len(buffer))
+
+    def refuse_if_cut_short(self, *, blocking: bool = True) -> None:
+        """Nothing truncates a simulated disk."""
+
+    def fileno(self) -> int:
+        return -1
+
+    def pwritev(self, buffers, offset: int, *, is_chosen: bool = True) -> None:
+        node, (data,) = self._node, buffers
+        if node.full and not self.disk.is_allocated(offset, len(data)):
+            raise OSError(errno.ENOSPC, "no room in the simulated disk")
+        for start in range(0, len(data), SECTOR_BYTES):
+            sector = bytes(data[start : start + SECTOR_BYTES])
+            sector = self._checker.on_repair(node, offset + start, sector, is_chosen=is_chosen)
+            node.effect()
+            self.is_repairing = True
+            try:
+                self.disk.write(offset + start, sector)
+            finally:
+                self.is_repairing = False
+
+    def rewrite(self, data, offset: int) -> None:
+        self.pwritev([data], offset, is_chosen=False)
+
+    # `resync_reads.Core`.
+
+    @property
+    def maps(self):
+        return self._node.core.maps
+
+    @property
+    def coverage(self):
+        return self._node.core.coverage
+
+    def chunk_read(self, peer: str, number: int, hole_end: int, digests: bytes | None) -> None:
+        if self._node.core.state.peers[peer].phase is Phase.SOURCE:
+            self._node.note(Event.CHUNK_READ)
+        self._node.core.chunk_read(peer, number, hole_end, digests)
+
+    def chunk_damaged(self, peer: str, number: int, data: bytes, spans: list[Span]) -> None:
+        self._checker.on_chunk_damaged(self._node, spans)
+        self._node.core.chunk_damaged(peer, number, data, spans)
+
+    def mend_chunk(self, peer: str, number: int) -> bool:
+        core = self._node.core
+        if not core.mend_chunk(peer, number):
+            self.disk.bad.clear()
+            core.drop_peer(peer, "the sectors have recovered, and the resync begins anew")
+        return True
+
+    def _failed(self, reason: str) -> None:
+        self._node.disk_failed(reason)
+
+    def _copy(self, job: CopyJob) -> None:
+        node = self._node
+
+        def read() -> None:
+            if node.work._applier.orphans:
+                # The engine would not even have begun the handshake.
+                node.later(node.world.disk_delay_s(node), read)
+            elif not node.core.failed:
+                self._reader.read([job])
+
+        node.unless_held("reads", read)
+
+    def _encoded(self, encoded: Callable[[SendJob], list[bytes]], job: SendJob) -> list[bytes]:
+        kind, seq, offset, length, generation, flags, source = job
+        if kind == Type.RESYNC_WRITE:
+            data = source if isinstance(source, bytes) else self._reader.take(source, [])
+            self._node.work.ready[0] = self._checker.on_sent(self._node, offset, bytes(data))
+            job = kind, seq, offset, length, generation, flags, 0
+        self._checker.reached["findings sent"] += kind == Type.VERIFY_STATE
+        return encoded(job)
+
+    # A client's read, as `Reader` serves it.
+
+    def _client_read(self, answer: Callable[..., None], op: Op, before: bytearray) -> None:
+        node, port = self._node, self._node.client_port
+        core, listed = node.core, self._checker.listed_flaws(node)
+
+        def read(fetched: Fetched) -> None:
+            if op not in port._in_flight:
+                return
+            if fetched.is_interrupted or (fetched is not plain and not core.serving):
+                core.client_read(op)
+            elif bad := self.disk.bad_in(op.offset, op.length):
+                if not core.mend_read(op, op.offset, op.length):
+                    self.disk.bad -= bad  # other seeds fail the replica
+                    read(fetched)
+            else:
+                self._checker.on_client_read(node, op, listed, fetched)
+                answer(op, before)
+
+        def on_fetched(fetched: Fetched) -> None:
+            self._checker.on_fetched(node, fetched)
+            node.later(0.0, lambda: read(fetched))
+
+        plain = Fetched()
+        if not (core.state.damaged and core.fetch_damaged(op.offset, op.length, on_fetched)):
+            read(plain)
+
+
+class _Saved(bytearray):
+    """The buffer of a read for a snapshot."""
+
+
+class _SavingQueue:
+    """The disk's queue for the snapshots. They save the image, so that their checker holds."""
+
+    def __init__(self, disk: DiskQueue) -> None:
+        self._disk = disk
+
+    def read(self, offset: int, length: int, _into: None, done, context: object) -> None:
+        self._disk.read(offset, length, _Saved(length), done, context)
+
+
+class _CheckedFile(DigestFile):
+    def __init__(self, folder: MemoryFolder, on_storing: Callable[[StoreDigests], None]) -> None:
+        super().__init__(folder, FILE_NAME)
+        self._on_storing = on_storing
+
+    def store(self, job: StoreDigests) -> None:
+        self._on_storing(job)
+        super().store(job)
