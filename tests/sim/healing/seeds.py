@@ -65,6 +65,9 @@ def with_digests(plan: Plan) -> Plan:
             steps.insert(choice.randint(2, len(steps)), fault)
         return steps
 
+    if plan.geometry.size_bytes > 8 << 20:
+        # The checkers hash the whole volume often.
+        plan = replace(plan, geometry=replace(plan.geometry, size_bytes=(4 << 20) + 512))
     if plan.seed % 5 == 3:
         plan = growth.with_growth(plan)
     # An operator's choice excuses much, so most seeds go without one.
@@ -88,14 +91,13 @@ def with_digests(plan: Plan) -> Plan:
 def small_pauses(plan: Plan) -> Iterator[None]:
     """Scale the times and sizes of stored digests down to the simulated volume."""
     choice = random.Random(f"digest sizes {plan.seed}")
-    is_small = plan.geometry.size_bytes < 8 << 20
     values = (
         (background, "PAUSE_S", choice.choice((0.3, 1.5))),
         (digests, "BATCH_OFFERS", choice.choice((2, 256))),
         (digests, "BATCH_WAIT_S", choice.choice((0.1, 2.0))),
         (digests, "OFFER_KEPT_S", 3.0),
         (sweep, "REST_S_MAX", 0.05),
-        (sweep, "UNIT_BYTES", choice.choice((256 << 10, 1 << 20)) if is_small else 1 << 20),
+        (sweep, "UNIT_BYTES", choice.choice((256 << 10, 1 << 20))),
         (os, "posix_fadvise", lambda *_: None),
     )
     with contextlib.ExitStack() as stack:
