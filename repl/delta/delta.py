@@ -38,6 +38,7 @@ from repl.delta.format import (
     Damaged,
     Gone,
     Layout,
+    Spoiled,
 )
 
 #: A checkpoint is due at this many changed pages of the index, which are kept in memory,
@@ -158,6 +159,8 @@ class Delta:
         blocks = self._read_unchecked(entries)
         for entry, data in zip(entries, blocks, strict=True):
             if entry != ZEROES and crc32c(data) & SUM_MASK != entry & SUM_MASK:
+                if _was_saved_as(data, entry & SUM_MASK):
+                    raise Spoiled("the replica was damaged where a block was saved")
                 raise Damaged("a saved block does not match its checksum")
         return blocks
 

@@ -49,6 +49,10 @@ class Damaged(OSError):
         super().__init__(errno.EBADMSG, what)
 
 
+class Spoiled(Damaged):
+    """A block was damaged before it was saved."""
+
+
 class Gone(OSError):
     """The snapshot was deleted or given up, or this node never held it."""
 

@@ -20,6 +20,7 @@ GRANTED = {
     "verify-start": {},
     "verify-stop": {},
     "verify-show": {},
+    "lost": {},
     "switch": {"to": "alpha"},
     "config reload": {},
     "grow": {"size_bytes": 65 << 20},

@@ -17,7 +17,7 @@ from repl.core.model.catalogue import ANCHOR, DELETED_MAX, IMAGE, Snapshot
 from repl.core.model.snapshot_jobs import Result
 from repl.core.model.states import AGREED
 from repl.core.snapshots.keeper import Keeper
-from repl.core.snapshots.listing import LISTED_MAX, Listing, listing_from
+from repl.core.snapshots.listing import DAMAGED_MAX, LISTED_MAX, Listing, listing_from
 from repl.core.snapshots.procedure import Awaited, Procedure, Steps
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify.urgent import Urgent
@@ -300,7 +300,7 @@ class Exchange:
             self.in_use,
             keeper.is_fetching,
             self.needs_anchor,
-            tuple(sorted(self.damaged))[-LISTED_MAX:],
+            tuple(sorted(self.damaged))[-DAMAGED_MAX:],
             self.checked,
         )
         room_bytes = max(0, keeper.limit_bytes - keeper.holdings.used_bytes)

@@ -10,6 +10,8 @@ from repl.core.wire import Fields, PeerError
 
 #: After a split-brain, a node may hold the snapshots of both sides.
 LISTED_MAX = 2 * SNAPSHOTS_MAX + 64
+#: No more damaged ones are listed, because one frame must hold all lists.
+DAMAGED_MAX = 64
 _ORDER_MAX = 1 << 48
 
 

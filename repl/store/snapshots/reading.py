@@ -12,12 +12,12 @@ from itertools import groupby
 from typing import Any, Final
 
 from repl.core.model.bitmap import Bitmap
-from repl.core.model.catalogue import BACKUP, Snapshot
+from repl.core.model.catalogue import BACKUP, IMAGE, Snapshot
 from repl.core.model.differences import Span
 from repl.delta import chain
 from repl.delta import format as formats
 from repl.delta.delta import Delta
-from repl.delta.format import ABSENT, BLOCK_BYTES, PAGE_BLOCKS, ZEROES
+from repl.delta.format import ABSENT, BLOCK_BYTES, PAGE_BLOCKS, ZEROES, Spoiled
 from repl.store.snapshots import records, transfer
 from repl.store.snapshots.area import Area, View, read_blocks
 from repl.store.snapshots.checking import Checker, Contradicted
@@ -140,8 +140,7 @@ def restore(area: Area, snapshot_id: int, cursor: int) -> tuple[list[Write], int
     left = RESTORE_BYTES // BLOCK_BYTES
     for first, count in _differences(area, snapshot_id, 0, cursor):
         step = min(count, left)
-        data = read(area, snapshot_id, first * BLOCK_BYTES, step * BLOCK_BYTES)
-        for block, blocks, own in transfer.split(first, bytes(data)):
+        for block, blocks, own in _runs_to_restore(area, snapshot_id, first, step):
             length = min(blocks * BLOCK_BYTES, size_bytes - block * BLOCK_BYTES)
             writes.append((block * BLOCK_BYTES, length, own and own[:length]))
         if not (left := left - step):
@@ -149,6 +148,23 @@ def restore(area: Area, snapshot_id: int, cursor: int) -> tuple[list[Write], int
     # The volume has grown since. It never shrinks, so the space behind the snapshot is zeroed.
     tail = range(size_bytes, volume_bytes, ZERO_BYTES_MAX)
     return writes + [(at, min(ZERO_BYTES_MAX, volume_bytes - at), None) for at in tail], None
+
+
+def _runs_to_restore(
+    area: Area, snapshot_id: int, first: int, count: int
+) -> list[tuple[int, int, bytes | None]]:
+    """Return `transfer.split` of some blocks, without those that an image has saved as damaged.
+
+    No peer has the image, and one bad block must not cost the last whole replica.
+    """
+    try:
+        data = read(area, snapshot_id, first * BLOCK_BYTES, count * BLOCK_BYTES)
+    except Spoiled:
+        if _held(area, snapshot_id)[1].kind != IMAGE:
+            raise
+        blocks = range(first, first + count) if count > 1 else ()
+        return [run for at in blocks for run in _runs_to_restore(area, snapshot_id, at, 1)]
+    return list(transfer.split(first, bytes(data)))
 
 
 def measure(area: Area, snapshot_id: int, checks: bool = False) -> int:

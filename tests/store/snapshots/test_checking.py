@@ -2,6 +2,7 @@
 
 import pytest
 
+from repl.core.model.catalogue import IMAGE
 from repl.core.model.coverage import Coverage
 from repl.core.model.record import Bitmaps
 from repl.delta.format import BLOCK_BYTES, Damaged, Layout
@@ -87,6 +88,19 @@ def test_saved_damage_stays_recognisable_after_a_restart_and_a_merge(rot, is_ove
     node.check_range(2, 2 * AT, AT)
     node.check_snapshot(1)
     assert reading.saved_block(node.area, 1) == (node.snapshots[1], node.contents[1].read(AT, AT))
+
+
+def test_only_a_rollback_to_an_image_leaves_saved_damage_out():
+    node = Node()
+    node.cut()
+    good = node.contents[node.cut(IMAGE)]
+    node.backing.write(AT, b"rot")
+    save(node, AT, checker_of(good))
+    node.fill(0, 3)
+    with pytest.raises(Damaged):
+        reading.restore(node.area, 1, 0)
+    writes = [(at, AT, good.read(at, AT)) for at in (0, 2 * AT)]
+    assert reading.restore(node.area, 2, 0) == (writes, None)
 
 
 def test_a_block_that_is_saved_already_is_not_accused():
