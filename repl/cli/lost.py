@@ -148,4 +148,5 @@ def _command(volume: str, start: int, end: int, copy: Copy) -> str:
     return (
         f"replctl backup restore {copy.store} {copy.backup} FILE && dd if=FILE of=DEVICE "
         f"bs={BLOCK_BYTES} skip={first} seek={first} count={count} conv=notrunc,fsync"
+        "  # overwrites that range of DEVICE"
     )
