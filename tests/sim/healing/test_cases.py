@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 from unittest import mock
 
 import pytest
@@ -11,7 +10,6 @@ import pytest
 from repl.core.model.growth import GrowOrder
 from repl.core.model.pins import Trust
 from repl.core.model.states import Phase
-from repl.core.model.timeouts import Timeouts
 from repl.core.verify import digests
 from repl.core.verify.orders import Order
 from repl.core.verify.urgent import Fetched
@@ -19,69 +17,23 @@ from tests.sim import growth_work
 from tests.sim import node as nodes
 from tests.sim.client import Client
 from tests.sim.disk import BLOCK_BYTES
-from tests.sim.geometry import MIB, Geometry, applied
-from tests.sim.healing import seeds
+from tests.sim.geometry import MIB
+from tests.sim.healing.cases import AT, CASES, Pair, paired
 from tests.sim.healing.checker import blocks_in, disk_of, work_of
-from tests.sim.healing.work import FILE_NAME, KEEPS
+from tests.sim.healing.work import FILE_NAME
 from tests.sim.ledger import Op, OpKind
-from tests.sim.network import Link
-from tests.sim.scenario import Scenario, plan_of
 from tests.sim.verifying.seeds import run_order
-
-AT = 40 * BLOCK_BYTES
-
-
-class Pair:
-    """Two nodes in sync without load. The block at `AT` has data, and a digest on both."""
-
-    def __init__(self, scenario: Scenario) -> None:
-        self.scenario, self.world, self.checker = scenario, scenario.world, scenario.digests
-        scenario._begin()
-        self.primary = self.world.primary()
-        self.secondary = self.world.other(self.primary)
-        self.write(AT)
-
-    def write(self, offset: int) -> None:
-        """Write a block, and wait for its digest on each node that runs."""
-        (op,) = seeds.ask(self.scenario, [(OpKind.WRITE, offset, BLOCK_BYTES)], 30.0)
-        running = [node for node in self.world.nodes.values() if node.running]
-        assert op.acked
-        self.until(lambda: all(self.checker.stored(node, offset) for node in running))
-        self.scenario.run(10.0)  # the intents are cleared
-
-    def until(self, condition, seconds: float = 30.0) -> None:
-        assert self.world.clock.run_until(self.world.clock.now_s + seconds, condition)
-
-    def fetch(self) -> Fetched:
-        found: list[Fetched] = []
-        core = self.primary.core
-        self.primary.turn(
-            lambda: core.fetch_damaged(AT, BLOCK_BYTES, found.append) or found.append(Fetched())
-        )
-        self.until(lambda: found)
-        return found[0]
-
-    def lose_secondary(self) -> None:
-        self.secondary.stop()
-        self.until(lambda: not self.secondary.running and self.primary.core.record.alone)
 
 
 @pytest.fixture
 def pair() -> Iterator[Pair]:
-    geometry = Geometry(size_bytes=2 * MIB, first_bytes=MIB // 2)
-    plan = replace(
-        plan_of(2),
-        geometry=geometry,
-        link=Link(),
-        timeouts=Timeouts(),
-        clients=0,
-        slow=(1.0, 1.0),
-        image_on=(),
-        alone_asks=False,
-        digests=(KEEPS, KEEPS),
-    )
-    with applied(geometry), seeds.small_pauses(plan):
-        yield Pair(Scenario(plan))
+    with paired() as made:
+        yield made
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_no_case_breaks_a_promise(pair: Pair, name: str) -> None:
+    CASES[name](pair)
 
 
 @pytest.mark.parametrize("failing", [set(), {"write"}], ids=["stores", "cannot store"])

@@ -35,6 +35,8 @@ class Mutant:
     quick: bool = False
     #: The script of `tests/scripts` that leads to the bug, where random seeds would take too long.
     script: str = ""
+    #: The same with a case of `tests/sim/healing/cases.py`.
+    case: str = ""
     #: Without a script: the bug needs seeds with a failover engine.
     needs_engine: bool = False
     #: Without a script: the hunt begins at this seed instead.
@@ -88,6 +90,9 @@ _SNAPSHOT_SEED = 10_000_801
 _ROLLBACK_SEED = 10_001_301
 #: These end with the drill of restores.
 _RESTORE_SEED = 11_001_203
+_DIGEST_SEED = 12_000_500
+#: A digest that does not describe its block is found by one of these.
+_STALE = (Rule.STALE_DIGEST, Rule.ACCUSED, Rule.REPAIR)
 
 MUTANTS: tuple[Mutant, ...] = (
     # Intents.
@@ -1502,6 +1507,116 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.SNAPSHOT,
         Rule.SNAPSHOT_KEPT,
         first_seed=_RESTORE_SEED,
+    ),
+    # Stored digests.
+    _mutant(
+        "keep-the-digest-of-a-changed-block",
+        "Intents.touch",
+        "coverage.on_change(offset, length)",
+        "pass",
+        *_STALE,
+        first_seed=_DIGEST_SEED,
+    ),
+    _mutant(
+        "cover-a-block-that-changed-after-its-read",
+        "Coverage.on_change",
+        "watch.touched.mark(offset, length)",
+        "pass",
+        *_STALE,
+        first_seed=_DIGEST_SEED,
+    ),
+    _mutant(
+        "watch-without-the-changes-in-flight",
+        "Coverage.watch",
+        "watches[-1].touched.mark(offset, length)",
+        "pass",
+        *_STALE,
+        case="scan_under_a_waiting_write",
+    ),
+    _mutant(
+        "keep-the-digests-under-intents-after-a-crash",
+        "Digests.on_opened",
+        "self._volume.intents.mark_suspects_in(self._coverage.uncovered)",
+        "pass",
+        *_STALE,
+        first_seed=_DIGEST_SEED,
+    ),
+    _mutant(
+        "clear-an-intent-before-uncovered-is-stored",
+        "Commits.take",
+        "for name in _LAZY_MAPS:",
+        "for name in _LAZY_MAPS if self._with_maps or self._emptied else _LAZY_MAPS[:1]:",
+        *_STALE,
+        case="crash_after_the_intent_is_cleared",
+    ),
+    _mutant(
+        "cover-blocks-before-their-digests-are-synced",
+        "DigestFile.store",
+        "file.sync()",
+        "pass",
+        *_STALE,
+        Rule.COVERED,
+        first_seed=_DIGEST_SEED,
+    ),
+    _mutant(
+        "take-a-digest-file-that-was-put-back",
+        "DigestFile.open",
+        "0 < serial <= its_serial <= serial + 1",
+        "0 < serial",
+        *_STALE,
+        case="put_the_file_back",
+    ),
+    _mutant(
+        "trust-the-digests-of-a-target",
+        "judge",
+        "if is_in_sync else []",
+        "if True else []",
+        *_STALE,
+        Rule.SPREAD,
+        Rule.CONVERGENCE,
+        case="leave_out_a_block",
+    ),
+    _mutant(
+        "accuse-the-replica-that-matches",
+        "judge",
+        "for_there * (theirs not in valid)",
+        "for_there * (mine not in valid)",
+        Rule.ACCUSED,
+        Rule.UNHEALED,
+        Rule.MISSED_DIFFERENCE,
+        first_seed=_DIGEST_SEED,
+    ),
+    _mutant(
+        "send-a-damaged-chunk",
+        "ResyncReader._read_chunk",
+        "if cover and cover.covered and",
+        "if False and",
+        Rule.SPREAD,
+        case="leave_out_a_block",
+    ),
+    _mutant(
+        "leave-the-target-its-old-digest",
+        "_Check._on_compared",
+        "if lost and self._aim.heals and not self._is_in_sync:",
+        "if False:",
+        *_STALE,
+        case="leave_out_a_block",
+    ),
+    _mutant(
+        "heal-only-the-leader",
+        "_Check._copies",
+        "if self._aim.heals and self._is_in_sync:",
+        "if False:",
+        Rule.UNHEALED,
+        first_seed=_DIGEST_SEED,
+    ),
+    _mutant(
+        "serve-listed-damage",
+        "Volume.fetch_damaged",
+        "found = overlapping(self.state.damaged, offset, end)",
+        "found = ()",
+        Rule.READ_DAMAGE,
+        first_seed=_DIGEST_SEED,
     ),
     # The metadata file.
     _mutant(

@@ -48,6 +48,8 @@ def hunt(mutant: Mutant, seeds: int = SEEDS_MAX) -> Kill:
     if mutant.script:
         script = ROOT / "tests/scripts" / f"{mutant.script}.txt"
         return _run(mutant, "tests.sim.script", str(script))
+    if mutant.case:
+        return _run(mutant, "tests.sim.healing.cases", mutant.case)
     if (known := json.loads(FOUND_AT.read_text()).get(mutant.name)) is not None:
         kill = _run(mutant, "tests.sim", "--seeds", f"{known}..{known}")
         if is_expected(mutant, kill):
@@ -108,7 +110,8 @@ def main(names: list[str]) -> int:
         if expected and kill.seed is not None:
             _remember(mutant, kill.seed)
         away += not expected
-        where = f"in {mutant.script}" if mutant.script else f"at seed {kill.seed}"
+        played = mutant.script or mutant.case
+        where = f"in {played}" if played else f"at seed {kill.seed}"
         verdict = f"{kill.rule} {where}" if kill.rule else "got away"
         print(f"{'' if expected else '!! '}{mutant.name}: {verdict}", flush=True)
         if not expected and kill.failure:

@@ -1,0 +1,148 @@
+"""A quiet pair with digests, and situations on it that the checkers alone judge.
+
+`python -m tests.sim.healing.cases NAME` plays one for the hunt of a mutant.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from unittest import mock
+
+from repl.core.model.timeouts import Timeouts
+from repl.core.verify import background
+from repl.core.verify.orders import Order
+from repl.core.verify.urgent import Fetched
+from tests.sim.disk import BLOCK_BYTES
+from tests.sim.geometry import MIB, Geometry, applied
+from tests.sim.healing import seeds
+from tests.sim.healing.checker import work_of
+from tests.sim.healing.work import FILE_NAME, KEEPS
+from tests.sim.ledger import OpKind
+from tests.sim.network import Link
+from tests.sim.scenario import Scenario, plan_of
+from tests.sim.verifying.seeds import run_order
+from tests.sim.violation import Rule, Violation
+
+AT = 40 * BLOCK_BYTES
+
+
+class Pair:
+    """Two nodes in sync without load. The block at `AT` has data, and a digest on both."""
+
+    def __init__(self, scenario: Scenario) -> None:
+        self.scenario, self.world, self.checker = scenario, scenario.world, scenario.digests
+        scenario._begin()
+        self.primary = self.world.primary()
+        self.secondary = self.world.other(self.primary)
+        self.write(AT)
+
+    def write(self, offset: int) -> None:
+        """Write a block, and wait for its digest on each node that runs."""
+        (op,) = seeds.ask(self.scenario, [(OpKind.WRITE, offset, BLOCK_BYTES)], 30.0)
+        running = [node for node in self.world.nodes.values() if node.running]
+        self.until(lambda: op.acked)
+        self.until(lambda: all(self.checker.stored(node, offset) for node in running))
+        self.scenario.run(10.0)  # the intents are cleared
+
+    def until(self, condition, seconds: float = 30.0) -> None:
+        if not self.world.clock.run_until(self.world.clock.now_s + seconds, condition):
+            raise Violation(Rule.CONVERGENCE, f"waited {seconds:g} s in vain")
+
+    def fetch(self) -> Fetched:
+        found: list[Fetched] = []
+        core = self.primary.core
+        self.primary.turn(
+            lambda: core.fetch_damaged(AT, BLOCK_BYTES, found.append) or found.append(Fetched())
+        )
+        self.until(lambda: found)
+        return found[0]
+
+    def lose_secondary(self) -> None:
+        self.secondary.stop()
+        self.until(lambda: not self.secondary.running and self.primary.core.record.alone)
+
+
+@contextlib.contextmanager
+def paired() -> Iterator[Pair]:
+    geometry = Geometry(size_bytes=2 * MIB, first_bytes=MIB // 2)
+    plan = replace(
+        plan_of(2),
+        geometry=geometry,
+        link=Link(),
+        timeouts=Timeouts(),
+        clients=0,
+        slow=(1.0, 1.0),
+        image_on=(),
+        alone_asks=False,
+        digests=(KEEPS, KEEPS),
+    )
+    with applied(geometry), seeds.small_pauses(plan):
+        yield Pair(Scenario(plan))
+
+
+def leave_out_a_block(pair: Pair) -> None:
+    pair.lose_secondary()
+    pair.write(AT)
+    pair.checker.plant(pair.primary, AT, 1)
+    pair.secondary.start()
+    pair.until(pair.world.established)
+
+
+def put_the_file_back(pair: Pair) -> None:
+    file = work_of(pair.secondary).folder.files[FILE_NAME]
+    older = bytes(file.data)
+    pair.write(AT)
+    pair.secondary.crash()
+    pair.checker.on_file_fault(pair.secondary)
+    file.data[:] = older
+    pair.secondary.start()
+
+
+def crash_after_the_intent_is_cleared(pair: Pair) -> None:
+    with mock.patch.object(background, "PAUSE_S", float("inf")):
+        pair.scenario.run(1.0)
+        seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 30.0)
+        pair.until(lambda: not pair.secondary.stored().maps.intents.count)
+        pair.secondary.crash()
+        pair.secondary.start()
+
+
+def scan_under_a_waiting_write(pair: Pair) -> None:
+    run_order(pair.scenario, [pair.primary], Order())
+    pair.primary.held.add("commits")
+    seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 0.1)
+    seeds.check(pair.scenario, pair.primary, (0,))
+    pair.scenario.run(1.0)
+    pair.primary.release()
+    pair.scenario.run(3.0)
+
+
+CASES = {
+    case.__name__: case
+    for case in (
+        leave_out_a_block,
+        put_the_file_back,
+        crash_after_the_intent_is_cleared,
+        scan_under_a_waiting_write,
+    )
+}
+
+
+def main(name: str) -> int:
+    """Print the outcome as the simulator's `--json` does."""
+    failures = []
+    try:
+        with paired() as pair:
+            CASES[name](pair)
+    except Violation as error:
+        failures.append({"rule": error.rule.value, "failure": str(error)})
+    print(json.dumps({"seeds": 1, "failures": failures}))
+    return len(failures)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1]))
