@@ -27,6 +27,8 @@ LEAD_MIN_S, LEAD_MAX_S = 0.005, 0.5
 BACKUP_SHARE, KILLED_SHARE = 0.6, 0.35
 #: A backup begins at most this long before a fault. Its process needs a part of that to start.
 BACKUP_LEAD_MAX_S = 1.5
+#: The most blocks that are damaged silently in a round.
+ROTTEN_MAX = 12
 
 
 class Kind(enum.Enum):
@@ -106,6 +108,10 @@ SICKNESSES = frozenset(
 LASTING = SICKNESSES | {Kind.FILL_DISK, Kind.FREEZE_DAEMON}
 #: These cost no node its place in the in-sync set, or its right to claim.
 HARMLESS = frozenset({Kind.KILL_VOTER, Kind.KILL_VOTERS, Kind.FREEZE_VOTER, Kind.FREEZE_VOTERS})
+#: These make no worker crash, which would drop digests.
+KEEP_DIGESTS = HARMLESS | {
+    *(Kind.CUT, Kind.PART, Kind.DISCONNECT, Kind.SWITCH, Kind.STOP_NODE, Kind.STOP_BOTH),
+}
 _BY_AN_OPERATOR = frozenset({Kind.DISCONNECT, Kind.SWITCH, Kind.FAIL_OVER})
 _WITH_VOTERS = frozenset(
     {
@@ -201,6 +207,14 @@ class RoundPlan:
     orders: tuple[Order, ...] = ()
     #: Never beside a rollback.
     jobs: tuple[Job, ...] = ()
+    #: So many blocks are damaged before the faults. Never beside a rollback or a backup.
+    rotten: int = 0
+
+    @property
+    def steps(self) -> list[str]:
+        """All that happens in the round, in words."""
+        rot = [f"first: {self.rotten} blocks damaged"] if self.rotten else []
+        return [*rot, *map(str, (*self.strikes, *self.orders, *self.jobs))]
 
 
 def plan_round(seed: int, number: int, kinds: frozenset[Kind] = KINDS["manual"]) -> RoundPlan:
@@ -226,7 +240,13 @@ def plan_round(seed: int, number: int, kinds: frozenset[Kind] = KINDS["manual"])
     orders = _plan_orders(chance, ordered)
     has_jobs = orders[0].verb is not Verb.ROLLBACK and chance.random() < BACKUP_SHARE
     jobs = _plan_jobs(chance, ordered) if has_jobs else ()
-    return RoundPlan(number, loads, ordered, preferred, orders, jobs)
+    # Each damaged block must keep a good replica.
+    may_rot = orders[0].verb is not Verb.ROLLBACK and ordered[0].kind not in (
+        Kind.ROLL_BACK,
+        Kind.BLANK,
+    )
+    rotten = chance.randint(1, ROTTEN_MAX) if may_rot and not jobs else 0
+    return RoundPlan(number, loads, ordered, preferred, orders, jobs, rotten)
 
 
 def _plan_jobs(chance: random.Random, strikes: tuple[Strike, ...]) -> tuple[Job, ...]:

@@ -36,6 +36,7 @@ from tests.torture.plan import (
     plan_round,
 )
 from tests.torture.rollback import Rollback
+from tests.torture.rot import Rot
 from tests.torture.scene import Mend, Scene, can_mount, can_sicken
 
 #: Where a failed round's logs, metadata and copies are kept.
@@ -60,16 +61,19 @@ class Tally:
     waived: int = 0
     snapshots: Counter[str] = field(default_factory=Counter)
     backups: Counter[str] = field(default_factory=Counter)
+    damaged_blocks: Counter[str] = field(default_factory=Counter)
 
     def __str__(self) -> str:
         faults = ", ".join(f"{kind.value} {count}" for kind, count in self.struck.most_common())
         snapshots = ", ".join(f"{what} {count}" for what, count in self.snapshots.items())
         backups = ", ".join(f"{what} {count}" for what, count in self.backups.items())
+        damage = ", ".join(f"{what} {count}" for what, count in self.damaged_blocks.items())
         return (
             f"{self.rounds} rounds, {self.acknowledged} writes and {self.flushes} flushes "
             f"acknowledged, service after {self.longest_outage_s:.1f} s at most "
             f"(not due in {self.waived} rounds), {self.struck.total()} faults: {faults}; "
-            f"snapshots: {snapshots}; backups: {backups or 'none'}"
+            f"snapshots: {snapshots}; backups: {backups or 'none'}; "
+            f"damaged blocks: {damage or 'none'}"
         )
 
 
@@ -87,6 +91,10 @@ def play_round(scene: Scene, plan: RoundPlan, tally: Tally) -> None:
     snapshots, preferred = scene.snapshots, scene.pair.nodes[plan.preferred]
     clients = _start_writing(scene, plan)
     wait_for(lambda: snapshots.create(scene.primary), what="a pair that is well takes a snapshot")
+    rot = Rot(scene, plan) if plan.rotten else None
+    if rot is not None:
+        scene.become_well(preferred)
+        rot.begin()
     # On a busy machine, the warm-up can outlast the secondary's short lease. The first fault would
     # then strike the only good replica.
     scene.become_well(preferred)
@@ -106,6 +114,8 @@ def play_round(scene: Scene, plan: RoundPlan, tally: Tally) -> None:
         scene.become_well(preferred)
         snapshots.await_commands()
         scene.backups.await_commands()
+        if rot is not None:
+            tally.damaged_blocks += rot.judge()
     _finish_writing(scene, clients, tally, preferred if plan.jobs else None)
     snapshots.thin_out(preferred, plan.orders[0].share if plan.orders else 0.0)
     tally.rounds += 1
@@ -219,7 +229,7 @@ def torture(
             except BaseException:
                 _keep_evidence(scene, plan, seed, _command(seed, engine, sicken), keep)
                 raise
-            faults = "; ".join(map(str, (*plan.strikes, *plan.orders, *plan.jobs)))
+            faults = "; ".join(plan.steps)
             print(f"round {number}, {time.monotonic() - begun_s:.1f} s: {faults}", flush=True)
     return tally
 
@@ -239,7 +249,7 @@ def _keep_evidence(scene: Scene, plan: RoundPlan, seed: int, command: str, keep:
     print(f"round {plan.number} FAILED; logs, metadata and both copies: {place}")
     for load in plan.loads:
         print(f"  {load}")
-    for step in (*plan.strikes, *plan.orders, *plan.jobs):
+    for step in plan.steps:
         print(f"  {step}")
     print(
         f"repeat this round (or, with --rounds, many like it):\n"

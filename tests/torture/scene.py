@@ -53,6 +53,8 @@ SICK_TIMEOUTS = TIMEOUTS | {"disk_timeout_s": 3.0}
 LEASE_S = 1.0
 #: Each node's probe has so many blocks at the end of the volume.
 PROBE_BLOCKS = 32
+#: The blocks before those belong to no client, and are damaged silently.
+COLD = range(SIZE_BYTES // BLOCK_BYTES - 2 * PROBE_BLOCKS)[-64:]
 #: The blocks before those get so few writes that many are a block's first since a snapshot.
 QUIET_BLOCKS = 1024
 QUIET_PAUSE_S = 0.1
@@ -175,7 +177,7 @@ class Scene:
     def start_clients(self, plan: RoundPlan) -> None:
         """Start one client per load, each on a part of the volume of its own, so that no write of
         a dead connection can meet another client's."""
-        block_count = self.ledger.block_count - 2 * PROBE_BLOCKS - QUIET_BLOCKS
+        block_count = COLD.start - QUIET_BLOCKS
         self.quiet = QuietClient(
             self.ledger,
             [self.primary.uri(), self.secondary.uri()],

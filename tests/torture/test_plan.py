@@ -77,3 +77,9 @@ def test_backups_and_prunes_meet_every_fault_and_are_killed_but_meet_no_rollback
     jobs = {(j.is_prune, j.at_primary, not j.killed_after_s) for plan in plans for j in plan.jobs}
     assert len(jobs) == 8
     assert Verb.ROLLBACK not in {order.verb for plan in plans for order in plan.orders}
+
+
+def test_silent_damage_meets_every_fault_that_leaves_both_replicas() -> None:
+    plans = [plan for number in range(1, 2000) if (plan := plan_round(1, number)).rotten]
+    kinds = {strike.kind for plan in plans for strike in plan.strikes}
+    assert kinds == KINDS["manual"] - {Kind.ROLL_BACK, Kind.BLANK}
