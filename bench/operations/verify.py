@@ -1,4 +1,4 @@
-"""How fast a verify reads, and how much of its speed it leaves to a busy client.
+"""How fast a verify reads, the space of its digests, and what it leaves to a busy client.
 
 Both backings are on one disk. So the disk's speed is that of fio reading both files at once, with
 direct I/O. Each sample is a ratio of two measurements that directly follow each other.
@@ -7,6 +7,7 @@ direct I/O. Each sample is a ratio of two measurements that directly follow each
 from __future__ import annotations
 
 import json
+import os
 import time
 from pathlib import Path
 
@@ -35,9 +36,17 @@ def measure(directory: Path) -> list[Figure]:
             node.disk_folder.mkdir()
             node.write_config()
         pair.start_in_sync(pair.alpha)
-        fio.run(fio.fill_arguments(pair.alpha.uri(), SIZE_BYTES))
-        rates = [(_disk_rate(pair), _verify_rate(pair.alpha)) for _ in range(ROUNDS)]
+        first, rates = [], []
+        for _ in range(ROUNDS):
+            fio.run(fio.fill_arguments(pair.alpha.uri(), SIZE_BYTES))  # this drops all digests
+            os.sync()
+            disk = _disk_rate(pair)
+            first.append(verify_rate(pair.alpha) / disk)
+            rates.append((_disk_rate(pair), verify_rate(pair.alpha)))
+        digests_bytes = (pair.alpha.state_dir / "digests/r0").stat().st_blocks * 512
         figures = [
+            Figure("Digests / the data", [100 * digests_bytes / SIZE_BYTES], "%", at_most=0.1),
+            Figure("Idle verify that stores all digests / the disk", first, at_least=0.7),
             Figure("Idle verify / the disk", [ours / disk for disk, ours in rates], at_least=0.7),
             Figure("Idle verify, on each node", [ours / (1 << 20) for _, ours in rates], "MiB/s"),
         ]
@@ -55,14 +64,15 @@ def _disk_rate(pair: Pair) -> float:
     return float(min(job["read"]["bw_bytes"] for job in json.loads(fio.run(command))["jobs"]))
 
 
-def _verify_rate(node: Node) -> float:
-    client = Client(str(node.control))
+def verify_rate(node: Node) -> float:
+    """Verify the whole volume r0, and return the bytes per second."""
+    client, size_bytes = Client(str(node.control)), int(node.volume()["size_bytes"])
     client.run(VerifyStart(), "r0")
     begun_s = time.monotonic()
     while (found := client.run(VerifyShow(), "r0")["verify"])["run"]["state"] == "running":
         time.sleep(POLL_S)
-    assert (found["run"]["done_bytes"], found["differing_bytes"]) == (SIZE_BYTES, 0), found
-    return SIZE_BYTES / (time.monotonic() - begun_s)
+    assert (found["run"]["done_bytes"], found["differing_bytes"]) == (size_bytes, 0), found
+    return size_bytes / (time.monotonic() - begun_s)
 
 
 def _client_share(node: Node, workload: fio.Workload) -> float:
