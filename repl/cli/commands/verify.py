@@ -220,7 +220,7 @@ def _check_alone(
     Exit status 0 would tell a script that the replicas are equal.
     """
     try:
-        reply = session.client.run(VerifyStart(**arguments | {"alone": True}), name)
+        reply = session.client.run(VerifyStart(**arguments, alone=True), name)
     except (Refused, UsageError):
         raise refusal from None
     if (run := _findings(reply)["run"]) is None or not run["alone_on"]:
