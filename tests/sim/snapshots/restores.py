@@ -72,7 +72,9 @@ class Writer:
             if verdict.ok:
                 self._node.later(0.001, partial(then, verdict))
             else:
-                self._node.snapshots.finishing = None
+                # A second restore that is refused says nothing of the one that is ending.
+                if isinstance(command, actions.FinishRestore):
+                    self._node.snapshots.finishing = None
                 self.verdicts.append(verdict)
 
         self._node.command(command, answered)
