@@ -417,9 +417,7 @@ class VerifyRun(Command):
     length: Annotated[int, "whole bytes, 0 for the rest of the volume"] = 0
     rate_bytes_per_s: Rate = 0
     duration_s: Annotated[int, "whole seconds after which it stops, 0 for no limit"] = 0
-    alone: Annotated[bool, "true to check this replica against its digests, without the peer"] = (
-        False
-    )
+    alone: Annotated[bool, "true for a self-check, which is the default without a peer"] = False
 
 
 class VerifyStart(VerifyRun, verb="verify-start", result="verify reason", timeout_s=15):
@@ -445,6 +443,12 @@ class VerifyStop(Command, verb="verify-stop", result="verify reason"):
 
 class VerifyShow(Command, verb="verify-show", route="GET /v1/volumes/NAME/verify", result="verify"):
     """Show the latest verify and all its differences."""
+
+
+class LostShow(
+    Command, verb="lost", route="GET /v1/volumes/NAME/lost", result="blocks", timeout_s=30
+):
+    """List the first 1,024 lost blocks, with their digests and the newest snapshot of each."""
 
 
 # The actions of the resource agent, `deploy/pacemaker/repl`.

@@ -98,7 +98,7 @@ def move(parts: Parts, link_why: str) -> dict[str, Any] | None:
 
 
 def findings(parts: Parts) -> dict[str, Any] | None:
-    return parts.verification.status(RANGES_MAX)
+    return status.verify_status(parts, RANGES_MAX)
 
 
 def undo_rooms(parts: Parts) -> dict[str, Room | None]:

@@ -47,18 +47,12 @@ def wait_healthy(node, name):
 
 
 def start(nodes):
+    def is_listed_by(node):
+        found = Client(str(node.control)).run(ClusterList())["nodes"]
+        return sum(each["up"] and each["room_bytes"] > 0 for each in found) == len(nodes.all)
+
     nodes.start()
-    for node in nodes:
-        wait_for(
-            lambda: (
-                [
-                    n["up"] and n["room_bytes"] > 0
-                    for n in Client(str(node.control)).run(ClusterList())["nodes"]
-                ]  # noqa: B023
-                == [True] * len(nodes.all)
-            ),
-            what="all nodes are listed",
-        )
+    wait_for(lambda: all(map(is_listed_by, nodes)), what="all nodes are listed")
     return nodes.all
 
 

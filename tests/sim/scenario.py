@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import traceback
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -27,6 +28,8 @@ from tests.sim.client import Client
 from tests.sim.cover import Cover
 from tests.sim.forwarding import seeds as forwarding
 from tests.sim.geometry import applied
+from tests.sim.healing import seeds as healing
+from tests.sim.healing.checker import Checker as DigestChecker
 from tests.sim.ledger import Op, OpKind, sector_bytes
 from tests.sim.network import Link
 from tests.sim.node import Node
@@ -47,6 +50,7 @@ KINDS = (
     forwarding,
     growth,
     moves,
+    healing,
     orders,
     snapshots,
     unfit,
@@ -81,6 +85,8 @@ class Outcome:
     #: The broken rule's name, or the type of the exception that nobody foresaw.
     rule: str = ""
     failure: str = ""
+    #: In a seed with stored digests: how often each situation has come about.
+    reached: Counter[str] = field(default_factory=Counter)
     log: list[str] = field(default_factory=list)
     coverage: Coverage = field(default_factory=Coverage)
 
@@ -119,6 +125,8 @@ class Scenario:
             world.export_any(*world.nodes.values())
         if plan.verifies:
             self.damage = Damage(world)
+        if plan.digests:
+            self.digests = DigestChecker(world, plan.digests)
         if plan.bad_sectors:
             self.bad_sectors = BadSectors(self)
         if plan.snapshot_bytes:
@@ -155,6 +163,9 @@ class Scenario:
             if self.plan.verifies:
                 verifying.drill(self)
                 self.calm()
+            if self.plan.digests:
+                healing.drill(self)
+                self.calm()
             if self.plan.geometry.first_bytes:
                 growth.drill(self)
                 self.calm()
@@ -186,6 +197,8 @@ class Scenario:
         outcome.virtual_s = world.clock.now_s
         outcome.forced, outcome.chosen = len(world.lines.all) - 1, world.lines.granted
         outcome.log, outcome.coverage = world.log, world.coverage
+        if self.plan.digests:
+            outcome.reached = self.digests.reached
         return outcome
 
     @property
@@ -215,7 +228,8 @@ class Scenario:
         for client in self.clients:
             client.start()
         self.run(0.5)
-        self._cover.start()
+        if not self.plan.digests:
+            self._cover.start()
 
     def _make_image(self, node: Node) -> None:
         choice, size_bytes = self.world.dice.world, self.plan.geometry.size_bytes
@@ -268,6 +282,7 @@ class Scenario:
         world.say("world", "the faults stop")
         self.heal()
         world.register.heal()
+        world.may_replicate = True
         if world.dialer is not None:
             world.dialer.is_blocked, world.may_replicate = False, True
         for node in world.every.values():
@@ -486,7 +501,9 @@ def plan_of(seed: int) -> Plan:
         plan = replace(plan, rounds_wanted=0)
     if forwarding.has_forwarding(seed) and not has_holders:
         plan = forwarding.with_forwarding(plan)
-    if verifying.has_verify(seed) and not has_holders:
+    if healing.has_digests(seed) and not has_holders:
+        plan = healing.with_digests(plan)
+    elif verifying.has_verify(seed) and not has_holders:
         plan = sick_disks.with_sick_disks(with_bad_sectors(verifying.with_verify(plan)))
     return restores.with_restores(snapshots.with_snapshots(unfit.with_fitness(plan)))
 
@@ -516,6 +533,7 @@ def run_plan(plan: Plan, *, verbose: bool = False) -> Outcome:
     with (
         applied(plan.geometry),
         verifying.small_units(plan),
+        healing.small_pauses(plan),
         snapshots.small_steps(),
         moves.small_lag(plan),
     ):

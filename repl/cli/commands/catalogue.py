@@ -50,11 +50,13 @@ def request(session: Session, command: commands.Order | commands.ClusterList) ->
     """Run a command of the catalogue. A daemon of an older release gets a clear error."""
     try:
         return session.client.run(command)
-    except UsageError as error:
-        if not error.what.startswith(command.route):
+    except UsageError:
+        if "cluster" in session.client.status():
             raise
-        what, why = "The running repld has no catalogue.", "it is of an older release"
-        raise Refused(what, why, "systemctl restart repld", code="DAEMON_TOO_OLD") from None
+        what, why = "The running repld has no catalogue.", "it has no [cluster] table, or is older"
+        raise Refused(
+            what, why, "use  replctl volume create  on each node", code="NO_CATALOGUE"
+        ) from None
 
 
 def _order(

@@ -69,14 +69,76 @@ class Coverage:
         self._watches: list[Watch] = []
         #: The uncovered bytes in the extents without a table. Negative until they are counted.
         self._untabled_bytes = -1
+        #: The blocks that were covered when a change touched them, since the last snapshot. Such a
+        #: block keeps its content until it is saved. None while no snapshot saves blocks.
+        self._outgoing: Bitmap | None = None
 
     def on_change(self, offset: int, length: int) -> None:
         """Record that a range is about to change."""
         uncovered = self.uncovered
         if not uncovered.all_in(offset, length):
+            if self._outgoing is not None:
+                self._mark_outgoing(self._outgoing, offset, length)
             self._count(offset, length, uncovered.mark(offset, length))
         for watch in self._watches:
             watch.touched.mark(offset, length)
+
+    def _mark_outgoing(self, outgoing: Bitmap, offset: int, length: int) -> None:
+        uncovered = self.uncovered
+        if length > EXTENT_BYTES:
+            for start, size in spans_in(uncovered, offset, length, False):
+                outgoing.mark(start, size)
+            return
+        # For a write, `spans_in` would take longer than all else that the core does.
+        first = offset >> uncovered.block_shift
+        end = ((offset + length - 1) >> uncovered.block_shift) + 1
+        for block in range(first, end + 1):
+            if block == end or uncovered.is_set(block):
+                if first < block:
+                    outgoing.mark_blocks(first, block)
+                first = block + 1
+
+    def on_repair(self, offset: int, length: int) -> None:
+        """Record a change that no snapshot saves. The old digests then describe nothing."""
+        self.on_change(offset, length)
+        if self._outgoing is not None:
+            shift = self._outgoing.block_shift
+            self._outgoing.clear_blocks(offset >> shift, ((offset + length - 1) >> shift) + 1)
+
+    def track_outgoing(self, is_wanted: bool) -> None:
+        """Forget the outgoing blocks. If wanted, every later change must wait for its save."""
+        like = self.uncovered
+        blank = Bitmap(like.size_bytes, like.block_shift, like.page_bytes)
+        self._outgoing = blank if is_wanted else None
+
+    @property
+    def has_outgoing(self) -> bool:
+        """Whether `covers_of_unsaved` also knows the blocks that wait for their save."""
+        return self._outgoing is not None
+
+    def covers_of_unsaved(self, offset: int, length: int) -> list[Cover]:
+        """Describe a range for a snapshot, with a cover for each extent that has a digest for it.
+
+        The covers hold only for blocks that the live delta still lacks after the check.
+        """
+        assert not offset % BLOCK_BYTES, "a cover begins on a block"
+        covers: list[Cover] = []
+        end = min(offset + length, self.uncovered.size_bytes) if self.is_on else offset
+        while offset < end:
+            size = min(end - offset, EXTENT_BYTES - offset % EXTENT_BYTES)
+            covered = _set_blocks(self.uncovered, offset, size) ^ _all_blocks(size)
+            if self._outgoing is not None:
+                covered |= _set_blocks(self._outgoing, offset, size)
+            if covered:
+                extent = offset >> EXTENT_SHIFT
+                tabled = (extent,) if self.tabled.is_set(extent) else ()
+                covers.append(Cover(self.digests_id, offset, size, covered, tabled, offset + size))
+            offset += size
+        return covers
+
+    def uncover(self, offset: int, length: int) -> None:
+        """Drop the digests of a range that does not change."""
+        self._count(offset, length, self.uncovered.mark(offset, length))
 
     def _count(self, offset: int, length: int, blocks: int) -> None:
         """Record that a range has so many more uncovered blocks, or fewer."""
@@ -101,17 +163,24 @@ class Coverage:
         """Drop all digests. The caller has emptied both bitmaps."""
         self.digests_id, self.is_on = digests_id, bool(digests_id)
         self._void_watches()
+        self.track_outgoing(self.has_outgoing)
         if self.is_on and not is_zeroes:
             self.uncovered.mark_all()
 
     def resize(self, size_bytes: int, block_shift: int) -> None:
         """Take a new size. New space reads as zeroes, and so is covered."""
-        last = min(size_bytes, self.uncovered.size_bytes) - 1
+        end = min(size_bytes, self.uncovered.size_bytes)
+        # The last extent's table, or one that is being stored, has no digests for the new space.
+        has_table = bool(self._watches) or self.tabled.is_set((end - 1) >> EXTENT_SHIFT)
         self._void_watches()
         self.uncovered.resize(size_bytes, block_shift)
         self.tabled.resize(size_bytes, EXTENT_SHIFT)
-        if self.is_on and (last + 1) % BLOCK_BYTES:
-            self.uncovered.mark(last, 1)  # its digest is that of a short block
+        self.track_outgoing(self.has_outgoing)
+        if self.is_on and end % BLOCK_BYTES:
+            self.uncovered.mark(end - 1, 1)  # its digest is that of a short block
+        rest_bytes = min(-end % EXTENT_BYTES, size_bytes - end)
+        if self.is_on and has_table and rest_bytes:
+            self.uncovered.mark(end, rest_bytes)
 
     def _void_watches(self) -> None:
         for watch in self._watches:
@@ -179,6 +248,22 @@ class Coverage:
             yield from range(start, min(first, last))
             if first >= last:
                 return
+
+
+def _all_blocks(length: int) -> int:
+    return (1 << -(-length // BLOCK_BYTES)) - 1
+
+
+def _set_blocks(bitmap: Bitmap, offset: int, length: int) -> int:
+    """Return the mask of a short range's set blocks. `spans_in` would convert a whole page."""
+    if bitmap.all_in(offset, length):
+        return _all_blocks(length)
+    mask = 0
+    if bitmap.count:
+        for at in range(offset, offset + length, BLOCK_BYTES):
+            if bitmap.is_set(at >> bitmap.block_shift):
+                mask |= 1 << (at - offset) // BLOCK_BYTES
+    return mask
 
 
 def spans_in(bitmap: Bitmap, offset: int, length: int, value: bool) -> list[Span]:

@@ -10,6 +10,8 @@ from repl.core.wire import Fields, PeerError
 
 #: After a split-brain, a node may hold the snapshots of both sides.
 LISTED_MAX = 2 * SNAPSHOTS_MAX + 64
+#: No more damaged ones are listed, because one frame must hold all lists.
+DAMAGED_MAX = 64
 _ORDER_MAX = 1 << 48
 
 
@@ -27,6 +29,10 @@ class Listing:
     needs_anchor: bool = False
     #: The other node is a newcomer, and is to fetch them before it joins.
     is_for_newcomer: bool = False
+    #: The ids of those in which it has found damage.
+    damaged: tuple[int, ...] = ()
+    #: The id of the last verify for which it has checked them. None if its release checks none.
+    checked: int | None = None
 
     def to_json(self) -> dict[str, Any]:
         # Lists, because the names of the fields would not leave room for all in one frame.
@@ -38,6 +44,8 @@ class Listing:
             "in_use": self.in_use,
             "fetching": self.is_fetching,
             "needs_anchor": self.needs_anchor,
+            "damaged": self.damaged,
+            "checked": self.checked or 0,
         } | ({"newcomer": True} if self.is_for_newcomer else {})
 
 
@@ -57,6 +65,8 @@ def listing_from(body: dict[str, Any]) -> Listing:
         fields.flag("fetching"),
         fields.flag("needs_anchor"),
         fields.has("newcomer") and fields.flag("newcomer"),
+        fields.numbers("damaged", LISTED_MAX) if fields.has("damaged") else (),
+        fields.number("checked") if fields.has("checked") else None,
     )
 
 

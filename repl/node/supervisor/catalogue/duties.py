@@ -192,5 +192,8 @@ def _require_blank(device: str, node: str) -> None:
             what, str(error.strerror), f"ls -l {device}", code="BACKING_UNKNOWN"
         ) from None
     if any(head):
-        advice = f"if you need none of it, erase it on {node}:  blkdiscard --zeroout {device}"
+        advice = (
+            f"choose another device; or erase all data on it for good, on {node}:  "
+            f"blkdiscard --zeroout {device}"
+        )
         raise Refused(what, "it holds data", advice, code="BACKING_UNKNOWN")

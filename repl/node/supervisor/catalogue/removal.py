@@ -9,6 +9,7 @@ from repl.api.usage import local_use
 from repl.catalogue.entries import Replica, VolumeEntry
 from repl.catalogue.reports import Trouble
 from repl.config.settings import VolumeSettings
+from repl.core.model.retirement import is_dispensable
 from repl.node.supervisor import removed_volumes
 from repl.node.supervisor.volumes import Volumes
 from repl.store.metadata import file as metafile
@@ -47,7 +48,7 @@ def discard(
     if retired is None or entry.is_deleted or retired.is_given_up:
         is_needless = True
     else:
-        is_needless = record.fresh or record.generation.id in retired.generations
+        is_needless = is_dispensable(record, retired.generations)
     if not is_needless:
         raise Refused(
             f"The former replica of {name} is kept in {replica.backing} on {node}.",
