@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import pytest
 
@@ -11,6 +12,8 @@ from repl.api.client import Client
 from repl.api.cluster_commands import ClusterList
 from tests.support import libnbd
 from tests.support.daemon import MIB, VolumeSpec, wait_for
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import LedgerClient, judge_over_nbd
 from tests.support.nodes import Nodes
 
 DATA = b"kept" * 1024
@@ -221,3 +224,54 @@ def test_a_drained_node_gives_up_its_primaries_and_gets_no_replica():
         assert "alpha" not in ctl(alpha, "create", "new", "8MiB")["entry"]["nodes"]
         ctl(beta, "node", "resume", "alpha")
         ctl(alpha, "create", "third", "8MiB", "--nodes", "alpha")
+
+
+def writing(ledger, nodes, name):
+    uris = [node.uri(name) for node in nodes]
+    return LedgerClient(ledger, uris, depth=2, flush_every=8, reconnect=True)
+
+
+@pytest.mark.slow
+def test_a_replica_moves_with_its_snapshots_under_a_writer():
+    with Nodes.make(3) as nodes:
+        alpha, beta, gamma = start(nodes)
+        ctl(alpha, "create", "db", "8MiB", "--nodes", "alpha,beta")
+        ctl(gamma, "snapshot", "create", "db", "before")
+        ledger = Ledger(2048, seed=1, block_bytes=4096)
+        with writing(ledger, [alpha], "db") as client:
+            client.wait_acknowledged(50)
+            moved = ctl(beta, "move", "db", "--from", "beta", "--to", "gamma")
+            client.wait_acknowledged(50)
+        assert (client.connections, client.error_replies) == (1, [])
+        assert moved["entry"]["nodes"] == ["alpha", "gamma"]
+        assert files_of(nodes) == {"alpha", "gamma"}
+        ctl(beta, "node", "drain", "alpha", "--replicas")
+        assert files_of(nodes) == {"beta", "gamma"}
+        assert [each["name"] for each in ctl(beta, "snapshot", "list", "db")["snapshots"]] == [
+            "before"
+        ]
+        judge_over_nbd(ledger, nodes[wait_healthy(beta, "db")["primary"]].uri("db"))
+
+
+@pytest.mark.slow
+def test_every_volume_is_redundant_again_after_a_node_has_died_for_good():
+    places = {"a": "alpha,beta", "b": "beta,alpha", "c": "gamma,beta"}
+    with Nodes.make(3, cluster=("replace_after = 2",), lease_s=2) as nodes, ExitStack() as stack:
+        alpha, beta, gamma = start(nodes)
+        ledgers = {name: Ledger(2048, seed=ord(name), block_bytes=4096) for name in places}
+        for name, pair in places.items():
+            ctl(alpha, "create", name, "8MiB", "--nodes", pair)
+            wait_listed(alpha, name, lambda v: v["level"] == "ok")
+        clients = [stack.enter_context(writing(ledgers[name], nodes, name)) for name in places]
+        for client in clients:
+            client.wait_acknowledged(50)
+        beta.kill()
+        for name in places:
+            wait_listed(gamma, name, lambda v: v["in_sync"] and "beta" not in v["nodes"], 120)
+        for client in clients:
+            client.wait_acknowledged(50)
+        stack.close()
+        for name, ledger in ledgers.items():
+            judge_over_nbd(ledger, nodes[wait_healthy(alpha, name)["primary"]].uri(name))
+        beta.start()
+        wait_for(lambda: files_of(nodes) == {"alpha", "gamma"}, what="its replicas are removed")
