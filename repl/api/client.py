@@ -17,6 +17,7 @@ from typing import Any
 from urllib.parse import quote, urlencode
 
 from repl import __version__
+from repl.api.commands import no_replica_here
 from repl.api.declaration import Command
 from repl.vocabulary import errors
 
@@ -33,6 +34,17 @@ _UNKNOWN_REQUEST = re.compile(
     r"there is no verb .*|GET /v1/volumes/.*: (Not Found|Method Not Allowed)"
 )
 _START = "start it:  systemctl start repld   (or in the foreground:  repld --config FILE)"
+
+
+#: The codes with which a node without a replica reports that the volume's nodes are away.
+NODES_AWAY = frozenset({"NODE_UNREACHABLE", "NODE_SILENT"})
+
+
+def require_here(volume: dict[str, Any]) -> dict[str, Any]:
+    """Return a volume's status, unless it is another node's. Raises Refused."""
+    if node := volume.get("answered_by"):
+        raise no_replica_here(volume["name"], [node, *(each["name"] for each in volume["peers"])])
+    return volume
 
 
 class _UnixConnection(http.client.HTTPConnection):
@@ -79,6 +91,13 @@ class Client:
         """Return the status of the node and all its volumes."""
         return self._request("GET", "/v1/status")
 
+    def status_with(self, name: str) -> dict[str, Any]:
+        """Return this node's status, or if only other nodes have the volume, that of one."""
+        status = self.status()
+        if "cluster" not in status or any(each["name"] == name for each in status["volumes"]):
+            return status
+        return self._request("GET", f"/v1/status?{urlencode({'volume': name})}")
+
     def version(self) -> dict[str, Any]:
         """Return the daemon's `version` and, from newer daemons, its `build`."""
         return self._request("GET", "/v1/version")
@@ -86,6 +105,10 @@ class Client:
     def volume(self, name: str, timeout_s: float = READ_TIMEOUT_S) -> dict[str, Any]:
         """Return the status of one volume, an element of the status's `volumes`."""
         return self._request("GET", f"/v1/volumes/{quote(name)}", timeout_s=timeout_s)
+
+    def volume_here(self, name: str) -> dict[str, Any]:
+        """Return the status of this node's own replica. Raises Refused if only others have one."""
+        return require_here(self.volume(name))
 
     def run(
         self, command: Command, volume: str = "", timeout_s: float | None = None

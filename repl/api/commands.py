@@ -7,6 +7,7 @@ public interface: they may be added, but never renamed.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated, Any, Final
 
 from repl.api import cluster_commands as cluster_commands  # it declares more commands
@@ -35,10 +36,21 @@ def caller_gone(verb: str) -> Refused:
     )
 
 
+def no_replica_here(volume: str, nodes: Sequence[str]) -> Refused:
+    """Return the error for a command that concerns this node's replica, on a node without one."""
+    return Refused(
+        f"This node has no replica of {volume}.",
+        f"the command concerns the replica of the node where it runs, and {volume} is on "
+        f"{' and '.join(nodes)}",
+        f"run it on {' or '.join(nodes)}",
+        code="NO_REPLICA_HERE",
+    )
+
+
 # Roles.
 
 
-class Promote(Command, verb="promote", timeout_s=30, needs_caller=True):
+class Promote(Command, verb="promote", timeout_s=30, needs_caller=True, is_local=True):
     """Make this node primary."""
 
     peer_dead: Annotated[
@@ -48,7 +60,14 @@ class Promote(Command, verb="promote", timeout_s=30, needs_caller=True):
     accept_half_copied: Flag = False
 
 
-class Demote(Command, verb="demote", result="reason volume warnings", runs_in=BOTH, timeout_s=60):
+class Demote(
+    Command,
+    verb="demote",
+    result="reason volume warnings",
+    runs_in=BOTH,
+    timeout_s=60,
+    is_local=True,
+):
     """Make this node secondary."""
 
     drop_clients: Flag = False
@@ -56,7 +75,7 @@ class Demote(Command, verb="demote", result="reason volume warnings", runs_in=BO
     hand_over: bool = False
 
 
-class Continue(Command, verb="continue", timeout_s=30, needs_caller=True):
+class Continue(Command, verb="continue", timeout_s=30, needs_caller=True, is_local=True):
     """Permit a frozen primary to continue without its peer."""
 
 
@@ -72,12 +91,20 @@ class FailoverResume(Command, verb="failover-resume", timeout_s=15):
 
 
 class Start(
-    Command, verb="start", result="volume", runs_in=SUPERVISOR, timeout_s=50, needs_caller=True
+    Command,
+    verb="start",
+    result="volume",
+    runs_in=SUPERVISOR,
+    timeout_s=50,
+    needs_caller=True,
+    is_local=True,
 ):
     """Start the volume, and wait until it is open."""
 
 
-class Stop(Command, verb="stop", result="volume warnings", runs_in=SUPERVISOR, timeout_s=60):
+class Stop(
+    Command, verb="stop", result="volume warnings", runs_in=SUPERVISOR, timeout_s=60, is_local=True
+):
     """Stop the services, demote, and close the backing."""
 
     drop_clients: Flag = False
@@ -103,7 +130,9 @@ class ServicesStart(Command, verb="services-start", result="volume", runs_in=SUP
     """Start the services on the primary, after a failure or a stop."""
 
 
-class ServicesStop(Command, verb="services-stop", result="volume", runs_in=SUPERVISOR):
+class ServicesStop(
+    Command, verb="services-stop", result="volume", runs_in=SUPERVISOR, is_local=True
+):
     """Stop the services on this node."""
 
     closing: Annotated[bool, "true if the daemon stops next"] = False
@@ -112,13 +141,13 @@ class ServicesStop(Command, verb="services-stop", result="volume", runs_in=SUPER
 # The link to the peer.
 
 
-class Connect(Command, verb="connect", result="volume", runs_in=BOTH):
+class Connect(Command, verb="connect", result="volume", runs_in=BOTH, is_local=True):
     """Let the volume connect to its peer again."""
 
     peer: Peer = None
 
 
-class Disconnect(Command, verb="disconnect", result="volume", runs_in=BOTH):
+class Disconnect(Command, verb="disconnect", result="volume", runs_in=BOTH, is_local=True):
     """Disconnect the volume from its peer."""
 
     peer: Peer = None
@@ -138,7 +167,9 @@ class Status(Command, verb="status", route="", result=""):
     """Return the worker's part of the volume's status."""
 
 
-class Adopt(Command, verb="adopt", result="volume warnings", timeout_s=60, needs_caller=True):
+class Adopt(
+    Command, verb="adopt", result="volume warnings", timeout_s=60, needs_caller=True, is_local=True
+):
     """Declare this replica to be the volume's data, or discard it."""
 
     discard: Flag = False
@@ -150,6 +181,7 @@ class MetadataDump(
     route="GET /v1/volumes/NAME/metadata",
     result="text metadata",
     runs_in=BOTH,
+    is_local=True,
 ):
     """Describe the stored metadata."""
 
@@ -176,7 +208,7 @@ class UndoList(Command, verb="undo", route="GET /v1/volumes/NAME/undo", result=_
     """List the undo versions, and the room for more."""
 
 
-class UndoDelete(Command, verb="undo-delete", result=_VERSIONS, timeout_s=30):
+class UndoDelete(Command, verb="undo-delete", result=_VERSIONS, timeout_s=30, is_local=True):
     """Delete an undo version."""
 
     number: Annotated[int, "the version's number"] = 0
@@ -329,9 +361,10 @@ class BackupOnPeer(Command, verb="backup-on-peer", result="running backup", runs
     full: Flag = False
     rate_bytes_per_s: Rate = 0
     cancels: Annotated[bool, "true to end the backup"] = False
+    here: Annotated[bool, "true if the node that has the request makes it, not its peer"] = False
 
 
-class BackupProgress(Command, verb="backup-progress", result="", runs_in=SUPERVISOR):
+class BackupProgress(Command, verb="backup-progress", result="", runs_in=SUPERVISOR, is_local=True):
     """Tell the progress of a backup on this node, for the status."""
 
     run: RunName = ""
@@ -340,7 +373,7 @@ class BackupProgress(Command, verb="backup-progress", result="", runs_in=SUPERVI
     has_ended: Flag = False
 
 
-class BackupFound(Command, verb="backup-found", result="", runs_in=SUPERVISOR):
+class BackupFound(Command, verb="backup-found", result="", runs_in=SUPERVISOR, is_local=True):
     """Tell the volume's newest backup in a store, for the status."""
 
     location: Location = ""
@@ -362,20 +395,21 @@ class RestoreBegin(
     runs_in=BOTH,
     timeout_s=60,
     needs_caller=True,
+    is_local=True,
 ):
     """Keep clients out, and take the snapshot `undo`. The caller then connects to `export`."""
 
     standby: Annotated[str, "for a standby: its status object `standby`, as JSON"] = ""
 
 
-class RestoreWrite(Command, verb="restore-write", result="reason", timeout_s=120):
+class RestoreWrite(Command, verb="restore-write", result="reason", timeout_s=120, is_local=True):
     """Let the restore write. Its writes are undone if it disconnects before `restore-finish`."""
 
     ticket: Ticket = 0
     replaced_bytes: Annotated[int, "how much of the present data it will replace"] = 0
 
 
-class RestoreFinish(Command, verb="restore-finish", result="reason", timeout_s=600):
+class RestoreFinish(Command, verb="restore-finish", result="reason", timeout_s=600, is_local=True):
     """End a restore whose writes are all acknowledged."""
 
     ticket: Ticket = 0
@@ -383,28 +417,28 @@ class RestoreFinish(Command, verb="restore-finish", result="reason", timeout_s=6
     standby: Annotated[str, "to make it a standby: the object `standby`, as JSON"] = ""
 
 
-class Activate(Command, verb="activate", timeout_s=120, needs_caller=True):
+class Activate(Command, verb="activate", timeout_s=120, needs_caller=True, is_local=True):
     """Make a standby an ordinary volume, with the backup that it holds."""
 
 
 # Resyncs and verifies.
 
 
-class ResyncPause(Command, verb="resync-pause", runs_in=BOTH):
+class ResyncPause(Command, verb="resync-pause", runs_in=BOTH, is_local=True):
     """Pause the resyncs."""
 
 
-class ResyncResume(Command, verb="resync-resume", runs_in=BOTH):
+class ResyncResume(Command, verb="resync-resume", runs_in=BOTH, is_local=True):
     """Resume the resyncs."""
 
 
-class ResyncLimit(Command, verb="resync-limit", runs_in=BOTH):
+class ResyncLimit(Command, verb="resync-limit", runs_in=BOTH, is_local=True):
     """Limit the rate of the resyncs."""
 
     rate_bytes_per_s: Rate = 0
 
 
-class ResyncFull(Command, verb="resync-full", timeout_s=30, needs_caller=True):
+class ResyncFull(Command, verb="resync-full", timeout_s=30, needs_caller=True, is_local=True):
     """Compare this whole replica with the source's, and fetch the blocks that differ."""
 
     source: Kept = ""
@@ -461,6 +495,7 @@ class PacemakerStart(
     runs_in=SUPERVISOR,
     timeout_s=50,
     needs_caller=True,
+    is_local=True,
 ):
     """Start the volume as a resource."""
 
@@ -469,13 +504,13 @@ class PacemakerStart(
 
 
 class PacemakerStop(
-    Command, verb="pacemaker-stop", result=_STATE, runs_in=SUPERVISOR, timeout_s=60
+    Command, verb="pacemaker-stop", result=_STATE, runs_in=SUPERVISOR, timeout_s=60, is_local=True
 ):
     """Stop the resource, and drop its clients."""
 
 
 class PacemakerMonitor(
-    Command, verb="pacemaker-monitor", result=_STATE, runs_in=SUPERVISOR, timeout_s=1
+    Command, verb="pacemaker-monitor", result=_STATE, runs_in=SUPERVISOR, timeout_s=1, is_local=True
 ):
     """Report the resource's state."""
 
@@ -491,6 +526,7 @@ class PacemakerNotify(
     runs_in=SUPERVISOR,
     timeout_s=15,
     needs_caller=True,
+    is_local=True,
 ):
     """Take note of the nodes on which the resource has stopped."""
 

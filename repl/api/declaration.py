@@ -55,6 +55,7 @@ class Command(_Fields):
     runs_in: ClassVar[Place]
     timeout_s: ClassVar[float]
     needs_caller: ClassVar[bool]
+    is_local: ClassVar[bool]
 
     #: The caller, such as "uid 0". The server takes it from the socket's credentials.
     by: str = ""
@@ -67,10 +68,12 @@ class Command(_Fields):
         runs_in: Place = Place.WORKER,
         timeout_s: float = 10,
         needs_caller: bool = False,
+        is_local: bool = False,
     ) -> None:
         """Declare a command. docs/development/adding-a-command.md explains the keywords."""
         cls.verb, cls.route, cls.result = verb, route.replace("VERB", verb), result.split()
         cls.runs_in, cls.timeout_s, cls.needs_caller = runs_in, timeout_s, needs_caller
+        cls.is_local = is_local
         assert verb not in DECLARED, f"{verb} is declared twice"
         if verb:
             DECLARED[verb] = cls

@@ -637,6 +637,10 @@ class VolumeStatus(TypedDict):
     services: NotRequired[Annotated[ServicesStatus | None, "Null if neither node has any."]]
     backup: NotRequired[Annotated[BackupStatus | None, "Null without a schedule or a backup."]]
     attachment: NotRequired[Annotated[AttachmentStatus | None, "Null unless it is attached here."]]
+    in_catalogue: NotRequired[Annotated[bool, "True if the catalogue defines it, not a file."]]
+    answered_by: NotRequired[
+        Annotated[str, "Only from a node without a replica: the node whose status this is."]
+    ]
     health: NotRequired[Annotated[HealthStatus, "The volume's health."]]
 
 
@@ -821,6 +825,9 @@ class NodeStatus(TypedDict):
     uptime_s: Annotated[float, "How long the daemon has run."]
     events: Annotated[EventCounts, "The counters of events."]
     volumes: Annotated[list[VolumeStatus], "The configured volumes."]
+    missing_volumes: NotRequired[
+        Annotated[list[ProblemStatus], "One for each peer that dials for volumes that it lacks."]
+    ]
     certificates: NotRequired[Annotated[list[CertificateStatus], "The certificates in use."]]
     voters: NotRequired[Annotated[list[VoterStatus], "With the engine `etcd`: its voters."]]
     cluster: NotRequired[Annotated[MemberStatus, "With a `[cluster]` table."]]

@@ -25,6 +25,7 @@ def read_volume(fields: object) -> VolumeStatus:
 def node_problems(node: NodeStatus) -> list[ProblemStatus]:
     """Return the problems of the node's certificates, watchdog, voters and catalogue."""
     found = [certificate["problem"] for certificate in node.get("certificates", ())]
+    found += node.get("missing_volumes", ())
     found.append(watchdog["problem"] if (watchdog := node.get("watchdog")) else None)
     # All voters hold the same data, so one warning stands for all.
     found += [voter["warning"] for voter in node.get("voters", ()) if voter.get("warning")][:1]

@@ -127,8 +127,12 @@ class Run:
         is_usable = found["role"] == "primary" and found["peers"] and is_in_sync(found)
         return found["peers"][0]["name"] if is_usable else ""
 
-    def on_secondary(self, access: StoreAccess) -> dict[str, Any]:
-        """Have the secondary's daemon make the backup, with its own key and credentials."""
+    def on_daemon(self, access: StoreAccess, *, of_secondary: bool) -> dict[str, Any]:
+        """Have a daemon make the backup, with its own key and credentials.
+
+        That is the secondary's, or else that of the node which answers for the volume.
+        """
+        where: dict[str, Any] = {} if of_secondary else {"here": True}
         order = BackupOnPeer(
             run=self.name,
             name=access.name,
@@ -138,6 +142,7 @@ class Run:
             store_id=self.store.id,
             full=self.full,
             rate_bytes_per_s=self.rate_bytes_per_s or 0,
+            **where,
         )
         opens_by_s, has_opened = time.monotonic() + OPEN_S, False
         try:
@@ -149,7 +154,7 @@ class Run:
                     self.progress(running["done_bytes"], running["total_bytes"])
                 time.sleep(POLL_PAUSE_S)
         finally:
-            self._tell(BackupOnPeer(run=self.name, cancels=True))
+            self._tell(BackupOnPeer(run=self.name, cancels=True, **where))
         done: dict[str, Any] = reply["backup"]
         if not self.store.has_backup(done["id"]):
             raise other_store(self.store.location, f"it has put backup {done['id']} into a copy")
@@ -197,7 +202,7 @@ class Run:
 
 
 def other_store(location: str, why: str) -> Refused:
-    what = f"The secondary's store {location} is not the primary's."
+    what = f"The store {location} is not the same on the two nodes."
     return Refused(what, why, "give both nodes the same store, or use --here", code="STORE_DIFFERS")
 
 

@@ -27,7 +27,7 @@ class DaemonVolumes:
 
     def role(self, volume: str) -> str:
         """Return the volume's role. Raises the volume's own error if it could not be opened."""
-        fields = self._client.volume(volume)
+        fields = self._client.volume_here(volume)
         if isinstance(fields.get("problem"), dict):
             raise from_json(fields["problem"])
         return read_volume(fields)["role"]

@@ -22,6 +22,7 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 import repl
+from repl.api.client import require_here
 from repl.api.commands import COMMANDS, JsonObject, caller_gone
 from repl.api.declaration import Command, parse_body
 from repl.api.schema import NodeStatus, VolumeStatus
@@ -64,6 +65,9 @@ class Backend(Protocol):
 
     async def status(self) -> NodeStatus:
         """Return the current status of the node, within a bounded time."""
+
+    async def status_with(self, name: str) -> NodeStatus:
+        """Return the same, but of another node if only other nodes have the volume."""
 
     def last_status(self) -> NodeStatus:
         """Return the same object as `status` from cached data, without querying the workers."""
@@ -164,13 +168,15 @@ class ControlServer:
         volume = request.query.get("volume")
         if volume:
             # Raise NoSuchThing for an unknown volume, whose stream would stay empty forever.
-            await self._backend.volume(volume)
+            require_here(dict(await self._backend.volume(volume)))
         return await self._streams.serve(request)
 
     async def _version(self, _request: web.Request) -> web.Response:
         return web.json_response({"version": repl.__version__, "build": build.kind()})
 
-    async def _status(self, _request: web.Request) -> web.Response:
+    async def _status(self, request: web.Request) -> web.Response:
+        if volume := request.query.get("volume"):
+            return web.json_response(await self._backend.status_with(volume))
         return web.json_response(await self._backend.status())
 
     async def _volume(self, request: web.Request) -> web.Response:

@@ -48,6 +48,7 @@ CODES: dict[str, str] = {
     "ADDRESS_IN_USE": "Another process listens on the address or socket.",
     "STATE_DIR_IN_USE": "Another repld uses this state directory.",
     "CALLER_GONE": "The command was not run: its client is not known to be waiting any longer.",
+    "NO_REPLICA_HERE": "The command concerns this node's replica, and the node has none.",
     "NODE_UNREACHABLE": "Another node cannot be reached, so the command was not run there.",
     "NODE_REFUSES": "Another node takes no call from this one, so the command was not run there.",
     "NODE_SILENT": "Another node got the command and has not answered. It may have run it.",

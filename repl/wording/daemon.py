@@ -32,6 +32,7 @@ REMEDIES = {
     "`ip address` shows those that it has.",
     "STATE_DIR_IN_USE": "Stop the other repld, or give this one a `[node] state_dir` of its own.",
     "CALLER_GONE": "Check `replctl status`, and repeat the command if it is still needed.",
+    "NO_REPLICA_HERE": "Run the command on one of the nodes that the error names.",
     "NODE_UNREACHABLE": "Check that repld runs on that node, in this release, and that its "
     "`[node] listen` can be reached.",
     "NODE_REFUSES": "Give both nodes a `[cluster]` table, and certificates of the same CA. "

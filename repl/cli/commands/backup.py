@@ -122,10 +122,11 @@ def init(
 def create(
     session: Session, /, volume: str, full: bool, rate: int | None, here: bool, **where: Any
 ) -> None:
-    """Back VOL up. Run it on either node.
+    """Back VOL up. Run it on any node.
 
     A primary leaves the work to its secondary, if that is in sync and its daemon can open the same
-    store: by the same name, or with the same paths. No key or credential is sent to it.
+    store: by the same name, or with the same paths. No key or credential is sent to it. A node
+    without a replica leaves it to the secondary or the primary in the same way.
 
     The backup reads a snapshot of its own, and deletes that afterwards. If the node knows the
     changes since a backup in STORE, only those are read.
@@ -134,15 +135,19 @@ def create(
 
     access, done = stores.resolve(session.client, **where), None
     store = access.open()
+    found = session.client.volume_here(volume) if here else session.client.volume(volume)
+    maker = found.get("answered_by")
     with stores.running(volume) as progress:
         run = Run(session.client, volume, store, full, rate, progress)
         if not here and (peer := run.secondary()):
             try:
-                done = run.on_secondary(access)
+                done = run.on_daemon(access, of_secondary=True)
             except ReplError as error:
                 cause = f"{error.what.rstrip('.')}: {error.why}  [{error.code}]"
-                session.say(f"This node makes the backup, because {peer} cannot. {cause}")
-        done = done or run.here()
+                session.say(
+                    f"{maker or 'This node'} makes the backup, because {peer} cannot. {cause}"
+                )
+        done = done or (run.on_daemon(access, of_secondary=False) if maker else run.here())
     session.done(
         done,
         f"Backup {done['id']} of {volume} is published: {format_size(done['read_bytes'])} read on "

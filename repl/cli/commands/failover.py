@@ -66,7 +66,7 @@ def resume(session: Session, volume: str | None) -> None:
 
 def _volumes(session: Session, name: str | None) -> tuple[str, list[VolumeStatus]]:
     """Return the node's name, and the status of one volume or all. Raises NoSuchThing."""
-    reply = session.client.status()
+    reply = session.client.status() if name is None else session.client.status_with(name)
     volumes = reply.get("volumes", [])
     if name is not None:
         # For an unknown name, the daemon's own error lists the known ones.

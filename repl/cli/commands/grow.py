@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import click
 
+from repl.api.client import NODES_AWAY
 from repl.api.commands import Grow, GrowStop
 from repl.api.schema import VolumeStatus
 from repl.api.status import read_volume
@@ -49,7 +50,7 @@ def grow(
     confirm: str | None,
     stop: bool,
 ) -> None:
-    """Grow VOL to SIZE, or by +SIZE, while it is in use. Run it on either node.
+    """Grow VOL to SIZE, or by +SIZE, while it is in use. Run it on any node.
 
     It grows both replicas, then the primary's device and a mounted ext4 or XFS. To finish a grow
     that was interrupted, repeat the command with the total size.
@@ -88,7 +89,7 @@ def grow(
     try:
         reply = _await_grown(session, name, request)
         sentences = [reply["reason"]]
-        is_primary = reply["volume"]["role"] == "primary"
+        is_primary = reply["volume"]["role"] == "primary" and "answered_by" not in before
         if is_primary and not session.client.volume(name).get("attachment"):
             # A daemon that does not run as root cannot see the device.
             run = Path(session.client.socket_path).absolute().parent
@@ -105,7 +106,7 @@ def grow(
     session.say(f"{name} has {units.format_size(size_bytes)}.")
     for text in filter(None, (reply["reason"], CLIENTS)):
         session.say(one_line(text))
-    if size_bytes > before_bytes:
+    if size_bytes > before_bytes and not before.get("in_catalogue"):
         session.say(
             f"If the configurations name a size, set it on both nodes:  size = {size_bytes}"
         )
@@ -156,7 +157,7 @@ def _await_grown(session: Session, name: str, request: dict[str, Any]) -> dict[s
         try:
             reply = session.client.run(Grow(**request), name)
         except ReplError as error:
-            if isinstance(error, DaemonUnreachable) or error.code == "WORKER_SILENT":
+            if isinstance(error, DaemonUnreachable) or error.code in ("WORKER_SILENT", *NODES_AWAY):
                 # With +SIZE, the same command would grow the volume a second time.
                 error.next_step += f"\nthen repeat:  replctl volume grow {name} {size_bytes}"
             raise

@@ -24,7 +24,7 @@ def remove(session: Session, name: str, delete_data: bool, confirm: str | None) 
     Its data stays, unless --delete-data is given. The peer keeps its replica.
     """
     client = session.client
-    volume = read_volume(client.volume(name))
+    volume = read_volume(client.volume_here(name))
     if (refusal := local_use(volume)) is not None:
         raise refusal
     command = f"replctl volume remove {name}" + (" --delete-data" if delete_data else "")

@@ -107,7 +107,7 @@ def _compare(
             "a full resync needs the name of the node whose replica is kept",
             f"replctl resync {volume} --full --from NODE",
         )
-    found = read_volume(session.client.volume(volume))
+    found = read_volume(session.client.volume_here(volume))
     # Scripts have always run this without a confirmation, unless the replicas are unrelated.
     is_asked = sys.stdin.isatty() and sys.stderr.isatty() and _may_be_accepted(found, source)
     if is_asked or _is_unrelated(found, source):

@@ -246,7 +246,7 @@ def _known_volume(session: Session, volume: str) -> VolumeStatus:
     a statement that lacks the facts.
     """
     deadline_s = time.monotonic() + WORKER_STATUS_TIMEOUT_S
-    while is_worker_silent(found := read_volume(session.client.volume(volume))):
+    while is_worker_silent(found := read_volume(session.client.volume_here(volume))):
         if time.monotonic() > deadline_s:
             break
         time.sleep(POLL_PAUSE_S)

@@ -37,7 +37,7 @@ def snapshot() -> None:
 @_NAME
 @pass_session
 def create(session: Session, volumes: str, name: str) -> None:
-    """Take the snapshot NAME. Several volumes are taken at one instant. Run it on either node."""
+    """Take the snapshot NAME. Several volumes are taken at one instant. Run it on any node."""
     first, *others = (parameters.VOLUME.convert(each, None, None) for each in volumes.split(","))
     reply = session.client.run(SnapshotCreate(name=name, together=",".join(others)), first)
     session.object(reply)
@@ -118,6 +118,7 @@ def mount(
 
 
 def _connect(session: Session, volume: str, name: str) -> ExportImage:
+    session.client.volume_here(volume)
     found = _find(session, volume, name)
     address = DaemonVolumes(session.client).address(volume)
     try:

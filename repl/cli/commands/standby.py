@@ -37,7 +37,7 @@ T = TypeVar("T")
 
 def _primary(session: Session, volume: str) -> VolumeStatus:
     """Return the volume's status. Raises ReplError unless this node is its primary."""
-    fields = session.client.volume(volume)
+    fields = session.client.volume_here(volume)
     if isinstance(fields.get("problem"), dict):
         raise from_json(fields["problem"])
     found = read_volume(fields)

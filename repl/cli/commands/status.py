@@ -47,13 +47,14 @@ def status(
     """Show the volumes, and what to do next.
 
     The verdict comes first: OK, DEGRADED or CRITICAL. With --watch and --json, each reading is one
-    line of JSON. On a witness, this shows its voter.
+    line of JSON. On a witness, this shows its voter. If this node has no replica of VOL, this shows
+    the status of a node that has one.
     """
     _check_options(check, watch, interval_s)
 
     def read() -> dict[str, Any]:
-        reply = session.client.status()
-        return reply if volume is None else _only(reply, volume)
+        client = session.client
+        return client.status() if volume is None else _only(client.status_with(volume), volume)
 
     if (witness := witness_at(session.client.socket_path)) is not None:
         if volume is not None or watch:

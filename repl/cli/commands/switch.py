@@ -23,7 +23,7 @@ from repl.vocabulary.sanitize import one_line
 def switch(session: Session, volume: str, to: str | None, drop_clients: bool) -> None:
     """Move VOL and its services to the other node.
 
-    Run it on either node. Without --to, the secondary becomes primary; if neither node is primary,
+    Run it on any node. Without --to, the secondary becomes primary; if neither node is primary,
     this one does. If the new primary cannot be promoted or its services fail, VOL moves back.
     """
     reply = act_on_services(session.client, volume, Switch(to=to, drop_clients=drop_clients))

@@ -73,6 +73,12 @@ def undo_outlook(session: Session, volume: str, node: str, needed_bytes: int | N
     return Outlook(True, text)
 
 
+def _listing(session: Session, volume: str) -> dict[str, Any]:
+    """Return this node's versions. The paths in another node's listing mean nothing here."""
+    session.client.volume_here(volume)
+    return session.client.run(UndoList(), volume)
+
+
 @click.group(no_args_is_help=False)
 def undo() -> None:
     """Get back what a split-brain resolution, a repair or a full resync overwrote."""
@@ -83,7 +89,7 @@ def undo() -> None:
 @pass_session
 def list_(session: Session, volume: str) -> None:
     """List the discarded versions of VOL that this node keeps."""
-    found = session.client.run(UndoList(), volume)
+    found = _listing(session, volume)
     if session.as_json:
         session.object(found)
         return
@@ -179,7 +185,7 @@ def export(session: Session, volume: str, path: str, number: int | None, partial
 @pass_session
 def delete(session: Session, volume: str, number: int, confirm: str | None) -> None:
     """Delete the discarded version N of VOL, and free its space."""
-    chosen = _choose(session.client.run(UndoList(), volume), number)
+    chosen = _choose(_listing(session, volume), number)
     command = f"replctl undo delete {volume} {number} --confirm {volume}"
     stake = "\n".join([*_lines(chosen), "This version is deleted for good."])
     confirm_by_name(volume, confirm, command, lambda: stake, "the version is deleted for good")
@@ -206,7 +212,7 @@ def _open(
 ) -> tuple[dict[str, Any], Version]:
     from repl.undo.version import Version
 
-    found = session.client.run(UndoList(), volume)
+    found = _listing(session, volume)
     chosen = _choose(found, number)
     if not (chosen["whole"] or partial):
         raise Refused(

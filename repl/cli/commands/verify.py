@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from repl.api.client import NODES_AWAY
 from repl.api.commands import VerifyRepair, VerifyShow, VerifyStart, VerifyStop
 from repl.api.progress import percent
 from repl.cli import parameters
@@ -26,7 +27,7 @@ from repl.vocabulary.errors import DaemonUnreachable, Refused, ReplError, TimedO
 
 DIFFERENT_EXIT_STATUS = 10
 POLL_INTERVAL_S = 0.1
-_RESTARTING = frozenset({"WORKER_SILENT", "SHUTTING_DOWN"})
+_RESTARTING = frozenset({"WORKER_SILENT", "SHUTTING_DOWN", *NODES_AWAY})
 _NEVER: dict[str, Any] = {"ranges": [], "verified_s": None, "run": None}
 _RATE = parameters.Parsed("rate", kinds.rate)
 _SIZE = parameters.Parsed("size", units.parse_size)
@@ -70,7 +71,7 @@ _OPTIONS = {
 def verify(session: Session, /, volume: str | None, plain: bool, **options: Any) -> int:
     """Compare the replicas of VOL while it is in use.
 
-    It runs on either node and overwrites nothing but unreadable sectors. It goes on after a restart
+    It runs on any node and overwrites nothing but unreadable sectors. It goes on after a restart
     or a lost link, and after Ctrl-C. If a verify is running already, the command follows that one.
 
     Exit status 0 if the replicas are equal, 10 if they differ, and 6 if it was stopped before its
@@ -165,7 +166,7 @@ def _confirm_repair(
     """Raise if the daemon would refuse the repair, or if the operator does not confirm it."""
     source = given["--from"]
     found = _result(name, session.client.run(VerifyRepair(**arguments, dry_run=True), name), given)
-    status = session.client.status()
+    status = session.client.status_with(name)
     volume = next(each for each in status["volumes"] if each["name"] == name)
     nodes = [status["node"], *(peer["name"] for peer in volume["peers"])]
     target = next(node for node in nodes if node != source)

@@ -70,7 +70,7 @@ def adopt(session: Session, name: str, discard: bool, confirm: str | None) -> No
 
 
 def _stake(session: Session, name: str) -> str:
-    found = read_volume(session.client.volume(name))
+    found = read_volume(session.client.volume_here(name))
     lines = [f"Everything in the backing of {name} on this node will be overwritten."]
     if found["problem"] is not None:
         lines.append(f"Why   {one_line(found['problem']['what'])}")

@@ -13,19 +13,21 @@ from dataclasses import dataclass
 import click
 
 from repl.api import health, progress
-from repl.api.client import READ_TIMEOUT_S
+from repl.api.client import NODES_AWAY, READ_TIMEOUT_S, require_here
 from repl.api.schema import VolumeStatus
 from repl.api.status import is_connected, is_in_sync, is_resuming, read_volume
 from repl.cli import parameters
 from repl.cli.output import Session, pass_session
 from repl.cli.progress_line import ProgressLine
 from repl.vocabulary import units
-from repl.vocabulary.errors import DaemonUnreachable, NoSuchThing, Refused, TimedOut
+from repl.vocabulary.errors import DaemonUnreachable, NoSuchThing, Refused, ReplError, TimedOut
 
 POLL_INTERVAL_S = 0.25
 UNREACHABLE_GRACE_S = 15.0
 STARTING_GRACE_S = 3.0
 REQUEST_TIMEOUT_MIN_S = 0.5
+#: The other states are those of this node's replica.
+OF_BOTH_NODES = ("connected", "in-sync")
 
 DURATION = parameters.Parsed("duration", units.parse_duration)
 
@@ -55,7 +57,7 @@ def wait(session: Session, name: str, state: str, timeout_s: float | None, plain
     """Wait until VOL is in a state.
 
     "services" means that all its services run on this node. Exit status 6 if that takes longer
-    than --timeout.
+    than --timeout. A node without a replica can wait for "connected" and "in-sync".
     """
     started_s = time.monotonic()
     with ProgressLine(plain) as line:
@@ -79,8 +81,10 @@ def _wait(
         left_s = READ_TIMEOUT_S if deadline_s is None else deadline_s - now_s
         request_timeout_s = max(min(left_s, READ_TIMEOUT_S), REQUEST_TIMEOUT_MIN_S)
         try:
-            volume = read_volume(session.client.volume(name, request_timeout_s))
-        except DaemonUnreachable as failure:
+            fields = session.client.volume(name, request_timeout_s)
+        except ReplError as failure:
+            if not isinstance(failure, DaemonUnreachable) and failure.code not in NODES_AWAY:
+                raise
             grace_s = STARTING_GRACE_S if outcome is None else UNREACHABLE_GRACE_S
             past_deadline = deadline_s is not None and time.monotonic() >= deadline_s
             if past_deadline or time.monotonic() - last_contact_s > grace_s:
@@ -89,6 +93,7 @@ def _wait(
             outcome = outcome and unreachable
         else:
             last_contact_s = time.monotonic()
+            volume = read_volume(fields if state in OF_BOTH_NODES else require_here(fields))
             outcome = judge(volume, state)
             if outcome.reached:
                 return volume

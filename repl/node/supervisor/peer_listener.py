@@ -24,6 +24,7 @@ from repl.link.causes import Cause, LinkFailure, code_of_refusal
 from repl.link.preamble import Preamble, PreambleError, PreambleVersionError
 from repl.node.logs import RepeatLimit, logger
 from repl.node.supervisor.holder_listener import HolderListener
+from repl.node.supervisor.missing_volumes import MissingVolumes
 from repl.node.supervisor.remote_callers import RemoteCallers
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.system.background import spawn
@@ -61,6 +62,7 @@ class PeerListener:
     ) -> None:
         self._callers = callers
         self._holders = holders
+        self.missing = MissingVolumes(config.volumes)
         self._config = config
         self._workers = workers
         #: The tasks of unverified connections, as an ordered set, oldest first.
@@ -74,6 +76,7 @@ class PeerListener:
         """Judge the connections to come by a new configuration."""
         self._config = config
         self._mismatches.clear()
+        self.missing.on_present(config.volumes)
 
     def with_mismatch(self, volume: VolumeStatus) -> VolumeStatus:
         """Return `volume`, with the reason added if this node recently refused its peer.
@@ -173,6 +176,8 @@ class PeerListener:
             await self._workers[asked.volume].changed(PREAMBLE_TIMEOUT_S)
         if refusal is not None:
             code, sentence = refusal
+            if code == "unknown-volume" and asked.sender in self._config.peers:
+                self.missing.on_asked(asked.volume, asked.sender)
             if code not in (CUT_OFF, STOPPED) and not asked.forwarding:
                 self._note(self._concerned(asked), code_of_refusal(code), sentence)
             self._limit.write(

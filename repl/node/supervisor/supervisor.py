@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -47,6 +47,7 @@ from repl.node.supervisor.monitoring.page import Page
 from repl.node.supervisor.nbd_listener import NbdListener
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.peer_listener import PeerListener
+from repl.node.supervisor.relay import Relay
 from repl.node.supervisor.reload.listeners import Listeners
 from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.remote_callers import CallTls, RemoteCallers
@@ -85,6 +86,8 @@ class Supervisor:
         self._nbd_listener: NbdListener | None = None
         call_tls = CallTls(lambda: self._config)
         self.remote_nodes = RemoteNodes(lambda: self._config, call_tls)
+        #: Returns the nodes that hold a volume of the catalogue, the serving primary first.
+        self.locate: Callable[[str], Sequence[str]] = lambda _name: ()
         self._remote_callers = RemoteCallers(self, call_tls)
         proxy_lost = partial(self._emit, "TLS_PROXY_ENDED")
         self._holders = HolderListener(lambda: self._config, self.workers, proxy_lost)
@@ -302,11 +305,25 @@ class Supervisor:
     def _last_volumes(self) -> list[VolumeStatus]:
         return [worker.last_volume() for worker in self.workers.values()]
 
+    async def status_with(self, name: str) -> NodeStatus:
+        relay = self._relay(name)
+        return await (relay.status() if relay else self.status())
+
     async def volume(self, name: str) -> VolumeStatus:
-        return await self.volume_here(name)
+        relay = self._relay(name)
+        return await (relay.volume() if relay else self.volume_here(name))
 
     async def run(self, command: Command, name: str = "", caller_fd: int | None = None) -> Message:
+        if relay := self._relay(name):
+            return await relay.run(command, caller_fd)
         return await self.run_here(command, name, caller_fd)
+
+    def _relay(self, name: str) -> Relay | None:
+        """Return the way to a volume that only other nodes have."""
+        if not name or name in self.workers:
+            return None
+        nodes = [node for node in self.locate(name) if node != self._config.node.name]
+        return Relay(self.remote_nodes, name, nodes) if nodes else None
 
     async def volume_here(self, name: str) -> VolumeStatus:
         volume = await self._worker(name).ask_volume()
@@ -344,6 +361,7 @@ class Supervisor:
             "nbd": exports,
             "listeners": self._listeners.status(),
             "config": self.reloader.status(),
+            "missing_volumes": self._peer_listener.missing.problems(self.locate),
             "certificates": self._certificates.status(),
             "uptime_s": round(time.monotonic() - self._started_s, 1),
             "events": self._event_counts(),
@@ -362,10 +380,11 @@ class Supervisor:
     def _completed(self, volume: VolumeStatus) -> VolumeStatus:
         """Add what the worker does not see, such as services and waiting clients, then health."""
         name, node = volume["name"], self._config.node.name
-        run = Path(self._config.node.control).parent
+        run, settings = Path(self._config.node.control).parent, self._config.volumes.get(name)
         volume = volume | {
             "attachment": attachment_of(run, name),
             "backup": self._volumes[name].backups.status(),
+            "in_catalogue": bool(settings and settings.entry_id),
             "peers": [
                 peer | {"encrypted": self._config.tls is not None} for peer in volume["peers"]
             ],

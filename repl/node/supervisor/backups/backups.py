@@ -286,7 +286,10 @@ class Backups:
 
     async def ask_peer(self, command: BackupOnPeer) -> Message:
         arguments = {key: value for key, value in vars(command).items() if key != "by"}
-        reply = await self._subject().services.call_peer(command.verb, shortened(arguments))
+        if arguments.pop("here", False):
+            reply = await self._on_order(arguments)
+        else:
+            reply = await self._subject().services.call_peer(command.verb, shortened(arguments))
         return {key: reply.get(key) for key in command.result}
 
     async def _on_order(self, args: Message) -> Message:

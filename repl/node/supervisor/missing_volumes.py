@@ -1,0 +1,55 @@
+"""The volumes for which a peer tries to connect, and which this node lacks.
+
+A replaced machine has only the volumes of its bundle. It must not pass for healthy.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from repl.api.remarks import listed
+from repl.api.schema import ProblemStatus
+from repl.config.constants import NAME_PATTERN
+
+#: A refused peer dials again every few seconds.
+SHOWN_S: Final = 15.0
+#: The names come from preambles, which are not authenticated.
+NAMES_MAX: Final = 1024
+_NAMES_TOLD_MAX: Final = 5
+
+
+class MissingVolumes:
+    def __init__(self, present: Iterable[str]) -> None:
+        #: A volume that has left the running daemon was removed on purpose.
+        self._ever_present = set(present)
+        #: Volume name → the peer that has asked for it, and when it last did.
+        self._asked: dict[str, tuple[str, float]] = {}
+
+    def on_present(self, names: Iterable[str]) -> None:
+        self._ever_present.update(names)
+
+    def on_asked(self, name: str, peer: str) -> None:
+        self._asked.pop(name, None)
+        if NAME_PATTERN.fullmatch(name):
+            self._asked[name] = peer, time.monotonic()
+        if len(self._asked) > NAMES_MAX:
+            del self._asked[next(iter(self._asked))]
+
+    def problems(self, is_in_catalogue: Callable[[str], object]) -> list[ProblemStatus]:
+        """Return one problem for each peer. The catalogue reports its own volumes."""
+        by_peer: dict[str, list[str]] = {}
+        for name, (peer, asked_s) in sorted(self._asked.items()):
+            is_recent = time.monotonic() - asked_s <= SHOWN_S
+            if is_recent and name not in self._ever_present and not is_in_catalogue(name):
+                by_peer.setdefault(peer, []).append(name)
+        return [
+            {
+                "code": "LINK_UNKNOWN_VOLUME",
+                "why": f"{peer} has {listed(names, _NAMES_TOLD_MAX)}, which this node lacks",
+                "next": f"create each here as it is on {peer}:  replctl volume create {names[0]} "
+                f"--size SIZE --peer {peer}; or remove it on {peer}",
+            }
+            for peer, names in by_peer.items()
+        ]

@@ -1,0 +1,74 @@
+"""Requests about a volume of which this node has no replica. They go to a node that has one.
+
+The callee answers only for its own replicas, so no request goes round.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, TypeVar
+
+from repl.api.commands import JsonObject, ServicesStart, Switch, VerifyRun, no_replica_here
+from repl.api.declaration import Command
+from repl.api.schema import NodeStatus, VolumeStatus
+from repl.node.supervisor.remote_nodes import NOT_RUN, RemoteNodes
+from repl.vocabulary.errors import NoSuchThing, Refused, ReplError
+
+#: Services have time limits of their own, which only their nodes know.
+SERVICES_TIMEOUT_S: Final = 3600.0
+
+_T = TypeVar("_T")
+
+
+class Relay:
+    """One request about the volume `name`, whose replicas are on `nodes`. Raises ReplError."""
+
+    def __init__(self, remote: RemoteNodes, name: str, nodes: Sequence[str]) -> None:
+        self._remote = remote
+        self._name = name
+        self._nodes = nodes
+
+    async def status(self) -> NodeStatus:
+        """Return the status of a node that has the volume."""
+
+        async def ask(node: str) -> NodeStatus:
+            status = await self._remote.status(node)
+            if all(each["name"] != self._name for each in status["volumes"]):
+                raise NoSuchThing(f"there is no volume {self._name} on {node}")
+            return status
+
+        return await self._first(ask, is_query=True)
+
+    async def volume(self) -> VolumeStatus:
+        async def ask(node: str) -> VolumeStatus:
+            return await self._remote.volume(node, self._name) | {"answered_by": node}
+
+        return await self._first(ask, is_query=True)
+
+    async def run(self, command: Command, caller_fd: int | None) -> JsonObject:
+        if command.is_local or (isinstance(command, VerifyRun) and command.alone):
+            raise no_replica_here(self._name, self._nodes)
+        timeout_s = SERVICES_TIMEOUT_S if isinstance(command, Switch | ServicesStart) else None
+        return await self._first(
+            lambda node: self._remote.run(node, command, self._name, timeout_s, caller_fd),
+            is_query=command.route.startswith("GET"),
+        )
+
+    async def _first(self, ask: Callable[[str], Awaitable[_T]], *, is_query: bool) -> _T:
+        """Ask the nodes in turn. A command that one of them may have run goes to no other."""
+        failures: list[ReplError] = []
+        for node in self._nodes:
+            try:
+                return await ask(node)
+            except ReplError as error:
+                is_absent = error.code in NOT_RUN or (is_query and error.code == "NODE_SILENT")
+                # A node lacks the volume until it has followed the catalogue.
+                if not is_absent and error.code != "NO_SUCH_VOLUME":
+                    raise
+                failures.append(error)
+        raise Refused(
+            f"No node that has {self._name} answers.",
+            "\n".join(f"{each.what.rstrip('.')}: {each.why}".rstrip(": ") for each in failures),
+            failures[0].next_step or "replctl list",
+            code="NODE_UNREACHABLE",
+        )
