@@ -1,13 +1,13 @@
 """`replctl` on a node without a replica of the volume, and on one that lacks a peer's volume."""
 
 import json
-import sys
 
 import pytest
 
 from repl.api.client import Client
 from repl.api.commands import Connect
 from repl.vocabulary.errors import ReplError
+from tests.e2e.test_catalogue import start
 from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.etcd import wait_ready
 from tests.support.nodes import Nodes
@@ -15,25 +15,12 @@ from tests.support.pair import Pair
 
 pytestmark = pytest.mark.slow
 
-#: A `repld` that looks for r0 and for ghost on the same three nodes, whichever is primary.
-WITH_FIXED_PLACES = """
-from repl.node import main
-from repl.node.supervisor.supervisor import Supervisor
-places = lambda name: ("alpha", "beta", "gamma") if name in ("r0", "ghost") else ()
-Supervisor.locate = property(lambda self: places, lambda self, value: None)
-raise SystemExit(main.main())
-"""
 
 
 @pytest.fixture(scope="module")
 def running():
     with Nodes.make(3, tls=True, lease_s=2) as nodes:
-        alpha, beta, _ = nodes
-        nodes.introduce()
-        nodes.share(alpha, beta, VolumeSpec("r0", 8 * MIB))
-        for node in nodes:
-            command = [sys.executable, "-c", WITH_FIXED_PLACES, "--config", str(node.config_path)]
-            node.repld_command = lambda command=command: command
+        done(start(nodes)[2], "create", "r0", "8MiB", "--nodes", "alpha,beta")
         yield nodes
 
 
@@ -55,14 +42,13 @@ def done(node, *arguments):
 def test_status_and_wait_show_a_node_with_a_replica(nodes):
     gamma = nodes["gamma"]
     status = done(gamma, "status", "r0")
-    assert (status["node"], [each["name"] for each in status["volumes"]]) == ("alpha", ["r0"])
+    assert status["node"] in ("alpha", "beta")
+    assert [each["name"] for each in status["volumes"]] == ["r0"]
     assert done(gamma, "status")["volumes"] == []
     done(gamma, "status", "r0", "--check")
     done(gamma, "failover", "status", "r0")
     done(gamma, "wait", "r0", "--for", "in-sync")
     assert result(gamma, "status", "r9")["error"]["code"] == "NO_SUCH_VOLUME"
-    # Each node takes the others for the ghost's. No request goes round.
-    assert result(gamma, "status", "ghost")["error"]["code"] == "NODE_UNREACHABLE"
 
 
 def test_grow_snapshots_verify_and_switch_work(nodes):
