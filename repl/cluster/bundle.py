@@ -31,12 +31,12 @@ class Bundle:
 
     @property
     def is_for_node(self) -> bool:
-        return self.machine in self.cluster.nodes
+        return self.machine.is_node
 
 
 def subjects(cluster: Cluster, machine: Machine) -> dict[str, str]:
     """Return the folder of each certificate that a machine needs, and the name that it carries."""
-    found = {files.NODE_TLS: machine.name} if machine in cluster.nodes else {}
+    found = {files.NODE_TLS: machine.name} if machine.is_node else {}
     return found | ({files.VOTER_TLS: machine.address} if cluster.has_voters else {})
 
 
@@ -47,10 +47,10 @@ def _texts(bundle: Bundle) -> dict[str, str]:
     if bundle.is_for_node:
         table = configuration.merged(configuration.initial(), cluster, machine)
         texts[files.CONFIGURATION] = configuration.main_file(table).decode()
+    if peer := cluster.peer_of(machine):
         for volume in cluster.volumes:
-            text = configuration.fragment_text(volume, cluster.peer_of(machine))
-            texts[configuration.fragment_name(volume)] = text
-    if cluster.has_voters:
+            texts[configuration.fragment_name(volume)] = configuration.fragment_text(volume, peer)
+    if machine.is_voter:
         texts[files.VOTER_SCRIPT] = voter.start_script(cluster, machine)
         texts[files.VOTER_PERMIT] = ""
         texts[f"{files.UNITS}/{files.VOTER_UNIT}"] = files.shipped_unit(files.VOTER_UNIT)

@@ -11,15 +11,20 @@ from repl.config.addresses import Address, parse_address
 from repl.config.editing import Table, to_toml
 
 _HEADER = """\
-# `replctl cluster join` sets the node's name and address, its peer, [tls] and [failover].
-# It keeps every other key. Volumes go here, or into conf.d/NAME.toml.
+# `replctl cluster join` sets the node's name and address, its peer, [tls] and [failover], and adds
+# [cluster] if there are voters. It keeps every other key, also those in conf.d/*.toml.
 
 """
 
 
-def merged(existing: Table, cluster: Cluster, node: Machine) -> Table:
-    """Return `existing` with the keys that the cluster decides."""
-    table, peer = copy.deepcopy(existing), cluster.peer_of(node)
+def merged(
+    existing: Table, cluster: Cluster, node: Machine, prefix: str = "", former_address: str = ""
+) -> Table:
+    """Return `existing` with the keys that the cluster decides.
+
+    `prefix` goes before every absolute path. `former_address` is that of the last join.
+    """
+    table = copy.deepcopy(existing)
     own = table.setdefault("node", {})
     own["name"] = node.name
     if not _has_address(own.get("listen"), node.address, may_be_wildcard=True):
@@ -27,24 +32,32 @@ def merged(existing: Table, cluster: Cluster, node: Machine) -> Table:
     # Relative paths stay right under any root.
     names = files.tls_names(os.path.relpath(files.NODE_TLS, files.SETTINGS), node.name)
     table["tls"] = dict(zip(("certificate", "key", "authority"), names, strict=True))
-    # A second link stays. A pinned fingerprint goes, because the bundle may be a renewal.
-    addresses = table.setdefault("peers", {}).get(peer.name, {}).get("addresses")
-    table["peers"][peer.name] = (
-        {"addresses": addresses}
-        if isinstance(addresses, list) and any(_has_address(a, peer.address) for a in addresses)
-        else {"address": peer.replication_address}
-    )
+    if peer := cluster.peer_of(node):
+        # A second link stays. A pinned fingerprint goes, because the bundle may be a renewal.
+        addresses = table.setdefault("peers", {}).get(peer.name, {}).get("addresses")
+        table["peers"][peer.name] = (
+            {"addresses": addresses}
+            if isinstance(addresses, list) and any(_has_address(a, peer.address) for a in addresses)
+            else {"address": peer.replication_address}
+        )
     if cluster.has_voters:
         table.setdefault("failover", {}).update(
             engine="etcd",
-            endpoints=[each.client_url for each in cluster.machines],
+            endpoints=[each.client_url for each in cluster.voters],
             certificates=os.path.relpath(files.VOTER_TLS, files.SETTINGS),
             lease_s=cluster.lease_s,
         )
         for key in ("user", "password_file"):  # these voters ask for no login
             table["failover"].pop(key, None)
+        member = table.setdefault("cluster", {"backings": f"{prefix}/{files.BACKINGS}"})
+        member.update({"zone": node.zone} if node.zone else {})
+        if former_address and _has_address(member.get("address"), former_address):
+            member["address"] = node.replication_address
+        if not _has_address(own["listen"], node.address):  # a wildcard
+            member.setdefault("address", node.replication_address)
     elif table.get("failover", {}).get("engine") not in (None, "manual", "pacemaker"):
         del table["failover"]
+        table.pop("cluster", None)
     return table
 
 

@@ -18,7 +18,11 @@ from repl.config import kinds
 from repl.config.addresses import Address, numeric_host
 from repl.config.constants import NAME_PATTERN, NAME_RULE
 
-FORMAT = 1
+#: Format 1 has two nodes and perhaps a witness, and lacks the fields `_ROLES`. A cluster of that
+#: shape is still written in it, so that release 0.2 can read it.
+FORMAT = 2
+_ROLES = ("is_node", "is_voter", "zone")
+VOTER_COUNTS = (3, 5)
 REPLICATION_PORT, VOTER_CLIENT_PORT, VOTER_PEER_PORT = 7790, 7791, 7792
 LEASE_S_MIN, LEASE_S_MAX = 0.5, 30.0
 _ID = re.compile(r"[0-9a-f]{16}")
@@ -42,7 +46,7 @@ def normal_address(text: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """A data node or the witness."""
+    """A data node, a voter, or both. A witness is only a voter."""
 
     name: str
     address: str
@@ -50,6 +54,10 @@ class Machine:
     voter_id: str
     #: Whether that voter founds the etcd cluster. Otherwise it joins the running one.
     is_founder: bool = True
+    is_node: bool = True
+    is_voter: bool = True
+    #: A node's `[cluster] zone`. If it is empty, the operator's stays.
+    zone: str = ""
 
     def __post_init__(self) -> None:
         _check_name(self.name)
@@ -58,6 +66,10 @@ class Machine:
         if normal_address(self.address) != self.address:
             raise ValueError(f"{self.address!r} is not in its shortest form")
         _check_id(self.voter_id)
+        if self.zone:
+            _check_name(self.zone)
+        if not self.is_node and (self.zone or not self.is_voter):
+            raise ValueError(f"{self.name} holds no data, so it is a voter and has no zone")
 
     @property
     def replication_address(self) -> str:
@@ -98,7 +110,7 @@ class Volume:
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """Two data nodes, and then the witness if there is one."""
+    """Its first two machines are the pair: data nodes that name each other in their files."""
 
     id: str
     #: Rises with every change, so that a machine can refuse an outdated bundle.
@@ -112,11 +124,12 @@ class Cluster:
     def __post_init__(self) -> None:
         _check_id(self.id)
         _check_id(self.token)
-        if len(self.machines) not in (2, 3):
-            raise ValueError(
-                "a cluster has two nodes and at most one witness, so 2 or 3 machines, "
-                f"not {len(self.machines)}"
-            )
+        if len(self.nodes) < 2 or self.nodes[:2] != self.pair:
+            raise ValueError("a cluster begins with two nodes")
+        if self.has_voters and len(self.voters) not in VOTER_COUNTS:
+            raise ValueError(f"a cluster has three or five voters, not {len(self.voters)}")
+        if not self.has_voters and (self.machines != self.pair or any(n.zone for n in self.pair)):
+            raise ValueError("a third node and zones need voters, and this cluster has no witness")
         if not LEASE_S_MIN <= self.lease_s <= LEASE_S_MAX:
             raise ValueError(f"the lease must be {LEASE_S_MIN:g} to {LEASE_S_MAX:g} seconds")
         check_distinct("name", [each.name.lower() for each in self.machines])
@@ -128,11 +141,19 @@ class Cluster:
 
     @property
     def nodes(self) -> tuple[Machine, ...]:
+        return tuple(each for each in self.machines if each.is_node)
+
+    @property
+    def pair(self) -> tuple[Machine, ...]:
         return self.machines[:2]
 
     @property
+    def voters(self) -> tuple[Machine, ...]:
+        return tuple(each for each in self.machines if each.is_voter)
+
+    @property
     def has_voters(self) -> bool:
-        return len(self.machines) == 3
+        return bool(self.voters)
 
     @property
     def is_on_loopback(self) -> bool:
@@ -146,8 +167,26 @@ class Cluster:
         names = ", ".join(each.name for each in self.machines)
         raise ValueError(f"the cluster has no machine {name!r}, only {names}")
 
-    def peer_of(self, node: Machine) -> Machine:
-        return self.nodes[1 - self.nodes.index(node)]
+    def peer_of(self, node: Machine) -> Machine | None:
+        """Return the other node of the pair. A further node knows its peers from the catalogue."""
+        return self.pair[1 - self.pair.index(node)] if node in self.pair else None
+
+    def changed(self, *machines: Machine, token: str = "") -> Cluster:
+        """Return the next description, with these machines added or in place of their namesakes."""
+        by_name = {each.name: each for each in (*self.machines, *machines)}
+        return dataclasses.replace(
+            self, serial=self.serial + 1, token=token or self.token, machines=(*by_name.values(),)
+        )
+
+
+def first_roles(index: int, count: int) -> dict[str, Any]:
+    """Return the roles of one of the `count` machines of a pair and its witness."""
+    if count not in (2, 3):
+        raise ValueError(
+            f"a cluster begins with two nodes and at most one witness, so 2 or 3 machines, not "
+            f"{count}; `cluster add` adds more"
+        )
+    return dict(zip(_ROLES, (index < 2, count == 3, ""), strict=True))
 
 
 def check_distinct(what: str, values: list[str]) -> None:
@@ -171,7 +210,14 @@ def _check_id(text: str) -> None:
 
 def encode(cluster: Cluster, machine: str = "") -> bytes:
     """Return the JSON of a cluster, with the name of the machine that the copy is for."""
-    fields = {"format": FORMAT, "machine": machine, "cluster": dataclasses.asdict(cluster)}
+    described, version = dataclasses.asdict(cluster), FORMAT
+    if cluster.nodes == cluster.pair and not any(each.zone for each in cluster.pair):
+        version = 1
+        described["machines"] = [
+            {key: value for key, value in each.items() if key not in _ROLES}
+            for each in described["machines"]
+        ]
+    fields = {"format": version, "machine": machine, "cluster": described}
     return (json.dumps(fields, indent=2) + "\n").encode()
 
 
@@ -182,13 +228,16 @@ def decode(data: bytes) -> tuple[Cluster, str]:
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
     match fields:
-        case {"format": int(found)} if found != FORMAT:
-            raise ValueError(f"it has format {found}, and this release reads format {FORMAT}")
+        case {"format": int(found)} if not 1 <= found <= FORMAT:
+            raise ValueError(f"it has format {found}, and this release reads up to {FORMAT}")
         case {
-            "format": int(),
+            "format": int(version),
             "machine": str(machine),
             "cluster": {"machines": list(machines), "volumes": list(volumes)} as cluster,
         }:
+            for index, each in enumerate(machines if version == 1 else ()):
+                if isinstance(each, dict):
+                    each.update(first_roles(index, len(machines)))
             cluster["machines"] = tuple(_built(Machine, each) for each in machines)
             cluster["volumes"] = tuple(_built(Volume, each) for each in volumes)
             return _built(Cluster, cluster), machine

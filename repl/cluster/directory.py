@@ -68,51 +68,99 @@ def create(folder: Path, cluster: Cluster, hosts: Sequence[str] = ()) -> None:
             files.write_all(folder, _issued(folder, cluster, everyone, hosts))
 
 
+def add(folder: Path, name: str, address: str | None, zone: str | None) -> Cluster:
+    """Write the bundle of one more node, or of the witness as a node. It can be repeated."""
+    with _opened(folder) as old:
+        known = next((each for each in old.machines if each.name == name), None)
+        with _arguments():
+            if not old.has_voters:
+                raise ValueError(
+                    "a third node needs voters, and this cluster has no witness; first run "
+                    "`cluster init` for a new directory with all three machines"
+                )
+            if known is not None and address not in (None, known.address):
+                raise ValueError(
+                    f"{name} has the address {known.address}; `cluster replace` gives it another"
+                )
+            if known is None and address is None:
+                raise ValueError(f"a new node needs its address, as in {name}=10.0.0.4")
+            for each in old.machines:
+                if each.address == address and each != known:
+                    raise ValueError(f"the machine at {address} is named {each.name}")
+            new = known or Machine(name, str(address), new_id(), is_voter=False)
+            new = dataclasses.replace(new, is_node=True, zone=new.zone if zone is None else zone)
+            cluster = old if new == known else old.changed(new)
+        hosts = _hosts_of(folder, old)
+        with _arguments():
+            if name in hosts or (folder / "nodes" / name).is_dir():
+                raise ValueError(f"{name} is the name of a --host or of an NBD client")
+        # A witness keeps its voter's certificate, so that the voter need not restart.
+        kept = bundle.subjects(old, known) if known else {}
+        files.write_all(folder, _issued(folder, cluster, [name], hosts, kept=kept))
+        return cluster
+
+
 def replace(folder: Path, name: str, address: str | None) -> tuple[Cluster, bool]:
     """Renew a lost machine. Return the new description, and whether its address has changed."""
     with _opened(folder) as old:
         with _arguments():
             lost = old.machine(name)
-            new = Machine(name, address or lost.address, new_id(), is_founder=False)
-            machines = tuple(new if each == lost else each for each in old.machines)
-            cluster = dataclasses.replace(old, serial=old.serial + 1, machines=machines)
+            new = dataclasses.replace(
+                lost, address=address or lost.address, voter_id=new_id(), is_founder=False
+            )
+            cluster = old.changed(new)
         issued = _issued(folder, cluster, [name], _hosts_of(folder, old))
-        if cluster.has_voters:
+        if lost.is_voter:
             from repl.cluster.membership import replace_member
 
             # Before etcd is changed, make sure that the result can be stored.
             files.write(folder / DESCRIPTION, description.encode(old))
-            other = next(each for each in old.machines if each != lost)
-            tls = TlsFiles(*files.tls_names(f"{folder}/voters", other.name))
-            asyncio.run(replace_member(old, lost, new, tls))
+            other = next(each for each in old.voters if each != lost)
+            asyncio.run(replace_member(old, lost, new, _voter_tls(folder, other)))
         files.write_all(folder, issued)
         return cluster, new.address != lost.address
 
 
-def rebuild(folder: Path, addresses: dict[str, str]) -> Cluster:
-    """Write bundles whose voters found an empty etcd cluster. `addresses` has those that change."""
+def rebuild(folder: Path, addresses: dict[str, str], voters: Collection[str] = ()) -> Cluster:
+    """Write bundles whose voters found an empty etcd cluster.
+
+    `addresses` has those that change, and `voters` the nodes that become voters too.
+    """
     with _opened(folder) as old:
         with _arguments():
             if not old.has_voters:
                 raise ValueError("this cluster has no witness, and so no voters")
-            for name in addresses:
+            for name in (*addresses, *voters):
                 old.machine(name)
-            machines = tuple(
-                Machine(each.name, addresses.get(each.name, each.address), new_id())
+            machines = (
+                dataclasses.replace(
+                    each,
+                    address=addresses.get(each.name, each.address),
+                    voter_id=new_id(),
+                    is_founder=True,
+                    is_voter=each.is_voter or each.name in voters,
+                )
                 for each in old.machines
             )
-            cluster = dataclasses.replace(
-                old, serial=old.serial + 1, token=new_id(), machines=machines
-            )
-        files.write_all(folder, _issued(folder, cluster, addresses, _hosts_of(folder, old)))
+            cluster = old.changed(*machines, token=new_id())
+        issued = _issued(folder, cluster, addresses, _hosts_of(folder, old))
+        if len(cluster.voters) > len(old.voters):
+            from repl.cluster.membership import require_no_majority
+
+            asyncio.run(require_no_majority(old, _voter_tls(folder, old.voters[0])))
+        files.write_all(folder, issued)
         return cluster
+
+
+def _voter_tls(folder: Path, machine: Machine) -> TlsFiles:
+    return TlsFiles(*files.tls_names(f"{folder}/voters", machine.name))
 
 
 def renew(folder: Path, hosts: Sequence[str], days: int) -> tuple[Cluster, str]:
     """Write bundles with new certificates. Return the description, and a warning or ""."""
     with _opened(folder) as old:
         _check_hosts(old, hosts)
-        cluster = dataclasses.replace(old, serial=old.serial + 1)
+        cluster = old.changed()
         everyone = [each.name for each in cluster.machines]
         files.write_all(
             folder, _issued(folder, cluster, everyone, [*_hosts_of(folder, old), *hosts], days)
@@ -124,7 +172,7 @@ def renew(folder: Path, hosts: Sequence[str], days: int) -> tuple[Cluster, str]:
 def rotate(folder: Path, *, finish: bool) -> Cluster:
     """Write bundles that trust new CAs besides the old ones, or with `finish`, no old one."""
     with _opened(folder) as old:
-        cluster = dataclasses.replace(old, serial=old.serial + 1)
+        cluster = old.changed()
         places = [folder / _AUTHORITIES[each] for each in bundle.subjects(old, old.machines[0])]
         renewal = (
             f"replctl cluster renew --dir {quote(str(folder))},  and for NBD clients:  "
@@ -143,7 +191,7 @@ def rotate(folder: Path, *, finish: bool) -> Cluster:
 
 
 def _check_hosts(cluster: Cluster, hosts: Sequence[str]) -> None:
-    """Both nodes get these names, so with a machine's name one node could pose as the other."""
+    """All nodes get these names, so with a machine's name one node could pose as another."""
     taken = {each.name for each in cluster.machines}
     with _arguments():
         for host in hosts:
@@ -213,8 +261,12 @@ def _issued(
     renewed: Collection[str],
     hosts: Sequence[str] = (),
     days: int = CERTIFICATE_DAYS,
+    kept: Collection[str] = (),
 ) -> dict[str, bytes]:
-    """Return the files to write: certificates for the `renewed`, all bundles, the description."""
+    """Return the files to write: certificates for the `renewed`, all bundles, the description.
+
+    `kept` has the installed folders whose certificates are not renewed.
+    """
     made: dict[str, bytes] = {}
     now = datetime.datetime.now(datetime.UTC)
     for machine in cluster.machines:
@@ -224,7 +276,7 @@ def _issued(
             certificate_name, key_name, authority_name = files.tls_names(place, machine.name)
             try:
                 authority = (folder / authority_name).read_bytes()
-                if machine.name in renewed:
+                if machine.name in renewed and installed not in kept:
                     names = [machine.address, *(hosts if installed == files.NODE_TLS else ())]
                     signer = _signer(folder, place, now)
                     certificate, key = signer.certify(subject, now, days, names)

@@ -104,7 +104,7 @@ def _check_machine(plan: Plan) -> None:
                     "set the clock, or make new bundles:  replctl cluster renew --dir DIR",
                     code="CLUSTER_BUNDLE",
                 )
-    if bundle.cluster.has_voters:
+    if machine.is_voter:
         _check_voter(plan)
 
 

@@ -68,7 +68,7 @@ async def _members_or_none(client: EtcdClient, voter: Machine) -> list[_Member]:
 
 async def has_voted(cluster: Cluster, machine: Machine, tls: TlsFiles) -> bool:
     """Return whether another voter remembers that the voter of `machine` has run."""
-    others = [each for each in cluster.machines if each != machine]
+    others = [each for each in cluster.voters if each != machine]
     async with connected(others, tls) as client:
         lists = await asyncio.gather(*(_members_or_none(client, each) for each in others))
     started = [member for members in lists for member in members if member.has_started]
@@ -82,15 +82,30 @@ async def has_voted(cluster: Cluster, machine: Machine, tls: TlsFiles) -> bool:
 
 async def cluster_version(cluster: Cluster, machine: Machine, tls: TlsFiles) -> tuple[int, int]:
     """Return the version on which the other voters have agreed; (0, 0) if none answers."""
-    others = [each for each in cluster.machines if each != machine]
+    others = [each for each in cluster.voters if each != machine]
     async with connected(others, tls) as client:
         asked = (read_cluster_version(client, each.client_url) for each in others)
         return max(filter(None, await asyncio.gather(*asked)), default=(0, 0))
 
 
+async def require_no_majority(cluster: Cluster, tls: TlsFiles) -> None:
+    """Raise Refused while enough voters answer to form a majority."""
+    async with connected(cluster.voters, tls) as client:
+        lists = await asyncio.gather(*(_members_or_none(client, each) for each in cluster.voters))
+    alive = [each.name for each, members in zip(cluster.voters, lists, strict=True) if members]
+    if 2 * len(alive) > len(cluster.voters):
+        raise Refused(
+            f"The voters of {' and '.join(alive)} still run.",
+            "with more voters, the old ones and the new ones could both have a majority; nothing "
+            "was changed",
+            "on each of them first:  systemctl disable --now repl-voter",
+            code="CLUSTER_MACHINE_ALIVE",
+        )
+
+
 async def replace_member(cluster: Cluster, lost: Machine, new: Machine, tls: TlsFiles) -> None:
     """Remove the voter of `lost`, and add that of `new`. It can be repeated. Raises Refused."""
-    others = [each for each in cluster.machines if each != lost]
+    others = [each for each in cluster.voters if each != lost]
     async with connected(others, tls) as client:
         if await _members_or_none(client, lost):
             raise Refused(
@@ -108,7 +123,7 @@ async def replace_member(cluster: Cluster, lost: Machine, new: Machine, tls: Tls
                 if time.monotonic() > deadline_s:
                     raise Refused(
                         f"Cannot replace the voter of {lost.name}.",
-                        f"that needs both other voters: {error}",
+                        f"that needs all other voters: {error}",
                         "start them, and let this machine reach them. If a second voter is lost "
                         "too:  replctl cluster rebuild",
                         code="ARBITER_UNREACHABLE",

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from repl.cluster import configuration, description, files, host, voter
 from repl.cluster.bundle import Bundle
-from repl.cluster.description import Cluster
+from repl.cluster.description import Cluster, Machine
 from repl.config.editing import Table, edited
 from repl.config.files import read_files
 from repl.config.settings import load_config
@@ -71,8 +71,9 @@ def make_plan(bundle: Bundle, root: Path) -> Plan:
     prefix = str(root).rstrip("/") if bundle.cluster.is_on_loopback else ""
     plan = Plan(bundle, root, prefix, _installed(bundle, root))
     has_new_keys = plan.want(bundle.credentials)
-    if bundle.cluster.has_voters:
-        plan.units[files.VOTER_UNIT] = _plan_voter(plan) or has_new_keys
+    if bundle.machine.is_voter:
+        has_new_voter_keys = any(name.startswith(files.VOTER_TLS) for name in plan.writes)
+        plan.units[files.VOTER_UNIT] = _plan_voter(plan) or has_new_voter_keys
     if bundle.is_for_node:
         is_changed = [_plan_configuration(plan), _plan_daemon_units(plan)]
         plan.units[files.DAEMON_UNIT] = any(is_changed)
@@ -157,19 +158,23 @@ def _plan_configuration(plan: Plan) -> bool:
     if path.exists():
         everything, present = read_files(str(path)).values, path.read_bytes()
         existing = parse(present)
-        _check_same_pair(path, everything, node.name, peer.name)
+        _check_same_pair(path, everything, cluster, node)
     else:
         everything = existing = configuration.initial(plan.prefix)
         present = None
     contents = {}
-    if configuration.merged(everything, cluster, node) != everything:
-        table = configuration.merged(existing, cluster, node)
+    former = plan.installed.machine(node.name).address if plan.installed else ""
+    if configuration.merged(everything, cluster, node, plan.prefix, former) != everything:
+        table = configuration.merged(existing, cluster, node, plan.prefix, former)
+        if "cluster" in everything and "cluster" not in existing:
+            table.pop("cluster", None)  # it is in conf.d, which is the operator's
         contents[files.CONFIGURATION] = _main_file(plan, table, present)
     plan.folders += [files.FRAGMENTS, files.BACKINGS]
     if plan.prefix:
         plan.folders += ["run/repl", "var/lib/repl"]
     # After the first join the volumes are the operator's, who may have changed or removed them.
-    for volume in cluster.volumes if plan.installed is None else ():
+    for volume in cluster.volumes if plan.installed is None and peer else ():
+        assert peer is not None
         name = configuration.fragment_name(volume)
         if volume.name not in everything.get("volumes", {}) and not (plan.root / name).exists():
             contents[name] = configuration.fragment_text(volume, peer, plan.prefix).encode()
@@ -188,18 +193,20 @@ def _main_file(plan: Plan, table: Table, present: bytes | None) -> bytes:
     return configuration.main_file(table)
 
 
-def _check_same_pair(path: Path, values: Table, node: str, peer: str) -> None:
+def _check_same_pair(path: Path, values: Table, cluster: Cluster, node: Machine) -> None:
     """Refuse to rename a node or its peer, because the volumes refer to those names."""
-    for key in ("node", "peers", "volumes", "failover"):
+    for key in ("node", "peers", "volumes", "failover", "cluster"):
         if not isinstance(values.get(key, {}), dict):
             what = f"Cannot use the configuration {path}."
             raise ConfigMistake(what, f"{key} must be a table", path)
-    name, peers = values.get("node", {}).get("name", node), list(values.get("peers") or [peer])
-    if name != node or peer not in peers:
+    name, peers = values.get("node", {}).get("name", node.name), list(values.get("peers", ()))
+    peer = cluster.peer_of(node)
+    known = [each.name for each in ([peer] if peer else cluster.nodes) if each != node]
+    if name != node.name or (peers and not set(peers) & set(known)):
         raise _conflict(
             f"{path} belongs to another pair.",
-            f"it is for {name} with the peer {', '.join(peers)}, and the bundle for {node} with "
-            f"the peer {peer}",
+            f"it is for {name} with the peer {', '.join(peers or known)}, and the bundle for "
+            f"{node.name} with the peer {' or '.join(known)}",
             "use the existing names in  replctl cluster init,  or move that file away",
         )
 

@@ -78,7 +78,7 @@ def start_script(cluster: Cluster, machine: Machine, prefix: str = "", etcd: str
         "advertise-client-urls": machine.client_url,
         "listen-peer-urls": machine.peer_url,
         "initial-advertise-peer-urls": machine.peer_url,
-        "initial-cluster": ",".join(f"{each.name}={each.peer_url}" for each in cluster.machines),
+        "initial-cluster": ",".join(f"{each.name}={each.peer_url}" for each in cluster.voters),
         "initial-cluster-token": cluster.token,
         "heartbeat-interval": election_ms // HEARTBEATS_PER_ELECTION,
         "election-timeout": election_ms,

@@ -21,7 +21,7 @@ class Witness:
 
     root: Path
     machine: Machine
-    #: The names of the two nodes.
+    #: The names of the nodes that its bundle knows.
     nodes: tuple[str, ...]
 
     def find_problem(self) -> ProblemStatus | None:

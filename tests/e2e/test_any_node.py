@@ -16,7 +16,6 @@ from tests.support.pair import Pair
 pytestmark = pytest.mark.slow
 
 
-
 @pytest.fixture(scope="module")
 def running():
     with Nodes.make(3, tls=True, lease_s=2) as nodes:

@@ -27,6 +27,7 @@ from tests.support.daemon import STOP_DEADLINE_S, process_group_members, wait_fo
 pytestmark = pytest.mark.slow
 
 NAMES = ("alpha", "beta", "witness")
+ADDED = ("gamma", "delta")
 DATA = b"written before the loss"
 
 
@@ -35,7 +36,7 @@ class Trial:
 
     def __init__(self, folder):
         self.folder, self.directory = folder, folder / "cluster"
-        *self.addresses, self.spare_address = loopback_addresses(4)
+        *self.addresses, self.spare_address, self.fifth_address = loopback_addresses(5)
         self._processes = {}
         self.machines = list(map("=".join, zip(NAMES, self.addresses, strict=True)))
         done("init", self.directory, *self.machines, "--volume", "r0=4MiB", "--lease", "1s")
@@ -124,7 +125,7 @@ def trial(monkeypatch):
         try:
             yield made
         finally:
-            for machine in NAMES:
+            for machine in (*NAMES, *ADDED):
                 made.kill(machine)
             for log in sorted(folder.glob("*.log")):
                 print(log.name, *log.read_text().splitlines()[-25:], sep="\n")
@@ -215,6 +216,32 @@ def test_rebuilt_voters_need_no_backup(trial, monkeypatch):
     trial.join("alpha", "--overwrite")
     trial.wait_voters(trial.addresses)
     trial.wait_ready()
+    trial.kill("alpha")
+    assert trial.has_data("beta")
+
+
+def test_three_voters_become_five_only_once_they_are_stopped(trial):
+    for name in NAMES:
+        trial.join(name)
+    trial.wait_ready()
+    trial.write("alpha")
+    addresses = [trial.spare_address, trial.fifth_address]
+    for name, address in zip(ADDED, addresses, strict=True):
+        done("add", f"{name}={address}", "--dir", trial.directory)
+    rebuild = ("rebuild", "--dir", trial.directory, "--voter", "gamma")
+    assert refusal(*rebuild) == "USAGE"
+    assert refusal(*rebuild, "--voter", "delta") == "CLUSTER_MACHINE_ALIVE"
+    for name in NAMES:
+        trial.kill(name, ["voter"])
+    done(*rebuild, "--voter", "delta")
+    for name in ("witness", *ADDED):
+        trial.join(name, "--overwrite", daemon=False)
+    for name in ("beta", "alpha"):
+        trial.stop_daemon(name)
+        trial.join(name, "--overwrite")
+    trial.wait_voters([*trial.addresses, *addresses])
+    trial.wait_ready()
+    trial.kill("witness")
     trial.kill("alpha")
     assert trial.has_data("beta")
 

@@ -1,4 +1,4 @@
-"""`replctl cluster`: set up two nodes and a witness, with one command a machine."""
+"""`replctl cluster`: set up the machines of a cluster, with one command a machine."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _hosts = click.option(
     "hosts",
     metavar="HOST",
     multiple=True,
-    help="A floating address or host name by which NBD clients with TLS reach either node. May be "
+    help="A floating address or host name by which NBD clients with TLS reach any node. May be "
     "repeated.",
 )
 _JOIN_EACH = "On one machine after the other, run:  replctl cluster join --overwrite BUNDLE"
@@ -43,7 +43,7 @@ _JOIN_EACH = "On one machine after the other, run:  replctl cluster join --overw
 
 @click.group(no_args_is_help=False)
 def cluster() -> None:
-    """Set up two nodes and a witness, replace a lost machine, or renew the certificates."""
+    """Set up two nodes and a witness, add or replace a machine, or renew the certificates."""
 
 
 @cluster.command()
@@ -69,6 +69,13 @@ def cluster() -> None:
     help="The lease_s of [failover], 0.5s to 30s; it also sets etcd's election timeout. The "
     f"default is {FailoverSettings().lease_s:g}s.",
 )
+@click.option(
+    "--zone",
+    "zones",
+    metavar="NODE=ZONE",
+    multiple=True,
+    help="What fails together with that node, such as a rack. May be repeated.",
+)
 @_hosts
 @pass_session
 def init(
@@ -78,15 +85,17 @@ def init(
     volumes: tuple[str, ...],
     mounts: tuple[str, ...],
     lease: str | None,
+    zones: tuple[str, ...],
     hosts: tuple[str, ...],
 ) -> None:
     """Write a bundle for each machine into DIR, with its configuration and certificates.
 
     The first two machines hold the data. A third one is the witness, which only votes. Without it,
-    an operator decides on a failover. DIR also gets the CA keys, so keep it safe.
+    an operator decides on a failover. DIR also gets the CA keys, so keep it safe. With a witness,
+    `cluster add` adds further nodes.
     """
     from repl.cluster import directory
-    from repl.cluster.description import Cluster, Machine, Volume, new_id
+    from repl.cluster.description import Cluster, Machine, Volume, first_roles, new_id
 
     try:
         sizes, places = _pairs(volumes, "VOL=SIZE"), _pairs(mounts, "VOL=DIRECTORY")
@@ -98,12 +107,20 @@ def init(
         if unknown := places.keys() - sizes.keys():
             raise ValueError(f"--mount names {min(unknown)!r}, which no --volume defines")
         places = {name: path.rstrip("/") or path for name, path in places.items()}
+        addresses, zone_of = _addresses(machines), _pairs(zones, "NODE=ZONE")
+        if unknown := zone_of.keys() - addresses.keys():
+            raise ValueError(f"--zone names {min(unknown)!r}, which is no machine")
+        first = []
+        for index, (name, address) in enumerate(addresses.items()):
+            roles = first_roles(index, len(addresses))
+            roles["zone"] = zone_of.get(name, "")
+            first.append(Machine(name, address, new_id(), **roles))
         described = Cluster(
             id=new_id(),
             serial=1,
             token=new_id(),
             lease_s=FailoverSettings().lease_s if lease is None else units.parse_duration(lease),
-            machines=tuple(Machine(*each, new_id()) for each in _addresses(machines).items()),
+            machines=tuple(first),
             volumes=tuple(Volume(name, size, places.get(name, "")) for name, size in sizes.items()),
         )
         if lease is not None and not described.has_voters:
@@ -168,13 +185,40 @@ def join(session: Session, file: str, overwrite: bool, no_start: bool, root: Pat
         session.say(f"{joined.machine} is installed. To start it:")
     for command in joined.commands:
         session.data(command)
-    if bundle.is_for_node and not joined.volumes:
+    if joined.volumes or (peer := bundle.cluster.peer_of(bundle.machine)) is None:
+        return
+    if bundle.cluster.has_voters:
+        session.say("To create a volume when all machines have joined:  replctl create r0 10GiB")
+    else:
         session.say(
             f"There is no volume yet. On both nodes, write {root / FRAGMENTS}/r0.toml, then "
             "restart repld. Here:\n"
             '  [volumes.r0]\n  size = "10GiB"\n  backing = "/srv/repl/r0.img"\n'
-            f'  peers = ["{bundle.cluster.peer_of(bundle.machine).name}"]'
+            f'  peers = ["{peer.name}"]'
         )
+
+
+@cluster.command()
+@click.argument("machine", metavar="NAME[=IP]")
+@click.option(
+    "--zone",
+    metavar="ZONE",
+    help="What fails together with the node, such as a rack. No volume gets two replicas there.",
+)
+@_directory
+@pass_session
+def add(session: Session, machine: str, zone: str | None, folder: Path) -> None:
+    """Write a bundle for one more data node. The other machines need no change.
+
+    The witness's NAME makes the witness a data node too. Any other new node runs no voter. The
+    command needs no running machine, and it can be repeated.
+    """
+    from repl.cluster import directory
+
+    name, address = _named(machine, "add gamma=10.0.0.4")
+    described = directory.add(folder, name, address, zone)
+    _list_bundles(session, folder, described, [described.machine(name)])
+    session.say(f"On {name}, run:  replctl cluster join {name}.tgz")
 
 
 @cluster.command()
@@ -184,27 +228,23 @@ def join(session: Session, file: str, overwrite: bool, no_start: bool, root: Pat
 def replace(session: Session, machine: str, folder: Path) -> None:
     """Write a new bundle for the lost machine NAME, and exchange its voter in etcd.
 
-    With IP, the new machine has another address. This machine must reach the other two voters.
+    With IP, the new machine has another address. This machine must reach the other voters.
     """
     from repl.cluster import directory
     from repl.cluster.files import FRAGMENTS
 
-    name = machine.partition("=")[0]
-    try:
-        address = _addresses([machine])[name] if "=" in machine else None
-    except ValueError as failure:
-        raise _invalid(failure, "replace beta=10.0.0.4") from failure
+    name, address = _named(machine, "replace beta=10.0.0.4")
     described, has_moved = directory.replace(folder, name, address)
     new = described.machine(name)
-    others = [each for each in described.nodes if each != new and has_moved]
+    is_in_files = new.is_voter or new in described.pair
+    others = [each for each in described.nodes if each != new and has_moved and is_in_files]
     _list_bundles(session, folder, described, [new, *others])
     session.say(f"On the new {name}, run:  replctl cluster join {name}.tgz")
-    if new in described.nodes:
+    if peer := described.peer_of(new):
         session.say(
-            "Warning: the bundle has only the volumes and mounts of `cluster init`. Copy later "
-            "changes, such as other volumes and `start` entries, from "
-            f"{described.peer_of(new).name}: join with --no-start, copy /{FRAGMENTS}, correct "
-            "`peers` in it, and join again."
+            "Warning: of the volumes in files, the bundle has only those of `cluster init`, as "
+            f"they were then. Copy later changes from {peer.name}: join with --no-start, copy "
+            f"/{FRAGMENTS}, correct `peers` in it, and join again."
         )
     for each in others:
         session.say(
@@ -215,10 +255,19 @@ def replace(session: Session, machine: str, folder: Path) -> None:
 
 @cluster.command()
 @click.argument("machines", metavar="[NAME=IP]...", nargs=-1)
+@click.option(
+    "--voter",
+    "voters",
+    metavar="NODE",
+    multiple=True,
+    help="Give it twice to go from three voters to five. First stop the three.",
+)
 @_directory
 @pass_session
-def rebuild(session: Session, machines: tuple[str, ...], folder: Path) -> None:
-    """Write bundles that start all three voters afresh, after two or three were lost.
+def rebuild(
+    session: Session, machines: tuple[str, ...], voters: tuple[str, ...], folder: Path
+) -> None:
+    """Write bundles that start all voters afresh, after two or more were lost.
 
     The volumes keep their data, and the nodes write their records into the empty etcd again.
     NAME=IP gives a machine another address.
@@ -229,7 +278,7 @@ def rebuild(session: Session, machines: tuple[str, ...], folder: Path) -> None:
         addresses = _addresses(machines)
     except ValueError as failure:
         raise _invalid(failure, "rebuild witness=10.0.0.4") from failure
-    described = directory.rebuild(folder, addresses)
+    described = directory.rebuild(folder, addresses, voters)
     _list_bundles(session, folder, described, described.machines)
     session.say("On each machine, run:  replctl cluster join --overwrite BUNDLE")
 
@@ -293,6 +342,15 @@ def _addresses(texts: Sequence[str]) -> dict[str, str]:
     from repl.cluster.description import normal_address
 
     return {name: normal_address(text) for name, text in _pairs(texts, "NAME=IP").items()}
+
+
+def _named(text: str, example: str) -> tuple[str, str | None]:
+    """Split NAME[=IP]."""
+    name = text.partition("=")[0]
+    try:
+        return name, _addresses([text])[name] if "=" in text else None
+    except ValueError as failure:
+        raise _invalid(failure, example) from failure
 
 
 def _invalid(failure: ValueError, example: str) -> UsageError:
