@@ -158,6 +158,8 @@ class BaseLab(Pair):
     Where a method takes a machine, it also takes its node or its name.
     """
 
+    peer_port = PEER_PORT
+
     @classmethod
     @contextlib.contextmanager
     def _make(cls, volumes, timeouts, *, names, separate_networks, failing_disks, packages):
@@ -273,7 +275,7 @@ class BaseLab(Pair):
         """Lose the packets from one machine to another, until `mend`."""
         sender, receiver = self.machine(sender), self.machine(receiver)
         sources = ", ".join(f"{network}.{sender.number}" for network in NETWORKS)
-        ports = [f"tcp {end} {PEER_PORT}" for end in ("sport", "dport")]
+        ports = [f"tcp {end} {self.peer_port}" for end in ("sport", "dport")]
         rules = self._drop_rules[receiver.name]
         rules += [
             f"ip saddr {{ {sources} }} {port}" for port in (ports if replication_only else [""])
@@ -308,13 +310,13 @@ class BaseLab(Pair):
 
         `options` are those of `LedgerClient`. At the end no request may be waiting any more.
         """
-        half = self.ledger.block_count // 2
+        share = self.ledger.block_count // len(self.nodes)
         options = {"depth": 4, "zero_every": 17, "flush_every": 50} | options
         with contextlib.ExitStack() as stack:
             clients = {}
             for index, node in enumerate(self.nodes):
                 region, uri = (
-                    range(index * half, (index + 1) * half),
+                    range(index * share, (index + 1) * share),
                     node.uri(node.volumes[0].name),
                 )
                 seed = self.ledger.last_version + index
@@ -426,7 +428,7 @@ class Lab(BaseLab):
 class Writers:
     """One client on each node, which keeps trying to write.
 
-    Each has its own half of the volume. So if both nodes ever acknowledge, or a takeover loses a
+    Each has its own share of the volume. So if both nodes ever acknowledge, or a takeover loses a
     write, the other node's client does not overwrite the evidence.
     """
 

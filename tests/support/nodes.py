@@ -1,4 +1,4 @@
-"""Any number of real `repld` with a `[cluster]` table, on loopback, and one real etcd of three voters.
+"""Any number of real `repld` with a `[cluster]` table, on loopback, and a real etcd.
 
 with Nodes.make(3, tls=True) as nodes:
     nodes.start()

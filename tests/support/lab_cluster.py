@@ -1,0 +1,179 @@
+"""Four machines that `replctl cluster` has set up. All are data nodes, and three are voters.
+
+    with ClusterLab.make() as lab:
+        alpha, beta, gamma, delta = lab.nodes     # delta runs no voter
+        alpha.ctl_ok("create", "r0", "16MiB")     # the volume of `lab.writing` and `lab.ledger`
+        beta.kill(); beta.start()                 # the daemon
+        lab.power_off(beta); lab.boot(beta)       # the machine
+        lab.cut(alpha, beta); lab.mend()
+        lab.wipe(beta); lab.reinstall(beta)
+
+`BaseLab` has the faults. Its methods that judge a pair of replicas do not apply.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from repl.api.client import Client
+from repl.api.cluster_commands import ClusterList
+from repl.cluster import files
+from repl.cluster.description import REPLICATION_PORT
+from repl.vocabulary.errors import ReplError
+from tests.support.cluster import install_programs
+from tests.support.daemon import wait_for
+from tests.support.lab import BLOCK_BYTES, VOLUME, BaseLab, LabNode
+from tests.support.ledger import Ledger
+
+NAMES = ("alpha", "beta", "gamma", "delta")
+
+
+class InstalledNode(LabNode):
+    """A node with the paths of an installation, as they appear from outside its machine."""
+
+    @property
+    def control(self) -> Path:
+        return Path(f"/proc/{self.machine.pid}/root/run/repl/repld.sock")
+
+    @property
+    def nbd_socket(self) -> Path:
+        return self.control.with_name("nbd.sock")
+
+    @property
+    def config_path(self) -> Path:
+        return self.folder / files.CONFIGURATION
+
+    @property
+    def state_dir(self) -> Path:
+        return self.folder / "var/lib/repl"
+
+    def repld_command(self) -> list[str]:
+        return [*self.wrapper, "repld", "--config", f"/{files.CONFIGURATION}"]
+
+    def popen(self, command: list[str], **options: Any) -> subprocess.Popen[Any]:
+        return self.machine.popen(self.with_programs(*command), **options)
+
+    def with_programs(self, *command: object) -> list[str]:
+        path = f"PATH={self.folder.parent / 'bin'}:{os.environ['PATH']}"
+        return ["env", path, *map(str, command)]
+
+    def ctl(self, *arguments: object, deadline_s: float = 120) -> subprocess.CompletedProcess[str]:
+        return self.machine.call(*self.with_programs("replctl", *arguments), timeout=deadline_s)
+
+
+class ClusterLab(BaseLab):
+    """Where a method takes a machine, it also takes its node or its name."""
+
+    peer_port = REPLICATION_PORT
+    all: tuple[InstalledNode, ...]
+    #: The processes of the voters, by their machines' names.
+    voters: dict[str, subprocess.Popen[bytes]]
+
+    @classmethod
+    @contextlib.contextmanager
+    def make(
+        cls, *, lease_s: float = 1.0, cluster: Mapping[str, str] | None = None
+    ) -> Iterator[ClusterLab]:
+        """Yield a running cluster without volumes. `cluster` has texts for keys of `[cluster]`."""
+        with contextlib.ExitStack() as stack:
+            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="repl-lab-")))
+            install_programs(folder / "bin")
+            nodes = tuple(InstalledNode(n, folder / n, (VOLUME,), REPLICATION_PORT) for n in NAMES)
+            lab = cls(folder, *nodes[:2])
+            lab.all, lab.voters, lab._keys = nodes, {}, dict(cluster or {})
+            lab.ledger = Ledger(VOLUME.size_bytes // BLOCK_BYTES, seed=28)
+            lab._build(stack, NAMES, 1, packages=False)
+            try:
+                lab._install_all(lease_s)
+                yield lab
+            except BaseException:
+                lab.print_logs()
+                raise
+
+    @property
+    def nodes(self) -> tuple[InstalledNode, ...]:
+        return self.all
+
+    @property
+    def directory(self) -> Path:
+        """The cluster directory, which every machine sees."""
+        return self.folder / "cluster"
+
+    def node(self, who: object) -> InstalledNode:
+        return self.all[NAMES.index(self.machine(who).name)]
+
+    def _install_all(self, lease_s: float) -> None:
+        for node in self.all:
+            node.machine = self.machines[node.name]
+            node.machine.boot()
+        *first, last = (f"{node.name}={node.machine.address}" for node in self.all)
+        self.alpha.ctl_ok("cluster", "init", str(self.directory), *first, f"--lease={lease_s}s")
+        for added in (NAMES[2], last):
+            self.alpha.ctl_ok("cluster", "add", added, f"--dir={self.directory}")
+        for node in self.all:
+            self._join(node)
+        for node in self.all:
+            self._on_booted(node.machine)
+            node.start(wait=False)
+        self.wait_listed()
+
+    def _join(self, node: InstalledNode) -> None:
+        node.ctl_ok("cluster", "join", "--no-start", str(self.directory / f"{node.name}.tgz"))
+        keys = "".join(f'{key} = "{text}"\n' for key, text in self._keys.items())
+        text = node.config_path.read_text()
+        node.config_path.write_text(text.replace("\n[cluster]\n", f"\n[cluster]\n{keys}"))
+
+    def _on_booted(self, machine: Any) -> None:
+        machine.call("mkdir", "-p", "/run/repl", "/var/lib/repl")
+        if (machine.folder / files.VOTER_SCRIPT).exists():
+            self.start_voter(machine)
+
+    def start_voter(self, who: object) -> None:
+        machine = self.machine(who)
+        with (machine.folder / "voter.log").open("ab") as log:
+            self.voters[machine.name] = machine.popen(
+                ["sh", f"/{files.VOTER_SCRIPT}"], stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
+
+    def kill_voter(self, who: object) -> None:
+        process = self.voters.pop(self.machine(who).name)
+        process.kill()
+        process.wait()
+
+    def wipe(self, who: object) -> None:
+        """Cut the machine's power, and erase its disks."""
+        machine = self.machine(who)
+        if machine.is_on:
+            self.power_off(machine)
+        for part in ("etc", "srv", "var"):
+            shutil.rmtree(machine.folder / part)
+
+    def reinstall(self, who: object) -> None:
+        """Boot a wiped machine, and give it a new bundle, as `cluster replace` prescribes."""
+        node = self.node(who)
+        node.machine.boot()
+        node.ctl_ok("cluster", "replace", node.name, f"--dir={self.directory}")
+        self._join(node)
+        self._on_booted(node.machine)
+        node.start()
+
+    def wait_listed(self) -> None:
+        """Wait until each daemon that runs lists all that run as up, and with room."""
+        running = [node for node in self.all if node.process is not None]
+
+        def has_all(node: InstalledNode) -> bool:
+            try:
+                listed = Client(str(node.control)).run(ClusterList())["nodes"]
+            except ReplError as error:
+                raise AssertionError(error) from error
+            ready = {each["name"] for each in listed if each["up"] and each["room_bytes"]}
+            return ready >= {each.name for each in running}
+
+        wait_for(lambda: all(map(has_all, running)), what="all nodes are listed")
