@@ -2,7 +2,7 @@
 
 import pytest
 
-from repl.cli.commands.remove import _edits
+from repl.cli.config_edits import without_volume
 
 TABLE = '[volumes.r1]  # goes\nsize = "1G"\n'
 OLD = '\n# [volumes.old]\n# size = "2G"\n'
@@ -24,4 +24,4 @@ def test_file_is_deleted_only_without_other_keys_and_comments(tmp_path, text, le
     main.touch()
     fragment.parent.mkdir()
     fragment.write_text(text, encoding)
-    assert _edits(main, "r1") == {fragment: left and left.encode(encoding)}
+    assert without_volume(main, "r1") == {fragment: left and left.encode(encoding)}
