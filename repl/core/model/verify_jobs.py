@@ -101,7 +101,7 @@ class Read:
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Write these spans, ordered like any other write. A mend replaces bad blocks."""
+    """Write these spans, ordered like any other write. `is_mend`: they hold bad blocks."""
 
     number: int
     spans: list[Span]
