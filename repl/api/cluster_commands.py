@@ -50,7 +50,8 @@ class ClusterCreate(
 ):
     """Place and create a volume. If that fails, nothing is left of it."""
 
-    size_bytes: Annotated[int, "the size in bytes"] = 0
+    size_bytes: Annotated[int, "the size in bytes, or 0 for that of `source`"] = 0
+    source: Annotated[str, "VOL@SNAPSHOT to copy"] = ""
     nodes: Annotated[str, "one or two nodes, joined by a comma, or empty for any"] = ""
     backings: Annotated[str, "lines of NODE=DEVICE"] = ""
     filesystem: Annotated[str, "`ext4` or `xfs` to make one"] = ""

@@ -41,3 +41,8 @@ def decode(text: str) -> StandbyStatus | None:
 def snapshot_name(backup_id: str) -> str:
     """Return the name of the snapshot that a restore of this backup leaves."""
     return f"restored-{backup_id}"
+
+
+#: It stands for a backup's id in the restore that fills a new volume from a snapshot.
+COPY_ID: Final = "copy"
+COPY_SNAPSHOT: Final = snapshot_name(COPY_ID)

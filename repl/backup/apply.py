@@ -75,7 +75,7 @@ def apply(
     begun = client.run(RestoreBegin(standby=standby_text.encode(before)), volume)
     ticket, undo, is_marked = begun["ticket"], begun["undo"], False
     try:
-        with contextlib.closing(_Writer(target.address, begun["export"])) as writer:
+        with contextlib.closing(Writer(target.address, begun["export"])) as writer:
             if (old := connect(client, target.address, volume, undo)) is None:
                 raise NoConnection(f"the snapshot {undo} is gone")
             with contextlib.closing(old):
@@ -175,7 +175,7 @@ class _Plan:
             return b""
         return ZEROES if data.count(0) == len(data) else self._store.keys.digest(data)
 
-    def carry_out(self, writer: _Writer, progress: Progress) -> None:
+    def carry_out(self, writer: Writer, progress: Progress) -> None:
         """Fetch and write the chunks that differ, and wait for the replies."""
         store, total = self._store, len(self.needs) - self.needs.count(_EQUAL)
 
@@ -206,7 +206,7 @@ class _Plan:
                 yield from ((first + at, page[at]) for at, need in enumerate(needs) if need)
 
 
-class _Writer:
+class Writer:
     """The NBD connection of a restore. Every method raises NoConnection and OSError."""
 
     def __init__(self, address: str, export: str) -> None:

@@ -56,7 +56,8 @@ def of_creation(view: View, volume: VolumeEntry) -> Iterator[Lag]:
     if lags or first is None:
         return
     if volume.creation is not None:
-        yield _troubled(volume.nodes[0], first, first.sentence or "it prepares the volume")
+        work = volume.creation.source and f"it copies {volume.creation.source}"
+        yield _troubled(volume.nodes[0], first, work or first.sentence or "it prepares the volume")
     elif not any(each and each.is_serving for each in reports):
         yield Lag(volume.nodes[0], first.sentence)
 

@@ -65,10 +65,11 @@ class Creation:
 
     #: The filesystem to make, or "".
     filesystem: str = ""
-    #: VOLUME@SNAPSHOT to copy, or "".
-    source: str = ""
     #: Wall-clock time, for display and for giving up.
     began_s: int = 0
+    #: VOLUME@SNAPSHOT to copy, or "", and that snapshot's id.
+    source: str = ""
+    source_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -123,6 +123,12 @@ def check(volume: VolumeEntry, others: Iterable[VolumeEntry]) -> None:
         raise _usage(volume.name, "\n".join(other))
 
 
+def needs_device(volume: VolumeEntry) -> bool:
+    """Return whether a service attaches the volume on its primary."""
+    services = _parsed(volume.name, volume.settings, FileContents("")).start
+    return any(each.kind in ("mount", "device") for each in services)
+
+
 def refused_by(node: NodeReport, name: str, keys: Keys) -> dict[str, str]:
     """Return the keys that a node does not accept, each with the reason.
 

@@ -29,6 +29,8 @@ class NewVolume:
     nodes: Sequence[str] = ()
     #: By node: the device for its replica.
     devices: Mapping[str, str] = field(default_factory=dict)
+    #: The nodes that have the snapshot to copy.
+    source_nodes: Sequence[str] = ()
 
 
 def find(view: View, name: str) -> VolumeEntry:
@@ -60,13 +62,31 @@ def create(view: View, order: NewVolume, asked: str, random_id: RandomId) -> Vol
         why = f"the files of {' and '.join(holders)} have a volume of that name"
         raise Refused(f"Cannot create {name}.", why, "choose another name", code="VOLUME_EXISTS")
     volume = VolumeEntry(random_id(), name, order.size_bytes, (), settings, creation=order.creation)
-    nodes = placement.choose_pair(view, volume, wanted, list(order.devices))
-    # The first replica makes the data. A device's content counts, because it is not zeroed.
-    ranked = sorted(nodes, key=lambda n: (n not in order.devices, not wanted and n != asked))
+    if order.creation.source:
+        ranked = list(placement.choose_pair(view, volume, _with_source(view, order, volume), ()))
+    else:
+        nodes = placement.choose_pair(view, volume, wanted, list(order.devices))
+        # The first replica makes the data. A device's content counts, because it is not zeroed.
+        ranked = sorted(nodes, key=lambda n: (n not in order.devices, not wanted and n != asked))
     replicas = [
         _replica(view, name, node, order.devices.get(node, ""), random_id) for node in ranked
     ]
     return _checked(view, replace(volume, replicas=tuple(replicas)))
+
+
+def _with_source(view: View, order: NewVolume, volume: VolumeEntry) -> list[str]:
+    """Return the nodes that a copy needs. The first has the snapshot, and makes the data."""
+    able = placement.candidates(view, volume, "")
+    firsts = [node for node in (*order.nodes, *able) if node in order.source_nodes]
+    if firsts and len({firsts[0], *order.nodes}) <= 2:
+        return list(dict.fromkeys([firsts[0], *order.nodes]))
+    holders = " or ".join(order.source_nodes)
+    raise Refused(
+        f"Cannot create {order.name}.",
+        f"one replica needs room on {holders}, where {order.creation.source} is",
+        "create it there; it can move afterwards:  replctl list",
+        code="NO_PLACE",
+    )
 
 
 def _created_again(old: VolumeEntry, order: NewVolume, wanted: list[str]) -> VolumeEntry:
@@ -105,7 +125,13 @@ def _checked(view: View, volume: VolumeEntry) -> VolumeEntry:
 def change(view: View, name: str, changes: Sequence[str]) -> VolumeEntry:
     """Edit a volume's settings."""
     volume = find(view, name)
-    return _checked(view, replace(volume, settings=keys.edited(name, volume.settings, changes)))
+    changed = replace(volume, settings=keys.edited(name, volume.settings, changes))
+    reports = filter(None, (view.report_of(name, each) for each in volume.replicas))
+    holder = next((each.holder for each in reports if each.is_serving), "")
+    if holder and keys.needs_device(_checked(view, changed)):
+        what, why = f"The primary of {name} cannot mount it.", f"it is attached on {holder}"
+        raise Refused(what, why, f"on {holder}:  replctl detach {name}", code="VOLUME_IN_USE")
+    return _checked(view, changed)
 
 
 def delete(view: View, volume: VolumeEntry) -> VolumeEntry:

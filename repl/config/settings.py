@@ -105,7 +105,8 @@ class NodeSettings:
     )
     insecure: bool = setting(
         kinds.FLAG,
-        "Allow plaintext beyond loopback, for peers, NBD clients and metrics.",
+        "Allow plaintext beyond loopback, for peers, NBD clients and metrics. With `[cluster]` and "
+        "no `[tls]`, whoever reaches the peer port can then give the node any command.",
         default=False,
     )
 
@@ -646,6 +647,9 @@ def _check_cluster(config: Config, contents: FileContents) -> None:
         return
     if config.failover.engine != "etcd":
         contents.report(("cluster",), 'needs [failover] engine = "etcd"')
+    if config.tls is None and not config.node.insecure:
+        # Also on loopback, where every local user could give this node commands as root.
+        contents.report(("cluster",), "needs a [tls] table, or [node] insecure = true")
     address = config.cluster.address or config.node.listen
     if config.node.listen is None:
         contents.report(("node", "listen"), 'required by [cluster]; add  listen = "10.0.0.1:7790"')

@@ -17,7 +17,7 @@ from tests.e2e.snapshots import steps
 from tests.support.daemon import DeadlineMissed, Node, wait_for
 from tests.support.ledger import LedgerViolated
 from tests.support.pair import is_in_sync
-from tests.torture import demand
+from tests.torture import cluster, demand
 from tests.torture.faults import FAULTS, freeze_state
 from tests.torture.plan import (
     LASTING,
@@ -227,3 +227,9 @@ def test_a_failed_round_says_how_to_repeat_it_and_keeps_the_evidence(
         assert (kept / name / "repld.log").stat().st_size > 0
         assert list((kept / name).rglob("r0.img"))
         assert any(path.is_file() for path in (kept / name / "state").rglob("*"))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_cluster_of_four_comes_to_rest_after_orders_among_faults() -> None:
+    assert cluster.torture(1, range(1, 4), math.inf).startswith("3 rounds")

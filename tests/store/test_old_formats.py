@@ -25,14 +25,14 @@ ADDED = {
     ],
     5: ["facts.lineage.rollback_to", *(f"facts.snapshots_{k}" for k in ("id", "serial", "length"))],
     6: ["facts.lineage.standby"],
-    7: [
-        *("facts.digests_id", "facts.digests_serial", "facts.voided_holder"),
-        *("facts.lineage.holder", "facts.lineage.holder_number"),
+    7: ["facts.digests_id", "facts.digests_serial"],
+    8: [
+        *("facts.lineage.holder", "facts.lineage.holder_number", "facts.voided_holder"),
         *("facts.moved_from", "facts.moved_to", "facts.move_generation"),
     ],
 }
 #: Format → the number of its maps. A file of `SIZE_BYTES` ends with a page of each.
-MAPS = {1: 6, 2: 6, 3: 6, 4: 6, 5: 7, 6: 7}
+MAPS = {1: 6, 2: 6, 3: 6, 4: 6, 5: 7, 6: 7, 7: 9}
 PAGE = b"\x06" + bytes(4031)
 LATER_MAPS = {MapName.CHANGED: PAGE, MapName.UNCOVERED: PAGE, MapName.TABLED: b"\1" + bytes(4031)}
 

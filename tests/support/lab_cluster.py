@@ -17,20 +17,19 @@ import contextlib
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from repl.api.client import Client
-from repl.api.cluster_commands import ClusterList
 from repl.cluster import files
 from repl.cluster.description import REPLICATION_PORT
-from repl.vocabulary.errors import ReplError
 from tests.support.cluster import install_programs
-from tests.support.daemon import wait_for
+from tests.support.daemon import ROOT
 from tests.support.lab import BLOCK_BYTES, VOLUME, BaseLab, LabNode
 from tests.support.ledger import Ledger
+from tests.support.listing import wait_all_up
 
 NAMES = ("alpha", "beta", "gamma", "delta")
 
@@ -54,8 +53,12 @@ class InstalledNode(LabNode):
     def state_dir(self) -> Path:
         return self.folder / "var/lib/repl"
 
+    @property
+    def backings(self) -> Path:
+        return self.folder / "srv/repl"
+
     def repld_command(self) -> list[str]:
-        return [*self.wrapper, "repld", "--config", f"/{files.CONFIGURATION}"]
+        return [*(self.wrapper or ["repld"]), "--config", f"/{files.CONFIGURATION}"]
 
     def popen(self, command: list[str], **options: Any) -> subprocess.Popen[Any]:
         return self.machine.popen(self.with_programs(*command), **options)
@@ -79,13 +82,23 @@ class ClusterLab(BaseLab):
     @classmethod
     @contextlib.contextmanager
     def make(
-        cls, *, lease_s: float = 1.0, cluster: Mapping[str, str] | None = None
+        cls,
+        *,
+        lease_s: float = 1.0,
+        cluster: Mapping[str, str] | None = None,
+        can_step: bool = False,
     ) -> Iterator[ClusterLab]:
-        """Yield a running cluster without volumes. `cluster` has texts for keys of `[cluster]`."""
+        """Yield a running cluster without volumes. `cluster` has texts for keys of `[cluster]`.
+
+        can_step: the daemons are those of `tests.support.stepping`, with their nodes' folders.
+        """
         with contextlib.ExitStack() as stack:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="repl-lab-")))
             install_programs(folder / "bin")
             nodes = tuple(InstalledNode(n, folder / n, (VOLUME,), REPLICATION_PORT) for n in NAMES)
+            stepping = ("env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "tests.support.stepping")
+            for node in nodes if can_step else ():
+                node.wrapper = (*stepping, str(node.folder))
             lab = cls(folder, *nodes[:2])
             lab.all, lab.voters, lab._keys = nodes, {}, dict(cluster or {})
             lab.ledger = Ledger(VOLUME.size_bytes // BLOCK_BYTES, seed=28)
@@ -166,14 +179,4 @@ class ClusterLab(BaseLab):
 
     def wait_listed(self) -> None:
         """Wait until each daemon that runs lists all that run as up, and with room."""
-        running = [node for node in self.all if node.process is not None]
-
-        def has_all(node: InstalledNode) -> bool:
-            try:
-                listed = Client(str(node.control)).run(ClusterList())["nodes"]
-            except ReplError as error:
-                raise AssertionError(error) from error
-            ready = {each["name"] for each in listed if each["up"] and each["room_bytes"]}
-            return ready >= {each.name for each in running}
-
-        wait_for(lambda: all(map(has_all, running)), what="all nodes are listed")
+        wait_all_up([node for node in self.all if node.process is not None])

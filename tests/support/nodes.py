@@ -37,6 +37,8 @@ class ClusterNode(Node):
 
     def config_text(self) -> str:
         lines = [super().config_text()]
+        if self.cluster is not None and self.tls_folder is None:
+            lines[0] = lines[0].replace("[node]\n", "[node]\ninsecure = true\n")
         for name, port in self.known.items():
             if self.peer is None or name != self.peer[0]:
                 lines += [f"[peers.{name}]", f'address = "127.0.0.1:{port}"', ""]

@@ -22,6 +22,7 @@ from pathlib import Path
 
 from tests.support.daemon import ROOT, Node, wait_for
 from tests.support.ledger_client import LedgerClient
+from tests.torture import cluster
 from tests.torture.demand import demand_service
 from tests.torture.faults import FAULTS, nothing_to_mend
 from tests.torture.plan import (
@@ -282,7 +283,12 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--seed", type=int, help="what decides the faults: drawn if not given")
     parser.add_argument("--first-round", type=int, default=1, help="begin with this one's plan: 1")
     parser.add_argument("--keep", type=Path, default=KEPT, help="folder for a failure's evidence")
-    parser.add_argument("--engine", choices=KINDS, default="manual", help="etcd: no operator")
+    parser.add_argument(
+        "--engine",
+        choices=(*KINDS, "cluster"),
+        default="manual",
+        help="etcd: no operator; cluster: four nodes",
+    )
     parser.add_argument("--no-sickness", action="store_true", help="fast disks, and no service")
     arguments = parser.parse_args(argv)
     sicken = not arguments.no_sickness and can_sicken()
@@ -302,7 +308,10 @@ def main(argv: list[str] | None = None) -> int:
     if not sicken and not arguments.no_sickness:
         print("without root, FUSE, loop devices and namespaces no node gets sick", flush=True)
     try:
-        tally = torture(seed, rounds, ends_s, arguments.keep, arguments.engine, sicken=sicken)
+        if arguments.engine == "cluster":
+            tally = cluster.torture(seed, rounds, ends_s)
+        else:
+            tally = torture(seed, rounds, ends_s, arguments.keep, arguments.engine, sicken=sicken)
     except KeyboardInterrupt:
         print("interrupted", file=sys.stderr)
         return 130

@@ -28,13 +28,14 @@ REQUEST_S = 1
 TIMEOUT_S = 120.0
 #: While etcd elects a leader, the wait goes on.
 OUTAGE_S = 15.0
+_SIZE = parameters.Parsed("size", parameters.volume_size)
 
 Reply = dict[str, Any]
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def _waiting_options(timeout_s: float | None) -> Callable[[F], F]:
-    limit = "By default, no limit." if timeout_s is None else f"By default {timeout_s:g} s."
+def _waiting_options(timeout_s: float | None, default: str = "no limit") -> Callable[[F], F]:
+    limit = f"By default, {default}." if timeout_s is None else f"By default {timeout_s:g} s."
     timeout = click.option(
         "--timeout",
         metavar="TIME",
@@ -124,10 +125,14 @@ def _where(entry: Reply) -> str:
 
 @click.command()
 @click.argument("name", metavar="VOL", type=parameters.VOLUME)
-@click.argument(
-    "size_bytes", metavar="SIZE", type=parameters.Parsed("size", parameters.volume_size)
+@click.argument("words", metavar="SIZE [KEY=VALUE]...", nargs=-1)
+@click.option(
+    "--from",
+    "source",
+    metavar="VOL@SNAPSHOT",
+    help="Begin with a full copy of that snapshot. SIZE is then that of the snapshot by default.",
 )
-@click.argument("settings", metavar="[KEY=VALUE]...", nargs=-1)
+@click.option("--only-copy", hidden=True)
 @click.option(
     "--mount",
     metavar="DIR",
@@ -142,14 +147,15 @@ def _where(entry: Reply) -> str:
     multiple=True,
     help="Keep that node's replica on this blank device, not in a file.",
 )
-@_waiting_options(TIMEOUT_S)
+@_waiting_options(None, f"{TIMEOUT_S:g} s, and no limit with --from")
 @pass_session
 def create(
     session: Session,
     /,
     name: str,
-    size_bytes: int,
-    settings: tuple[str, ...],
+    words: tuple[str, ...],
+    source: str | None,
+    only_copy: str | None,
     mount: str | None,
     mkfs: str | None,
     nodes: str | None,
@@ -160,6 +166,14 @@ def create(
 
     If a node cannot make its replica, nothing is left of the volume.
     """
+    if only_copy and source:
+        _copy(session, name, source, only_copy)
+        return
+    has_size = bool(words) and "=" not in words[0]
+    if not (has_size or source):
+        raise UsageError(f"{name} needs a size.", "", f"replctl create {name} 10GiB")
+    size_bytes = _SIZE.convert(words[0], None, click.get_current_context()) if has_size else 0
+    waiting["timeout"] = waiting["timeout"] or (None if source else TIMEOUT_S)
     mounts = [f"start+=mount:{mount}"] if mount else []
     reply = _order(
         session,
@@ -168,15 +182,28 @@ def create(
         **waiting,
         name=name,
         size_bytes=size_bytes,
+        source=source or "",
         nodes=nodes or "",
         backings=_lines(backing),
         filesystem=mkfs or "",
-        settings=_lines([*mounts, *settings]),
+        settings=_lines([*mounts, *words[has_size:]]),
     )
-    sentence = f"{name} ({units.format_size(size_bytes)}) is {_where(reply['entry'])}."
-    if mount and mkfs:
+    entry = reply["entry"]
+    sentence = f"{name} ({units.format_size(entry['size_bytes'])}) is {_where(entry)}."
+    if mount and (mkfs or source):
         sentence += f" It is mounted there on {mount}."
     _finish(session, reply, sentence)
+
+
+def _copy(session: Session, name: str, source: str, snapshot_id: str) -> None:
+    """Do the daemon's copying for `create --from`. The imports would slow every other command."""
+    from repl.backup.apply import Target
+    from repl.backup.clone import clone
+    from repl.cli.daemon_volumes import DaemonVolumes
+
+    address = DaemonVolumes(session.client).address(name)
+    clone(Target(session.client, address, name), source, snapshot_id)
+    session.object({})
 
 
 @click.command("set")

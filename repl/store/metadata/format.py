@@ -29,7 +29,7 @@ from repl.core.model.record import (
 from repl.store.metadata.record_json import FormatError, from_json, to_json
 from repl.store.stamp import Stamp
 
-FORMAT_VERSION = 7
+FORMAT_VERSION = 8
 #: Older versions are read too; see `_migrate`.
 FORMAT_VERSION_MIN = 1
 #: The size of a sampled piece. It divides every extent size, so one write intent covers a piece.
@@ -278,11 +278,12 @@ def _migrate(fields: Any, version: int) -> None:
         _add_to_each(record.get("lineage"), {"standby": ""})
     if version < 7:
         if isinstance(record := fields.get("facts"), dict):
-            record |= {"moved_from": "", "moved_to": "", "move_generation": 0}
-            record |= {"digests_id": 0, "digests_serial": 0, "voided_holder": 0}
-            _add_to_each(record.get("lineage"), {"holder": "", "holder_number": 0})
+            record |= {"digests_id": 0, "digests_serial": 0}
         if isinstance(epochs := fields.get("epochs"), list):
             epochs += [1, 1]
+    if version < 8 and isinstance(record := fields.get("facts"), dict):
+        record |= {"moved_from": "", "moved_to": "", "move_generation": 0, "voided_holder": 0}
+        _add_to_each(record.get("lineage"), {"holder": "", "holder_number": 0})
 
 
 def _add_to_each(objects: Any, keys: dict[str, Any]) -> None:

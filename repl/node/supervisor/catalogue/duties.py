@@ -16,6 +16,7 @@ from repl.api import commands
 from repl.api.commands import JsonObject
 from repl.api.declaration import Command
 from repl.api.schema import VolumeStatus
+from repl.api.standby import COPY_SNAPSHOT
 from repl.api.status import is_in_sync, problem_code
 from repl.catalogue.entries import VolumeEntry
 from repl.catalogue.reports import Trouble, View
@@ -39,6 +40,8 @@ _PASSING: Final = (
     "VOLUME_BUSY",
     "NOT_PRIMARY",
     "TIMED_OUT",
+    "RESTORE_INTERRUPTED",
+    "DAEMON_UNREACHABLE",
 )
 
 Run = Callable[[Command, str], Awaitable[JsonObject]]
@@ -82,7 +85,11 @@ class Duties:
                 and problem_code(status) == "BACKING_UNKNOWN"
             ):
                 return self._begin(name, "adopt", lambda: self._adopt(entry, is_first), is_new)
-            if is_new and status["serving"] and is_in_sync(status):
+            # A copy may take longer than an order counts as current. It makes no generation.
+            is_copy = bool(entry.creation and entry.creation.source and reconciler.copy.is_fresh)
+            if (is_new or is_copy) and status["serving"] and is_in_sync(status):
+                if is_copy and entry.replicas[0] != replica:
+                    return self._begin(name, "switch", lambda: self._switch(name))
                 return self._begin(name, "create", lambda: self._finish_creation(entry), True)
             if is_first and is_in_sync(status) and status["promotable"]["ok"]:
                 return self._begin(name, "promote", lambda: self._promote(name))
@@ -138,6 +145,10 @@ class Duties:
         name = entry.name
         if entry.creation.filesystem:
             await self._make_filesystem(name, entry.creation.filesystem)
+        if source := entry.creation.source:
+            site = self._volumes[name].lifecycle.services.site
+            copy = f"--from={source}", f"--only-copy={entry.creation.source_id}"
+            await local_device.replctl(site, "create", name, *copy)
         status = await self._volumes.workers[name].ask_volume()
         volume_id = int(status.get("volume_id") or "0", 16)
 
@@ -147,6 +158,9 @@ class Duties:
             return replace(current, creation=None, volume_id=volume_id) if is_due else None
 
         await self._reconciler.copy.change(created)
+        if source:
+            with contextlib.suppress(ReplError):  # it only costs space
+                await self._run(commands.SnapshotDelete(name=COPY_SNAPSHOT), name)
 
     async def _make_filesystem(self, name: str, kind: str) -> None:
         """Mount it where its service will. That service then takes the mount over."""

@@ -54,6 +54,8 @@ class Member:
     ) -> None:
         self._reloader, self._volumes, self._complete = reloader, volumes, complete
         self.node = reloader.config.node.name
+        #: Runs a command on a volume, on whichever node has that.
+        self.run = run
         self._woken, self._has_news = asyncio.Event(), asyncio.Event()
         self._busy_until_s = 0.0
         self._reconciler = Reconciler(reloader, volumes, self._wake)

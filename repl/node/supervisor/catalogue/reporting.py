@@ -6,7 +6,7 @@ import contextlib
 import os
 import stat
 from collections.abc import Iterable
-from typing import Any, Final, cast
+from typing import Final
 
 import repl
 from repl.api import progress
@@ -86,8 +86,8 @@ def of_status(status: VolumeStatus, entry: VolumeEntry | None) -> ReplicaReport:
 
 
 def _holder_of(status: VolumeStatus) -> str:
-    holder = cast(dict[str, Any], status).get("holder")
-    return str(holder["node"]) if holder else ""
+    holder = status.get("holder")
+    return holder["node"] if holder else ""
 
 
 def _user_of(status: VolumeStatus) -> str:

@@ -10,7 +10,8 @@ from dataclasses import replace
 from typing import Final
 
 from repl.api import cluster_commands as commands
-from repl.api.commands import JsonObject
+from repl.api.commands import JsonObject, SnapshotList
+from repl.api.schema import SnapshotEntry
 from repl.attach.mount.filesystems import MAKERS
 from repl.catalogue import effects, orders, overview
 from repl.catalogue.effects import Lag
@@ -22,6 +23,7 @@ from repl.node.supervisor.catalogue.copy import random_id
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.commands.call import Call, handles
 from repl.vocabulary.errors import NoSuchThing, Refused, ReplError, UsageError
+from repl.vocabulary.units import format_size
 
 POLL_PAUSE_S: Final = 0.1
 WAIT_S_MAX: Final = 3600
@@ -116,9 +118,11 @@ async def read_cluster(member: Member) -> JsonObject:
 @handles(commands.ClusterCreate)
 async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
     member = _member(call, f"replctl volume create {command.name} --size SIZE")
-    order = _new_volume(command)
+    snapshot = await _snapshot(member, command) if command.source else None
     entry = await _ordered(
-        member, command, lambda v: orders.create(v, order, member.node, random_id)
+        member,
+        command,
+        lambda view: orders.create(view, _new_volume(command, snapshot), member.node, random_id),
     )
 
     def lags_of(view: View) -> list[Lag]:
@@ -132,12 +136,35 @@ async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
     return _result(member.copy.view(), entry.id, lags)
 
 
-def _new_volume(command: commands.ClusterCreate) -> orders.NewVolume:
+async def _snapshot(member: Member, command: commands.ClusterCreate) -> SnapshotEntry | None:
+    """Return the snapshot that a new order is to copy. Raises ReplError."""
+    volume, _, name = command.source.partition("@")
     what, advice = f"Cannot create {command.name}.", "replctl create --help"
+    if not (NAME_PATTERN.fullmatch(volume) and name):
+        raise UsageError(what, "the source is written as VOL@SNAPSHOT", advice)
+    if command.filesystem or command.backings:
+        why = "a copy gets no new filesystem, and begins in files"
+        raise UsageError(what, why, "move it to devices afterwards:  replctl move --help")
+    if command.only_wait:
+        return None
+    await member.copy.refresh(with_reports=True)
+    listed: list[SnapshotEntry] = (await member.run(SnapshotList(), volume))["snapshots"]
+    for each in listed:
+        if each["name"] == name:
+            return each
+    why, advice = f"{volume} has no snapshot {name}", f"replctl snapshot list {volume}"
+    raise NoSuchThing(what, why, advice, code="NO_SUCH_SNAPSHOT")
+
+
+def _new_volume(command: commands.ClusterCreate, source: SnapshotEntry | None) -> orders.NewVolume:
+    what, advice = f"Cannot create {command.name}.", "replctl create --help"
+    least_bytes = source["size_bytes"] if source else 0
     try:
-        size_bytes, _remark = kinds.volume_size(command.size_bytes)
+        size_bytes, _remark = kinds.volume_size(command.size_bytes or least_bytes)
     except ValueError as problem:
         raise UsageError(what, f"the size {problem}", advice) from None
+    if size_bytes < least_bytes:
+        raise UsageError(what, f"{command.source} has {format_size(least_bytes)}", advice)
     if command.filesystem not in ("", *MAKERS):
         raise UsageError(what, f"the filesystems are {' and '.join(MAKERS)}", advice)
     pairs = [line.partition("=") for line in command.backings.splitlines()]
@@ -146,10 +173,13 @@ def _new_volume(command: commands.ClusterCreate) -> orders.NewVolume:
     return orders.NewVolume(
         command.name,
         size_bytes,
-        Creation(command.filesystem, "", int(time.time())),
+        Creation(
+            command.filesystem, int(time.time()), command.source, source["id"] if source else ""
+        ),
         command.settings.splitlines(),
         list(filter(None, command.nodes.split(","))),
         {node: device for node, _, device in pairs},
+        source["nodes"] if source else (),
     )
 
 

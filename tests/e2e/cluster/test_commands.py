@@ -2,60 +2,26 @@
 
 from __future__ import annotations
 
-import json
+import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
 
-from repl.api.client import Client
-from repl.api.cluster_commands import ClusterList
+from repl.api.status import is_connected
 from tests.support import libnbd
 from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import LedgerClient, judge_over_nbd
+from tests.support.listing import code_of, ctl, listed, wait_all_up, wait_healthy, wait_listed
 from tests.support.nodes import Nodes
 
 DATA = b"kept" * 1024
 
 
-def ctl(node, *arguments, exit_status=0):
-    done = node.ctl("--json", *arguments, deadline_s=120)
-    assert done.returncode == exit_status, done.stdout + done.stderr
-    return json.loads(done.stdout)
-
-
-def code_of(node, *arguments):
-    done = node.ctl("--json", *arguments, deadline_s=120)
-    assert done.returncode, done.stdout
-    return json.loads(done.stdout)["error"]["code"]
-
-
-def listed(node, name=None):
-    volumes = {
-        each["name"]: each for each in Client(str(node.control)).run(ClusterList())["volumes"]
-    }
-    return volumes if name is None else volumes.get(name)
-
-
-def wait_listed(node, name, condition, deadline_s=60):
-    wait_for(
-        lambda: (each := listed(node, name)) and condition(each), what=name, deadline_s=deadline_s
-    )
-    return listed(node, name)
-
-
-def wait_healthy(node, name):
-    return wait_listed(node, name, lambda v: v["in_sync"] and v["primary"] and not v["move"])
-
-
 def start(nodes):
-    def is_listed_by(node):
-        found = Client(str(node.control)).run(ClusterList())["nodes"]
-        return sum(each["up"] and each["room_bytes"] > 0 for each in found) == len(nodes.all)
-
     nodes.start()
-    wait_for(lambda: all(map(is_listed_by, nodes)), what="all nodes are listed")
+    wait_all_up(nodes.all)
     return nodes.all
 
 
@@ -108,6 +74,10 @@ def test_a_wrong_order_gets_its_code_and_leaves_nothing(tmp_path):
             ("NO_SUCH_NODE", "create new 8MiB --nodes alpha,omega"),
             ("NO_PLACE", "create new 8MiB --nodes beta,gamma"),
             ("NO_PLACE", "create new 60TiB"),
+            ("USAGE", "create new"),
+            ("USAGE", "create new --from db"),
+            ("NO_SUCH_VOLUME", "create new --from none@then"),
+            ("NO_SUCH_SNAPSHOT", "create new --from db@then"),
             ("USAGE", "create new 8MiB --nodes alpha,beta,gamma"),
             ("USAGE", "create new 8MiB colour=red"),
             ("BACKING_UNKNOWN", f"create new 8MiB --backing beta={used}"),
@@ -190,6 +160,40 @@ def test_a_blank_machine_fetches_its_volumes_and_two_make_no_empty_one():
             lambda v: any(p.get("last_handshake") for p in v["peers"]), "met", "db"
         )
         assert not found["generation"]["counter"] and listed(gamma, "db")["level"] == "critical"
+
+
+@pytest.mark.slow
+def test_a_primary_that_returns_blank_before_a_takeover_fetches_its_volume():
+    with Nodes.make(3, lease_s=2) as nodes:
+        alpha, beta, gamma = start(nodes)
+        ctl(alpha, "create", "db", "8MiB", "--nodes", "alpha,beta")
+        transfer(alpha, "db", DATA)
+        wait_listed(gamma, "db", lambda v: v["level"] == "ok")
+        nodes.voters.send_signal(signal.SIGSTOP)
+        catalogue = (alpha.state_dir / "catalogue.json").read_bytes()
+        alpha.wipe()
+        alpha.state_dir.mkdir()
+        (alpha.state_dir / "catalogue.json").write_bytes(catalogue)
+        alpha.start()
+        beta.wait_volume(lambda v: is_connected(v["peers"][0]), "has met the blank node", "db")
+        nodes.voters.send_signal(signal.SIGCONT)
+        assert transfer(nodes[wait_healthy(gamma, "db")["primary"]], "db") == DATA
+
+
+@pytest.mark.slow
+def test_a_new_volume_is_a_copy_of_a_snapshot():
+    with Nodes.make(3) as nodes:
+        alpha, _beta, gamma = start(nodes)
+        ctl(alpha, "create", "db", "8MiB", "--nodes", "alpha,beta")
+        transfer(alpha, "db", DATA)
+        ctl(alpha, "snapshot", "create", "db", "then")
+        transfer(alpha, "db", b"late" * 1024)
+        assert code_of(gamma, "create", "new", "4MiB", "--from", "db@then") == "USAGE"
+        entry = ctl(gamma, "create", "new", "--from", "db@then", "--nodes", "gamma")["entry"]
+        assert entry["size_bytes"] == 8 * MIB and "gamma" in entry["nodes"]
+        assert transfer(nodes[entry["primary"]], "new") == DATA
+        assert next(gamma.backings.iterdir()).read_bytes().startswith(DATA)
+        wait_for(lambda: not ctl(gamma, "snapshot", "list", "new")["snapshots"])
 
 
 @pytest.mark.slow

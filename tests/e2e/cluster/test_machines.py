@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.e2e.test_catalogue import wait_healthy
 from tests.support.daemon import wait_for
 from tests.support.lab import is_ready
 from tests.support.lab_cluster import ClusterLab
+from tests.support.listing import wait_healthy
 from tests.support.pair import is_in_sync
 from tests.support.probes import no_network_namespaces
 

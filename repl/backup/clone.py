@@ -1,0 +1,76 @@
+"""Fill a new volume with a snapshot of another one, as a restore that keeps clients out."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Final
+
+from repl.api.commands import (
+    RestoreBegin,
+    RestoreFinish,
+    RestoreWrite,
+    SnapshotDelete,
+    SnapshotList,
+)
+from repl.api.standby import COPY_ID
+from repl.attach.client.connect import NoConnection
+from repl.attach.client.export_image import ExportImage
+from repl.attach.client.extents import data_extents
+from repl.backup.apply import Target, Writer
+from repl.backup.restore import filled
+from repl.vocabulary.errors import Refused
+
+CHUNK_BYTES: Final = 1 << 20
+
+
+def clone(target: Target, export: str, snapshot_id: str) -> None:
+    """Copy VOL@SNAPSHOT onto a blank volume, unless that is done. Raises ReplError."""
+    # Each attempt takes a snapshot to roll back to. Only one that has succeeded deletes them.
+    if _named(target, "rollback") or not _named(target, "restored"):
+        _copy(target, export, snapshot_id)
+    for name in _named(target, "rollback"):
+        target.client.run(SnapshotDelete(name=name), target.volume)
+
+
+def _named(target: Target, kind: str) -> list[str]:
+    listed = target.client.run(SnapshotList(), target.volume)["snapshots"]
+    return [each["name"] for each in listed if each["kind"] == kind]
+
+
+def _copy(target: Target, export: str, snapshot_id: str) -> None:
+    client, volume, (source, _, _) = target.client, target.volume, export.partition("@")
+    what, listing = f"{export} is not copied.", client.run(SnapshotList(), source)
+    if all(each["id"] != snapshot_id for each in listing["snapshots"]):
+        advice = f"replctl snapshot list {source}"
+        raise Refused(what, "it was deleted meanwhile", advice, code="SNAPSHOT_FAILED")
+    try:
+        with contextlib.ExitStack() as stack:
+            image = ExportImage(target.address, export, f"snapshot {snapshot_id}")
+            stack.callback(image.close)
+            begun = client.run(RestoreBegin(), volume)
+            writer = Writer(target.address, begun["export"])
+            stack.callback(writer.close)
+            client.run(RestoreWrite(ticket=begun["ticket"]), volume)
+            for offset, length in data_extents(target.address, export, image.size_bytes):
+                for at in range(offset, offset + length, CHUNK_BYTES):
+                    data = _read(image, at, min(CHUNK_BYTES, offset + length - at), source)
+                    for start, end in filled(data):
+                        part = memoryview(data)[start:end]
+                        writer.send(at + start, len(part), part)
+            writer.drain()
+            client.run(RestoreFinish(ticket=begun["ticket"], backup=COPY_ID), volume)
+    except (NoConnection, OSError) as error:
+        advice = "replctl status"
+        raise Refused(what, str(error), advice, code="RESTORE_INTERRUPTED") from error
+
+
+def _read(image: ExportImage, offset: int, length: int, source: str) -> bytes:
+    try:
+        return image.read(offset, length)
+    except OSError as error:
+        raise Refused(
+            f"The snapshot of {source} is not copied.",
+            f"byte {offset} cannot be read: it is damaged, or the snapshot is given up",
+            f"replctl verify {source} --heal",
+            code="SNAPSHOT_FAILED",
+        ) from error

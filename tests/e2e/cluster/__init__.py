@@ -1,0 +1,1 @@
+"""The cluster's catalogue on real daemons, with a real etcd."""

@@ -1,0 +1,93 @@
+"""Commands on a cluster's catalogue, waits for what `replctl list` shows, and a judge of it all."""
+
+import json
+
+from repl.api.client import Client
+from repl.api.cluster_commands import ClusterList
+from repl.vocabulary.errors import ReplError
+from tests.support.daemon import wait_for
+from tests.support.ledger_client import judge_over_nbd
+
+DEADLINE_S = 120
+
+
+def ctl(node, *arguments, exit_status=0):
+    done = node.ctl("--json", *arguments, deadline_s=DEADLINE_S)
+    assert done.returncode == exit_status, done.stdout + done.stderr
+    return json.loads(done.stdout)
+
+
+def code_of(node, *arguments):
+    done = node.ctl("--json", *arguments, deadline_s=DEADLINE_S)
+    assert done.returncode, done.stdout
+    return json.loads(done.stdout)["error"]["code"]
+
+
+def cluster_of(node):
+    try:
+        return Client(str(node.control)).run(ClusterList())
+    except ReplError as error:
+        raise AssertionError(error) from error
+
+
+def listed(node, name=None):
+    volumes = {each["name"]: each for each in cluster_of(node)["volumes"]}
+    return volumes if name is None else volumes.get(name)
+
+
+def wait_listed(node, name, condition, deadline_s=60):
+    def seen():
+        each = listed(node, name)
+        assert each and condition(each), each
+        return each
+
+    return wait_for(seen, what=name, deadline_s=deadline_s)
+
+
+def is_healthy(volume):
+    return volume["in_sync"] and volume["primary"] and not (volume["move"] or volume["is_creating"])
+
+
+def wait_healthy(node, name, deadline_s=60):
+    return wait_listed(node, name, is_healthy, deadline_s)
+
+
+def wait_all_up(nodes):
+    """Wait until each of these nodes lists them all as up, and with room."""
+
+    def has_all(node):
+        found = cluster_of(node)["nodes"]
+        ready = {each["name"] for each in found if each["up"] and each["room_bytes"]}
+        return ready >= {each.name for each in nodes}
+
+    wait_for(lambda: all(map(has_all, nodes)), what="all nodes are listed")
+
+
+def judge_cluster(nodes, ledgers):
+    """Wait until the cluster is at rest with exactly these volumes, and judge every replica.
+
+    `ledgers` is by volume. No client may be writing. Returns the listed volumes.
+    """
+    by_name = {node.name: node for node in nodes}
+
+    def at_rest():
+        volumes = listed(nodes[0])
+        assert volumes.keys() == ledgers.keys(), volumes
+        for name, each in volumes.items():
+            assert is_healthy(each) and each["level"] == "ok", each
+            own = by_name[each["primary"]].volume(name)
+            assert own["serving"] and own["health"]["level"] == "ok", own["health"]
+        for node in nodes:
+            files = sorted(path.name.partition(".")[0] for path in node.backings.iterdir())
+            placed = sorted(name for name, each in volumes.items() if node.name in each["nodes"])
+            assert files == placed, (node.name, files, placed, node.status()["cluster"])
+        return (volumes,)
+
+    (volumes,) = wait_for(at_rest, what="the cluster is at rest", deadline_s=DEADLINE_S)
+    for name, each in volumes.items():
+        judge_over_nbd(ledgers[name], by_name[each["primary"]].uri(name))
+        for node in each["nodes"]:
+            ledgers[name].judge_file(next(by_name[node].backings.glob(f"{name}.*")))
+    for node in nodes:
+        assert "Traceback" not in node.log_text(), node.log_text()
+    return volumes

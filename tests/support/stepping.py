@@ -1,0 +1,84 @@
+"""`python -m tests.support.stepping FOLDER ARGUMENTS...`: a `repld` that halts after a chosen step.
+
+A step is something that the supervisor does for the catalogue, and that outlasts it. While the file
+`FOLDER/steps` exists, each step counts the number in it down. At 0, the supervisor writes the
+step's name into `FOLDER/halted`, and stops itself.
+"""
+
+import contextlib
+import functools
+import os
+import signal
+import sys
+from pathlib import Path
+
+
+def arm(folder, steps):
+    (folder / "halted").unlink(missing_ok=True)
+    (folder / "steps").write_text(str(steps))
+
+
+def halted_at(folder):
+    with contextlib.suppress(FileNotFoundError):
+        return (folder / "halted").read_text()
+    return ""
+
+
+def disarm(folder):
+    (folder / "steps").unlink(missing_ok=True)
+
+
+def _count(folder, name):
+    with contextlib.suppress(FileNotFoundError, ValueError), (folder / "steps").open("r+") as file:
+        left = int(file.read()) - 1
+        os.pwrite(file.fileno(), b"%-9d" % left, 0)
+        if not left:
+            (folder / "halted").write_text(name)
+            os.kill(os.getpid(), signal.SIGSTOP)
+
+
+def _install(folder):
+    from repl.etcd.catalogue import EtcdCatalogue
+    from repl.node.supervisor.catalogue import removal, stored
+    from repl.node.supervisor.catalogue.duties import Duties
+    from repl.node.supervisor.reload.reloader import Reloader
+    from repl.node.supervisor.services import local_device
+    from repl.node.supervisor.volumes import Volumes
+
+    async def awaited(name, step, *arguments, **options):
+        if (result := await step(*arguments, **options)) is not False:
+            _count(folder, name)
+        return result
+
+    for owner, name in (
+        (EtcdCatalogue, "write"),
+        (Volumes, "add"),
+        (Volumes, "forget"),
+        (Duties, "_promote"),
+        (Duties, "_switch"),
+        (Reloader, "forget_file_volume"),
+        (local_device, "replctl"),
+    ):
+        step = functools.partial(awaited, name, getattr(owner, name))
+        setattr(owner, name, lambda *arguments, step=step, **options: step(*arguments, **options))
+    save, discard = stored.save, removal.discard
+
+    def saving(state_dir, new):
+        old = stored.load(state_dir) or stored.Stored()
+        save(state_dir, new)
+        if new.held != old.held or new.nodes != old.nodes:
+            _count(folder, "save")
+
+    def discarding(*arguments):
+        note = discard(*arguments)
+        _count(folder, "discard")
+        return note
+
+    stored.save, removal.discard = saving, discarding
+
+
+if __name__ == "__main__":
+    from repl.node.main import main
+
+    _install(Path(sys.argv[1]))
+    sys.exit(main(sys.argv[2:]))

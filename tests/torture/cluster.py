@@ -1,0 +1,142 @@
+"""Four real nodes with a catalogue, under random orders and faults at once, judged by the ledger.
+
+Any order may fail. After each round the faults end, and the cluster must come to rest by itself:
+each volume served and in sync on two nodes, with every acknowledged write, and no other file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import signal
+import subprocess
+import time
+from collections import Counter
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+
+from tests.support.daemon import wait_for
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import RestingClient
+from tests.support.listing import ctl, judge_cluster, listed, wait_all_up
+from tests.support.nodes import ClusterNode, Nodes
+
+VOLUMES = ("a", "b", "c")
+#: An order's volume that no client uses.
+SPARE = "spare"
+LASTS_MAX_S = 4.0
+#: This outlasts `replace_after` and the time until a node counts as down.
+DEAD_S = 16.0
+
+
+class Round:
+    """The orders and faults that one seed draws for the cluster as it is."""
+
+    def __init__(self, nodes: Nodes, volumes: dict, dice: random.Random) -> None:
+        self._nodes, self._volumes, self._dice = nodes, volumes, dice
+        self._made = f"s{dice.getrandbits(32):x}"
+        self.done: Counter[str] = Counter()
+
+    def order(self) -> tuple[ClusterNode, float, tuple[str, ...]]:
+        dice = self._dice
+        name, node = dice.choice(VOLUMES), dice.choice(self._nodes.all).name
+        holder = dice.choice(self._volumes[name]["nodes"])
+        waits = [
+            *[("move", name, f"--from={holder}")] * 4,
+            ("move", name, "--cancel"),
+            ("node", "drain", node),
+            ("node", "drain", node, "--replicas"),
+            ("set", name, f"snapshots.daily={dice.randint(1, 9)}"),
+            ("create", SPARE, "4MiB"),
+        ]
+        others = [
+            ("snapshot", "create", name, self._made),
+            ("switch", name, f"--to={holder}"),
+            ("verify", name, "--heal", "--background"),
+        ]
+        words = dice.choice([*((*each, "--timeout=8") for each in waits), *others])
+        return dice.choice(self._nodes.all), dice.uniform(0, 1), words
+
+    def give(self, node: ClusterNode, delay_s: float, words: tuple[str, ...]) -> None:
+        time.sleep(delay_s)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            done = node.ctl(*words, deadline_s=30)
+            print(f"  {node.name}: {' '.join(words)}: {done.returncode}", flush=True)
+            assert "Traceback" not in done.stderr, done.stderr
+            self.done[words[0]] += not done.returncode
+
+    def strike(self, may_wipe: bool) -> None:
+        dice, voters = self._dice, self._nodes.voters
+        node, lasts_s = dice.choice(self._nodes.all), dice.uniform(0, LASTS_MAX_S)
+        kinds = ["kill", "kill", "worker", "freeze", "stop", "dead", "voters", "etcd wiped"]
+        kind = dice.choice(kinds + ["wipe"] * may_wipe)
+        time.sleep(dice.uniform(0.3, 2))
+        print(f"  {kind}: {node.name}, {lasts_s:.1f} s", flush=True)
+        self.done[kind] += 1
+        if kind == "worker":
+            with contextlib.suppress(AssertionError, ProcessLookupError):  # it may have none
+                node.signal_worker(signal.SIGKILL, dice.choice(VOLUMES))
+            return
+        if kind == "etcd wiped":
+            voters.wipe()
+            return
+        begin, end = {
+            "freeze": (node.freeze, node.thaw),
+            "stop": (node.stop, node.start),
+            "wipe": (node.wipe, node.start),
+            "voters": (voters.kill, voters.start),
+        }.get(kind, (node.kill, node.start))
+        begin()
+        time.sleep(DEAD_S if kind == "dead" else lasts_s)
+        end()
+
+    def tidy_up(self) -> None:
+        """Take back what would keep the cluster from its rest. A command may meet an election."""
+        alpha = self._nodes.all[0]
+        wait_all_up(self._nodes.all)
+        for node in self._nodes:
+            wait_for(lambda node=node: ctl(alpha, "node", "resume", node.name), deadline_s=120)
+        if listed(alpha, SPARE):
+            wait_for(lambda: ctl(alpha, "delete", SPARE, "--confirm", SPARE), deadline_s=120)
+
+
+def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
+    """Play the rounds, and return a summary. Raises AssertionError if a promise is broken."""
+    done, played = Counter[str](), 0
+    with Nodes.make(4, cluster=("replace_after = 2",), lease_s=2) as nodes:
+        nodes.start()
+        wait_all_up(nodes.all)
+        ledgers = {name: Ledger(1024, seed=seed, block_bytes=4096) for name in VOLUMES}
+        for name in VOLUMES:
+            ctl(nodes.all[0], "create", name, "4MiB")
+        volumes = judge_cluster(nodes.all, ledgers)
+        for number in rounds:
+            if time.monotonic() > ends_s:
+                break
+            print(f"round {number}", flush=True)
+            dice = random.Random(f"{seed}/{number}")
+            this = Round(nodes, volumes, dice)
+            orders = [this.order() for _ in range(dice.randint(1, 3))]
+            with contextlib.ExitStack() as stack:
+                clients = [
+                    stack.enter_context(_client(nodes, name, ledgers[name], number))
+                    for name in VOLUMES
+                ]
+                with ThreadPoolExecutor() as pool:
+                    given = [pool.submit(this.give, *each) for each in orders]
+                    # Only a first fault meets two replicas of each volume, so that one may go.
+                    for count in range(dice.randint(1, 2)):
+                        this.strike(may_wipe=not count)
+                    for each in given:
+                        each.result()
+                this.tidy_up()
+                for client in clients:
+                    client.wait_acknowledged(20, deadline_s=120)
+            volumes = judge_cluster(nodes.all, ledgers)
+            done, played = done + this.done, played + 1
+    return f"{played} rounds; {', '.join(f'{n} × {what}' for what, n in sorted(done.items()))}"
+
+
+def _client(nodes: Nodes, name: str, ledger: Ledger, seed: int) -> RestingClient:
+    uris = [node.uri(name) for node in nodes]
+    return RestingClient(ledger, uris, seed=seed, depth=2, flush_every=8, reconnect=True)
