@@ -203,7 +203,7 @@ def _copy(session: Session, name: str, source: str, snapshot_id: str) -> None:
 
     address = DaemonVolumes(session.client).address(name)
     clone(Target(session.client, address, name), source, snapshot_id)
-    session.object({})
+    session.object({"source": source})
 
 
 @click.command("set")

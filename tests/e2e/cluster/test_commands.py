@@ -8,13 +8,13 @@ from contextlib import ExitStack
 
 import pytest
 
-from repl.api.status import is_connected
 from tests.support import libnbd
 from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import LedgerClient, judge_over_nbd
 from tests.support.listing import code_of, ctl, listed, wait_all_up, wait_healthy, wait_listed
 from tests.support.nodes import Nodes
+from tests.support.pair import is_in_sync
 
 DATA = b"kept" * 1024
 
@@ -175,9 +175,12 @@ def test_a_primary_that_returns_blank_before_a_takeover_fetches_its_volume():
         alpha.state_dir.mkdir()
         (alpha.state_dir / "catalogue.json").write_bytes(catalogue)
         alpha.start()
-        beta.wait_volume(lambda v: is_connected(v["peers"][0]), "has met the blank node", "db")
+        beta.wait_volume(
+            lambda v: v["peers"][0]["connection_state"] == "refused", "has met the blank node", "db"
+        )
         nodes.voters.send_signal(signal.SIGCONT)
-        assert transfer(nodes[wait_healthy(gamma, "db")["primary"]], "db") == DATA
+        beta.wait_volume(lambda v: v["serving"] and is_in_sync(v), "has taken over", "db")
+        assert next(alpha.backings.iterdir()).read_bytes().startswith(DATA)
 
 
 @pytest.mark.slow
