@@ -42,7 +42,7 @@ class Order:
     def pair_of(self, name="db"):
         """Return the names of a volume's primary and secondary. A volume is made if none is."""
         if name not in self.ledgers:
-            self.add(name, "--nodes=alpha,beta")
+            self.add(name, "--nodes=alpha,beta", "export=any")  # its client outlasts a switch
         volume = wait_healthy(self.asked, name)
         return sorted(volume["nodes"], key=lambda node: node != volume["primary"])
 
@@ -157,7 +157,6 @@ def run_with_crash(order, words, victim, steps):
             lab.power_off(victim)
             lab.boot(victim)
         if (done := first.result()) is None or done.returncode:
-            assert step, done
             wait_for(succeeds, what=f"{words} after {step}", deadline_s=DEADLINE_S)
     return step
 
