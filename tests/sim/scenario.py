@@ -349,6 +349,10 @@ class Scenario:
         for client in self.clients:
             client.stop()
         self._wait("all requests to be answered", self._idle, CONVERGENCE_S)
+        if world.primary() is None:
+            # A write that began on a slow disk has outlasted the fault, and the primary gave way.
+            self._wait_until_well()
+            self._until_primary()
         primary = world.primary()
         assert primary is not None
         self._wait("no ghosts", lambda: not primary.ghosts, CONVERGENCE_S)
