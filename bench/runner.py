@@ -149,7 +149,7 @@ class Runner:
             rounds = self._suite.rounds
             for sample in range(repetition * rounds, (repetition + 1) * rounds):
                 for number, row in enumerate(rows):
-                    self._row(row, up, sample, number)
+                    self.take_row(row, up, sample, number)
             for key, served in up.items() if stage is not Stage.DATABASE else ():
                 with self._noting(key, f"comparing copies, {stage.value}", repetition):
                     self._check(key, served, stage, repetition)
@@ -178,7 +178,8 @@ class Runner:
                 stack.enter_context(held(copy))
         return served
 
-    def _row(self, row: Row, up: dict[str, Served], repetition: int, number: int) -> None:
+    def take_row(self, row: Row, up: dict[str, Served], repetition: int, number: int) -> None:
+        """Take one sample of each contender that is up, one after the other."""
         # Those who are compared get the same: the time does not run out between them.
         if self._retakes_left_s <= 0 and not row.tied:
             self._retakes = 0

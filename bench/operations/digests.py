@@ -1,12 +1,15 @@
 """What stored digests cost: each row of the headline table, and a worker's memory.
 
-A pair with digests and one with `digests = false` take each row directly after each other.
+Runs that follow each other differ by more than the cost. So a pair with digests and one with
+`digests = false` take each row at the same time, on one processor that they share evenly.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -19,15 +22,27 @@ from bench.contenders.ours import Repl
 from bench.operations.figure import Figure
 from bench.operations.verify import verify_rate
 from bench.processes import ContenderBroke
-from bench.runner import DISK_DEADLINE_S, Runner
+from bench.runner import DISK_DEADLINE_S, Runner, rotated
 from bench.scale import pairs
 from repl.vocabulary.units import format_size
 from tests.support.daemon import VolumeSpec
 
 SPEED_MIN, MEMORY_GROWTH_MAX = 0.97, 1.05
 KEYS = WITH, WITHOUT = "digests", "no-digests"
+#: Where a file lies on the disk changes its speed by more than the cost. So many pairs are started,
+#: and the table's volumes and counts of requests shrink by this factor.
+SHRINK = 4
+SIZES = {**cells.SIZES, Stage.DISK: cells.SIZES[Stage.DISK] // SHRINK}
 SUITE = replace(
-    cells.QUICK, rows=tuple(replace(row, contenders=KEYS) for row in cells.QUICK.rows), rounds=4
+    cells.QUICK,
+    rows=tuple(
+        replace(
+            row, contenders=KEYS, workload=replace(row.workload, count=row.workload.count // SHRINK)
+        )
+        for row in cells.QUICK.rows
+    ),
+    repetitions=6,
+    rounds=1,
 )
 #: The sizes of the full volumes whose workers are compared.
 MEMORY_SIZES = (GIB, 8 * GIB)
@@ -36,34 +51,42 @@ MEMORY_SIZES = (GIB, 8 * GIB)
 def measure(
     directory: Path,
     suite: Suite = SUITE,
-    sizes: Mapping[Stage, int] = cells.SIZES,
+    sizes: Mapping[Stage, int] = SIZES,
     memory_sizes: tuple[int, int] = MEMORY_SIZES,
 ) -> list[Figure]:
     """Return a ratio for each row that can run here, and the memory. Raises ContenderBroke."""
-    contenders = {
-        WITH: Repl(WITH, WITH, replicated=True),
-        WITHOUT: Repl(WITHOUT, WITHOUT, replicated=True, options=("digests = false",)),
-    }
-    runner = _CoveredRunner(suite, contenders, directory, partial(print, file=sys.stderr), sizes)
-    runner.run()
+    options = {WITH: ("spin = false",), WITHOUT: ("spin = false", "digests = false")}
+    contenders = {key: Repl(key, key, replicated=True, options=options[key]) for key in KEYS}
+    runner = _BothAtOnce(suite, contenders, directory, partial(print, file=sys.stderr), sizes)
+    runner.ratios, processors = {}, os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {max(processors)})  # the nodes and the clients inherit it
+    try:
+        runner.run()
+    finally:
+        os.sched_setaffinity(0, processors)
     if runner.breakages or any(each.difference_offset is not None for each in runner.checks):
         raise ContenderBroke(f"{runner.breakages or runner.checks}")
-    samples = {(cell.row, cell.contender): cell.samples for cell in runner.cells}
-    figures = []
-    for row in (row for row in suite.rows if (row.key, WITH) in samples):
-        both = zip(samples[row.key, WITH], samples[row.key, WITHOUT], strict=True)
-        ratios = [one.iops / other.iops for one, other in both]
-        figures.append(Figure(f"{row.title}: with digests / without", ratios, at_least=SPEED_MIN))
+    figures = [
+        Figure(f"{title}: with digests / without", ratios, at_least=SPEED_MIN)
+        for title, ratios in runner.ratios.items()
+    ]
     return figures + _memory(directory, memory_sizes)
 
 
-class _CoveredRunner(Runner):
-    """Covers the data on the disk before each sample, because a write to it then costs most."""
+class _BothAtOnce(Runner):
+    #: By the title of a row.
+    ratios: dict[str, list[float]]
 
-    def prepare(self, row: Row, served: Served) -> None:
-        if row.stage is Stage.DISK:
-            verify_rate(served.nodes[0])
-        super().prepare(row, served)
+    def take_row(self, row: Row, up: dict[str, Served], repetition: int, number: int) -> None:
+        if row.stage is Stage.DISK and not number:
+            verify_rate(up[WITH].nodes[0])  # a write to covered data costs most
+        keys = rotated(KEYS, repetition)
+        with ThreadPoolExecutor(len(keys)) as threads:
+            list(threads.map(lambda key: self.prepare(row, up[key]), keys))
+            runs = threads.map(lambda key: self.measure(row, up[key], self._suite.runtime_s), keys)
+            iops = {key: measured.iops for key, measured in zip(keys, runs, strict=True)}
+        self.ratios.setdefault(row.title, []).append(iops[WITH] / iops[WITHOUT])
+        self._say(f"{row.title}: {iops[WITH]:.0f} / {iops[WITHOUT]:.0f} IOPS")
 
 
 def _memory(directory: Path, sizes: tuple[int, int]) -> list[Figure]:

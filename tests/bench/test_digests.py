@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(fio.missing()), reason="
 
 def test_each_row_and_the_memory_get_a_ratio(tmp_path):
     rows = [r for r in digests.SUITE.rows if r.key in ("disk-flush", "poured-write-1m")]
-    suite = replace(digests.SUITE, rows=tuple(rows), rounds=1, runtime_s=1)
+    suite = replace(digests.SUITE, rows=tuple(rows), repetitions=1, runtime_s=1)
     figures = digests.measure(tmp_path, suite, dict.fromkeys(Stage, 32 * MIB), (8 * MIB, 32 * MIB))
     print(*map(row, figures), sep="\n")
     assert [figure.at_least for figure in figures] == [digests.SPEED_MIN] * 2 + [None] * 2
