@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from repl.api.remarks import listed
-from repl.api.schema import ClusterStatus, ListedNode, ListedVolume
+from repl.api.schema import UNKNOWN, ClusterStatus, ListedNode, ListedVolume
 from repl.vocabulary import units
 
 NODE_HEADS: Final = ("NODE", "STATE", "ADDRESS", "ZONE", "ROOM", "REPLICAS", "PRIMARIES")
@@ -30,11 +30,14 @@ def _down(cluster: ClusterStatus) -> list[str]:
 
 def headline(cluster: ClusterStatus) -> str:
     """Return the verdict in one line."""
-    word, total = level(cluster).upper(), len(cluster["volumes"])
+    return f"{level(cluster).upper()}  {sentence(cluster)}"
+
+
+def sentence(cluster: ClusterStatus) -> str:
+    """Return what follows the level in the verdict."""
     if cluster["stale"]:
-        return (
-            f"{word}  Without etcd, {cluster['node']} knows only its own state: {cluster['stale']}"
-        )
+        return f"Without etcd, {cluster['node']} knows only its own state: {cluster['stale']}"
+    total = len(cluster["volumes"])
     needy, down = sum(each["level"] != "ok" for each in cluster["volumes"]), _down(cluster)
     nodes = f"{_counted(len(cluster['nodes']), 'node')} up."
     if down:
@@ -42,29 +45,41 @@ def headline(cluster: ClusterStatus) -> str:
     volumes = f"{_counted(total, 'volume')} healthy." if total else "There is no volume yet."
     if needy:
         volumes = f"{needy} of {total} {'needs' if needy == 1 else 'need'} attention."
-    return f"{word}  {nodes} {volumes}"
+    return f"{nodes} {volumes}"
 
 
 def _counted(count: int, noun: str) -> str:
     return f"1 {noun} is" if count == 1 else f"{count} {noun}s are"
 
 
-def node_row(node: ListedNode) -> tuple[str, ...]:
+def is_known(cluster: ClusterStatus, node: ListedNode) -> bool:
+    """Return whether a node's state is current. Without etcd, only the answering node's is."""
+    return not cluster["stale"] or node["name"] == cluster["node"]
+
+
+def node_row(cluster: ClusterStatus, node: ListedNode) -> tuple[str, ...]:
     """Return the cells under `NODE_HEADS`."""
-    states = ["up" if node["up"] else "down", *([node["state"]] * (node["state"] != "active"))]
+    is_current = is_known(cluster, node)
+    states = [("up" if node["up"] else "down") if is_current else UNKNOWN]
+    states += [node["state"]] if node["state"] != "active" else []
     return (
         node["name"],
         ", ".join(states),
         node["address"],
         node["zone"] or "-",
-        units.format_size(node["room_bytes"]) if node["up"] else "-",
+        units.format_size(node["room_bytes"]) if node["up"] and is_current else "-",
         str(node["replicas"]),
-        str(node["primaries"]),
+        str(node["primaries"]) if is_current else "-",
     )
 
 
-def volume_row(volume: ListedVolume) -> tuple[str, ...]:
+def volume_row(cluster: ClusterStatus, volume: ListedVolume) -> tuple[str, ...]:
     """Return the cells under `VOLUME_HEADS`."""
+    size = units.format_size(volume["size_bytes"]) if volume["size_bytes"] else "-"
+    nodes = ", ".join(volume["nodes"])
+    if cluster["stale"]:  # a volume would look critical only because its nodes are not heard
+        primary = cluster["node"] if volume["primary"] == cluster["node"] else "-"
+        return volume["name"], UNKNOWN, size, primary, nodes, "-"
     states = ["in sync" if volume["in_sync"] else "not in sync"]
     if volume["is_creating"]:
         states = ["being created"]
@@ -74,8 +89,6 @@ def volume_row(volume: ListedVolume) -> tuple[str, ...]:
     states += [f"{volume['percent']} %"] if volume["percent"] is not None else []
     states += [f"attached on {volume['holder']}"] if volume["holder"] else []
     states += ["in the files"] if volume["id"] is None else []
-    size = units.format_size(volume["size_bytes"]) if volume["size_bytes"] else "-"
-    nodes = ", ".join(volume["nodes"])
     return volume["name"], volume["level"], size, volume["primary"] or "-", nodes, ", ".join(states)
 
 

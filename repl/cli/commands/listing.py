@@ -41,12 +41,11 @@ def list_(session: Session, name: str | None, shows_all: bool) -> None:
     lines = []
     if name is None:
         lines += [cluster_view.headline(cluster), ""]
-        lines += [
-            *_table(cluster_view.NODE_HEADS, map(cluster_view.node_row, cluster["nodes"])),
-            "",
-        ]
+        rows = [cluster_view.node_row(cluster, each) for each in cluster["nodes"]]
+        lines += [*_table(cluster_view.NODE_HEADS, rows), ""]
     if shown:
-        lines += _table(cluster_view.VOLUME_HEADS, map(cluster_view.volume_row, shown))
+        rows = [cluster_view.volume_row(cluster, each) for each in shown]
+        lines += _table(cluster_view.VOLUME_HEADS, rows)
     if len(shown) < len(volumes):
         lines.append(f"and {len(volumes) - len(shown)} more healthy volumes:  replctl list --all")
     for names, why, advice in cluster_view.explanations(cluster):

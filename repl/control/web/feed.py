@@ -1,7 +1,8 @@
 """What the open pages receive: the node's view and the points of the charts, once a second.
 
 Both come from the status that each worker last pushed, so a page never queries or delays a worker.
-The view is built once for all pages, and not at all while none is open.
+The view is built once for all pages, and not at all while none is open. In a cluster, they also
+get the last reading of the whole cluster, and never wait for the next one.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Final
 from repl.api.commands import JsonObject
 from repl.api.schema import NodeStatus, VolumeStatus
 from repl.control.event_ring import EventRing
+from repl.control.web.cluster import ClusterReader, ReadCluster
 from repl.control.web.history import History
 from repl.control.web.view import view_of
 
@@ -25,13 +27,17 @@ _EVERY_EVENT: Final = 1 << 30
 
 
 class Feed:
-    """The lines of `GET /live`. `volumes` returns the workers' statuses, and is cheap."""
+    """The lines of `GET /live`. `volumes` returns the workers' statuses, and is cheap.
+
+    `read_cluster` is None on a node without a `[cluster]` table.
+    """
 
     def __init__(
         self,
         status: Callable[[], NodeStatus],
         volumes: Callable[[], Iterable[VolumeStatus]],
         events: EventRing,
+        read_cluster: ReadCluster | None = None,
     ) -> None:
         self._status = status
         self._volumes = volumes
@@ -44,6 +50,13 @@ class Feed:
         self._view = b""
         self._view_sampled_s = self._next_build_s = -1.0
         self._names: list[str] = []
+        self._cluster = ClusterReader(read_cluster) if read_cluster else None
+        self._cluster_view: JsonObject | None = None
+        self._cluster_line = b""
+
+    def close(self) -> None:
+        if self._cluster is not None:
+            self._cluster.close()
 
     def sample(self) -> None:
         """Add a point to the history of each volume."""
@@ -62,6 +75,12 @@ class Feed:
             cost_s = time.thread_time() - begun_s
             self._next_build_s = time.monotonic() + cost_s / BUILD_SHARE_MAX
         return self._view
+
+    def cluster_line(self) -> bytes:
+        """Return the line with the whole cluster, or nothing on a node without one."""
+        if self._cluster is not None and (view := self._cluster.view()) is not self._cluster_view:
+            self._cluster_view, self._cluster_line = view, _line({"cluster": view})
+        return self._cluster_line
 
     def charted(self, wanted: str) -> str:
         """Return the volume for a page's charts: `wanted` if it exists, else one that is served."""

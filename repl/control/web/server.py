@@ -99,6 +99,7 @@ class WebServer(HttpServer):
         if self._ticking is not None:
             self._ticking.cancel()
         await super().close()
+        self._feed.close()
 
     def _context(self) -> ssl.SSLContext | None:
         return self.access.context
@@ -152,8 +153,11 @@ class WebServer(HttpServer):
     async def _send_updates(self, request: web.Request, response: web.StreamResponse) -> None:
         """Send updates while the page may have them. If it reads none, it is closed as idle."""
         feed, volume, sent_s = self._feed, request.query.get("volume", ""), -math.inf
+        sent_cluster = b""
         while self._refusal(request) is None:
             view = feed.view_line()
+            if (cluster := feed.cluster_line()) != sent_cluster:
+                view, sent_cluster = view + cluster, cluster
             if (charted := feed.charted(volume)) != volume:
                 volume, sent_s = charted, -math.inf
             points, sent_s = feed.points_line(volume, sent_s), feed.sampled_s

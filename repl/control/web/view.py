@@ -53,6 +53,7 @@ def view_of(node: NodeStatus, events: Sequence[JsonObject]) -> JsonObject:
     )
     return {
         "node": node["node"],
+        "has_cluster": "cluster" in node,
         "version": node["version"],
         "build": node["build"],
         "uptime": units.describe_duration(node["uptime_s"]),

@@ -39,6 +39,7 @@ from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.certificates import CertificateWatch
 from repl.node.supervisor.commands.call import Call
+from repl.node.supervisor.commands.catalogue import read_cluster
 from repl.node.supervisor.event_log import EventFile
 from repl.node.supervisor.holder_listener import HolderListener
 from repl.node.supervisor.monitoring.hook import Hook
@@ -103,13 +104,14 @@ class Supervisor:
         self.reloader.follow(self._hook.reconfigure)
         self._watchdog = Watchdog(config, self._holdings, self._emit)
         self.reloader.follow(self._watchdog.reconfigure)
-        self._page = Page(self.last_status, self._last_volumes, self.events, self._emit)
-        self.reloader.subscribe(self._page.prepare)
         #: None without a `[cluster]` table.
         self._member: Member | None = None
         if config.cluster is not None:
             self._member = Member(self.reloader, self._volumes, self._completed, self.run)
             self.locate = self._member.locate
+        cluster = None if self._member is None else partial(read_cluster, self._member)
+        self._page = Page(self.last_status, self._last_volumes, self.events, self._emit, cluster)
+        self.reloader.subscribe(self._page.prepare)
         self._up = False
         self._started_s = time.monotonic()
         self._stack = AsyncExitStack()

@@ -39,10 +39,11 @@ def basic(text):
 class Served:
     """A running server for a recorded status, and a client."""
 
-    def __init__(self):
+    def __init__(self, read_cluster):
         self.port, self.events, self.emitted, self.builds = PORTS.take(), EventRing(), [], 0
         self.volumes = [recorded.volume("r0"), recorded.volume("r1")]
-        self.feed = Feed(self._status, lambda: self.volumes, self.events)
+        self._member = {"cluster": {"state": "active", "problems": []}} if read_cluster else {}
+        self.feed = Feed(self._status, lambda: self.volumes, self.events, read_cluster)
         self.server = WebServer(self.feed, self._emit)
         self.server.files = read_files()
         self.client = aiohttp.ClientSession(f"http://127.0.0.1:{self.port}")
@@ -50,7 +51,7 @@ class Served:
 
     def _status(self):
         self.builds += 1
-        return read_node(recorded.status(*self.volumes))
+        return read_node(recorded.status(*self.volumes) | self._member)
 
     def _emit(self, code, _text):
         self.emitted.append(code)
@@ -65,14 +66,14 @@ class Served:
         return reader
 
 
-def run(scenario, loop=uvloop.new_event_loop):
+def run(scenario, loop=uvloop.new_event_loop, read_cluster=None, timeout_s=30):
     async def main():
-        served = Served()
+        served = Served(read_cluster)
         listener = listen_tcp(Endpoint("127.0.0.1", served.port))
         await served.server.start()
         serving = asyncio.create_task(served.server.serve(listener))
         try:
-            async with asyncio.timeout(30), served.client, served.stack:
+            async with asyncio.timeout(timeout_s), served.client, served.stack:
                 await scenario(served)
             assert not serving.done()
         finally:

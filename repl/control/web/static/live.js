@@ -1,6 +1,7 @@
 // The entry point: follows the daemon's stream, and says when it has lost it.
 
 import { showCharts } from "./charts.js";
+import { showCluster } from "./cluster.js";
 import { html, icon, show } from "./dom.js";
 import { showView } from "./view.js";
 
@@ -12,11 +13,16 @@ const KEPT_S = 600;
 
 const select = document.getElementById("charted");
 let view = null;
+let cluster = null;
 let heardAt = null;
-let charted = new URLSearchParams(location.hash.slice(1)).get("volume") ?? "";
+let charted = volumeInAddress();
 let points = [];
 let stream = null;
 let retry = 0;
+
+function volumeInAddress() {
+  return new URLSearchParams(location.hash.slice(1)).get("volume") ?? "";
+}
 
 // Ends the current stream and, if the page is visible, starts a new one. A browser opens only six
 // connections to a host, so a hidden tab must not hold one.
@@ -60,17 +66,31 @@ async function read(controller) {
 
 function onMessage(message) {
   if (message.view) onView(message.view);
+  if (message.cluster) onCluster(message.cluster);
   if (message.charts) onCharts(message.charts);
 }
 
 function onView(next) {
   if (view && view.version !== next.version) location.reload(); // the daemon was upgraded
   view = next;
+  if (!view.has_cluster) cluster = null;
   heardAt = new Date();
   document.querySelector("main").hidden = false;
-  showView(view);
+  draw();
   showConnection("live", "Live");
   show("notice");
+}
+
+// The daemon sends the cluster only when it has changed.
+function onCluster(next) {
+  cluster = next;
+  draw();
+}
+
+function draw() {
+  document.getElementById("cluster").hidden = !cluster;
+  if (cluster) showCluster(cluster, view);
+  showView(view, cluster, charted);
 }
 
 function onCharts({ volume, now_s, points: added }) {
@@ -109,6 +129,17 @@ function showLost(status) {
 select.addEventListener("change", () => {
   charted = select.value;
   history.replaceState(null, "", `#${new URLSearchParams({ volume: charted })}`);
+  follow();
+});
+document.getElementById("filter").addEventListener("input", () => showCluster(cluster, view));
+document.getElementById("cluster-volumes").addEventListener("click", (event) => {
+  const link = event.target.closest("a");
+  if (!link) return;
+  event.preventDefault();
+  history.replaceState(null, "", link.hash);
+  charted = volumeInAddress();
+  draw();
+  document.querySelector(`.volume[data-name="${CSS.escape(charted)}"]`)?.scrollIntoView({ block: "center" });
   follow();
 });
 document.addEventListener("visibilitychange", follow);

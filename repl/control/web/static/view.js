@@ -2,20 +2,25 @@
 
 import { html, icon, show } from "./dom.js";
 
-const LEVELS = { ok: "Healthy", degraded: "Degraded", critical: "Critical" };
+// From the best to the worst.
+const LEVELS = { unknown: "Unknown", ok: "Healthy", degraded: "Degraded", critical: "Critical" };
+// In a cluster, the tables have everything. This node's part then draws only the worst few.
+const CARDS_MAX = 5;
+const LINKS_MAX = 3;
 const SEVERITIES = { info: "info", warning: "degraded", error: "critical" };
 const ADVICE = ["Next", "Note", "Failover", "Undo"];
 // A command in a next step ends at punctuation, two spaces or a remark in brackets.
 const COMMAND =
   /\b((?:replctl|systemctl|journalctl|etcdctl|getent|pcs|crm|ss) .+?)(?=[;,] | {2}| \(|\.?$)/;
 
-export function showView(view) {
-  const { level } = view.verdict;
+// `cluster` is null on a node without one. The volume `chosen` always gets its card.
+export function showView(view, cluster, chosen) {
+  const level = Object.keys(LEVELS).findLast((each) => [view, cluster].some((part) => part?.verdict.level === each));
   document.title = `${LEVELS[level]} · ${view.node} · repl`;
   show("node", view.node);
   show("verdict", verdict(view));
   show("nodes", nodes(view));
-  show("volumes", view.volumes.length ? view.volumes.map(volume) : empty("No volume is configured."));
+  show("volumes", volumes(view, chosen));
   show("events", view.events.length ? view.events.map(event) : html("li", { class: "empty" }, "None yet."));
   show("about", `repld ${view.version} · ${view.build} · up ${view.uptime} · read-only`);
 }
@@ -24,12 +29,16 @@ function empty(words) {
   return html("p", { class: "card empty" }, words);
 }
 
-function state({ level, words }) {
+function more(count, what) {
+  return count > 0 && html("p", { class: "more" }, `And ${count} more ${what}`);
+}
+
+export function state({ level, words }) {
   return html("span", { class: `state ${level}` }, icon(level), html("span", {}, words));
 }
 
 // The sentence counts seconds, so a screen reader announces only the level.
-function verdict({ verdict: { level, sentence }, advice }) {
+export function verdict({ verdict: { level, sentence }, advice }) {
   return html("div", { class: `verdict card ${level}` },
     html("div", { class: "headline", role: "status" }, icon(level),
       html("div", {}, html("h1", {}, LEVELS[level]), html("p", { "aria-live": "off" }, sentence))),
@@ -49,10 +58,13 @@ function withCommands(sentence) {
   return sentence.split(COMMAND).map((part, index) => (index % 2 ? html("code", {}, part) : part));
 }
 
-function nodes({ here, links, witness }) {
-  const pairs = links.map((link) =>
+function nodes({ here, links, witness, has_cluster }) {
+  const rank = (link) => Object.keys(LEVELS).indexOf(link.state.level);
+  const shown = has_cluster ? [...links].sort((one, other) => rank(other) - rank(one)).slice(0, LINKS_MAX) : links;
+  const pairs = shown.map((link) =>
     html("div", { class: "pair" }, machine(here, true), wire(link), machine(link.peer, false)));
-  return [pairs.length ? pairs : html("div", { class: "pair" }, machine(here, true)), arbiter(witness)];
+  return [pairs.length ? pairs : html("div", { class: "pair" }, machine(here, true)),
+    more(links.length - shown.length, "among this node's peers."), arbiter(witness)];
 }
 
 function machine({ name, words, is_primary, is_reachable }, isHere) {
@@ -73,6 +85,12 @@ function arbiter({ title, state: overall, voters }) {
     html("p", {}, html("b", {}, title), state(overall)),
     voters.length > 0 && html("ul", { "aria-label": "Voters" },
       voters.map((voter) => html("li", { title: voter.detail }, state(voter)))));
+}
+
+function volumes({ volumes: all, has_cluster }, chosen) {
+  if (!all.length) return empty(has_cluster ? "This node has no replica." : "No volume is configured.");
+  const shown = all.filter(({ name }, index) => !has_cluster || index < CARDS_MAX || name === chosen);
+  return [shown.map(volume), more(all.length - shown.length, "on this node. Choose one in the cluster's table.")];
 }
 
 function volume(each) {

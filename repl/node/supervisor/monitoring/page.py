@@ -9,6 +9,7 @@ from repl.api.schema import NodeStatus, VolumeStatus
 from repl.config.settings import Config
 from repl.control.event_ring import EventRing
 from repl.control.web.access import Access
+from repl.control.web.cluster import ReadCluster
 from repl.control.web.feed import Feed
 from repl.control.web.server import WebServer, read_files
 from repl.node.supervisor import file_work
@@ -26,8 +27,9 @@ class Page:
         volumes: Callable[[], Iterable[VolumeStatus]],
         events: EventRing,
         emit: Callable[..., None],
+        read_cluster: ReadCluster | None,
     ) -> None:
-        self._server = WebServer(Feed(status, volumes, events), emit)
+        self._server = WebServer(Feed(status, volumes, events, read_cluster), emit)
 
     async def open(self, config: Config) -> None:
         """Read the token and the certificate. Raises ConfigInvalid."""
