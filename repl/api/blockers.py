@@ -64,18 +64,23 @@ CODES: Final[dict[str, str]] = {
 }
 
 
-def mount_stays(volume: str, node: str, directory: str) -> ProblemStatus:
+def mount_stays(volume: str, node: str, directory: str, is_in_catalogue: bool) -> ProblemStatus:
     """Return the blocker for a mount on `node` that no `start` list would make on its peer."""
     entry = json.dumps(f"mount:{directory}", ensure_ascii=False)
+    advice = (
+        f"on both nodes, add  start = [{entry}]  to [volumes.{volume}]; "
+        f"on {node}:  replctl umount {quote(directory)}; then on both, {node} last:  "
+        f"mkdir -p {quote(directory)} && replctl config reload && "
+        f"replctl volume stop {volume} && replctl volume start {volume}"
+    )
+    if is_in_catalogue:
+        advice = f"replctl set {volume} {quote(f'start+=mount:{directory}')}"
     return {
         "code": "MOUNT_STAYS",
         "node": node,
         "why": f"the mount on {directory} will not follow a failover, because {volume} has no "
         "`start` list",
-        "next": f"on both nodes, add  start = [{entry}]  to [volumes.{volume}]; "
-        f"on {node}:  replctl umount {quote(directory)}; then on both, {node} last:  "
-        f"mkdir -p {quote(directory)} && replctl config reload && "
-        f"replctl volume stop {volume} && replctl volume start {volume}",
+        "next": advice,
     }
 
 

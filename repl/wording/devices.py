@@ -41,7 +41,8 @@ REMEDIES = {
     "the volume's `start` list, so that it is stopped first.",
     "DEVICE_NOT_SYNCED": "If no other node has been primary and the device is still attached, "
     "promote this node again, and unmount. Otherwise its unsynced writes are lost, as in a crash.",
-    "NO_SERVICES": "Add a `start` list to the volume on both nodes, or use `replctl mount`.",
+    "NO_SERVICES": "Give the volume a `start` list, with `replctl set` or in the files of both "
+    "nodes. Or use `replctl mount`.",
     "SERVICE_FAILED": "`replctl events VOL` gives the cause. Remove it. The step is tried again "
     "by itself, and `replctl services start VOL` tries at once.",
     "SERVICE_UNAVAILABLE": "Provide the directory, unit, program or interface on the node that "
@@ -55,8 +56,9 @@ REMEDIES = {
     "`replctl services start VOL`.",
     "FILESYSTEM_NOT_GROWN": "Remove the cause that the text gives. Then run `replctl services "
     "stop VOL` and `replctl services start VOL`, which grows an ext4 unmounted if need be.",
-    "MOUNT_STAYS": 'Add `start = ["mount:DIR"]` to the volume on both nodes, unmount it, reload, '
-    "and restart the volume on each. A new volume gets that from `volume create --mount DIR`.",
+    "MOUNT_STAYS": "Run `replctl set VOL start+=mount:DIR`. For a volume in files, add "
+    '`start = ["mount:DIR"]` on both nodes, unmount it, reload, and restart the volume on each. '
+    "A new volume gets that from `--mount DIR`.",
     "PEER_UNFIT": "Repair that node's disk as the message says, and switch again.",
     "LETTING_GO": "Unsynced writes are lost, as in a failover. If the node serves again, its "
     "services start by themselves. Repeat a plain `replctl mount` or `replctl attach`.",

@@ -7,7 +7,9 @@ import sys
 import pytest
 
 from tests.e2e.failover_checks import failover_status
+from tests.e2e.site import readme_site
 from tests.support.attached import BY_FUSE
+from tests.support.daemon import wait_for
 from tests.support.lab import blockers
 
 pytestmark = pytest.mark.slow
@@ -38,6 +40,19 @@ def test_mount_by_hand_is_a_blocker_on_both_nodes_until_the_advice_is_followed(l
     lab.power_off(primary)
     lab.other(primary).ctl_ok("wait", "r0", "--for", "services", "--timeout", "50")
     shell(lab.other(primary), "grep kept /srv/data/file")
+
+
+def test_advice_makes_the_mount_of_a_volume_in_the_catalogue_follow():
+    def advice():
+        (volume,) = (each for each in site.status("alpha")["volumes"] if each["name"] == "r1")
+        return [e["next"] for e in volume["failover"]["blockers"] if e["code"] == "MOUNT_STAYS"]
+
+    with readme_site() as site:
+        site.run("alpha", "replctl create r1 16MiB --mkfs ext4; mkdir '/srv/new dir'")
+        site.run("alpha", "replctl mount r1 '/srv/new dir'; echo kept > '/srv/new dir/file'")
+        site.run("alpha", *wait_for(advice))
+        site.wait_ready()
+        site.run("beta", "replctl switch r1 --to beta; grep kept '/srv/new dir/file'")
 
 
 def test_new_volume_follows_with_the_option_and_says_so_without(lab):

@@ -86,7 +86,11 @@ def hand_mounts(
 ) -> list[ProblemStatus]:
     """Return the blockers for the mounts on either node that a failover would leave behind."""
     places = {site.node: _hand_mount(runner, site), peer: theirs["mounted"] if theirs else ""}
-    found = [mount_stays(site.volume, node, point) for node, point in places.items() if point]
+    found = [
+        mount_stays(site.volume, node, point, site.is_in_catalogue)
+        for node, point in places.items()
+        if point
+    ]
     return cast(list[ProblemStatus], escaped_strings(found))
 
 

@@ -27,6 +27,8 @@ class Site:
     #: Records an event of the volume, given its code, text and fields.
     emit: Callable[..., None]
     backing: Path
+    #: Whether `replctl set` changes its `start` list, and not the files.
+    is_in_catalogue: bool = False
 
     @property
     def run(self) -> Path:

@@ -81,6 +81,7 @@ class VolumeServices:
             is_closing=lambda: Hold.CLOSING in self._runner.holds,
             emit=emit,
             backing=Path(volume.backing).absolute(),
+            is_in_catalogue=bool(volume.entry_id),
         )
         self._runner: Runner = Runner(volume.start, site, self._on_change, self._was_disturbed)
         has_engine = config.failover.engine != "manual"
@@ -128,7 +129,8 @@ class VolumeServices:
         self._next_handover.cancel()
 
     def change(self, services: Sequence[ServiceSettings]) -> None:
-        """Take another `start` list while the volume runs."""
+        """Take another `start` list from the catalogue while the volume runs."""
+        self._site.is_in_catalogue = True  # it may have been imported
         self._site.directory = _mount_point(services)
         self._runner.change(services)
 
@@ -225,7 +227,9 @@ class VolumeServices:
             raise Refused(
                 f"{self._site.volume} has no services on {self._site.node}.",
                 "its configuration has no `start` list",
-                f"add one to [volumes.{self._site.volume}], then:  replctl config reload",
+                f"replctl set {self._site.volume} start+=SERVICE"
+                if self._site.is_in_catalogue
+                else f"add one to [volumes.{self._site.volume}], then:  replctl config reload",
                 code="NO_SERVICES",
             )
 
