@@ -30,7 +30,7 @@ MACHINES = (*NODES, "witness")
 #: mounted on alpha and ready to fail over. Only the last page of a list need not.
 HOW_TOS = {
     "daily": ("daily.md", "status.md", "etcd.md", "tls.md", "mounting.md", "services.md"),
-    "repair": ("verify.md", "split-brain.md", "undo.md", "renaming.md"),
+    "repair": ("verify.md", "split-brain.md", "undo.md"),
 }
 #: A page whose commands run on a cluster with automatic failover, apart from the others.
 FAILOVER_PAGE = "docs/operations/failover.md"

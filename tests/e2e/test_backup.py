@@ -57,8 +57,7 @@ def test_files_of_a_busy_volume_come_back_from_the_mount_the_image_and_the_resto
         site.run("alpha", "replctl backup create r0 nas")
         site.run("alpha", STOP_WRITER)
         # A new period must not back up the loss.
-        for name in NODES:
-            site.run(name, "rm /etc/repl/conf.d/r0-backup.toml; replctl config reload")
+        site.run("alpha", "replctl set r0 backup=")
         site.run("alpha", LOSE_FILES)
 
         mount, unmount = steps_in(PAGE, "Get one file back")

@@ -2,9 +2,10 @@
 
 import pytest
 
-from tests.e2e.readme_blocks import CLUSTER_PAGES, HOW_TOS
+from repl.api.cluster_commands import ClusterList
+from tests.e2e.readme_blocks import CLUSTER_PAGES, HOW_TOS, NODES
 from tests.e2e.site import blank_site, readme_site
-from tests.support.daemon import ROOT
+from tests.support.daemon import ROOT, wait_for
 
 
 @pytest.fixture
@@ -39,14 +40,65 @@ def test_how_tos_continue_from_the_readmes_cluster(group):
         site.wait_ready()
 
 
+def listed(site, kind):
+    return {each["name"]: each for each in site.client("alpha").run(ClusterList())[kind]}
+
+
+def assert_plan_is_shown(site, page):
+    shown = (ROOT / page).read_text().partition("--dry-run\n")[2].partition("$ ")[0]
+    assert shown and shown in site.output.read_text()
+
+
 @pytest.mark.slow
-def test_manual_adds_changes_and_removes_a_volume():
-    page = "docs/operations/reload.md"
+@pytest.mark.timeout(900)
+def test_manual_leads_through_the_life_of_a_volume():
+    page = "docs/operations/volumes.md"
     with readme_site() as site:
-        site.follow(page)
+        site.follow(page, "Create a volume", "See the whole cluster", "Change its settings")
+        assert listed(site, "volumes")["db"]["settings"]["cache"] == "writeback"
+        site.follow(page, "Move a replica")
+        assert listed(site, "volumes")["db"]["nodes"] == ["alpha", "witness"]
+        site.follow(page, "Drain a node")
+        assert listed(site, "nodes")["alpha"]["primaries"] == 0
+        site.run("witness", "grep 'the first row' /srv/db/file")
+
+        site.power_off("witness")
+        wait_for(lambda: not listed(site, "nodes")["witness"]["up"], what="the witness is down")
+        site.follow(page, "When a node dies")
+        volume = listed(site, "volumes")["db"]
+        assert (volume["nodes"], volume["in_sync"]) == (["alpha", "beta"], True)
+        site.run("alpha", "replctl wait db --for services --timeout 60; grep first /srv/db/file")
+
+        site.follow(page, "Delete a volume")
+        assert list(listed(site, "volumes")) == ["r0"]
+        for name in NODES:
+            site.run(name, "! mountpoint /srv/db && ! ls /srv/repl/db.*")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_manual_changes_the_files_and_imports_a_volume_from_them():
+    page, reload = "docs/operations/volumes-in-files.md", "docs/operations/reload.md"
+    with readme_site() as site:
+        site.follow(reload)
+        assert_plan_is_shown(site, reload)
+        site.follow(page, "Add a volume", "Change a key", "Remove a volume")
+        assert_plan_is_shown(site, page)
+        site.run("alpha", "rm /srv/repl/r1.img /var/lib/repl/r1.meta")
+        site.follow(page, "Add a volume", "Import a volume into the catalogue")
+        assert listed(site, "volumes")["r1"]["id"]
+        for name in NODES:
+            site.run(name, "test ! -e /etc/repl/conf.d/r1.toml")
         site.wait_as_in_readme()
-        shown = (ROOT / page).read_text().partition("--dry-run\n")[2].partition("```")[0]
-        assert shown in site.output.read_text()
+
+
+@pytest.mark.slow
+def test_manual_renames_a_volume_of_the_files():
+    with readme_site() as site:
+        site.follow("docs/operations/volumes-in-files.md", "Add a volume")
+        site.wait_ready()
+        site.follow("docs/operations/renaming.md")
+        site.wait_as_in_readme()
 
 
 @pytest.mark.slow

@@ -187,8 +187,11 @@ def follow(guest, step):
     """Run a step of the guide. Only the addresses, beta's root and the timeouts are changed."""
     script = step.text.replace("10.0.0.", "127.0.0.").replace("--timeout 60", "--timeout 300")
     script = re.sub(r"cluster init \S+", r"\g<0> --lease 20s", script)
+    script = script.replace("replctl create", "replctl create --timeout 900")
+    if "replctl create" in script:  # the stand-in for ssh does not wait until beta runs
+        wait_for(lambda: guest.run("replctl list | grep '^beta  *up .*iB'"), DEADLINE_S)
     if step.node == "beta":
-        script = re.sub(r"/(etc/repl|srv/data)", rf"{BETA}\g<0>", script)
+        script = script.replace("/etc/repl", f"{BETA}/etc/repl")
         script = f"export REPL_SOCKET={BETA}/run/repl/repld.sock\n{script}"
     guest.run(f"export HOME=/root\n{script}")
 
@@ -218,6 +221,7 @@ def test_guide_leads_to_a_failover_that_the_web_page_shows(guest):
     wait_for(lambda: guest.run(ready), DEADLINE_S, "a failover would work")
     guest.run("systemd-run -q -p StandardOutput=file:/run/page python3 /root/page.py")
     wait_shown("alpha")
-    guest.run("systemctl kill --signal=STOP repld repl-voter")
+    # Both nodes have the same mount point here, so alpha's mount must make way.
+    guest.run("systemctl kill --signal=STOP repld repl-voter; umount -lc /srv/data")
     follow(guest, steps[loss + 1])
     wait_shown("alpha", "beta")

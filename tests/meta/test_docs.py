@@ -33,7 +33,10 @@ OWN_TESTS = {
     "far-site.md": "test_far_site.py",
     "grow.md": "test_cluster_guide.py",
     "reload.md": "test_cluster_guide.py",
+    "renaming.md": "test_cluster_guide.py",
     "snapshots.md": "snapshots/test_page.py",
+    "volumes.md": "test_cluster_guide.py",
+    "volumes-in-files.md": "test_cluster_guide.py",
 }
 #: The page for a pair without `replctl cluster`, and the tests that each run some of its sections.
 PAIR_PAGE = "docs/operations/pair.md"
@@ -97,7 +100,7 @@ def test_every_page_of_the_manual_can_be_reached_from_the_readme():
 
 def test_readme_shows_how_to_run_and_test():
     readme = text_of("README.md")
-    for command in ("make demo", "make test", "repld --config", "replctl mount", "replctl status"):
+    for command in ("make demo", "make test", "repld --config", "replctl create", "replctl list"):
         assert command in readme
 
 
