@@ -82,6 +82,10 @@ def of_move(view: View, volume: VolumeEntry) -> Iterator[Lag]:
             if view.is_up(each.replica.node):
                 lags = list(_of_removal(view, volume, each.replica))
                 yield from lags or [Lag(each.replica.node, "it removes its replica")]
+        for replica in volume.replicas:  # a switch may have come before a short move
+            report = view.report_of(volume.name, replica)
+            if report is not None and report.is_serving and report.services == "starting":
+                yield Lag(replica.node, "it starts services")
         return
     reports = {each.node: view.report_of(volume.name, each) for each in volume.placed}
     leaving, staying = reports[move.leaving], reports[volume.staying]
