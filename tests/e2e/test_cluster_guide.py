@@ -60,7 +60,7 @@ def test_manual_leads_through_the_life_of_a_volume():
         assert listed(site, "volumes")["db"]["nodes"] == ["alpha", "witness"]
         site.follow(page, "Drain a node")
         assert listed(site, "nodes")["alpha"]["primaries"] == 0
-        site.run("witness", "grep 'the first row' /srv/db/file")
+        site.run("witness", "replctl wait db --for services --timeout 60; grep first /srv/db/file")
 
         site.power_off("witness")
         wait_for(lambda: not listed(site, "nodes")["witness"]["up"], what="the witness is down")
@@ -84,7 +84,7 @@ def test_manual_changes_the_files_and_imports_a_volume_from_them():
         assert_plan_is_shown(site, reload)
         site.follow(page, "Add a volume", "Change a key", "Remove a volume")
         assert_plan_is_shown(site, page)
-        site.run("alpha", "rm /srv/repl/r1.img /var/lib/repl/r1.meta")
+        site.run("alpha", "rm /srv/repl/r1.img /var/lib/repl/volumes/r1.meta")
         site.follow(page, "Add a volume", "Import a volume into the catalogue")
         assert listed(site, "volumes")["r1"]["id"]
         for name in NODES:

@@ -144,7 +144,8 @@ def _new_backing(config: Config, name: str) -> str:
     if len(folders) > 1:
         why = f"the other backings are in several directories: {', '.join(sorted(folders))}"
         raise _usage(name, why, "--backing PATH")
-    stem = os.path.join(folders.pop() if folders else config.node.state_dir, name)
+    default = config.cluster.backings if config.cluster else config.node.state_dir
+    stem = os.path.join(folders.pop() if folders else default, name)
     paths = (f"{stem}.img" if n == 1 else f"{stem}.{n}.img" for n in itertools.count(1))
     return next(path for path in paths if not os.path.lexists(path) and path not in used)
 
