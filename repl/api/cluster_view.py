@@ -44,7 +44,7 @@ def sentence(cluster: ClusterStatus) -> str:
         nodes = f"{listed(down, _NAMES_MAX)} {'is' if len(down) == 1 else 'are'} down."
     volumes = f"{_counted(total, 'volume')} healthy." if total else "There is no volume yet."
     if needy:
-        volumes = f"{needy} of {total} {'needs' if needy == 1 else 'need'} attention."
+        volumes = f"{needy} of {total} volumes {'needs' if needy == 1 else 'need'} attention."
     return f"{nodes} {volumes}"
 
 
