@@ -46,8 +46,8 @@ from repl.vocabulary.errors import ReplError
 RandomId = Callable[[], int]
 
 _CAUSES = (
-    "it is another disk, another program wrote to it, or only one of the backing and state_dir was "
-    "restored from a backup"
+    "it is another disk, another program wrote to it, the disk has damaged it, or only one of the "
+    "backing and state_dir was restored from a backup"
 )
 
 

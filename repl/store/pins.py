@@ -6,6 +6,7 @@ the other samples, they stay binding under write intents.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
@@ -18,6 +19,15 @@ from repl.store.metadata.format import Sample, Samples
 ReadBlock = Callable[[int], bytes | None]
 
 _BLANK = crc32c(bytes(PIN_BYTES))
+
+
+def touched(offsets: Iterable[int], size_bytes: int, spans: Iterable[tuple[int, int]]) -> set[int]:
+    """Return the offsets of those pieces of this size that a span (offset, length) touches."""
+    ordered, found = sorted(offsets), set[int]()
+    for offset, length in spans:
+        first = bisect_right(ordered, offset - size_bytes)
+        found.update(ordered[first : bisect_left(ordered, offset + length)])
+    return found
 
 
 class PinnedBlocks:
@@ -95,11 +105,9 @@ class PinnedBlocks:
 
     def drop(self, spans: Iterable[tuple[int, int]]) -> None:
         """Drop the pins in these ranges (offset, length), which change outside the core's view."""
-        for offset, length in spans:
-            table = self.table
-            self.take(
-                {at: table[at] for at in table if not offset - PIN_BYTES < at < offset + length}
-            )
+        table = self.table
+        gone = touched(table, PIN_BYTES, spans)
+        self.take({at: pin for at, pin in table.items() if at not in gone})
 
     def into(self, samples: Samples) -> Samples:
         """Return the samples with the present pins."""

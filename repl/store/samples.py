@@ -24,7 +24,7 @@ from repl.core.model.pins import PIN_BYTES, ROUND_PINS
 from repl.core.model.record import VolumeRecord, extent_shift_for
 from repl.store.backing import Backing
 from repl.store.metadata.format import PIECE_BYTES, Sample, Samples
-from repl.store.pins import PinnedBlocks
+from repl.store.pins import PinnedBlocks, touched
 
 #: Where filesystems, LVM, md, LUKS and partition tables keep their headers. The last piece of the
 #: volume is sampled too.
@@ -79,7 +79,7 @@ class Sampler:
         self._pending: dict[int, None] = {}
         self._started = False
         self.pins = PinnedBlocks(self._read_block, stored)
-        #: The ranges (offset, length) that a repair changes without an intent. Any thread may
+        #: The ranges (offset, length) that are listed, or that a repair changes. Any thread may
         #: replace the list. From the next commit on, no sample lies in them.
         self.exempt: list[tuple[int, int]] = []
 
@@ -152,10 +152,9 @@ class Sampler:
         self._take(offset for offset in due if seal or not self._is_marked(offset))
         self._seed_pins()
         self.pins.drop([*exempt, (self._backing.size_bytes, 1 << 62)])
-        for offset, length in exempt:
-            for piece in range(offset - offset % PIECE_BYTES, offset + length, PIECE_BYTES):
-                if self._checksums.pop(piece, None) is not None:
-                    due.append(piece)
+        for piece in touched(self._checksums, PIECE_BYTES, exempt):
+            del self._checksums[piece]
+            due.append(piece)
         if due or self._stored.sealed != seal or len(self._checksums) != len(self._stored.pieces):
             pieces = tuple(Sample(*item) for item in self._checksums.items())
             self._stored = replace(self._stored, pieces=pieces, sealed=seal)

@@ -55,6 +55,11 @@ class Replica:
         else:
             self.digests.carry_out(request, is_valid, then)
 
+    def exempt(self) -> None:
+        """Keep the store's samples out of the ranges that are listed, or that a repair changes."""
+        listed = [(start, end - start) for start, end, _ in self._volume.listed]
+        self._volume.outbox.add_verify_job(jobs.Exempt([*listed, *self.changing]))
+
     def _number(self, then: Then) -> int:
         number = self._volume.next_chunk()
         self._jobs[number] = then
@@ -88,11 +93,11 @@ class Replica:
         def end(result: Result) -> None:
             for span in spans:
                 self.changing.remove(span)
-            volume.outbox.add_verify_job(jobs.Exempt(list(self.changing)))
+            self.exempt()
             then(result)
 
         self.changing += spans
-        volume.outbox.add_verify_job(jobs.Exempt(list(self.changing)))
+        self.exempt()
         for offset, length in () if is_mend else spans:
             volume.gate.mark_only(offset, length)
             if request.step is Step.HEAL:
