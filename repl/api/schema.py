@@ -555,7 +555,9 @@ class VerifyStatus(TypedDict):
     """What verifies and other checks have found. Connected nodes show the same."""
 
     differing_bytes: Annotated[int, "The bytes that differ or are damaged, in blocks of 4 KiB."]
-    range_count: Annotated[int, "The number of ranges that hold them; at most 1,000."]
+    range_count: Annotated[
+        int, "The number of ranges that hold them. Beyond 1,000, close ones are joined."
+    ]
     ranges: Annotated[list[DifferenceStatus], "The first 8. `GET .../verify` lists all."]
     verified_s: Annotated[int | None, "When the last verify of the whole volume finished."]
     run: Annotated[VerifyRunStatus | None, "The latest verify or repair; null before the first."]

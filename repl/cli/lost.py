@@ -1,4 +1,4 @@
-"""Finding the snapshot or the backup that has what is lost on every replica.
+"""Data that is lost on every replica: the snapshot or backup that has it, and warnings.
 
 `repl.backup` is imported on use, so that help and completion do not load its libraries.
 """
@@ -17,8 +17,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from repl.api.client import Client
 from repl.api.commands import LostShow, StoreList
+from repl.api.status import read_volume
 from repl.cli import stores
+from repl.cli.output import write_words
 from repl.vocabulary.errors import ReplError
+from repl.vocabulary.sanitize import one_line
 
 if TYPE_CHECKING:
     from repl.backup.store import Store
@@ -150,3 +153,34 @@ def _command(volume: str, start: int, end: int, copy: Copy) -> str:
         f"bs={BLOCK_BYTES} skip={first} seek={first} count={count} conv=notrunc,fsync"
         "  # overwrites that range of DEVICE"
     )
+
+
+def warn_of_undo(client: Client, volume: str) -> bool:
+    """Warn if the volume has lost blocks, which the snapshot for an undo then lacks too."""
+    found = read_volume(client.volume(volume)).get("verify")
+    if has_lost := bool(found and found["lost_bytes"]):
+        write_words(
+            f"Warning: {volume} has lost data, so no rollback can undo this. "
+            "Its other present data can still be copied from a snapshot."
+        )
+    return has_lost
+
+
+def way_back(volume: str, undo: str, has_lost: bool) -> str:
+    """Return how to get the data back that a rollback or a restore has replaced."""
+    if has_lost:
+        return f"To copy from the former data:  replctl mount {volume}@{undo} DIR"
+    return f"To undo that:  replctl snapshot rollback {volume} {undo}"
+
+
+def warn_of_only_copy(client: Client, volume: str) -> None:
+    """Warn if a peer has damage that only this replica can heal."""
+    with contextlib.suppress(ReplError):
+        status = read_volume(client.volume(volume))
+        found, peers = status.get("verify"), [each["name"] for each in status["peers"]]
+        for node, damage in found["damage"].items() if found else ():
+            if found and node in peers and damage["damaged_bytes"] > found["lost_bytes"]:
+                write_words(
+                    f"Warning: this replica has the only good copy of blocks that are damaged on "
+                    f"{one_line(node)}. Before you discard it:  replctl verify {volume} --heal"
+                )

@@ -7,11 +7,11 @@ from typing import Any
 from repl.core import status
 from repl.core.handshake.decision import Action
 from repl.core.membership import adopt, full_resync, promotion
-from repl.core.model.differences import RANGES_MAX
 from repl.core.model.throttle import ThrottleSettings
 from repl.core.model.undo import Room
 from repl.core.model.verdict import Verdict
 from repl.core.parts import Parts
+from repl.core.verify.report import PARTS_MAX
 
 
 def lease_s(parts: Parts) -> float:
@@ -69,7 +69,7 @@ def refusal_code(parts: Parts, peer: str) -> str:
 
 
 def findings(parts: Parts) -> dict[str, Any] | None:
-    return status.verify_status(parts, RANGES_MAX)
+    return status.verify_status(parts, PARTS_MAX)
 
 
 def undo_rooms(parts: Parts) -> dict[str, Room | None]:

@@ -6,7 +6,9 @@ import errno
 import os
 import random
 import shutil
+import signal
 import subprocess
+from collections import Counter
 
 import pytest
 
@@ -201,17 +203,67 @@ def test_a_copy_that_skips_holes_gets_a_block_whose_damage_is_a_hole(small_pair)
 
 @slow
 @pytest.mark.parametrize("damaged", ["alpha", "beta"])
-def test_a_write_to_part_of_a_damaged_block_accuses_no_good_replica(small_pair, damaged):
+def test_a_write_to_part_of_a_listed_block_heals_it_first(small_pair, damaged):
     bad = getattr(small_pair, damaged)
     start_covered(small_pair)
     damage(bad, UNSAMPLED)
     assert named(bad) == {UNSAMPLED: damaged}
     write(small_pair.alpha, UNSAMPLED + 512, b"new")
     good = DATA[UNSAMPLED:][:512] + b"new" + DATA[UNSAMPLED + 515 :][: BLOCK - 515]
-    assert read(small_pair.alpha, UNSAMPLED) == good
-    done = bad.ctl("verify", "r0", "--heal")
-    assert block_of(small_pair.other(bad), UNSAMPLED) == good
-    assert done.returncode == (0 if small_pair.copies_equal() else 10)
+    assert [block_of(node, UNSAMPLED) for node in small_pair.nodes] == [good] * 2
+    verify(bad)
+
+
+@slow
+def test_without_the_peer_only_a_whole_write_replaces_a_listed_block(small_pair):
+    alpha, beta = small_pair.nodes
+    start_covered(small_pair)
+    for offset in (UNSAMPLED, UNSAMPLED + 2 * BLOCK):
+        damage(alpha, offset)
+    assert len(named(alpha)) == 2
+    beta.stop()
+    alpha.wait_alone()
+    with pytest.raises(libnbd.load().Error) as failure:
+        write(alpha, UNSAMPLED + 512, b"new")
+    assert failure.value.errnum == errno.EIO
+    write(alpha, UNSAMPLED + 2 * BLOCK, b"w" * BLOCK)
+    write(alpha, UNSAMPLED + 2 * BLOCK, b"new")
+    beta.start()
+    small_pair.wait_in_sync()
+    verify(alpha, "--heal")
+    assert read(alpha, UNSAMPLED) == block_at(UNSAMPLED)
+    assert read(alpha, UNSAMPLED + 2 * BLOCK) == b"new".ljust(BLOCK, b"w")
+    small_pair.assert_copies_equal()
+
+
+@slow
+def test_listed_damage_in_a_sampled_piece_does_not_refute_the_backing(small_pair):
+    alpha, beta = small_pair.nodes
+    start_covered(small_pair)
+    wait_cold(alpha, beta)
+    damage(beta, MIB)
+    assert named(beta) == {MIB: "beta"}
+    beta.signal_worker(signal.SIGKILL)
+    alpha.wait_volume(lambda _: alpha.events("PEER_DISCONNECTED"), "has lost its peer")
+    small_pair.wait_in_sync()
+    verify(alpha, "--heal")
+    small_pair.assert_copies_equal()
+
+
+@slow
+def test_joined_ranges_keep_their_nodes_and_hide_no_lost_block(small_pair):
+    alpha, beta = small_pair.nodes
+    start_covered(small_pair)
+    wait_cold(alpha, beta)
+    for node, first, count in ((beta, 0, 1200), (alpha, 1, 100), (alpha, 400, 5)):
+        for number in range(count):
+            damage(node, 2 * MIB + (first + 2 * number) * BLOCK, os.urandom(BLOCK))
+    found, blocks = verify(alpha, exit_status=10), Counter()
+    for each in found["ranges"]:
+        blocks["lost" if each["lost"] else each["damaged_on"]] += each["differing_bytes"] // BLOCK
+    assert blocks == {"beta": 1195, "alpha": 100, "lost": 5}
+    assert read(alpha, 2 * MIB, MIB) == DATA[2 * MIB : 3 * MIB]
+    assert verify(alpha, "--heal", exit_status=10)["differing_bytes"] == 5 * BLOCK
 
 
 def test_a_resync_heals_its_source_and_leaves_lost_blocks_out(small_pair):

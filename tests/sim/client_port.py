@@ -203,6 +203,13 @@ class ClientPort:
             client.detached()
         self._free(op)
 
+    def reject(self, op: Op) -> None:
+        """A write has changed nothing, and gets an error."""
+        client = cast("Client", op.owner)
+        self._free(op)
+        if client.holds(op):
+            client.answered(op)
+
     def _free(self, op: Op) -> None:
         """The engine is done with a request that nobody waits for."""
         self._in_flight.discard(op)

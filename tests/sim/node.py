@@ -575,6 +575,8 @@ class Node:
             self.client_port.abandon()
         for op in box.forget:
             (self.snapshots if self._is_own(op) else self.client_port).forget(cast(Op, op))
+        for op in box.rejected or ():
+            self.client_port.reject(cast(Op, op))
         for _peer, reason, _ending in box.drop:
             self.port.drop(reason)
         for note in box.notes:

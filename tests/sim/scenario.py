@@ -361,7 +361,8 @@ class Scenario:
         client = self.clients[0]
         self._wait("the export to be served", lambda: primary.serving, CONVERGENCE_S)
         client.attach_to(primary)
-        last = Op(world.next_version(), OpKind.WRITE, 0, 512, False)
+        last_bytes = 4096 if self.plan.digests else 512  # a part of a lost block takes no write
+        last = Op(world.next_version(), OpKind.WRITE, 0, last_bytes, False)
         client.submit(last)
         self._wait("a last write", self._idle, CONVERGENCE_S)
         client.submit(Op(world.next_version(), OpKind.FLUSH, 0, 0, False))

@@ -14,7 +14,7 @@ from repl.attach.client.export_image import ExportImage
 from repl.attach.host import shell
 from repl.attach.host.host import Host
 from repl.attach.mount import image
-from repl.cli import parameters
+from repl.cli import lost, parameters
 from repl.cli.commands.attach import attachments
 from repl.cli.confirm import confirm_by_name
 from repl.cli.daemon_volumes import DaemonVolumes
@@ -69,7 +69,7 @@ def list_(session: Session, volume: str) -> None:
 
 
 def _row(each: dict[str, Any]) -> tuple[str, ...]:
-    nodes = ", ".join(each["nodes"]) + (" (damaged here)" if each["damaged"] else "")
+    nodes = ", ".join(each["nodes"]) + ("; damaged on this node" if each["damaged"] else "")
     sizes = (each["used_bytes"], each["freed_bytes"])
     shown = ("-" if size is None else format_size(size) for size in sizes)
     return each["name"], format_time(each["made_at_s"]), nodes, *shown
@@ -190,6 +190,7 @@ def rollback(
         taken = format_time(_find(session, volume, name)["made_at_s"])
         loss = f"all that was written since {taken} leaves the volume, and stays only in a snapshot"
     command = f"replctl snapshot rollback {volume} {name or '--abandon'} --confirm {volume}"
+    has_lost = not abandon and lost.warn_of_undo(session.client, volume)
     confirm_by_name(volume, confirm, command, lambda: f"If you go on, {loss}.", loss)
     request = SnapshotRollback(name=name or "", abandon=abandon)
     with ProgressLine(plain=True) as line:
@@ -200,7 +201,7 @@ def rollback(
     session.object(reply)
     session.say(f"{volume} is rolled back to {name}." if name else f"{volume} is served as it is.")
     if reply["undo"]:
-        session.say(f"To undo that:  replctl snapshot rollback {volume} {reply['undo']}")
+        session.say(lost.way_back(volume, reply["undo"], has_lost))
 
 
 def _find(session: Session, volume: str, name: str | None) -> dict[str, Any]:

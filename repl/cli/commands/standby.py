@@ -16,7 +16,7 @@ from repl.api.schema import StandbyStatus, VolumeStatus
 from repl.api.standby import EVERY_S, snapshot_name
 from repl.api.status import read_volume
 from repl.attach.client.extents import data_extents
-from repl.cli import parameters, stores
+from repl.cli import lost, parameters, stores
 from repl.cli.confirm import confirm_by_name
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.cli.output import Session, format_time, pass_session
@@ -104,10 +104,11 @@ def restore_onto(
             code="RESTORE_TOO_LARGE",
         )
     source = f"{manifest.volume} as of {format_time(manifest.made_at_s)}"
+    has_lost = lost.warn_of_undo(session.client, volume)
     _confirm(volume, confirm, f"{source} replaces the data of {volume}, which a snapshot keeps")
     done = _apply(store, manifest, _target(session, volume), None, None)
     session.done(_reply(volume, manifest, done), f"{volume} holds {_amounts(manifest, done)}.")
-    session.say(f"To undo that:  replctl snapshot rollback {volume} {done.undo}")
+    session.say(lost.way_back(volume, done.undo, has_lost))
 
 
 def _interval(text: str) -> int:

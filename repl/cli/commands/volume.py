@@ -6,7 +6,7 @@ import click
 
 from repl.api.commands import Adopt, Start, Stop
 from repl.api.status import read_volume
-from repl.cli import parameters
+from repl.cli import lost, parameters
 from repl.cli.commands.switch import act_on_services
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
@@ -40,6 +40,7 @@ def stop(session: Session, name: str, drop_clients: bool) -> None:
     It stays stopped until `volume start` or a restart of the daemon. Other volumes keep running.
     With --drop-clients, a local mount or device is synced first.
     """
+    lost.warn_of_only_copy(session.client, name)
     reply = act_on_services(session.client, name, Stop(drop_clients=drop_clients))
     session.done(reply, f"{name} is stopped on this node.")
 
@@ -61,6 +62,7 @@ def adopt(session: Session, name: str, discard: bool, confirm: str | None) -> No
             f"replctl volume adopt {name}",
         )
     if discard:
+        lost.warn_of_only_copy(session.client, name)
         command = f"replctl volume adopt {name} --discard --confirm {name}"
         loss = "everything in this node's backing is overwritten"
         confirm_by_name(name, confirm, command, lambda: _stake(session, name), loss)

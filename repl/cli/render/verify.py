@@ -40,7 +40,9 @@ def result(found: dict[str, Any]) -> str:
     elif run is not None and not found["damaged_snapshots"]:
         what = "damage" if run["alone_on"] else "difference"
         ending = "is left" if run["source"] or run["repaired_bytes"] else "was found"
-        lines.append(f"No {what} {ending if found['complete'] else 'is known so far'}.")
+        is_elsewhere = any(each["damaged_bytes"] for each in found["damage"].values())
+        where = " in that part" if is_elsewhere and not run["alone_on"] else ""
+        lines.append(f"No {what} {ending if found['complete'] else 'is known so far'}{where}.")
     lines += _copies(found)
     lines += [
         f"Snapshot {one_line(each['name'])} is damaged on {one_line(each['damaged_on'])}."
@@ -98,7 +100,7 @@ def _next_steps(found: dict[str, Any]) -> Iterator[str]:
         return
     # A heal comes first, because a repair would also overwrite the proven ranges.
     if any(each["damaged_on"] and not each["lost"] for each in ranges):
-        when = "once the peer is in sync, " if run is None or run["alone_on"] else ""
+        when = "with the peer in sync, " if run is None or run["alone_on"] else ""
         yield f"{when}heal the damage from the good replica:  replctl verify {name} --heal"
     elif not all(map(_is_proven, ranges)):
         yield (

@@ -4,10 +4,19 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from repl.core.model.differences import Differences, Span, revise, total_bytes, union
+from repl.core.model.differences import (
+    BLOCK_BYTES,
+    Differences,
+    Span,
+    blocks_of,
+    revise,
+    total_bytes,
+    union,
+)
 
-#: Damage that is found this long after the last is a new episode, as is that of a later run.
-EPISODE_GAP_S = 3600
+#: Damage is a new episode if a verify of the whole volume has ended since the last was found, or
+#: after this time. So one incident counts once, however many runs it takes to find all of it.
+EPISODE_GAP_S = 30 * 86400
 #: The episodes are counted anew after this long without damage.
 EPISODES_KEPT_S = 180 * 86400
 #: From this many episodes on, the disk should be replaced.
@@ -23,7 +32,7 @@ class Damage:
     found_bytes: int = 0
     healed_bytes: int = 0
     episodes: int = 0
-    #: When damage was last found, and `Findings.number` at that time.
+    #: When damage was last found, and `Findings.verified_number` at that time.
     found_s: int = 0
     found_number: int = 0
 
@@ -75,6 +84,12 @@ class Seen:
     #: By node id: the blocks that are proven to be damaged, and those that were and are healed.
     damaged: dict[int, list[Span]] = field(default_factory=dict)
     healed: dict[int, list[Span]] = field(default_factory=dict)
+
+    def damaged_everywhere(self) -> list[Span]:
+        """Return the blocks that are damaged on every replica that was read."""
+        first, *others = (self.damaged.get(each, []) for each in self.node_ids)
+        blocks = blocks_of(first).intersection(*map(blocks_of, others))
+        return [(at, min(BLOCK_BYTES, self.end - at)) for at in sorted(blocks)]
 
     def add(self, part: Seen) -> None:
         """Add what the check of a part has shown."""

@@ -64,9 +64,23 @@ def revise(
     return _bounded([*_touching_joined([*before, *found]), *behind], end)
 
 
+def agrees(differences: Differences, start: int, end: int, spans: Iterable[Span]) -> bool:
+    """Return whether the list allows that exactly these spans differ between `start` and `end`."""
+    found, possible, certain = blocks_of(spans), set[int](), set[int]()
+    for each in overlapping(differences, start, end):
+        blocks = range(max(start, each.start), min(end, each.end), BLOCK_BYTES)
+        (certain if is_exact(each) else possible).update(blocks)
+    return certain <= found <= certain | possible
+
+
+def blocks_of(spans: Iterable[Span]) -> set[int]:
+    """Return the offsets of the blocks of spans that begin on a block."""
+    return {at for offset, length in spans for at in range(offset, offset + length, BLOCK_BYTES)}
+
+
 def union(*lists: Differences) -> Differences:
     """Return the ranges that any list has. The count of a joined range may be too low."""
-    filled = [each for each in lists if each]
+    filled = list(dict.fromkeys(each for each in lists if each))
     if len(filled) < 2:
         return filled[0] if filled else ()
     merged: list[Difference] = []

@@ -18,6 +18,8 @@ from repl.core.model.differences import (
     RANGES_MAX,
     Difference,
     Differences,
+    agrees,
+    overlapping,
     revise,
     union,
 )
@@ -85,6 +87,10 @@ class Findings:
     damage: tuple[Damage, ...] = ()
     #: It lists damage that was found without the peer, or outside a run. No merge drops that.
     has_news: bool = False
+    #: The blocks that were damaged on both nodes. Their joined ranges of damage do not show that.
+    lost: Differences = ()
+    #: The `number` of the run that has set `verified_s`.
+    verified_number: int = 0
 
     @property
     def is_blank(self) -> bool:
@@ -103,20 +109,35 @@ class Findings:
     def record(self, seen: Seen, repaired_bytes: int, now_s: int) -> Findings:
         """Replace what is known of a range. One replica alone says nothing of differences."""
         is_pair = len(seen.node_ids) > 1
-        differences = self.differences
+        differences, passes = self.differences, self.verified_number
         if is_pair:
             differences = revise(differences, seen.start, seen.end, seen.left, repaired_bytes)
-        damage = [self.damage_of(each).revise(seen, self.number, now_s) for each in seen.node_ids]
+        everywhere = seen.damaged_everywhere()
+        if not is_pair:
+            everywhere = [each for each in everywhere if overlapping(self.lost, each[0], sum(each))]
+        lost = revise(self.lost, seen.start, seen.end, everywhere, 0)
+        damage = [self.damage_of(each).revise(seen, passes, now_s) for each in seen.node_ids]
         damage += [
             each for each in self.damage if not is_pair and each.node_id not in seen.node_ids
         ]
         has_news = self.has_news or (not is_pair and any(seen.damaged.values()))
-        return replace(self, differences=differences, damage=_kept(damage), has_news=has_news)
+        return replace(
+            self, differences=differences, damage=_kept(damage), has_news=has_news, lost=lost
+        )
 
     def note(self, seen: Seen, now_s: int) -> Findings:
         """Record what was found outside a run."""
+        if self._has_listed(seen):
+            return self  # this is most reads around damage, and the lists are long
         new = self.record(seen, 0, now_s)
         return self if new == self else replace(new, revision=self.revision + 1, has_news=True)
+
+    def _has_listed(self, seen: Seen) -> bool:
+        lists = [(self.damage_of(each).ranges, spans) for each, spans in seen.damaged.items()]
+        if len(seen.node_ids) > 1:
+            lists += [(self.differences, seen.left), (self.lost, seen.damaged_everywhere())]
+        is_known = all(agrees(ranges, seen.start, seen.end, spans) for ranges, spans in lists)
+        return is_known and not any(seen.healed.values())
 
     @property
     def running(self) -> Run | None:
@@ -151,6 +172,7 @@ class Findings:
             revision=self.revision + 1,
             run=replace(run, state=RunState.FINISHED, ended_s=now_s),
             verified_s=now_s if is_verified else self.verified_s,
+            verified_number=self.number if is_verified else self.verified_number,
         )
 
     def stop(self, now_s: int, reason: str) -> Findings:
@@ -167,14 +189,16 @@ class Findings:
             return self
         stopped = self.stop(now_s, "a full resync compares the replicas instead")
         number = self.number + 1
-        return replace(stopped, number=number, revision=0, differences=(), damage=tuple(damage))
+        stopped = replace(stopped, differences=(), damage=tuple(damage), lost=())
+        return replace(stopped, number=number, revision=0)
 
     def with_damage_of(self, mine: Findings) -> Findings:
         """Complete the copy of a peer that knows nothing of damage."""
         run, known = self.run, mine.run
         if run is not None and known is not None and run.id == known.id:
             run = replace(run, heals=known.heals, alone_id=known.alone_id)
-        return replace(self, run=run, damage=mine.damage)
+        number = mine.verified_number if self.verified_s == mine.verified_s else self.number
+        return replace(self, run=run, damage=mine.damage, lost=mine.lost, verified_number=number)
 
 
 def _kept(damage: list[Damage]) -> tuple[Damage, ...]:
@@ -193,8 +217,9 @@ def merge(one: Findings, other: Findings) -> Findings:
         ranges = union(both.ranges, each.ranges) if older.has_news else both.ranges
         damage[each.node_id] = replace(both, ranges=ranges)
     newer = replace(newer, has_news=False)
-    if (kept := _kept(list(damage.values()))) != newer.damage:
-        newer = replace(newer, damage=kept, revision=newer.revision + 1)
+    lost = union(newer.lost, older.lost) if older.has_news else newer.lost
+    if (kept := _kept(list(damage.values()))) != newer.damage or lost != newer.lost:
+        newer = replace(newer, damage=kept, lost=lost, revision=newer.revision + 1)
     ended, run = older.run, newer.running
     if ended and run and ended.id == run.id and ended.state is RunState.STOPPED:
         return newer.stop(ended.ended_s, ended.reason)
@@ -219,6 +244,8 @@ def to_json(findings: Findings) -> dict[str, Any]:
         "verified_s": findings.verified_s,
         "damage": [asdict(each) | {"ranges": _flat(each.ranges)} for each in findings.damage],
         "has_news": findings.has_news,
+        "lost": _flat(findings.lost),
+        "verified_number": findings.verified_number,
     }
 
 
@@ -239,6 +266,8 @@ def from_json(body: dict[str, Any]) -> Findings:
         fields.number("verified_s"),
         tuple(_damage_from(each) for each in damage),
         fields.has("has_news") and fields.flag("has_news"),
+        _differences_from(fields.numbers("lost", 3 * RANGES_MAX)) if fields.has("lost") else (),
+        fields.number("verified_number") if fields.has("verified_number") else 0,
     )
 
 

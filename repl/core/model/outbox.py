@@ -128,6 +128,7 @@ class Outbox:
         "notes",
         "probe",
         "reads",
+        "rejected",
         "replies",
         "resized",
         "send",
@@ -162,6 +163,8 @@ class Outbox:
         self.abandon_clients = False
         #: Requests of disconnected clients that were never carried out. Release their payloads.
         self.forget: list[Op] = []
+        #: Writes that fail with EIO, by the partial-write rule. None while there is none.
+        self.rejected: list[Op] | None = None
         #: Connections to close: (peer, reason, ending).
         self.drop: list[tuple[str, str, Ending]] = []
         #: Events and log messages. They only report, and no effect may depend on one.
@@ -182,6 +185,10 @@ class Outbox:
     def add_message(self, message: FailoverMessage) -> None:
         """Queue a message for the supervisor."""
         self.messages = [*(self.messages or ()), message]
+
+    def add_rejected(self, op: Op) -> None:
+        """Queue a write that has changed nothing, and gets an error."""
+        self.rejected = [*(self.rejected or ()), op]
 
     def add_verify_job(self, job: VerifyJob) -> None:
         """Queue a job of a verify or a repair."""
@@ -208,6 +215,7 @@ class Outbox:
             or self.commit
             or self.sync
             or self.forget
+            or self.rejected
             or self.abandon_clients
             or self.drop
             or self.answers

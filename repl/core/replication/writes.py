@@ -52,6 +52,9 @@ LOCKSTEP_FLUSHES: Final = 2
 
 #: Above every sequence number. In `_recovering_members`: the end of the resync is not sent yet.
 _END_NOT_SENT = 1 << 62
+_HEALING: Final = "a damaged block is healed"
+
+HealBefore = Callable[[tuple[int, int], Callable[[bool], None]], bool]
 
 
 class Reservation:
@@ -170,6 +173,9 @@ class ClientWrites:
         self.marked_ahead = 0
         #: The number of pending commits that remove such a mark.
         self.mark_removals_pending = 0
+        #: `partial_writes.heal_before`, and the write that it has just passed or rejected.
+        self.heal_before: HealBefore = lambda _span, _then: False
+        self._judged_write: tuple[Op | None, bool] = (None, True)
 
     @property
     def frozen(self) -> bool:
@@ -241,11 +247,35 @@ class ClientWrites:
         if self.frozen:
             self._held.append((self.write, (op, kind, offset, length, fua)))
             return
+        if self._volume.listed and self._meets_damage(op, kind, offset, length, fua):
+            return
         write = Write(op, kind, offset, length, fua)
         if self._claim(write):
             self._begin(write)
         else:
             self._blocked.append(write)
+
+    def _meets_damage(self, op: Op, kind: WriteKind, offset: int, length: int, fua: bool) -> bool:
+        """Return whether the partial-write rule holds a write back, or has rejected it."""
+        (judged, may_go_on), self._judged_write = self._judged_write, (None, True)
+        if judged is op:
+            if not may_go_on:
+                self._volume.outbox.add_rejected(op)
+            return not may_go_on
+
+        def on_judged(is_passed: bool) -> None:
+            self._judged_write = op, is_passed
+            self.thaw(_HEALING)
+            self._judged_write = None, True
+
+        # Later requests wait too, so that all keep their order.
+        self.freeze(_HEALING)
+        self._held.appendleft((self.write, (op, kind, offset, length, fua)))
+        if self.heal_before((offset, length), on_judged):
+            return True
+        self._held.popleft()
+        self._freezes.discard(_HEALING)
+        return False
 
     def read(self, op: Op) -> None:
         """Accept a read. It is performed once the volume is thawed and has its read lease."""

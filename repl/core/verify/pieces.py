@@ -46,8 +46,9 @@ class Outcome:
     is_declined: bool = False
     #: None if a fetch has met a difference without a proof, which must stay listed as it is.
     seen: Seen | None = None
-    #: For `Aim.fetches`: (offset, data) from the peer, and the blocks that no replica can supply.
+    #: For `Aim.fetches`: (offset, data) from the peer.
     patches: list[tuple[int, bytes]] = field(default_factory=list)
+    #: The blocks that this replica must not serve, and that no fetch or heal has supplied.
     lost: list[Span] = field(default_factory=list)
     is_readable_here: bool = False
     repaired_bytes: int = 0
@@ -159,6 +160,7 @@ class _Check:
                 self._replicas.ask(self._request(Step.READ, mask), then, is_remote=not to_peer)
                 return
         lost = proof.damaged_here & ~proof.good_there
+        self._note_lost(proof, proof.damaged_here)
         if lost and self._aim.heals and not self._is_in_sync:
             self._outdate_there(proof, lost)
             return
@@ -255,10 +257,7 @@ class _Check:
         """Read from the peer what is damaged here, or differs and is not proven to be good here."""
         doubted = proof.differing & ~(proof.good_here | proof.damaged_here | proof.damaged_there)
         mask = proof.damaged_here & proof.good_there | self._current_there(doubted)
-        lost = proof.damaged_here & ~mask
-        if self._peer is not None and self._is_in_sync:
-            lost &= proof.unequal  # if both have the same content, the digest may be at fault
-        self.outcome.lost = self._spans(lost)
+        self._note_lost(proof, proof.damaged_here & ~mask)
 
         def on_read(result: Result) -> None:
             if not self._goes_on(result):
@@ -275,6 +274,11 @@ class _Check:
             self._replicas.ask(self._request(Step.READ, mask), on_read, is_remote=True)
         else:
             self._complete(proof, is_certain=not doubted)
+
+    def _note_lost(self, proof: Proof, lost: int) -> None:
+        if self._peer is not None and self._is_in_sync:
+            lost &= proof.unequal  # if both have the same content, the digest may be at fault
+        self.outcome.lost = self._spans(lost)
 
     def _current_there(self, mask: int) -> int:
         """Return those of the blocks that the peer may supply. A resync's target lacks some."""

@@ -8,6 +8,7 @@ from typing import Any
 from repl.core.handshake.decision import Action
 from repl.core.model.damage import Damage
 from repl.core.model.differences import (
+    RANGES_MAX,
     Difference,
     Differences,
     is_exact,
@@ -22,6 +23,10 @@ from repl.wording.reasons import Reason, reason
 
 #: The most ranges in the status and in an event.
 STATUS_RANGES = 8
+#: No status has more, because each part begins at an edge of a range in one of the bounded lists.
+PARTS_MAX = 6 * RANGES_MAX
+#: A range, the nodes on which it is damaged, and whether it is lost.
+_Part = tuple[Difference, list[str], bool]
 
 
 def done_bytes(run: Run) -> int:
@@ -33,10 +38,11 @@ def status(
     volume: VolumeState, findings: Findings, progress: Progress, obstacle: str, ranges_max: int
 ) -> dict[str, Any]:
     """Return the `verify` object of the status. `obstacle` is why no run could go on now."""
-    return _summary(volume, findings, ranges_max) | {
+    parts = _parts(volume, findings)
+    return _summary(parts, ranges_max) | {
         "verified_s": findings.verified_s or None,
         "run": findings.run and _run_status(volume, findings, progress, obstacle),
-        "lost_bytes": total_bytes(_lost(volume, findings)),
+        "lost_bytes": total_bytes(part for part, _nodes, is_lost in parts if is_lost),
         "damage": {
             name: _damage_status(findings.damage_of(node_id), volume.wall_clock_s)
             for node_id, name in _names(volume).items()
@@ -63,10 +69,7 @@ def _damage_status(damage: Damage, now_s: int) -> dict[str, Any]:
     }
 
 
-def _summary(
-    volume: VolumeState, findings: Findings, ranges_max: int = STATUS_RANGES
-) -> dict[str, Any]:
-    parts = _parts(volume, findings)
+def _summary(parts: list[_Part], ranges_max: int = STATUS_RANGES) -> dict[str, Any]:
     return {
         "differing_bytes": total_bytes(part for part, _nodes, _is_lost in parts),
         "range_count": len(parts),
@@ -82,26 +85,41 @@ def _range(part: Difference) -> dict[str, Any]:
     return {"offset": start, "length": end - start, "differing_bytes": count}
 
 
-def _parts(volume: VolumeState, findings: Findings) -> list[tuple[Difference, list[str], bool]]:
-    """Cut the ranges where the proof changes. Return each with its damaged nodes, and if lost."""
+def _parts(volume: VolumeState, findings: Findings) -> list[_Part]:
+    """Cut the ranges where the proof changes."""
     damage = {name: findings.damage_of(each).ranges for each, name in _names(volume).items()}
-    parts = []
+    parts: list[tuple[Difference, list[str]]] = []
     for whole in findings.ranges:
-        inside = [each for ranges in damage.values() for each in overlapping(ranges, *whole[:2])]
-        edges = {edge for each in inside for edge in each[:2] if whole.start < edge < whole.end}
-        cuts = pairwise(sorted({whole.start, whole.end, *edges}))
-        for part in [Difference(a, b, b - a) for a, b in cuts] if is_exact(whole) else [whole]:
-            nodes = [name for name, ranges in damage.items() if _explains(ranges, part)]
-            parts.append((part, nodes, len(nodes) > len(volume.peers)))
-    return parts
+        inside = {name: overlapping(ranges, *whole[:2]) for name, ranges in damage.items()}
+        own = [each for ranges in inside.values() for each in ranges]
+        if is_exact(whole) and all(map(is_exact, own)):
+            edges = sorted({*whole[:2], *(edge for each in own for edge in each[:2])})
+            for start, end in pairwise(edges):
+                nodes = [name for name in inside if overlapping(inside[name], start, end)]
+                parts.append((Difference(start, end, end - start), nodes))
+        else:
+            parts += _parts_of_joined(findings, whole, inside)
+    return [(part, nodes, len(nodes) > len(volume.peers)) for part, nodes in sorted(parts)]
 
 
-def _explains(damaged: Differences, part: Difference) -> bool:
-    """Return whether all that differs in a range is this damage. A joined range may hide more."""
-    inside = overlapping(damaged, part.start, part.end)
-    return total_bytes(inside) >= part.differing_bytes and (
-        not is_exact(part) or all(map(is_exact, inside))
+def _parts_of_joined(
+    findings: Findings, whole: Difference, damage: dict[str, Differences]
+) -> list[tuple[Difference, list[str]]]:
+    """Return each node's damage, the lost blocks and the unproven rest. These may overlap."""
+    lost = tuple(
+        each
+        for each in overlapping(findings.lost, *whole[:2])
+        if len(damage) > 1 and all(overlapping(ranges, *each[:2]) for ranges in damage.values())
     )
+    parts = [(each, list(damage)) for each in lost]
+    for name, ranges in damage.items():
+        for start, end, count in ranges:
+            if (count := count - total_bytes(overlapping(lost, start, end))) > 0:
+                parts.append((Difference(start, end, count), [name]))
+    differing_bytes = total_bytes(overlapping(findings.differences, *whole[:2]))
+    if (rest := differing_bytes - total_bytes(part for part, _nodes in parts)) > 0:
+        parts.append((Difference(whole.start, whole.end, rest), []))
+    return parts
 
 
 def _lost(volume: VolumeState, findings: Findings) -> list[Difference]:
@@ -184,7 +202,7 @@ def emit_changes(volume: VolumeState, old: Findings, new: Findings) -> None:
     run = new.run
     if run is None or (old.run and (old.run.id, old.run.state) == (run.id, run.state)):
         return
-    summary = _summary(volume, new)
+    summary = _summary(_parts(volume, new))
     left, outcome = run.end - run.cursor, _outcome(volume, new, run)
     manner: dict[str, Any] = {"heals": run.heals, "alone_on": _names(volume).get(run.alone_id)}
     if run.state is RunState.RUNNING and run.source_id:
@@ -232,7 +250,7 @@ def emit_differences(volume: VolumeState, findings: Findings) -> None:
     if findings.differences:
         outcome = volume.reason("differ", bytes=total_bytes(findings.differences))
         told = reason("differ-from", outcome=outcome, offset=findings.differences[0].start)
-        volume.emit("REPLICAS_DIFFER", told, **_summary(volume, findings))
+        volume.emit("REPLICAS_DIFFER", told, **_summary(_parts(volume, findings)))
 
 
 def emit_full_resync(peer: Peer) -> None:

@@ -25,6 +25,8 @@ class Fetched:
     patches: list[tuple[int, bytes]] = field(default_factory=list)
     #: The blocks that are damaged here, and that no replica could supply.
     lost: list[Span] = field(default_factory=list)
+    #: After a heal: the blocks for which a client's read would fail.
+    unreadable: list[Span] = field(default_factory=list)
     #: The node has failed or changed its role, so a block may be damaged and in neither list.
     is_interrupted: bool = False
 
@@ -76,6 +78,10 @@ class Urgent:
         """Overwrite damaged blocks with the peer's. `then` gets those that are still damaged."""
         self._visit(spans, lambda fetched: then(fetched.lost), heals=True)
 
+    def heal_for_write(self, spans: list[Span], then: Callable[[Fetched], None]) -> None:
+        """Like `heal`, with the whole result."""
+        self._visit(spans, then, heals=True)
+
     def _visit(self, spans: list[Span], then: Callable[[Fetched], None], *, heals: bool) -> None:
         left, fetched = self._pieces_of(spans), Fetched()
         aim = Aim(heals=True) if heals else Aim(fetches=True)
@@ -87,6 +93,7 @@ class Urgent:
                 left.clear()
             elif heals and seen is not None:
                 fetched.lost += seen.damaged[seen.node_ids[0]]
+                fetched.unreadable += outcome.lost
             else:
                 fetched.patches += outcome.patches
                 fetched.lost += outcome.lost

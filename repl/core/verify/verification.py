@@ -23,7 +23,7 @@ from repl.core.model.verify_jobs import Keep, Result
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.undo import keep_listed
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.core.verify import orders, report
+from repl.core.verify import orders, partial_writes, report
 from repl.core.verify.background import Background
 from repl.core.verify.orders import Order
 from repl.core.verify.pair import Pair
@@ -78,6 +78,9 @@ class Verification:
         for checks in self._all_checks:
             checks.replicas.on_term_ended = partial(self._on_term_ended, checks)
         self.urgent = Urgent(volume, self._paired, self._alone, self._activate, self._note)
+        writes.heal_before = lambda span, then: partial_writes.heal_before(
+            volume, self.findings, self.urgent, span, then
+        )
         self._background = Background(volume, self.count_client_requests, self._note)
 
     def open(self, findings: Findings) -> None:
@@ -332,8 +335,10 @@ class Verification:
         volume.damaged = findings.damage_of(volume.record.node_id).ranges
         if (findings.differences, findings.damage) != self._listed:
             volume.listed, self._listed = findings.ranges, (findings.differences, findings.damage)
-            free = [volume.pins.admits(start, end - start, None) for start, end, _ in volume.listed]
-            if not all(free):
+            for start, end, _ in volume.listed:
+                volume.pins.admits(start, end - start, None)
+            self.replica.exempt()
+            if volume.listed:
                 volume.commits.request()
 
     def _on_new_run(self) -> None:

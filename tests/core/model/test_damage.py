@@ -83,3 +83,12 @@ def test_a_full_resync_keeps_only_the_damage_of_its_source():
         ([1], BLOCK),
         ([], BLOCK),
     ]
+
+
+def test_one_incident_is_one_episode_until_a_whole_verify_has_ended():
+    def run(before, blocks):
+        return before.begin(RUN).record(seen(blocks), 0, NOW_S)
+
+    resumed = run(run(Findings(), [0]).stop(NOW_S, "its time is up"), [0, 2])
+    again = run(resumed.advance(RUN.end, 0).finish(NOW_S), [0, 2, 4])
+    assert [each.damage_of(ALPHA).episodes for each in (resumed, again)] == [1, 2]

@@ -73,6 +73,8 @@ class Checker:
         self._spared: set[int] = set()
         self._looked: dict[str, tuple[int, ...]] = {}
         self._phases: dict[str, Phase] = {}
+        #: By place: the last request for a part of its block, since its flaw was listed.
+        self._partial: dict[int, Op] = {}
         known: dict[int, list[Flaw]] = {}
         for node, mode in zip(world.nodes.values(), modes, strict=True):
             disk = node.data = FlawedDisk(node.data.size_bytes)
@@ -309,6 +311,22 @@ class Checker:
         listed, flaws = node.core.state.damaged, disk_of(node).flaws
         return {at: flaw for at, flaw in flaws.items() if overlapping(listed, at, at + 1)}
 
+    def on_request(self, node: Node, op: Op) -> None:
+        end = op.offset + op.length
+        for place in self.listed_flaws(node):
+            start, stop = block_of(place), block_of(place) + self._length(node, block_of(place))
+            if op.offset < stop and start < end and (start < op.offset or end < stop):
+                self._partial[place] = op
+                self.reached["partial request"] += 1
+
+    def _check_partial(self, node: Node, place: int) -> None:
+        """No write to a part of a listed block takes the digest from its flaw."""
+        block, other = block_of(place), disk_of(self._world.other(node))
+        is_same = disk_of(node).shown(block, BLOCK_BYTES) == other.shown(block, BLOCK_BYTES)
+        is_begun = self._partial.get(place) in node.core.parts.writes.in_flight
+        if is_begun and not is_same and place in self.listed_flaws(node):
+            raise Violation(Rule.LAUNDERED, f"{self._partial[place]} keeps the damage at {place}")
+
     def on_client_read(self, node: Node, op: Op, listed: dict[int, Flaw], fetched: Fetched) -> None:
         """A client reads no guarded flaw that was listed when its read began."""
         if fetched.lost:
@@ -340,6 +358,7 @@ class Checker:
             elif not flaw.is_exposed and (not coverage.is_on or uncovered.any_in(place, 1)):
                 flaw.is_exposed = True
                 self._check_uncovered(node, place)
+                self._check_partial(node, place)
         phase = core.state.peers[node.peer].phase
         if phase is not self._phases.get(node.name):
             self._phases[node.name] = phase

@@ -78,6 +78,20 @@ class DigestWork:
             node.snapshots.jobs._disk = _SavingQueue(work.disk)
         port = node.client_port
         port._read = partial(self._client_read, partial(type(port)._read, port))
+        port._feed = partial(self._fed, partial(type(port)._feed, port))
+        if self.has_gateway:
+            # The history of forwarded requests knows no error.
+            writes, heal_before = core.parts.writes, core.parts.writes.heal_before
+            writes.heal_before = lambda span, then: heal_before(span, lambda _may: then(True))
+
+    @property
+    def has_gateway(self) -> bool:
+        return self._node.world.dialer is not None
+
+    def _fed(self, feed: Callable[[Op], None], op: Op) -> None:
+        if not self.has_gateway:
+            self._checker.on_request(self._node, op)
+        feed(op)
 
     def on_turn_ended(self) -> None:
         self._reader.turn_ended()

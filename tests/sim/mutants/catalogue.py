@@ -1618,6 +1618,14 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.READ_DAMAGE,
         first_seed=_DIGEST_SEED,
     ),
+    _mutant(
+        "write-into-listed-damage",
+        "ClientWrites._meets_damage",
+        "if self.heal_before((offset, length), on_judged):",
+        "if False:",
+        Rule.LAUNDERED,
+        first_seed=_DIGEST_SEED,
+    ),
     # The metadata file.
     _mutant(
         "overwrite-the-newest-superblock",

@@ -35,6 +35,7 @@ from nbdserver.protocol import (
     NBD_CMD_TRIM,
     NBD_CMD_WRITE,
     NBD_CMD_WRITE_ZEROES,
+    NBD_EIO,
     NBD_ENOTSUP,
 )
 from nbdserver.requests import Request, Responder
@@ -541,6 +542,8 @@ class DataPath:
             self._applier.sync_asked()
         if box.abandon_clients or box.forget:
             self._abandon(box)
+        if box.rejected is not None:
+            self._reject(cast("list[Request]", box.rejected))
         for name, reason, ending in box.drop:
             self._drop(name, reason, ending)
         for note in box.notes:
@@ -648,6 +651,12 @@ class DataPath:
             if connection is not None:
                 connection.abandon("the volume is not served here any more")
                 connection.reply(request)
+
+    def _reject(self, requests: list[Request]) -> None:
+        for request in requests:
+            if (connection := request.connection) is not None:
+                connection.reply(request, NBD_EIO, text="a part of a damaged block")
+                connection.send_replies()
 
     def _drop(self, name: str, reason: str, ending: Ending) -> None:
         self._applier.discard(name)
