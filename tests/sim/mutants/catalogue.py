@@ -1619,6 +1619,13 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.READ_DAMAGE,
         first_seed=_DIGEST_SEED,
     ),
+    _mutant(
+        "write-into-listed-damage",
+        "ClientWrites._meets_damage",
+        "if self.heal_before((offset, length), on_judged):",
+        "if False:",
+        Rule.LAUNDERED,
+        first_seed=_DIGEST_SEED,
     # The holder.
     *(
         _mutant(name, function, old, new, Rule.HOLDER, first_seed=16_000_000)
