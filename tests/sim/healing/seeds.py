@@ -23,7 +23,7 @@ from tests.sim.healing.disk import block_of
 from tests.sim.healing.work import FILE_NAME, KEEPS, OFF, OLDER
 from tests.sim.ledger import Op, OpKind
 from tests.sim.plan import AIMS, NODE_NAMES, Plan, Step
-from tests.sim.verifying.seeds import run_order, stop_verify
+from tests.sim.verifying.seeds import are_alike, run_order, stop_verify
 from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
@@ -363,7 +363,7 @@ def _come_to_rest(scenario: Scenario) -> None:
         if last[0] != reached["findings sent"]:
             last[:] = reached["findings sent"], now_s
         alpha, beta = (node.core.verification.findings for node in nodes)
-        if replace(alpha, has_news=False) != replace(beta, has_news=False):
+        if not are_alike(scenario, replace(alpha, has_news=False), replace(beta, has_news=False)):
             return f"the findings stay different: {alpha}, {beta}"
         return "the findings are sent again and again" if now_s - last[1] < 5.0 else ""
 

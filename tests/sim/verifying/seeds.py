@@ -193,6 +193,13 @@ def drill(scenario: Scenario) -> None:
         raise Violation(Rule.REPAIR, f"the repair has changed its source, {source.name}")
 
 
+def are_alike(scenario: Scenario, alpha: Findings, beta: Findings) -> bool:
+    """Whether two nodes agree. One of an older release shares nothing about damage."""
+    if "older" in (scenario.plan.digests or ()):
+        beta = replace(beta.with_damage_of(alpha), has_news=alpha.has_news)
+    return alpha == beta
+
+
 def run_order(scenario: Scenario, nodes: list[Node], order: Order) -> Findings:
     """Give the order on these nodes at once, and return the findings when both have its end."""
     world = scenario.world
@@ -200,7 +207,7 @@ def run_order(scenario: Scenario, nodes: list[Node], order: Order) -> Findings:
 
     def agreed() -> Findings | None:
         alpha, beta = (node.core.verification.findings for node in world.nodes.values())
-        return alpha if alpha == beta and alpha.number > before else None
+        return alpha if are_alike(scenario, alpha, beta) and alpha.number > before else None
 
     for _ in range(int(DRILL_S)):
         if all(each.core.verification.findings.number <= before for each in world.nodes.values()):
