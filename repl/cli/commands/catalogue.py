@@ -28,6 +28,8 @@ REQUEST_S = 1
 TIMEOUT_S = 120.0
 #: While etcd elects a leader, the wait goes on.
 OUTAGE_S = 15.0
+#: A volume that has just got in sync may take this long to show so in its nodes' reports.
+REPORT_LAG_S = 8.0
 _SIZE = parameters.Parsed("size", parameters.volume_size)
 
 Reply = dict[str, Any]
@@ -305,7 +307,15 @@ def import_(session: Session, /, name: str, only_edit_files: bool, **waiting: An
     if only_edit_files:
         session.object({"files": config_edits.remove_table(session.client, name)})
         return
-    reply = _order(session, commands.ClusterImport, name, **waiting, name=name)
+    until_s = time.monotonic() + REPORT_LAG_S
+    while True:
+        try:
+            reply = _order(session, commands.ClusterImport, name, **waiting, name=name)
+            break
+        except Refused as error:
+            if error.code != "PEER_NOT_IN_SYNC" or time.monotonic() >= until_s:
+                raise
+            time.sleep(REQUEST_S)
     _finish(session, reply, f"{name} is in the catalogue, {_where(reply['entry'])}.")
 
 
