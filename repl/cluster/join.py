@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
-from repl.cluster import description, files, host, voter
+from repl.cluster import arrival, description, files, host, voter
 from repl.cluster.bundle import Bundle
 from repl.cluster.description import (
     REPLICATION_PORT,
@@ -70,9 +70,12 @@ def join(bundle: Bundle, root: Path, *, overwrite: bool, start: bool) -> Joined:
                     host.run_all([["systemctl", "stop", files.VOTER_UNIT]])
                 if plan.image is None:
                     host.check_address(bundle.machine, [VOTER_CLIENT_PORT, VOTER_PEER_PORT])
+            is_new_node = bundle.is_for_node and not (root / files.CONFIGURATION).exists()
             backups = _install(plan)
             if is_started := start and is_managed:
                 host.run_all(_systemctl_commands(plan))
+    if is_started and is_new_node:
+        arrival.wait_listed(bundle.cluster, bundle.machine)
     return Joined(
         machine=bundle.machine.name,
         written=[str(root / name) for name in plan.writes],

@@ -112,6 +112,15 @@ def test_manual_grows_the_volume():
 
 
 @pytest.mark.slow
+def test_second_node_is_listed_when_its_join_returns(site):
+    site.run("alpha", "replctl cluster init c alpha=10.0.0.1 beta=10.0.0.2 witness=10.0.0.3")
+    site.run("alpha", "replctl cluster join c/alpha.tgz")
+    site.run("alpha", "ssh 10.0.0.2 replctl cluster join - <c/beta.tgz")
+    nodes = listed(site, "nodes")
+    assert [name for name in nodes if nodes[name]["up"] and nodes[name]["room_bytes"]] == [*NODES]
+
+
+@pytest.mark.slow
 def test_join_refuses_another_machines_bundle_and_restarts_nothing_when_repeated(site):
     site.run("alpha", "replctl cluster init c alpha=10.0.0.1 beta=10.0.0.2 witness=10.0.0.3")
     site.run("alpha", "replctl cluster join c/beta.tgz", exit_status=5)
