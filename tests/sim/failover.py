@@ -443,8 +443,6 @@ def _secondary_restarts(scenario: Scenario, primary: Node, secondary: Node) -> N
 def _secondary_is_restored(scenario: Scenario, primary: Node, secondary: Node) -> None:
     """Its daemon starts from an image while the primary is dead. An operator then undoes that."""
     world = scenario.world
-    if scenario.plan.digests:
-        return  # an image has neither flaws nor a digest file
     image, old_tokens = secondary.take_image(), secondary.stored_facts().peer(primary.name).tokens
     scenario.run(2 * RENEWAL_INTERVAL_S + 1)
     if {*old_tokens} & {*secondary.stored_facts().peer(primary.name).tokens}:

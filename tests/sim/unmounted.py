@@ -12,6 +12,8 @@ STEP_S = 10.0
 @action("unmounted", lambda choice: (choice.random() < 0.5,), aimed=False)
 def unmounted(scenario, _node, values):
     """The secondary lacks acknowledged writes and meets a blank peer: it must not serve."""
+    if scenario.plan.digests:
+        return  # it would leave the digest file and the findings in place
     world = scenario.world
     primary = world.primary()
     if primary is None or primary.stopping or not world.established():
