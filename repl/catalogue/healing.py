@@ -135,8 +135,9 @@ def _begin(
 ) -> VolumeEntry | Trouble | None:
     staying = next(node for node in volume.nodes if node != leaving)
     able = placement.candidates(view, volume, staying)
-    if not able:
-        error = placement.no_place(view, volume, staying)
+    error = None if is_replacement else placement.stranded_by(view, volume, leaving)
+    if error or not able:
+        error = error or placement.no_place(view, volume, staying)
         why = f"{error.what.rstrip('.')}: {'; '.join(error.why.splitlines())}"
         return Trouble(error.code, why[0].lower() + why[1:], error.next_step)
     moving = [each for each in view.catalogue.volumes.values() if each.move and not each.is_deleted]

@@ -178,6 +178,8 @@ def move(
         why = f"the replica that would stay, on {staying.node}, is down or has failed"
         advice = f"replace that one:  replctl move {name} --from {staying.node}"
         raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
+    if (refusal := placement.stranded_by(view, volume, leaving)) is not None:
+        raise refusal
     if to:
         placement.require_able(view, volume, to, staying.node, is_device=bool(device))
     elif not (to := next(iter(placement.candidates(view, volume, staying.node)), "")):

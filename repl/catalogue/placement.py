@@ -82,6 +82,20 @@ def require_able(
         )
 
 
+def stranded_by(view: View, volume: VolumeEntry, leaving: str) -> Refused | None:
+    """Return the refusal to take a replica from a node that forwards its clients' requests."""
+    replica = volume.replica_on(leaving)
+    report = replica and view.report_of(volume.name, replica)
+    if not (report and report.user and volume.settings.get("export") == "any"):
+        return None
+    return Refused(
+        f"Cannot move {volume.name} from {leaving}.",
+        f"it is in use there, and {report.user}",
+        "connect those clients to the other node",
+        code="VOLUME_IN_USE",
+    )
+
+
 def no_place(view: View, volume: VolumeEntry, beside: str) -> Refused:
     """Return the error that says why each node cannot take a new replica."""
     others = [node for node in sorted(view.catalogue.nodes) if node != beside]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from collections import Counter
 from dataclasses import replace
@@ -12,6 +13,7 @@ from repl.catalogue import healing, orders
 from repl.catalogue.entries import Catalogue, Creation, NodeEntry, NodeState
 from repl.catalogue.healing import Primary
 from repl.catalogue.reports import NodeReport, ReplicaReport, Trouble, View
+from repl.vocabulary.errors import Refused
 
 GIB = 1 << 30
 REPLACE_AFTER_S = 1800
@@ -96,6 +98,20 @@ def test_when_a_dead_node_is_replaced(dead, silent_s, is_paused, is_removed, is_
         cluster.write(orders.set_state(cluster.view, node, NodeState.REMOVED))
     assert cluster.settle() == codes
     assert all(not cluster.replicas()[node] for node in dead) == is_healed
+
+
+@pytest.mark.parametrize(("export", "is_refused"), [("any", True), ("primary", False)])
+def test_a_replica_stays_while_its_node_forwards_clients(export, is_refused):
+    cluster = Cluster(nodes=3, volumes=1, zones=3)
+    cluster.write(orders.change(cluster.view, "v0", [f"export={export}"]))
+    volume = cluster.catalogue.named("v0")
+    for replica in volume.replicas:
+        report = ReplicaReport("v0", replica.id, is_in_sync=True, user="a client holds it")
+        cluster.reports[replica.node] = replace(cluster.reports["n0"], replicas={"v0": report})
+    cluster.write(orders.set_state(cluster.view, volume.nodes[1], NodeState.EVACUATED))
+    with pytest.raises(Refused) if is_refused else contextlib.nullcontext():
+        orders.move(cluster.view, "v0", volume.nodes[1], "", "", cluster.random_id)
+    assert cluster.settle() == ({"VOLUME_IN_USE"} if is_refused else set())
 
 
 @pytest.mark.slow

@@ -261,6 +261,24 @@ def test_a_replica_moves_with_its_snapshots_under_a_writer():
 
 
 @pytest.mark.slow
+def test_no_move_strands_a_client_of_the_leaving_node():
+    with Nodes.make(3) as nodes:
+        alpha, beta, gamma = start(nodes)
+        ctl(alpha, "create", "db", "8MiB", "--nodes", "alpha,beta", "export=any")
+        transfer(beta, "db", DATA)
+        ctl(alpha, "resync", "db", "pause")
+        ctl(alpha, "move", "db", "--from", "beta", "--background")
+        late = libnbd.load().NBD()
+        late.connect_uri(beta.uri("db"))
+        ctl(alpha, "resync", "db", "resume")
+        ctl(alpha, "move", "db", "--from", "beta")
+        assert files_of(nodes) == {"alpha", "gamma"}
+        with pytest.raises(libnbd.load().Error):
+            late.pread(512, 0)
+        assert transfer(gamma, "db") == DATA
+
+
+@pytest.mark.slow
 def test_every_volume_is_redundant_again_after_a_node_has_died_for_good():
     places = {"a": "alpha,beta", "b": "beta,alpha", "c": "gamma,beta"}
     with Nodes.make(3, cluster=("replace_after = 2",), lease_s=2) as nodes, ExitStack() as stack:

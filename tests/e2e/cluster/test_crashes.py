@@ -33,6 +33,8 @@ class Order:
         self.lab, self.ledgers = lab, {}
         #: It runs no voter, and never gets a replica.
         self.asked = lab.node("delta")
+        #: The nodes that the client tries.
+        self.entries = lab.nodes
 
     def add(self, name, *words):
         self.ledgers[name] = Ledger(1024, seed=len(self.ledgers), block_bytes=4096)
@@ -54,7 +56,7 @@ class Order:
         del self.ledgers[name]
 
     def writing(self):
-        uris = [node.uri("db") for node in self.lab.nodes]
+        uris = [node.uri("db") for node in self.entries]
         return RestingClient(self.ledgers["db"], uris, depth=2, flush_every=8, reconnect=True)
 
 
@@ -93,7 +95,7 @@ class Move(Order):
     def prepare(self, _run):
         staying, leaving = self.pair_of()
         (to,) = {"alpha", "beta", "gamma"} - {staying, leaving}
-        self.wanted = {staying, to}
+        self.wanted, self.entries = {staying, to}, [self.lab.node(staying)]
         return ("move", "db", f"--from={leaving}", f"--to={to}"), (staying, leaving, to)
 
     def check(self, volumes):

@@ -1626,6 +1626,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "if False:",
         Rule.LAUNDERED,
         first_seed=_DIGEST_SEED,
+    ),
     # The holder.
     *(
         _mutant(name, function, old, new, Rule.HOLDER, first_seed=16_000_000)

@@ -238,7 +238,8 @@ class Reconciler:
         settings = keys.settings_on(self._node, held, may_create=False)
         try:
             if self.is_running(name):
-                await removal.stop(self._volumes, name, BY)
+                is_retired = not self.copy.catalogue.volumes[held.id].is_deleted
+                await removal.stop(self._volumes, name, BY, is_retired=is_retired)
                 async with self._reloader.paused():
                     await self._volumes.forget(name)
                     await self._apply({})

@@ -17,15 +17,20 @@ from repl.store.metadata.commit import read_body
 from repl.vocabulary.errors import Refused, ReplError
 
 
-async def stop(volumes: Volumes, name: str, by: str) -> None:
-    """Stop the services and the volume. Raises ReplError while anything else uses it."""
+async def stop(volumes: Volumes, name: str, by: str, *, is_retired: bool) -> None:
+    """Stop the services and the volume. Raises ReplError while anything else uses it.
+
+    The NBD clients of a retired replica are closed, because no primary answers them any more.
+    """
     lifecycle = volumes[name].lifecycle
     if lifecycle.services.has_started:
         await lifecycle.services.stop(closing=True)
     status = await volumes[name].worker.ask_volume()
-    if (refusal := local_use(status | {"attachment": volumes.attachment_of(name)})) is not None:
+    attachment = volumes.attachment_of(name)
+    drops_clients = is_retired and attachment is None and not status["serving"]
+    if not drops_clients and (refusal := local_use(status | {"attachment": attachment})):
         raise refusal
-    await lifecycle.stop(by, drop_clients=False)
+    await lifecycle.stop(by, drop_clients=drops_clients)
 
 
 def discard(

@@ -26,6 +26,8 @@ from repl.vocabulary.errors import NoSuchThing, Refused, ReplError, UsageError
 from repl.vocabulary.units import format_size
 
 POLL_PAUSE_S: Final = 0.1
+#: A node's report tells of a change within this time.
+REPORT_AGE_S: Final = 3.5
 WAIT_S_MAX: Final = 3600
 #: How long a failed `create` waits for the nodes to remove what they have made.
 UNDO_S: Final = 10
@@ -96,7 +98,19 @@ async def _ordered(
         raise UsageError(f"{command.name!r} is no volume's name.", f"a name is {NAME_RULE}")
     if command.only_wait:
         return orders.find(await member.copy.refresh(with_reports=True), command.name)
-    return await member.copy.change(decide)
+    return await _change(member, decide)
+
+
+async def _change(member: Member, decide: Callable[[View], VolumeEntry]) -> VolumeEntry:
+    """Write an entry. A report may still name a client that has just left, so outwait that."""
+    until_s = time.monotonic() + REPORT_AGE_S
+    while True:
+        try:
+            return await member.copy.change(decide)
+        except Refused as refusal:
+            if refusal.code != "VOLUME_IN_USE" or time.monotonic() > until_s:
+                raise
+        await asyncio.sleep(POLL_PAUSE_S)
 
 
 @handles(commands.ClusterList)
@@ -276,7 +290,7 @@ async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
         ]
         return replace(entry, retired=tuple(retired))
 
-    entry = await member.copy.change(decide)
+    entry = await _change(member, decide)
 
     def lags_of(view: View) -> Iterable[Lag]:
         current = view.catalogue.volumes[entry.id]
