@@ -207,7 +207,7 @@ def set_state(view: View, node: str, state: NodeState) -> NodeEntry:
 
 
 def take_over(view: View, name: str, random_id: RandomId) -> VolumeEntry:
-    """Describe a volume of the files as an entry, so that the nodes go on with it as it is."""
+    """Describe a volume of the files as an entry, so that the nodes keep it as it is."""
     if (volume := view.catalogue.named(name)) is not None:
         return volume
     what, nodes = f"Cannot import {name}.", _in_files(view, name)

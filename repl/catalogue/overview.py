@@ -46,7 +46,7 @@ def of_volume(view: View, entry: VolumeEntry) -> dict[str, Any]:
     if twins := [
         n for n, each in view.reports.items() if entry.name in each.files and view.is_up(n)
     ]:
-        found["why"] = found["why"] or f"the files of {twins[0]} have a volume of this name too"
+        found["why"] = found["why"] or f"the files of {twins[0]} also have such a volume"
     move = entry.move and {
         "leaving": entry.move.leaving,
         "to": entry.move.newcomer.node,

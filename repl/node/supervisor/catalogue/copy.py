@@ -138,7 +138,7 @@ class Copy:
         except EtcdError as error:
             self.error = str(error)
             raise Refused(
-                "The cluster's catalogue cannot be used. The volumes go on without it.",
+                "The cluster's catalogue cannot be used. The volumes do not need it.",
                 f"etcd: {error}",
                 error.remedy or "replctl failover status;  then repeat the command",
                 code="CATALOGUE_UNAVAILABLE",

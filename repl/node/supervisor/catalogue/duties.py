@@ -207,7 +207,7 @@ def _require_blank(device: str, node: str) -> None:
         ) from None
     if any(head):
         advice = (
-            f"choose another device; or erase all data on it for good, on {node}:  "
-            f"blkdiscard --zeroout {device}"
+            "choose another device; or copy what you need, and erase all data on it for good, "
+            f"on {node}:  blkdiscard --zeroout {device}"
         )
         raise Refused(what, "it holds data", advice, code="BACKING_UNKNOWN")
