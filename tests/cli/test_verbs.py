@@ -53,7 +53,7 @@ def test_discarding_without_the_name_is_not_confirmed(
     result = replctl("volume", "adopt", "r0", "--discard", *flags)
     assert result.exit_status == 7
     assert "replctl volume adopt r0 --discard --confirm r0" in result.err
-    assert daemon.requests == []
+    assert posted(daemon) == []
 
 
 def test_discarding_on_a_terminal_asks_for_the_name(
