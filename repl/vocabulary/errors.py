@@ -99,7 +99,7 @@ CODES: dict[str, str] = {
     "VERIFY_RUNNING": "Another verify or repair of the volume is running.",
     "NO_DIGESTS": "The replica has no stored digests against which it could check itself.",
     "NO_CATALOGUE": "The node has no `[cluster]` table, so its volumes are in its files.",
-    "CATALOGUE_UNAVAILABLE": "etcd does not answer, so the catalogue cannot be read or changed.",
+    "CATALOGUE_UNAVAILABLE": "The catalogue cannot be used, because etcd does not answer.",
     "NOT_IN_CATALOGUE": "The volume is defined in the nodes' files.",
     "NAME_IN_BOTH": "The catalogue and a node's files have a volume of the same name.",
     "NO_SUCH_NODE": "The cluster has no node of that name.",

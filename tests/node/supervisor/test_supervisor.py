@@ -209,6 +209,10 @@ def test_worker_gets_its_settings_and_its_events_reach_the_log(tmp_path: Path) -
                     "digests": True,
                     "undo_bytes_max": 4 << 30,
                     "snapshot_dir": "",
+                    "may_create": True,
+                    "volume_id": 0,
+                    "is_replacement": False,
+                    "is_move_cancelled": False,
                 }
                 assert settings["peer"] == {
                     "name": "beta",

@@ -35,6 +35,8 @@ BY: Final = "the catalogue"
 CREATION_VALID_S: Final = 600
 FILES_TIMEOUT_S: Final = 10.0
 RETRY_PAUSE_S: Final = 2.0
+#: In place of a volume's name, for what concerns the whole node.
+_OF_NODE: Final = ""
 
 
 class Reconciler:
@@ -50,7 +52,7 @@ class Reconciler:
         self.held: dict[str, VolumeEntry] = {}
         #: By name: the counter of the entry that is in effect.
         self.counters: dict[str, int] = {}
-        #: By name, or "" for the node: what keeps it from matching the catalogue.
+        #: By name: what keeps it from matching the catalogue.
         self.troubles: dict[str, Trouble] = {}
         #: False on a blank machine, until etcd has told it what it should have.
         self.is_informed = False
@@ -68,7 +70,7 @@ class Reconciler:
             found = await file_work.run(stored.load, self._state_dir)
         except (OSError, Unreadable) as error:
             path = stored.path_of(self._state_dir)
-            self._volumes.emit("", "CATALOGUE_DAMAGED", f"{path} is ignored: {error}")
+            self._volumes.emit(_OF_NODE, "CATALOGUE_DAMAGED", f"{path} is ignored: {error}")
             found = None
         if found is not None:
             self._stored, self.is_informed = found, True
@@ -163,7 +165,7 @@ class Reconciler:
                 await file_work.run(stored.save, self._state_dir, new)
             except OSError as error:
                 why = f"{stored.path_of(self._state_dir)} cannot be written: {error.strerror}"
-                self.troubles[""] = Trouble("NODE_LAGS", why, "make room, or check that disk")
+                self.troubles[_OF_NODE] = Trouble("NODE_LAGS", why, "make room, or check that disk")
                 return False
             self._stored = new
         self.is_informed |= self.copy.is_fresh
