@@ -184,7 +184,7 @@ def _beside_a_sick_newcomer(scenario: Scenario, primary: Node, _leaving: Node) -
         ("copying", lambda: actions.hang(scenario, newcomer, ("commits", 3.0))),
         ("frozen", lambda: actions.hang(scenario, newcomer, ("syncs", 3.0))),
     )
-    stage, mover.on_stage[stage] = world.dice.world.choice(faults)
+    stage, mover.on_stage[stage] = faults[scenario.plan.seed % len(faults)]
     scenario.run(1.0)
     alone, incarnation = primary.ledger.acked_alone, primary.incarnation
     mover.begin(primary, is_replacement=False, is_zeroes=True)
