@@ -123,7 +123,7 @@ def play(store, actors, turns):
     assert not store.records("drafts") and not store.records("condemned")
 
 
-@pytest.mark.parametrize("letters", ["abcd", "ac"])
+@pytest.mark.parametrize("letters", [pytest.param("abcd", marks=pytest.mark.slow), "ac"])
 @pytest.mark.parametrize("order", [1, -1], ids=["backup-first", "prune-first"])
 def test_a_backup_and_a_prune_of_its_base_may_each_pause_anywhere(letters, order):
     start, base = scene()

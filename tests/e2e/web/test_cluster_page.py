@@ -42,6 +42,7 @@ def levels(table):
     return [(row["cells"][0], row["level"]) for row in table["rows"]]
 
 
+@pytest.mark.slow
 def test_page_shows_the_volumes_of_other_nodes_and_keeps_its_own_while_etcd_hangs():
     with Nodes.make(3, tls=True) as nodes:
         url = with_page(nodes["alpha"])
