@@ -44,7 +44,7 @@ JOBS ?= 2
 DURATION ?=
 ROUNDS ?=
 SEED ?=
-# `make torture ENGINE=etcd` runs with automatic failover and no operator.
+# `make torture ENGINE=etcd` runs with automatic failover and no operator, and ENGINE=cluster on four nodes.
 ENGINE ?=
 # How many samples of each figure a benchmark takes; none: as many as its suite says.
 REPETITIONS ?=

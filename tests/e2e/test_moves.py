@@ -13,6 +13,8 @@ from repl.store.metadata.commit import Metadata
 from repl.store.metadata.file import metadata_path, open_for_reading
 from tests.e2e.conftest import SMALL_BYTES
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
+from tests.e2e.test_damage import assert_unreadable, start_covered
+from tests.e2e.test_verify import UNSAMPLED, damage, verify
 from tests.support.daemon import Node, VolumeSpec
 from tests.support.etcd import Voters, wait_ready
 from tests.support.ledger import Ledger
@@ -176,3 +178,16 @@ def test_a_dead_primary_is_replaced_and_the_new_pair_fails_over(small_ledger: Le
         assert_promises_kept(pair, gamma, small_ledger)
         assert wait_move(staying, "done")
         assert dead.volume()["role"] == "secondary"
+
+
+@pytest.mark.slow
+def test_a_block_that_is_lost_before_a_replacement_stays_lost(trio: Trio) -> None:
+    alpha, beta, gamma = trio.alpha, trio.beta, trio.gamma
+    start_covered(trio.pair(alpha, beta))
+    beta.stop()
+    damage(alpha, UNSAMPLED)
+    begin_move(alpha, beta, gamma, is_replacement=True)
+    wait_move(alpha, "done")
+    assert_unreadable(alpha, UNSAMPLED)
+    found = verify(gamma, "--heal", exit_status=10)
+    assert (found["lost_bytes"], found["differing_bytes"]) == (4096, 4096)

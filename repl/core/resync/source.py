@@ -415,6 +415,9 @@ class Source:
         is_postponed = self._peer.is_member and is_queued
         if is_postponed or self._lost.issuperset(_blocks_of(spans)):
             chunk.parts = _parts_around(chunk.offset, data, spans)
+            if self._peer.is_guest:
+                # A blank newcomer has nothing to keep, and its digests would call its zeroes right.
+                chunk.parts += [(offset, bytes(length)) for offset, length in spans]
             self.chunk_read(number, 0, None)
             if is_postponed:
                 heal(spans, _ignore)
