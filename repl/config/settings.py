@@ -106,7 +106,7 @@ class NodeSettings:
     insecure: bool = setting(
         kinds.FLAG,
         "Allow plaintext beyond loopback, for peers, NBD clients and metrics. With `[cluster]` and "
-        "no `[tls]`, whoever reaches the peer port can then give the node any command.",
+        "no `[tls]`, `repld` then runs unauthenticated commands from its peer port, as root.",
         default=False,
     )
 
