@@ -171,6 +171,7 @@ def settings_on(node: str, volume: VolumeEntry, *, may_create: bool) -> VolumeSe
         start=() if is_copying else settings.start,
         entry_id=volume.id,
         may_create=may_create and volume.creation is not None,
+        is_copying=is_copying,
         volume_id=volume.volume_id,
         newcomer=move.newcomer.node if move and is_staying else "",
         is_replacement=bool(move and is_staying and move.is_replacement),

@@ -356,6 +356,8 @@ class VolumeSettings:
     entry_id: int = 0
     #: Whether two blank replicas may create the first generation.
     may_create: bool = True
+    #: It is still to be filled from a snapshot, which would overwrite what a client has written.
+    is_copying: bool = False
     #: The id that the replicas' lineage must have, or 0 for any.
     volume_id: int = 0
     #: The node whose replica is to succeed the peer's. Set only on the node that stays.

@@ -16,6 +16,7 @@ worker has decided, or is disconnected so that it reconnects.
 | is secondary, or cannot be opened | refused with the reason; held if when_secondary = "hold" |
 | is stopped | the same, but a block device is never held |
 | is being rolled back or restored | held |
+| is still to be filled by `create --from` | refused |
 | has a holder, whose device connects to the peer port instead | refused |
 | is a standby | granted read-only, on either node: the snapshot of the backup that it holds |
 
@@ -164,6 +165,8 @@ class NbdListener:
             return refused
         if at:
             return await _snapshot_export(worker, snapshot)
+        if self._config.volumes[worker.name].is_copying:
+            return Refusal(Reply.ERR_POLICY, f"{worker.name} is still being copied from a snapshot")
         self._on_client(client)
         begins = option in (Option.GO, Option.EXPORT_NAME)
         is_device = client.signature == DEVICE_SIGNATURE

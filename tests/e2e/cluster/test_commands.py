@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 
@@ -33,6 +33,13 @@ def transfer(node, name, data=None):
     found = bytes(client.pread(len(DATA), 0))
     client.shutdown()
     return found
+
+
+def first_read(nodes, name):
+    for node in nodes:
+        with suppress(libnbd.load().Error):
+            return transfer(node, name)
+    return None
 
 
 def files_of(nodes):
@@ -192,7 +199,11 @@ def test_a_new_volume_is_a_copy_of_a_snapshot():
         ctl(alpha, "snapshot", "create", "db", "then")
         transfer(alpha, "db", b"late" * 1024)
         assert code_of(gamma, "create", "new", "4MiB", "--from", "db@then") == "USAGE"
-        entry = ctl(gamma, "create", "new", "--from", "db@then", "--nodes", "gamma")["entry"]
+        with ThreadPoolExecutor(1) as thread:
+            order = thread.submit(ctl, gamma, "create", "new", "--from=db@then", "--nodes=gamma")
+            # The first client that gets in must find the whole copy.
+            assert wait_for(lambda: first_read(nodes, "new"), deadline_s=60) == DATA
+        entry = order.result()["entry"]
         assert entry["size_bytes"] == 8 * MIB and "gamma" in entry["nodes"]
         assert transfer(nodes[entry["primary"]], "new") == DATA
         assert next(gamma.backings.iterdir()).read_bytes().startswith(DATA)

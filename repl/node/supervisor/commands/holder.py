@@ -25,6 +25,9 @@ async def acquire(call: Call, command: Acquire) -> JsonObject:
         raise NoSuchThing(what, why, "replctl list", code="NO_SUCH_PEER")
     if primary := await _primary_elsewhere(call):
         return await call.remote_nodes.run(primary, command, name, caller_fd=call.caller_fd)
+    if config.volumes[name].is_copying:
+        why = "it is still being copied from a snapshot"
+        raise Refused(what, why, f"replctl list {name}", code="VOLUME_BUSY")
     if own := [
         each.name for each in config.volumes[name].start if each.kind in ("mount", "device")
     ]:
