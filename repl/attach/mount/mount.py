@@ -298,6 +298,9 @@ class Mounting:
         request, device, directory = attempt.request, attempt.device, attempt.request.directory
         undo.append(lambda: self._undo_mount(device, directory))
         options = ["-o", request.options] if request.options else []
+        if kind == "xfs" and request.if_needed:
+            # A service must start on either node, also beside the volume that this one copies.
+            options += ["-o", "nouuid"]
         with self._host.watch_kernel_log() as logged:
             ran = self._host.run("mount", "-t", kind, *options, "--", device, directory)
         if ran.status:

@@ -58,6 +58,13 @@ def test_xfs_replays_its_log_when_it_is_mounted(stage: Stage) -> None:
     assert stage.diary == ["promote", "attach", "mount"]
 
 
+@pytest.mark.parametrize("is_service", [False, True])
+def test_only_a_service_mounts_xfs_beside_its_copy(stage: Stage, is_service: bool) -> None:
+    stage.host.says["blkid"] = RunResult(0, "TYPE=xfs\nUSAGE=filesystem\n")
+    stage.mounting.mount(stage.request(promote=True, if_needed=is_service))
+    assert ("nouuid" in stage.host.commands[-1]) == is_service
+
+
 def test_what_a_crash_left_is_cleared_first(stage: Stage) -> None:
     stage.attachments.left = Leftover("r0", works=False)
     stage.mounting.mount(stage.request(promote=True))
