@@ -24,6 +24,7 @@ from tests.support.nodes import Nodes
 ROUNDS = 5
 MOVED_MIB = 256
 VOLUMES = 100
+CREATED_AT_ONCE = 10
 LISTS = 15
 
 
@@ -83,8 +84,9 @@ def _move_pauses_ms(nodes: Nodes) -> list[float]:
 
 def _list_ms(node: Node) -> list[float]:
     names = [f"v{number}" for number in range(1, VOLUMES)]
-    for name in names:
-        Client(str(node.control)).run(ClusterCreate(name=name, size_bytes=4 * MIB, wait_s=5))
-    for name in names:
-        wait_healthy(node, name, 300)
+    for first in range(0, len(names), CREATED_AT_ONCE):
+        for name in (batch := names[first : first + CREATED_AT_ONCE]):
+            Client(str(node.control)).run(ClusterCreate(name=name, size_bytes=4 * MIB, wait_s=0))
+        for name in batch:
+            wait_healthy(node, name, 300)
     return [1000 * _timed_s(node, "list") for _ in range(LISTS)]
