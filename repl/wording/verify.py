@@ -14,7 +14,7 @@ TEMPLATES = {
     "other-run": "another {kind} of {volume} is running "
     f"→ wait for its end, or: {_VERIFY} --stop",
     "no-digests": "{volume} keeps no digests on {node}, so one replica proves nothing "
-    "→ set `digests = true` in [volumes.{volume}]",
+    "→ replctl set {volume} digests=true   (for a volume of the files: in [volumes.{volume}])",
     "knows-no-digests": "{peer} runs a release that knows no self-check "
     "→ upgrade {peer}, or compare both replicas: " + _VERIFY,
     "nothing-to-check": "the replica on {node} is new or incomplete → " + WAIT_IN_SYNC,

@@ -222,7 +222,14 @@ async def _undo_creation(member: Member, entry: VolumeEntry, lag: Lag) -> None:
 async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
     member = _member(call, "edit the volume's table, then  replctl config reload")
     changes = command.settings.splitlines()
-    entry = await _ordered(member, command, lambda v: orders.change(v, command.name, changes))
+    return await _settle(member, command, lambda view: orders.change(view, command.name, changes))
+
+
+async def _settle(
+    member: Member, command: commands.VolumeOrder, decide: Callable[[View], VolumeEntry]
+) -> JsonObject:
+    """Write an entry, and wait until both nodes run with it."""
+    entry = await _ordered(member, command, decide)
     view, lags = await _wait(
         member,
         command.wait_s,
@@ -264,13 +271,7 @@ async def move(call: Call, command: commands.ClusterMove) -> JsonObject:
 @handles(commands.ClusterImport)
 async def take_over(call: Call, command: commands.ClusterImport) -> JsonObject:
     member = _member(call, "replctl config reload")
-    entry = await _ordered(member, command, lambda v: orders.take_over(v, command.name, random_id))
-    view, lags = await _wait(
-        member,
-        command.wait_s,
-        lambda view: effects.of_settings(view, view.catalogue.volumes[entry.id], entry.counter),
-    )
-    return _result(view, entry.id, lags)
+    return await _settle(member, command, lambda v: orders.take_over(v, command.name, random_id))
 
 
 @handles(commands.ClusterDelete)

@@ -109,6 +109,8 @@ def status_of(
     blockers = [{"node": site.node, **each} for each in _own_blockers(runner, site)]
     blockers += [{"node": peer, **each} for each in (theirs["blockers"] if theirs else ())]
     start = theirs["start"] if theirs else None
+    # The catalogue has one list for both, so a node lags or has refused it.
+    of_catalogue = f"replctl list {site.volume}" if site.is_in_catalogue else ""
     if not runner.services or peer_state == NONE:
         lacking = peer if runner.services else site.node
         blockers.append(
@@ -116,7 +118,8 @@ def status_of(
                 "node": lacking,
                 "code": "SERVICES_MISSING",
                 "why": f"{lacking} has no `start` list for {site.volume}, and would run no service",
-                "next": f"add it to [volumes.{site.volume}] on {lacking}, and reload there",
+                "next": of_catalogue
+                or f"add it to [volumes.{site.volume}] on {lacking}, and reload there",
             }
         )
     elif start and start["digest"] != _start_list(runner)["digest"]:
@@ -125,7 +128,8 @@ def status_of(
                 "node": peer,
                 "code": "SERVICES_DIFFER",
                 "why": f"{peer} has another `start` list than {site.node}: {start['names']}",
-                "next": f"make `start` in [volumes.{site.volume}] the same on both nodes, "
+                "next": of_catalogue
+                or f"make `start` in [volumes.{site.volume}] the same on both nodes, "
                 "and reload where it has changed",
             }
         )

@@ -118,8 +118,9 @@ class Report:
                 "code": "EXPORT_DIFFERS",
                 "why": f'{name} has export = "any" on {self._node}, but not on {peer}',
                 "next": (
-                    f'on {peer}: set export = "any" in [volumes.{name}], then: replctl config '
-                    f"reload && replctl volume stop {name} && replctl volume start {name}"
+                    f"on {peer}: replctl volume stop {name} && replctl volume start {name}   (for "
+                    f'a volume of the files, first set export = "any" in [volumes.{name}] there, '
+                    "and run replctl config reload)"
                 ),
             }
         if self._backend.gateway.has_declined:
