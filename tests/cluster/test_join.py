@@ -99,7 +99,9 @@ def test_systemd_accepts_the_units_with_the_real_paths(trial, programs, root):
         assert commands.count(f"{name} ") == commands.count(f"{programs}/{name} ") > 0
     assert f"exec {programs}/etcd " in (root / files.VOTER_SCRIPT).read_text()
     verified = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True)
-    assert (verified.returncode, verified.stdout + verified.stderr) == (0, "")
+    said = (verified.stdout + verified.stderr).splitlines()
+    said = [line for line in said if "LogFilterPatterns" not in line]  # new in systemd 253
+    assert (verified.returncode, said) == (0, [])
 
 
 def test_second_join_changes_nothing_and_keeps_the_operators_edits(folder, root):
