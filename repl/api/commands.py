@@ -214,7 +214,9 @@ class UndoDelete(Command, verb="undo-delete", result=_VERSIONS, timeout_s=30, is
     number: Annotated[int, "the version's number"] = 0
 
 
-class Grow(Command, verb="grow", result="done size_bytes reason volume", timeout_s=20):
+class Grow(
+    Command, verb="grow", result="done size_bytes reason volume", runs_in=BOTH, timeout_s=20
+):
     """Grow the volume. While `done` is false, the grow runs and the caller repeats the request."""
 
     size_bytes: Annotated[int, "the new size in bytes"] = 0

@@ -92,7 +92,7 @@ def of_move(view: View, volume: VolumeEntry) -> Iterator[Lag]:
     leaving, staying = reports[move.leaving], reports[volume.staying]
     newcomer = reports[move.newcomer.node]
     if not view.is_up(volume.staying):
-        yield _down(volume.staying, "continues the move")
+        yield _down(volume.staying, "ends the move" if move.is_cancelled else "continues the move")
     elif leaving is not None and leaving.is_serving:
         yield _troubled(move.leaving, leaving, f"it hands {volume.name} to {volume.staying} first")
     elif not move.is_cancelled and not view.is_up(move.newcomer.node):

@@ -90,6 +90,7 @@ class Retired:
 
     replica: Replica
     #: The ids of the serving primary's generations when the replica was retired, newest first.
+    #: Empty if the primary had damage, so that the retired replica is kept.
     generations: tuple[int, ...] = ()
     #: An operator has ordered its deletion, whatever it holds.
     is_given_up: bool = False
@@ -109,6 +110,9 @@ class VolumeEntry:
     #: 0 until the first generation exists.
     volume_id: int = 0
     creation: Creation | None = None
+    #: The `--mkfs` and the `--from` with which it was created, or "".
+    filesystem: str = ""
+    source: str = ""
     move: Move | None = None
     retired: tuple[Retired, ...] = ()
     is_deleted: bool = False

@@ -83,7 +83,9 @@ def _go_on(view: View, volume: VolumeEntry, move: Move, primary: Primary) -> Vol
 def _retire(volume: VolumeEntry, replica: Replica, primary: Primary) -> VolumeEntry:
     assert replica.node != primary.node, "the serving replica is never retired"
     settings = {k: v for k, v in volume.settings.items() if (k, v) != ("prefer", replica.node)}
-    retired = (*volume.retired, Retired(replica, primary.generations))
+    # A member may have the only good copy of what is damaged here. A newcomer has it from here.
+    is_needed = primary.report.has_damage and volume.move and replica != volume.move.newcomer
+    retired = (*volume.retired, Retired(replica, () if is_needed else primary.generations))
     return replace(volume, move=None, retired=retired, settings=settings)
 
 

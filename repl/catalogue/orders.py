@@ -61,8 +61,10 @@ def create(view: View, order: NewVolume, asked: str, random_id: RandomId) -> Vol
     if holders := _in_files(view, name):
         why = f"the files of {' and '.join(holders)} have a volume of that name"
         raise Refused(f"Cannot create {name}.", why, "choose another name", code="VOLUME_EXISTS")
-    volume = VolumeEntry(random_id(), name, order.size_bytes, (), settings, creation=order.creation)
-    if order.creation.source:
+    creation = order.creation
+    volume = VolumeEntry(random_id(), name, order.size_bytes, (), settings, creation=creation)
+    volume = replace(volume, filesystem=creation.filesystem, source=creation.source)
+    if creation.source:
         ranked = list(placement.choose_pair(view, volume, _with_source(view, order, volume), ()))
     else:
         nodes = placement.choose_pair(view, volume, wanted, list(order.devices))
@@ -90,12 +92,19 @@ def _with_source(view: View, order: NewVolume, volume: VolumeEntry) -> list[str]
 
 
 def _created_again(old: VolumeEntry, order: NewVolume, wanted: list[str]) -> VolumeEntry:
-    is_same = keys.edited(old.name, old.settings, order.changes) == old.settings
-    if not is_same or old.size_bytes != order.size_bytes or not {*wanted} <= {*old.nodes}:
+    is_same = (
+        keys.edited(old.name, old.settings, order.changes) == old.settings
+        and (old.size_bytes, old.source) == (order.size_bytes, order.creation.source)
+        and order.creation.filesystem in ("", old.filesystem)
+        and {*wanted} <= {*old.nodes}
+        and order.devices.items() <= {(each.node, each.backing) for each in old.replicas}
+    )
+    if not is_same:
         size, nodes = units.format_size(old.size_bytes), " and ".join(old.nodes)
         why = f"a volume of that name exists, with {size} on {nodes}, and other arguments"
         raise Refused(f"Cannot create {old.name}.", why, "replctl list", code="VOLUME_EXISTS")
-    return old if old.creation is None else replace(old, creation=order.creation)
+    began_s = order.creation.began_s
+    return replace(old, creation=old.creation and replace(old.creation, began_s=began_s))
 
 
 def _replica(view: View, name: str, node: str, device: str, random_id: RandomId) -> Replica:

@@ -44,6 +44,8 @@ def obstacle(
         return "it still has a former replica"
     if volume.name in report.files:
         return "its files have a volume of that name"
+    if (folder := volume.settings.get("snapshot_dir")) in report.missing_dirs:
+        return f"it has no folder {folder}, which is the snapshot_dir"
     if not is_device and view.room_bytes(node) < volume.size_bytes:
         return f"it has room for {units.format_size(view.room_bytes(node))} in {report.backings}"
     return next(iter(keys.refused_by(report, volume.name, volume.settings).values()), "")
@@ -80,6 +82,19 @@ def require_able(
         raise Refused(
             what, why, "choose another node, or leave the choice:  replctl list", code="NO_PLACE"
         )
+
+
+def require_room(view: View, volume: VolumeEntry, size_bytes: int) -> None:
+    """Raise Refused unless each node that is up has room for its replica at a larger size."""
+    for replica in volume.placed:
+        most_bytes = volume.size_bytes + view.room_bytes(replica.node)
+        if view.is_up(replica.node) and not replica.is_device and size_bytes > most_bytes:
+            raise Refused(
+                f"Cannot grow {volume.name} to {units.format_size(size_bytes)}.",
+                f"{replica.node} has room for it to grow to {units.format_size(most_bytes)}",
+                f"make room there, or:  replctl move {volume.name} --from {replica.node}",
+                code="NO_PLACE",
+            )
 
 
 def stranded_by(view: View, volume: VolumeEntry, leaving: str) -> Refused | None:

@@ -39,6 +39,8 @@ class ReplicaReport:
     is_serving: bool = False
     is_in_sync: bool = False
     has_failed: bool = False
+    #: Blocks of it or of its snapshots are damaged or in doubt, so another replica may be better.
+    has_damage: bool = False
     is_failover_paused: bool = False
     #: The health: `ok`, `degraded` or `critical`, and its reason.
     level: str = "critical"
@@ -79,6 +81,8 @@ class NodeReport:
     #: `[cluster] commands`, and the names of the node's `[stores]`.
     commands: str = ""
     stores: tuple[str, ...] = ()
+    #: Each `snapshot_dir` of the catalogue's volumes that the node lacks.
+    missing_dirs: tuple[str, ...] = ()
     #: The counter of the node's own entry that is in effect.
     counter: int = 0
     replicas: Mapping[str, ReplicaReport] = field(default_factory=dict)

@@ -108,7 +108,7 @@ CODES: dict[str, str] = {
     "NODE_LAGS": "The change is recorded, but a node has not carried it out yet.",
     "SETTING_REFUSED": "A node does not accept a setting of a volume.",
     "MOVE_FAILED": "The move has ended without the new replica. The old one stays.",
-    "REPLICA_KEPT": "A former replica may hold writes that the volume lacks, so it is not deleted.",
+    "REPLICA_KEPT": "A former replica may hold data that the volume lacks, so it is not deleted.",
     "HEALING_WAITS": "A lost replica is not rebuilt until an operator acts.",
     "VERIFY_RANGE": "The range to verify does not lie within the volume.",
     "NOTHING_TO_REPAIR": "No difference between the replicas is known.",

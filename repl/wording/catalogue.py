@@ -14,7 +14,8 @@ REMEDIES = {
     "NO_PLACE": "Make room, resume a drained node, or add one with `replctl cluster add`.",
     "NODE_IN_USE": "Run `replctl node drain NODE --replicas` first.",
     "NODE_LAGS": "Bring that node back. It then follows by itself; watch `replctl list`.",
-    "SETTING_REFUSED": "Change the setting, or that node's `[cluster] commands` or `[stores]`.",
+    "SETTING_REFUSED": "Change the setting, or that node's `[cluster] commands` or `[stores]`. "
+    "Or make the missing `snapshot_dir` there.",
     "MOVE_FAILED": "Read `replctl events` on the new node, correct the cause, and move again.",
     "REPLICA_KEPT": "Copy what you need from its backing, then run "
     "`replctl delete VOL --former-on NODE`, which deletes it for good.",

@@ -114,6 +114,14 @@ def test_a_replica_stays_while_its_node_forwards_clients(export, is_refused):
     assert cluster.settle() == ({"VOLUME_IN_USE"} if is_refused else set())
 
 
+def test_no_replica_goes_to_a_node_that_lacks_the_snapshot_dir():
+    cluster = Cluster(nodes=3, volumes=1, zones=3)
+    cluster.write(orders.change(cluster.view, "v0", ["snapshot_dir=/snapshots"]))
+    cluster.reports["n2"] = replace(cluster.reports["n2"], missing_dirs=("/snapshots",))
+    cluster.silent_s["n0"] = REPLACE_AFTER_S
+    assert cluster.settle() == {"NO_PLACE"}
+
+
 @pytest.mark.slow
 def test_fifty_nodes_share_two_thousand_volumes_and_heal_after_three_deaths():
     cluster = Cluster(nodes=50, volumes=2000, zones=5)

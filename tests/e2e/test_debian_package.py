@@ -184,9 +184,10 @@ def test_upgrade_is_only_a_pause_and_a_purge_keeps_the_data(guest):
 
 
 def follow(guest, step):
-    """Run a step of the guide. Only the addresses, beta's root and the timeouts are changed."""
+    """Run a step of the guide. Only addresses, beta's root, the size and timeouts are changed."""
     script = step.text.replace("10.0.0.", "127.0.0.").replace("--timeout 60", "--timeout 300")
     script = re.sub(r"cluster init \S+", r"\g<0> --lease 20s", script)
+    script = script.replace(" 1GiB", " 256MiB")  # both nodes share the guest's small disk
     script = script.replace("replctl create", "replctl create --timeout 900")
     if "replctl create" in script:  # the stand-in for ssh does not wait until beta runs
         wait_for(lambda: guest.run("replctl list | grep '^beta  *up .*iB'"), DEADLINE_S)

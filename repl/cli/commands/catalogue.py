@@ -285,6 +285,7 @@ def delete(
     what = f"the former replica of {name} on {former_on}" if former_on else name
     command = f"replctl delete {name}{f' --former-on {former_on}' if former_on else ''}"
     stake = f"All data and snapshots of {what} will be DELETED."
+    stake += f" {name} itself stays." if former_on else ""
     confirm_by_name(
         name, confirm, f"{command} --confirm {name}", lambda: stake, "its data is deleted"
     )

@@ -66,6 +66,8 @@ class Relay:
                 if not is_absent and error.code != "NO_SUCH_VOLUME":
                     raise
                 failures.append(error)
+        if wrong := [each for each in failures if each.code == "NO_SUCH_PEER"]:
+            raise wrong[0]
         raise Refused(
             f"No node that has {self._name} answers.",
             "\n".join(f"{each.what.rstrip('.')}: {each.why}".rstrip(": ") for each in failures),

@@ -316,13 +316,16 @@ class Supervisor:
         return await (relay.volume() if relay else self.volume_here(name))
 
     async def run(self, command: Command, name: str = "", caller_fd: int | None = None) -> Message:
-        if relay := self._relay(name):
+        if relay := self._relay(name, unless_joined=not command.is_local):
             return await relay.run(command, caller_fd)
         return await self.run_here(command, name, caller_fd)
 
-    def _relay(self, name: str) -> Relay | None:
-        """Return the way to a volume that only other nodes have."""
-        if not name or name in self.workers:
+    def _relay(self, name: str, *, unless_joined: bool = False) -> Relay | None:
+        """Return the way to a volume that only other nodes have, or that is still moving here."""
+        worker, member = self.workers.get(name), self._member
+        is_coming = unless_joined and member is not None and member.is_newcomer(name)
+        is_here = worker and (not is_coming or worker.last_volume()["disk_state"] == "up-to-date")
+        if not name or is_here:
             return None
         nodes = [node for node in self.locate(name) if node != self._config.node.name]
         return Relay(self.remote_nodes, name, nodes) if nodes else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
@@ -78,6 +79,10 @@ def test_a_wrong_order_gets_its_code_and_leaves_nothing(tmp_path):
         ctl(alpha, "create", "db", "8MiB")
         for code, arguments in (
             ("VOLUME_EXISTS", "create db 16MiB"),
+            ("VOLUME_EXISTS", "create db 8MiB --mkfs ext4"),
+            ("VOLUME_EXISTS", f"create db 8MiB --backing alpha={used}"),
+            ("NO_PLACE", "volume grow db 60TiB"),
+            ("SETTING_REFUSED", f"create new 8MiB snapshot_dir={tmp_path / 'none'}"),
             ("NO_SUCH_NODE", "create new 8MiB --nodes alpha,omega"),
             ("NO_PLACE", "create new 8MiB --nodes beta,gamma"),
             ("NO_PLACE", "create new 60TiB"),
@@ -199,6 +204,8 @@ def test_a_new_volume_is_a_copy_of_a_snapshot():
         ctl(alpha, "snapshot", "create", "db", "then")
         transfer(alpha, "db", b"late" * 1024)
         assert code_of(gamma, "create", "new", "4MiB", "--from", "db@then") == "USAGE"
+        assert code_of(gamma, "create", "db", "--from", "db@then") == "VOLUME_EXISTS"
+        assert code_of(gamma, "switch", "db", "--to", "gamma") == "NO_SUCH_PEER"
         with ThreadPoolExecutor(1) as thread:
             order = thread.submit(ctl, gamma, "create", "new", "--from=db@then", "--nodes=gamma")
             # The first client that gets in must find the whole copy.
@@ -279,6 +286,8 @@ def test_no_move_strands_a_client_of_the_leaving_node():
         transfer(beta, "db", DATA)
         ctl(alpha, "resync", "db", "pause")
         ctl(alpha, "move", "db", "--from", "beta", "--background")
+        wait_for(lambda: names_on(gamma), what="the newcomer runs")
+        ctl(gamma, "snapshot", "create", "db", "meanwhile")
         late = libnbd.load().NBD()
         late.connect_uri(beta.uri("db"))
         ctl(alpha, "resync", "db", "resume")
@@ -287,6 +296,44 @@ def test_no_move_strands_a_client_of_the_leaving_node():
         with pytest.raises(libnbd.load().Error):
             late.pread(512, 0)
         assert transfer(gamma, "db") == DATA
+
+
+@pytest.mark.slow
+def test_a_deletion_removes_the_snapshots_from_where_the_volume_has_kept_them(tmp_path):
+    with Nodes.make(3) as nodes:
+        alpha, _beta, _gamma = start(nodes)
+        (new := tmp_path / "new").mkdir()
+        (old := tmp_path / "old").mkdir()
+        ctl(alpha, "create", "db", "8MiB", f"snapshot_dir={old}")
+        ctl(alpha, "snapshot", "create", "db", "then")
+        assert code_of(alpha, "set", "db", f"snapshot_dir={new}/none") == "SETTING_REFUSED"
+        assert ctl(alpha, "set", "db", f"snapshot_dir={new}")["notes"] and any(old.iterdir())
+        ctl(alpha, "delete", "db", "--confirm", "db")
+        assert not any(old.iterdir())
+
+
+@pytest.mark.slow
+def test_a_replaced_replica_is_kept_if_it_has_the_only_good_copy_of_a_block():
+    with Nodes.make(3, lease_s=2) as nodes:
+        alpha, beta, gamma = start(nodes)
+        ctl(alpha, "create", "db", "8MiB", "--nodes", "alpha,beta")
+        transfer(alpha, "db", DATA * 512)
+        ctl(alpha, "verify", "db")
+        for node in (alpha, beta):
+            node.wait_volume(lambda v: v["digests"]["covered_share"] == 1, "is covered", "db")
+        beta.kill()
+        with next(alpha.backings.iterdir()).open("r+b", buffering=0) as image:
+            os.pwrite(image.fileno(), b"rot", MIB + (128 << 10))
+            os.fsync(image.fileno())
+        wait_for(lambda: "beta" in [n["name"] for n in ctl(gamma, "list")["nodes"] if not n["up"]])
+        ctl(gamma, "node", "remove", "beta")
+        beta.start()
+        wait_for(
+            lambda: "REPLICA_KEPT" in [p["code"] for p in beta.status()["cluster"]["problems"]]
+        )
+        assert next(beta.backings.iterdir()).read_bytes().startswith(DATA * 512)
+        ctl(gamma, "delete", "db", "--former-on", "beta", "--confirm", "db")
+        assert files_of(nodes) == {"alpha", "gamma"}
 
 
 @pytest.mark.slow

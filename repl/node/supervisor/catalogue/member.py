@@ -69,6 +69,8 @@ class Member:
         self._primaries: dict[str, Primary] = {}
         self._capacity_bytes = 0
         self._files: dict[str, FileVolume] = {}
+        #: By `snapshot_dir` of any volume: why this node cannot use it, or "".
+        self._dir_problems: dict[str, str] = {}
         self._measure_now = asyncio.Event()
         #: The report that etcd was last given, its version, and the time of the last heartbeat.
         self._published: tuple[NodeReport, str, float] = (NodeReport(), "", 0.0)
@@ -104,6 +106,11 @@ class Member:
 
         return tuple(sorted((r.node for r in entry.placed if r.node != self.node), key=rank))
 
+    def is_newcomer(self, name: str) -> bool:
+        """Return whether a move is bringing this volume here."""
+        entry = self._reconciler.held.get(name)
+        return bool(entry and entry.move and entry.move.newcomer.node == self.node)
+
     def status(self) -> MemberStatus:
         """Return `cluster` of the node's status."""
         return {
@@ -133,11 +140,18 @@ class Member:
             files = [each.backing for each in replicas if not each.is_device]
             with contextlib.suppress(OSError):
                 self._files = await file_work.run(reporting.file_volumes, config)
+                if (folders := self._snapshot_dirs()) or self._dir_problems:
+                    self._dir_problems = await file_work.run(reporting.dir_problems, folders)
                 self._capacity_bytes = await file_work.run(
                     reporting.capacity_bytes, config.cluster.backings, files
                 )
             self._wake()
-            await set_within(self._measure_now, MEASURE_PAUSE_S)
+            is_lacking = any(self._dir_problems.values())
+            await set_within(self._measure_now, IDLE_PAUSE_S if is_lacking else MEASURE_PAUSE_S)
+
+    def _snapshot_dirs(self) -> set[str]:
+        volumes = self.copy.catalogue.volumes.values()
+        return {each.settings.get("snapshot_dir", "") for each in volumes} - {""}
 
     async def _follow(self) -> None:
         while True:
@@ -155,6 +169,8 @@ class Member:
         """Make this node's report, and begin the duties that it shows."""
         view, reconciler = self.copy.view(), self._reconciler
         replicas, self._primaries = {}, {}
+        if not self._snapshot_dirs() <= self._dir_problems.keys():
+            self._measure_now.set()
         for name, worker in self._volumes.workers.items():
             entry = reconciler.held.get(name) if reconciler.is_running(name) else None
             status = self._complete(worker.last_volume())
@@ -181,6 +197,7 @@ class Member:
         self.copy.own_report = replace(
             reporting.accepting(self._reloader.config),
             capacity_bytes=self._capacity_bytes,
+            missing_dirs=tuple(sorted(path for path, why in self._dir_problems.items() if why)),
             counter=own.counter if own else 0,
             replicas=replicas,
             files={n: each for n, each in self._files.items() if not reconciler.is_running(n)},
@@ -191,17 +208,22 @@ class Member:
 
     def _report_of(self, status: VolumeStatus, entry: VolumeEntry | None) -> ReplicaReport:
         name, reconciler = status["name"], self._reconciler
-        report = reporting.of_status(status, entry)
+        report = reporting.of_status(status, self.node, entry)
         is_adopted_next = entry is not None and reconciler.replica_of(entry).is_device
         if is_adopted_next and report.trouble and report.trouble.code == "BACKING_UNKNOWN":
             report = replace(report, trouble=replace(report.trouble, is_final=False))
         if entry is not None and entry.creation and report.services == "unformatted":
             report = replace(report, trouble=None)
+        folder = entry.settings.get("snapshot_dir", "") if entry is not None else ""
+        if problem := self._dir_problems.get(folder):
+            why, advice = f"the snapshot_dir of {name} is missing", f"on {self.node}, {problem}"
+            report = replace(report, trouble=Trouble("SETTING_REFUSED", why, advice, is_final=True))
+        is_checked = entry is not None and (not folder or problem is not None)
         found = (self._duties.troubles, reconciler.troubles, self._unhealed)
         return replace(
             report,
             replica_id=0 if entry is None else reconciler.replica_of(entry).id,
-            counter=0 if entry is None else reconciler.counters.get(name, 0),
+            counter=reconciler.counters.get(name, 0) if is_checked else 0,
             pending=self._reloader.pending_keys(name),
             trouble=next((each[name] for each in found if name in each), report.trouble),
         )

@@ -61,6 +61,8 @@ class Reconciler:
         self._followed: Catalogue | None = None
         self._gone: set[int] = set()
         self._removing: dict[str, asyncio.Task[None]] = {}
+        #: By volume id: the `snapshot_dir` with which it ran. Its entry may have a pending one.
+        self._snapshot_dirs: dict[int, str] = {}
         self._retry_s: dict[str, float] = {}
         self._tasks = Tasks()
 
@@ -240,12 +242,15 @@ class Reconciler:
         settings = keys.settings_on(self._node, held, may_create=False)
         try:
             if self.is_running(name):
+                self._snapshot_dirs[held.id] = self._reloader.config.volumes[name].snapshot_dir
                 is_retired = not self.copy.catalogue.volumes[held.id].is_deleted
                 await removal.stop(self._volumes, name, BY, is_retired=is_retired)
                 async with self._reloader.paused():
                     await self._volumes.forget(name)
                     await self._apply({})
             entry = self.copy.catalogue.volumes[held.id]
+            if held.id in self._snapshot_dirs:
+                settings = replace(settings, snapshot_dir=self._snapshot_dirs[held.id])
             async with asyncio.timeout(FILES_TIMEOUT_S * 6):
                 note = await file_work.run(
                     removal.discard,
@@ -261,6 +266,7 @@ class Reconciler:
         else:
             verb = "deleted" if entry.is_deleted else "moved away"
             self._volumes.emit(name, "VOLUME_REMOVED", f"{name} was {verb}. {note}", by=BY)
+            self._snapshot_dirs.pop(held.id, None)
             self._gone.add(self.replica_of(held).id)
         self._on_change()
 

@@ -38,7 +38,7 @@ def discard(
 ) -> str:
     """Delete a stopped replica's files, and return a note. Blocks. Raises OSError and ReplError.
 
-    A retired replica stays if it may hold an acknowledged write that the volume lacks.
+    A retired replica stays if it may hold a write that the volume lacks, or has only damaged.
     """
     name, path = settings.name, metafile.metadata_path(state_dir, settings.name)
     try:
@@ -57,8 +57,9 @@ def discard(
     if not is_needless:
         raise Refused(
             f"The former replica of {name} is kept in {replica.backing} on {node}.",
-            "it may hold acknowledged writes that the volume lacks",
-            f"copy what you need from it, then:  replctl delete {name} --former-on {node}",
+            "it may hold data that the volume lacks, or has only in damaged form",
+            f"copy what you need from it, then:  replctl delete {name} --former-on {node} "
+            f"--confirm {name}",
             code="REPLICA_KEPT",
         )
     note = removed_volumes.delete_data(state_dir, settings, node)

@@ -15,6 +15,7 @@ from repl.api.status import is_in_sync
 from repl.catalogue.entries import VolumeEntry
 from repl.catalogue.keys import PLACED_KEYS
 from repl.catalogue.reports import FileVolume, NodeReport, ReplicaReport, Trouble
+from repl.config import backing_checks
 from repl.config.settings import Config
 from repl.node.supervisor.lifecycle import is_opening
 
@@ -42,6 +43,11 @@ def capacity_bytes(directory: str, files: Iterable[str]) -> int:
     return total_bytes - total_bytes % CAPACITY_STEP_BYTES
 
 
+def dir_problems(paths: Iterable[str]) -> dict[str, str]:
+    """Return for each `snapshot_dir` why it cannot be used, or "". Blocks."""
+    return {path: backing_checks.snapshot_dir_problem(path) for path in paths}
+
+
 def file_volumes(config: Config) -> dict[str, FileVolume]:
     """Describe the volumes that run as the files define them. Blocks."""
     found = {}
@@ -57,8 +63,8 @@ def file_volumes(config: Config) -> dict[str, FileVolume]:
     return found
 
 
-def of_status(status: VolumeStatus, entry: VolumeEntry | None) -> ReplicaReport:
-    """Return the part of a replica's report that its status gives."""
+def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> ReplicaReport:
+    """Return the part of the report of `node`'s replica that its status gives."""
     services, failover, move = status.get("services"), status.get("failover"), status.get("move")
     peer = next(iter(status["peers"]), None)
     ordered = entry.move if entry is not None else None
@@ -73,6 +79,7 @@ def of_status(status: VolumeStatus, entry: VolumeEntry | None) -> ReplicaReport:
         is_serving=status["serving"],
         is_in_sync=is_in_sync(status),
         has_failed=status["disk_state"] == "failed",
+        has_damage=_has_damage(status, node),
         is_failover_paused=bool(failover and failover["paused"]),
         level=status["health"]["level"],
         sentence=status["health"]["sentence"],
@@ -83,6 +90,15 @@ def of_status(status: VolumeStatus, entry: VolumeEntry | None) -> ReplicaReport:
         percent=int(progress.percent(work)) if work else None,
         trouble=_trouble_of(status),
     )
+
+
+def _has_damage(status: VolumeStatus, node: str) -> bool:
+    if not (found := status.get("verify")):
+        return False
+    own = found["damage"].get(node)
+    listed = (*found["ranges"], *found["damaged_snapshots"])
+    is_listed = any(each["damaged_on"] in (node, None) for each in listed)
+    return is_listed or bool(found["lost_bytes"] or (own and own["damaged_bytes"]))
 
 
 def _holder_of(status: VolumeStatus) -> str:

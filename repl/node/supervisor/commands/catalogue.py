@@ -10,10 +10,10 @@ from dataclasses import replace
 from typing import Final
 
 from repl.api import cluster_commands as commands
-from repl.api.commands import JsonObject, SnapshotList
+from repl.api.commands import Grow, JsonObject, SnapshotList
 from repl.api.schema import SnapshotEntry
 from repl.attach.mount.filesystems import MAKERS
-from repl.catalogue import effects, orders, overview
+from repl.catalogue import effects, orders, overview, placement
 from repl.catalogue.effects import Lag
 from repl.catalogue.entries import Creation, NodeState, VolumeEntry
 from repl.catalogue.reports import View
@@ -88,6 +88,11 @@ def _result(view: View, volume_id: int, lags: list[Lag]) -> JsonObject:
         for node, report in reports
         if report is not None and report.pending
     ]
+    if any(report and "snapshot_dir" in report.pending for _node, report in reports):
+        notes.append(
+            f"While it is stopped, move the directories {entry.name}@* to the new snapshot_dir, "
+            "or that node gives up its snapshots."
+        )
     return _progress(lags) | {"entry": overview.of_volume(view, entry), "notes": notes}
 
 
@@ -266,6 +271,21 @@ async def move(call: Call, command: commands.ClusterMove) -> JsonObject:
         why = f"{seen[-1].node}: {seen[-1].why}" if seen else "the move was cancelled"
         raise Refused(f"{name} stays on {leaving}.", why, "replctl events", code="MOVE_FAILED")
     return _result(view, entry.id, lags)
+
+
+@handles(Grow)
+async def grow(call: Call, command: Grow) -> JsonObject:
+    """Check the room of a catalogue's volume first. Without etcd, it grows unchecked."""
+    volume = call.worker.last_volume()
+    is_new = command.size_bytes > volume["size_bytes"] and not volume.get("growth")
+    if is_new and call.member and (entry_id := call.config.volumes[call.name].entry_id):
+        view = None
+        with contextlib.suppress(ReplError, TimeoutError):
+            async with asyncio.timeout(LIST_TIMEOUT_S):
+                view = await call.member.copy.refresh(with_reports=True)
+        if view is not None:
+            placement.require_room(view, view.catalogue.volumes[entry_id], command.size_bytes)
+    return await call.forward(command)
 
 
 @handles(commands.ClusterImport)
