@@ -25,6 +25,8 @@ revision=${REVISION:-1}
 if ! command -v dpkg-checkbuilddeps >/dev/null || ! dpkg-checkbuilddeps deploy/debian/control; then
     fail "this needs Debian 12 or later, and:  apt install build-essential debhelper python3-dev python3-venv libuv1"
 fi
+# Now, because the package's copyright file is only made after the compilation.
+python3 -B deploy/debian/licences.py --check
 
 # shellcheck disable=SC1091
 release=$(. /etc/os-release && echo "${ID/debian/deb}${VERSION_ID:-$VERSION_CODENAME}")

@@ -1,8 +1,10 @@
 """Print the package's copyright file: the project's licence, and that of everything it bundles.
 
     licences.py BUNDLED-SITE-PACKAGES TOOLS-SITE-PACKAGES
+    licences.py --check
 
 It fails if a bundled library, or a part of one, has a licence whose text would be missing.
+`--check` only looks for the texts that come from this machine.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from importlib.metadata import Distribution, distributions
 from pathlib import Path
 
 OWN_NAME = "repl-nbd"
+DOCUMENTS = Path("/usr/share/doc")
 INTRODUCTION = """\
 The Python libraries below are in /usr/lib/repl, as their authors publish them. The source of each
 is in the Python Package Index under that name and version. The compiled modules of repl also
@@ -40,6 +43,18 @@ NOTICES = {
 }
 
 
+def debian_notices(package: str) -> str:
+    """Return the copyright file of an installed Debian package. Exits if it is missing."""
+    # Debian 13 has renamed the libraries whose interface depends on the size of time_t.
+    for name in (package, f"{package}t64"):
+        if (file := DOCUMENTS / name / "copyright").exists():
+            return file.read_text().strip()
+    sys.exit(
+        f"the package quotes {DOCUMENTS / package}/copyright, which is missing:  "
+        f"apt install --reinstall {package}"
+    )
+
+
 def section(library: Distribution) -> Iterator[str]:
     """Yield the paragraphs about one library."""
     title = f"{library.name} {library.version}"
@@ -59,7 +74,7 @@ def section(library: Distribution) -> Iterator[str]:
         yield APACHE.sub("[/usr/share/common-licenses/Apache-2.0]", file.read_text().strip())
     if package := UNDECLARED.get(library.name):
         yield f"--- It contains the library that Debian has as {package}, with these notices:"
-        yield Path("/usr/share/doc", package, "copyright").read_text().strip()
+        yield debian_notices(package)
     parts: set[str] = set()
     for file in own:
         if file.parts[1] == "sboms" and file.suffix == ".json":
@@ -107,4 +122,8 @@ def main(bundled: str, tools: str) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    if sys.argv[1:] == ["--check"]:
+        for each in UNDECLARED.values():
+            debian_notices(each)
+    else:
+        main(*sys.argv[1:])

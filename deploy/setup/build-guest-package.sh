@@ -9,7 +9,7 @@
 set -euo pipefail
 export PATH="$PATH:/usr/sbin:/sbin"
 
-readonly TOOLS=(build-essential debhelper python3-dev python3-venv libuv1)
+readonly TOOLS=(build-essential debhelper python3-dev python3-venv libffi8 libuv1 libxxhash0 libzstd1)
 readonly SOURCES=(CHANGELOG.md LICENSE README.md pyproject.toml setup.py deploy docs nbdserver repl)
 
 say() { printf 'set-up: %s\n' "$*" >&2; }
@@ -41,7 +41,8 @@ install_tools() {
     rm -rf "$builder"/usr/local/lib/python3*/dist-packages/*
     cp --remove-destination /etc/resolv.conf /etc/hosts "$builder/etc"
     inside apt-get -q update
-    inside apt-get -q -y install --no-install-recommends "${TOOLS[@]}"
+    # The machine has no /usr/share/doc, where the build finds the notices of those libraries.
+    inside apt-get -q -y install --reinstall --no-install-recommends "${TOOLS[@]}"
     echo "$tools_stamp" >"$builder/stamp"
 }
 

@@ -68,7 +68,7 @@ fonts-inter  /usr/share/fonts/*/inter
 readonly DEB_PACKAGES="
 build-essential /usr/share/build-essential/list
 debhelper       dh
-libuv1          /usr/share/doc/libuv1/copyright
+libuv1          /usr/share/doc/libuv1*/copyright
 python3-dev     /usr/include/python3*/Python.h
 python3-venv    /usr/lib/python3*/ensurepip/__init__.py
 "
