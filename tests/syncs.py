@@ -48,9 +48,11 @@ RECORDED = (
 )
 
 #: What replaces an asynchronous sync. It must still report its end, or nothing would be promised.
+#: It must also wait for the queued writes, or the peer would refuse an ACK that is ahead of them.
 _STAND_INS = {
     "repl/node/worker/datapath/loop.py::DataPath._sync": (
-        b"(lambda _done, n: self._loop.call_soon(self.run_turn, lambda: self.volume.sync_done(n)))"
+        b"(lambda _done, n: self._loop.call_soon(end := lambda: self._loop.call_later(0.001, end) "
+        b"if self.disk.pending else self.run_turn(lambda: self.volume.sync_done(n))))"
     ),
 }
 #: Place → the test that fails without it, relative to `tests/`.

@@ -6,7 +6,7 @@ import pytest
 
 from repl.core.state.sectors import Sectors
 from repl.core.verify.failed_reads import FailedReads
-from repl.core.verify.verification import Verification
+from repl.core.verify.urgent import Urgent
 from repl.core.volume import Volume
 from tests.sim import bad_sectors
 from tests.sim.scenario import plan_of, run_seed
@@ -40,7 +40,7 @@ def test_seeds_run_clean(seeds: range) -> None:
     [
         (FailedReads, "_has_peer_to_ask", lambda self: False),
         (FailedReads, "_has_peer_to_ask", lambda self: True),
-        (Verification, "mend", lambda self, offset, length, then: then(True)),
+        (Urgent, "mend", lambda self, offset, length, then: then(True)),
         (Volume, "may_rewrite", lambda self, offset, length: self.record.inconsistent),
         (Sectors, "is_exhausted", False),
     ],
