@@ -64,13 +64,14 @@ def until(
     condition: Callable[[dict[str, Any]], object],
     volume: str = "r0",
     pause_s: float = POLL_PAUSE_S,
+    within_s: float = STATE_DEADLINE_S,
 ) -> dict[str, Any]:
     """Ask the daemon itself, often, and without starting a process for it.
 
     Raises DeadlineMissed. A daemon that does not answer yet is asked again.
     """
     client = Client(str(node.control))
-    deadline_s = time.monotonic() + STATE_DEADLINE_S
+    deadline_s = time.monotonic() + within_s
     while time.monotonic() < deadline_s:
         with contextlib.suppress(ReplError):
             seen = client.volume(volume)

@@ -10,8 +10,8 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -22,7 +22,7 @@ from bench.contenders.limit import Limit
 from bench.fio import Workload
 from bench.processes import ContenderBroke, running
 from bench.scale.curves import Figures
-from bench.scale.pairs import STATE_DEADLINE_S, groups, start_serving, two_nodes, until
+from bench.scale.pairs import groups, start_serving, two_nodes, until
 from repl.api.client import Client
 from repl.api.commands import COMMANDS
 from tests.support.daemon import Node, VolumeSpec, process_group_members
@@ -40,6 +40,8 @@ IDLE_SETTLED_S = 6.0
 IDLE_S = 20.0
 #: Each question takes over a millisecond of the processors that copy.
 RESYNC_POLL_PAUSE_S = 0.05
+#: Beside a client, a resync may get only a sixteenth of the time.
+RESYNC_DEADLINE_S = 1200
 
 VOLUMES = (VolumeSpec("r0", VOLUME_BYTES),)
 
@@ -178,18 +180,25 @@ def _resync_rate(pair: Pair, beside: AbstractContextManager[int | None]) -> floa
     with beside as group:
         act(pair.alpha, "connect", {"peer": None})
         began_s = time.monotonic()
-        until(pair.alpha, is_in_sync, pause_s=RESYNC_POLL_PAUSE_S)
+        until(pair.alpha, is_in_sync, pause_s=RESYNC_POLL_PAUSE_S, within_s=RESYNC_DEADLINE_S)
         took_s = time.monotonic() - began_s
         if group is not None and not process_group_members(group):
             raise ContenderBroke("the client ended before the resync")
         return RESYNC_BYTES / took_s / 1e6
 
 
-def client(pair: Pair, folder: Path) -> AbstractContextManager[int]:
-    """Let a client write single blocks until the end of the block."""
+@contextmanager
+def client(pair: Pair, folder: Path) -> Iterator[int]:
+    """Let a client write single blocks throughout the block. Yields its process group."""
+
+    def written_bytes() -> int:
+        return int(pair.alpha.volume()["nbd"]["bytes_written"])
+
+    before = written_bytes()
     load = Workload("randwrite", BLOCK_BYTES, 32)
-    command = fio.arguments(load, pair.alpha.uri(), RESYNC_BYTES, int(STATE_DEADLINE_S))
-    return running(command, folder / "client.log", lambda: True)
+    command = fio.arguments(load, pair.alpha.uri(), RESYNC_BYTES, RESYNC_DEADLINE_S)
+    with running(command, folder / "client.log", lambda: written_bytes() > before) as group:
+        yield group
 
 
 def synced_write(folder: Path) -> float:
