@@ -84,7 +84,7 @@ class Copy(Create):
 
 class Set(Order):
     def prepare(self, run):
-        self.wanted = {"snapshots": {"daily": run}}
+        self.wanted = {"export": "any", "snapshots": {"daily": run}}
         return ("set", "db", f"snapshots.daily={run}"), self.pair_of()
 
     def check(self, volumes):
