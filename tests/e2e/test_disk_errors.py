@@ -18,7 +18,15 @@ from repl.node.worker.main import EXIT_METADATA
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept, sent_in_resyncs
 from tests.support import libnbd
 from tests.support.cache_modes import cache_mode, default_cache_only, in_modes  # noqa: F401 (a fixture)
-from tests.support.daemon import MIB, Json, Node, VolumeSpec, process_group_members, wait_for
+from tests.support.daemon import (
+    MIB,
+    DeadlineMissed,
+    Json,
+    Node,
+    VolumeSpec,
+    process_group_members,
+    wait_for,
+)
 from tests.support.failing_disk import FailingDisk
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import LedgerClient, RestingClient, judge_over_nbd
@@ -290,9 +298,20 @@ def announced_in_vain(small_pair: Pair, small_ledger: Ledger) -> Iterator[Pair]:
         alpha.wait_volume(lambda v: v["peers"][0]["replication_state"] == "paused", "is to copy")
         # The sync with which a resync begins must not be the one that is held.
         beta.wait_volume(lambda v: v["disk_state"] == "inconsistent", "is the target")
-        disk.hold("sync")
-        alpha.ctl_ok("resync", "r0", "resume")
-        wait_for(pair.copies_equal, what="all is copied")
+
+        def is_copied_while_syncs_are_held():
+            disk.hold("sync")
+            alpha.ctl_ok("resync", "r0", "resume")
+            with contextlib.suppress(DeadlineMissed):
+                return wait_for(pair.copies_equal, deadline_s=3)
+            # The sync of a disk probe has come first, and holds up the copy. Let it pass.
+            alpha.ctl_ok("resync", "r0", "pause")
+            disk.release()
+            with alpha.backing().open("rb") as backing:
+                os.fsync(backing.fileno())
+            return False
+
+        wait_for(is_copied_while_syncs_are_held)
         state.fail("write")
         disk.release()
         wait_for(
