@@ -30,9 +30,11 @@ ALL_INTERPRETED_TESTS := tests/core tests/link tests/node/worker/datapath/test_p
 # What an event loop can make a difference to: `make test-all` runs it again on the standard library's.
 LOOP_TESTS := tests/interop tests/node tests/nbdserver tests/link $(patsubst %,tests/e2e/test_%.py, \
   bad_network crashes disk_errors first_sync frozen_nodes full_disk nbd_tls peer_tls switching wire workers)
-# The emulated machine needs both cores: beside other tests, its commands time out.
-INIT_SYSTEM_TESTS := tests/e2e/test_init_system.py tests/e2e/test_cluster_systemd.py \
-  tests/e2e/test_debian_package.py
+# An emulated machine needs both cores at times: beside other tests, its commands time out. It leaves
+# a third of the processor time unused, and that goes to work without deadlines.
+SYSTEMD_TESTS := tests/e2e/test_init_system.py
+PACKAGE_TESTS := tests/e2e/test_debian_package.py
+EMULATED_TESTS := $(SYSTEMD_TESTS) tests/e2e/test_cluster_systemd.py $(PACKAGE_TESTS)
 # The slow tests that guard the five guarantees.
 GUARD_TESTS := tests/e2e/test_failover.py tests/e2e/test_power_loss.py tests/e2e/test_wrong_disk.py \
   tests/compat/test_mixed_pair.py tests/sim/test_mutants.py
@@ -95,13 +97,15 @@ test-guards: setup ## the slow tests that CI adds: failover, power loss, wrong d
 test-all: ## every test, or a share of them: PART=2/6
 	@deploy/setup/setup.sh slow
 	@deploy/setup/run-steps.sh "make test-all" \
-	  "init system" "$(ONE_PYTEST) $(INIT_SYSTEM_TESTS)" \
-	  "beside: compile" "deploy/setup/compile.sh" \
+	  "spare: builds" "deploy/setup/compile.sh && $(ONE_PYTEST) $(PACKAGE_TESTS) -k lintian" \
+	  "systemd" "$(ONE_PYTEST) $(SYSTEMD_TESTS)" \
+	  "spare: simulator" "$(IN_COMPILED)$(ONE_PYTEST) -n 2 --dist worksteal -o timeout=1800 -m 'not interpreted' tests/sim" \
+	  "machines" "$(ONE_PYTEST) $(filter-out $(SYSTEMD_TESTS),$(EMULATED_TESTS)) -k 'not lintian'" \
+	  "wait for: simulator" "" \
 	  $(if $(filter 1/%,$(or $(PART),1/1)),$(STATIC_STEPS)) \
 	  "interpreted" "$(PYTEST) -m interpreted tests" \
 	  "sources" "$(PYTEST) -m 'not slow and not interpreted' $(ALL_INTERPRETED_TESTS)" \
-	  "wait for: compile" "" \
-	  "tests" "$(IN_COMPILED)$(PYTEST) -m 'not interpreted' $(INIT_SYSTEM_TESTS:%=--ignore %)" \
+	  "tests" "$(IN_COMPILED)$(PYTEST) -m 'not interpreted' $(EMULATED_TESTS:%=--ignore %) --ignore tests/sim" \
 	  "asyncio" "export REPL_EVENT_LOOP=asyncio; $(IN_COMPILED)$(PYTEST) -m \
 	    'not slow and not interpreted' $(LOOP_TESTS)"
 

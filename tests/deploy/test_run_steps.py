@@ -18,6 +18,14 @@ def test_a_failed_step_stops_no_other_and_is_named_at_the_end() -> None:
     assert run.stdout.splitlines()[-1].startswith("all: FAILED (first)")
 
 
+def test_only_a_spare_step_yields_and_its_failure_counts() -> None:
+    steps = ["spare: idle", "echo spare $(nice); false", "busy", "echo busy $(nice)"]
+    run = subprocess.run([RUN_STEPS, "all", *steps], capture_output=True, text=True, check=False)
+    lines = run.stdout.splitlines()
+    assert {"spare 19", f"busy {os.nice(0)}"} <= {*lines}
+    assert lines[-1].startswith("all: FAILED (idle)")
+
+
 def test_ctrl_c_takes_no_further_step() -> None:
     # As pytest does: it ends in order, with a status of its own.
     first = "trap 'exit 2' INT; echo ready; sleep 20 & wait"
