@@ -269,7 +269,7 @@ def test_agent_passes_ocf_tester_and_pacemakers_validation(short_folder, agent):
         else:
             start_managed(pair)
             assert statuses(pair.beta, "start") == [0]
-        # With the timeout that the agents advise. ocf-tester's own 20 s are short on a busy machine.
+        # The agents advise this timeout. ocf-tester's own 20 s are short on a busy machine.
         script = f"""
             ocf-tester -n r0 -o CRM_meta_timeout=120000 \
                 {" ".join(f"-o {each}" for each in options)} {provider / agent}
