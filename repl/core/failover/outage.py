@@ -14,6 +14,9 @@ from repl.core.model.failover import Blocker, FailoverPolicy
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.wording.reasons import Reason, reason
 
+#: The time for a new connection, after the peer has dropped a silent one.
+REDIAL_S = 2.0
+
 
 class Outage:
     """The wait of a node that only an operator's word can make primary."""
@@ -48,7 +51,12 @@ class Outage:
         return promotion.judge(self._volume, self.request(policy)).verdict.ok
 
     def _left_s(self, policy: FailoverPolicy) -> float:
-        return self._since_s + policy.serve_after_outage_s - self._volume.now
+        return self._since_s + self._delay_s(policy) - self._volume.now
+
+    def _delay_s(self, policy: FailoverPolicy) -> float:
+        """Return the setting, or more: a living peer answers only after the old link's timeout."""
+        delay_s = policy.serve_after_outage_s
+        return delay_s and max(delay_s, self._volume.timeouts.peer_timeout_s + REDIAL_S)
 
     def _may_serve(self) -> bool:
         return self._lacks_proof() and not self._obstacle()
@@ -102,7 +110,7 @@ class Outage:
             return reason("never-serves")
         if obstacle := self._obstacle():
             return reason("cannot-serve", cause=obstacle)
-        left_s = min(max(0.0, self._left_s(policy)), policy.serve_after_outage_s)
+        left_s = min(max(0.0, self._left_s(policy)), self._delay_s(policy))
         return reason("serves-soon", left_s=left_s)
 
 
