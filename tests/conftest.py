@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.support import libnbd, parts
+from tests.support import libnbd, parts, preloaded
 from tests.support.probes import PROBES
 
 # Container images often turn the bytecode cache off. Every daemon, worker and `replctl` that a test
@@ -44,6 +44,12 @@ settings.load_profile("unhurried")
 TESTS = Path(__file__).resolve().parent
 ALLOWED_SKIPS = TESTS / "allowed_skips.txt"
 MARKED_FOLDERS = ("e2e", "interop")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _preloaded_programs():
+    with preloaded.enabled():
+        yield
 
 
 def allowed_skips() -> dict[str, str]:

@@ -77,7 +77,7 @@ def test_link_local_address_that_comes_late_is_waited_for_and_shown():
         configure(pair.beta, "[fe80::2%eth0]", "10.0.0.1")
         pair.start()
         assert len(waiting(pair.beta)) == 3
-        assert codes(pair.beta) == ["ADDRESS_WAITING"] * 3
+        wait_for(lambda: codes(pair.beta) == ["ADDRESS_WAITING"] * 3)
         checked = pair.beta.ctl("status", "--check")
         assert checked.returncode == DEGRADED and "fe80::2%eth0" in checked.stdout
 
@@ -85,7 +85,7 @@ def test_link_local_address_that_comes_late_is_waited_for_and_shown():
         run(pair, machines["beta"], "ip address add fe80::2/64 dev eth0")
         pair.wait_in_sync()
         wait_answers(pair, machines["alpha"], "fe80::2%eth0")
-        assert codes(pair.beta)[3:] == ["ADDRESS_READY"] * 3
+        wait_for(lambda: codes(pair.beta)[3:] == ["ADDRESS_READY"] * 3)
         assert pair.beta.ctl("status", "--check").returncode == 0
 
 
@@ -104,7 +104,8 @@ def test_name_is_followed_when_it_resolves_late_and_when_it_changes():
         # Alpha starts first, because it does not dial once beta has reached it.
         pair.alpha.start()
         (first, *_) = wait_for(lambda: pair.alpha.events("PEER_UNREACHABLE"), what="alpha dials")
-        assert first["cause"] == "LINK_ADDRESS" and "db_2.test." in pair.alpha.log_text()
+        assert first["cause"] == "LINK_ADDRESS"
+        pair.alpha.wait_logged("db_2.test.")
         pair.beta.start()
         assert len(waiting(pair.beta)) == 3
 

@@ -97,8 +97,7 @@ def test_device_of_a_volume_taken_over_elsewhere_is_force_detached() -> None:
         beta.ctl_ok("mount", "r0", *BY_FUSE, str(there), "--promote")
         wait_for(lambda: not traces.left(), GONE_DEADLINE_S, "the old device is cut off")
         # The supervisor and the monitor both notice it, and either may be first.
-        is_told = "LETTING_GO" in alpha.log_text()
-        assert is_told or TAKEN_OVER in monitor_log(alpha)
+        wait_for(lambda: "LETTING_GO" in alpha.log_text() or TAKEN_OVER in monitor_log(alpha))
         assert (there / "kept").read_text() == "kept"
         assert (there / "also").read_text() == "also kept"
         beta.ctl_ok("umount", str(there))

@@ -72,7 +72,7 @@ def damage_the_next_greeting(pair: Pair, wire: CountingProxy) -> None:
     wire.heal()
     wire.wait_fault()
     pair.wait_in_sync()
-    assert "preamble" in pair.beta.log_text()
+    pair.beta.wait_logged("preamble")
 
 
 @pytest.mark.covers("field/checksum-storm")
@@ -102,7 +102,8 @@ def test_flipped_bit_is_never_applied_but_counted_and_said_once(
     assert sum(map(broken_connections, pair.nodes)) == flips
     for node in pair.nodes:
         # Of a long series only the first are said one by one.
-        assert min(broken_connections(node), BURST_MAX) <= warnings_of_broken(node)
+        expected = min(broken_connections(node), BURST_MAX)
+        wait_for(lambda node=node, expected=expected: expected <= warnings_of_broken(node))
     assert sum(map(warnings_of_broken, pair.nodes)) <= flips
     assert_promises_kept(pair, pair.alpha, ledger)
 

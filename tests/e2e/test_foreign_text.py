@@ -44,6 +44,7 @@ def test_export_name_and_peer_refusal_forge_no_line(pair, log_format):
         wait_for(refuse_once)
         outputs = [node.ctl(*words) for words in (["status"], ["events"], ["promote", "r0"])]
         status = node.volume()
+        node.wait_logged("SECOND LINE")
 
     assert_harmless(node.log_path.read_bytes().decode())
     lines = node.log_text().splitlines()

@@ -174,7 +174,7 @@ def test_peers_of_different_size_refuse_each_other(pair):
 def test_node_that_the_other_does_not_know_is_refused(pair):
     assert_mistake_is_named(pair, other_name, pair.alpha, "WRONG_NODE", "WRONG_NODE")
     wait_refused(pair.alpha)
-    assert "aleph" in pair.beta.log_text()
+    pair.beta.wait_logged("aleph")
     assert pair.beta.peer_of()["connection_state"] != "connected"
 
 

@@ -1,7 +1,7 @@
 """`promote` waits for what resolves itself, and the advice of its refusals works as printed."""
 
 import json
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
@@ -90,11 +90,16 @@ def test_forced_promotion_probes_a_peer_that_still_counts_as_connected(pair, sma
 
 
 def test_first_start_waits_for_the_peer(pair):
+    # On a busy machine a daemon's start takes longer than `promote` waits, so beta starts ahead.
+    pair.beta.start()
+    pair.beta.wait_open()
+    pair.beta.freeze()
     pair.alpha.start()
     volume = pair.alpha.wait_open()
     assert not advised(volume["next"]), "an operator has only to start the peer"
     with ThreadPoolExecutor(1) as pool:
         promoted = pool.submit(pair.alpha.promote)
-        pair.beta.start(wait=False)
+        assert not wait([promoted], timeout=0.5).done
+        pair.beta.thaw()
         promoted.result()
     pair.wait_in_sync()

@@ -19,6 +19,7 @@ def lone(pair):
 
 def test_signals_to_the_process_group_are_logged_and_clients_notice_nothing(pair, ledger):
     node = lone(pair)
+    node.popen = subprocess.Popen  # so that the signals meet the imports
     node.start(wait=False)
     pid = node.process.pid
     # A compiled library is mapped: the interpreter is up, and most imports are still to come.

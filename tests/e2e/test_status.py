@@ -78,7 +78,7 @@ print(connection.getresponse().status, code_of(client.status))
     alpha.write_config(alpha.config_text().replace("[node]", '[node]\nstatus_group = "no such"'))
     alpha.ctl_ok("config", "reload")
     assert stat.S_IMODE(os.stat(alpha.control).st_mode) == 0o600
-    assert "status_group" in alpha.log_text()
+    alpha.wait_logged("status_group")
 
 
 def shared_file(pair: Pair) -> Path:

@@ -152,7 +152,7 @@ def test_a_wrong_backing_costs_only_its_own_volume_and_ram_is_warned_of(short_fo
             node.wait_volume(lambda v: (v["problem"] or {}).get("code") != "WORKER_SILENT", "up")
             assert not mistyped.exists()
             assert node.volume()["problem"]["code"] == "BACKING_UNREADABLE"
-            assert "STORAGE_IN_RAM" in node.log_text()
+            node.wait_logged("STORAGE_IN_RAM")
         finally:
             node.clean_up()
             mistyped.unlink(missing_ok=True)

@@ -24,6 +24,7 @@ from typing import Any, TypeVar
 
 from repl.api.client import Client
 from repl.vocabulary.errors import ReplError
+from tests.support import preloaded
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -39,6 +40,12 @@ POLL_PAUSE_S = 0.03
 #: A long wait looks less often, down to this: each look costs both a daemon and its worker a turn.
 POLL_PAUSE_MAX_S = 0.25
 LOG_TAIL_LINES = 40
+CAPTURED = {
+    "stdin": subprocess.DEVNULL,
+    "stdout": subprocess.PIPE,
+    "stderr": subprocess.PIPE,
+    "text": True,
+}
 
 _T = TypeVar("_T")
 Json = dict[str, Any]
@@ -73,6 +80,21 @@ def wait_for(
 
 class CommandFailed(AssertionError):
     """A `replctl` that was expected to succeed did not."""
+
+
+def start(command: list[str], **options: Any) -> subprocess.Popen[Any]:
+    """Start a process. It is forked from a loaded interpreter where that makes no difference."""
+    return preloaded.popen(command, **options) or subprocess.Popen(command, **options)
+
+
+def finish(child: subprocess.Popen[str], deadline_s: float) -> subprocess.CompletedProcess[str]:
+    """Wait for a process that was started with `CAPTURED`. Raises TimeoutExpired, and kills it."""
+    with child:
+        try:
+            out, err = child.communicate(timeout=deadline_s)
+        finally:
+            child.kill()
+    return subprocess.CompletedProcess(child.args, child.returncode, out, err)
 
 
 class _Ports:
@@ -281,7 +303,7 @@ class Node:
 
     def popen(self, command: list[str], **options: Any) -> subprocess.Popen[Any]:
         """Start a process on this node's machine."""
-        return subprocess.Popen(command, **options)
+        return start(command, **options)
 
     def repld_command(self) -> list[str]:
         enter = []
@@ -304,13 +326,7 @@ class Node:
     def run_to_exit(self, deadline_s: float = START_DEADLINE_S) -> subprocess.CompletedProcess[str]:
         """Run `repld` where it is expected to refuse; return its exit status and words."""
         process = self.popen(
-            self.repld_command(),
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-            cwd=self.root,
-            start_new_session=True,
+            self.repld_command(), cwd=self.root, start_new_session=True, **CAPTURED
         )
         self.groups.append(process.pid)
         try:
@@ -398,6 +414,10 @@ class Node:
     def log_text(self) -> str:
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
+    def wait_logged(self, text: str) -> None:
+        """Wait until the log has the text. A thread writes it, so it can lag behind the status."""
+        wait_for(lambda: text in self.log_text(), what=f"{self.name} logs {text}")
+
     def log_tail(self, lines: int = LOG_TAIL_LINES) -> str:
         tail = "\n".join(self.log_text().splitlines()[-lines:])
         return f"--- end of {self.name}'s log\n{tail}\n---"
@@ -408,15 +428,8 @@ class Node:
         self, *arguments: str, deadline_s: float = COMMAND_DEADLINE_S
     ) -> subprocess.CompletedProcess[str]:
         """Run `replctl` against this node and return what it said, whatever it was."""
-        return subprocess.run(
-            [sys.executable, "-m", "repl.cli.main", "--socket", str(self.control), *arguments],
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            cwd=self.root,
-            timeout=deadline_s,
-            check=False,
-        )
+        command = [sys.executable, "-m", "repl.cli.main", "--socket", str(self.control), *arguments]
+        return finish(start(command, cwd=self.root, **CAPTURED), deadline_s)
 
     def ctl_ok(self, *arguments: str) -> str:
         """Run `replctl`, which must succeed; return its standard output."""

@@ -30,8 +30,10 @@ from tests.support.daemon import ROOT
 from tests.support.lab import BLOCK_BYTES, VOLUME, BaseLab, LabNode
 from tests.support.ledger import Ledger
 from tests.support.listing import wait_all_up
+from tests.support.preloaded import CLI, DAEMON
 
 NAMES = ("alpha", "beta", "gamma", "delta")
+_REPLCTL = (sys.executable, "-m", CLI)
 
 
 class InstalledNode(LabNode):
@@ -58,17 +60,17 @@ class InstalledNode(LabNode):
         return self.folder / "srv/repl"
 
     def repld_command(self) -> list[str]:
-        return [*(self.wrapper or ["repld"]), "--config", f"/{files.CONFIGURATION}"]
-
-    def popen(self, command: list[str], **options: Any) -> subprocess.Popen[Any]:
-        return self.machine.popen(self.with_programs(*command), **options)
+        daemon = self.wrapper or (sys.executable, "-m", DAEMON)
+        return [*daemon, "--config", f"/{files.CONFIGURATION}"]
 
     def with_programs(self, *command: object) -> list[str]:
         path = f"PATH={self.folder.parent / 'bin'}:{os.environ['PATH']}"
         return ["env", path, *map(str, command)]
 
     def ctl(self, *arguments: object, deadline_s: float = 120) -> subprocess.CompletedProcess[str]:
-        return self.machine.call(*self.with_programs("replctl", *arguments), timeout=deadline_s)
+        # Only these commands look for other programs of an installation.
+        replctl = self.with_programs("replctl") if "cluster" in arguments else _REPLCTL
+        return self.machine.call(*replctl, *arguments, timeout=deadline_s)
 
 
 class ClusterLab(BaseLab):

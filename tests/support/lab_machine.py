@@ -16,7 +16,8 @@ import uuid
 from pathlib import Path
 
 from tests.e2e.machines import UNSHARE, Machine, first_process
-from tests.support.daemon import ROOT, STOP_DEADLINE_S
+from tests.support import preloaded
+from tests.support.daemon import CAPTURED, ROOT, STOP_DEADLINE_S, finish
 from tests.support.immutable import make_removable
 from tests.support.lab_packages import INSTALL, PACKAGES
 
@@ -140,20 +141,18 @@ class LabMachine(Machine):
         enter += ["env", "-C", cwd]
         with self._ending:
             assert self.is_on, f"{self.name} is off"
-            with _children_in(self.pid):
-                child = subprocess.Popen([*enter, *command], **options)
+            kinds = ("mnt", "uts", "net", "ipc", "pid")
+            namespaces = [f"/proc/{self.pid}/ns/{kind}" for kind in kinds]
+            child = preloaded.popen(command, namespaces, cwd=cwd, **options)
+            if child is None:
+                with _children_in(self.pid):
+                    child = subprocess.Popen([*enter, *command], **options)
             self._children = [each for each in self._children if each.poll() is None] + [child]
         return child
 
     def call(self, *command, cwd=ROOT, timeout=60.0):
         """Run a command on the machine, and return its exit status and output as text."""
-        pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-        with self.popen(command, cwd=cwd, text=True, **pipes) as child:
-            try:
-                out, err = child.communicate(timeout=timeout)
-            finally:
-                child.kill()
-        return subprocess.CompletedProcess(command, child.returncode, out, err)
+        return finish(self.popen(command, cwd=cwd, **CAPTURED), timeout)
 
     def drop_arriving(self, rules):
         """Drop the packets that match one of these nftables expressions, also after a reboot."""

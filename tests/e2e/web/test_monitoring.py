@@ -87,7 +87,7 @@ def test_hundred_pages_and_a_hook_that_hangs_are_logged_and_disturb_no_client(pa
         assert pair.alpha.status()["health"]["level"] == "ok"
     assert_no_error_reached(client)
     assert client.connection_losses == []
-    assert "WEB_CROWDED" in pair.alpha.log_text()
+    pair.alpha.wait_logged("WEB_CROWDED")
     assert_promises_kept(pair, pair.alpha, ledger)
     with get(f"{url}live"):
         assert pair.alpha.stop() == 0
@@ -106,7 +106,7 @@ def test_busy_port_is_named_and_a_reload_turns_the_page_on_protects_it_and_turns
     configure(node, plain)
     with socket.create_server(("127.0.0.1", port)):
         assert node.ctl("config", "reload").returncode != 0
-    assert f"127.0.0.1:{port}" in node.log_text()
+    node.wait_logged(f"127.0.0.1:{port}")
     node.ctl_ok("config", "reload")
     assert first_view(f"http://127.0.0.1:{port}/")["node"] == "alpha"
 
@@ -146,7 +146,7 @@ def test_busy_port_at_the_start_delays_only_the_page(pair):
         pair.start_in_sync(primary=node)
         check = node.ctl("status", "--check")
         assert check.returncode == 10 and "[node] web" in check.stdout
-        assert f"127.0.0.1:{port}" in node.log_text()
+        node.wait_logged(f"127.0.0.1:{port}")
     wait_for(lambda: not any(each["waiting"] for each in node.status()["listeners"]))
     wait_for(lambda: node.ctl("status", "--check").returncode == 0)
     assert first_view(f"http://127.0.0.1:{port}/")["node"] == "alpha"
