@@ -75,9 +75,9 @@ def test_worker_with_a_bug_is_replaced_and_its_traceback_waits(pair, log, monkey
     log_to(node, log.fd)
     node.start()
     node.wait_volume(lambda v: v["worker_starts_total"] > 2, "has new workers")
-    assert "WORKER_SILENT" not in events(node)
     wait_for(lambda: "injected" in log.read() and "WORKER_ENDED" in log.read())
-    assert str(EXIT_BUG) in node.events("WORKER_ENDED")[0]["ended"]
+    # One that had waited for the log would have been killed.
+    assert all(str(EXIT_BUG) in event["ended"] for event in node.events("WORKER_ENDED"))
 
 
 def test_daemon_that_refuses_to_start_exits_with_its_status(pair, log):

@@ -319,7 +319,9 @@ class WorkerProcess:
         if self.is_responsive:
             try:
                 await self.request(Status.verb, {}, STATUS_TIMEOUT_S)
-            except TimedOut:
+            except TimedOut as error:
+                if self._run is not None and self._run.channel.closed:  # it is ending, not hung
+                    return unanswered_volume(self.last_volume(), error)
                 if self.state is WorkerState.RUNNING:
                     self._mark_silent()
             except ReplError as error:

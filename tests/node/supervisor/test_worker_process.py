@@ -173,6 +173,22 @@ def test_stopped_worker_delays_no_other_and_is_killed_and_replaced(tmp_path: Pat
     run(scenario)
 
 
+def test_worker_that_dies_under_a_query_is_not_reported_as_hung(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with running(configuration(tmp_path), WorkerTimes(silent_s=600.0)) as supervisor:
+            worker = supervisor.workers["r0"]
+            states = set()
+            worker.watchers.append(lambda: states.add(worker.state))
+            pid = pid_of(worker)
+            os.kill(pid, signal.SIGKILL)
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)  # before the loop can learn of it
+            assert (await worker.ask_volume())["problem"]["code"] == "WORKER_SILENT"
+            await until_volume(worker, lambda volume: volume["problem"] is None)
+            assert WorkerState.SILENT not in states
+
+    run(scenario)
+
+
 def test_hung_worker_is_waited_for_once_and_then_known_to_be_silent(tmp_path: Path) -> None:
     async def scenario() -> None:
         times = WorkerTimes(silent_s=600.0)
