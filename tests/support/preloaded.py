@@ -26,6 +26,7 @@ ROOT = Path(__file__).resolve().parents[2]
 DAEMON, CLI = "repl.node.main", "repl.cli.main"
 #: What a forked process can take of the options of `subprocess.Popen`.
 _OPTIONS = {"stdin", "stdout", "stderr", "text", "cwd", "start_new_session"}
+_READ_BY_TESTS_ONLY = ("PYTEST_CURRENT_TEST", "REPL_TEST_CACHE")
 MESSAGE_BYTES_MAX = 1 << 16
 #: A forked process writes its own command line over the server's.
 _ROOM_FOR_WORDS = " " * 256
@@ -35,13 +36,14 @@ LIBC = ctypes.CDLL(None, use_errno=True)
 _lock = threading.Lock()
 _servers: dict[str, tuple[subprocess.Popen[bytes], socket.socket]] = {}
 _usual: object = None
+_usual_mounts = ""
 
 
 @contextlib.contextmanager
 def enabled() -> Iterator[None]:
     """Let `popen` fork for as long as this process passes on what it would pass on now."""
-    global _usual
-    _usual = _inherited()
+    global _usual, _usual_mounts
+    _usual, _usual_mounts = _inherited(), _mounts()
     try:
         yield
     finally:
@@ -68,16 +70,24 @@ def popen(
         or _usual != _inherited()
     ):
         return None
+    if _mounts() != _usual_mounts:
+        if words[2] not in _servers:
+            return None  # a server that began here would keep the test's mounts alive
+        namespaces = namespaces or [f"/proc/{threading.get_native_id()}/ns/mnt"]
     return _Forked(words, namespaces, **options)
+
+
+def _mounts() -> str:
+    return os.readlink("/proc/thread-self/ns/mnt")
 
 
 def _inherited() -> object:
     """Return what a new child of this thread would inherit."""
     status = Path("/proc/thread-self/status").read_text().splitlines()
     return (
-        {name: value for name, value in os.environ.items() if name != "PYTEST_CURRENT_TEST"},
+        {name: value for name, value in os.environ.items() if name not in _READ_BY_TESTS_ONLY},
         [line for line in status if line.startswith(("Umask", "Uid", "Gid", "SigBlk", "Cpus"))],
-        [os.readlink(f"/proc/thread-self/ns/{kind}") for kind in ("mnt", "net", "pid")],
+        [os.readlink(f"/proc/thread-self/ns/{kind}") for kind in ("net", "pid")],
         [resource.getrlimit(limit) for limit in range(resource.RLIMIT_RTTIME + 1)],
     )
 
