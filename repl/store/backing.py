@@ -347,6 +347,12 @@ class Backing:
             saver.save(offset, length, False)
         self._write(buffers, offset, length)
 
+    def expect_writes(self, spans: Sequence[tuple[int, int]]) -> None:
+        """Announce writes as (offset, length), so that one sync saves all their old content."""
+        if (saver := self.saver) is not None:
+            for offset, length in spans:
+                saver.expect(offset, length)
+
     def rewrite(self, buffer: Buffer, offset: int) -> None:
         """Write the data that an unreadable range should hold. The next sync reads it back."""
         self._write_unsaved([buffer], offset)

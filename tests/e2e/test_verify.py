@@ -26,7 +26,8 @@ UNSAMPLED = 7 * MIB + (128 << 10)
 
 
 def verify(node: Node, *options: str, exit_status: int = 0) -> Json:
-    done = node.ctl("--json", "verify", "r0", *options)
+    # A repair takes several round trips for each range, and one test has a thousand.
+    done = node.ctl("--json", "verify", "r0", *options, deadline_s=240)
     assert done.returncode == exit_status, done.stdout + done.stderr
     return json.loads(done.stdout)
 

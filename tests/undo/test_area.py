@@ -8,11 +8,14 @@ import random
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from repl.core.model.verify_jobs import Write
 from repl.delta.files import DiskFile
 from repl.delta.format import Damaged
+from repl.node.worker.datapath.verify_jobs import VerifyJobs
 from repl.store import undo
 from repl.undo import file as undo_file
 from repl.undo import version as undo_version
@@ -120,6 +123,19 @@ def test_save_takes_one_sync_and_a_saved_block_none(
     replica.backing.pwrite(b"y" * BLOCK, 0)
     assert not syncs and replica.backing.begin_write(0, BLOCK)
     assert replica.area.describe()[0]["saved_bytes"] == BLOCK
+
+
+def test_scattered_repair_saves_its_blocks_with_one_sync(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    syncs: list[int] = []
+    monkeypatch.setattr(os, "fdatasync", syncs.append)
+    disk = SimpleNamespace(call=lambda _start, _length, work, *_, **__: work())
+    spans = [(number * BLOCK, BLOCK) for number in range(0, 16, 2)]
+    jobs = VerifyJobs(None, replica.backing, disk, None, None)
+    jobs.carry_out([Write(1, spans, b"x" * 8 * BLOCK, is_mend=False)])
+    assert len(syncs) == 1
+    assert replica.area.describe()[0]["saved_bytes"] == 8 * BLOCK
 
 
 def test_ring_takes_only_writes_that_need_no_saving(replica: Replica) -> None:

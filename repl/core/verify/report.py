@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from itertools import pairwise
 from typing import Any
 
@@ -86,8 +87,15 @@ def _range(part: Difference) -> dict[str, Any]:
 
 
 def _parts(volume: VolumeState, findings: Findings) -> list[_Part]:
-    """Cut the ranges where the proof changes."""
-    damage = {name: findings.damage_of(each).ranges for each, name in _names(volume).items()}
+    """Cut the ranges where the proof changes. The caller must not change the list."""
+    listed = Findings(differences=findings.differences, damage=findings.damage, lost=findings.lost)
+    return _cut(listed, tuple(_names(volume).items()), len(volume.peers))
+
+
+# Each status needs the parts, and cutting a full list holds up the clients for milliseconds.
+@lru_cache(maxsize=4)
+def _cut(findings: Findings, names: tuple[tuple[int, str], ...], peer_count: int) -> list[_Part]:
+    damage = {name: findings.damage_of(each).ranges for each, name in names}
     parts: list[tuple[Difference, list[str]]] = []
     for whole in findings.ranges:
         inside = {name: overlapping(ranges, *whole[:2]) for name, ranges in damage.items()}
@@ -99,7 +107,7 @@ def _parts(volume: VolumeState, findings: Findings) -> list[_Part]:
                 parts.append((Difference(start, end, end - start), nodes))
         else:
             parts += _parts_of_joined(findings, whole, inside)
-    return [(part, nodes, len(nodes) > len(volume.peers)) for part, nodes in sorted(parts)]
+    return [(part, nodes, len(nodes) > peer_count) for part, nodes in sorted(parts)]
 
 
 def _parts_of_joined(

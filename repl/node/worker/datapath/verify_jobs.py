@@ -109,6 +109,8 @@ class VerifyJobs:
                 host.in_thread(partial(self._read, job), partial(self._on_read, job.number))
             elif isinstance(job, Write):
                 start, end = job.spans[0][0], sum(job.spans[-1])
+                if not job.is_mend:
+                    self._backing.expect_writes(job.spans)
                 work = partial(self._write, job)
                 self._disk.call(start, end - start, work, self._on_written, job, changes=True)
             elif isinstance(job, Wake):
