@@ -44,8 +44,8 @@ settings.load_profile("unhurried")
 TESTS = Path(__file__).resolve().parent
 ALLOWED_SKIPS = TESTS / "allowed_skips.txt"
 MARKED_FOLDERS = ("e2e", "interop")
-#: It only ends a hang. Some slow tests take most of the usual limit while others run beside them.
-SLOW_TIMEOUT_S = 900
+#: The limit only ends a hang. Some slow tests need most of the usual one while others run too.
+SLOW_TIMEOUT_FACTOR = 3
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -134,7 +134,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if folder in MARKED_FOLDERS:
             item.add_marker(folder)
         if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
-            item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
+            usual_s = float(config.getini("timeout"))
+            item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_FACTOR * usual_s))
     if (part := config.getoption("part", None)) is not None:
         config.hook.pytest_deselected(items=[item for item in items if not parts.has(part, item)])
         items[:] = [item for item in items if parts.has(part, item)]

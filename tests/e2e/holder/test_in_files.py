@@ -15,7 +15,7 @@ from tests.support import libnbd
 from tests.support.attached import BY_FUSE, BY_NBDFUSE, mount_point, refusal
 from tests.support.daemon import VolumeSpec, wait_for
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.slow
 
 
 def code_of(node, command):
