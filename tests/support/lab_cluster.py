@@ -26,7 +26,6 @@ from typing import Any
 from repl.cluster import files
 from repl.cluster.description import REPLICATION_PORT
 from tests.support.cluster import install_programs
-from tests.support.daemon import ROOT
 from tests.support.lab import BLOCK_BYTES, VOLUME, BaseLab, LabNode
 from tests.support.ledger import Ledger
 from tests.support.listing import wait_all_up
@@ -98,7 +97,7 @@ class ClusterLab(BaseLab):
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="repl-lab-")))
             install_programs(folder / "bin")
             nodes = tuple(InstalledNode(n, folder / n, (VOLUME,), REPLICATION_PORT) for n in NAMES)
-            stepping = ("env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "tests.support.stepping")
+            stepping = (sys.executable, "-m", "tests.support.stepping")
             for node in nodes if can_step else ():
                 node.wrapper = (*stepping, str(node.folder))
             lab = cls(folder, *nodes[:2])

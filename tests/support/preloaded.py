@@ -24,6 +24,7 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
 DAEMON, CLI = "repl.node.main", "repl.cli.main"
+_SERVER_OF = {DAEMON: DAEMON, CLI: CLI, "tests.support.stepping": DAEMON}
 #: What a forked process can take of the options of `subprocess.Popen`.
 _OPTIONS = {"stdin", "stdout", "stderr", "text", "cwd", "start_new_session"}
 _READ_BY_TESTS_ONLY = ("PYTEST_CURRENT_TEST", "REPL_TEST_CACHE")
@@ -64,14 +65,14 @@ def popen(
     """
     words = [str(word) for word in command]
     if (
-        words[:3] not in ([sys.executable, "-m", DAEMON], [sys.executable, "-m", CLI])
+        words[:3] not in ([sys.executable, "-m", module] for module in _SERVER_OF)
         or options.keys() - _OPTIONS
         or options.get("cwd") != ROOT
         or _usual != _inherited()
     ):
         return None
     if _mounts() != _usual_mounts:
-        if words[2] not in _servers:
+        if _SERVER_OF[words[2]] not in _servers:
             return None  # a server that began here would keep the test's mounts alive
         namespaces = namespaces or [f"/proc/{threading.get_native_id()}/ns/mnt"]
     return _Forked(words, namespaces, **options)
@@ -103,9 +104,9 @@ class _Forked(subprocess.Popen):
     def _execute_child(self, words: list[str], *arguments: Any) -> None:
         ends = arguments[9:15]  # both ends of the three standard streams
         streams = [fd if fd != -1 else own for own, fd in enumerate((ends[0], ends[3], ends[5]))]
-        request = json.dumps([words[3:], self._namespaces, self._is_leader]).encode()
+        request = json.dumps([words[2:], self._namespaces, self._is_leader]).encode()
         with _lock, _adopting():
-            sock = _server(words[2])
+            sock = _server(_SERVER_OF[words[2]])
             socket.send_fds(sock, [request], streams)
             reply = sock.recv(MESSAGE_BYTES_MAX)
         assert reply.isdigit(), f"{words} was not started: {reply!r}"

@@ -1,7 +1,7 @@
 """The server of `preloaded.py`: it imports `repld` or `replctl` once, and forks for each start.
 
-Its standard input is a socket. A request has the arguments, the namespaces and the three standard
-streams of a new process. The reply is the id of that process.
+Its standard input is a socket. A request has the module, the arguments, the namespaces and the
+three standard streams of a new process. The reply is the id of that process.
 """
 
 from __future__ import annotations
@@ -167,7 +167,7 @@ def main(module: str) -> NoReturn:
     words = _serve()
     if module == DAEMON:
         _FirstForker()
-    _run(module, words)
+    _run(words[0], words[1:])
 
 
 if __name__ == "__main__":
