@@ -62,6 +62,7 @@ python3-dev     /usr/include/python3*/Python.h
 readonly SLOW_PACKAGES="
 chromium     chromium
 lintian      lintian
+restic       restic
 fonts-inter  /usr/share/fonts/*/inter
 "
 

@@ -101,7 +101,8 @@ def test_the_next_publish_fences_a_node_that_only_seems_dead():
             wait_for(lambda: writer.error, DEADLINE_S, "the old node's device fails")
         writer.ledger.judge_file(new.target)
         wait_for(lambda: on_gamma.NodeGetVolumeStats(**old.path).volume_condition.abnormal)
-        assert not stat.S_ISBLK(old.target.stat().st_mode), "it would lead to the next device"
+        # The bound node would lead to the next device. It goes last in a forced detach.
+        wait_for(lambda: not stat.S_ISBLK(old.target.stat().st_mode), what="it is unbound")
         old.end()
         assert alpha.volume()["holder"]["node"] == "alpha" and alpha.volume()["serving"]
         size = {"capacity_range": {"required_bytes": 24 * MIB}}
