@@ -43,6 +43,10 @@ LOOK_PAUSE_S = 0.002
 _PROGRESS: Final = re.compile(rf"^{VOLUME}  ", re.MULTILINE)
 
 
+def _runs_no_backup(volume: Json) -> bool:
+    return not (volume["backup"] or {}).get("running")
+
+
 class Backups:
     """The backups of the scene's volume, in a directory that no fault reaches."""
 
@@ -59,7 +63,7 @@ class Backups:
         self.counts: Counter[str] = Counter()
         #: By id: what a confirmed backup may hold, or what it held when it was first restored.
         self._expected: dict[str, Book | bytes] = {}
-        #: What each command with an unknown outcome may have published.
+        #: What each command may have published without saying so.
         self._unconfirmed: list[Book] = []
         self._is_pruned = False
         self._commands: list[Future[None]] = []
@@ -88,9 +92,10 @@ class Backups:
         words = ("create", VOLUME, *self._where, "--rate", RATE)
         reply = self._run(node, words, killed_after_s, window)
         self._book.close_window(window)
+        self._unconfirmed.append(window)
         if reply is None:
-            self._unconfirmed.append(window)
-        elif error := reply.get("error"):
+            return
+        if error := reply.get("error"):
             if error["exit_status"] not in HINDERED and error["code"] != "SNAPSHOT_FAILED":
                 raise TortureFailed(f"backup create on {node.name}: {error}")
             print(f"  backup create on {node.name}: {error['code']}: {error['why']}", flush=True)
@@ -155,6 +160,9 @@ class Backups:
         `node` makes an increment, and its peer a full backup. They delete each snapshot that a
         killed backup has left, so the judge of the snapshots comes afterwards.
         """
+        # A secondary goes on for some seconds with the backup of a command that has gone.
+        for each in self._pair.nodes:
+            each.wait_volume(_runs_no_backup, "runs no backup", VOLUME, WELL_DEADLINE_S)
         self._judge_published()
         if (found := check(self._store, read_data=True)).damaged_objects:
             raise TortureFailed(f"the store is damaged: {found}")
