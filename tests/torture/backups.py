@@ -6,7 +6,6 @@ right, like any other.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import re
 import subprocess
@@ -91,16 +90,16 @@ class Backups:
         window = self._book.open_window()
         words = ("create", VOLUME, *self._where, "--rate", RATE)
         reply = self._run(node, words, killed_after_s, window)
-        self._book.close_window(window)
         self._unconfirmed.append(window)
         if reply is None:
-            return
+            return  # its window stays open, because the secondary may have yet to cut the snapshot
         if error := reply.get("error"):
             if error["exit_status"] not in HINDERED and error["code"] != "SNAPSHOT_FAILED":
                 raise TortureFailed(f"backup create on {node.name}: {error}")
             print(f"  backup create on {node.name}: {error['code']}: {error['why']}", flush=True)
             self.counts["hindered"] += 1
         else:
+            self._book.close_window(window)
             self._expected[reply["id"]] = window
             self.counts["made"] += 1
 
@@ -146,6 +145,8 @@ class Backups:
                 time.sleep(LOOK_PAUSE_S)
             self._processes.remove(process)
             if process.returncode < 0 and killed_after_s:
+                if window is not None:
+                    print(f"  backup create on {node.name}: killed before any progress", flush=True)
                 self.counts[f"{words[0]}s killed"] += 1
                 return None
             if not out.read_text():
@@ -163,6 +164,8 @@ class Backups:
         # A secondary goes on for some seconds with the backup of a command that has gone.
         for each in self._pair.nodes:
             each.wait_volume(_runs_no_backup, "runs no backup", VOLUME, WELL_DEADLINE_S)
+        for window in self._unconfirmed:
+            self._book.close_window(window)
         self._judge_published()
         if (found := check(self._store, read_data=True)).damaged_objects:
             raise TortureFailed(f"the store is damaged: {found}")
@@ -197,11 +200,15 @@ class Backups:
         elif expected is not None:
             expected.judge_content(content, f"backup {backup_id}")
         else:
+            objections = []
             for window in self._unconfirmed:
-                with contextlib.suppress(LedgerViolated):
+                try:
                     window.judge_content(content, f"backup {backup_id}")
+                except LedgerViolated as violation:
+                    objections.append(str(violation))
+                else:
                     return content
-            raise TortureFailed(f"no killed command accounts for the content of {backup_id}")
+            raise TortureFailed(f"no command accounts for the content of {backup_id}: {objections}")
         return content
 
     def _back_up_calmly(self, node: Node, volume: bytes, *options: str) -> Json:
