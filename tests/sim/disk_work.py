@@ -106,9 +106,6 @@ class _Backing:
     def read_back_at_sync(self, offset: int, length: int) -> None:
         """A simulated disk can read whatever it has synced."""
 
-    def expect_writes(self, spans: object) -> None:
-        """Saving old content costs a simulated disk no sync."""
-
     def _take_room(self, offset: int, length: int) -> None:
         """On a full disk only blocks that exist can be written."""
         if self._node.full and not self._node.data.is_allocated(offset, length):

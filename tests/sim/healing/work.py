@@ -167,6 +167,9 @@ class DigestWork:
             finally:
                 self.is_repairing = False
 
+    def expect_writes(self, spans) -> None:
+        """Saving old content costs a simulated disk no sync."""
+
     def rewrite(self, data, offset: int) -> None:
         self.pwritev([data], offset, is_chosen=False)
 

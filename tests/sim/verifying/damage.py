@@ -297,6 +297,9 @@ class _Disk:
         except Violation as lost:
             raise Violation(Rule.REPAIR, f"a repair undoes a write: {lost}") from lost
 
+    def expect_writes(self, spans) -> None:
+        """Saving old content costs a simulated disk no sync."""
+
     def rewrite(self, data, offset: int) -> None:
         self.pwritev([data], offset)
         # A mend that is lost leaves a bad sector, which no findings have to list.
