@@ -133,7 +133,7 @@ CODES: dict[str, str] = {
     "SNAPSHOT_LIMIT": "The volume has as many snapshots as it may have.",
     "SNAPSHOT_IN_USE": "The snapshot is mounted, or an NBD client has it open.",
     "SNAPSHOT_NOT_HELD": "A node that needs the snapshot does not hold it.",
-    "SNAPSHOT_FAILED": "A snapshot could not be taken, read or deleted. Nothing has changed.",
+    "SNAPSHOT_FAILED": "A snapshot could not be taken, read or deleted.",
     "NO_FILESYSTEM": "The snapshot, or its partition, holds no filesystem that can be mounted.",
     "MOUNT_PARTITION": "The snapshot has several filesystems, or lacks the named partition.",
     "ROLLBACK_CLIENTS": "A rollback or a restore needs the volume's services and clients stopped.",

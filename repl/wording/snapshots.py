@@ -21,6 +21,8 @@ TEMPLATES = {
     "→ upgrade {peer}, then repeat the command",
     "snapshots-off": "snapshot_size is 0 on {node} → raise it, then: replctl config reload",
     "area-stuck": "the disk of snapshot_dir on {node} does not answer → " + _LOOK_AT_DISK,
+    "deletion-not-stored": "{node} could not store the deletion, so {peer} may keep the snapshot "
+    "→ run the command on {peer}",
     "snapshot-on-primary": "{peer} is primary → run the command on {peer}",
     "snapshot-not-current": "{node} is not primary, and cannot tell that its replica is current "
     f"→ run the command on the primary, or: {WAIT_IN_SYNC}",
@@ -113,8 +115,8 @@ REMEDIES = {
     "clients.",
     "SNAPSHOT_NOT_HELD": "Wait until `replctl snapshot list VOL` shows the node. If it cannot "
     "fetch the snapshot, its event `SNAPSHOT_MISSED` says why.",
-    "SNAPSHOT_FAILED": "Nothing has changed. Remove the cause that the message names, and repeat "
-    "the command.",
+    "SNAPSHOT_FAILED": "The volume's data has not changed. Remove the cause that the message "
+    "names, and repeat the command.",
     "SNAPSHOT_MISSED": "If the message names a lack of room or a disk error, remove that cause. "
     + _FETCHED,
     "SNAPSHOT_RENAMED": NOTHING,

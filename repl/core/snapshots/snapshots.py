@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from repl.core.membership.generations import Generations
-from repl.core.model import snapshot_jobs as jobs
 from repl.core.model.catalogue import Snapshot
 from repl.core.model.snapshot_jobs import Result, Span
 from repl.core.model.verdict import Verdict, granted, refused
@@ -189,14 +188,20 @@ class Snapshots:
         return granted()
 
     def _end_deletion(self, number: int, snapshot: Snapshot, until_s: float) -> bool:
-        volume, exchange = self._volume, self.exchange
+        volume, keeper, exchange = self._volume, self.keeper, self.exchange
         holders = exchange.holders(snapshot.id)
-        if (holders or self.keeper.is_running(jobs.Edit)) and volume.now < until_s:
+        is_stored = snapshot.id in keeper.catalogue.deleted
+        if (holders or (keeper.has_area and not is_stored)) and volume.now < until_s:
             return False
         if volume.node in holders:
             verdict = refused("SNAPSHOT_FAILED", volume.reason("area-stuck"))
         elif holders or (exchange.peer is not None and not exchange.is_current):
-            verdict = granted(volume.reason("deleted-later"))
+            # Without an area, a restart forgets the deletion before the peer has heard of it.
+            verdict = (
+                granted(volume.reason("deleted-later"))
+                if is_stored
+                else refused("SNAPSHOT_FAILED", volume.reason("deletion-not-stored"))
+            )
         else:
             verdict = granted()
         volume.answer(number, verdict)

@@ -55,3 +55,25 @@ def test_deletion_that_only_the_peer_has_stored_is_finished(
     scenario.calm()
 
     assert (_held(node), _held(peer)) == ([], [])
+
+
+@pytest.mark.parametrize(("failing", "code"), [((), ""), (("write",), "SNAPSHOT_FAILED")])
+def test_deletion_is_promised_for_an_absent_peer_only_if_it_is_stored(
+    scenario: Scenario, failing: tuple[str, ...], code: str
+) -> None:
+    world = scenario.world
+    node = world.primary()
+    peer = world.other(node)
+    peer.crash()
+    scenario.pause_clients(2.0)
+    scenario.run(0.5)
+    world.snapshots.excused.add(node.name)
+    node.snapshots.place.failing.update(failing)
+    verdicts = seeds.delete(node, "s1")
+    scenario.run(1.0)
+    assert [each.code for each in verdicts] == [code]
+
+    node.crash()
+    scenario.calm()
+
+    assert _held(node) == _held(peer) == (["s1"] if code else [])
