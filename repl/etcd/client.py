@@ -7,7 +7,9 @@ If the endpoints belong to different clusters by mistake, each cluster could gra
 answer counts only if more than half of the endpoints last gave the same cluster id.
 
 A dead voter may leave a request unanswered. A read is therefore repeated at the next voter after a
-short time, and the first answer counts. A swap is sent once, to the voter that answered last.
+short time, and the first answer counts. The other requests run to their end. Cancelling one closes
+its connection, and the new TLS handshakes would make a slow voter slower still. A swap is sent
+once, to the voter that answered last.
 
 The client logs in only when a voter asks for that, and keeps the token. A login adds an entry to
 etcd's log that changes no key, and many such entries would hide a restore.
@@ -35,7 +37,7 @@ from repl.etcd.causes import EtcdError
 from repl.tls.files import TlsFiles
 from repl.vocabulary.sanitize import one_line
 
-#: How long a read waits for one voter before it asks the next as well.
+#: How long a read waits for one voter before it asks the next as well, or a tenth of the patience.
 HEDGE_S: Final = 0.1
 #: Short, because a read that a voter forwarded to a dead leader is lost. The caller asks again.
 READ_TIMEOUT_S: Final = 1.0
@@ -89,6 +91,8 @@ class EtcdClient:
         self._tokens: dict[str, str] = {}
         self._logins: dict[str, asyncio.Task[EtcdError | None]] = {}
         self._refused: dict[str, tuple[EtcdError, float]] = {}
+        #: The requests that still run although their read has ended.
+        self._outrun: set[asyncio.Task[_Read]] = set()
         self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))
 
     def use_context(self, context: ssl.SSLContext | None) -> None:
@@ -101,9 +105,10 @@ class EtcdClient:
             self._login, self._tokens, self._refused = login, {}, {}
 
     async def close(self) -> None:
-        for task in self._logins.values():
+        tasks = (*self._logins.values(), *self._outrun)
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*self._logins.values(), return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
         # A dead voter does not answer the end of a TLS session.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_TIMEOUT_S):
@@ -166,7 +171,7 @@ class EtcdClient:
                 if waiting:
                     endpoint = waiting.pop(0)
                     asked[asyncio.create_task(read_at(endpoint))] = endpoint
-                timeout_s = HEDGE_S if waiting else None
+                timeout_s = max(HEDGE_S, self._patience_s / 10) if waiting else None
                 done, _ = await asyncio.wait(
                     asked, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
                 )
@@ -183,10 +188,15 @@ class EtcdClient:
                         return endpoint, answer
         finally:
             for task in asked:
-                task.cancel()
-            await asyncio.gather(*asked, return_exceptions=True)
+                self._outrun.add(task)
+                task.add_done_callback(self._forget)
         failures |= {endpoint: EtcdError(f"{endpoint}: {_MINORITY}") for endpoint in answers}
         raise causes.joined(failures)
+
+    def _forget(self, task: asyncio.Task[_Read]) -> None:
+        self._outrun.remove(task)
+        with contextlib.suppress(EtcdError, asyncio.CancelledError):
+            task.result()
 
     def _has_majority(self, cluster_id: str) -> bool:
         return 2 * list(self._cluster_ids.values()).count(cluster_id) > len(self._endpoints)

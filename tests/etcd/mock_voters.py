@@ -33,15 +33,21 @@ class MockVoter:
         self.answers = {RANGE: {}, STATUS: {"leader": "1"}, MEMBERS: {"members": members}}
         self.answers[METRICS] = http(b"", 404)
         self.asked = []
+        self.connections = 0
+        #: While this is clear, the voter holds its answers back.
+        self.is_prompt = asyncio.Event()
+        self.is_prompt.set()
         self.endpoint = ""
 
     async def serve(self, reader, writer):
+        self.connections += 1
         with contextlib.closing(writer), contextlib.suppress(EOFError, ConnectionError):
             while True:
                 head = (await reader.readuntil(b"\r\n\r\n")).decode().lower().split()
                 if head[0] == "post":
                     await reader.readexactly(int(head[head.index("content-length:") + 1]))
                 self.asked.append(head[1])
+                await self.is_prompt.wait()
                 answer = self.answers[head[1]]
                 if isinstance(answer, list):
                     answer = answer.pop(0) if len(answer) > 1 else answer[0]

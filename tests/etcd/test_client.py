@@ -103,6 +103,21 @@ def test_silent_voter_delays_neither_the_read_nor_the_swap():
     uvloop.run(scenario())
 
 
+def test_voter_that_another_has_outrun_keeps_its_connection():
+    async def scenario():
+        async with mock_voters() as (voters, client, _):
+            slow = voters[0]
+            slow.is_prompt.clear()
+            assert await client.read("k") is None
+            slow.is_prompt.set()
+            while client._outrun:
+                await asyncio.sleep(0.01)
+            await client.post(slow.endpoint, RANGE, {}, 20.0)
+            assert (slow.asked, slow.connections) == ([RANGE, RANGE], 1)
+
+    uvloop.run(scenario())
+
+
 @pytest.mark.parametrize("first", [b"", http({"message": "etcdserver: leader changed"}, 503)])
 def test_read_survives_a_stale_connection_and_an_election(first):
     async def scenario():
