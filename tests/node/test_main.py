@@ -92,6 +92,22 @@ def workers_of(process: subprocess.Popen[bytes]) -> list[int]:
     return wait_for(both, what="two workers")
 
 
+def test_systemds_watchdog_is_fed_during_a_long_stop(tmp_path: Path) -> None:
+    with (
+        daemon(tmp_path, WATCHDOG_USEC="200000") as process,
+        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify,
+    ):
+        (tmp_path / "notify.sock").unlink()
+        notify.bind(str(tmp_path / "notify.sock"))
+        notify.settimeout(30)
+        for worker in workers_of(process):
+            os.kill(worker, signal.SIGSTOP)
+        process.terminate()
+        while notify.recv(4096) != b"STOPPING=1":
+            pass
+        assert [notify.recv(4096) for _ in range(3)] == [b"WATCHDOG=1"] * 3
+
+
 @pytest.mark.parametrize(
     ("number", "loop"),
     [

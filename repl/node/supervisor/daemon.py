@@ -24,7 +24,6 @@ from repl.node.supervisor.failures import FailureWatch
 from repl.node.supervisor.launcher import WORKER_COMMAND
 from repl.node.supervisor.reload.hangups import Hangups
 from repl.node.supervisor.supervisor import Supervisor
-from repl.node.tasks import set_within
 from repl.system import log_stream
 from repl.system.background import spawn
 from repl.system.spawn import open_closed_streams
@@ -103,25 +102,26 @@ async def run(config: Config, worker_command: Sequence[str]) -> None:
     for note in config.notes:
         log.info(note)
     reloading = spawn(loop, hangups.serve(supervisor.reloader), "reload on SIGHUP", essential=True)
+    pinging = spawn(loop, _ping_systemd(), "ping systemd's watchdog")
     try:
         systemd.notify(f"READY=1\nSTATUS={len(config.volumes)} volumes")
-        await _wait_for(stop_asked)
+        await stop_asked.wait()
         log.info("The node is stopping.")
         systemd.notify("STOPPING=1")
     finally:
         await supervisor.stop()
         reloading.cancel()
+        pinging.cancel()
     if failures.fatal is not None:
         raise failures.fatal
 
 
-async def _wait_for(stop_asked: asyncio.Event) -> None:
-    """Wait for `stop_asked`. Meanwhile, ping systemd's watchdog to show that the loop runs."""
+async def _ping_systemd() -> None:
+    """Show systemd's watchdog that the loop runs. It also kills a daemon that is stopping."""
     interval_s = systemd.watchdog_interval_s()
-    while not stop_asked.is_set():
-        await set_within(stop_asked, interval_s)
-        if interval_s is not None:
-            systemd.notify("WATCHDOG=1")
+    while interval_s is not None:
+        await asyncio.sleep(interval_s)
+        systemd.notify("WATCHDOG=1")
 
 
 def main(argv: Sequence[str] | None, worker_command: Sequence[str] | None) -> int:
