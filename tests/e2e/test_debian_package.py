@@ -46,6 +46,13 @@ config=/var/$address/etc/repl/repld.toml
 [ ! -e $config ] || systemd-run -q repld --config $config
 """
 BETA = "/var/127.0.0.2"
+#: Two nodes and three voters on emulated processors miss the usual timeouts.
+TIMEOUTS = """[timeouts]
+peer_timeout_s = 20
+connect_timeout_s = 20
+worker_timeout_s = 60
+disk_timeout_s = 60
+"""
 #: Prints each new primary in the data from which the web page draws itself.
 PAGE_READER = """
 import json, urllib.request
@@ -197,6 +204,9 @@ def follow(guest, step):
     script = script.replace("replctl create", "replctl create --timeout 900")
     if "replctl create" in script:  # the stand-in for ssh does not wait until beta runs
         wait_for(lambda: guest.run("replctl list | grep '^beta  *up .*iB'"), DEADLINE_S)
+        for root in ("", BETA):
+            guest.write(f"{root}/etc/repl/conf.d/timeouts.toml", TIMEOUTS)
+            guest.run(f"replctl --socket {root}/run/repl/repld.sock config reload")
     if step.node == "beta":
         script = script.replace("/etc/repl", f"{BETA}/etc/repl")
         script = f"export REPL_SOCKET={BETA}/run/repl/repld.sock\n{script}"
