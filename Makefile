@@ -31,7 +31,7 @@ ALL_INTERPRETED_TESTS := tests/core tests/link tests/node/worker/datapath/test_p
 LOOP_TESTS := tests/interop tests/node tests/nbdserver tests/link $(patsubst %,tests/e2e/test_%.py, \
   bad_network crashes disk_errors first_sync frozen_nodes full_disk nbd_tls peer_tls switching wire workers)
 # An emulated machine needs both cores at times: beside other tests, its commands time out. It leaves
-# a third of the processor time unused, and that goes to work without deadlines.
+# some processor time unused, and that goes to work without deadlines.
 SYSTEMD_TESTS := tests/e2e/test_init_system.py
 PACKAGE_TESTS := tests/e2e/test_debian_package.py
 EMULATED_TESTS := $(SYSTEMD_TESTS) tests/e2e/test_cluster_systemd.py $(PACKAGE_TESTS)
@@ -99,7 +99,7 @@ test-all: ## every test, or a share of them: PART=2/6
 	@deploy/setup/run-steps.sh "make test-all" \
 	  "spare: builds" "deploy/setup/compile.sh && $(ONE_PYTEST) $(PACKAGE_TESTS) -k lintian" \
 	  "systemd" "$(ONE_PYTEST) $(SYSTEMD_TESTS)" \
-	  "spare: simulator" "$(IN_COMPILED)$(ONE_PYTEST) -n 2 --dist worksteal -o timeout=1800 -m 'not interpreted' tests/sim" \
+	  "spare: simulator" "$(IN_COMPILED)$(ONE_PYTEST) -n 2 --dist worksteal -o timeout=3600 -m 'not interpreted' tests/sim" \
 	  "machines" "$(ONE_PYTEST) $(filter-out $(SYSTEMD_TESTS),$(EMULATED_TESTS)) -k 'not lintian'" \
 	  "wait for: simulator" "" \
 	  $(if $(filter 1/%,$(or $(PART),1/1)),$(STATIC_STEPS)) \

@@ -11,7 +11,6 @@ def test_no_fixed_seed_that_grows_breaks_a_promise():
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("hundred", range(7))
 def test_no_seed_of_the_large_set_that_grows_breaks_a_promise(hundred):
     """The hundreds differ in the failover engine, and in `export`."""

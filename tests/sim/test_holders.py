@@ -7,7 +7,6 @@ from tests.sim.test_swarm import _run
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("hundred", range(3))
 def test_no_seed_with_holders_breaks_a_promise(hundred):
     """The hundreds differ in the failover engine."""

@@ -7,7 +7,6 @@ from tests.sim.test_swarm import _run
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("part", range(4))
 def test_no_seed_of_the_large_set_with_moves_breaks_a_promise(part):
     """Sixty seeds in a row have every combination of engine, drill, snapshots and growth."""

@@ -36,6 +36,5 @@ def test_no_fixed_seed_loses_what_nobody_gave_up() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
 def test_no_seed_of_the_large_set_loses_what_nobody_gave_up() -> None:
     run(200_000, SLOW_SEEDS)

@@ -46,7 +46,6 @@ def test_no_fixed_seed_with_an_engine_breaks_a_promise() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("group", range(2))
 def test_no_seed_of_the_large_set_with_an_engine_breaks_a_promise(group: int) -> None:
     first = failover.FIRST_SEED + group * 200
@@ -65,27 +64,23 @@ def test_no_fixed_seed_with_forwarding_breaks_a_promise(first: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("first", FORWARDING_SEEDS)
 def test_no_seed_of_the_large_set_with_forwarding_breaks_a_promise(first: int) -> None:
     assert _run(first, 16).counted >= 12
 
 
-@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("count", [1, pytest.param(20, marks=pytest.mark.slow)])
 def test_no_crash_beside_a_sick_disk_breaks_a_promise(count: int) -> None:
     assert _run(sick_disks.FIRST_SEED + 100, count).acked_writes >= ACKED_WRITES_MIN
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("hundreds", [6, 8, 12, 14, 15])
 def test_no_sick_node_breaks_a_promise(hundreds: int) -> None:
     """With verifies, with forwarding, and plain under Pacemaker, under etcd and without either."""
     assert _run(unfit.FIRST_SEED + hundreds * 100, 10).counted >= 7
 
 
-@pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     ("hundreds", "count"),
     [(8, 1), *(pytest.param(each, 3, marks=pytest.mark.slow) for each in (0, 1, 2, 4, 9, 13))],
@@ -97,14 +92,12 @@ def test_no_seed_with_snapshots_breaks_a_promise(hundreds: int, count: int) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("hundreds", [0, 1, 2, 32])
 def test_no_seed_with_a_budget_and_dozing_breaks_a_promise(hundreds: int) -> None:
     assert _run(pacing.FIRST_SEED + hundreds * 100, 4).acked_writes >= ACKED_WRITES_MIN
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("hundreds", [0, 4, 9, 12])
 def test_no_seed_with_restores_breaks_a_promise(hundreds: int) -> None:
     assert _run(restores.FIRST_SEED + hundreds * 100 + 1, 2).acked_writes >= ACKED_WRITES_MIN

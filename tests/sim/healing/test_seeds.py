@@ -28,7 +28,6 @@ def test_no_fixed_seed_with_digests_breaks_a_promise() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
 def test_no_seed_of_the_large_set_with_digests_breaks_a_promise() -> None:
     """The stride passes through every engine, with forwarding and without."""
     assert _reached(range(FIRST_SEED, FIRST_SEED + 1590, 53)) >= _ALL

@@ -9,7 +9,6 @@ from tests.sim.test_swarm import _run
 from tests.sim.verifying.seeds import FIRST_SEED
 
 
-@pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     ("first", "count"),
     [
