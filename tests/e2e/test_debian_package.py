@@ -213,6 +213,12 @@ def follow(guest, step):
     guest.run(f"export HOME=/root\n{script}")
 
 
+def blockers_of_beta(guest):
+    _, said = guest.attempt(f"replctl --socket {BETA}/run/repl/repld.sock --json failover status")
+    volumes = json.loads(said).get("volumes", ())
+    return {blocker["code"] for volume in volumes for blocker in volume["blockers"]}
+
+
 def test_guide_leads_to_a_failover_that_the_web_page_shows(guest):
     def wait_shown(*primaries):
         wait_for(lambda: guest.run("cat /run/page").split() == list(primaries), DEADLINE_S)
@@ -234,11 +240,10 @@ def test_guide_leads_to_a_failover_that_the_web_page_shows(guest):
     guest.run("replctl wait r0 --for services --timeout 300; replctl failover resume")
     assert unit_property(guest, "repl-voter", "MainPID") == voter
 
-    ready = f"replctl --socket {BETA}/run/repl/repld.sock failover status"
-    wait_for(lambda: guest.run(ready), DEADLINE_S, "a failover would work")
+    # Both nodes have the same mount point here. So alpha's mount is in beta's way until the end.
+    wait_for(lambda: blockers_of_beta(guest) == {"SERVICE_UNAVAILABLE"}, DEADLINE_S)
     guest.run("systemd-run -q -p StandardOutput=file:/run/page python3 /root/page.py")
     wait_shown("alpha")
-    # Both nodes have the same mount point here, so alpha's mount must make way.
     guest.run("systemctl kill --signal=STOP repld repl-voter; umount -lc /srv/data")
     follow(guest, steps[loss + 1])
     wait_shown("alpha", "beta")
