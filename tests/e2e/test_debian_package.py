@@ -244,6 +244,7 @@ def test_guide_leads_to_a_failover_that_the_web_page_shows(guest):
     wait_for(lambda: blockers_of_beta(guest) == {"SERVICE_UNAVAILABLE"}, DEADLINE_S)
     guest.run("systemd-run -q -p StandardOutput=file:/run/page python3 /root/page.py")
     wait_shown("alpha")
-    guest.run("systemctl kill --signal=STOP repld repl-voter; umount -lc /srv/data")
+    # The unmount frees the directory at once, and then waits for the stopped daemon.
+    guest.run("systemctl kill --signal=STOP repld repl-voter; systemd-run -q umount -lc /srv/data")
     follow(guest, steps[loss + 1])
     wait_shown("alpha", "beta")
