@@ -37,7 +37,7 @@ from repl.etcd.causes import EtcdError
 from repl.tls.files import TlsFiles
 from repl.vocabulary.sanitize import one_line
 
-#: How long a read waits for one voter before it asks the next as well, or a tenth of the patience.
+#: A read asks the next voter too after this time, or a tenth of `patience_s` if that is longer.
 HEDGE_S: Final = 0.1
 #: Short, because a read that a voter forwarded to a dead leader is lost. The caller asks again.
 READ_TIMEOUT_S: Final = 1.0

@@ -117,7 +117,7 @@ async def run(config: Config, worker_command: Sequence[str]) -> None:
 
 
 async def _ping_systemd() -> None:
-    """Show systemd's watchdog that the loop runs. It also kills a daemon that is stopping."""
+    """Show systemd that the loop runs, until cancelled. Its watchdog stays armed in a stop."""
     interval_s = systemd.watchdog_interval_s()
     while interval_s is not None:
         await asyncio.sleep(interval_s)
