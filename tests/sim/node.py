@@ -283,8 +283,7 @@ class Node:
         self.laws = self.last_known = Laws(self.name, loaded.record, loaded.maps)
         self.world.exactness.on_started(self, has_crashed=not loaded.record.clean, trust=trust)
         self.volume = self.open(loaded, self.boot_number, self.world.random_id, trust)
-        if self.world.mover is not None:
-            self.volume.set_zeroes_test(_is_zeroes)  # only these seeds restore a grown volume
+        self.volume.set_zeroes_test(_is_zeroes)
         if gateway_port is not None:
             self.client_port = gateway_port
             gateway_port.on_reopened()
