@@ -1,11 +1,15 @@
 """`replctl switch` between real daemons: on either node, refused, failed, raced and late."""
 
+import os
+import signal
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from repl.api.client import Client
-from repl.api.commands import COMMANDS, Demote, Disconnect, Switch
+from repl.api.commands import COMMANDS, Demote, Disconnect, Stop, Switch
+from repl.node.supervisor.worker_process import STATUS_TIMEOUT_S
 from repl.vocabulary.errors import ReplError
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.support.daemon import wait_for
@@ -87,6 +91,31 @@ def test_services_move_with_the_volume_and_come_back_if_they_fail(small_pair):
 
     Client(str(beta.control)).run(Demote(), "r0")
     assert (on_beta.calls(), roles(pair)) == (["stop b", "stop a"], ["secondary"] * 2)
+
+
+def with_slow_worker(node, command):
+    """Run a command while the worker is too slow for a status. Return "" or the error's code."""
+    pid = node.signal_worker(signal.SIGSTOP)
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(Client(str(node.control)).run, command, "r0")
+        time.sleep(1.5 * STATUS_TIMEOUT_S)
+        os.kill(pid, signal.SIGCONT)
+    return error.code if (error := running.exception()) else ""
+
+
+def test_commands_wait_for_a_slow_worker_before_they_decide(small_pair, small_ledger):
+    pair, alpha = small_pair, small_pair.alpha
+    for node in pair.nodes:
+        node.timeouts = {"peer_timeout_s": 30, "worker_timeout_s": 30}
+        node.write_config()
+    pair.start_in_sync(primary=alpha)
+    with LedgerClient(small_ledger, [alpha.uri()]) as client:
+        client.wait_acknowledged(5)
+        assert with_slow_worker(alpha, Stop()) == "DEMOTE_CLIENTS"
+        client.wait_acknowledged(5)
+    alpha.wait_volume(lambda volume: not volume["clients"], "without clients")
+    assert with_slow_worker(alpha, Switch()) == ""
+    assert roles(pair) == ["secondary", "primary"]
 
 
 @pytest.mark.slow

@@ -128,7 +128,7 @@ class Lifecycle:
 
     async def _demote(self, by: str, drop_clients: bool) -> list[str]:
         """Give up the role first, so that the volume does not resume it at its next start."""
-        volume = await self._worker.ask_volume()
+        volume = await self._worker.await_volume()
         if self.services.has_started and not drop_clients:
             await self.services.demote(by)
             return []

@@ -211,7 +211,7 @@ class Volumes:
         volume may be missing only because a file was cut off between two tables.
         """
         volume = self[name]
-        status, stop = await volume.worker.ask_volume(), f"replctl volume stop {name}"
+        status, stop = await volume.worker.await_volume(), f"replctl volume stop {name}"
         if volume.lifecycle.services.has_started:
             raise in_use(name, "its services are running", f"replctl services stop {name}")
         is_running = volume.worker.why_stopped is None

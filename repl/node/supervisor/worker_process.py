@@ -56,7 +56,7 @@ WATCH_STEPS: Final = 5
 #: it is killed.
 SHOWN_SILENT_STEPS: Final = 1
 STATUS_TIMEOUT_S: Final = 1.0
-#: How long a request waits for a worker that is being started, within its own deadline.
+#: How long a command waits for a worker that is slow or is being started.
 READY_WAIT_S: Final = 10.0
 #: How long a worker that closed its channel gets to print the reason and exit.
 CHANNEL_GRACE_S: Final = 2.0
@@ -316,16 +316,26 @@ class WorkerProcess:
         Only the first query to a hung worker waits for `STATUS_TIMEOUT_S`. The worker is then
         marked as silent, and is not queried again until it sends a message.
         """
-        if self.is_responsive:
-            try:
-                await self.request(Status.verb, {}, STATUS_TIMEOUT_S)
-            except TimedOut as error:
-                if self._run is not None and self._run.channel.closed:  # it is ending, not hung
-                    return unanswered_volume(self.last_volume(), error)
-                if self.state is WorkerState.RUNNING:
-                    self._mark_silent()
-            except ReplError as error:
-                return self.last_volume() | {"problem": error_status(error)}
+        return await self._query(STATUS_TIMEOUT_S) if self.is_responsive else self.last_volume()
+
+    async def await_volume(self) -> VolumeStatus:
+        """Query the status for a decision. Wait up to `READY_WAIT_S` for a slow or silent worker.
+
+        The fallback shows no clients and nothing as served, which is untrue of a slow worker.
+        """
+        is_alive = self.state in (WorkerState.RUNNING, WorkerState.SILENT)
+        return await self._query(READY_WAIT_S) if is_alive else self.last_volume()
+
+    async def _query(self, timeout_s: float) -> VolumeStatus:
+        try:
+            await self.request(Status.verb, {}, timeout_s)
+        except TimedOut as error:
+            if self._run is not None and self._run.channel.closed:  # it is ending, not hung
+                return unanswered_volume(self.last_volume(), error)
+            if self.state is WorkerState.RUNNING:
+                self._mark_silent()
+        except ReplError as error:
+            return self.last_volume() | {"problem": error_status(error)}
         return self.last_volume()
 
     async def changed(self, timeout_s: float) -> float:

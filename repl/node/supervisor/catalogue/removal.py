@@ -25,7 +25,7 @@ async def stop(volumes: Volumes, name: str, by: str, *, is_retired: bool) -> Non
     lifecycle = volumes[name].lifecycle
     if lifecycle.services.has_started:
         await lifecycle.services.stop(closing=True)
-    status = await volumes[name].worker.ask_volume()
+    status = await volumes[name].worker.await_volume()
     attachment = volumes.attachment_of(name)
     drops_clients = is_retired and attachment is None and not status["serving"]
     if not drops_clients and (refusal := local_use(status | {"attachment": attachment})):

@@ -55,7 +55,7 @@ async def release(call: Call, command: Release) -> JsonObject:
 
 async def _primary_elsewhere(call: Call) -> str:
     """Return the peer if it is connected and primary, or else ""."""
-    volume = await call.worker.ask_volume()
+    volume = await call.worker.await_volume()
     if volume["role"] == "primary" or call.config.cluster is None:
         return ""
     primaries = (p["name"] for p in volume["peers"] if is_connected(p) and p["role"] == "primary")

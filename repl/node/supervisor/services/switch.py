@@ -161,7 +161,7 @@ class Switch:
                 return result | {"unsynced": bool(self._why_cut_off)}
         except ReplError:
             # With an engine, the core may have withdrawn by itself meanwhile.
-            if not _has_withdrawn(await self._worker.ask_volume()):
+            if not _has_withdrawn(await self._worker.await_volume()):
                 raise
         if not await self._reaches(lambda s: s["export"]["primary"] == self.peer, SUCCESSION_S):
             raise TimedOut(
@@ -305,14 +305,14 @@ class Switch:
     async def _go_back(self, by: str) -> str:
         """Serve here again if the core allows it, now or later. Return the outcome in words."""
         node, why = self._site.node, "it has stepped down without its disk"
-        if not _has_withdrawn(await self._worker.ask_volume()):
+        if not _has_withdrawn(await self._worker.await_volume()):
             try:
                 await self._request(Promote(by=by))
                 why = ""
             except ReplError as error:
                 why = error.why
         if why:
-            if (await self._worker.ask_volume())["export"]["primary"] == self.peer:
+            if (await self._worker.await_volume())["export"]["primary"] == self.peer:
                 return f"{self.peer} is primary, but its services may not be running"
             if not self._returning:
                 self._returning.start(self._return_when_possible(by), f"take {self._volume} back")
@@ -328,7 +328,7 @@ class Switch:
     async def on_check(self, _args: Message) -> Message:
         """Refuse if this node could not take the volume now."""
         self._check_idle()
-        _refuse_unfit(await self._worker.ask_volume(), self._site.node)
+        _refuse_unfit(await self._worker.await_volume(), self._site.node)
         if obstacles := await self._runner.check():
             error = obstacles[0]
             advice = f"on {self._site.node}:  {error.next_step}"
@@ -406,7 +406,7 @@ class Switch:
 
     async def _status(self) -> VolumeStatus:
         """Return the worker's current status. Raises ReplError if the volume is not open."""
-        status = await self._worker.ask_volume()
+        status = await self._worker.await_volume()
         if status["problem"] is not None:
             raise errors.from_json(dict(status["problem"]))
         return status
@@ -424,7 +424,7 @@ class Switch:
         try:
             return await self._worker.run(command)
         finally:
-            await self._worker.ask_volume()
+            await self._worker.await_volume()
 
 
 def _ailment(status: VolumeStatus, node: str, codes: frozenset[str]) -> ProblemStatus | None:

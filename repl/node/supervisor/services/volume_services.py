@@ -179,7 +179,7 @@ class VolumeServices:
         """Sync the volume's local device before it loses the volume. Return the warnings."""
         if self._site.attachment() is None:
             return []
-        return await local_device.sync_device(self._site, await self._worker.ask_volume())
+        return await local_device.sync_device(self._site, await self._worker.await_volume())
 
     async def naming_device(self, refusal: Refused, verb: str) -> Refused:
         """Return the DEMOTE_CLIENTS refusal of `demote` or `stop`, with the local device."""
@@ -242,7 +242,7 @@ class VolumeServices:
 
         In the other order, the primary would hand the volume over before it has tried.
         """
-        is_primary = (await self._worker.ask_volume())["role"] == "primary"
+        is_primary = (await self._worker.await_volume())["role"] == "primary"
         here, there = partial(self._on_retry, {}), partial(self._calls.call, "retry")
         if self._theirs is None:
             await here()

@@ -67,7 +67,7 @@ class Snapshots:
     async def create(self, volume: str, command: SnapshotCreate) -> Message:
         """Take the snapshot here, or have the peer take it if that is primary."""
         subjects = self._subjects(volume, command)
-        statuses = await asyncio.gather(*(each.worker.ask_volume() for each in subjects))
+        statuses = await asyncio.gather(*(each.worker.await_volume() for each in subjects))
         there = [each["name"] for each in statuses if _is_primary_on_peer(each)]
         if not there:
             return await self._take(subjects, command.name, _kind(command.for_backup))
@@ -130,7 +130,7 @@ class Snapshots:
 
     async def roll_back(self, volume: str, command: SnapshotRollback) -> Message:
         subject = self._subject_of(volume)
-        if not _is_primary_on_peer(await subject.worker.ask_volume()):
+        if not _is_primary_on_peer(await subject.worker.await_volume()):
             return await self._roll_back_here(subject, command)
         arguments = {"name": command.name[:65], "abandon": command.abandon}
         result = await subject.services.call_peer(command.verb, arguments)
@@ -207,7 +207,7 @@ async def _require_unused(subject: Subject, what: str) -> None:
         why = f"it is attached on {site.node} as {attachment['device']}"
         advice = f"replctl umount {quote(points[0])}" if points else f"replctl detach {site.volume}"
     # A device that has outlived a primary waits for the end of that one's rollback.
-    if why and (await subject.worker.ask_volume())["serving"]:
+    if why and (await subject.worker.await_volume())["serving"]:
         raise Refused(what, why, f"on {site.node}:  {advice}", code="ROLLBACK_CLIENTS")
 
 
