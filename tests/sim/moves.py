@@ -191,6 +191,9 @@ def _beside_a_sick_newcomer(scenario: Scenario, primary: Node, _leaving: Node) -
     until_s, answered, since_s = world.clock.now_s + MOVE_S, world.answered_ops, world.clock.now_s
     while mover.staying is not None:
         scenario.run(0.05)
+        if primary.peer == newcomer.name and "syncs" in newcomer.held:
+            # A newcomer with nothing to sync joins all the same. Clients do wait for a member.
+            newcomer.release()
         if world.answered_ops != answered or not primary.client_port.in_flight:
             answered, since_s = world.answered_ops, world.clock.now_s
         if world.clock.now_s - since_s > PAUSE_S_MAX:
