@@ -128,12 +128,14 @@ def test_promoted_mid_settle(powered: Powered, small_ledger: Ledger) -> None:
     pair, alpha, beta = powered
     lost_by_the_primary(powered, small_ledger)
     assert beta.disk is not None
+    beta.timeouts = {"disk_timeout_s": 120}  # the held reads include the probes of the disk
+    beta.write_config()
     beta.start()
     beta.wait_open()  # opening reads the samples
     beta.disk.hold("read")
     alpha.start()
+    wait_for(lambda: alpha.peer_of()["replication_state"] == "settling", what="the settle begins")
     beta.disk.wait_held("read")
-    assert alpha.peer_of()["replication_state"] == "settling"
     assert_refused(alpha, "PROMOTE_SETTLING")
     beta.disk.release()
     alpha.wait_primary()
