@@ -86,6 +86,22 @@ def test_both_nodes_show_the_youngest_findings_whatever_the_backups_date(wait, o
     assert agreed(restarted, beta) == status
 
 
+@pytest.mark.parametrize("is_echoed", [True, False])
+def test_a_slow_report_does_not_bring_back_findings_that_were_replaced(wait, is_echoed):
+    alpha = tracker.Tracker("r0", "alpha", lambda: HOURLY)
+    beta = tracker.Tracker("r0", "beta", lambda: HOURLY)
+    alpha.on_found(BackupFound())
+    slow = alpha.report()
+    wait(1)
+    alpha.on_found(BackupFound(id="one"))
+    alpha.set_failure(None)
+    wait(1)
+    beta.on_report(slow)
+    if is_echoed:
+        alpha.on_report(beta.report())
+    assert agreed(alpha, beta)["last_id"] == "one"
+
+
 def test_a_schedule_that_never_runs_is_overdue_and_a_killed_backup_is_forgotten(wait):
     alpha = tracker.Tracker("r0", "alpha", lambda: HOURLY)
     alpha.on_progress(BackupProgress(run="a", done_bytes=1, total_bytes=2))

@@ -19,6 +19,8 @@ class Findings(TypedDict):
 
     #: Random. It tells new findings from those that the peer only repeats.
     token: str
+    #: The tokens of the findings that these were derived from, newest first.
+    replaces: list[str]
     found_ago_s: float
     #: The name of the schedule's store, or "" without a schedule.
     store: str
@@ -60,6 +62,11 @@ def is_news(theirs: Findings, ours: Findings) -> bool:
     """Return whether the peer's findings replace this node's, which lack a token at first."""
     if theirs["store"] != ours["store"] or theirs["token"] in ("", ours["token"]):
         return False
+    # An age lacks the time that its report was under way, so descent counts first.
+    if theirs["token"] in ours["replaces"]:
+        return False
+    if ours["token"] in theirs["replaces"]:
+        return True
     return not ours["token"] or theirs["found_ago_s"] < ours["found_ago_s"]
 
 

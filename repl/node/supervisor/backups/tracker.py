@@ -16,6 +16,8 @@ from repl.node.supervisor.backups.reports import SILENCE, Findings, Report
 
 #: A running backup tells its progress every second. After this long without, it counts as killed.
 SILENT_S: Final = 10.0
+#: How many of their predecessors findings name. One backup replaces them five times.
+REPLACES_MAX: Final = 8
 
 
 class Tracker:
@@ -45,7 +47,10 @@ class Tracker:
         self._findings, self._kept_s = findings, volume_now_s()
 
     def _publish(self, findings: Findings) -> None:
-        self._keep(findings | {"token": secrets.token_hex(8), "found_ago_s": 0.0})
+        token, replaces = secrets.token_hex(8), [findings["token"], *findings["replaces"]]
+        self._keep(
+            findings | {"token": token, "replaces": replaces[:REPLACES_MAX], "found_ago_s": 0.0}
+        )
 
     def on_found(self, found: BackupFound) -> None:
         """Take note of the store's newest backup. One that is known already keeps its age."""
