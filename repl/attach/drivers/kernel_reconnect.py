@@ -40,6 +40,8 @@ from repl.attach.host.bounded import wait_until
 
 #: The time for one address to complete the handshake. If it delays its reply, the next is tried.
 DIAL_DEADLINE_S: Final = 5.0
+#: The same where a delay would fail the attach. `repld` holds a client while its worker is slow.
+LAST_DIAL_DEADLINE_S: Final = 20.0
 #: The pause after a round in which no address served the export.
 BACKOFF_S_MIN: Final = 0.1
 BACKOFF_S_MAX: Final = 2.0
@@ -197,7 +199,7 @@ class Reconnector:
         try:
             wanted = self.plan.connections if self.offer.flags & NBD_FLAG_CAN_MULTI_CONN else 1
             for _ in range(wanted - 1):
-                sock, offer = self._dial(first.address, self.plan.export, DIAL_DEADLINE_S)
+                sock, offer = self._dial(first.address, self.plan.export, LAST_DIAL_DEADLINE_S)
                 self._links.append(KernelSocket(sock, first.address))
                 self._check(offer)
             settings = DeviceSettings(
@@ -227,8 +229,10 @@ class Reconnector:
     def _dial_first(self) -> KernelSocket:
         reasons = []
         for address in self.plan.addresses:
+            is_last = address == self.plan.addresses[-1]
+            deadline_s = LAST_DIAL_DEADLINE_S if is_last else DIAL_DEADLINE_S
             try:
-                sock, self.offer = self._dial(address, self.plan.export, DIAL_DEADLINE_S)
+                sock, self.offer = self._dial(address, self.plan.export, deadline_s)
                 self.address = address
                 return KernelSocket(sock, address)
             except NoConnection as failure:

@@ -21,6 +21,7 @@ from repl.attach.client.connect import NoConnection
 from repl.attach.client.handshake import Offer
 from repl.attach.drivers import kernel_reconnect
 from repl.attach.drivers.kernel_reconnect import DeviceGone, KernelSocket, Plan, Reconnector
+from repl.node.supervisor.nbd_listener import WORKER_WAIT_S
 from tests.attach.fake_kernel import FakeKernel, fill
 
 FLAGS = NBD_FLAG_HAS_FLAGS | NBD_FLAG_SEND_FLUSH | NBD_FLAG_SEND_FUA | NBD_FLAG_SEND_TRIM
@@ -127,6 +128,19 @@ def test_attach_takes_the_server_that_serves(stack: ExitStack) -> None:
     bench.servers.serving[first] = False
     bench.reconnector.attach()
     assert bench.kernel.addresses() == [second]
+
+
+def test_attach_outwaits_a_slow_worker_of_the_last_server(stack: ExitStack) -> None:
+    bench = Bench(stack, servers=2, connections=2)
+
+    def dial_slow(address: str, export: str, deadline_s: float) -> tuple[socket.socket, Offer]:
+        if deadline_s <= WORKER_WAIT_S:
+            raise NoConnection("no answer in time")
+        return bench.servers.dial(address, export, deadline_s)
+
+    bench.reconnector = Reconnector(bench.plan, bench.kernel, dial_slow)
+    bench.reconnector.attach()
+    assert bench.kernel.addresses() == [bench.servers.ports[1]] * 2
 
 
 def test_attach_without_a_server_tells_every_reason(stack: ExitStack) -> None:
