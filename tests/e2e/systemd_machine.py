@@ -28,6 +28,13 @@ IMAGE = (ROOT / ".cache").resolve() / f"systemd-guest-{SUITE}"
 BUILD_DEADLINE_S = 1800.0
 #: For a command, a boot or a reboot. A quiet machine needs a tenth of it.
 DEADLINE_S = 400.0
+#: Two nodes and their voters on emulated processors miss the usual timeouts.
+TIMEOUTS = """[timeouts]
+peer_timeout_s = 20
+connect_timeout_s = 20
+worker_timeout_s = 60
+disk_timeout_s = 60
+"""
 #: An empty disk for the test to use.
 SPARE_DISK, SPARE_DISK_BYTES = "/dev/vda", 64 << 20
 #: Where the units and rules of `deploy/` go, according to docs/operations/systemd.md.

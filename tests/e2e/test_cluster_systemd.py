@@ -10,7 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.systemd_machine import BUILD_DEADLINE_S, DEADLINE_S, SPARE_DISK, SystemdMachine
+from tests.e2e.systemd_machine import (
+    BUILD_DEADLINE_S,
+    DEADLINE_S,
+    SPARE_DISK,
+    TIMEOUTS,
+    SystemdMachine,
+)
 from tests.support import probes
 from tests.support.daemon import ROOT, wait_for
 from tests.support.etcd import ETCD
@@ -61,6 +67,8 @@ def wait_ready(guest):
 
 
 def test_joined_machine_mounts_votes_and_comes_back_after_a_reboot(guest):
+    for root in ("", "/var/beta"):
+        guest.write(f"{root}/etc/repl/conf.d/timeouts.toml", TIMEOUTS)
     guest.run(
         f"""cd /root
         replctl cluster init c alpha=127.0.0.1 beta=127.0.0.2 witness=127.0.0.3 --lease 20s \\

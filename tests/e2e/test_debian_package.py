@@ -14,7 +14,13 @@ import pytest
 
 from repl import __version__
 from tests.e2e.readme_blocks import steps_of
-from tests.e2e.systemd_machine import BUILD_DEADLINE_S, DEADLINE_S, SystemdMachine, build_packages
+from tests.e2e.systemd_machine import (
+    BUILD_DEADLINE_S,
+    DEADLINE_S,
+    TIMEOUTS,
+    SystemdMachine,
+    build_packages,
+)
 from tests.e2e.test_init_system import add_daemon, config, journal_shown, monitors, unit_property
 from tests.support import probes
 from tests.support.daemon import ROOT, wait_for
@@ -46,13 +52,6 @@ config=/var/$address/etc/repl/repld.toml
 [ ! -e $config ] || systemd-run -q repld --config $config
 """
 BETA = "/var/127.0.0.2"
-#: Two nodes and three voters on emulated processors miss the usual timeouts.
-TIMEOUTS = """[timeouts]
-peer_timeout_s = 20
-connect_timeout_s = 20
-worker_timeout_s = 60
-disk_timeout_s = 60
-"""
 #: Prints each new primary in the data from which the web page draws itself.
 PAGE_READER = """
 import json, urllib.request
