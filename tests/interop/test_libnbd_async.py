@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from itertools import accumulate, pairwise
 from typing import Any
 
 import pytest
@@ -104,10 +105,16 @@ class Model:
         self.handle.aio_trim(BLOCK, offset, self._done(offset, "trim"))
 
     def _status(self, offset: int) -> None:
-        empty = not any(self.data[offset : offset + BLOCK])
+        data = bytes(self.data[offset : offset + BLOCK])
 
         def seen(_context: str, _offset: int, entries: list[int], _error: Any) -> int:
-            if sum(entries[::2]) != BLOCK or (not empty and 3 in entries[1::2]):
+            # An earlier test may have left a hole in a part of the block.
+            bounds = pairwise(accumulate(entries[::2], initial=0))
+            hides_data = any(
+                status == 3 and any(data[start:end])
+                for (start, end), status in zip(bounds, entries[1::2], strict=True)
+            )
+            if sum(entries[::2]) != BLOCK or hides_data:
                 self.wrong.append((offset, f"status {entries}"))
             return 0
 
