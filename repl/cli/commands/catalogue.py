@@ -71,8 +71,9 @@ def _order(
     **arguments: Any,
 ) -> Reply:
     """Give an order and wait for its effect. Raises ReplError that says which node lags."""
-    began_s = answered_s = time.monotonic()
+    began_s = time.monotonic()
     reply = request(session, kind(**arguments, wait_s=0 if background else REQUEST_S))
+    answered_s = time.monotonic()
     with ProgressLine(plain=False) as line:
         while not (reply["done"] or background):
             lags = reply["waiting"]

@@ -9,6 +9,8 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
+from repl.api.client import Client
+from repl.api.cluster_commands import ClusterSet
 from tests.support import libnbd
 from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.ledger import Ledger
@@ -156,6 +158,23 @@ def test_nodes_serve_without_etcd_and_rebuild_an_empty_or_restored_one(tmp_path)
             )
             gamma.wipe()
         assert files_of(nodes) == {"alpha", "beta"} and transfer(alpha, "db") == DATA
+
+
+@pytest.mark.slow
+def test_an_order_that_is_recorded_is_not_refused_when_etcd_then_fails():
+    with Nodes.make(3) as nodes, ThreadPoolExecutor() as pool:
+        alpha, beta, _gamma = start(nodes)
+        ctl(alpha, "create", "db", "8MiB", "--nodes", "alpha,beta")
+        beta.freeze()
+        order = ClusterSet(name="db", settings="spin=false", wait_s=20)
+        reply = pool.submit(Client(str(alpha.control)).run, order)
+        wait_listed(alpha, "db", lambda each: "spin" in each["settings"])
+        nodes.voters.kill()
+        assert not reply.result()["done"]
+        beta.thaw()
+        nodes.voters.start()
+        again = ("--json", "set", "db", "spin=false")
+        wait_for(lambda: alpha.ctl(*again).returncode == 0, what="the order is in effect")
 
 
 @pytest.mark.slow

@@ -48,10 +48,16 @@ def _member(call: Call, instead: str) -> Member:
 async def _wait(
     member: Member, wait_s: int, lags_of: Callable[[View], Iterable[Lag]]
 ) -> tuple[View, list[Lag]]:
-    """Wait until nothing lags, or only what will not pass by itself."""
+    """Wait until nothing lags, or only what will not pass by itself.
+
+    The order is recorded by now. So a failure of etcd ends the wait, but refuses nothing.
+    """
     until_s = time.monotonic() + min(max(0, wait_s), WAIT_S_MAX)
     while True:
-        view = await member.copy.refresh(with_reports=True)
+        try:
+            view = await member.copy.refresh(with_reports=True)
+        except Refused:
+            return member.copy.view(), [Lag(member.node, "it cannot read the catalogue")]
         lags = list(lags_of(view))
         if all(map(_is_stuck, lags)) or time.monotonic() >= until_s:
             return view, lags
