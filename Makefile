@@ -30,11 +30,9 @@ ALL_INTERPRETED_TESTS := tests/core tests/link tests/node/worker/datapath/test_p
 # What an event loop can make a difference to: `make test-all` runs it again on the standard library's.
 LOOP_TESTS := tests/interop tests/node tests/nbdserver tests/link $(patsubst %,tests/e2e/test_%.py, \
   bad_network crashes disk_errors first_sync frozen_nodes full_disk nbd_tls peer_tls switching wire workers)
-# An emulated machine needs both cores at times: beside other tests, its commands time out. It leaves
-# some processor time unused, and that goes to work without deadlines.
-SYSTEMD_TESTS := tests/e2e/test_init_system.py
+# An emulated machine keeps both cores busy: beside other tests, its commands time out.
 PACKAGE_TESTS := tests/e2e/test_debian_package.py
-EMULATED_TESTS := $(SYSTEMD_TESTS) tests/e2e/test_cluster_systemd.py $(PACKAGE_TESTS)
+EMULATED_TESTS := tests/e2e/test_init_system.py tests/e2e/test_cluster_systemd.py $(PACKAGE_TESTS)
 # The slow tests that guard the five guarantees.
 GUARD_TESTS := tests/e2e/test_failover.py tests/e2e/test_power_loss.py tests/e2e/test_wrong_disk.py \
   tests/compat/test_mixed_pair.py tests/sim/test_mutants.py
@@ -97,11 +95,11 @@ test-guards: setup ## the slow tests that CI adds: failover, power loss, wrong d
 test-all: ## every test, or a share of them: PART=2/6
 	@deploy/setup/setup.sh slow
 	@deploy/setup/run-steps.sh "make test-all" \
-	  "spare: builds" "deploy/setup/compile.sh && $(ONE_PYTEST) $(PACKAGE_TESTS) -k lintian" \
-	  "systemd" "$(ONE_PYTEST) $(SYSTEMD_TESTS)" \
-	  "spare: simulator" "$(IN_COMPILED)$(ONE_PYTEST) -n 2 --dist worksteal -o timeout=3600 -m 'not interpreted' tests/sim" \
-	  "machines" "$(ONE_PYTEST) $(filter-out $(SYSTEMD_TESTS),$(EMULATED_TESTS)) -k 'not lintian'" \
-	  "wait for: simulator" "" \
+	  "beside: package" "$(ONE_PYTEST) $(PACKAGE_TESTS) -k lintian" \
+	  "compile" "deploy/setup/compile.sh" \
+	  "simulator" "$(IN_COMPILED)$(ONE_PYTEST) -n 2 --dist worksteal -o timeout=3600 -m 'not interpreted' tests/sim" \
+	  "wait for: package" "" \
+	  "machines" "$(ONE_PYTEST) $(EMULATED_TESTS) -k 'not lintian'" \
 	  $(if $(filter 1/%,$(or $(PART),1/1)),$(STATIC_STEPS)) \
 	  "interpreted" "$(PYTEST) -m interpreted tests" \
 	  "sources" "$(PYTEST) -m 'not slow and not interpreted' $(ALL_INTERPRETED_TESTS)" \

@@ -6,13 +6,8 @@
 # A step that fails does not stop the ones after it: one run shows everything that is wrong.
 #
 # "beside: NAME" runs beside the steps after it, with its output kept until it ends; "wait for: NAME"
-# (its command is not used) is where it must have ended. "spare: NAME" is the same, but gets only the
-# processor time that nothing else wants. Either waits for the one before it.
+# (its command is not used) is where it must have ended. It waits for the one before it.
 set -uo pipefail
-
-# Where the kernel shares the processors among sessions, a nice value counts only within a session.
-# shellcheck disable=SC2016
-readonly YIELD='{ renice -n 19 -p $$; echo 19 >/proc/$$/autogroup; } >/dev/null 2>&1'
 
 title=$1
 shift
@@ -43,10 +38,9 @@ while (($# >= 2)); do
         continue
     fi
     printf -- '--- %s: %s\n' "$name" "$command"
-    if [[ $name == 'beside: '* || $name == 'spare: '* ]]; then
+    if [[ $name == 'beside: '* ]]; then
         end_beside
         beside_name=${name#*: } beside_output=$(mktemp)
-        [[ $name == 'spare: '* ]] && command="$YIELD; $command"
         setsid bash -c "$command" >"$beside_output" 2>&1 &
         beside_pid=$!
         continue

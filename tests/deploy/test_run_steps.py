@@ -18,12 +18,12 @@ def test_a_failed_step_stops_no_other_and_is_named_at_the_end() -> None:
     assert run.stdout.splitlines()[-1].startswith("all: FAILED (first)")
 
 
-def test_only_a_spare_step_yields_and_its_failure_counts() -> None:
-    steps = ["spare: idle", "echo spare $(nice); false", "busy", "echo busy $(nice)"]
+def test_the_output_and_the_failure_of_a_step_beside_the_others_count() -> None:
+    steps = ["beside: build", "echo built; false", "other", "echo went on"]
     run = subprocess.run([RUN_STEPS, "all", *steps], capture_output=True, text=True, check=False)
     lines = run.stdout.splitlines()
-    assert {"spare 19", f"busy {os.nice(0)}"} <= {*lines}
-    assert lines[-1].startswith("all: FAILED (idle)")
+    assert {"built", "went on"} <= {*lines}
+    assert lines[-1].startswith("all: FAILED (build)")
 
 
 def test_ctrl_c_takes_no_further_step() -> None:
