@@ -35,6 +35,10 @@ connect_timeout_s = 20
 worker_timeout_s = 60
 disk_timeout_s = 60
 """
+#: Kernel options that slow the guest's clock to about a third of the real pace: the kernel takes
+#: its time stamp counter for faster than it is. Otherwise the mere polling of two nodes and their
+#: voters can keep the emulated processors busy, and then etcd's answers come too late.
+SLOW_CLOCK = ("tsc_early_khz=7000000", "tsc=reliable", "clocksource=tsc", "no_timer_check")
 #: An empty disk for the test to use.
 SPARE_DISK, SPARE_DISK_BYTES = "/dev/vda", 64 << 20
 #: Where the units and rules of `deploy/` go, according to docs/operations/systemd.md.
@@ -80,7 +84,7 @@ class SystemdMachine:
 
     @classmethod
     @contextmanager
-    def boot(cls, folder, trees, files=()):
+    def boot(cls, folder, trees, files=(), kernel_options=()):
         """Boot a guest that can `install` each source tree of `trees` by its name.
 
         It can also `fetch` each folder of `files`.
@@ -89,7 +93,10 @@ class SystemdMachine:
         _make_disks(folder, trees, files)
         with (folder / "qemu.log").open("wb") as log:
             process = subprocess.Popen(
-                _qemu_command(folder), stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                _qemu_command(folder, kernel_options),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
             )
         try:
             with connect_to_guest(process, folder / "shell.sock", folder / "qemu.log") as channel:
@@ -199,10 +206,10 @@ def _lay_out(tree, package):
             shutil.copy(file, package / place)
 
 
-def _qemu_command(folder):
+def _qemu_command(folder, kernel_options):
     # The kernel has NVMe and ext4 built in, so it needs no initramfs.
     kernel_line = "root=/dev/nvme0n1 rw console=ttyS0 quiet apparmor=0 audit=0 cryptomgr.notests"
-    kernel_line += " ".join([" systemd.show_status=yes", *FAST_EMULATION])
+    kernel_line += " ".join([" systemd.show_status=yes", *FAST_EMULATION, *kernel_options])
     command = ["qemu-system-x86_64", "-machine", "q35", "-accel", "tcg", "-cpu", "Westmere"]
     command += ["-smp", "2", "-m", "1536", "-nodefaults", "-no-user-config", "-display", "none"]
     command += ["-kernel", IMAGE / "vmlinuz", "-append", kernel_line]

@@ -13,6 +13,7 @@ import pytest
 from tests.e2e.systemd_machine import (
     BUILD_DEADLINE_S,
     DEADLINE_S,
+    SLOW_CLOCK,
     SPARE_DISK,
     TIMEOUTS,
     SystemdMachine,
@@ -37,7 +38,7 @@ def guest():
         pytest.skip("only root on x86-64 can build the guest")
     with (
         tempfile.TemporaryDirectory(prefix="repl-") as name,
-        SystemdMachine.boot(Path(name), {"new": ROOT}) as machine,
+        SystemdMachine.boot(Path(name), {"new": ROOT}, (), SLOW_CLOCK) as machine,
     ):
         machine.install("new")
         with Path(name, "spare.img").open("r+b") as spare:

@@ -17,6 +17,7 @@ from tests.e2e.readme_blocks import steps_of
 from tests.e2e.systemd_machine import (
     BUILD_DEADLINE_S,
     DEADLINE_S,
+    SLOW_CLOCK,
     TIMEOUTS,
     SystemdMachine,
     build_packages,
@@ -92,11 +93,12 @@ def make_upgrade(packages, folder):
 
 
 @pytest.fixture
-def guest(packages):
+def guest(packages, request):
     """A machine without Python libraries or a package index. The packages are in /root."""
     with tempfile.TemporaryDirectory(prefix="repl-") as name:
         files = (packages, make_upgrade(packages, Path(name)))
-        with SystemdMachine.boot(Path(name), {}, files) as machine, journal_shown(machine):
+        options = getattr(request, "param", ())
+        with SystemdMachine.boot(Path(name), {}, files, options) as machine, journal_shown(machine):
             machine.run("mv /usr/local/lib /var/unused; rm -r /var/lib/apt/lists/*")
             # The package triggers a new initramfs, which takes many minutes here and is not used.
             machine.write("/etc/initramfs-tools/update-initramfs.conf", "update_initramfs=no\n")
@@ -218,6 +220,7 @@ def blockers_of_beta(guest):
     return {blocker["code"] for volume in volumes for blocker in volume["blockers"]}
 
 
+@pytest.mark.parametrize("guest", [SLOW_CLOCK], ids=["slow-clock"], indirect=True)
 def test_guide_leads_to_a_failover_that_the_web_page_shows(guest):
     def wait_shown(*primaries):
         wait_for(lambda: guest.run("cat /run/page").split() == list(primaries), DEADLINE_S)

@@ -151,6 +151,7 @@ def journal_shown(guest):
         yield
     finally:
         print(guest.run(f"journalctl -q -o short-monotonic --since {began} | tail -n 300"))
+        print(guest.attempt("ps -eo cputimes,etimes,args --sort=-cputimes | head -n 12")[1])
         print(guest.attempt("tail -n 30 /run/repl/attached/.logs/*")[1])
 
 
