@@ -171,6 +171,8 @@ def test_an_order_that_is_recorded_is_not_refused_when_etcd_then_fails():
         wait_listed(alpha, "db", lambda each: "spin" in each["settings"])
         nodes.voters.kill()
         assert not reply.result()["done"]
+        (lag,) = reply.result()["waiting"]
+        assert lag["code"] == "CATALOGUE_UNAVAILABLE" and lag["next"] and not lag["is_stuck"]
         beta.thaw()
         nodes.voters.start()
         again = ("--json", "set", "db", "spin=false")

@@ -16,7 +16,7 @@ from repl.attach.mount.filesystems import MAKERS
 from repl.catalogue import effects, orders, overview, placement
 from repl.catalogue.effects import Lag
 from repl.catalogue.entries import Creation, NodeState, VolumeEntry
-from repl.catalogue.reports import View
+from repl.catalogue.reports import Trouble, View
 from repl.config import kinds
 from repl.config.constants import NAME_PATTERN, NAME_RULE
 from repl.node.supervisor.catalogue.copy import random_id
@@ -57,7 +57,9 @@ async def _wait(
         try:
             view = await member.copy.refresh(with_reports=True)
         except Refused:
-            return member.copy.view(), [Lag(member.node, "it cannot read the catalogue")]
+            why = f"it cannot read the catalogue: {member.copy.error}"
+            trouble = Trouble("CATALOGUE_UNAVAILABLE", why, "replctl failover status")
+            return member.copy.view(), [Lag(member.node, why, trouble)]
         lags = list(lags_of(view))
         if all(map(_is_stuck, lags)) or time.monotonic() >= until_s:
             return view, lags
