@@ -83,7 +83,8 @@ def test_secondary_that_restarts_beside_a_dead_primary_takes_over(start_lab):
 
 def test_node_that_dies_between_its_claim_and_its_commit_claims_again(start_lab):
     lab = start_lab(failing_disks=True)
-    with lab.writing() as writers:
+    # A primary with a held flush makes no claim, so only its commit may meet the held sync.
+    with lab.writing(flush_every=0) as writers:
         writers.wait_served_by(lab.alpha)
         lab.alpha.disk.hold("sync")
         lab.cut_replication()
