@@ -56,9 +56,9 @@ async def _wait(
     while True:
         try:
             view = await member.copy.refresh(with_reports=True)
-        except Refused:
+        except Refused as refusal:
             why = f"it cannot read the catalogue: {member.copy.error}"
-            trouble = Trouble("CATALOGUE_UNAVAILABLE", why, "replctl failover status")
+            trouble = Trouble(refusal.code, why, refusal.next_step)
             return member.copy.view(), [Lag(member.node, why, trouble)]
         lags = list(lags_of(view))
         if all(map(_is_stuck, lags)) or time.monotonic() >= until_s:
