@@ -19,10 +19,13 @@ from repl.core.wire import HEADER_BYTES, PeerError, Type, decode_body, encode_co
 from repl.link import preamble
 from repl.link.preamble import PREAMBLE_BYTES, Preamble, PreambleError
 from repl.link.tls import refusal_in
+from repl.wording.link import KINDS
 from tests.core.every_phase import STAGES, at
 from tests.fuzz import frames
 from tests.fuzz.grammar import Grammar
 from tests.fuzz.inputs import claim, parted, sentence
+
+QUOTE_CHARACTERS_MAX = 500
 
 
 def _preamble(data: bytes) -> None:
@@ -33,6 +36,16 @@ def _preamble(data: bytes) -> None:
         return
     again = preamble.decode(preamble.encode(found))
     claim(again == found, f"{found} reads back as {again}")
+
+
+def _refusal(data: bytes) -> None:
+    cause = refusal_in(data).cause
+    claim(cause.code in KINDS, f"an unknown cause: {cause.code}")
+    if cause.refusal is None:
+        sentence(cause.why)
+    else:
+        # These are the peer's own words. The log, the events and status each escape them.
+        claim(len(cause.why) <= QUOTE_CHARACTERS_MAX, f"a reason of {len(cause.why)} characters")
 
 
 def _hello(payload: bytes) -> Hello | None:
@@ -60,7 +73,7 @@ def run(data: bytes) -> None:
         _preamble(stream)
         return
     if choices.flag(0, 1):
-        sentence(str(refusal_in(stream)))
+        _refusal(stream)
         return
     found = [
         hello
