@@ -239,6 +239,9 @@ class ReceiveWindow:
 _unpack: Final[Callable[[memoryview, int], tuple[int, int, int, bytes, int, int]]] = (
     REQUEST.unpack_from
 )
+_unpack_extended: Final[Callable[[memoryview, int], tuple[int, int, int, bytes, int, int]]] = (
+    EXTENDED_REQUEST.unpack_from
+)
 
 
 class RequestReader(ReceiveWindow):
@@ -456,11 +459,11 @@ _STATUS_PAYLOAD_BYTES_MIN: Final = U64.size + U32.size
 class ExtendedRequestReader(RequestReader):
     """The `RequestReader` for extended headers: 32 bytes each, with 64-bit lengths.
 
-    With these headers, the PAYLOAD_LEN flag alone says whether a payload follows. The server can
-    therefore skip any command, even an unknown one. Besides WRITE, only BLOCK_STATUS may have a
-    payload, which names a subset of the selected contexts.
+    A WRITE always has a payload. The specification has the client say so with the PAYLOAD_LEN
+    flag, as libnbd does, but QEMU leaves the flag out.
 
-    No client in Debian 12 supports this extension, so the tests check exact bytes instead.
+    Any other command has a payload only with that flag, so the server can skip even an unknown
+    one. Of those, only BLOCK_STATUS takes a payload, which names a subset of the selected contexts.
     """
 
     __slots__ = ()
@@ -485,20 +488,28 @@ class ExtendedRequestReader(RequestReader):
         view, position, end = chunk.view, self._start, self._end
         wanted = self._wanted_bytes if position == end else EXTENDED_REQUEST_BYTES
         while end - position >= EXTENDED_REQUEST_BYTES:
-            magic, flags, command, cookie, offset, length = EXTENDED_REQUEST.unpack_from(
-                view, position
-            )
+            magic, flags, command, cookie, offset, length = _unpack_extended(view, position)
             if magic != NBD_EXTENDED_REQUEST_MAGIC:
                 self._reject(f"request magic 0x{magic:08x} is wrong", bool(requests))
                 break
-            payload_bytes = length if flags & NBD_CMD_FLAG_PAYLOAD_LEN else 0
+            if command == NBD_CMD_WRITE:
+                payload_bytes = length
+                flags &= ~NBD_CMD_FLAG_PAYLOAD_LEN
+            else:
+                payload_bytes = length if flags & NBD_CMD_FLAG_PAYLOAD_LEN else 0
             if payload_bytes > SKIPPED_PAYLOAD_BYTES_MAX:
                 self._reject(f"a payload of {payload_bytes} bytes is too large", bool(requests))
                 break
             if self._stop_if_turn_is_full(len(requests), count_max):
                 break
             self._start = position
-            if self._handle_extended_without_backend(
+            is_plain = (
+                command <= self._fast_command_max
+                and flags <= NBD_CMD_FLAG_FUA
+                and 0 < length <= self._payload_bytes_max
+                and offset + length <= self._size_bytes
+            )
+            if not is_plain and self._handle_extended_without_backend(
                 command, flags, cookie, offset, length, payload_bytes
             ):
                 position = self._start
@@ -558,13 +569,8 @@ class ExtendedRequestReader(RequestReader):
 
         Returns True if it was handled. `_start` has then been advanced past the request.
         """
-        announced = bool(flags & NBD_CMD_FLAG_PAYLOAD_LEN)
         fault = None
-        if command == NBD_CMD_WRITE:
-            if not announced:
-                fault = Fault(NBD_EINVAL, "WRITE requires the PAYLOAD_LEN flag")
-            flags &= ~NBD_CMD_FLAG_PAYLOAD_LEN
-        elif announced and command != NBD_CMD_DISC:
+        if flags & NBD_CMD_FLAG_PAYLOAD_LEN and command != NBD_CMD_DISC:
             name = COMMAND_NAMES.get(command, f"command {command}")
             if command != NBD_CMD_BLOCK_STATUS or not self._contexts:
                 fault = Fault(NBD_EINVAL, f"{name} takes no payload on this connection")

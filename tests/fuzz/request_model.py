@@ -2,6 +2,8 @@
 
 Shares no code with `nbdserver`: written from proto.md and its branch extension-ext-header. Where
 several errors fit a request, any of them is right.
+
+One rule is from QEMU instead: a WRITE has its payload even without the PAYLOAD_LEN flag.
 """
 
 from __future__ import annotations
@@ -81,7 +83,7 @@ def _end(stream: bytes | bytearray, position: int, disk: Disk) -> int | None:
     if magic != (0x21E41C71 if disk.style == EXTENDED else 0x25609513):
         return None
     length = int.from_bytes(stream[position + 24 : position + size], "big")
-    has_payload = flags & PAYLOAD_LEN if disk.style == EXTENDED else command == WRITE
+    has_payload = command == WRITE or (disk.style == EXTENDED and flags & PAYLOAD_LEN)
     if not has_payload:
         length = 0
     return None if length > U32_MAX else position + size + length
@@ -116,7 +118,7 @@ def _judged(
     errors = set()
     ids = tuple(range(1, disk.contexts + 1))
     if disk.style == EXTENDED:
-        if (command == WRITE) != bool(flags & PAYLOAD_LEN):
+        if command != WRITE and flags & PAYLOAD_LEN:
             errors.add(EINVAL)
         if command == STATUS and flags & PAYLOAD_LEN and disk.contexts:
             errors.clear()

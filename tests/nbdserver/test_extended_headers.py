@@ -135,9 +135,6 @@ def test_each_command_arrives_with_its_fields() -> None:
 @pytest.mark.parametrize(
     ("data", "error"),
     [
-        # A write's data must be announced; without that nothing follows.
-        (extended_request(nbd.NBD_CMD_WRITE, 0, 512, cookie=5), nbd.NBD_EINVAL),
-        # Any other payload is passed over.
         (extended_request(nbd.NBD_CMD_READ, 0, 3, b"abc", cookie=5), nbd.NBD_EINVAL),
         (extended_request(nbd.NBD_CMD_TRIM, 0, 4, b"IHAV", cookie=5), nbd.NBD_EINVAL),
         (extended_request(77, 0, 4, b"data", cookie=5), nbd.NBD_EINVAL),
@@ -155,6 +152,27 @@ def test_each_command_arrives_with_its_fields() -> None:
 )
 def test_refusal_consumes_exactly_the_payload(data: bytes, error: int) -> None:
     assert refused(data) == error
+
+
+@pytest.mark.covers("nbd/extended-headers")
+@pytest.mark.parametrize("announced", [0, PAYLOAD_LEN], ids=["as-qemu", "as-libnbd"])
+@pytest.mark.parametrize("largest_receive", [1, 33, 1 << 20])
+@pytest.mark.parametrize(
+    ("offset", "flags", "error"),
+    [
+        (0, 0, 0),
+        (0, nbd.NBD_CMD_FLAG_FUA, 0),
+        (SIZE, 0, nbd.NBD_ENOSPC),
+        (0, nbd.NBD_CMD_FLAG_DF, nbd.NBD_EINVAL),
+    ],
+)
+def test_data_of_a_write_is_never_a_request(announced, largest_receive, offset, flags, error):
+    data = extended_request(nbd.NBD_CMD_TRIM, 0, SIZE) * 2
+    header = extended_request(nbd.NBD_CMD_WRITE, offset, 64, flags=flags | announced, cookie=5)
+    reading = Reading().feed(header + data + AFTER, largest_receive)
+    written = [] if error else [(nbd.NBD_CMD_WRITE, flags, 5, offset, 64, data, None)]
+    assert reading.seen == [*written, AFTER_SEEN]
+    assert reading.refusals() == ([(5, error)] if error else [])
 
 
 @pytest.mark.covers("nbd/status-payload")
@@ -198,8 +216,11 @@ def test_status_payload_without_contexts_is_refused() -> None:
 
 
 @pytest.mark.parametrize("length", [1 << 32, 1 << 63, 2**64 - 1])
-def test_endless_payload_ends_the_connection(length: int) -> None:
-    data = extended_request(nbd.NBD_CMD_TRIM, 0, length, flags=PAYLOAD_LEN)
+@pytest.mark.parametrize(
+    ("command", "flags"), [(nbd.NBD_CMD_TRIM, PAYLOAD_LEN), (nbd.NBD_CMD_WRITE, 0)]
+)
+def test_endless_payload_ends_the_connection(length: int, command: int, flags: int) -> None:
+    data = extended_request(command, 0, length, flags=flags)
     with pytest.raises(TransmissionViolation, match="payload"):
         Reading().feed(data)
 
