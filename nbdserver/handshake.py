@@ -31,6 +31,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from itertools import takewhile
 from typing import Final
 
 from nbdserver.admission import Signature, TlsMode
@@ -149,9 +150,9 @@ class _Negotiated:
         """Return the negotiated options for `export`, which the client opened as `asked_name`."""
         chosen: Sequence[str] = ()
         if asked_name == self.contexts_export:
-            # The export may have changed since SET_META_CONTEXT. Drop the contexts that it no
-            # longer offers, because BLOCK_STATUS could not report them.
-            chosen = [name for name in self.contexts if name in export.contexts]
+            # The export may have changed since SET_META_CONTEXT. BLOCK_STATUS cannot report a
+            # context that is gone. The later ones are dropped too, or they would take its id.
+            chosen = list(takewhile(export.contexts.__contains__, self.contexts))
         return Terms(self.style, tuple(chosen))
 
 
@@ -231,6 +232,9 @@ class Handshake:
             self._advance()
             return
         terms = self._negotiated.terms(pending.name, export)
+        if option is Option.INFO:
+            # nbdinfo selects no context before it asks what the export can do.
+            terms = Terms(terms.style, export.contexts)
         flags = terms.transmission_flags(export)
         if option is Option.EXPORT_NAME:
             self._outgoing += EXPORT_NAME_REPLY.pack(export.size_bytes, flags)

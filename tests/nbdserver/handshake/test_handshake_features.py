@@ -273,6 +273,23 @@ def test_payload_flag_comes_with_extended_headers_and_contexts_only() -> None:
         assert flags_told(replies) & payload == expected
 
 
+def test_info_tells_of_the_payload_flag_before_any_context_is_selected():
+    for style, expected in ((SR, 0), (EXT, nbd.NBD_FLAG_BLOCK_STATUS_PAYLOAD)):
+        replies = Driver().send(style, option(Option.INFO, info_data(b"vol")))[-1]
+        assert flags_told(replies) & nbd.NBD_FLAG_BLOCK_STATUS_PAYLOAD == expected
+
+
+@pytest.mark.parametrize("gone", CONTEXTS)
+def test_context_that_vanishes_before_go_leaves_its_id_to_no_other(gone):
+    driver = Driver()
+    told = names(driver.send(SR, set_contexts(b"vol", *map(str.encode, CONTEXTS)))[1])
+    handshake = driver.handshake
+    handshake.receive_data(go(b"vol"))
+    handshake.next_event()
+    handshake.found(ExportInfo("vol", 512, contexts=tuple(c for c in CONTEXTS if c != gone)))
+    assert handshake.next_event().terms.context_ids() == dict(told[: CONTEXTS.index(gone)])
+
+
 LYING = [
     b"",
     b"\0\0\0",
