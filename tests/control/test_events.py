@@ -19,8 +19,9 @@ from repl.control.event_ring import EventRing
 from repl.control.server import ControlServer
 from repl.node.supervisor.sockets import listen_unix
 from tests.control.test_server import RecordingBackend
+from tests.support.patience import PATIENCE
 
-DEADLINE_S = 60.0
+DEADLINE_S = 60.0 * PATIENCE
 
 
 class Served:

@@ -29,8 +29,9 @@ from repl.node.supervisor.sockets import listen_unix
 from repl.node.worker.main import Caller
 from repl.system import build
 from repl.vocabulary.errors import NoSuchThing, Refused, TimedOut
+from tests.support.patience import PATIENCE
 
-DEADLINE_S = 30.0
+DEADLINE_S = 30.0 * PATIENCE
 VOLUME = {"name": "r0", "role": "primary"}
 
 

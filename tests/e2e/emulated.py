@@ -21,13 +21,14 @@ from pathlib import Path
 from typing import Any
 
 from tests.e2e import guest_image
+from tests.support.patience import PATIENCE
 
 HOST = "10.0.2.2"
 MEMORY_MIB = 256
 #: Kernel options. With random addresses, QEMU translates a program's code anew at each start.
 FAST_EMULATION = ("mitigations=off", "norandmaps")
-BOOT_DEADLINE_S = 120.0
-ANSWER_DEADLINE_S = 120.0
+BOOT_DEADLINE_S = 120.0 * PATIENCE
+ANSWER_DEADLINE_S = 120.0 * PATIENCE
 LOG_TAIL_LINES = 60
 
 

@@ -23,10 +23,11 @@ from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
 from tests.support.daemon import ROOT
+from tests.support.patience import PATIENCE
 
 KERNEL_FOLDER = ROOT / ".cache" / "guest-kernel"
 FETCH = ROOT / "deploy" / "setup" / "fetch-guest-kernel.sh"
-FETCH_DEADLINE_S = 180.0
+FETCH_DEADLINE_S = 180.0 * PATIENCE
 #: Where the project's own modules lie in the guest.
 PROJECT = "/project"
 AGENT = ROOT / "tests" / "e2e" / "guest_agent.py"

@@ -20,10 +20,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.support.daemon import ROOT, wait_for
+from tests.support.patience import PATIENCE
 
 ADDRESSES = {"alpha": "10.0.0.1", "beta": "10.0.0.2"}
-BOOT_DEADLINE_S = 20.0
-SCRIPT_DEADLINE_S = 120.0
+BOOT_DEADLINE_S = 20.0 * PATIENCE
+SCRIPT_DEADLINE_S = 120.0 * PATIENCE
 UNSHARE = ["unshare", "--net", "--mount", "--uts", "--pid"]
 UNSHARE += ["--fork", "--kill-child", "--mount-proc"]
 ENTER = ["nsenter", "--mount", "--uts", "--net", "--ipc", "--pid", "--wd=/root"]

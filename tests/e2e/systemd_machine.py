@@ -22,12 +22,13 @@ from contextlib import contextmanager
 
 from tests.e2e.emulated import FAST_EMULATION, GuestFailed, connect_to_guest
 from tests.support.daemon import ROOT
+from tests.support.patience import PATIENCE
 
 SUITE = os.environ.get("REPL_GUEST_SUITE", "trixie")
 IMAGE = (ROOT / ".cache").resolve() / f"systemd-guest-{SUITE}"
-BUILD_DEADLINE_S = 1800.0
+BUILD_DEADLINE_S = 1800.0 * PATIENCE
 #: For a command, a boot or a reboot. A quiet machine needs a tenth of it.
-DEADLINE_S = 400.0
+DEADLINE_S = 400.0 * PATIENCE
 #: Two nodes and their voters on emulated processors miss the usual timeouts.
 TIMEOUTS = """[timeouts]
 peer_timeout_s = 20

@@ -15,8 +15,9 @@ from tests.support.daemon import Node, VolumeSpec, wait_for
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import LedgerClient
 from tests.support.pair import Pair
+from tests.support.patience import PATIENCE
 
-CLOSE_DEADLINE_S = 30.0
+CLOSE_DEADLINE_S = 30.0 * PATIENCE
 #: NBD: the client's flags after the greeting (fixed newstyle, no zeroes), and an option's magic.
 CLIENT_FLAGS = struct.pack(">I", 3)
 OPTION_MAGIC = 0x49484156454F5054

@@ -11,9 +11,10 @@ import pytest
 
 from tests.support.attached import own_mounts
 from tests.support.daemon import ROOT
+from tests.support.patience import PATIENCE
 from tests.support.web import first_view
 
-DEMO_DEADLINE_S = 200.0
+DEMO_DEADLINE_S = 200.0 * PATIENCE
 STORY = (
     "beta's web page",
     "SIGKILL to alpha",

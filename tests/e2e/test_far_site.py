@@ -13,11 +13,12 @@ from tests.e2e.recipes.cluster import EtcdCluster
 from tests.e2e.recipes.loads import Commits
 from tests.support import minio
 from tests.support.daemon import wait_for
+from tests.support.patience import PATIENCE
 
 PAGE = "docs/operations/far-site.md"
 GAMMA = "witness"
 #: The standby looks for a backup every 30 s.
-FOLLOW_DEADLINE_S = 180.0
+FOLLOW_DEADLINE_S = 180.0 * PATIENCE
 AS_POSTGRES = ("/usr/sbin/runuser", "-u", "postgres", "--")
 PROGRAMS = "/usr/lib/postgresql/15/bin"
 #: Each transaction of pgbench adds one amount to all four tables.

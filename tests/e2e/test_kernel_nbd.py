@@ -21,6 +21,7 @@ from tests.e2e.emulated import HOST, EmulatedMachine, GuestFailed
 from tests.support.attached import partition_table
 from tests.support.daemon import MIB, Node, wait_for
 from tests.support.pair import Pair
+from tests.support.patience import PATIENCE
 
 #: What the guest's kernel says when a filesystem was given an error, or the kernel itself is ill.
 BAD_NEWS = re.compile(r"I/O error|EXT4-fs (error|warning)|aborted|Call Trace|hung_task", re.I)
@@ -28,7 +29,7 @@ SENT_AGAIN = "Connection timed out, retrying"
 FILE_BYTES = 32 << 10
 REQUEST_TIMEOUT_S = 2
 MOUNT_POINT = "/mnt"
-E2FSCK_DEADLINE_S = 60.0
+E2FSCK_DEADLINE_S = 60.0 * PATIENCE
 #: After this many polls without progress, the writer counts as blocked.
 LOOKS = 10
 

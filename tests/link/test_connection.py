@@ -17,8 +17,9 @@ from nbdserver.disk.ring import address_of
 from repl.core.wire import HEADER_BYTES, PAYLOAD_BYTES_MAX, Frame, Type, encode_header
 from repl.link.connection import RECEIVE_BUFFER_BYTES, PeerConnection
 from repl.link.framed_socket import SO_RCVBUFFORCE, SO_SNDBUFFORCE, tune
+from tests.support.patience import PATIENCE
 
-DEADLINE_S = 10.0
+DEADLINE_S = 10.0 * PATIENCE
 
 
 class Owner:

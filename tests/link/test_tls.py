@@ -24,8 +24,9 @@ from repl.link.tls import TlsSocket, secure
 from repl.tls.files import TlsFiles, fingerprint_of, make_context
 from tests.support.certificates import make_certificates, make_client, rename, rename_to_bytes
 from tests.support.key_updates import KeyUpdates
+from tests.support.patience import PATIENCE
 
-DEADLINE_S = 20.0
+DEADLINE_S = 20.0 * PATIENCE
 
 
 @pytest.fixture(scope="module")

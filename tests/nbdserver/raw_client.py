@@ -13,11 +13,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from nbdserver import protocol as nbd
+from tests.support.patience import PATIENCE
 
 GREETING_BYTES = 18
 FIXED_NEWSTYLE = struct.pack(">I", 1)
 FIXED_NEWSTYLE_NO_ZEROES = struct.pack(">I", 3)
-DEADLINE_S = 20.0
+DEADLINE_S = 20.0 * PATIENCE
 
 
 def option(number: int, data: bytes = b"") -> bytes:

@@ -11,8 +11,10 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from tests.support.patience import PATIENCE
+
 ROOT = Path(__file__).resolve().parent.parent.parent
-DEADLINE_S = 20.0
+DEADLINE_S = 20.0 * PATIENCE
 READY = re.compile(r"ready (?P<uris>.*) \((?P<size>\d+) bytes\)")
 
 

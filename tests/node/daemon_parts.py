@@ -29,9 +29,10 @@ from repl.node.ipc import Message
 from repl.node.supervisor.supervisor import Supervisor
 from repl.node.supervisor.worker_process import WorkerProcess, WorkerTimes
 from tests.support.daemon import PORTS
+from tests.support.patience import PATIENCE
 
 FAKE_WORKER = (sys.executable, str(Path(__file__).with_name("fake_worker.py")))
-DEADLINE_S = 60.0
+DEADLINE_S = 60.0 * PATIENCE
 SIZE_BYTES = 1 << 20
 #: A busy machine may hold a healthy worker up for a second; two of these five steps show silence.
 TIMES = WorkerTimes(silent_s=5.0, start_s=60.0, stop_s=20.0, backoff_first_s=0.05)

@@ -52,6 +52,7 @@ from tests.node.power_cuts import (
     SyncEnded,
     Written,
 )
+from tests.support.patience import PATIENCE
 from tests.syncs import places_on_the_way
 
 VOLUME = "r0"
@@ -59,7 +60,7 @@ SIZE_BYTES = 8 << 20
 NODES = ("alpha", "beta")
 _OTHER = {"alpha": "beta", "beta": "alpha"}
 PEER_TIMEOUT_S = 5.0
-DEADLINE_S = 60.0
+DEADLINE_S = 60.0 * PATIENCE
 #: The machines do not start anew while it is recorded.
 BOOT_ID = "recorded"
 POLL_S = 0.01

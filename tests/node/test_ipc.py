@@ -25,8 +25,9 @@ from repl.node.ipc import (
     MessageTooBig,
     channel_pair,
 )
+from tests.support.patience import PATIENCE
 
-DEADLINE_S = 20.0
+DEADLINE_S = 20.0 * PATIENCE
 Loop = Callable[[], asyncio.AbstractEventLoop]
 
 

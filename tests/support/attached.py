@@ -31,6 +31,7 @@ from repl.attach.registry import Folder, Record, folders
 from tests.support.daemon import MIB, ROOT, Node, VolumeSpec, wait_for
 from tests.support.immutable import make_removable
 from tests.support.pair import Pair
+from tests.support.patience import PATIENCE
 
 CLONE_NEWNS, MS_REC, MS_PRIVATE = 0x20000, 1 << 14, 1 << 18
 WRITER = ROOT / "deploy/demo/writer.py"
@@ -38,7 +39,7 @@ WRITER = ROOT / "deploy/demo/writer.py"
 BY_FUSE = ("--way", "fuse")
 BY_NBDFUSE = ("--way", "nbdfuse")
 #: Within which nothing of a dead attachment may be left.
-GONE_DEADLINE_S = 10.0
+GONE_DEADLINE_S = 10.0 * PATIENCE
 
 
 @dataclass(frozen=True)

@@ -11,8 +11,9 @@ import grpc
 from repl.csi import protocol
 from repl.system.spawn import own_environment
 from tests.support.daemon import wait_for
+from tests.support.patience import PATIENCE
 
-DEADLINE_S = 120
+DEADLINE_S = 120 * PATIENCE
 ONE_NODE = {"mode": protocol.Mode.WRITER}
 EXT4 = {"mount": {}, "access_mode": ONE_NODE}
 XFS = {"mount": {"fs_type": "xfs"}, "access_mode": ONE_NODE}

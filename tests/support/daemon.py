@@ -25,17 +25,22 @@ from typing import Any, TypeVar
 from repl.api.client import Client
 from repl.vocabulary.errors import ReplError
 from tests.support import preloaded
+from tests.support.patience import PATIENCE
 
 ROOT = Path(__file__).resolve().parents[2]
 
 MIB = 1 << 20
 DEFAULT_SIZE_BYTES = 64 * MIB
 #: For a daemon to open its control socket, and for one command to be answered.
-START_DEADLINE_S = 30.0
-COMMAND_DEADLINE_S = 60.0
-STOP_DEADLINE_S = 30.0
+START_DEADLINE_S = 30.0 * PATIENCE
+COMMAND_DEADLINE_S = 60.0 * PATIENCE
+STOP_DEADLINE_S = 30.0 * PATIENCE
 #: For a state to come: reconnects, timeouts of seconds, resyncs of small volumes, a busy machine.
-STATE_DEADLINE_S = 60.0
+STATE_DEADLINE_S = 60.0 * PATIENCE
+#: A timeout that a test sets is part of its scenario, and stays.
+PATIENT_TIMEOUTS = (
+    {} if PATIENCE == 1 else {"peer_timeout_s": 5 * PATIENCE, "worker_timeout_s": 10 * PATIENCE}
+)
 POLL_PAUSE_S = 0.03
 #: A long wait looks less often, down to this: each look costs both a daemon and its worker a turn.
 POLL_PAUSE_MAX_S = 0.25
@@ -249,8 +254,8 @@ class Node:
             *self.nbd_options,
             "",
         ]
-        if self.timeouts:
-            lines += ["[timeouts]", *(f"{key} = {value}" for key, value in self.timeouts.items())]
+        if timeouts := PATIENT_TIMEOUTS | self.timeouts:
+            lines += ["[timeouts]", *(f"{key} = {value}" for key, value in timeouts.items())]
             lines.append("")
         if self.failover:
             lines += ["[failover]", *self.failover, ""]

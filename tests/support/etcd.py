@@ -15,6 +15,7 @@ from pathlib import Path
 
 from tests.support.daemon import PORTS, ROOT, wait_for
 from tests.support.pair import is_in_sync
+from tests.support.patience import PATIENCE
 
 ETCD = ROOT / ".cache/etcd/etcd"
 
@@ -48,6 +49,7 @@ class Voters:
 
     def options(self, lease_s=0.5):
         """Return the lines of a `[failover]` table."""
+        lease_s *= PATIENCE
         return ('engine = "etcd"', f"endpoints = {self.endpoints}", f"lease_s = {lease_s}")
 
     def start(self, *numbers):

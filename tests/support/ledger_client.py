@@ -22,12 +22,13 @@ from typing import Any, Self
 
 from tests.support import libnbd
 from tests.support.ledger import Ledger
+from tests.support.patience import PATIENCE
 
 #: Pause between two attempts to connect.
 RECONNECT_PAUSE_S = 0.05
 #: How long `stop` waits for the answers of what is in flight.
-DRAIN_DEADLINE_S = 60.0
-WAIT_DEADLINE_S = 60.0
+DRAIN_DEADLINE_S = 60.0 * PATIENCE
+WAIT_DEADLINE_S = 60.0 * PATIENCE
 
 
 class LedgerClient:

@@ -8,8 +8,9 @@ from repl.api.status import is_in_charge
 from repl.vocabulary.errors import ReplError
 from tests.support.daemon import wait_for
 from tests.support.ledger_client import judge_over_nbd
+from tests.support.patience import PATIENCE
 
-DEADLINE_S = 120
+DEADLINE_S = 120 * PATIENCE
 
 
 def ctl(node, *arguments, exit_status=0):

@@ -12,7 +12,9 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-PROBE_DEADLINE_S = 20.0
+from tests.support.patience import PATIENCE
+
+PROBE_DEADLINE_S = 20.0 * PATIENCE
 
 
 def no_network_namespaces() -> bool:

@@ -17,10 +17,12 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Self
 
+from tests.support.patience import PATIENCE
+
 CHUNK_BYTES = 256 << 10
 POLL_S = 0.1
-CONNECT_DEADLINE_S = 5.0
-FAULT_DEADLINE_S = 60.0
+CONNECT_DEADLINE_S = 5.0 * PATIENCE
+FAULT_DEADLINE_S = 60.0 * PATIENCE
 
 
 class Way(enum.Enum):

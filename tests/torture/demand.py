@@ -12,12 +12,13 @@ from collections import deque
 
 from tests.support.daemon import CommandFailed, Json, Node
 from tests.support.ledger_client import LedgerClient
+from tests.support.patience import PATIENCE
 from tests.torture.plan import HARMLESS, Kind, RoundPlan
 from tests.torture.rules import VOLUME, TortureFailed
 from tests.torture.scene import Scene, brief
 
-SERVICE_DEADLINE_S = 20.0
-SLOW_SECONDARY_DEADLINE_S = 30.0
+SERVICE_DEADLINE_S = 20.0 * PATIENCE
+SLOW_SECONDARY_DEADLINE_S = 30.0 * PATIENCE
 #: A node serves if it acknowledges so many writes, one after the other, within `STREAK_S`. A pair
 #: that still waits for a slow disk does not.
 STREAK_WRITES, STREAK_S = 5, 3.0

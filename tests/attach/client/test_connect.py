@@ -24,8 +24,9 @@ from repl.attach.client.handshake import (
     ask_for,
 )
 from tests.nbdserver.serving import ServerProcess
+from tests.support.patience import PATIENCE
 
-DEADLINE_S = 10.0
+DEADLINE_S = 10.0 * PATIENCE
 GREETING = b"NBDMAGICIHAVEOPT" + struct.pack(">H", 3)
 FLAGS = nbd.NBD_FLAG_HAS_FLAGS | nbd.NBD_FLAG_SEND_FLUSH | nbd.NBD_FLAG_CAN_MULTI_CONN
 

@@ -13,8 +13,9 @@ from nbdserver import protocol as nbd
 from repl.attach.client import fuse_file, replay_proxy
 from repl.attach.client.fuse_file import FALLOCATE_IN, IN_HEADER, OUT_HEADER, TRANSFER_IN
 from repl.attach.client.fuse_relay import Relay
+from tests.support.patience import PATIENCE
 
-DEADLINE_S = 20.0
+DEADLINE_S = 20.0 * PATIENCE
 
 
 def pair(kind: socket.SocketKind) -> tuple[socket.socket, socket.socket]:

@@ -19,8 +19,9 @@ from repl.attach.drivers.nbdfuse import NbdfuseDriver
 from repl.attach.host.host import Host
 from tests.attach.fake_nbd import SIZE_BYTES, FakeNbd
 from tests.support.daemon import wait_for
+from tests.support.patience import PATIENCE
 
-DEADLINE_S = 60.0
+DEADLINE_S = 60.0 * PATIENCE
 BLKDISCARD = 0x1277
 
 

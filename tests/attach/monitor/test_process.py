@@ -26,8 +26,9 @@ from repl.vocabulary.errors import ReplError
 from tests.attach.errors import raises_code
 from tests.attach.fake_nbd import OTHER, SIZE_BYTES, FakeDaemon, FakeNbd
 from tests.attach.fakes import DEVICE, Diary, FakeDriver, FakeHost, failure
+from tests.support.patience import PATIENCE
 
-DEADLINE_S = 20.0
+DEADLINE_S = 20.0 * PATIENCE
 
 
 @dataclass

@@ -25,8 +25,9 @@ from repl.attach.monitor.reconnect import DaemonConnection
 from repl.vocabulary.errors import ReplError
 from tests.attach.fake_nbd import ME, OTHER, SIZE_BYTES, FakeDaemon, FakeNbd
 from tests.nbdserver.raw_client import read, write
+from tests.support.patience import PATIENCE
 
-DEADLINE_S = 20.0
+DEADLINE_S = 20.0 * PATIENCE
 DEAD_AFTER_S = 0.5
 SECONDARY = Refusal(nbd.Reply.ERR_POLICY, "r0 is secondary on alpha")
 

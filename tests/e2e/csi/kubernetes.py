@@ -14,10 +14,11 @@ import grpc
 from repl.csi import protocol
 from repl.csi.cluster import DRIVER_NAME
 from tests.support.daemon import ROOT, wait_for
+from tests.support.patience import PATIENCE
 
 PROGRAMS = (ROOT / ".cache/kubernetes").resolve()
 ADDRESS, IMAGE, NODE = "192.0.2.1", "localhost/busybox:test", "machine"
-DEADLINE_S = 240
+DEADLINE_S = 240 * PATIENCE
 HOME = Path("/var/lib/test")
 UNSHARE = [
     "unshare",

@@ -14,9 +14,10 @@ from tests.support.attached import force_detach, monitor_log, mount_point, own_m
 from tests.support.daemon import Node, wait_for
 from tests.support.ledger import Ledger
 from tests.support.nodes import Nodes
+from tests.support.patience import PATIENCE
 
 BLOCKS = 64
-DEADLINE_S = 60.0
+DEADLINE_S = 60.0 * PATIENCE
 
 
 @contextlib.contextmanager

@@ -17,6 +17,7 @@ from tests.e2e.recipes import clients
 from tests.support.daemon import ROOT, wait_for
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import LedgerClient, judge_over_nbd
+from tests.support.patience import PATIENCE
 
 LUN = f"iscsi://hypervisor%{clients.PASSWORD}@10.0.0.11/iqn.2026-01.org.example:lun/1"
 #: The guest loads no module on demand.
@@ -24,7 +25,7 @@ LINUX_MODULES = ("nfsv4", "cifs", "nls_utf8", "sha512_generic", "ghash-generic")
 LINUX_MODULES += ("cmac", "ecb", "ctr", "ccm", "gcm")
 LEDGER_BLOCKS = 4096
 #: Longer than the grace period of NFS, and than a failover on a busy machine.
-PROGRESS_DEADLINE_S = 120.0
+PROGRESS_DEADLINE_S = 120.0 * PATIENCE
 
 
 class Load:

@@ -17,11 +17,12 @@ from tests.e2e.emulated import EmulatedMachine
 from tests.e2e.readme_blocks import NODES
 from tests.e2e.recipes.cluster import EXAMPLES, EtcdCluster, PacemakerCluster
 from tests.support.daemon import ROOT, wait_for
+from tests.support.patience import PATIENCE
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 FILE_BYTES, REST_S = 8 << 10, 0.02
-PROGRESS_FILES, PROGRESS_DEADLINE_S = 20, 120.0
+PROGRESS_FILES, PROGRESS_DEADLINE_S = 20, 120.0 * PATIENCE
 #: The guest does no I/O in the background. That would reveal a dead connection, and so hide a lack
 #: of keepalives.
 MAKE_IMAGE = """

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from nbdserver.disk.threads import IoThreads
+from tests.support.patience import PATIENCE
 
-DEADLINE_S = 20.0
+DEADLINE_S = 20.0 * PATIENCE
 
 
 def run_on_loop(body: Any) -> Any:

@@ -24,8 +24,9 @@ from nbdserver.proxy.process import Proxy
 from nbdserver.tls import TlsRefused, TlsServerFiles
 from tests.nbdserver.tls_client import TlsEnd, client_context
 from tests.support.certificates import make_certificates, make_client, rename, rename_to_bytes
+from tests.support.patience import PATIENCE
 
-DEADLINE_S = 30.0
+DEADLINE_S = 30.0 * PATIENCE
 
 
 @pytest.fixture(scope="module")

@@ -17,8 +17,9 @@ from repl.node.worker_settings import WorkerPeer, WorkerSettings, WorkerVolume
 from repl.tls.files import TlsFiles
 from tests.support.certificates import make_certificates
 from tests.support.daemon import PORTS
+from tests.support.patience import PATIENCE
 
-DEADLINE_S = 60.0
+DEADLINE_S = 60.0 * PATIENCE
 TIMEOUTS = TimeoutSettings(
     peer_timeout_s=DEADLINE_S, connect_timeout_s=DEADLINE_S, reconnect_backoff_max_s=0.01
 )

@@ -15,8 +15,9 @@ from repl.node.ipc import Channel, Message, channel_pair
 from repl.node.worker import main
 from repl.node.worker_settings import WorkerSettings, WorkerVolume
 from repl.vocabulary.errors import Refused
+from tests.support.patience import PATIENCE
 
-DEADLINE_S = 30.0
+DEADLINE_S = 30.0 * PATIENCE
 
 
 class RecordingVolume:

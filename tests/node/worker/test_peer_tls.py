@@ -13,8 +13,9 @@ from repl.node.worker.peer_tls import HANDSHAKES_MAX, PeerTls
 from repl.node.worker_settings import WorkerPeer, WorkerSettings, WorkerVolume
 from repl.tls.files import TlsFiles, make_context
 from tests.support.certificates import make_certificates
+from tests.support.patience import PATIENCE
 
-DEADLINE_S = 20.0
+DEADLINE_S = 20.0 * PATIENCE
 
 
 def settings_of(folder: Path, node: str, peer: str) -> WorkerSettings:

@@ -31,7 +31,7 @@ class Mutant:
     old: str
     new: str
     killed_by: frozenset[Rule]
-    #: In `make test`; the others are slow tests.
+    #: The others are marked `slow`.
     quick: bool = False
     #: The script of `tests/scripts` that leads to the bug, where random seeds would take too long.
     script: str = ""
