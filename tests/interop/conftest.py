@@ -4,23 +4,26 @@ tests: both copies equal, in sync, and nothing loud in a log."""
 from __future__ import annotations
 
 import contextlib
+import os
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.interop.targets import FileTarget, PairTarget, Target
-from tests.support import libnbd
+from tests.interop.clients import SUITES, programs_of
+from tests.interop.handles import blank, connect
+from tests.interop.targets import FileTarget, PairTarget, SecondaryTarget, Target
 from tests.support.certificates import make_certificates, make_client, server_folder
 from tests.support.daemon import VolumeSpec
 from tests.support.pair import Pair
+from tests.support.patience import PATIENCE
 
-TOOL_DEADLINE_S = 120.0
+__all__ = ["blank", "connect"]
+
+TOOL_DEADLINE_S = 120.0 * PATIENCE
 
 Tool = Callable[..., str]
-Connect = Callable[..., Any]
 
 
 @pytest.fixture(scope="session")
@@ -28,6 +31,20 @@ def live_pair() -> Iterator[Pair]:
     with Pair.make() as pair:
         pair.start_in_sync(primary=pair.alpha)
         yield pair
+
+
+@pytest.fixture(scope="session")
+def forwarding_pair() -> Iterator[Pair]:
+    with Pair.make((VolumeSpec(options=('export = "any"',)),)) as pair:
+        pair.start_in_sync(primary=pair.alpha)
+        yield pair
+
+
+@pytest.fixture(params=SUITES)
+def suite(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    """The Debian release whose clients the test finds in its PATH."""
+    monkeypatch.setenv("PATH", str(programs_of(request.param)), prepend=os.pathsep)
+    return request.param
 
 
 @pytest.fixture(scope="session")
@@ -93,6 +110,8 @@ def target_of(kind: str, request: pytest.FixtureRequest, used_targets: dict[str,
             used_targets[kind] = find("served_tls_file")
         elif kind == "pair":
             used_targets[kind] = PairTarget(find("live_pair"))
+        elif kind == "secondary":
+            used_targets[kind] = SecondaryTarget(find("forwarding_pair"))
         else:
             used_targets[kind] = PairTarget(find("live_tls_pair"), find("certificates") / "ann")
     return used_targets[kind]
@@ -102,6 +121,7 @@ def target_of(kind: str, request: pytest.FixtureRequest, used_targets: dict[str,
     params=[
         "file",
         "pair",
+        "secondary",
         # One of each kind of client is in `test_over_tls.py`; this is all of them again.
         pytest.param("file-tls", marks=pytest.mark.slow),
         pytest.param("pair-tls", marks=pytest.mark.slow),
@@ -119,34 +139,6 @@ def tls_export(request: pytest.FixtureRequest, used_targets: dict[str, Target]) 
 
 
 @pytest.fixture
-def connect() -> Iterator[Connect]:
-    """Connects libnbd handles; they are gone after the test."""
-    handles: list[Any] = []
-
-    def connected(uri: str, **settings: Any) -> Any:
-        """A handle that checks nothing by itself, so that the server's own checks are seen.
-
-        Keyword arguments name setters of libnbd, called before connecting.
-        """
-        handle = libnbd.load().NBD()
-        handle.set_strict_mode(0)
-        # What the server says of names and block sizes is kept only if asked for.
-        handle.set_full_info(True)
-        # Certificates are named in the URI.
-        handle.set_uri_allow_local_file(True)
-        for name, value in settings.items():
-            getattr(handle, name)(value)
-        handle.connect_uri(uri)
-        handles.append(handle)
-        return handle
-
-    yield connected
-    for handle in handles:
-        if handle.aio_is_ready():
-            handle.shutdown()
-
-
-@pytest.fixture
 def run_tool() -> Tool:
     def run(*command: str | Path, cwd: Path | None = None) -> str:
         """Run another project's tool, which must succeed; return its standard output."""
@@ -159,17 +151,8 @@ def run_tool() -> Tool:
             cwd=cwd,
             check=False,
         )
-        assert done.returncode == 0, f"{command} exited with {done.returncode}:\n{done.stderr}"
+        said = done.stdout + done.stderr
+        assert done.returncode == 0, f"{command} exited with {done.returncode}:\n{said}"
         return done.stdout
 
     return run
-
-
-@pytest.fixture
-def blank(export: Target, connect: Connect) -> Target:
-    """The export, all of it a hole."""
-    handle = connect(export.uri())
-    handle.trim(handle.get_size(), 0)
-    handle.zero(handle.get_size(), 0)
-    handle.flush()
-    return export

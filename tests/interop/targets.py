@@ -72,14 +72,14 @@ def qemu_objects(export: Target) -> tuple[str, ...]:
     return ("--object", f"tls-creds-x509,id=tls0,dir={export.client},endpoint=client")
 
 
-def qemu_name(export: Target, over: str) -> str:
+def qemu_name(export: Target, over: str, name: str = NAME) -> str:
     """The export as a filename for qemu, "unix" or "tcp": its URIs know nothing of TLS."""
     if export.client is None:
-        return export.uri() if over == "unix" else export.tcp_uri()
+        return export.uri(name) if over == "unix" else export.tcp_uri(name)
     server = {"type": "unix", "path": str(export.path)}
     if over == "tcp":
         server = {"type": "inet", "host": "127.0.0.1", "port": str(export.port)}
-    node = {"driver": "nbd", "server": server, "export": NAME, "tls-creds": "tls0"}
+    node = {"driver": "nbd", "server": server, "export": name, "tls-creds": "tls0"}
     # Whatever the way, it is alpha's certificate.
     node["tls-hostname"] = "alpha"
     return "json:" + json.dumps({"file": node})
@@ -186,3 +186,18 @@ class PairTarget:
         """Both copies are equal and still in sync."""
         self.pair.wait_in_sync()
         self.pair.assert_copies_equal()
+
+
+class SecondaryTarget(PairTarget):
+    """The secondary of two nodes, which forwards to the primary."""
+
+    contexts = ("base:allocation", "x-repl:out-of-sync:alpha")
+
+    def __init__(self, pair: Pair) -> None:
+        super().__init__(pair)
+        self.node = pair.beta
+
+    def crash_and_restart(self) -> None:
+        self.node.kill()
+        self.node.start()
+        self.pair.wait_in_sync()

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.interop.conftest import Connect
+from tests.interop.handles import Connect
 from tests.interop.targets import Target
 from tests.support import libnbd
 

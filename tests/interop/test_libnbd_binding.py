@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.interop.conftest import Connect
+from tests.interop.handles import Connect
 from tests.interop.targets import SIZE_BYTES, Target
 from tests.nbdserver.serving import ServerProcess
 from tests.support import libnbd
@@ -195,8 +195,8 @@ def test_block_status_answers_every_context_that_was_selected(
     found = statuses(handle, 0, 2 * MIB)
     assert set(found) == set(blank.contexts)
     assert found["base:allocation"] == [(MIB, HOLE), (64 * KIB, 0), (960 * KIB, HOLE)]
-    if "x-repl:out-of-sync:beta" in found:
-        assert found["x-repl:out-of-sync:beta"] == [(2 * MIB, 0)]
+    for out_of_sync in blank.contexts[1:]:
+        assert found[out_of_sync] == [(2 * MIB, 0)]
     one = statuses(handle, MIB - 4096, MIB, nbd.CMD_FLAG_REQ_ONE)
     assert one["base:allocation"] == [(4096, HOLE)]
     handle.shutdown()
@@ -241,6 +241,21 @@ def test_exports_are_listed_with_their_descriptions(export: Target) -> None:
     handle.opt_list(seen)
     handle.opt_abort()
     assert listed == ["r0"]
+
+
+def test_info_describes_an_export_and_leaves_the_handshake_open(export: Target) -> None:
+    handle = handle_for(export)
+    handle.set_opt_mode(True)
+    handle.connect_unix(str(export.path))
+    handle.set_export_name("none")
+    with pytest.raises(libnbd.load().Error):
+        handle.opt_info()
+    handle.set_export_name("r0")
+    handle.opt_info()
+    assert handle.get_size() == SIZE_BYTES
+    handle.opt_go()
+    assert len(handle.pread(512, 0)) == 512
+    handle.shutdown()
 
 
 @pytest.mark.covers("nbd/default-export")

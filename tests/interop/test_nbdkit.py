@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.conftest import Connect, Tool
+from tests.interop.conftest import Tool
+from tests.interop.handles import Connect
 from tests.interop.targets import (
     SIZE_BYTES,
     Target,
@@ -23,6 +24,8 @@ from tests.interop.targets import (
 from tests.interop.test_tools import fuse_mounted
 from tests.nbdserver.serving import ServerProcess
 from tests.support.daemon import MIB, wait_for
+
+pytestmark = pytest.mark.usefixtures("suite")
 
 
 @contextlib.contextmanager

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.conftest import Connect, Tool
+from tests.interop.conftest import Tool
+from tests.interop.handles import Connect
 from tests.interop.targets import Target, qemu_name, qemu_objects, uri_with
 from tests.interop.test_tools import image, run_fio
 from tests.support import libnbd
@@ -35,6 +36,7 @@ def test_libnbd_reads_what_it_wrote(tls_export: Target, connect: Connect) -> Non
 
 
 @pytest.mark.covers("nbd/clients-tls")
+@pytest.mark.usefixtures("suite")
 def test_nbdinfo_and_nbdcopy_work_over_tls(
     tls_export: Target, run_tool: Tool, image: Path, tmp_path: Path
 ) -> None:
@@ -49,6 +51,7 @@ def test_nbdinfo_and_nbdcopy_work_over_tls(
 
 
 @pytest.mark.covers("nbd/clients-tls")
+@pytest.mark.usefixtures("suite")
 def test_qemu_img_works_with_its_own_credentials(
     tls_export: Target, run_tool: Tool, image: Path
 ) -> None:
@@ -60,6 +63,7 @@ def test_qemu_img_works_with_its_own_credentials(
 
 
 @pytest.mark.covers("nbd/clients-tls")
+@pytest.mark.usefixtures("suite")
 def test_fio_verifies_what_it_wrote_over_tls(tls_export: Target, run_tool: Tool) -> None:
     options = ("--rw=randwrite", "--bs=4k", "--iodepth=32", "--size=4m", "--fsync=256")
     verify = ("--verify=crc32c", "--do_verify=1", "--verify_fatal=1")

@@ -14,7 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.conftest import Connect, Tool, tls_pair
+from nbdserver.protocol import NBD_CMD_TRIM
+from tests.interop.conftest import Tool, tls_pair
+from tests.interop.handles import Connect
 from tests.interop.targets import (
     SIZE_BYTES,
     FileTarget,
@@ -25,10 +27,13 @@ from tests.interop.targets import (
     qemu_objects,
 )
 from tests.interop.test_tools import image
+from tests.nbdserver.raw_client import extended_request
 from tests.support.daemon import MIB, wait_for
 from tests.support.pair import Pair
 
 __all__ = ["image"]
+
+pytestmark = pytest.mark.usefixtures("suite")
 
 KIB = 1 << 10
 
@@ -117,6 +122,15 @@ def test_qemu_io_patterns_are_read_back(export: Target, run_tool: Tool) -> None:
     said = run_tool("qemu-io", *qemu_objects(export), "-f", "raw", *arguments, name)
     assert "Pattern verification failed" not in said
     assert "ERROR" not in said
+
+
+def test_qemu_io_writes_data_that_looks_like_requests(export, run_tool, tmp_path):
+    trims = extended_request(NBD_CMD_TRIM, MIB, MIB) * 128
+    (tmp_path / "data").write_bytes(trims)
+    commands = ("-c", "write -P 9 1M 1M", "-c", "write -s data 0 4k", "-c", "read -P 9 1M 1M")
+    name = qemu_name(export, "tcp")
+    run_tool("qemu-io", *qemu_objects(export), "-f", "raw", *commands, name, cwd=tmp_path)
+    assert export.backing().read_bytes().startswith(trims)
 
 
 def test_qemu_io_is_told_why_a_request_failed(export: Target) -> None:

@@ -15,9 +15,13 @@ from typing import Any
 
 import pytest
 
-from tests.interop.conftest import Connect, Tool
+from tests.interop.clients import DEBIAN_13
+from tests.interop.conftest import Tool
+from tests.interop.handles import Connect
 from tests.interop.targets import SIZE_BYTES, Target, nbdkit_plugin
 from tests.support.daemon import MIB, wait_for
+
+pytestmark = pytest.mark.usefixtures("suite")
 
 KIB = 1 << 10
 NOBODY = 65534
@@ -37,11 +41,13 @@ def image(tmp_path: Path) -> Path:
 
 
 @pytest.mark.covers("nbd/nbdinfo")
-def test_nbdinfo_describes_the_export(export: Target, run_tool: Tool) -> None:
+def test_nbdinfo_describes_the_export(export: Target, run_tool: Tool, suite: str) -> None:
     info = json.loads(run_tool("nbdinfo", "--json", export.uri()))
     (described,) = info["exports"]
     assert info["protocol"] == "newstyle-fixed"
     assert info["structured"] is True
+    assert info.get("extended", False) is (suite == DEBIAN_13)
+    assert described.get("can_block_status_payload", False) is (suite == DEBIAN_13)
     assert described["export-name"] == "r0"
     assert described["export-size"] == SIZE_BYTES
     assert described["contexts"] == list(export.contexts)
@@ -145,6 +151,8 @@ def home_of(export: Target) -> Iterator[tuple[Path, str, tuple[str, ...]]]:
             return
         shutil.copytree(client, home / ".pki" / "libnbd")
         nobody = ("setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups")
+        # An unpacked fio may lie in a folder that only root can enter.
+        nobody += ("--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search")
         if os.geteuid() == 0:
             for path in (home, *home.rglob("*")):
                 os.chown(path, NOBODY, NOBODY)

@@ -291,8 +291,8 @@ def test_limits_leave_the_rest_for_later() -> None:
 COMMANDS = st.one_of(
     st.builds(
         extended_request,
-        # Not DISC (2): whoever reads a socket stops there.
-        st.sampled_from([0, 1, 3, 4, 5, 6, 7, 8, 9]),
+        # Not WRITE (1), which has a payload, and not DISC (2), at which the server stops reading.
+        st.sampled_from([0, 3, 4, 5, 6, 7, 8, 9]),
         st.sampled_from([0, 512, SIZE - 512, SIZE]),
         st.sampled_from([0, 1, 512, 1 << 40]),
         flags=st.sampled_from([0, 1, 2, 4, 8, 16]),

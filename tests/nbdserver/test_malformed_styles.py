@@ -127,7 +127,8 @@ def test_extended_payloads_that_nobody_wants_are_passed_over(
         for command in (0, 3, 4, 5, 6, 7, 8, 0xFFFF):
             data = extended_request(command, 0, len(junk), junk)
             assert error_of(client, data)[0] == nbd.NBD_EINVAL
-        assert error_of(client, extended_request(nbd.NBD_CMD_WRITE, 0, 512))[0] == nbd.NBD_EINVAL
+        unannounced = extended_request(nbd.NBD_CMD_WRITE, server.size_bytes, len(junk)) + junk
+        assert error_of(client, unannounced)[0] == nbd.NBD_ENOSPC
         client.send(extended_request(nbd.NBD_CMD_WRITE, 0, 5, b"works", cookie=3))
         (done,) = client.chunks_of_one_reply()
         assert (done.type, done.cookie, done.offset) == (nbd.NBD_REPLY_TYPE_NONE, 3, 0)
