@@ -20,7 +20,6 @@ from tests.support import libnbd
 from tests.support.cache_modes import cache_mode, default_cache_only, in_modes  # noqa: F401 (a fixture)
 from tests.support.daemon import (
     MIB,
-    DeadlineMissed,
     Json,
     Node,
     VolumeSpec,
@@ -281,6 +280,7 @@ def announced_in_vain(small_pair: Pair, small_ledger: Ledger) -> Iterator[Pair]:
             disks.enter_context(FailingDisk.make(pair.folder / name)) for name in ("disk", "state")
         )
         alpha.disk_folder = disk.mount
+        alpha.timeouts = {"disk_timeout_s": 0}  # a disk probe's sync would be held too
         alpha.write_config()
         (state.mount / "beta").mkdir()
         beta.state_dir.symlink_to(state.mount / "beta")
@@ -298,20 +298,9 @@ def announced_in_vain(small_pair: Pair, small_ledger: Ledger) -> Iterator[Pair]:
         alpha.wait_volume(lambda v: v["peers"][0]["replication_state"] == "paused", "is to copy")
         # The sync with which a resync begins must not be the one that is held.
         beta.wait_volume(lambda v: v["disk_state"] == "inconsistent", "is the target")
-
-        def is_copied_while_syncs_are_held():
-            disk.hold("sync")
-            alpha.ctl_ok("resync", "r0", "resume")
-            with contextlib.suppress(DeadlineMissed):
-                return wait_for(pair.copies_equal, deadline_s=3)
-            # The sync of a disk probe has come first, and holds up the copy. Let it pass.
-            alpha.ctl_ok("resync", "r0", "pause")
-            disk.release()
-            with alpha.backing().open("rb") as backing:
-                os.fsync(backing.fileno())
-            return False
-
-        wait_for(is_copied_while_syncs_are_held)
+        disk.hold("sync")
+        alpha.ctl_ok("resync", "r0", "resume")
+        wait_for(pair.copies_equal)
         state.fail("write")
         disk.release()
         wait_for(

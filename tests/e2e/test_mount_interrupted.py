@@ -14,6 +14,11 @@ from tests.support.daemon import wait_for
 def test_mount_interrupted_while_its_promotion_waits_leaves_a_secondary() -> None:
     with attaching_pair() as pair:
         alpha, beta = pair.nodes
+        # The promotion must still wait for the stopped peer, however late `mount` starts.
+        alpha.timeouts = {"peer_timeout_s": 300}
+        beta.timeouts = {"peer_timeout_s": 300, "worker_timeout_s": 300}
+        for node in pair.nodes:
+            node.write_config()
         pair.start_in_sync()
         command = [sys.executable, "-m", "repl.cli.main", "--socket", str(alpha.control), "mount"]
         command += ["r0", str(mount_point(alpha)), "--promote", "--mkfs", "ext4"]
