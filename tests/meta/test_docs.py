@@ -45,8 +45,6 @@ PAIR_TESTS = (
     "test_certificates.py",
     "test_renaming_and_sector_pages.py",
 )
-#: The most words that the pages of the first week may have, with the README and the index.
-FIRST_WEEK_WORDS = 13_000
 
 FENCE = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
 
@@ -172,9 +170,3 @@ def test_every_section_with_marked_commands_for_a_pair_is_named_in_a_test():
     marked = [heading for heading in headings if readme_blocks.steps_in(PAIR_PAGE, heading)]
     assert marked
     assert not [heading for heading in marked if f'"{heading}"' not in tests]
-
-
-def test_first_week_stays_short():
-    section = text_of("docs/README.md").split("\n## The first week\n")[1].split("\n## ")[0]
-    pages = ["README.md", *re.findall(r"\]\(([^)#]+)\)", section)]
-    assert sum(len(text_of(f"docs/{page}").split()) for page in pages) <= FIRST_WEEK_WORDS

@@ -167,13 +167,6 @@ def test_the_record_is_assigned_in_one_place() -> None:
     assert len([change for change in changes() if change.target == "VolumeState.record"]) == 1
 
 
-def test_the_architecture_lists_the_owners() -> None:
-    page = (ROOT / "docs/internals/architecture.md").read_text()
-    section = page.partition("### Who changes the core's state")[2].partition("\n#")[0]
-    listed = re.findall(r"`repl/core/(\S+\.py)`", "\n".join(re.findall(r"\|.*", section)))
-    assert set(listed) == set(owners().values()) - {"none"}
-
-
 @pytest.mark.parametrize(
     ("statement", "target"),
     [

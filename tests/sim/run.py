@@ -6,10 +6,7 @@ python -m tests.sim --seed 17 --trace        one, with everything that happened
 python -m tests.sim --seed 17 --only 3,5     what shrinking left of it
 python -m tests.sim --seeds 1..300 --fill 400    these, and up to 400 more runs aimed at what they
                                              did not hit; fails if a cell is not hit
-python -m tests.sim --tally FILE --hours 4 --fill 400
-                                             new seeds, added to those of earlier runs of the same
-                                             core, store and simulator, until all had four processor
-                                             hours; then runs aimed at what they did not hit
+python -m tests.sim --hours 4                new seeds for four processor hours
 """
 
 from __future__ import annotations
@@ -22,14 +19,12 @@ import random
 import sys
 import time
 from collections.abc import Iterable
-from pathlib import Path
 
 from tests.sim.aiming import Hunter
 from tests.sim.cells import named
 from tests.sim.scenario import Outcome, plan_of, run_plan
 from tests.sim.shrink import parse, shrink
 from tests.sim.swarm import Totals, run_many
-from tests.sim.tally import Tally, TallyError
 from tests.sim.unreachable import missing_cells, wrongly_unreachable
 
 TRACE_LINES = 60
@@ -59,7 +54,6 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--keep-going", action="store_true", help="do not stop at a failure")
     parser.add_argument("--no-shrink", action="store_true", help="do not shrink a failure")
     parser.add_argument("--fill", type=int, default=0, help="runs aimed at cells that were not hit")
-    parser.add_argument("--tally", type=Path, help="add to the runs that are counted in this file")
     parser.add_argument("--hours", type=float, default=0.0, help="end at so much processor time")
     parser.add_argument("--jobs", type=int, default=1, help="processes side by side")
     parser.add_argument("--json", action="store_true", help="end with one object, say no more")
@@ -94,76 +88,50 @@ def _one(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> int:
 
 def _many(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> int:
     seeds: Iterable[int]
-    end: int | None = None
-    tally = None
-    # Seeds that nobody has run yet, far from the fixed ones.
-    start = random.SystemRandom().randrange(1 << 20, 1 << 40)
-    try:
-        if arguments.tally:
-            tally = Tally.open(arguments.tally)
-            start = tally.next_seed or start
-        if arguments.seeds:
-            first, _, last = arguments.seeds.partition("..")
-            if not first.isdecimal() or not (last or first).isdecimal():
-                parser.error("--seeds is A..B")
-            start, end = int(first), int(last or first)
-            seeds = range(start, end + 1)
-        else:
-            seeds = itertools.count(start)
-        if tally:
-            tally.begin(start, end)
-            # What cannot be written is better known now than after hours.
-            tally.save()
-    except TallyError as error:
-        parser.error(str(error))
-    totals = _sit(seeds, arguments, tally)
-    if tally:
-        tally.save()
+    if arguments.seeds:
+        first, _, last = arguments.seeds.partition("..")
+        if not first.isdecimal() or not (last or first).isdecimal():
+            parser.error("--seeds is A..B")
+        seeds = range(int(first), int(last or first) + 1)
+    else:
+        # New seeds, far from the fixed ones.
+        seeds = itertools.count(random.SystemRandom().randrange(1 << 20, 1 << 40))
+    totals = _sit(seeds, arguments)
     if arguments.json:
         print(json.dumps(_as_json(totals)))
-        return 1 if totals.failures or (tally and tally.failures()) else 0
+        return 1 if totals.failures else 0
     print(totals.summary())
-    if tally:
-        print(tally.summary())
-        totals = tally.totals
     whole = _print_coverage(totals, every=bool(arguments.fill))
-    return 1 if totals.failures or (tally and tally.failed) or not whole else 0
+    return 1 if totals.failures or not whole else 0
 
 
-def _sit(seeds: Iterable[int], arguments: argparse.Namespace, tally: Tally | None) -> Totals:
+def _sit(seeds: Iterable[int], arguments: argparse.Namespace) -> Totals:
     """Run the seeds and say so from time to time; return what they did."""
     totals = Totals()
-    said_s = saved_s = begun_s = time.monotonic()
+    said_s = begun_s = time.monotonic()
     try:
         for batch in run_many(seeds, arguments.jobs):
             totals.add(batch)
             now_s = time.monotonic()
-            if tally:
-                tally.add(batch, now_s - saved_s)
-                saved_s = now_s
             for outcome in batch.failures:
                 if not arguments.json:
                     stops = not arguments.keep_going
                     _print_failure(outcome, trace=stops, shrunk=arguments.no_shrink or not stops)
             if totals.failures and not arguments.keep_going:
                 break
-            so_far = tally.totals if tally else totals
-            if arguments.hours and so_far.busy_s >= arguments.hours * 3600:
+            if arguments.hours and totals.busy_s >= arguments.hours * 3600:
                 break
             if now_s - said_s > SAYS_EVERY_S:
                 said_s = now_s
                 if not arguments.json:
                     print(f"{said_s - begun_s:7.0f} s  {totals.summary()}", flush=True)
-                if tally:
-                    tally.save()
     except KeyboardInterrupt:
         print("stopped", file=sys.stderr)
         return totals
     if arguments.fill and not totals.failures:
-        into = tally.totals if tally else totals
         busy_s = time.process_time()
-        Hunter(into).hunt(arguments.fill, lambda text: print(text, flush=True))
-        into.busy_s += time.process_time() - busy_s
+        Hunter(totals).hunt(arguments.fill, lambda text: print(text, flush=True))
+        totals.busy_s += time.process_time() - busy_s
     return totals
 
 

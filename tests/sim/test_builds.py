@@ -1,6 +1,6 @@
 """The compiled build and the sources do the same with a seed, step by step.
 
-In `build/compiled`, where `make test` runs it; in the tree itself both sides are the sources.
+In `build/compiled`, where CI runs it; in the tree itself both sides are the sources.
 """
 
 from __future__ import annotations
