@@ -1,4 +1,4 @@
-# Every target does all of its own set-up: a fresh Debian 12 needs python3 (3.11 or newer) with pip
+# Every target does all of its own set-up: a fresh Debian 12 or 13 needs python3 (3.11 or newer) with pip
 # and venv, gcc, make and git, and nothing more.
 
 SHELL := /bin/bash
@@ -9,33 +9,31 @@ PYTHON := .venv/bin/python
 # How many test processes run side by side.
 # Tests of real daemons wait about half of their time, so two cores are enough for four.
 TEST_WORKERS ?= 4
-# `make test-all PART=2/6` runs a sixth of the tests. The first part also runs lint and types.
+# `make test-all PART=2/4` runs a quarter of that target's tests.
 PART ?=
-ONE_PYTEST := $(PYTHON) -m pytest -q$(if $(PART), --part $(PART))
-PYTEST := $(ONE_PYTEST) -n $(TEST_WORKERS) --dist worksteal
-# The tests meet the hot path compiled, as an installation has it. What a compiled build does not
-# allow (the marker `interpreted`), and these again, meet the sources as they are.
+# RESUME=1 runs only the tests that failed or did not run when the same target and part last ran.
+RESUME ?=
+JOURNALS := $(CURDIR)/.cache/journals
+JOURNAL = $(JOURNALS)/$@$(if $(PART),-$(subst /,-of-,$(PART)))
+RUN_STEPS = $(if $(RESUME),,rm -rf '$(JOURNAL)';) deploy/setup/run-steps.sh "make $@"
+# run-steps.sh sets STEP. tests/tiers/rules.py gives each test its tier.
+ONE_PYTEST = $(PYTHON) -m pytest -q --journal='$(JOURNAL)'/\$$STEP.jsonl$(if $(PART), --part $(PART))
+PYTEST = $(ONE_PYTEST) -n $(TEST_WORKERS) --dist worksteal
+# The later tiers meet the hot path compiled, as an installation has it. What a compiled build does
+# not allow (the marker `interpreted`) meets the sources as they are.
 IN_COMPILED := cd build/compiled && ../../
 # Collecting only these files takes a fraction of the time.
 FILES_WITH_INTERPRETED_MARK = $(shell grep -rlw --include='test_*.py' interpreted tests | sort)
-INTERPRETED_TESTS := tests/core/test_scripts.py tests/core/replication/test_writes.py \
-  tests/link tests/node/worker/datapath/test_peer_writes.py tests/node/worker/datapath/test_client_writes.py \
-  tests/e2e/test_crashes.py::test_primary_killed_and_the_other_promoted_loses_nothing
-# These meet little of the hot path, so `make test` runs them only while it waits for the compiler.
+# These meet little of the hot path, so CI runs them only on the sources, beside the compiler.
 COLD_TESTS := tests/api tests/attach tests/cli tests/cluster tests/config tests/control tests/deploy \
-  tests/etcd tests/meta tests/pacemaker tests/store tests/undo tests/wording
-ALL_INTERPRETED_TESTS := tests/core tests/link tests/node/worker/datapath/test_peer_writes.py tests/node/worker/datapath/test_client_writes.py \
-  tests/e2e/test_crashes.py::test_primary_killed_and_the_other_promoted_loses_nothing \
-  tests/e2e/test_crashes.py::test_secondary_killed_during_its_resync_continues_it
-# What an event loop can make a difference to: `make test-all` runs it again on the standard library's.
-LOOP_TESTS := tests/interop tests/node tests/nbdserver tests/link $(patsubst %,tests/e2e/test_%.py, \
-  bad_network crashes disk_errors first_sync frozen_nodes full_disk nbd_tls peer_tls switching wire workers)
-# An emulated machine keeps both cores busy: beside other tests, its commands time out.
-PACKAGE_TESTS := tests/e2e/test_debian_package.py
-EMULATED_TESTS := tests/e2e/test_init_system.py tests/e2e/test_cluster_systemd.py $(PACKAGE_TESTS)
-# The slow tests that guard the five guarantees.
-GUARD_TESTS := tests/e2e/test_failover.py tests/e2e/test_power_loss.py tests/e2e/test_wrong_disk.py \
-  tests/compat/test_mixed_pair.py tests/sim/test_mutants.py
+  tests/etcd tests/meta tests/pacemaker tests/store tests/tiers tests/undo tests/wording
+# These run on both builds.
+HOT_TESTS := tests/core tests/link tests/node/worker/datapath/test_peer_writes.py \
+  tests/node/worker/datapath/test_client_writes.py \
+  tests/e2e/replication/test_crashes.py::test_secondary_killed_during_its_resync_continues_it
+# What an event loop can make a difference to. It runs again on the standard library's.
+LOOP_TESTS := tests/interop tests/node tests/nbdserver tests/link $(wildcard $(patsubst %,tests/e2e/*/test_%.py, \
+  bad_network crashes disk_errors first_sync frozen_nodes full_disk nbd_tls peer_tls switching wire workers))
 # Seeds for `make sim`; none: new ones until it is stopped. How many processes it takes.
 SEEDS ?=
 JOBS ?= 2
@@ -51,8 +49,8 @@ REPETITIONS ?=
 REPEATED := $(if $(REPETITIONS),--repetitions $(REPETITIONS))
 export PATH := $(CURDIR)/.venv/bin:$(PATH):/usr/sbin:/sbin
 
-.PHONY: help setup demo deb lint test test-guards test-all bench-quick bench bench-full bench-scale \
-  bench-failover bench-operations bench-micro sim torture fuzz cases screenshot clean
+.PHONY: help setup demo deb lint test test-guards test-all test-release durations bench-quick bench \
+  bench-full bench-scale bench-failover bench-operations bench-micro sim torture fuzz cases screenshot clean
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 20
@@ -78,40 +76,45 @@ STATIC_STEPS := "format" "ruff format --check ." "lint" "ruff check ." \
 lint: setup ## format, lint, import layers and types
 	@deploy/setup/run-steps.sh "make lint" $(STATIC_STEPS)
 
-test: setup ## lint, types and the tests: about 15 minutes on two cores
-	@deploy/setup/run-steps.sh "make test" \
+test: setup ## lint, types, the quick tests and a few of real daemons: under 5 minutes on two cores
+	@$(RUN_STEPS) $(STATIC_STEPS) "tests" "$(PYTEST) -m tier_quick"
+
+test-guards: setup ## what CI adds: the compiled build, other clients, and each feature under faults
+	@$(RUN_STEPS) \
 	  "beside: compile" "REPL_OPT_LEVEL=0 deploy/setup/compile.sh" \
-	  $(STATIC_STEPS) \
-	  "interpreted" "$(PYTEST) -m 'not slow and interpreted' $(FILES_WITH_INTERPRETED_MARK)" \
-	  "sources" "$(PYTEST) -m 'not slow and not interpreted' $(INTERPRETED_TESTS) $(COLD_TESTS)" \
+	  "interpreted" "$(PYTEST) -m 'tier_ci and interpreted' $(FILES_WITH_INTERPRETED_MARK)" \
+	  "sources" "$(PYTEST) -m 'tier_ci and not interpreted' $(HOT_TESTS) $(COLD_TESTS)" \
 	  "wait for: compile" "" \
-	  "tests" "$(IN_COMPILED)$(PYTEST) -m 'not slow and not interpreted' $(COLD_TESTS:%=--ignore %)"
+	  "compiled" "$(IN_COMPILED)$(PYTEST) -m '(tier_quick or tier_ci) and not interpreted' \
+	    $(COLD_TESTS:%=--ignore %)"
 
-test-guards: setup ## the slow tests that CI adds: failover, power loss, wrong disks, two releases, mutants
-	@deploy/setup/run-steps.sh "make test-guards" \
-	  "compile" "REPL_OPT_LEVEL=0 deploy/setup/compile.sh" \
-	  "guards" "$(IN_COMPILED)$(PYTEST) -m slow $(GUARD_TESTS)"
-
-test-all: ## every test, or a share of them: PART=2/6
+test-all: ## the slow tests that CI leaves out; in parts with PART=1/4, and what is left with RESUME=1
 	@deploy/setup/setup.sh slow
-	@deploy/setup/run-steps.sh "make test-all" \
-	  "beside: package" "$(ONE_PYTEST) $(PACKAGE_TESTS) -k lintian" \
+	@$(RUN_STEPS) \
+	  "beside: compile" "deploy/setup/compile.sh" \
+	  "interpreted" "$(PYTEST) -m 'tier_all and interpreted' $(FILES_WITH_INTERPRETED_MARK)" \
+	  "wait for: compile" "" \
+	  "simulator" "$(IN_COMPILED)$(PYTEST) -n 2 -o timeout=3600 -m 'tier_all and not interpreted' tests/sim" \
+	  "compiled" "$(IN_COMPILED)$(PYTEST) -m 'tier_all and not interpreted' --ignore tests/sim"
+
+test-release: ## emulated machines, packages, pods, browser, benchmarks, second event loop; PART, RESUME
+	@deploy/setup/setup.sh release
+	@$(RUN_STEPS) \
 	  "compile" "deploy/setup/compile.sh" \
-	  "simulator" "$(IN_COMPILED)$(ONE_PYTEST) -n 2 --dist worksteal -o timeout=3600 -m 'not interpreted' tests/sim" \
-	  "wait for: package" "" \
-	  "machines" "$(ONE_PYTEST) $(EMULATED_TESTS) -k 'not lintian'" \
-	  $(if $(filter 1/%,$(or $(PART),1/1)),$(STATIC_STEPS)) \
-	  "interpreted" "$(PYTEST) -m interpreted tests" \
-	  "sources" "$(PYTEST) -m 'not slow and not interpreted' $(ALL_INTERPRETED_TESTS)" \
-	  "tests" "$(IN_COMPILED)$(PYTEST) -m 'not interpreted' $(EMULATED_TESTS:%=--ignore %) --ignore tests/sim" \
+	  "alone" "$(ONE_PYTEST) -m 'tier_release and (alone or interpreted)'" \
+	  "compiled" "$(IN_COMPILED)$(PYTEST) -n 2 -m 'tier_release and not alone and not interpreted'" \
+	  "cold" "$(IN_COMPILED)$(PYTEST) -m 'not slow and not interpreted' $(COLD_TESTS)" \
 	  "asyncio" "export REPL_EVENT_LOOP=asyncio; $(IN_COMPILED)$(PYTEST) -m \
 	    'not slow and not interpreted' $(LOOP_TESTS)"
+
+durations: setup ## record how long each test took in the last runs, which decides tiers and parts
+	@$(PYTHON) -m tests.tiers.durations '$(JOURNALS)'
 
 cases: setup ## known cases and the tests that cover them: build/cases/*.md
 	@$(PYTHON) -m tests.meta.tables
 
 screenshot: ## the README's picture of the web page, from real nodes: docs/web.png
-	@deploy/setup/setup.sh slow
+	@deploy/setup/setup.sh release
 	@$(PYTHON) -m tests.e2e.web.screenshot docs/web.png
 
 bench-quick: ## the published table: the disk, PostgreSQL and the cache, beside QEMU; as root, 6 minutes

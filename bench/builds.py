@@ -36,7 +36,7 @@ def _is_current(build: Path, root: Path) -> bool:
     names = [str(source.relative_to(root)) for source in sources]
     same, _different, _missing = filecmp.cmpfiles(root, build, names, shallow=False)
     stamp = build / "compiled-stamp"
-    # `make test` leaves a build of level 0, without the optimizer.
+    # `make test-guards` leaves a build of level 0, without the optimizer.
     return same == names and stamp.exists() and not stamp.read_text().endswith(" 0\n")
 
 

@@ -15,8 +15,12 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.support import libnbd, parts, preloaded
+from tests.support import libnbd, preloaded
 from tests.support.probes import PROBES
+
+pytest_plugins = ["tests.tiers.plugin"]
+
+UNDER_CI = os.environ.get("CI", "").lower() == "true"
 
 # Container images often turn the bytecode cache off. Every daemon, worker and `replctl` that a test
 # starts would then compile its sources again, which takes longer than most tests do.
@@ -38,14 +42,18 @@ with contextlib.suppress(libnbd.LibnbdMissing):
     libnbd.load()
 
 # How long an example takes, or its making, says how busy the machine is and nothing of the product.
-settings.register_profile("unhurried", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# CI judges a change, so it draws the same examples every time.
+settings.register_profile(
+    "unhurried",
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    derandomize=UNDER_CI,
+)
 settings.load_profile("unhurried")
 
 TESTS = Path(__file__).resolve().parent
 ALLOWED_SKIPS = TESTS / "allowed_skips.txt"
 MARKED_FOLDERS = ("e2e", "interop")
-#: The limit only ends a hang. Some slow tests need most of the usual one while others run too.
-SLOW_TIMEOUT_FACTOR = 3
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -62,10 +70,6 @@ def allowed_skips() -> dict[str, str]:
             node_id, probe = line.split()
             allowed[node_id] = probe
     return allowed
-
-
-def under_ci() -> bool:
-    return os.environ.get("CI", "").lower() == "true"
 
 
 class SkipPolice:
@@ -99,11 +103,11 @@ class SkipPolice:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
-        if under_ci() and self.unproven() and session.exitstatus == pytest.ExitCode.OK:
+        if UNDER_CI and self.unproven() and session.exitstatus == pytest.ExitCode.OK:
             session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        if not under_ci():
+        if not UNDER_CI:
             return
         for sentence in self.unproven():
             terminalreporter.write_line(f"SKIP NOT ALLOWED: {sentence}", red=True)
@@ -121,28 +125,9 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(SkipPolice(), "skip-police")
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--part", type=parts.parse, metavar="2/6", help="run only this share of the tests"
-    )
-
-
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         folder = item.path.relative_to(TESTS).parts[0] if item.path.is_relative_to(TESTS) else ""
         if folder in MARKED_FOLDERS:
             item.add_marker(folder)
-        if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
-            usual_s = float(config.getini("timeout"))
-            item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_FACTOR * usual_s))
-    if (part := config.getoption("part", None)) is not None:
-        config.hook.pytest_deselected(items=[item for item in items if not parts.has(part, item)])
-        items[:] = [item for item in items if parts.has(part, item)]
-
-
-@pytest.hookimpl(trylast=True)
-def pytest_sessionfinish(session: pytest.Session) -> None:
-    is_part = session.config.getoption("part", None) is not None
-    if is_part and session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
-        session.exitstatus = pytest.ExitCode.OK  # this step's tests are all in other parts

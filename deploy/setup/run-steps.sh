@@ -4,6 +4,7 @@
 #   run-steps.sh TITLE NAME COMMAND [NAME COMMAND]...
 #
 # A step that fails does not stop the ones after it: one run shows everything that is wrong.
+# A command finds its step's name in $STEP.
 #
 # "beside: NAME" runs beside the steps after it, with its output kept until it ends; "wait for: NAME"
 # (its command is not used) is where it must have ended. It waits for the one before it.
@@ -46,7 +47,7 @@ while (($# >= 2)); do
         continue
     fi
     step_started_s=$SECONDS
-    if ! bash -c "$command"; then
+    if ! STEP=$name bash -c "$command"; then
         failed+=("$name")
     fi
     printf -- '--- %s took %d s\n' "$name" $((SECONDS - step_started_s))

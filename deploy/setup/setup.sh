@@ -2,8 +2,9 @@
 # Installs what a make target needs. It costs a few milliseconds when everything is there.
 #
 #   setup.sh demo    the project (editable, in .venv), the Debian packages of the demo, etcd in .cache
-#   setup.sh         also the tests' packages; in .cache a kernel, Pacemaker and the recipes' servers
-#   setup.sh slow    also Chromium and its driver for Python; in .cache promtool, MinIO and Kubernetes
+#   setup.sh         also the tests' packages; in .cache a kernel, NBD clients, Pacemaker and the recipes' servers
+#   setup.sh slow    also promtool and MinIO in .cache
+#   setup.sh release also those, Chromium and its driver for Python, and Kubernetes in .cache
 #   setup.sh bench   also the servers that the benchmarks compare with, and their plotting tools
 #   setup.sh deb     only the tools that build the Debian package
 #   setup.sh fuzz    also the coverage-guided fuzzer
@@ -58,8 +59,8 @@ libc6-dev       /usr/include/stdlib.h
 python3-dev     /usr/include/python3*/Python.h
 "
 
-# What only slow tests use. The font is that of the README's picture.
-readonly SLOW_PACKAGES="
+# What only `make test-release` uses. The font is that of the README's picture.
+readonly RELEASE_PACKAGES="
 chromium     chromium
 lintian      lintian
 restic       restic
@@ -197,12 +198,16 @@ install_packages "$DEMO_PACKAGES$TEST_PACKAGES"
 deploy/setup/fetch-guest-kernel.sh .cache/guest-kernel
 deploy/setup/fetch-etcd.sh .cache/etcd
 deploy/setup/fetch-services.sh .cache/services
+deploy/setup/fetch-clients.sh .cache/clients bookworm
+deploy/setup/fetch-clients.sh .cache/clients trixie
 make_venv
 add_extra test || fail "pip could not install the tests' packages (above)"
-if [[ ${1-} == slow ]]; then
-    install_packages "$SLOW_PACKAGES"
+if [[ ${1-} == slow || ${1-} == release ]]; then
     deploy/setup/fetch-promtool.sh .cache/promtool
     deploy/setup/fetch-minio.sh .cache/minio
+fi
+if [[ ${1-} == release ]]; then
+    install_packages "$RELEASE_PACKAGES"
     deploy/setup/fetch-kubernetes.sh .cache/kubernetes
     add_extra browser || fail "pip could not install the browser tests' packages (above)"
 fi

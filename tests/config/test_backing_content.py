@@ -1,6 +1,6 @@
 """An adoption never cuts off a backing's data, and never keeps a replica that DRBD gave up.
 
-tests/e2e/test_from_drbd.py repeats the DRBD cases with metadata that DRBD wrote.
+tests/e2e/manual/test_from_drbd.py repeats the DRBD cases with metadata that DRBD wrote.
 """
 
 import itertools

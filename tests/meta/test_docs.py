@@ -27,23 +27,23 @@ PAGES = pages_matching(
 OPERATOR_PAGES = pages_matching("README.md", "docs/*.md", "docs/operations/*.md")
 #: The how-tos whose marked commands a test in `tests/e2e/` runs apart from the other pages.
 OWN_TESTS = {
-    "backup.md": "test_backup.py",
-    "bad-sectors.md": "test_renaming_and_sector_pages.py",
-    "certificates.md": "test_certificates.py",
-    "far-site.md": "test_far_site.py",
-    "grow.md": "test_cluster_guide.py",
-    "reload.md": "test_cluster_guide.py",
-    "renaming.md": "test_cluster_guide.py",
+    "backup.md": "manual/test_backup.py",
+    "bad-sectors.md": "manual/test_renaming_and_sector_pages.py",
+    "certificates.md": "network/test_certificates.py",
+    "far-site.md": "manual/test_far_site.py",
+    "grow.md": "manual/test_cluster_guide.py",
+    "reload.md": "manual/test_cluster_guide.py",
+    "renaming.md": "manual/test_cluster_guide.py",
     "snapshots.md": "snapshots/test_page.py",
-    "volumes.md": "test_cluster_guide.py",
-    "volumes-in-files.md": "test_cluster_guide.py",
+    "volumes.md": "manual/test_cluster_guide.py",
+    "volumes-in-files.md": "manual/test_cluster_guide.py",
 }
 #: The page for a pair without `replctl cluster`, and the tests that each run some of its sections.
 PAIR_PAGE = "docs/operations/pair.md"
 PAIR_TESTS = (
-    "test_readme_commands.py",
-    "test_certificates.py",
-    "test_renaming_and_sector_pages.py",
+    "manual/test_readme_commands.py",
+    "network/test_certificates.py",
+    "manual/test_renaming_and_sector_pages.py",
 )
 
 FENCE = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)

@@ -9,7 +9,7 @@ import pytest
 from repl.api.commands import SnapshotList
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.test_backups import backup
-from tests.e2e.test_verify import damage, verify
+from tests.e2e.verify.test_verify import damage, verify
 from tests.support import libnbd
 from tests.support.daemon import MIB, wait_for
 

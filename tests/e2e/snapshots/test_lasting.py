@@ -6,10 +6,10 @@ import signal
 import pytest
 
 from repl.api.commands import SnapshotCreate
+from tests.e2e.replication.test_power_loss import powered  # noqa: F401 (a fixture)
+from tests.e2e.replication.test_split_brain import demote, resolve, wait_split
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.steps import SIZE_BYTES, assert_on_both, create, marked, write
-from tests.e2e.test_power_loss import powered  # noqa: F401 (a fixture)
-from tests.e2e.test_split_brain import demote, resolve, wait_split
 from tests.support.daemon import MIB, wait_for
 
 slow = pytest.mark.slow

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from repl.link import preamble
-from tests.e2e.test_split_brain import write, write_apart
+from tests.e2e.replication.test_split_brain import write, write_apart
 from tests.e2e.web.browser import DESKTOP, PHONE, chromium, opened, sees
 from tests.support.certificates import make_certificates
 from tests.support.daemon import VolumeSpec, wait_for

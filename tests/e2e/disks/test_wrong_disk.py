@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.conftest import SMALL_BYTES
-from tests.e2e.test_disk_errors import has_failed
+from tests.e2e.disks.test_disk_errors import has_failed
 from tests.support.daemon import MIB, Node, VolumeSpec
 from tests.support.failing_disk import FailingDisk
 from tests.support.libnbd import load

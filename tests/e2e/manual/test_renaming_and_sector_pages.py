@@ -8,10 +8,10 @@ import sys
 
 import pytest
 
+from tests.e2e.disks.test_disk_errors import Faulty, faulty
 from tests.e2e.judging import sent_in_resyncs
 from tests.e2e.readme_blocks import Step, steps_in
-from tests.e2e.test_disk_errors import Faulty, faulty
-from tests.e2e.test_undo import write
+from tests.e2e.replication.test_undo import write
 from tests.support import libnbd
 from tests.support.cache_modes import cache_mode, default_cache_only  # noqa: F401 (a fixture)
 from tests.support.daemon import COMMAND_DEADLINE_S, MIB, ROOT

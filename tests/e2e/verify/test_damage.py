@@ -16,7 +16,7 @@ from tests.e2e.conftest import SMALL_BYTES
 from tests.e2e.forwarding.riding import ANY
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.e2e.snapshots.steps import connected
-from tests.e2e.test_verify import REPAIR, UNSAMPLED, damage, spans, verify
+from tests.e2e.verify.test_verify import REPAIR, UNSAMPLED, damage, spans, verify
 from tests.support import libnbd
 from tests.support.cache_modes import cache_mode, default_cache_only, in_modes  # noqa: F401 (a fixture)
 from tests.support.daemon import MIB, ROOT, VolumeSpec

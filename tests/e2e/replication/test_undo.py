@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.test_split_brain import demote, resolve, wait_split
+from tests.e2e.replication.test_split_brain import demote, resolve, wait_split
 from tests.support import libnbd
 from tests.support.cache_modes import cache_mode, default_cache_only, in_modes  # noqa: F401 (a fixture)
 from tests.support.daemon import MIB, Json, Node, VolumeSpec, wait_for

@@ -14,6 +14,13 @@ import pytest
 
 from repl import __version__
 from tests.e2e.readme_blocks import steps_of
+from tests.e2e.systemd.test_init_system import (
+    add_daemon,
+    config,
+    journal_shown,
+    monitors,
+    unit_property,
+)
 from tests.e2e.systemd_machine import (
     BUILD_DEADLINE_S,
     DEADLINE_S,
@@ -22,7 +29,6 @@ from tests.e2e.systemd_machine import (
     SystemdMachine,
     build_packages,
 )
-from tests.e2e.test_init_system import add_daemon, config, journal_shown, monitors, unit_property
 from tests.support import probes
 from tests.support.daemon import ROOT, wait_for
 

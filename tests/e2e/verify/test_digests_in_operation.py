@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.e2e.test_operators import fill
-from tests.e2e.test_verify import REPAIR, UNSAMPLED, damage, spans, verify
+from tests.e2e.replication.test_operators import fill
+from tests.e2e.verify.test_verify import REPAIR, UNSAMPLED, damage, spans, verify
 from tests.support.daemon import MIB, Node
 from tests.support.pair import Pair
 from tests.support.released import RELEASE_0_2, released_tree

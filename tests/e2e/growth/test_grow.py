@@ -10,8 +10,8 @@ import pytest
 
 from repl.store.metadata.dump import dump_json
 from tests.e2e.conftest import BLOCK_BYTES, SMALL_BYTES
+from tests.e2e.disks.test_wrong_disk import start_on_devices
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
-from tests.e2e.test_wrong_disk import start_on_devices
 from tests.support import libnbd
 from tests.support.attached import refusal
 from tests.support.daemon import MIB, ROOT, VolumeSpec

@@ -10,8 +10,8 @@ import pytest
 
 from tests.e2e import guest_image
 from tests.e2e.emulated import HOST, EmulatedMachine
-from tests.e2e.test_grow import grow
-from tests.e2e.test_kernel_nbd import MOUNT_POINT, Scenario
+from tests.e2e.growth.test_grow import grow
+from tests.e2e.mounts.test_kernel_nbd import MOUNT_POINT, Scenario
 
 SCRIPT = Path(__file__).with_name("grow_guest.py")
 GROWN_BYTES = 512 << 20

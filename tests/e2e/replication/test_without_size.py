@@ -5,8 +5,8 @@ import subprocess
 import pytest
 
 from tests.e2e.conftest import SMALL_BYTES
-from tests.e2e.test_grow import GROWN_BYTES, append_old_bytes, connect, stored_size
-from tests.e2e.test_wrong_disk import image_of, plug_in, start_on_devices
+from tests.e2e.disks.test_wrong_disk import image_of, plug_in, start_on_devices
+from tests.e2e.growth.test_grow import GROWN_BYTES, append_old_bytes, connect, stored_size
 from tests.support.daemon import MIB
 from tests.support.small_disk import needs_loop
 

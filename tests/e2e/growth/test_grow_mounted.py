@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from tests.e2e.test_grow import grow
+from tests.e2e.growth.test_grow import grow
 from tests.support.attached import (
     BY_FUSE,
     FileWriter,

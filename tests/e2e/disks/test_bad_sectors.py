@@ -7,8 +7,8 @@ import random
 import pytest
 
 from repl.core.state.sectors import ERRORS_MAX
+from tests.e2e.disks.test_disk_errors import LOAD, Faulty, faulty, has_failed, read_somewhere
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
-from tests.e2e.test_disk_errors import LOAD, Faulty, faulty, has_failed, read_somewhere
 from tests.support import libnbd
 from tests.support.cache_modes import cache_mode, in_modes  # noqa: F401 (a fixture)
 from tests.support.daemon import MIB

@@ -11,8 +11,8 @@ from repl.api.client import Client
 from repl.api.commands import Grow
 from repl.vocabulary.errors import Refused
 from tests.e2e.conftest import SMALL_BYTES
-from tests.e2e.test_grow import GROWN_BYTES, append_old_bytes, connect, grow, stored_size
-from tests.e2e.test_wrong_disk import image_of, plug_in
+from tests.e2e.disks.test_wrong_disk import image_of, plug_in
+from tests.e2e.growth.test_grow import GROWN_BYTES, append_old_bytes, connect, grow, stored_size
 from tests.support.attached import refusal
 from tests.support.daemon import MIB
 from tests.support.released import RELEASE_0_2, released_tree

@@ -11,7 +11,7 @@ import pytest
 
 from tests.e2e.conftest import SMALL_BYTES
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
-from tests.e2e.test_operators import fill
+from tests.e2e.replication.test_operators import fill
 from tests.support.cache_modes import cache_mode, default_cache_only, in_modes  # noqa: F401 (a fixture)
 from tests.support.daemon import MIB, Json, Node, VolumeSpec
 from tests.support.failing_disk import FailingDisk

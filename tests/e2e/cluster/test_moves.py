@@ -13,8 +13,8 @@ from repl.store.metadata.commit import Metadata
 from repl.store.metadata.file import metadata_path, open_for_reading
 from tests.e2e.conftest import SMALL_BYTES
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
-from tests.e2e.test_damage import assert_unreadable, start_covered
-from tests.e2e.test_verify import UNSAMPLED, damage, verify
+from tests.e2e.verify.test_damage import assert_unreadable, start_covered
+from tests.e2e.verify.test_verify import UNSAMPLED, damage, verify
 from tests.support.daemon import Node, VolumeSpec
 from tests.support.etcd import Voters, wait_ready
 from tests.support.ledger import Ledger

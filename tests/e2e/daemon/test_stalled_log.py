@@ -11,8 +11,8 @@ import sys
 import pytest
 
 from repl.node.worker.main import EXIT_BUG
+from tests.e2e.daemon.test_background_failures import WORKER, broken
 from tests.e2e.failover_checks import events
-from tests.e2e.test_background_failures import WORKER, broken
 from tests.support.attached import BY_FUSE, attaching_pair, frozen, traces_of
 from tests.support.daemon import MIB, ROOT, wait_for
 from tests.support.probes import not_root

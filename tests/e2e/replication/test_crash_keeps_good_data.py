@@ -15,7 +15,7 @@ from tests.e2e.crash_scene import (
     watching_disk_state,
 )
 from tests.e2e.judging import WIRE_OVERHEAD, sent_in_resyncs
-from tests.e2e.test_verify import REPAIR, spans, verify
+from tests.e2e.verify.test_verify import REPAIR, spans, verify
 from tests.support.daemon import MIB, Node, process_group_members, wait_for
 from tests.support.etcd import resume_failover
 from tests.support.scatter import ScatteringClient, client_of, judge_written

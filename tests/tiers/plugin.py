@@ -1,0 +1,117 @@
+"""The pytest plugin that marks each test with its tier, and provides `--part` and `--journal`."""
+
+import argparse
+import contextlib
+import fcntl
+import itertools
+import os
+import re
+import shutil
+import tempfile
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.support.patience import PATIENCE
+from tests.tiers import durations, rules
+from tests.tiers.journal import Journal, name_of, passed_in
+
+#: A test's timeout only ends a hang. It allows for a machine that is this much slower.
+BUSY_FACTOR = 50
+SLOW_TIMEOUT_FACTOR = 3
+#: What the first process tells xdist's workers: the tests that have passed, and a folder for locks.
+SHARED = pytest.StashKey[dict]()
+
+
+def parse_part(text):
+    """Return the two numbers of `2/6`. Raises argparse.ArgumentTypeError."""
+    match = re.fullmatch(r"(\d+)/(\d+)", text)
+    if match is None or not 1 <= int(match[1]) <= int(match[2]):
+        raise argparse.ArgumentTypeError(f"{text!r} is no part like 2/6")
+    return int(match[1]), int(match[2])
+
+
+def pytest_addoption(parser):
+    parser.addoption("--part", type=parse_part, metavar="2/6", help="run this share of the tests")
+    parser.addoption(
+        "--journal", type=Path, help="record results here, and leave out what it shows as passed"
+    )
+
+
+def pytest_configure(config):
+    for tier in rules.TIERS:
+        config.addinivalue_line("markers", f"tier_{tier}: set by tests/tiers/rules.py")
+    config.addinivalue_line("markers", "alone: set by tests/tiers/rules.py")
+    if hasattr(config, "workerinput"):
+        config.stash[SHARED] = config.workerinput["tiers"]
+        return
+    journal, locks = config.option.journal, tempfile.mkdtemp(prefix="repl-cores-")
+    config.add_cleanup(lambda: shutil.rmtree(locks))
+    config.stash[SHARED] = {"passed": set(passed_in(journal) if journal else ()), "locks": locks}
+    if journal:
+        config.pluginmanager.register(Journal(journal))
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_configure_node(node):
+    node.workerinput["tiers"] = node.config.stash[SHARED]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config, items):
+    recorded, expected_s = durations.recorded(), {}
+    for item in items:
+        name, is_slow = name_of(item.nodeid), bool(item.get_closest_marker("slow"))
+        tier = rules.tier_of(name, is_slow, recorded.get(name, 0))
+        expected_s[name] = recorded.get(name, rules.UNRECORDED_S[tier])
+        item.add_marker(f"tier_{tier}")
+        if name.startswith(rules.ALONE):
+            item.add_marker("alone")
+        timeout_s = _timeout_s(item, is_slow, expected_s[name])
+        item.add_marker(pytest.mark.timeout(PATIENCE * timeout_s), append=False)
+    yield  # `-m` and `-k` select here
+    number, count = config.option.part or (1, 1)
+    names = [name_of(item.nodeid) for item in items]
+    # Passed tests count here too, so that a resumed part has the tests of the interrupted one.
+    parts = rules.divide({name: expected_s[name] for name in names}, count)
+    wanted = {name for name in names if parts[name] == number} - config.stash[SHARED]["passed"]
+    config.hook.pytest_deselected(items=[it for it in items if name_of(it.nodeid) not in wanted])
+    items[:] = [item for item in items if name_of(item.nodeid) in wanted]
+
+
+def _timeout_s(item, is_slow, expected_s):
+    if own := item.get_closest_marker("timeout"):
+        return own.args[0]
+    usual_s = float(item.config.getoption("timeout") or item.config.getini("timeout") or 0)
+    slow_s = SLOW_TIMEOUT_FACTOR * usual_s
+    return slow_s if is_slow or BUSY_FACTOR * expected_s > usual_s else usual_s
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_protocol(item):
+    """Run at most one cluster to a core. The wait counts for neither duration nor timeout."""
+    if not name_of(item.nodeid).startswith(rules.CLUSTERS):
+        return (yield)
+    with _own_core(Path(item.config.stash[SHARED]["locks"])):
+        return (yield)
+
+
+@contextlib.contextmanager
+def _own_core(locks):
+    for core in itertools.cycle(os.sched_getaffinity(0)):
+        with (locks / str(core)).open("w") as lock:
+            try:
+                fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                time.sleep(0.1)
+                continue
+            yield
+            return
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_sessionfinish(session):
+    may_be_empty = session.config.option.part or session.config.stash[SHARED]["passed"]
+    if may_be_empty and session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+        session.exitstatus = pytest.ExitCode.OK

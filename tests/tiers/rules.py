@@ -1,0 +1,100 @@
+"""The tier and the part of each test.
+
+A test's name is its pytest id without `tests/`. The lists here hold beginnings of names.
+"""
+
+from collections import Counter
+
+QUICK, CI, ALL, RELEASE = TIERS = ("quick", "ci", "all", "release")
+#: A test that takes this long leaves `make test`.
+QUICK_S = 0.5
+#: What a test without a recorded duration counts for in the balance of the parts.
+UNRECORDED_S = {QUICK: 0.05, CI: 0.5, ALL: 10.0, RELEASE: 60.0}
+
+#: In `make test` however long they take, unless they are marked `slow`.
+SMOKE = (
+    "core/test_scripts.py",
+    "e2e/replication/test_crashes.py::test_primary_killed_and_the_other_promoted_loses_nothing",
+    "e2e/replication/test_first_sync.py::test_fresh_pair_needs_no_resync",
+    "e2e/network/test_peer_tls.py::test_encrypted_pair_fails_over_and_resyncs",
+    "e2e/manual/test_cluster_guide.py::test_readme_leads_to_a_mounted_volume_that_fails_over",
+    "e2e/services/test_services.py::test_filesystem_is_made_as_status_says",
+    "e2e/cluster/test_commands.py::test_a_volume_is_created_changed_and_deleted",
+    "e2e/forwarding/test_riding_through.py::test_client_on_the_secondary_writes_through",
+    "e2e/snapshots/test_rollback.py::test_a_rollback_changes_both_replicas",
+    "e2e/snapshots/test_backups.py::test_a_mounted_backup_has_the_files",
+    "interop/test_qemu.py::test_qemu_io_writes_data_that_looks_like_requests",
+)
+#: Not in `make test` however quick they are: they start daemons or need a compiler.
+NEVER_QUICK = ("e2e/", "interop/", "deploy/test_compile.py")
+#: The slow tests that CI runs: the five guarantees, and each feature under faults.
+GUARDS = (
+    "e2e/failover/test_failover.py",
+    "e2e/replication/test_power_loss.py",
+    "e2e/disks/test_wrong_disk.py",
+    "compat/test_mixed_pair.py",
+    "sim/test_mutants.py",
+    "e2e/snapshots/test_lasting.py::test_snapshots_outlive_the_loss_of_both_machines_power",
+    "e2e/snapshots/test_rollback.py::test_the_peer_finishes_an_interrupted_rollback",
+    "e2e/snapshots/test_standby.py::test_an_interrupted_restore_is_undone",
+    "e2e/snapshots/test_damage.py::test_a_backup_takes_a_damaged_block_from_the_peer",
+    "e2e/verify/test_damage.py::test_a_heal_undoes_no_write",
+    "e2e/verify/test_damage.py::test_a_crash_under_writes_and_a_verify_accuses_nothing",
+    "e2e/cluster/test_moves.py::test_a_frozen_newcomer_holds_no_client_back",
+    "e2e/cluster/test_moves.py::test_a_dead_primary_is_replaced",
+    "e2e/holder/test_catalogue.py",
+)
+#: Their slow tests keep both cores busy, and beside other tests their commands time out.
+ALONE = (
+    "e2e/systemd/test_init_system.py",
+    "e2e/systemd/test_cluster_systemd.py",
+    "e2e/systemd/test_debian_package.py",
+)
+#: Their slow tests run once a release.
+FOR_RELEASE = (
+    *ALONE,
+    "e2e/mounts/test_kernel_nbd.py",
+    "e2e/growth/test_grow_kernel_nbd.py",
+    "e2e/manual/test_from_drbd.py",
+    "e2e/recipes/test_virtual_machine.py",
+    "e2e/csi/test_pods.py",
+    "e2e/web/test_browser.py",
+    "e2e/web/test_cluster_page.py",
+    "deploy/test_pip.py",
+)
+#: The tests of each share an emulated machine or a package, which every part would build again.
+UNDIVIDED = (
+    "e2e/systemd/test_debian_package.py",
+    "e2e/systemd/test_init_system.py",
+    "e2e/mounts/test_kernel_nbd.py",
+)
+#: These start etcd or Pacemaker, whose leases expire on a crowded core.
+CLUSTERS = ("e2e/cluster/", "e2e/csi/", "e2e/failover/", "e2e/pacemaker/", "e2e/recipes/")
+
+
+def tier_of(name, is_slow, duration_s):
+    """Return the one tier of a test. `duration_s` is 0 if none is recorded."""
+    is_long = duration_s >= QUICK_S
+    if name.startswith("bench/") and (is_slow or is_long):
+        return RELEASE
+    if is_slow:
+        return CI if name.startswith(GUARDS) else RELEASE if name.startswith(FOR_RELEASE) else ALL
+    if name.startswith(SMOKE):
+        return QUICK
+    return CI if is_long or name.startswith(NEVER_QUICK) else QUICK
+
+
+def divide(durations_s, count):
+    """Return the part of each test, from 1 to `count`, so that all take about equally long."""
+    groups = {
+        name: name.partition("::")[0] if name.startswith(UNDIVIDED) else name
+        for name in sorted(durations_s)
+    }
+    weights_s = Counter()
+    for name, group in groups.items():
+        weights_s[group] += durations_s[name]
+    loads_s, parts = dict.fromkeys(range(1, count + 1), 0.0), {}
+    for group, weight_s in weights_s.most_common():
+        parts[group] = min(loads_s, key=loads_s.get)
+        loads_s[parts[group]] += weight_s
+    return {name: parts[group] for name, group in groups.items()}

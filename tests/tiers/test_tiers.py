@@ -1,0 +1,67 @@
+"""No test falls between the tiers, the parts, or an interrupted run and its continuation."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.tiers import durations, rules
+
+SAMPLE = """
+import os, pathlib, pytest
+
+@pytest.fixture
+def resource(name):
+    yield
+    assert name != "teardown" or os.path.exists("fixed")
+
+@pytest.mark.parametrize("name", ["good", "bad", "teardown", "skipped", "interrupted", "later"])
+def test_it(name, resource):
+    with open("ran", "a") as ran:
+        print(name, file=ran)
+    if not os.path.exists("fixed"):
+        assert name != "bad"
+        if name == "skipped":
+            pytest.skip()
+        if name == "interrupted":
+            raise KeyboardInterrupt
+"""
+
+
+@pytest.fixture
+def run(tmp_path):
+    (tmp_path / "test_sample.py").write_text(SAMPLE)
+
+    def run(*options):
+        (tmp_path / "ran").write_text("")
+        command = [sys.executable, "-m", "pytest", "-p", "tests.tiers.plugin", *options]
+        environment = os.environ | {"PYTHONPATH": str(durations.TESTS.parent)}
+        done = subprocess.run(command, cwd=tmp_path, env=environment, check=False)
+        return done.returncode, sorted((tmp_path / "ran").read_text().split())
+
+    return run
+
+
+def test_resumed_run_has_what_did_not_pass(run, tmp_path):
+    assert run("--journal=j")[0] == pytest.ExitCode.INTERRUPTED
+    (tmp_path / "fixed").touch()
+    assert run("--journal=j", "-n2") == (0, ["bad", "interrupted", "later", "skipped", "teardown"])
+    assert run("--journal=j") == (0, [])
+
+
+def test_parts_together_run_each_test_once(run, tmp_path):
+    (tmp_path / "fixed").touch()
+    first, second = (run(f"--part={number}/2")[1] for number in (1, 2))
+    assert len(first) == len(second) == 3 and len({*first, *second}) == 6
+
+
+def test_parts_are_balanced_and_keep_a_shared_machine_together():
+    one, other = (f"{rules.UNDIVIDED[0]}::test_{name}" for name in "ab")
+    parts = rules.divide({one: 5, other: 5, "long": 9, "x": 3, "y": 3, "z": 3}, 3)
+    assert parts == {one: 1, other: 1, "long": 2, "x": 3, "y": 3, "z": 3}
+
+
+def test_rules_name_only_tests_that_exist():
+    names = (*rules.SMOKE, *rules.NEVER_QUICK, *rules.GUARDS, *rules.FOR_RELEASE, *rules.CLUSTERS)
+    assert [name for name in (*names, *rules.UNDIVIDED) if not durations.exists(name)] == []
