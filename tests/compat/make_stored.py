@@ -1,10 +1,14 @@
 """Make the fixtures in `stored/`: `python -m tests.compat.make_stored`, as root.
 
 Runs a pair of each release into each state, and keeps the files that `stored_files.py` lists. It
-also keeps the directories that `replctl cluster init` writes. Run it only to add a state: existing
-fixtures are left alone, because they stand for data on users' disks.
+also keeps the directories that `replctl cluster init` writes, and a whole cluster
+(`stored_cluster.py`).
+
+Run it only to add a state: existing fixtures are left alone, because they
+stand for data on users' disks.
 """
 
+import itertools
 import json
 import random
 import subprocess
@@ -13,12 +17,13 @@ import tarfile
 import tempfile
 from pathlib import Path
 
+from tests.compat import stored_cluster
 from tests.compat.stored_files import STORED, Stored, metadata_of, undo_file_of
 from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.libnbd import load
 from tests.support.pair import Pair
 from tests.support.rebooting import give_own_boot_ids
-from tests.support.released import RELEASE_0_1, RELEASE_0_2, released_tree
+from tests.support.released import RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, released_tree
 from tests.support.scatter import client_of
 from tests.support.sparse import BLOCK_BYTES, differing, read_blocks
 
@@ -141,6 +146,7 @@ STATES = {
     RELEASE_0_1: _OF_EVERY_RELEASE,
     RELEASE_0_2: _OF_EVERY_RELEASE
     | {wide_intents: LARGE_BYTES, long_recovery: LARGE_BYTES, undo: SMALL_BYTES},
+    RELEASE_0_3: _OF_EVERY_RELEASE | {undo: SMALL_BYTES},
 }
 
 
@@ -182,6 +188,9 @@ def make_cluster(release, name):
         folder = Path(temporary) / "cluster"
         command = [sys.executable, "-m", "repl.cli.main", "cluster", "init", folder]
         subprocess.run([*command, *CLUSTERS[name]], cwd=released_tree(release), check=True)
+        if release != RELEASE_0_2 and name == "witness":
+            added = [*command[:-2], "add", "gamma=192.0.2.5", "--dir", folder]
+            subprocess.run(added, cwd=released_tree(release), check=True)
         with tarfile.open(cluster_archive(release, name), "w:gz") as archive:
             archive.add(folder, folder.name)
 
@@ -191,9 +200,11 @@ def main():
         for reach, size_bytes in states.items():
             if not (stored := Stored(release, reach.__name__)).folder.exists():
                 make_state(stored, reach, size_bytes)
-    for name in CLUSTERS:
-        if not cluster_archive(RELEASE_0_2, name).exists():
-            make_cluster(RELEASE_0_2, name)
+    for release, name in itertools.product((RELEASE_0_2, RELEASE_0_3), CLUSTERS):
+        if not cluster_archive(release, name).exists():
+            make_cluster(release, name)
+    if not stored_cluster.archive_of(RELEASE_0_3).exists():
+        stored_cluster.make(RELEASE_0_3)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The cluster directories that release 0.2 wrote still serve the `replctl cluster` commands.
+"""The cluster directories that the releases wrote still serve the `replctl cluster` commands.
 
 The commands see a clock that a test sets, so the real date does not matter.
 """
@@ -14,17 +14,17 @@ from repl.config.settings import load_config
 from repl.tls.ca import check_issued, names_of_pem, validity_of_pem
 from tests.compat.make_stored import CLUSTERS, cluster_archive
 from tests.support.cluster import contents, done, refusal
-from tests.support.released import RELEASE_0_2
+from tests.support.released import RELEASE_0_2, RELEASE_0_3
 
 NODES = ("alpha", "beta")
 
 
-@pytest.fixture
-def unpack(tmp_path, monkeypatch):
+@pytest.fixture(params=[RELEASE_0_2, RELEASE_0_3])
+def unpack(request, tmp_path, monkeypatch):
     """Return a function that unpacks a stored directory, so many days after it was written."""
 
     def unpack(name, days=1):
-        archive = cluster_archive(RELEASE_0_2, name)
+        archive = cluster_archive(request.param, name)
         subprocess.run(["tar", "--no-same-owner", "-xpf", archive, "-C", tmp_path], check=True)
         folder = tmp_path / "cluster"
         written, _ = validity_of_pem((folder / "nodes/ca.crt").read_bytes())

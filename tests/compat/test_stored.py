@@ -19,21 +19,22 @@ from tests.store.power_loss_disk import PowerLossDisk
 from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.pair import Pair
 from tests.support.rebooting import give_own_boot_ids
-from tests.support.released import RELEASE_0_1, RELEASE_0_2, released_tree
+from tests.support.released import RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, released_tree
 from tests.support.scatter import client_of
 from tests.support.sparse import BLOCK_BYTES, differing, read_blocks
 
 #: The metadata format of each release.
-FORMATS = {RELEASE_0_1: 1, RELEASE_0_2: 3}
+FORMATS = {RELEASE_0_1: 1, RELEASE_0_2: 3, RELEASE_0_3: 8}
 _OF_EVERY_RELEASE = {
     "clean": ([], []),
     "crashed": ([0, 6 * MIB], []),
     "peer_behind": ([], [MIB, 7 * MIB]),
     "split_brain": ([], [MIB, 4 * MIB]),
 }
-WIDE_INTENTS, LONG_RECOVERY, UNDO = (
-    Stored(RELEASE_0_2, state) for state in ("wide_intents", "long_recovery", "undo")
+WIDE_INTENTS, LONG_RECOVERY = (
+    Stored(RELEASE_0_2, state) for state in ("wide_intents", "long_recovery")
 )
+UNDOS = [Stored(release, "undo") for release in (RELEASE_0_2, RELEASE_0_3)]
 #: Fixture → some offsets of alpha's intents, and of its dirty bitmap for beta.
 FIXTURES = {
     **{
@@ -43,7 +44,7 @@ FIXTURES = {
     },
     WIDE_INTENTS: (IN_FLIGHT, []),
     LONG_RECOVERY: (IN_FLIGHT, []),
-    UNDO: ([], []),
+    **dict.fromkeys(UNDOS, ([], [])),
 }
 #: Those that were not closed cleanly, so that it matters whether the machines have rebooted since.
 CRASHED = (*(Stored(release, "crashed") for release in FORMATS), WIDE_INTENTS, LONG_RECOVERY)
@@ -153,17 +154,18 @@ def test_daemons_serve_the_stored_volume(stored, boot):
         assert all("METADATA_DAMAGED" not in node.log_text() for node in pair.nodes)
 
 
-def test_stored_undo_version_reads_back_and_stays_whole_under_new_writes():
-    with restored(UNDO) as pair:
+@pytest.mark.parametrize("stored", UNDOS, ids=str)
+def test_stored_undo_version_reads_back_and_stays_whole_under_new_writes(stored):
+    with restored(stored) as pair:
         pair.start()
         serve_from_alpha(pair)
         # One range that the undo file has saved, and two that it must save now.
         write(pair.alpha, "after the upgrade", 4 * MIB, 3 * MIB, 2 * MIB)
         image = pair.folder / "discarded.img"
         pair.beta.ctl_ok("undo", "image", "r0", str(image))
-        assert image.stat().st_size == UNDO.size_bytes
-        assert differing(read_blocks(image), UNDO.blocks("discarded")) == []
-        assert differing(UNDO.blocks("beta"), UNDO.blocks("discarded"))
+        assert image.stat().st_size == stored.size_bytes
+        assert differing(read_blocks(image), stored.blocks("discarded")) == []
+        assert differing(stored.blocks("beta"), stored.blocks("discarded"))
 
 
 def bitmaps_of(loaded):

@@ -202,6 +202,7 @@ class Node:
     run_folder: Path | None = None
     #: The checkout whose `repld` and `replctl` are run.
     root: Path = ROOT
+    python: str = sys.executable
     process: subprocess.Popen[bytes] | None = None
     #: Every process group this node ever had; all of them must be empty at the end.
     groups: list[int] = field(default_factory=list)
@@ -315,7 +316,7 @@ class Node:
         if self.place.network_of_pid is not None:
             # The network only: files, and so the control and NBD sockets, stay in reach.
             enter = ["nsenter", "-t", str(self.place.network_of_pid), "-n"]
-        return [*enter, sys.executable, "-m", "repl.node.main", "--config", str(self.config_path)]
+        return [*enter, self.python, "-m", "repl.node.main", "--config", str(self.config_path)]
 
     def wait_answering(self) -> None:
         def answers() -> bool:
@@ -433,7 +434,7 @@ class Node:
         self, *arguments: str, deadline_s: float = COMMAND_DEADLINE_S
     ) -> subprocess.CompletedProcess[str]:
         """Run `replctl` against this node and return what it said, whatever it was."""
-        command = [sys.executable, "-m", "repl.cli.main", "--socket", str(self.control), *arguments]
+        command = [self.python, "-m", "repl.cli.main", "--socket", str(self.control), *arguments]
         return finish(start(command, cwd=self.root, **CAPTURED), deadline_s)
 
     def ctl_ok(self, *arguments: str) -> str:

@@ -33,6 +33,7 @@ GUARDS = (
     "e2e/replication/test_power_loss.py",
     "e2e/disks/test_wrong_disk.py",
     "compat/test_mixed_pair.py",
+    "compat/test_mixed_cluster.py",
     "sim/test_mutants.py",
     "e2e/snapshots/test_lasting.py::test_snapshots_outlive_the_loss_of_both_machines_power",
     "e2e/snapshots/test_rollback.py::test_the_peer_finishes_an_interrupted_rollback",
@@ -49,6 +50,7 @@ ALONE = (
     "e2e/systemd/test_init_system.py",
     "e2e/systemd/test_cluster_systemd.py",
     "e2e/systemd/test_debian_package.py",
+    "deploy/test_systems.py",
 )
 #: Their slow tests run once a release.
 FOR_RELEASE = (
