@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import sys
 from pathlib import Path
 
@@ -32,6 +33,10 @@ sys.dont_write_bytecode = False
 os.environ["SSL_CERT_FILE"] = os.devnull
 # With more threads, each idle etcd voter spends processor time on looking for work.
 os.environ["GOMAXPROCS"] = "1"
+
+# A shell starts a background job with SIGINT ignored. The programs that tests interrupt would
+# inherit that.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # `replctl` wraps its text at $COLUMNS. pytest loads readline, which sets that past `os.environ`.
 os.environ.pop("COLUMNS", None)

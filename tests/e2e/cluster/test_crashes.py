@@ -16,7 +16,7 @@ from tests.support.daemon import wait_for
 from tests.support.lab_cluster import ClusterLab
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import RestingClient
-from tests.support.listing import DEADLINE_S, ctl, judge_cluster, listed, wait_healthy
+from tests.support.listing import DEADLINE_S, ctl, judge_cluster, listed, wait_healthy, wait_listed
 from tests.support.probes import no_network_namespaces
 
 pytestmark = [
@@ -126,7 +126,7 @@ class Import(Order):
         for node, peer in (("alpha", "beta"), ("beta", "alpha")):
             ctl(self.lab.node(node), "volume", "create", "db", "--size=4MiB", f"--peer={peer}")
         self.add("db")
-        wait_for(lambda: listed(self.asked, "db")["level"] == "ok", what="both report it")
+        wait_listed(self.asked, "db", lambda volume: volume["level"] == "ok")
         return ("import", "db"), self.pair_of()[:1]
 
     def check(self, volumes):
