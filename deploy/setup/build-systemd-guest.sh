@@ -46,16 +46,9 @@ flock 9
 ((EUID == 0)) || fail "only root can build the test machine:  sudo $0 $folder $suite"
 command -v debootstrap >/dev/null || fail "debootstrap is missing:  make setup"
 
-debian_mirror() {
-    # shellcheck disable=SC2016  # apt expands it
-    apt-get indextargets --format '$(REPO_URI)' 'Origin: Debian' 'Label: Debian' | sed -n 1p
-}
-
 install_debian() {
     local mirror
-    [[ -n $(debian_mirror) ]] || "$(dirname "$0")/await-apt.sh" apt-get -q update
-    mirror=$(debian_mirror)
-    [[ -n $mirror ]] || fail "apt knows no Debian mirror on this machine"
+    mirror=$("$(dirname "$0")/debian-mirror.sh")
     eval "$(apt-config shell http_proxy Acquire::http::Proxy https_proxy Acquire::https::Proxy)"
     export http_proxy https_proxy
     # In a mount namespace, so that an interrupted run leaves no /proc mounted in the tree.

@@ -29,11 +29,6 @@ exec 9>"$folder/lock"
 flock 9
 [[ -f $folder/complete && $(<"$folder/complete") == "$stamp" ]] && exit 0
 
-debian_mirror() {
-    # shellcheck disable=SC2016  # apt expands it
-    apt-get indextargets --format '$(REPO_URI)' 'Origin: Debian' 'Label: Debian' | sed -n 1p
-}
-
 # With an empty status file, apt fetches every library, down to libc.
 private_apt() {
     apt-get -q -o Dir::Etc::SourceList="$work/sources.list" -o Dir::Etc::SourceParts=- \
@@ -44,8 +39,7 @@ private_apt() {
 
 download() {
     local keys=/usr/share/keyrings/debian-archive-keyring.gpg
-    [[ -n $(debian_mirror) ]] || "$(dirname "$0")/await-apt.sh" apt-get -q update
-    echo "deb [signed-by=$keys] $(debian_mirror) $suite main" >"$work/sources.list"
+    echo "deb [signed-by=$keys] $("$(dirname "$0")/debian-mirror.sh") $suite main" >"$work/sources.list"
     : >"$work/status"
     private_apt update &&
         private_apt -y install --download-only --no-install-recommends "${PACKAGES[@]}"

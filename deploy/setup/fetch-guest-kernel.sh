@@ -59,7 +59,9 @@ mkdir "$work/files"
 dpkg-deb --fsys-tarfile "${given[0]}" | tar -x -C "$work/files"
 rm -rf "$folder/modules"
 mkdir "$folder/modules"
-find "$work/files/lib/modules" -regextype posix-extended -regex ".*$MODULES" \
+# Debian 13 has them under /usr, and compressed.
+find "$work/files" -regextype posix-extended -regex ".*${MODULES%$}(\.xz)?" \
     -exec cp -t "$folder/modules" {} +
+find "$folder/modules" -name '*.xz' -exec unxz {} +
 cp "$work"/files/boot/vmlinuz-* "$folder/vmlinuz"
 echo "$MODULES" >"$folder/complete"

@@ -12,7 +12,7 @@ readonly PACKAGES=(
     corosync pacemaker pacemaker-cli-utils resource-agents crmsh pcs
     libxml2-utils kmod psmisc iputils-arping
     nfs-ganesha nfs-ganesha-vfs rpcbind libnfs-utils samba smbclient
-    tgt libiscsi-bin qemu-block-extra postgresql-15 postgresql-client-15 drbd-utils
+    tgt libiscsi-bin qemu-block-extra postgresql postgresql-client drbd-utils
 )
 
 say() { printf 'set-up: %s\n' "$*" >&2; }

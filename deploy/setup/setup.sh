@@ -4,7 +4,7 @@
 #   setup.sh demo    the project (editable, in .venv), the Debian packages of the demo, etcd in .cache
 #   setup.sh         also the tests' packages; in .cache a kernel, NBD clients, Pacemaker and the recipes' servers
 #   setup.sh slow    also promtool and MinIO in .cache
-#   setup.sh release also those, Chromium and its driver for Python, and Kubernetes in .cache
+#   setup.sh release also those, Chromium, and in .cache Kubernetes and conda-forge's Python and etcd
 #   setup.sh bench   also the servers that the benchmarks compare with, and their plotting tools
 #   setup.sh deb     only the tools that build the Debian package
 #   setup.sh fuzz    also the coverage-guided fuzzer
@@ -53,6 +53,8 @@ nftables        nft
 libfaketime     /usr/lib/*/faketime/libfaketimeMT.so.1
 systemd         systemd-analyze
 debootstrap     debootstrap
+xz-utils        unxz
+procps          ps
 groff-base      groff
 gcc             gcc
 libc6-dev       /usr/include/stdlib.h
@@ -204,10 +206,12 @@ make_venv
 add_extra test || fail "pip could not install the tests' packages (above)"
 if [[ ${1-} == slow || ${1-} == release ]]; then
     deploy/setup/fetch-promtool.sh .cache/promtool
-    deploy/setup/fetch-minio.sh .cache/minio
+    deploy/setup/fetch-conda.sh .cache/minio minio-server minio
 fi
 if [[ ${1-} == release ]]; then
     install_packages "$RELEASE_PACKAGES"
+    deploy/setup/fetch-conda.sh .cache/conda-python python python3
+    deploy/setup/fetch-conda.sh .cache/conda-etcd etcd etcd
     deploy/setup/fetch-kubernetes.sh .cache/kubernetes
     add_extra browser || fail "pip could not install the browser tests' packages (above)"
 fi

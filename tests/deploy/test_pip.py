@@ -2,6 +2,8 @@
 
 Only the newest Python's wheel is compiled, because that takes minutes. The other two ways build a
 wheel too, and the rest of the tests meet the compiled code on the oldest.
+
+The newest Python also runs a whole cluster, with conda-forge's etcd if the set-up has fetched it.
 """
 
 import glob
@@ -16,8 +18,10 @@ from pathlib import Path
 import pytest
 
 from repl import __version__
-from tests.support import libnbd
+from tests.support import etcd, libnbd
 from tests.support.daemon import MIB, ROOT, Node, VolumeSpec
+from tests.support.nodes import Nodes
+from tests.support.tour import take_tour
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -40,7 +44,11 @@ def pythons():
     """Return this machine's supported interpreters, by their versions."""
     pyenv = os.environ.get("PYENV_ROOT", Path.home() / ".pyenv")
     found = {}
-    for folder in (f"{pyenv}/versions/*/bin", *os.get_exec_path()):
+    for folder in (
+        ROOT / ".cache/conda-python/bin",
+        f"{pyenv}/versions/*/bin",
+        *os.get_exec_path(),
+    ):
         for program in glob.glob(f"{folder}/python3.[1-9][0-9]"):
             if not subprocess.run(
                 [program, "-c", "import ensurepip"], capture_output=True
@@ -72,7 +80,9 @@ def checkout(tmp_path):
 
 
 @pytest.mark.parametrize(("choose", "way"), [(min, "checkout"), (min, "git"), (max, "wheel")])
-def test_installation_serves_a_volume_without_the_checkout(checkout, tmp_path, choose, way):
+def test_installation_serves_a_volume_without_the_checkout(
+    checkout, tmp_path, choose, way, monkeypatch
+):
     found = pythons()
     run(found[choose(found)], "-m", "venv", "venv", cwd=tmp_path)
     pip, replctl = (tmp_path / "venv/bin" / name for name in ("pip", "replctl"))
@@ -125,3 +135,10 @@ def test_installation_serves_a_volume_without_the_checkout(checkout, tmp_path, c
         assert node.stop() == 0
     finally:
         node.clean_up()
+    if is_compiled:
+        if (other_etcd := ROOT / ".cache/conda-etcd/bin/etcd").exists():
+            monkeypatch.setattr(etcd, "ETCD", other_etcd)
+        with Nodes.make(3, tls=True, lease_s=2) as nodes:
+            for node in nodes:
+                node.root, node.python = tmp_path, str(tmp_path / "venv/bin/python")
+            take_tour(nodes)

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.daemon import wait_for
 
-PROGRAM = Path(__file__).resolve().parents[2] / ".cache/minio/minio"
+PROGRAM = Path(__file__).resolve().parents[2] / ".cache/minio/bin/minio"
 HEALTH = "/minio/health/cluster"
 BUCKET = "backups"
 USER = "test-user-4711"
@@ -30,7 +30,7 @@ def credentials(port):
 def prepare(folder, address, user=USER, secret=SECRET):
     """Make the bucket in `folder`. Return the command and the environment of its server."""
     if not PROGRAM.exists():
-        pytest.skip("needs MinIO:  deploy/setup/fetch-minio.sh .cache/minio")
+        pytest.skip("needs MinIO:  deploy/setup/setup.sh slow")
     (folder / "minio" / BUCKET).mkdir(parents=True)
     environment = {
         "HOME": str(folder),
