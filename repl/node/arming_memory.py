@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from repl.core.model.failover import PACEMAKER, Arming, FailoverPolicy, LogPosition
+from repl.system import memory_files
 
 #: An `Arming` up to its position. Without a position, the last five numbers are 0.
 _LAYOUT: Final = struct.Struct("=Q?Q?5Q")
@@ -30,7 +31,7 @@ _SIZE_BYTES: Final = _LAYOUT.size + _RESTART_LAYOUT.size
 
 def create() -> int:
     """Return the descriptor of a new, empty memory. Raises OSError."""
-    return os.memfd_create("repl-arming")
+    return memory_files.create("repl-arming")
 
 
 def load(fd: int) -> Arming | None:
@@ -80,7 +81,7 @@ def _open_on_tmpfs(path: Path, size_bytes: int) -> int:
     """Open the file with its space reserved. Raises OSError, also if it would be on a disk."""
     probe = os.open(path.parent.parent, os.O_TMPFILE | os.O_RDWR, 0o600)
     try:
-        fcntl.fcntl(probe, fcntl.F_GET_SEALS)  # only files in memory have seals
+        fcntl.fcntl(probe, memory_files.F_GET_SEALS)  # only files in memory have seals
     finally:
         os.close(probe)
     path.parent.mkdir(mode=0o700, exist_ok=True)

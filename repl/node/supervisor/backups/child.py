@@ -18,6 +18,7 @@ from typing import Final
 from repl.api.schema import ErrorStatus, conform
 from repl.node.ipc import Message
 from repl.node.supervisor.services import programs
+from repl.system import memory_files
 from repl.system.spawn import own_environment, own_program
 from repl.vocabulary import errors
 from repl.vocabulary.errors import ReplError
@@ -39,8 +40,8 @@ async def run(control: Path, arguments: Sequence[str]) -> Message:
     command += [f"--socket={control}", "--json", *arguments]
     try:
         with (
-            open(os.memfd_create("output"), "rb") as output,
-            open(os.memfd_create("messages"), "rb") as messages,
+            open(memory_files.create("output"), "rb") as output,
+            open(memory_files.create("messages"), "rb") as messages,
         ):
             pid = os.posix_spawn(
                 command[0],

@@ -19,6 +19,7 @@ from typing import Final
 
 from repl.attach.host import systemd
 from repl.attach.host.host import SEARCH_PATH, RunResult
+from repl.system import memory_files
 from repl.system.background import in_thread
 
 #: How much of a program's output is kept, counted from the end.
@@ -44,7 +45,7 @@ async def run(command: Sequence[str], variables: Mapping[str, str] | None = None
     environment = without_own_variables(os.environ)
     environment |= {"PATH": SEARCH_PATH, **(variables or {})}
     try:
-        with open(os.memfd_create("output"), "rb") as output:
+        with open(memory_files.create("output"), "rb") as output:
             pid = os.posix_spawn(
                 _LAUNCHER[0],
                 [*_LAUNCHER, *command],
