@@ -7,7 +7,7 @@ from typing import Annotated, Final
 from repl.api.declaration import Command, Place
 
 _SUPERVISOR: Final = Place.SUPERVISOR
-_OF_VOLUME: Final = "done waiting entry notes"
+_OF_VOLUME: Final = "done waiting changed entry notes"
 _Node = Annotated[str, "the node's name"]
 _Settings = Annotated[str, "lines of KEY=VALUE, KEY+=VALUE or KEY-=VALUE"]
 
@@ -23,6 +23,7 @@ class VolumeOrder(Order):
     """A change of one volume's entry."""
 
     name: Annotated[str, "the volume's name"] = ""
+    id: Annotated[str, "its `id` in the listing, so that no other volume of that name will do"] = ""
 
 
 class NodeOrder(Order):
@@ -35,7 +36,7 @@ class ClusterList(
     Command,
     verb="list",
     route="GET /v1/cluster",
-    result="node stale nodes volumes",
+    result="node stale nodes volumes deleted",
     runs_in=_SUPERVISOR,
 ):
     """Describe all nodes and volumes. The result is a [ClusterStatus](#clusterstatus)."""
@@ -48,7 +49,7 @@ class ClusterCreate(
     result=_OF_VOLUME,
     runs_in=_SUPERVISOR,
 ):
-    """Place and create a volume. If that fails, nothing is left of it."""
+    """Place and create a volume. If a node cannot make its replica, nothing is left of it."""
 
     size_bytes: Annotated[int, "the size in bytes, or 0 for that of `source`"] = 0
     source: Annotated[str, "VOL@SNAPSHOT to copy"] = ""
@@ -64,6 +65,7 @@ class ClusterSet(
     """Change a volume's settings while it runs."""
 
     settings: _Settings = ""
+    confirm: Annotated[bool, "true to go on although that drops snapshots"] = False
 
 
 class ClusterMove(
@@ -91,19 +93,60 @@ class ClusterDelete(
     VolumeOrder,
     verb="delete",
     route="POST /v1/cluster/delete",
-    result="done waiting",
+    result="done waiting changed id notes",
+    runs_in=_SUPERVISOR,
+    needs_caller=True,
+):
+    """Stop a volume's services, and move it into the wastebasket with its snapshots."""
+
+    former_on: Annotated[str, "a node, to erase only the former replica that it keeps"] = ""
+    purge: Annotated[bool, "true to erase it at once, also if it is deleted already"] = False
+    here: Annotated[bool, "true if this node does the work, and not the volume's primary"] = False
+
+
+class ClusterUndelete(
+    VolumeOrder,
+    verb="undelete",
+    route="POST /v1/cluster/undelete",
+    result=_OF_VOLUME,
     runs_in=_SUPERVISOR,
 ):
-    """Delete a volume with all its data and snapshots."""
+    """Make a new volume of a replica in the wastebasket. `id` is that of the deleted volume."""
 
-    former_on: Annotated[str, "a node, to delete only the former replica that it has kept"] = ""
+    new_name: Annotated[str, "the new volume's name, or empty for the old one"] = ""
+    node: Annotated[str, "the node whose replica is used, or empty for the best"] = ""
+    lose_data: Annotated[bool, "true to accept a replica that may lack writes"] = False
+
+
+class KeptReserve(Command, verb="kept-reserve", route="", result="kept", runs_in=_SUPERVISOR):
+    """Check that a replica in this node's wastebasket opens, and keep it for an undelete."""
+
+    kept_id: Annotated[int, "the replica's id"] = 0
+
+
+class KeptErase(
+    Command, verb="kept-erase", route="", result="count", runs_in=_SUPERVISOR, timeout_s=100
+):
+    """Erase what this node's wastebasket has of a volume."""
+
+    entry_id: Annotated[int, "the volume's id"] = 0
+
+
+class MakeRoom(
+    Command, verb="make-room", route="POST /v1/cluster/make-room", result="", runs_in=_SUPERVISOR
+):
+    """Let this node's wastebasket yield. The workers call it before they would lack space."""
+
+    path: Annotated[str, "a path on the filesystem that needs room"] = ""
+    free_bytes: Annotated[int, "how much is to be free there"] = 0
+    volume: Annotated[str, "the volume that needs it, for the event"] = ""
 
 
 class NodeDrain(
     NodeOrder,
     verb="node-drain",
     route="POST /v1/cluster/node-drain",
-    result="done waiting",
+    result="done waiting changed",
     runs_in=_SUPERVISOR,
 ):
     """Move a node's primaries away, and place no replica on it."""
@@ -115,7 +158,7 @@ class NodeResume(
     NodeOrder,
     verb="node-resume",
     route="POST /v1/cluster/node-resume",
-    result="done waiting",
+    result="done waiting changed",
     runs_in=_SUPERVISOR,
 ):
     """Use a drained or removed node again."""
@@ -125,7 +168,7 @@ class NodeRemove(
     NodeOrder,
     verb="node-remove",
     route="POST /v1/cluster/node-remove",
-    result="done waiting",
+    result="done waiting changed",
     runs_in=_SUPERVISOR,
 ):
     """Remove a node that is empty or down. The replicas of one that is down are rebuilt at once."""

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from repl.api.remarks import listed
-from repl.api.schema import UNKNOWN, ClusterStatus, ListedNode, ListedVolume
+from repl.api.remarks import ago, listed
+from repl.api.schema import UNKNOWN, ClusterStatus, ListedKept, ListedNode, ListedVolume
 from repl.vocabulary import units
 
 NODE_HEADS: Final = ("NODE", "STATE", "ADDRESS", "ZONE", "ROOM", "REPLICAS", "PRIMARIES")
 VOLUME_HEADS: Final = ("VOLUME", "HEALTH", "SIZE", "PRIMARY", "REPLICAS", "STATE")
+KEPT_HEADS: Final = ("VOLUME", "ID", "NODE", "CAUSE", "DATA", "USED", "SNAPSHOTS", "SINCE", "LEFT")
 _NAMES_MAX: Final = 4
 _EXPLANATIONS_MAX: Final = 10
 
@@ -90,6 +92,22 @@ def volume_row(cluster: ClusterStatus, volume: ListedVolume) -> tuple[str, ...]:
     states += [f"attached on {volume['holder']}"] if volume["holder"] else []
     states += ["in the files"] if volume["id"] is None else []
     return volume["name"], volume["level"], size, volume["primary"] or "-", nodes, ", ".join(states)
+
+
+def kept_row(kept: ListedKept) -> tuple[str, ...]:
+    """Return the cells under `KEPT_HEADS`."""
+    until_s = kept["until_s"]
+    return (
+        kept["name"],
+        kept["id"],
+        kept["node"] if kept["up"] else f"{kept['node']} (down)",
+        kept["cause"],
+        kept["data"],
+        units.format_size(kept["used_bytes"]),
+        str(kept["snapshots"]),
+        ago(kept["since_s"]),
+        "stays" if until_s is None else units.describe_duration(max(0, until_s - time.time())),
+    )
 
 
 def explanations(cluster: ClusterStatus) -> list[tuple[str, str, str]]:

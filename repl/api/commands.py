@@ -50,7 +50,15 @@ def no_replica_here(volume: str, nodes: Sequence[str]) -> Refused:
 # Roles.
 
 
-class Promote(Command, verb="promote", timeout_s=30, needs_caller=True, is_local=True):
+class Promote(
+    Command,
+    verb="promote",
+    result="reason volume warnings",
+    runs_in=BOTH,
+    timeout_s=30,
+    needs_caller=True,
+    is_local=True,
+):
     """Make this node primary."""
 
     peer_dead: Annotated[
@@ -131,7 +139,7 @@ class ServicesStart(Command, verb="services-start", result="volume", runs_in=SUP
 
 
 class ServicesStop(
-    Command, verb="services-stop", result="volume", runs_in=SUPERVISOR, is_local=True
+    Command, verb="services-stop", result="changed volume", runs_in=SUPERVISOR, is_local=True
 ):
     """Stop the services on this node."""
 
@@ -168,11 +176,22 @@ class Status(Command, verb="status", route="", result=""):
 
 
 class Adopt(
-    Command, verb="adopt", result="volume warnings", timeout_s=60, needs_caller=True, is_local=True
+    Command,
+    verb="adopt",
+    result="volume warnings",
+    runs_in=BOTH,
+    timeout_s=60,
+    needs_caller=True,
+    is_local=True,
 ):
     """Declare this replica to be the volume's data, or discard it."""
 
     discard: Flag = False
+    lose_data: Annotated[bool, "true to go on although the only copy of some data may be lost"] = (
+        False
+    )
+    #: The catalogue sets it for a blank device, which has nothing to lose.
+    is_blank: bool = False
 
 
 class MetadataDump(
@@ -289,12 +308,13 @@ class SnapshotList(
     Command,
     verb="snapshots",
     route="GET /v1/volumes/NAME/snapshots",
-    result="volume node summary snapshots bookmarks",
+    result="volume node summary snapshots bookmarks deleted",
     timeout_s=30,
 ):
     """List the snapshots, oldest first, each a [SnapshotEntry](#snapshotentry).
 
     `bookmarks` has the snapshot's id for each name that `qemu:dirty-bitmap:` takes on this node.
+    `deleted` has the ids of those that were lately deleted on purpose.
     """
 
 

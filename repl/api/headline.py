@@ -45,7 +45,7 @@ def judge_node(node: NodeStatus, now_s: float | None = None) -> Finding:
     if not unhealthy and (concerns := _concerns(node)):
         return Finding(Level.DEGRADED, "node", f"{concerns[0]}.")
     if not unhealthy:
-        return Finding(Level.OK, "none", _all_healthy(total))
+        return Finding(Level.OK, "none", _all_healthy(node))
     worst = unhealthy[0][1]
     # A silent worker, or a slow peer that has every write so far, has not cost redundancy.
     exposed = [pair for pair in unhealthy if health.has_lost_redundancy(pair[0])]
@@ -74,7 +74,7 @@ def check_line(node: NodeStatus) -> tuple[Level, str]:
         names.setdefault(finding.sentence, []).append(volume["name"])
     sentences = [f"{', '.join(each)}: {sentence}" for sentence, each in names.items()]
     sentences += _concerns(node)
-    return level, f"{level.name} {'; '.join(sentences) or _all_healthy(len(node['volumes']))}"
+    return level, f"{level.name} {'; '.join(sentences) or _all_healthy(node)}"
 
 
 def _unhealthy(node: NodeStatus) -> list[tuple[VolumeStatus, Finding]]:
@@ -183,7 +183,13 @@ def _concerns(node: NodeStatus) -> list[str]:
     return found
 
 
-def _all_healthy(total: int) -> str:
+def _all_healthy(node: NodeStatus) -> str:
+    total = len(node["volumes"])
+    held = (
+        [each["volume"] for each in node["cluster"].get("holds", ())] if "cluster" in node else []
+    )
+    attached = f"it has {listed(held, _NAMES_MAX)} attached over the network." if held else ""
     if total == 0:
-        return "no volumes are configured."
-    return "1 volume is healthy." if total == 1 else f"{total} volumes are healthy."
+        return f"this node has no replica; {attached}" if held else "no volumes are configured."
+    healthy = "1 volume is healthy" if total == 1 else f"{total} volumes are healthy"
+    return f"{healthy}; {attached}" if held else f"{healthy}."

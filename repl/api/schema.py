@@ -623,6 +623,7 @@ class VolumeStatus(TypedDict):
     # The worker reports these while the volume is open.
     volume_id: NotRequired[Annotated[str, "Its lineage's id in hexadecimal; empty without one."]]
     lineage: NotRequired[Annotated[list[str], "The ids of its stored generations, newest first."]]
+    is_solitary: NotRequired[Annotated[bool, "True if no other node has ever had its data."]]
     move: NotRequired[Annotated[MoveStatus | None, "Set on the node whose replica stays."]]
     frozen: NotRequired[Annotated[bool, "True while client requests wait."]]
     disk_full: NotRequired[Annotated[str, "Why writes find no free space; empty if they do."]]
@@ -678,6 +679,8 @@ class VolumeStatus(TypedDict):
     backup: NotRequired[Annotated[BackupStatus | None, "Null without a schedule or a backup."]]
     attachment: NotRequired[Annotated[AttachmentStatus | None, "Null unless it is attached here."]]
     in_catalogue: NotRequired[Annotated[bool, "True if the catalogue defines it, not a file."]]
+    entry_id: NotRequired[Annotated[str, "Its `id` in the catalogue; empty for one of the files."]]
+    is_creating: NotRequired[Annotated[bool, "True while its creation keeps clients away."]]
     answered_by: NotRequired[
         Annotated[str, "Only from a node without a replica: the node whose status this is."]
     ]
@@ -807,6 +810,7 @@ class ListedNode(TypedDict):
     up: Annotated[bool, "True if its heartbeat has changed in the last 10 s."]
     version: Annotated[str, "Its daemon's version."]
     room_bytes: Annotated[int, "The largest new replica that fits, if all files fill up."]
+    keep_deleted_s: NotRequired[Annotated[int | None, "Its `keep_deleted`; null for release 0.3."]]
     replicas: Annotated[int, "The number of its replicas."]
     primaries: Annotated[int, "The number of volumes that it serves."]
 
@@ -839,6 +843,25 @@ class ListedVolume(TypedDict):
     move: Annotated[ListedMove | None, "Null unless a replica moves."]
 
 
+class ListedKept(TypedDict):
+    """A replica in a node's wastebasket."""
+
+    name: Annotated[Word, "The name that its volume had."]
+    id: Annotated[str, "The id of that volume."]
+    node: Annotated[Word, "The node that keeps it."]
+    up: Annotated[bool, "False if that node is down, so that this is its last report."]
+    cause: Annotated[Word, "`deleted`, `retired` by a move or a rebuild, or `found`."]
+    data: Annotated[Word, "`current`, `older`, `unknown`, `incomplete` or `missing`."]
+    backing: Annotated[str, "Its file or device."]
+    size_bytes: Annotated[int, "The volume's size."]
+    used_bytes: Annotated[int, "The space that it takes, with its snapshots."]
+    snapshots: Annotated[int, "The number of its snapshots."]
+    since_s: Annotated[int, "When it was put away."]
+    until_s: Annotated[int | None, "When it is erased, at the earliest; null if it stays."]
+    why: Annotated[str, "Why it stays; empty if it does not."]
+    next: Annotated[str, "What to do about that."]
+
+
 class ClusterStatus(TypedDict):
     """The cluster: the result of `GET /v1/cluster`."""
 
@@ -846,6 +869,15 @@ class ClusterStatus(TypedDict):
     stale: Annotated[str, "Why etcd could not be read; empty if it could."]
     nodes: Annotated[list[ListedNode], "The nodes, by name."]
     volumes: Annotated[list[ListedVolume], "The volumes, those that need attention first."]
+    deleted: NotRequired[Annotated[list[ListedKept], "What the nodes' wastebaskets hold."]]
+
+
+class HoldStatus(TypedDict):
+    """A device on this node that holds a volume over the network."""
+
+    volume: Annotated[Word, "The volume's name."]
+    device: Annotated[str, "The device's path."]
+    frozen: Annotated[str, "Why its requests wait or fail; empty if they do not."]
 
 
 class MemberStatus(TypedDict):
@@ -853,6 +885,7 @@ class MemberStatus(TypedDict):
 
     state: Annotated[Word, "`active`, `drained`, `evacuated` or `removed`."]
     problems: Annotated[list[ProblemStatus], "Why it does not match the catalogue, or cannot heal."]
+    holds: NotRequired[Annotated[list[HoldStatus], "The volumes that it has attached as holder."]]
 
 
 class NodeStatus(TypedDict):

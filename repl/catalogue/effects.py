@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from repl.catalogue.entries import NodeState, Replica, VolumeEntry
-from repl.catalogue.reports import ReplicaReport, Trouble, View
+from repl.catalogue.entries import NodeState, Replica, Trouble, VolumeEntry
+from repl.catalogue.reports import ReplicaReport, View
+from repl.catalogue.wastebasket import is_purged
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +46,8 @@ def of_settings(view: View, volume: VolumeEntry, counter: int) -> Iterator[Lag]:
             yield _troubled(replica.node, report, "")
         elif report.is_serving and report.services in ("starting", "stopping", "stopped"):
             yield Lag(replica.node, "it starts or stops services")
+        elif report.is_serving and volume.trial and report.services in ("running", ""):
+            yield Lag(replica.node, "it watches the services that were added")
 
 
 def of_creation(view: View, volume: VolumeEntry) -> Iterator[Lag]:
@@ -62,11 +65,30 @@ def of_creation(view: View, volume: VolumeEntry) -> Iterator[Lag]:
         yield Lag(volume.nodes[0], first.sentence)
 
 
+def of_revival(view: View, volume: VolumeEntry) -> Iterator[Lag]:
+    """Yield what is left until an undeleted volume is served, with its services running.
+
+    Its second replica follows as in a rebuild, so that node may be down.
+    """
+    lags = [each for each in of_creation(view, volume) if each.node == volume.nodes[0]]
+    if volume.revival is not None and not lags:
+        lags.append(Lag(volume.nodes[0], "it brings the replica back"))
+    yield from lags
+
+
 def of_deletion(view: View, volume: VolumeEntry) -> Iterator[Lag]:
-    """Yield the nodes that still have a replica of a deleted volume."""
-    for replica in (*volume.placed, *(each.replica for each in volume.retired)):
+    """Yield the nodes that still run a replica of a deleted volume, or keep one that is purged."""
+    for replica in volume.named_replicas:
         if view.state_of(replica.node) is not NodeState.REMOVED:
             yield from _of_removal(view, volume, replica)
+    for node, report in view.reports.items():
+        for each in report.wastebasket if view.state_of(node) is not NodeState.REMOVED else ():
+            if each.kept.entry_id == volume.id and is_purged(each.kept, view.catalogue):
+                if not view.is_up(node):
+                    yield _down(node, "erases its replica")
+                else:
+                    is_stuck = each.trouble is not None and each.trouble.code != "REPLICA_KEPT"
+                    yield Lag(node, "it erases its replica", each.trouble if is_stuck else None)
 
 
 def _of_removal(view: View, volume: VolumeEntry, replica: Replica) -> Iterator[Lag]:

@@ -27,19 +27,19 @@ class Unreadable(ValueError):
     """A value is damaged, or of a later release."""
 
 
-def encode(record: Any) -> str:
+def encode(record: Any, version: int = FORMAT_VERSION) -> str:
     """Return a dataclass as ASCII text."""
-    fields = dataclasses.asdict(record) | {"format": FORMAT_VERSION}
+    fields = dataclasses.asdict(record) | {"format": version}
     return json.dumps(fields, default=lambda member: member.value, separators=(",", ":"))
 
 
-def decode(kind: type[T], text: str) -> T:
+def decode(kind: type[T], text: str, version: int = FORMAT_VERSION) -> T:
     """Invert `encode`. Raises Unreadable."""
     try:
         fields = json.loads(text)
     except (ValueError, RecursionError) as error:
         raise Unreadable("it is not JSON") from error
-    if not isinstance(fields, dict) or fields.get("format") != FORMAT_VERSION:
+    if not isinstance(fields, dict) or fields.get("format") != version:
         raise Unreadable("it has the format of another release")
     return typing.cast(T, _decoded(kind, fields))
 

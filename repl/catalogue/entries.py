@@ -2,6 +2,9 @@
 
 Each entry has a counter of its own, because etcd's revisions start anew when it is rebuilt. Of two
 copies of an entry, `newer` picks the one that counts. docs/internals/catalogue.md gives the rules.
+
+Release 0.3 drops the fields that it does not know whenever it writes an entry. So the default of
+each later field must be safe.
 """
 
 from __future__ import annotations
@@ -70,6 +73,8 @@ class Creation:
     #: VOLUME@SNAPSHOT to copy, or "", and that snapshot's id.
     source: str = ""
     source_id: str = ""
+    #: Both nodes keep clients and services away until the creation ends. Release 0.3 does not.
+    is_guarded: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,14 +91,55 @@ class Move:
 
 @dataclass(frozen=True, slots=True)
 class Retired:
-    """A replica that the volume no longer uses. Its node removes it, if that loses no write."""
+    """A replica that the volume no longer uses. Its node moves it into the wastebasket."""
 
     replica: Replica
-    #: The ids of the serving primary's generations when the replica was retired, newest first.
+    #: Release 0.3 erases the replica by these ids of the primary's generations at the retirement.
     #: Empty if the primary had damage, so that the retired replica is kept.
     generations: tuple[int, ...] = ()
     #: An operator has ordered its deletion, whatever it holds.
     is_given_up: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Deletion:
+    """What was known when a volume was deleted."""
+
+    #: Wall-clock time, for display and to tell the last deletion of a name.
+    at_s: int = 0
+    #: The id of the generation that had every acknowledged write, or 0 if no node could say.
+    generation: int = 0
+    #: An operator has ordered that nothing be kept.
+    is_purged: bool = False
+    #: It undoes a creation that has failed.
+    is_undo: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Revival:
+    """The kept replica that becomes the first replica of an undeleted volume."""
+
+    node: str
+    kept_id: int
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """Services were added, and have not been seen running yet."""
+
+    #: The `start` list that returns if they fail.
+    former: tuple[Any, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Trouble:
+    """Why a node does not do what the catalogue says."""
+
+    code: str
+    why: str
+    next: str = ""
+    #: It will not pass by itself.
+    is_final: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +153,7 @@ class VolumeEntry:
     replicas: tuple[Replica, ...]
     #: The keys of a `[volumes.NAME]` table, without `size`, `backing` and `peers`.
     settings: Mapping[str, Any] = field(default_factory=dict)
-    #: 0 until the first generation exists.
+    #: The order chooses it. Release 0.3 leaves it 0 until the first generation exists.
     volume_id: int = 0
     creation: Creation | None = None
     #: The `--mkfs` and the `--from` with which it was created, or "".
@@ -116,6 +162,14 @@ class VolumeEntry:
     move: Move | None = None
     retired: tuple[Retired, ...] = ()
     is_deleted: bool = False
+    deletion: Deletion | None = None
+    #: The id of the deleted volume from which it was undeleted, or 0.
+    origin: int = 0
+    #: Set until an undeleted volume is served.
+    revival: Revival | None = None
+    trial: Trial | None = None
+    #: Why the last trial has failed.
+    rejection: Trouble | None = None
     counter: int = 0
     nonce: int = 0
 
@@ -132,6 +186,15 @@ class VolumeEntry:
     def placed(self) -> tuple[Replica, ...]:
         """Its replicas, and a newcomer."""
         return (*self.replicas, *([self.move.newcomer] if self.move else []))
+
+    @property
+    def named_replicas(self) -> tuple[Replica, ...]:
+        """Its replicas, a newcomer, and the retired ones that are not put away yet."""
+        return (*self.placed, *(each.replica for each in self.retired))
+
+    @property
+    def named_nodes(self) -> tuple[str, ...]:
+        return tuple(each.node for each in self.named_replicas)
 
     @property
     def staying(self) -> str:
@@ -153,8 +216,13 @@ def newer(one: _Entry, other: _Entry) -> _Entry:
     return max(one, other, key=_rank)
 
 
-def _rank(entry: Entry) -> tuple[bool, int, int]:
-    return isinstance(entry, VolumeEntry) and entry.is_deleted, entry.counter, entry.nonce
+def _rank(entry: Entry) -> tuple[bool, int, int, int]:
+    if isinstance(entry, NodeEntry):
+        return False, entry.counter, entry.nonce, 0
+    # Release 0.3 refills an empty etcd with copies that lack these fields.
+    later = [entry.deletion, entry.origin, entry.revival, entry.trial, entry.rejection]
+    count = sum(map(bool, [*later, entry.creation and entry.creation.is_guarded]))
+    return entry.is_deleted, entry.counter, entry.nonce, count
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,10 +9,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final
 
-from repl.catalogue import placement
-from repl.catalogue.entries import Move, NodeState, Replica, Retired, VolumeEntry
+from repl.catalogue import keys, placement
+from repl.catalogue.entries import Move, NodeState, Replica, Retired, Trouble, VolumeEntry
 from repl.catalogue.placement import RandomId
-from repl.catalogue.reports import ReplicaReport, Trouble, View
+from repl.catalogue.reports import ReplicaReport, View
 
 #: A node sends, and receives, at most so many replicas at a time for healing and draining.
 MOVES_PER_NODE_MAX: Final = 2
@@ -34,6 +34,10 @@ class Primary:
     is_degraded: bool
     #: `[cluster] replace_after`, or 0 for never.
     replace_after_s: float
+    #: Its data was adopted on this node, and has never been on another.
+    is_solitary: bool = False
+    #: How the services on trial have fared: True if they run, or why they do not.
+    trial: Trouble | bool = False
 
 
 def decide(
@@ -44,6 +48,15 @@ def decide(
     assert report.is_serving, "only a serving primary changes an entry"
     if volume.is_deleted or volume.creation is not None or report.counter != volume.counter:
         return None  # what the worker reports may concern an earlier move
+    if volume.volume_id not in (0, report.volume_id) or _has_rival(view, volume, primary):
+        return None  # it is not known to be the volume's primary
+    if volume.revival is not None:
+        return replace(volume, revival=None)
+    if volume.trial is not None and isinstance(primary.trial, Trouble):
+        former = keys.with_services(volume, volume.trial.former)
+        return replace(former, trial=None, rejection=primary.trial)
+    if volume.trial is not None and primary.trial:
+        return replace(volume, trial=None)
     if report.size_bytes > volume.size_bytes:
         return replace(volume, size_bytes=report.size_bytes)
     if volume.move is not None:
@@ -57,10 +70,26 @@ def decide(
     return None
 
 
-def _go_on(view: View, volume: VolumeEntry, move: Move, primary: Primary) -> VolumeEntry | None:
+def _has_rival(view: View, volume: VolumeEntry, primary: Primary) -> bool:
+    rivals = set(view.primaries_of(volume)) - {primary.node}
+    return bool(rivals - {primary.report.peer} if primary.report.is_in_sync else rivals)
+
+
+def _has_not_joined(view: View, move: Move, primary: Primary) -> bool:
+    """Return whether a serving newcomer has its data from an adoption, and not from the move."""
+    return primary.is_solitary and view.state_of(move.leaving) is not NodeState.REMOVED
+
+
+def _go_on(
+    view: View, volume: VolumeEntry, move: Move, primary: Primary
+) -> VolumeEntry | Trouble | None:
     node, report = primary.node, primary.report
     leaving, staying = volume.replica_on(move.leaving), volume.replica_on(volume.staying)
     assert leaving is not None and staying is not None
+    if node == move.newcomer.node and _has_not_joined(view, move, primary):
+        why = f"{node} serves adopted data, so the replica on {leaving.node} is not retired"
+        advice = f"if {leaving.node} is gone for good:  replctl node remove {leaving.node}"
+        return Trouble("HEALING_WAITS", why, advice)
     if node == move.newcomer.node or (node == staying.node and report.move == "done"):
         replicas = tuple(move.newcomer if each is leaving else each for each in volume.replicas)
         return _retire(replace(volume, replicas=replicas), leaving, primary)

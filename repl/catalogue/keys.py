@@ -50,6 +50,16 @@ def edited(name: str, keys: Keys, changes: Iterable[str]) -> dict[str, Any]:
     return result
 
 
+def idle_removals(volume: VolumeEntry, changes: Iterable[str]) -> list[str]:
+    """Return a note for each KEY-=VALUE that names no entry of the list."""
+    return [
+        f"{match[1]} has no entry {match[3]}. To see its entries:  replctl list {volume.name}"
+        for change in changes
+        if (match := _CHANGE.fullmatch(change)) and match[2] == "-="
+        if edited(volume.name, volume.settings, [change]) == volume.settings
+    ]
+
+
 def _value(text: str, *, is_list: bool) -> Any:
     """Read a number, a flag, a list or a table as TOML does. Anything else is text."""
     if not text:
@@ -71,19 +81,20 @@ def _change(table: dict[str, Any], path: list[str], sign: str, value: Any) -> No
         value = inner
     elif sign != "=":
         old = table.get(key, [])
-        old, names = old if isinstance(old, list) else [old], [_name_of(each) for each in value]
+        old, names = old if isinstance(old, list) else [old], [name_of(each) for each in value]
         if sign == "-=":
-            value = [each for each in old if _name_of(each) not in names]
+            value = [each for each in old if name_of(each) not in names]
         else:  # an entry that is there keeps its place
             new = dict(zip(names, value, strict=True))
-            value = [new.pop(_name_of(each), each) for each in old] + list(new.values())
+            value = [new.pop(name_of(each), each) for each in old] + list(new.values())
     if value in (None, [], {}):
         table.pop(key, None)
     else:
         table[key] = value
 
 
-def _name_of(item: Any) -> str:
+def name_of(item: Any) -> str:
+    """Return what `KEY-=` calls an entry of a list."""
     return str(item.get("service") if isinstance(item, dict) else item)
 
 
@@ -95,6 +106,23 @@ def _parsed(name: str, keys: Keys, contents: FileContents) -> VolumeSettings:
     table = {**keys, "backing": "/", "peers": []}
     settings: VolumeSettings = _TABLE.parse(table, Place(contents, ("volumes", name)), name=name)
     return settings
+
+
+def parsed(volume: VolumeEntry) -> VolumeSettings:
+    """Return the settings of a volume, without its placement."""
+    return _parsed(volume.name, volume.settings, FileContents("/"))
+
+
+def services_of(volume: VolumeEntry) -> list[Any]:
+    """Return the entries of `start` as the settings have them."""
+    found = volume.settings.get("start", [])
+    return found if isinstance(found, list) else [found]
+
+
+def with_services(volume: VolumeEntry, services: Iterable[Any]) -> VolumeEntry:
+    """Return the entry with another `start` list."""
+    settings = {**volume.settings, "start": list(services)}
+    return replace(volume, settings={k: v for k, v in settings.items() if v != []})
 
 
 def check(volume: VolumeEntry, others: Iterable[VolumeEntry]) -> None:
@@ -125,8 +153,7 @@ def check(volume: VolumeEntry, others: Iterable[VolumeEntry]) -> None:
 
 def needs_device(volume: VolumeEntry) -> bool:
     """Return whether a service attaches the volume on its primary."""
-    services = _parsed(volume.name, volume.settings, FileContents("")).start
-    return any(each.kind in ("mount", "device") for each in services)
+    return any(each.kind in ("mount", "device") for each in parsed(volume).start)
 
 
 def refused_by(node: NodeReport, name: str, keys: Keys) -> dict[str, str]:
@@ -155,23 +182,25 @@ def settings_on(node: str, volume: VolumeEntry, *, may_create: bool) -> VolumeSe
     """Return the settings with which a node that has a replica runs the volume."""
     replica, move = volume.replica_on(node), volume.move
     assert replica is not None
-    settings = _parsed(volume.name, volume.settings, FileContents("/"))
+    settings = parsed(volume)
     is_staying = move is not None and node == volume.staying
     if move is None or is_staying:
         peers = tuple(each for each in volume.nodes if each != node)
     else:
         peers = (volume.staying,)
-    is_copying = volume.creation is not None and bool(volume.creation.source)
+    creation, trial = volume.creation, volume.trial
     return replace(
         settings,
         size_bytes=volume.size_bytes,
         backing=replica.backing,
         peers=peers,
         prefer=settings.prefer if settings.prefer in (node, *peers) else "",
-        start=() if is_copying else settings.start,
+        start=() if creation else settings.start,
+        former_start=None if trial is None else parsed(with_services(volume, trial.former)).start,
         entry_id=volume.id,
         may_create=may_create and volume.creation is not None,
-        is_copying=is_copying,
+        is_creating=creation is not None,
+        is_copying=creation is not None and bool(creation.source),
         volume_id=volume.volume_id,
         newcomer=move.newcomer.node if move and is_staying else "",
         is_replacement=bool(move and is_staying and move.is_replacement),

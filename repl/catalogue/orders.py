@@ -11,9 +11,19 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from repl.catalogue import keys, placement
-from repl.catalogue.entries import Creation, Move, NodeEntry, NodeState, Replica, VolumeEntry
+from repl.catalogue.entries import (
+    Creation,
+    Deletion,
+    Move,
+    NodeEntry,
+    NodeState,
+    Replica,
+    Trial,
+    VolumeEntry,
+)
 from repl.catalogue.placement import RandomId
 from repl.catalogue.reports import View
+from repl.catalogue.wastebasket import order_for
 from repl.vocabulary import units
 from repl.vocabulary.errors import NoSuchThing, Refused, UsageError
 
@@ -33,18 +43,23 @@ class NewVolume:
     source_nodes: Sequence[str] = ()
 
 
-def find(view: View, name: str) -> VolumeEntry:
-    """Return the entry of a volume."""
-    if (volume := view.catalogue.named(name)) is not None:
+def find(view: View, name: str, entry_id: int = 0) -> VolumeEntry:
+    """Return the entry of a volume. With `entry_id`, a later volume of that name will not do."""
+    volume = view.catalogue.volumes.get(entry_id) if entry_id else view.catalogue.named(name)
+    if volume is not None and volume.name == name and not volume.is_deleted:
         return volume
-    if holders := _in_files(view, name):
+    if entry_id:
+        what = f"The cluster has no volume {name} with the id {entry_id:016x}."
+        raise NoSuchThing(what, "it may have been deleted meanwhile", "replctl list")
+    if holders := in_files(view, name):
         why = f"it is defined in the files of {' and '.join(holders)}"
         what = f"{name} is not in the catalogue."
         raise Refused(what, why, f"replctl import {name}", code="NOT_IN_CATALOGUE")
     raise NoSuchThing(f"The cluster has no volume {name}.", "", "replctl list")
 
 
-def _in_files(view: View, name: str) -> list[str]:
+def in_files(view: View, name: str) -> list[str]:
+    """Return the nodes whose files define a volume of this name."""
     nodes = [node for node, report in view.reports.items() if name in report.files]
     return sorted(node for node in nodes if view.state_of(node) is not NodeState.REMOVED)
 
@@ -58,7 +73,7 @@ def create(view: View, order: NewVolume, asked: str, random_id: RandomId) -> Vol
     settings = keys.edited(name, {}, order.changes)
     if (old := view.catalogue.named(name)) is not None:
         return _created_again(old, order, wanted)
-    if holders := _in_files(view, name):
+    if holders := in_files(view, name):
         why = f"the files of {' and '.join(holders)} have a volume of that name"
         raise Refused(f"Cannot create {name}.", why, "choose another name", code="VOLUME_EXISTS")
     creation = order.creation
@@ -73,7 +88,10 @@ def create(view: View, order: NewVolume, asked: str, random_id: RandomId) -> Vol
     replicas = [
         _replica(view, name, node, order.devices.get(node, ""), random_id) for node in ranked
     ]
-    return _checked(view, replace(volume, replicas=tuple(replicas)))
+    creation = replace(creation, is_guarded=view.are_upgraded(ranked))
+    # With its own volume id, a blank replica refuses the data of an earlier volume of its name.
+    volume = replace(volume, replicas=tuple(replicas), creation=creation, volume_id=random_id())
+    return checked(view, volume)
 
 
 def _with_source(view: View, order: NewVolume, volume: VolumeEntry) -> list[str]:
@@ -112,8 +130,13 @@ def _replica(view: View, name: str, node: str, device: str, random_id: RandomId)
         raise UsageError(f"{device!r} cannot be a backing.", "it is no absolute path")
     users = [n for n, each in view.reports[node].files.items() if each.backing == device]
     for volume in view.catalogue.live if device else ():
-        held = [*volume.placed, *(each.replica for each in volume.retired)]
+        held = volume.named_replicas
         users += [volume.name for each in held if (each.node, each.backing) == (node, device)]
+    users += [
+        f"a former replica of {kept.name}"
+        for place, kept in (view.kept() if device else ())
+        if (place, kept.backing) == (node, device) and order_for(kept, view.catalogue) is None
+    ]
     if users:
         what = f"{device} on {node} cannot be the backing of {name}."
         why = f"it is the backing of {users[0]}"
@@ -121,7 +144,8 @@ def _replica(view: View, name: str, node: str, device: str, random_id: RandomId)
     return placement.new_replica(view, name, node, device, random_id)
 
 
-def _checked(view: View, volume: VolumeEntry) -> VolumeEntry:
+def checked(view: View, volume: VolumeEntry) -> VolumeEntry:
+    """Return the entry if its settings are valid, and its nodes accept them."""
     keys.check(volume, view.catalogue.live)
     for node in (each.node for each in volume.placed if each.node in view.reports):
         for key, why in keys.refused_by(view.reports[node], volume.name, volume.settings).items():
@@ -131,42 +155,75 @@ def _checked(view: View, volume: VolumeEntry) -> VolumeEntry:
     return volume
 
 
-def change(view: View, name: str, changes: Sequence[str]) -> VolumeEntry:
-    """Edit a volume's settings."""
-    volume = find(view, name)
-    changed = replace(volume, settings=keys.edited(name, volume.settings, changes))
+def change(view: View, volume: VolumeEntry, changes: Sequence[str]) -> VolumeEntry:
+    """Edit a volume's settings. Services that it adds are on trial."""
+    name = volume.name
+    changed = checked(view, replace(volume, settings=keys.edited(name, volume.settings, changes)))
     reports = filter(None, (view.report_of(name, each) for each in volume.replicas))
     holder = next((each.holder for each in reports if each.is_serving), "")
-    if holder and keys.needs_device(_checked(view, changed)):
+    if holder and keys.needs_device(changed):
         what, why = f"The primary of {name} cannot mount it.", f"it is attached on {holder}"
         raise Refused(what, why, f"on {holder}:  replctl detach {name}", code="VOLUME_IN_USE")
-    return _checked(view, changed)
+    old, new = keys.services_of(volume), keys.services_of(changed)
+    if new == old:
+        return changed
+    former = old if volume.trial is None else [e for e in new if e in volume.trial.former]
+    is_tried = any(each not in former for each in new) and view.are_upgraded(volume.nodes)
+    return replace(changed, trial=Trial(tuple(former)) if is_tried else None, rejection=None)
 
 
-def delete(view: View, volume: VolumeEntry) -> VolumeEntry:
-    """Make a tombstone, unless something other than its services uses the volume."""
-    for replica in volume.placed:
-        report = view.report_of(volume.name, replica)
-        if report is not None and report.user:
-            what, why = (
-                f"Cannot delete {volume.name}: it is in use.",
-                f"{replica.node}: {report.user}",
-            )
-            raise Refused(what, why, "unmount or detach it first", code="VOLUME_IN_USE")
-    return tombstone(volume)
+def to_delete(view: View, name: str, entry_id: int, *, must_be_unique: bool) -> VolumeEntry:
+    """Return the volume that `delete` means: by its id, by its name, or else the last deleted."""
+    volumes = view.catalogue.volumes.values()
+    gone = [e for e in volumes if e.name == name and e.is_deleted and entry_id in (0, e.id)]
+    if not gone or (not entry_id and (view.catalogue.named(name) or in_files(view, name))):
+        return find(view, name, entry_id)
+    kept = {each.entry_id for _node, each in view.kept()} & {each.id for each in gone}
+    if must_be_unique:
+        _require_one(name, kept)
+    return max(gone, key=lambda each: (each.id in kept, each.deletion.at_s if each.deletion else 0))
 
 
-def tombstone(volume: VolumeEntry) -> VolumeEntry:
-    """Return the entry of a deleted volume."""
-    retired = tuple(replace(each, generations=()) for each in volume.retired)
-    return replace(volume, is_deleted=True, settings={}, creation=None, retired=retired)
+def former_id(view: View, name: str, entry_id: int, node: str) -> int:
+    """Return the id of the volume whose former replica on `node` is meant."""
+    kept = {each.entry_id for place, each in view.kept() if (place, each.name) == (node, name)}
+    if entry_id in kept:
+        return entry_id
+    if kept and not entry_id and view.catalogue.named(name) is None:
+        _require_one(name, kept)
+        return min(kept)
+    return to_delete(view, name, entry_id, must_be_unique=False).id
+
+
+def _require_one(name: str, ids: set[int]) -> None:
+    if len(ids) > 1:
+        why = f"the wastebasket has {len(ids)} volumes of that name"
+        advice = "name one with --id ID:  replctl list --deleted"
+        raise UsageError(f"Nothing of {name} was erased.", why, advice)
+
+
+def tombstone(volume: VolumeEntry, deletion: Deletion) -> VolumeEntry:
+    """Return the entry of a deleted volume. A repeated deletion can only add the purge."""
+    if volume.is_deleted:
+        purged = replace(volume.deletion or deletion, is_purged=True)
+        return replace(volume, deletion=purged) if deletion.is_purged else volume
+    return replace(
+        volume,
+        is_deleted=True,
+        deletion=deletion,
+        settings={},
+        creation=None,
+        retired=tuple(replace(each, generations=()) for each in volume.retired),
+        trial=None,
+        rejection=None,
+    )
 
 
 def move(
-    view: View, name: str, leaving: str, to: str, device: str, random_id: RandomId
+    view: View, volume: VolumeEntry, leaving: str, to: str, device: str, random_id: RandomId
 ) -> VolumeEntry:
     """Begin to move a replica. Without `to`, the placement chooses."""
-    volume, what = find(view, name), f"Cannot move {name} from {leaving}."
+    name, what = volume.name, f"Cannot move {volume.name} from {leaving}."
     for node in filter(None, (leaving, to)):
         placement.require_node(view, node)
     if (running := volume.move) is not None:
@@ -180,7 +237,7 @@ def move(
     if leaving not in volume.nodes:
         why = f"its replicas are on {' and '.join(volume.nodes)}"
         raise NoSuchThing(what, why, "replctl list", code="NO_SUCH_PEER")
-    if volume.creation is not None:
+    if volume.creation is not None or volume.revival is not None:
         raise Refused(what, "it is being created", "replctl list", code="VOLUME_BUSY")
     staying = next(each for each in volume.replicas if each.node != leaving)
     if (report := view.report_of(name, staying)) is None or report.has_failed:
@@ -198,9 +255,8 @@ def move(
     return replace(volume, move=Move(leaving, _replica(view, name, to, device, random_id), is_lost))
 
 
-def cancel_move(view: View, name: str) -> VolumeEntry:
+def cancel_move(volume: VolumeEntry) -> VolumeEntry:
     """End a move without its newcomer, unless that has joined."""
-    volume = find(view, name)
     return replace(volume, move=volume.move and replace(volume.move, is_cancelled=True))
 
 
@@ -209,9 +265,15 @@ def set_state(view: View, node: str, state: NodeState) -> NodeEntry:
     placement.require_node(view, node)
     entry = view.catalogue.nodes[node]
     held = [each.name for each in view.catalogue.live if each.replica_on(node)]
-    if state is NodeState.REMOVED and held and view.is_up(node) and entry.state is not state:
-        what, why = f"Cannot remove {node}.", f"it runs, and has replicas, such as of {held[0]}"
-        raise Refused(what, why, f"replctl node drain {node} --replicas", code="NODE_IN_USE")
+    if state is NodeState.REMOVED and view.is_up(node) and entry.state is not state:
+        what = f"Cannot remove {node}."
+        if held:
+            why = f"it runs, and has replicas, such as of {held[0]}"
+            raise Refused(what, why, f"replctl node drain {node} --replicas", code="NODE_IN_USE")
+        for report in (view.reports[each] for each in view.reports if view.is_up(each)):
+            for name in (r.name for r in report.replicas.values() if r.holder == node):
+                advice = f"on {node}, unmount {name}, or:  replctl detach {name}"
+                raise Refused(what, f"it has {name} attached", advice, code="NODE_IN_USE")
     return replace(entry, state=state)
 
 
@@ -219,7 +281,7 @@ def take_over(view: View, name: str, random_id: RandomId) -> VolumeEntry:
     """Describe a volume of the files as an entry, so that the nodes keep it as it is."""
     if (volume := view.catalogue.named(name)) is not None:
         return volume
-    what, nodes = f"Cannot import {name}.", _in_files(view, name)
+    what, nodes = f"Cannot import {name}.", in_files(view, name)
     if not nodes:
         raise NoSuchThing(what, "no node of the cluster has it in its files", "replctl list")
     reports = [view.reports[node].replicas.get(name) for node in nodes if view.is_up(node)]
@@ -238,4 +300,4 @@ def take_over(view: View, name: str, random_id: RandomId) -> VolumeEntry:
         for node, each in zip(nodes, files, strict=True)
     )
     size_bytes, volume_id = ready[0].size_bytes, ready[0].volume_id
-    return _checked(view, VolumeEntry(random_id(), name, size_bytes, replicas, one, volume_id))
+    return checked(view, VolumeEntry(random_id(), name, size_bytes, replicas, one, volume_id))

@@ -5,18 +5,44 @@ from __future__ import annotations
 from typing import Any, Final
 
 from repl.catalogue.entries import NodeState, VolumeEntry
-from repl.catalogue.reports import ReplicaReport, View
+from repl.catalogue.reports import ReplicaReport, View, primaries_among
 
 _LEVELS: Final = ("critical", "degraded", "ok")
 
 
 def of_cluster(view: View) -> dict[str, Any]:
-    """Return `nodes` and `volumes`. The volumes that need attention come first."""
+    """Return `nodes`, `volumes` and `deleted`. The volumes that need attention come first."""
     volumes = [of_volume(view, entry) for entry in view.catalogue.live] + _of_files(view)
     volumes.sort(key=lambda each: (_LEVELS.index(each["level"]), not each["why"], each["name"]))
     named = {node for volume in volumes for node in volume["nodes"]}
     shown = [n for n in view.catalogue.nodes if view.state_of(n) != NodeState.REMOVED or n in named]
-    return {"nodes": [of_node(view, node, volumes) for node in sorted(shown)], "volumes": volumes}
+    nodes = [of_node(view, node, volumes) for node in sorted(shown)]
+    return {"nodes": nodes, "volumes": volumes, "deleted": _of_wastebaskets(view)}
+
+
+def _of_wastebaskets(view: View) -> list[dict[str, Any]]:
+    found = [
+        {
+            "name": each.kept.name,
+            "id": f"{each.kept.entry_id:016x}",
+            "node": node,
+            "up": view.is_up(node),
+            "cause": each.kept.cause.value,
+            "data": each.kept.worth.value,
+            "backing": each.kept.backing,
+            "size_bytes": each.kept.size_bytes,
+            "used_bytes": each.used_bytes,
+            "snapshots": each.snapshots,
+            "since_s": each.kept.since_s,
+            "until_s": None if each.trouble else each.kept.since_s + (report.keep_s or 0),
+            "why": each.trouble.why if each.trouble else "",
+            "next": each.trouble.next if each.trouble else "",
+        }
+        for node, report in view.reports.items()
+        if view.is_up(node) or view.state_of(node) is not NodeState.REMOVED
+        for each in report.wastebasket
+    ]
+    return sorted(found, key=lambda each: (each["name"], each["id"], each["node"]))
 
 
 def of_node(view: View, node: str, volumes: list[dict[str, Any]]) -> dict[str, Any]:
@@ -30,6 +56,7 @@ def of_node(view: View, node: str, volumes: list[dict[str, Any]]) -> dict[str, A
         "up": view.is_up(node),
         "version": report.version if report else "",
         "room_bytes": view.room_bytes(node),
+        "keep_deleted_s": report.keep_s if report else None,
         "replicas": sum(node in each["nodes"] for each in volumes),
         "primaries": sum(node == each["primary"] for each in volumes),
     }
@@ -38,11 +65,29 @@ def of_node(view: View, node: str, volumes: list[dict[str, Any]]) -> dict[str, A
 def of_volume(view: View, entry: VolumeEntry) -> dict[str, Any]:
     """Return one element of `volumes`."""
     reports = {each.node: view.report_of(entry.name, each) for each in entry.replicas}
-    found = _summary(view, entry.name, reports)
+    primaries = view.primaries_of(entry)
+    found = _summary(view, entry.name, reports, primaries)
     others = [*entry.placed[2:], *(each.replica for each in entry.retired)]
-    for report in filter(None, (view.report_of(entry.name, each) for each in others)):
-        if report.trouble and not found["why"]:
-            found |= {"why": report.trouble.why, "next": report.trouble.next}
+    troubles = [r.trouble for each in others if (r := view.report_of(entry.name, each))]
+    kept = [
+        (node, each)
+        for node, report in view.reports.items()
+        for each in (report.wastebasket if view.is_up(node) else ())
+        if each.kept.entry_id == entry.id
+    ]
+    troubles += [each.trouble for _node, each in kept if each.trouble and each.trouble.is_final]
+    for trouble in filter(None, troubles):
+        if not found["why"]:
+            found |= {"why": trouble.why, "next": trouble.next}
+    if len(primaries) > 1:
+        found |= _two_primaries(entry.name, primaries)
+    elif not primaries and (usable := [n for n, each in kept if each.kept.worth.is_usable]):
+        salvage = (
+            f"bring its nodes back; or save what the former replica on {usable[0]} has, and lose "
+            f"later writes:  replctl undelete {entry.name} --id {entry.id:016x} --as NAME "
+            "--lose-data"
+        )
+        found["next"] = "   ".join(filter(None, (found["next"], salvage)))
     if twins := [
         n for n, each in view.reports.items() if entry.name in each.files and view.is_up(n)
     ]:
@@ -63,6 +108,16 @@ def of_volume(view: View, entry: VolumeEntry) -> dict[str, Any]:
     }
 
 
+def _two_primaries(name: str, nodes: list[str]) -> dict[str, Any]:
+    return {
+        "level": "critical",
+        "in_sync": False,
+        "why": f"{' and '.join(nodes)} each serve it, so their data diverges",
+        "next": f"decide which data to keep. Then stop the other, on its node:  replctl demote "
+        f"{name}   Copy what you need from it, then follow:  replctl status {name}",
+    }
+
+
 def _of_files(view: View) -> list[dict[str, Any]]:
     holders: dict[str, dict[str, ReplicaReport | None]] = {}
     for node, report in view.reports.items():
@@ -71,12 +126,22 @@ def _of_files(view: View) -> list[dict[str, Any]]:
         ):
             if not replica.replica_id:
                 holders.setdefault(name, {})[node] = replica if view.is_up(node) else None
-    return [_summary(view, name, dict(sorted(each.items()))) for name, each in holders.items()]
+    found = []
+    for name, reports in holders.items():
+        primaries = primaries_among(reports)
+        found.append(_summary(view, name, dict(sorted(reports.items())), primaries))
+        known = [each for node in primaries if (each := reports[node])]
+        # Other pairs may have volumes of the same name in their files.
+        if len(primaries) > 1 and any(each.peer in primaries for each in known):
+            found[-1] |= _two_primaries(name, primaries)
+    return found
 
 
-def _summary(view: View, name: str, reports: dict[str, ReplicaReport | None]) -> dict[str, Any]:
+def _summary(
+    view: View, name: str, reports: dict[str, ReplicaReport | None], primaries: list[str]
+) -> dict[str, Any]:
     known = {node: each for node, each in reports.items() if each is not None}
-    primary = next((node for node, each in known.items() if each.is_serving), None)
+    primary = next((node for node in primaries if node in known), None)
     best = known[primary] if primary else next(iter(known.values()), None)
     trouble = next(
         (each.trouble for each in (best, *known.values()) if each and each.trouble), None

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from repl.catalogue import keys
 from repl.catalogue.entries import NodeState, Replica, VolumeEntry
 from repl.catalogue.reports import View
+from repl.catalogue.wastebasket import file_suffix
 from repl.vocabulary import units
 from repl.vocabulary.errors import NoSuchThing, Refused
 
@@ -127,5 +128,5 @@ def no_place(view: View, volume: VolumeEntry, beside: str) -> Refused:
 def new_replica(view: View, name: str, node: str, device: str, random_id: RandomId) -> Replica:
     """Return a replica on a device, or else in a file whose name no earlier replica has had."""
     replica_id = random_id()
-    file = os.path.join(view.reports[node].backings, f"{name}.{replica_id & 0xFFFFFFFF:08x}.img")
+    file = os.path.join(view.reports[node].backings, name + file_suffix(replica_id))
     return Replica(node, replica_id, device or file, is_device=bool(device))

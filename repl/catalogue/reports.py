@@ -2,26 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final
 
-from repl.catalogue.entries import Catalogue, NodeState, Replica
+from repl.catalogue.entries import Catalogue, NodeState, Replica, Trouble, VolumeEntry
+from repl.catalogue.wastebasket import Kept
 
 #: A node counts as down when its heartbeat has not changed for this long.
 DOWN_AFTER_S: Final = 10.0
-
-
-@dataclass(frozen=True, slots=True)
-class Trouble:
-    """Why a node does not do what the catalogue says."""
-
-    code: str
-    why: str
-    next: str = ""
-    #: It will not pass by itself.
-    is_final: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,11 +62,23 @@ class FileVolume:
 
 
 @dataclass(frozen=True, slots=True)
+class KeptReport:
+    """The state of a replica in a node's wastebasket."""
+
+    kept: Kept
+    used_bytes: int = 0
+    snapshots: int = 0
+    #: Why it neither expires nor yields its room. None if it does.
+    trouble: Trouble | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class NodeReport:
     """The state of one node."""
 
     version: str = ""
-    #: `[cluster] backings`, and the bytes there that are free or that the catalogue's files hold.
+    #: `[cluster] backings`, and the bytes there that are free, that the catalogue's files hold,
+    #: or that the wastebasket would yield.
     backings: str = ""
     capacity_bytes: int = 0
     #: `[cluster] commands`, and the names of the node's `[stores]`.
@@ -89,6 +91,16 @@ class NodeReport:
     replicas: Mapping[str, ReplicaReport] = field(default_factory=dict)
     files: Mapping[str, FileVolume] = field(default_factory=dict)
     troubles: tuple[Trouble, ...] = ()
+    #: `[cluster] keep_deleted`. None from release 0.3, which has no wastebasket.
+    keep_s: int | None = None
+    wastebasket: tuple[KeptReport, ...] = ()
+
+
+def primaries_among(reports: Mapping[str, ReplicaReport | None]) -> list[str]:
+    """Return the nodes that serve. A report is outdated if it is in sync with a serving peer."""
+    found = {node: each for node, each in reports.items() if each and each.is_serving}
+    current = [node for node, each in found.items() if not (each.is_in_sync and each.peer in found)]
+    return current or list(found)[:1]
 
 
 @dataclass(frozen=True)
@@ -111,6 +123,20 @@ class View:
         """Return the current state of a replica; None if its node is down or does not have it."""
         found = self.reports[replica.node].replicas.get(name) if self.is_up(replica.node) else None
         return found if found is not None and found.replica_id == replica.id else None
+
+    def are_upgraded(self, nodes: Iterable[str]) -> bool:
+        """Return whether each of these nodes has reported a release after 0.3."""
+        return all(node in self.reports and self.reports[node].keep_s is not None for node in nodes)
+
+    def kept(self) -> list[tuple[str, Kept]]:
+        """Return each kept replica with its node, by the last report of a node that is down."""
+        reports = sorted(self.reports.items())
+        return [(node, each.kept) for node, report in reports for each in report.wastebasket]
+
+    def primaries_of(self, volume: VolumeEntry) -> list[str]:
+        """Return the nodes that report serving a volume."""
+        replicas = volume.named_replicas
+        return primaries_among({each.node: self.report_of(volume.name, each) for each in replicas})
 
     @cached_property
     def promised_bytes(self) -> Mapping[str, int]:

@@ -21,7 +21,7 @@ from pathlib import Path
 from shlex import quote
 
 from repl.cluster import bundle, description, files, pki
-from repl.cluster.description import Cluster, Machine, new_id
+from repl.cluster.description import Cluster, Machine, Volume, new_id
 from repl.config.addresses import numeric_host
 from repl.tls.ca import Authority, authority_days, check_issued, names_of_pem
 from repl.tls.files import TlsFiles
@@ -109,6 +109,8 @@ def replace(folder: Path, name: str, address: str | None) -> tuple[Cluster, bool
                 lost, address=address or lost.address, voter_id=new_id(), is_founder=False
             )
             cluster = old.changed(new)
+        if old.volumes and old.has_voters and lost in old.pair:
+            cluster = dataclasses.replace(cluster, volumes=_still_in_files(folder, old, lost))
         issued = _issued(folder, cluster, [name], _hosts_of(folder, old))
         if lost.is_voter:
             from repl.cluster.membership import replace_member
@@ -119,6 +121,15 @@ def replace(folder: Path, name: str, address: str | None) -> tuple[Cluster, bool
             asyncio.run(replace_member(old, lost, new, _voter_tls(folder, other)))
         files.write_all(folder, issued)
         return cluster, new.address != lost.address
+
+
+def _still_in_files(folder: Path, cluster: Cluster, lost: Machine) -> tuple[Volume, ...]:
+    """Leave out the volumes that the catalogue has taken over, or the bundle would make twins."""
+    from repl.cluster.membership import names_in_catalogue
+
+    others = [each for each in cluster.voters if each != lost]
+    names = asyncio.run(names_in_catalogue(others, _voter_tls(folder, others[0])))
+    return tuple(each for each in cluster.volumes if each.name not in names)
 
 
 def rebuild(folder: Path, addresses: dict[str, str], voters: Collection[str] = ()) -> Cluster:

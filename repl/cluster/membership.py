@@ -11,7 +11,10 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from repl.catalogue.entries import VolumeEntry
 from repl.cluster.description import Cluster, Machine
+from repl.config.failover import FailoverSettings
+from repl.etcd.catalogue import EtcdCatalogue
 from repl.etcd.causes import EtcdError
 from repl.etcd.client import EtcdClient
 from repl.etcd.voter_state import read_cluster_version
@@ -88,6 +91,31 @@ async def cluster_version(cluster: Cluster, machine: Machine, tls: TlsFiles) -> 
         return max(filter(None, await asyncio.gather(*asked)), default=(0, 0))
 
 
+async def names_in_catalogue(voters: Sequence[Machine], tls: TlsFiles) -> set[str]:
+    """Return the names of the catalogue's volumes, also of deleted ones. Raises Refused."""
+    async with connected(voters, tls) as client:
+        etcd, deadline_s = EtcdCatalogue(client, FailoverSettings().prefix), time.monotonic() + 5
+        while True:
+            try:
+                await etcd.poll()
+            except EtcdError as error:
+                if time.monotonic() > deadline_s:
+                    raise _needs_voters("Cannot read the cluster's catalogue.", error) from error
+                await asyncio.sleep(RETRY_PAUSE_S)
+            else:
+                return {e.name for e in etcd.entries.values() if isinstance(e, VolumeEntry)}
+
+
+def _needs_voters(what: str, error: EtcdError) -> Refused:
+    return Refused(
+        what,
+        f"that needs all other voters: {error}",
+        "start them, and let this machine reach them. If a second voter is lost too:  "
+        "replctl cluster rebuild",
+        code="ARBITER_UNREACHABLE",
+    )
+
+
 async def require_no_majority(cluster: Cluster, tls: TlsFiles) -> None:
     """Raise Refused while enough voters answer to form a majority."""
     async with connected(cluster.voters, tls) as client:
@@ -121,13 +149,8 @@ async def replace_member(cluster: Cluster, lost: Machine, new: Machine, tls: Tls
                 return await _replace_once(client, others, new)
             except EtcdError as error:
                 if time.monotonic() > deadline_s:
-                    raise Refused(
-                        f"Cannot replace the voter of {lost.name}.",
-                        f"that needs all other voters: {error}",
-                        "start them, and let this machine reach them. If a second voter is lost "
-                        "too:  replctl cluster rebuild",
-                        code="ARBITER_UNREACHABLE",
-                    ) from error
+                    what = f"Cannot replace the voter of {lost.name}."
+                    raise _needs_voters(what, error) from error
             await asyncio.sleep(RETRY_PAUSE_S)
 
 

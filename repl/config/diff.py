@@ -63,7 +63,7 @@ EFFECTS: Final[Mapping[str, Effect]] = {
     **_each(Effect.LIVE, "timeouts", "ping_interval_s worker_timeout_s reconnect_backoff_max_s"),
     "timeouts.disk_timeout_s": Effect.LIVE,
     "cluster": Effect.DAEMON,
-    **_each(Effect.LIVE, "cluster", "backings address zone commands replace_after"),
+    **_each(Effect.LIVE, "cluster", "backings address zone commands replace_after keep_deleted"),
     "tls": Effect.DAEMON,
     **_each(Effect.LIVE, "tls", "certificate key authority"),
     # The peer relies on the lease that this node has announced, and on its choice of arbiter.

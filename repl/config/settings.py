@@ -356,6 +356,10 @@ class VolumeSettings:
     entry_id: int = 0
     #: Whether two blank replicas may create the first generation.
     may_create: bool = True
+    #: Its creation has not ended and may be undone, so no client or service may write to it.
+    is_creating: bool = False
+    #: While added services are on trial: the list that returns if they fail.
+    former_start: tuple[ServiceSettings, ...] | None = None
     #: It is still to be filled from a snapshot, which would overwrite what a client has written.
     is_copying: bool = False
     #: The id that the replicas' lineage must have, or 0 for any.

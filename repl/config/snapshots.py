@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from repl.config.schema import Kind, Place, did_you_mean, expect
@@ -38,3 +39,16 @@ def _schedule(value: Any, place: Place) -> Schedule:
 
 
 SCHEDULE: Final = Kind("a table such as `{ hourly = 24, daily = 7 }`", _schedule, placeholder=())
+
+
+def surplus(schedule: Schedule, snapshots: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the names of those, oldest first, that the schedule has taken and no longer keeps."""
+    names: list[str] = []
+    for period, count in schedule:
+        names += [each["name"] for each in snapshots if each["kind"] == period][:-count]
+    return names
+
+
+def default_limit_bytes(size_bytes: int) -> int:
+    """Return the space that the snapshots of a volume may take without `snapshot_size`."""
+    return max(4 << 30, 2 * size_bytes)

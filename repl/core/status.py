@@ -13,6 +13,7 @@ from repl.core.membership.promotion import (
 from repl.core.membership.splitbrain import not_split
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.liveness import LinkAdvice
+from repl.core.model.record import VolumeRecord
 from repl.core.model.states import ConnectionState, Phase, ReplicationState
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.parts import Parts
@@ -55,6 +56,7 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         "generation": _generation(volume),
         "volume_id": f"{stored.volume_id:016x}" if stored.volume_id else "",
         "lineage": [f"{entry.id:016x}" for entry in stored.lineage],
+        "is_solitary": is_solitary(stored),
         "move": parts.moves.status(),
         "serving": serving,
         "frozen": serving and (parts.writes.frozen or volume.reads_wait or bool(volume.full)),
@@ -314,3 +316,9 @@ def _resync_order(volume: VolumeState) -> dict[str, Any]:
         "by": throttle_settings.by,
         "since_s": throttle_settings.since_s or None,
     }
+
+
+def is_solitary(record: VolumeRecord) -> bool:
+    """Return whether the whole history is known, and has no member but this node."""
+    is_whole = bool(record.lineage) and record.lineage[-1].counter == 1
+    return is_whole and all(each.members == (record.node_id,) for each in record.lineage)

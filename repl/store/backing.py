@@ -34,6 +34,7 @@ from nbdserver.linux.zeroing import Zeroer, punching_zeroes
 from repl.store import other_users
 from repl.store.block_identity import block_identity, takes_space_back
 from repl.store.errors import in_use, not_a_backing, open_failure
+from repl.store.spare_room import SpareRoom
 from repl.store.stamp import BackingKind, Stamp
 from repl.store.truncation import TruncationMarker
 from repl.system.backing_layers import layers_of
@@ -118,6 +119,8 @@ class Backing:
         self.lost = LostWrites.of(path)
         #: Whether trimmed ranges stay allocated. Set for a preallocated backing.
         self.keeps_space = False
+        #: What the node's wastebasket would yield to this volume.
+        self.spare = SpareRoom()
         self._has_punched = False
         self._sync_failed = False
         self._no_wait_flag: int = getattr(os, "RWF_NOWAIT", 0)

@@ -201,7 +201,9 @@ def _check_file(backing: Backing, size_bytes: int) -> None:
             "give a smaller size, or move the backing to another filesystem",
         ) from None
     if backing.keeps_space:
-        _check_free(backing.path, os.fstatvfs(fd), size_bytes - os.fstat(fd).st_blocks * 512)
+        needed_bytes = size_bytes - os.fstat(fd).st_blocks * 512
+        backing.spare.claim(backing.path, needed_bytes)
+        _check_free(backing.path, os.fstatvfs(fd), needed_bytes)
 
 
 def _check_free(path: str, filesystem: os.statvfs_result, needed_bytes: int) -> None:

@@ -1,4 +1,4 @@
-"""The free space that a sparse backing file can grow into. This module only queries."""
+"""The free space that a sparse backing file can grow into."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from repl.store.stamp import BackingKind
 #: Space is low if less than this fraction of the volume's size is free, and the backing could need
 #: more than is free.
 LOW_PART = 0.1
+#: More than a disk writes between two looks. The wastebasket leaves this much free for a backing.
+HEADROOM_BYTES = 4 << 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,3 +52,14 @@ def space_of(backing: Backing) -> Space | None:
         return None
     free = filesystem.f_bavail * filesystem.f_frsize
     return Space(free, max(0, backing.size_bytes - occupied), backing.size_bytes)
+
+
+def claim_space(backing: Backing) -> Space | None:
+    """Like `space_of`, after the wastebasket has yielded what the backing may soon need. Blocks."""
+    if (space := space_of(backing)) is None:
+        return None
+    wanted_bytes = min(space.needed_bytes, max(HEADROOM_BYTES, int(space.size_bytes * LOW_PART)))
+    if space.free_bytes >= wanted_bytes:
+        return space
+    backing.spare.claim(backing.path, wanted_bytes)
+    return space_of(backing)

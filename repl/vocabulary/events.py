@@ -156,6 +156,10 @@ EVENTS: dict[str, tuple[str, str]] = {
     "MOVE_FINISHED": (INFO, "A new replica has joined in place of an old one."),
     "MOVE_CANCELLED": (WARNING, "A move has ended without its new replica."),
     "REPLICA_REBUILDING": (WARNING, "A dead or failed replica is rebuilt on another node."),
+    "KEPT_ERASED": (INFO, "A replica in the wastebasket has expired, or was purged."),
+    "KEPT_YIELDED": (WARNING, "A replica in the wastebasket was erased early, for its room."),
+    "VOLUME_UNDELETED": (INFO, "A replica from the wastebasket has become a new volume."),
+    "SERVICE_REJECTED": (WARNING, "A service that was added has failed, and is taken out again."),
     "CATALOGUE_DAMAGED": (ERROR, "A stored copy of the catalogue, or an entry, cannot be read."),
     "COPY_ADOPTED": (WARNING, "An operator declared this replica to be the volume's data."),
     "COPY_DISCARDED": (

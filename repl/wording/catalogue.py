@@ -12,13 +12,22 @@ REMEDIES = {
     "NAME_IN_BOTH": "Remove the table from the files and reload, or run `replctl delete VOL`.",
     "NO_SUCH_NODE": "`replctl list` shows the nodes. A new one appears once its repld runs.",
     "NO_PLACE": "Make room, resume a drained node, or add one with `replctl cluster add`.",
-    "NODE_IN_USE": "Run `replctl node drain NODE --replicas` first.",
+    "NODE_IN_USE": "Detach its volumes, and run `replctl node drain NODE --replicas` first.",
     "NODE_LAGS": "Bring that node back. It then follows by itself; watch `replctl list`.",
     "SETTING_REFUSED": "Change the setting, or that node's `[cluster] commands` or `[stores]`. "
     "Or make the missing `snapshot_dir` there.",
     "MOVE_FAILED": "Read `replctl events` on the new node, correct the cause, and move again.",
     "REPLICA_KEPT": "Copy what you need from its backing, then run "
     "`replctl delete VOL --former-on NODE`, which deletes it for good.",
+    "NOT_KEPT": "See `replctl list --deleted`. Bring its node or disk back, or restore a backup.",
+    "KEPT_NOT_CURRENT": "Bring back the node with a current replica. Otherwise repeat the command "
+    "with `--lose-data`, which gives up the missing writes.",
+    "KEPT_YIELDED": "To keep deleted volumes for the whole of `keep_deleted`, add room.",
+    "SNAPSHOTS_AT_STAKE": "Check the values and their units. `--confirm VOL` drops the snapshots.",
+    "SERVICE_REJECTED": "Correct the service on both nodes, and add it again.",
+    "ORDER_UNCERTAIN": "See `replctl list`, and repeat the command if it is not in effect.",
+    "OTHER_REPLICA_HAS_DATA": "Bring the other replica into service. `replctl list VOL` says how.",
+    "PRIMARY_ANSWERS": "Use the volume on that node, or demote it there first.",
     "HEALING_WAITS": "Bring the nodes back, resume failover, or run `replctl node remove NODE`.",
     "MOVE_STARTED": NOTHING,
     "MOVE_FINISHED": NOTHING,

@@ -10,9 +10,9 @@ from dataclasses import replace
 import pytest
 
 from repl.catalogue import healing, orders
-from repl.catalogue.entries import Catalogue, Creation, NodeEntry, NodeState
+from repl.catalogue.entries import Catalogue, Creation, NodeEntry, NodeState, Trouble
 from repl.catalogue.healing import Primary
-from repl.catalogue.reports import NodeReport, ReplicaReport, Trouble, View
+from repl.catalogue.reports import NodeReport, ReplicaReport, View
 from repl.vocabulary.errors import Refused
 
 GIB = 1 << 30
@@ -51,6 +51,7 @@ class Cluster:
             report = ReplicaReport(
                 volume.name,
                 counter=volume.counter,
+                volume_id=volume.volume_id,
                 is_serving=True,
                 is_in_sync=len(up) == 2,
                 is_failover_paused=self.is_paused,
@@ -103,20 +104,22 @@ def test_when_a_dead_node_is_replaced(dead, silent_s, is_paused, is_removed, is_
 @pytest.mark.parametrize(("export", "is_refused"), [("any", True), ("primary", False)])
 def test_a_replica_stays_while_its_node_forwards_clients(export, is_refused):
     cluster = Cluster(nodes=3, volumes=1, zones=3)
-    cluster.write(orders.change(cluster.view, "v0", [f"export={export}"]))
+    cluster.write(orders.change(cluster.view, cluster.catalogue.named("v0"), [f"export={export}"]))
     volume = cluster.catalogue.named("v0")
     for replica in volume.replicas:
         report = ReplicaReport("v0", replica.id, is_in_sync=True, user="a client holds it")
         cluster.reports[replica.node] = replace(cluster.reports["n0"], replicas={"v0": report})
     cluster.write(orders.set_state(cluster.view, volume.nodes[1], NodeState.EVACUATED))
     with pytest.raises(Refused) if is_refused else contextlib.nullcontext():
-        orders.move(cluster.view, "v0", volume.nodes[1], "", "", cluster.random_id)
+        orders.move(cluster.view, volume, volume.nodes[1], "", "", cluster.random_id)
     assert cluster.settle() == ({"VOLUME_IN_USE"} if is_refused else set())
 
 
 def test_no_replica_goes_to_a_node_that_lacks_the_snapshot_dir():
     cluster = Cluster(nodes=3, volumes=1, zones=3)
-    cluster.write(orders.change(cluster.view, "v0", ["snapshot_dir=/snapshots"]))
+    cluster.write(
+        orders.change(cluster.view, cluster.catalogue.named("v0"), ["snapshot_dir=/snapshots"])
+    )
     cluster.reports["n2"] = replace(cluster.reports["n2"], missing_dirs=("/snapshots",))
     cluster.silent_s["n0"] = REPLACE_AFTER_S
     assert cluster.settle() == {"NO_PLACE"}

@@ -5,7 +5,7 @@ import pytest
 from tests.compat.stored_cluster import DAYS, content_of, restored
 from tests.e2e.snapshots import steps
 from tests.support.daemon import MIB, wait_for
-from tests.support.listing import ctl, listed, wait_all_up, wait_healthy, wait_listed
+from tests.support.listing import ctl, kept_by, listed, wait_all_up, wait_healthy, wait_listed
 from tests.support.released import RELEASE_0_3
 
 
@@ -64,6 +64,8 @@ def test_move_that_was_under_way_ends(with_etcd):
         alpha.wait_primary("moving")
         ctl(alpha, "resync", "moving", "resume")
         wait_listed(beta, "moving", lambda volume: volume["nodes"] == ["alpha", "gamma"])
-        wait_for(lambda: not list(beta.backings.glob("moving.*")), what="beta's replica is gone")
+        wait_for(
+            lambda: [e["why"] for e in kept_by(beta, "moving")] == [""], what="beta's is spare"
+        )
         assert next(gamma.backings.glob("moving.*")).read_bytes() == content_of("today")
         assert_has_snapshots(gamma, "moving")

@@ -37,6 +37,17 @@ def listed(node, name=None):
     return volumes if name is None else volumes.get(name)
 
 
+def kept_by(node, name=None):
+    """Return the rows of `list --deleted`."""
+    return [each for each in cluster_of(node).get("deleted", ()) if name in (None, each["name"])]
+
+
+def files_on(node, asked=None):
+    """Return a node's backings, without those that its wastebasket will erase by itself."""
+    spare = {each["backing"] for each in kept_by(asked or node) if not each["why"]}
+    return sorted(path for path in node.backings.iterdir() if str(path) not in spare)
+
+
 def wait_listed(node, name, condition, deadline_s=60):
     def seen():
         each = listed(node, name)
@@ -80,7 +91,7 @@ def judge_cluster(nodes, ledgers):
             own = by_name[each["primary"]].volume(name)
             assert is_in_charge(own) and own["health"]["level"] == "ok", own["health"]
         for node in nodes:
-            files = sorted(path.name.partition(".")[0] for path in node.backings.iterdir())
+            files = sorted(path.name.partition(".")[0] for path in files_on(node, nodes[0]))
             placed = sorted(name for name, each in volumes.items() if node.name in each["nodes"])
             assert files == placed, (node.name, files, placed, node.status()["cluster"])
         return (volumes,)
@@ -89,7 +100,8 @@ def judge_cluster(nodes, ledgers):
     for name, each in volumes.items():
         judge_over_nbd(ledgers[name], by_name[each["primary"]].uri(name))
         for node in each["nodes"]:
-            ledgers[name].judge_file(next(by_name[node].backings.glob(f"{name}.*")))
+            files = files_on(by_name[node], nodes[0])
+            ledgers[name].judge_file(next(path for path in files if path.match(f"{name}.*")))
     for node in nodes:
         assert "Traceback" not in node.log_text(), node.log_text()
     return volumes

@@ -39,11 +39,12 @@ def _count(folder, name):
 
 def _install(folder):
     from repl.etcd.catalogue import EtcdCatalogue
-    from repl.node.supervisor.catalogue import removal, stored
+    from repl.node.supervisor.catalogue import stored
     from repl.node.supervisor.catalogue.duties import Duties
     from repl.node.supervisor.reload.reloader import Reloader
     from repl.node.supervisor.services import local_device
     from repl.node.supervisor.volumes import Volumes
+    from repl.node.supervisor.wastebasket import files
 
     async def awaited(name, step, *arguments, **options):
         if (result := await step(*arguments, **options)) is not False:
@@ -61,7 +62,7 @@ def _install(folder):
     ):
         step = functools.partial(awaited, name, getattr(owner, name))
         setattr(owner, name, lambda *arguments, step=step, **options: step(*arguments, **options))
-    save, discard = stored.save, removal.discard
+    save = stored.save
 
     def saving(state_dir, new):
         old = stored.load(state_dir) or stored.Stored()
@@ -69,12 +70,14 @@ def _install(folder):
         if new.held != old.held or new.nodes != old.nodes:
             _count(folder, "save")
 
-    def discarding(*arguments):
-        note = discard(*arguments)
-        _count(folder, "discard")
-        return note
+    def moving(name, step, *arguments):
+        if (result := step(*arguments)) is not False:
+            _count(folder, name)
+        return result
 
-    stored.save, removal.discard = saving, discarding
+    stored.save = saving
+    for name in ("put_away", "bring_back"):
+        setattr(files, name, functools.partial(moving, name, getattr(files, name)))
 
 
 if __name__ == "__main__":

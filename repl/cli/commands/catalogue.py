@@ -1,10 +1,11 @@
-"""The verbs that change the cluster's catalogue: create, set, move, delete, import and node.
+"""The verbs that change the cluster's catalogue: create, set, move, import and node.
 
 The daemon writes the change. The command then waits for its effect, in short requests.
 """
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -30,13 +31,15 @@ TIMEOUT_S = 120.0
 OUTAGE_S = 15.0
 #: A volume that has just got in sync may take this long to show so in its nodes' reports.
 REPORT_LAG_S = 8.0
+#: A deletion stops the services before it answers.
+SERVICES_STOP_S = 3600.0
 _SIZE = parameters.Parsed("size", parameters.volume_size)
 
 Reply = dict[str, Any]
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def _waiting_options(timeout_s: float | None, default: str = "no limit") -> Callable[[F], F]:
+def waiting_options(timeout_s: float | None, default: str = "no limit") -> Callable[[F], F]:
     limit = f"By default, {default}." if timeout_s is None else f"By default {timeout_s:g} s."
     timeout = click.option(
         "--timeout",
@@ -52,7 +55,8 @@ def _waiting_options(timeout_s: float | None, default: str = "no limit") -> Call
 def request(session: Session, command: commands.Order | commands.ClusterList) -> Reply:
     """Run a command of the catalogue. A daemon of an older release gets a clear error."""
     try:
-        return session.client.run(command)
+        is_slow = isinstance(command, commands.ClusterDelete)
+        return session.client.run(command, timeout_s=SERVICES_STOP_S if is_slow else None)
     except UsageError:
         if "cluster" in session.client.status():
             raise
@@ -62,7 +66,7 @@ def request(session: Session, command: commands.Order | commands.ClusterList) ->
         ) from None
 
 
-def _order(
+def order(
     session: Session,
     kind: type[commands.Order],
     subject: str,
@@ -72,7 +76,11 @@ def _order(
 ) -> Reply:
     """Give an order and wait for its effect. Raises ReplError that says which node lags."""
     began_s = time.monotonic()
-    reply = request(session, kind(**arguments, wait_s=0 if background else REQUEST_S))
+    first = reply = request(session, kind(**arguments, wait_s=0 if background else REQUEST_S))
+    # A daemon that says `changed` also takes the id, so that the wait is for this very volume.
+    found = first.get("id") or first.get("entry", {}).get("id")
+    if found and "changed" in first and kind is not commands.ClusterUndelete:
+        arguments["id"] = found
     answered_s = time.monotonic()
     with ProgressLine(plain=False) as line:
         while not (reply["done"] or background):
@@ -86,14 +94,16 @@ def _order(
             try:
                 reply = request(session, kind(**arguments, wait_s=REQUEST_S, only_wait=True))
                 answered_s = time.monotonic()
-            except Refused as error:
-                if (
-                    error.code != "CATALOGUE_UNAVAILABLE"
-                    or time.monotonic() - answered_s > OUTAGE_S
-                ):
+            except ReplError as error:
+                if error.code not in ("CATALOGUE_UNAVAILABLE", "DAEMON_UNREACHABLE"):
+                    raise
+                if error.code == "DAEMON_UNREACHABLE" or time.monotonic() - answered_s > OUTAGE_S:
+                    error.what = f"The change of {subject} is recorded. {error.what}"
                     raise
                 time.sleep(REQUEST_S)
-    return reply
+    if "notes" in reply:
+        reply["notes"] = list(dict.fromkeys([*first["notes"], *reply["notes"]]))
+    return reply | {"changed": first.get("changed", True)}
 
 
 def _lagging(subject: str, lags: list[Reply]) -> ReplError:
@@ -108,8 +118,10 @@ def _lagging(subject: str, lags: list[Reply]) -> ReplError:
     )
 
 
-def _finish(session: Session, reply: Reply, sentence: str) -> None:
+def finish(session: Session, reply: Reply, sentence: str) -> None:
+    """Print an order's result."""
     session.object(reply)
+    sentence = sentence if reply["changed"] else f"Nothing has changed. {sentence}"
     session.say(one_line(sentence) if reply["done"] else "It is ordered. Watch it:  replctl list")
     for note in reply.get("notes", ()):
         session.say(one_line(note))
@@ -121,7 +133,7 @@ def _lines(values: tuple[str, ...] | list[str]) -> str:
     return "\n".join(values)
 
 
-def _where(entry: Reply) -> str:
+def where(entry: Reply) -> str:
     primary = f", and {entry['primary']} is primary" if entry["primary"] else ""
     return f"on {' and '.join(entry['nodes'])}{primary}"
 
@@ -150,7 +162,7 @@ def _where(entry: Reply) -> str:
     multiple=True,
     help="Keep that node's replica on this blank device, not in a file.",
 )
-@_waiting_options(None, f"{TIMEOUT_S:g} s, and no limit with --from")
+@waiting_options(None, f"{TIMEOUT_S:g} s, and no limit with --from")
 @pass_session
 def create(
     session: Session,
@@ -178,7 +190,7 @@ def create(
     size_bytes = _SIZE.convert(words[0], None, click.get_current_context()) if has_size else 0
     waiting["timeout"] = waiting["timeout"] or (None if source else TIMEOUT_S)
     mounts = [f"start+=mount:{mount}"] if mount else []
-    reply = _order(
+    reply = order(
         session,
         commands.ClusterCreate,
         name,
@@ -192,10 +204,10 @@ def create(
         settings=_lines([*mounts, *words[has_size:]]),
     )
     entry = reply["entry"]
-    sentence = f"{name} ({units.format_size(entry['size_bytes'])}) is {_where(entry)}."
+    sentence = f"{name} ({units.format_size(entry['size_bytes'])}) is {where(entry)}."
     if mount and (mkfs or source):
         sentence += f" It is mounted there on {mount}."
-    _finish(session, reply, sentence)
+    finish(session, reply, sentence)
 
 
 def _copy(session: Session, name: str, source: str, snapshot_id: str) -> None:
@@ -212,18 +224,27 @@ def _copy(session: Session, name: str, source: str, snapshot_id: str) -> None:
 @click.command("set")
 @click.argument("name", metavar="VOL", type=parameters.VOLUME)
 @click.argument("settings", metavar="KEY=VALUE...", nargs=-1, required=True)
-@_waiting_options(TIMEOUT_S)
+@click.option("--confirm", metavar="VOL", help="Go on although snapshots are dropped.")
+@waiting_options(TIMEOUT_S)
 @pass_session
-def set_(session: Session, /, name: str, settings: tuple[str, ...], **waiting: Any) -> None:
+def set_(
+    session: Session, /, name: str, settings: tuple[str, ...], confirm: str | None, **waiting: Any
+) -> None:
     """Change the settings of VOL on all its nodes, while it runs.
 
     The keys are those of a [volumes.VOL] table. KEY+=VALUE and KEY-=VALUE change a list, and KEY=
     removes a key. For example: start+=unit:postgresql snapshots.hourly=24 resync_rate_limit=100M
+
+    A service that is added and does not start is taken out again.
     """
-    reply = _order(
-        session, commands.ClusterSet, name, **waiting, name=name, settings=_lines(settings)
-    )
-    _finish(session, reply, f"{name} has its new settings {_where(reply['entry'])}.")
+    arguments: dict[str, Any] = {"name": name, "settings": _lines(settings)}
+    if confirm is not None:
+        command = f"replctl set {name} {shlex.join(settings)} --confirm {name}"
+        confirm_by_name(name, confirm, command, lambda: f"Snapshots of {name} may be dropped.")
+        arguments["confirm"] = True
+    reply = order(session, commands.ClusterSet, name, **waiting, **arguments)
+    has = "its new" if reply["changed"] else "these"
+    finish(session, reply, f"{name} has {has} settings {where(reply['entry'])}.")
 
 
 @click.command()
@@ -234,7 +255,7 @@ def set_(session: Session, /, name: str, settings: tuple[str, ...], **waiting: A
 )
 @click.option("--backing", metavar="DEVICE", help="A blank device on the new node, not a file.")
 @click.option("--cancel", is_flag=True, help="End the running move, and keep the old replica.")
-@_waiting_options(None)
+@waiting_options(None)
 @pass_session
 def move(
     session: Session,
@@ -248,8 +269,9 @@ def move(
 ) -> None:
     """Move a replica of VOL to another node, with its snapshots, while VOL is in use.
 
-    The old replica stays in sync until the new one has joined, and is then deleted. If its node is
-    primary, the volume first switches to the other one. The move goes on after Ctrl-C.
+    The old replica stays in sync until the new one has joined, and then goes into its node's
+    wastebasket. If that node is primary, the volume first switches to the other one. The move goes
+    on after Ctrl-C.
     """
     if cancel == bool(leaving) or (cancel and (to or backing)):
         why = "it needs either --from NODE, or --cancel alone"
@@ -260,46 +282,14 @@ def move(
         "backing": backing or "",
         "cancel": cancel,
     }
-    reply = _order(session, commands.ClusterMove, name, **waiting, name=name, **arguments)
-    _finish(session, reply, f"{name} is {_where(reply['entry'])}.")
-
-
-@click.command()
-@click.argument("name", metavar="VOL", type=parameters.VOLUME)
-@click.option("--confirm", metavar="VOL", help="The volume's name, repeated.")
-@click.option(
-    "--former-on",
-    metavar="NODE",
-    type=parameters.NODE,
-    help="Delete only the former replica that NODE has kept.",
-)
-@_waiting_options(TIMEOUT_S)
-@pass_session
-def delete(
-    session: Session, /, name: str, confirm: str | None, former_on: str | None, **waiting: Any
-) -> None:
-    """Delete VOL from the cluster, with its data and its snapshots. Its backups stay.
-
-    Its services are stopped. It is refused while anything else uses the volume.
-    """
-    request(session, commands.ClusterList())  # a node without a catalogue refuses before it asks
-    what = f"the former replica of {name} on {former_on}" if former_on else name
-    command = f"replctl delete {name}{f' --former-on {former_on}' if former_on else ''}"
-    stake = f"All data and snapshots of {what} will be DELETED."
-    stake += f" {name} itself stays." if former_on else ""
-    confirm_by_name(
-        name, confirm, f"{command} --confirm {name}", lambda: stake, "its data is deleted"
-    )
-    reply = _order(
-        session, commands.ClusterDelete, name, **waiting, name=name, former_on=former_on or ""
-    )
-    _finish(session, reply, f"Deleted {what}.")
+    reply = order(session, commands.ClusterMove, name, **waiting, name=name, **arguments)
+    finish(session, reply, f"{name} is {where(reply['entry'])}.")
 
 
 @click.command("import")
 @click.argument("name", metavar="VOL", type=parameters.VOLUME)
 @click.option("--only-edit-files", is_flag=True, hidden=True)
-@_waiting_options(TIMEOUT_S)
+@waiting_options(TIMEOUT_S)
 @pass_session
 def import_(session: Session, /, name: str, only_edit_files: bool, **waiting: Any) -> None:
     """Take VOL from the files of its two nodes into the catalogue, while it is in use.
@@ -312,13 +302,13 @@ def import_(session: Session, /, name: str, only_edit_files: bool, **waiting: An
     until_s = time.monotonic() + REPORT_LAG_S
     while True:
         try:
-            reply = _order(session, commands.ClusterImport, name, **waiting, name=name)
+            reply = order(session, commands.ClusterImport, name, **waiting, name=name)
             break
         except Refused as error:
             if error.code != "PEER_NOT_IN_SYNC" or time.monotonic() >= until_s:
                 raise
             time.sleep(REQUEST_S)
-    _finish(session, reply, f"{name} is in the catalogue, {_where(reply['entry'])}.")
+    finish(session, reply, f"{name} is in the catalogue, {where(reply['entry'])}.")
 
 
 @click.group()
@@ -332,14 +322,14 @@ _node_argument = click.argument("name", metavar="NODE", type=parameters.NODE)
 @node.command()
 @_node_argument
 @click.option("--replicas", is_flag=True, help="Also move its replicas to other nodes.")
-@_waiting_options(None)
+@waiting_options(None)
 @pass_session
 def drain(session: Session, /, name: str, replicas: bool, **waiting: Any) -> None:
     """Move the primaries of NODE away, as for a reboot. It gets no new replica until `resume`."""
     waiting["timeout"] = waiting["timeout"] or (None if replicas else TIMEOUT_S)
-    reply = _order(session, commands.NodeDrain, name, **waiting, node=name, replicas=replicas)
+    reply = order(session, commands.NodeDrain, name, **waiting, node=name, replicas=replicas)
     has = "no replica of the catalogue's volumes" if replicas else "no primary"
-    _finish(session, reply, f"{name} has {has}. To use it again:  replctl node resume {name}")
+    finish(session, reply, f"{name} has {has}. To use it again:  replctl node resume {name}")
 
 
 @node.command()
@@ -347,18 +337,18 @@ def drain(session: Session, /, name: str, replicas: bool, **waiting: Any) -> Non
 @pass_session
 def resume(session: Session, name: str) -> None:
     """Use NODE again. No volume moves back by itself."""
-    reply = _order(session, commands.NodeResume, name, TIMEOUT_S, False, node=name)
-    _finish(session, reply, f"{name} takes primaries and replicas again.")
+    reply = order(session, commands.NodeResume, name, TIMEOUT_S, False, node=name)
+    finish(session, reply, f"{name} takes primaries and replicas again.")
 
 
 @node.command()
 @_node_argument
-@_waiting_options(None)
+@waiting_options(None)
 @pass_session
 def remove(session: Session, /, name: str, **waiting: Any) -> None:
     """Remove NODE, which must be empty or down. The replicas of one that is down are rebuilt now.
 
     It does not remove the machine's voter. `replctl node resume` takes the removal back.
     """
-    reply = _order(session, commands.NodeRemove, name, **waiting, node=name)
-    _finish(session, reply, f"{name} is removed from the cluster.")
+    reply = order(session, commands.NodeRemove, name, **waiting, node=name)
+    finish(session, reply, f"{name} is removed from the cluster.")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
 
 import click
 
@@ -22,17 +23,24 @@ ROWS_MAX = 40
 @click.command("list")
 @click.argument("name", metavar="[VOL]", type=parameters.VOLUME, required=False)
 @click.option("--all", "shows_all", is_flag=True, help="Show every healthy volume, also of many.")
+@click.option("--deleted", is_flag=True, help="Show what the nodes' wastebaskets hold.")
 @pass_session
-def list_(session: Session, name: str | None, shows_all: bool) -> None:
+def list_(session: Session, name: str | None, shows_all: bool, deleted: bool) -> None:
     """Show the cluster's nodes and volumes, those that need attention first.
 
     With VOL, show that volume and its settings.
     """
     reply = request(session, ClusterList())
+    if deleted:
+        _list_deleted(session, reply, name)
+        return
     if name is not None:
+        reply["deleted"] = [each for each in reply.get("deleted", ()) if each["name"] == name]
         reply["volumes"] = [each for each in reply["volumes"] if each["name"] == name]
         if not reply["volumes"]:
-            raise NoSuchThing(f"The cluster has no volume {name}.", "", "replctl list")
+            why = "it is in the wastebasket" if reply["deleted"] else ""
+            advice = f"replctl list {name} --deleted" if why else "replctl list"
+            raise NoSuchThing(f"The cluster has no volume {name}.", why, advice)
     session.object(reply)
     cluster = conform(ClusterStatus, reply)
     volumes = cluster["volumes"]
@@ -50,9 +58,29 @@ def list_(session: Session, name: str | None, shows_all: bool) -> None:
         lines.append(f"and {len(volumes) - len(shown)} more healthy volumes:  replctl list --all")
     for names, why, advice in cluster_view.explanations(cluster):
         lines += ["", f"{names}: {why}", *([f"Next  {advice}"] if advice else [])]
+    if staying := sum(bool(each["why"]) for each in cluster.get("deleted", ())):
+        lines += ["", f"Former replicas that stay and use room: {staying}.  replctl list --deleted"]
     if name is not None:
         lines += ["", *cluster_view.settings_lines(reply["volumes"][0]["settings"])]
     session.data("\n".join(map(one_line, lines)).rstrip())
+
+
+def _list_deleted(session: Session, reply: dict[str, Any], name: str | None) -> None:
+    reply["deleted"] = [each for each in reply.get("deleted", ()) if name in (None, each["name"])]
+    session.object({key: reply[key] for key in ("node", "stale", "deleted")})
+    cluster = conform(ClusterStatus, reply)
+    kept, lines = cluster["deleted"], ["The wastebasket is empty."]
+    if kept:
+        lines = _table(cluster_view.KEPT_HEADS, (cluster_view.kept_row(each) for each in kept))
+    for each in (each for each in kept if each["why"]):
+        lines += ["", f"{each['name']}: {each['why']}"]
+        lines += [f"Next  {each['next']}"] if each["next"] else []
+    unheard = [each["name"] for each in cluster["nodes"] if not each["up"]]
+    if cluster["stale"]:
+        lines += ["", cluster_view.sentence(cluster)]
+    elif unheard:
+        lines += ["", f"Nodes that are down may keep more: {', '.join(unheard)}"]
+    session.data("\n".join(map(one_line, lines)))
 
 
 def _table(heads: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> list[str]:

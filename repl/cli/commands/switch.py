@@ -66,7 +66,13 @@ def stop(session: Session, volume: str) -> None:
     They stay stopped until `services start`, a change of the primary, or a restart of the daemon.
     """
     reply = act_on_services(session.client, volume, ServicesStop())
-    session.done(reply, f"The services of {volume} are stopped on this node.")
+    sentence = f"The services of {volume} are stopped on this node."
+    if not reply.get("changed", True):
+        primary = reply["volume"]["export"]["primary"]
+        sentence = f"Nothing has changed. No service of {volume} was running on this node."
+        if primary and reply["volume"]["role"] != "primary":
+            sentence += f" To stop them, on {one_line(primary)}:  replctl services stop {volume}"
+    session.done(reply, sentence)
 
 
 def act_on_services(client: Client, volume: str, command: Command) -> dict[str, Any]:

@@ -48,25 +48,34 @@ def stop(session: Session, name: str, drop_clients: bool) -> None:
 @volume.command()
 @click.argument("name", metavar="VOL", type=parameters.VOLUME)
 @click.option("--discard", is_flag=True, help="Mark this replica as fresh, to be overwritten.")
-@click.option("--confirm", metavar="VOL", help="With --discard: the volume's name, repeated.")
+@click.option("--lose-data", is_flag=True, help="Go on although the only copy of data may be lost.")
+@click.option("--confirm", metavar="VOL", help="With either of those: the volume's name, repeated.")
 @pass_session
-def adopt(session: Session, name: str, discard: bool, confirm: str | None) -> None:
+def adopt(session: Session, name: str, discard: bool, lose_data: bool, confirm: str | None) -> None:
     """Declare the data in this node's backing of VOL to be the volume's data.
 
     With --discard, discard this replica instead, so that it is resynced from the peer.
+
+    For a volume of the catalogue, every node that has it is asked first. Adopting is refused while
+    another replica may have data, and discarding while no other node serves it.
     """
-    if confirm is not None and not discard:
+    if confirm is not None and not (discard or lose_data):
         raise UsageError(
-            "--confirm goes with --discard.",
+            "--confirm goes with --discard or --lose-data.",
             "adopting a replica as it is loses nothing and needs no confirmation",
             f"replctl volume adopt {name}",
         )
+    words = " --discard" * discard + " --lose-data" * lose_data
+    command = f"replctl volume adopt {name}{words} --confirm {name}"
     if discard:
         lost.warn_of_only_copy(session.client, name)
-        command = f"replctl volume adopt {name} --discard --confirm {name}"
         loss = "everything in this node's backing is overwritten"
         confirm_by_name(name, confirm, command, lambda: _stake(session, name), loss)
-    reply = session.client.run(Adopt(discard=discard), name)
+    elif lose_data:
+        loss = "the writes that only another replica has are given up"
+        confirm_by_name(name, confirm, command, lambda: f"{loss.capitalize()}.", loss)
+    adoption = Adopt(discard=discard, lose_data=True) if lose_data else Adopt(discard=discard)
+    reply = session.client.run(adoption, name)
     meaning = "fresh; it will be overwritten" if discard else "the data of the volume"
     session.done(reply, f"The replica of {name} on this node is now {meaning}.")
 

@@ -152,7 +152,10 @@ def _identity(mine: Hello, theirs: Hello) -> Decision | None:
     if not common_size(mine, theirs):
         sizes, advice = (mine.size_bytes, theirs.size_bytes), _size_advice(mine, theirs)
         return _refuse(reason("size", node=mine.node, peer=theirs.node, sizes=sizes, advice=advice))
-    if mine.volume_id and theirs.volume_id and mine.volume_id != theirs.volume_id:
+    ids = {mine.volume_id, theirs.volume_id}
+    if mine.fresh and theirs.fresh:
+        ids = {mine.wanted_volume_id, theirs.wanted_volume_id}
+    if len(ids - {0}) > 1:
         return _refuse(reason("other-volume", volume=mine.volume, peer=theirs.node))
     for holder in (mine, theirs):
         wanted = {mine.wanted_volume_id, theirs.wanted_volume_id} - {0, holder.volume_id}

@@ -1,17 +1,17 @@
-"""Whether a replica that a move has left over can be removed."""
+"""A replica that its volume has left: what it holds, and how it becomes a new volume."""
 
 from __future__ import annotations
 
 from collections.abc import Container
 
-from repl.core.model.lineage import Origin
+from repl.core.model.lineage import Generation, Origin
 from repl.core.model.record import VolumeRecord
 
 
 def is_dispensable(record: VolumeRecord, generations: Container[int]) -> bool:
     """Return whether the volume has every acknowledged write that this retired replica holds.
 
-    `generations` are the ids in the serving primary's lineage at the retirement. A lineage names
+    `generations` are the ids in the serving primary's lineage. A lineage names
     only generations whose writes its replica holds, so only the newer ones here matter. If pruning
     has left no generation in common, nothing is provable, and the result is False.
     """
@@ -27,3 +27,29 @@ def is_dispensable(record: VolumeRecord, generations: Container[int]) -> bool:
         if has_gap and (entry.origin is Origin.DATA_LOST or not older):
             return False
     return True
+
+
+def whole_generations(record: VolumeRecord, boot_id: str) -> tuple[int, ...] | None:
+    """Return the generations of which a stopped replica has every acknowledged write.
+
+    Returns None if it is no whole image: it is blank, or a resync to it has not ended.
+    """
+    if record.fresh or (record.inconsistent and record.source_generation):
+        return None
+    return tuple(each.id for each in record.lineage[record.open(boot_id, ()).lacking :])
+
+
+def as_new_volume(record: VolumeRecord, volume_id: int, first_id: int, now_s: int) -> VolumeRecord:
+    """Return the record of a new volume with this replica's data, snapshots and digests.
+
+    It has no history and knows no peer, so no other replica of the old volume can join it. An
+    unfinished rollback goes on, and a standby stays one.
+    """
+    me, old = record.node_id, record.lineage[0] if record.lineage else None
+    rollback_to, standby = (old.rollback_to, old.standby) if old else (0, "")
+    first = Generation(
+        1, first_id, me, (me,), True, Origin.ADOPTED, now_s, "", rollback_to, standby
+    )
+    new = VolumeRecord(me, record.size_bytes, clean=record.clean, boot_id=record.boot_id)
+    new = new.with_snapshots(record.snapshots_id, record.snapshots_serial, record.snapshots_length)
+    return new.with_digests(record.digests_id, record.digests_serial).create(volume_id, first)

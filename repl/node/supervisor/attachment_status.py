@@ -7,11 +7,11 @@ import re
 from functools import lru_cache
 from pathlib import Path
 
-from repl.api.schema import AttachmentStatus
+from repl.api.schema import AttachmentStatus, HoldStatus
 from repl.attach.drivers.kernel import KernelDriver
 from repl.attach.drivers.loop_device import binding_of
 from repl.attach.host.mounts import parse_mounts
-from repl.attach.registry import Folder, Phase, Record
+from repl.attach.registry import Folder, Phase, Record, folders
 from repl.system.boot import shared_boot_id
 
 #: Each status of each volume looks for a record, and making the paths would cost the most.
@@ -35,6 +35,17 @@ def attachment_of(run: Path, volume: str) -> AttachmentStatus | None:
     source = re.compile(rf"{re.escape(record.device)}(p[0-9]+)?")
     points = [m.point for m in mounts if m.device == number or source.fullmatch(m.source)]
     return {"device": record.device, "mount_points": list(dict.fromkeys(points))}
+
+
+def holds_on(run: Path) -> list[HoldStatus]:
+    """Return the devices that hold a volume over the network."""
+    found: list[HoldStatus] = []
+    for record in filter(None, (folder.load() for folder in folders(run))):
+        is_current = record.phase is not Phase.ATTACHING
+        if record.holder and is_current and record.guardian.boot_id == shared_boot_id():
+            frozen = record.frozen or ("" if record.guardian.alive else "its monitor has died")
+            found.append({"volume": record.volume, "device": record.device, "frozen": frozen})
+    return found
 
 
 def current_record(run: Path, volume: str) -> Record | None:

@@ -57,6 +57,7 @@ from repl.vocabulary.errors import ReplError
 WORKER_WAIT_S: Final = 10.0
 #: A held client is re-evaluated this often, even without a status update from the worker.
 HOLD_RECHECK_S: Final = 5.0
+CREATION_RECHECK_S: Final = 0.05
 #: The most bytes that a client may send before negotiation ends. They are passed to the worker as
 #: base64 and must fit in one channel message.
 LEFTOVER_BYTES_MAX: Final = 64 << 10
@@ -167,9 +168,13 @@ class NbdListener:
             return await _snapshot_export(worker, snapshot)
         if self._config.volumes[worker.name].is_copying:
             return Refusal(Reply.ERR_POLICY, f"{worker.name} is still being copied from a snapshot")
-        self._on_client(client)
         begins = option in (Option.GO, Option.EXPORT_NAME)
         is_device = client.signature == DEVICE_SIGNATURE
+        if worker.is_closing and not is_device:
+            return Refusal(Reply.ERR_POLICY, f"{worker.name} is being removed from this node")
+        if not await self._await_creation(worker, is_device):
+            return Refusal(Reply.ERR_POLICY, f"{worker.name} is still being created")
+        self._on_client(client)
         self._held[worker.name] += 1
         try:
             decision = await self._await_decision(worker, begins=begins, is_device=is_device)
@@ -184,6 +189,17 @@ class NbdListener:
         elif begins:
             self._refusals[worker.name].clear()
         return decision
+
+    async def _await_creation(self, worker: WorkerProcess, is_device: bool) -> bool:
+        """Hold a client until a creation can no longer be undone. Return False if that lasts."""
+        left_s = WORKER_WAIT_S
+        while (volume := self._config.volumes.get(worker.name)) and volume.is_creating:
+            if is_device and worker.is_formatting:
+                break
+            if left_s <= 0:
+                return False
+            left_s -= await worker.changed(CREATION_RECHECK_S)
+        return volume is not None and self._workers.get(worker.name) is worker
 
     async def _await_decision(
         self, worker: WorkerProcess, *, begins: bool, is_device: bool

@@ -11,18 +11,13 @@ import contextlib
 import json
 import os
 import secrets
-import shutil
 from pathlib import Path
 from typing import Final
 
 from repl.config.settings import VolumeSettings
-from repl.store.digests import digests_path
-from repl.store.findings_file import FindingsFile
+from repl.node.supervisor.wastebasket import door
 from repl.store.metadata import file as metafile
 from repl.store.open import Store, open_store
-from repl.store.snapshots.place import DiskPlace
-from repl.store.stamp import BackingKind
-from repl.undo.file import folder_of
 from repl.vocabulary.errors import ReplError
 
 MARKER_VERSION: Final = 1
@@ -42,34 +37,16 @@ def mark_removed(state_dir: str, volume: VolumeSettings) -> str:
     return ""
 
 
-def delete_data(state_dir: str, volume: VolumeSettings, node: str) -> str:
+def delete_data(state_dir: str, volume: VolumeSettings, node: str, volume_id: int) -> str:
     """Delete a stopped volume's backing file, its snapshots and its state. Return a note.
 
     It deletes only a file that the metadata identifies as the volume's. Raises OSError.
     """
-    name, backing = volume.name, volume.backing
-    if not mark_removed(state_dir, volume):
-        return f"Nothing was deleted: {name} has no metadata that identifies {backing}."
-    try:
-        store = _open(state_dir, volume)
-    except ReplError as error:
-        return f"Nothing was deleted: {error.what} {error.why}"
-    with contextlib.closing(store):
-        is_file = store.backing.kind is BackingKind.FILE
-        if is_file:
-            os.unlink(os.path.realpath(backing))
-            if os.path.islink(backing):
-                os.unlink(backing)
-        DiskPlace(volume.snapshot_dir, name, node, state_dir, store.backing).purge()
-        os.unlink(metafile.metadata_path(state_dir, name))
-    _marker(state_dir, name).unlink()
-    Path(FindingsFile(state_dir, store.record.node_id).path).unlink(missing_ok=True)
-    Path(digests_path(state_dir, name)).unlink(missing_ok=True)
-    with contextlib.suppress(FileNotFoundError):
-        shutil.rmtree(folder_of(state_dir, name))
-    if is_file:
-        return f"Deleted {backing} and the metadata of {name}."
-    return f"Deleted the metadata of {name}. The device {backing} was not overwritten."
+    mark_removed(state_dir, volume)
+    note = door.erase_file_volume(state_dir, volume, node, volume_id)
+    if not os.path.exists(metafile.metadata_path(state_dir, volume.name)):
+        _marker(state_dir, volume.name).unlink(missing_ok=True)
+    return note
 
 
 def free_name(state_dir: str, volume: VolumeSettings, is_new: bool = False) -> str:

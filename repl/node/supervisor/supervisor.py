@@ -36,6 +36,8 @@ from repl.node.logs import log_event, logger
 from repl.node.supervisor import commands
 from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.attachment_status import attachment_of
+from repl.node.supervisor.catalogue import reporting
+from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.certificates import CertificateWatch
 from repl.node.supervisor.commands.call import Call
@@ -108,7 +110,8 @@ class Supervisor:
         #: None without a `[cluster]` table.
         self._member: Member | None = None
         if config.cluster is not None:
-            self._member = Member(self.reloader, self._volumes, self._completed, self.run)
+            inquiry = Inquiry(config.node.name, self, self.remote_nodes)
+            self._member = Member(self.reloader, self._volumes, self._completed, self.run, inquiry)
             self.locate = self._member.locate
         cluster = None if self._member is None else partial(read_cluster, self._member)
         self._page = Page(self.last_status, self._last_volumes, self.events, self._emit, cluster)
@@ -391,6 +394,8 @@ class Supervisor:
             "attachment": attachment_of(run, name),
             "backup": self._volumes[name].backups.status(),
             "in_catalogue": bool(settings and settings.entry_id),
+            "entry_id": f"{settings.entry_id:016x}" if settings and settings.entry_id else "",
+            "is_creating": bool(settings and settings.is_creating),
             "peers": [
                 peer | {"encrypted": self._config.tls is not None} for peer in volume["peers"]
             ],
@@ -405,6 +410,9 @@ class Supervisor:
         volume = self._volumes.standbys.with_problem(self._peer_listener.with_mismatch(volume))
         if (nbd := self._nbd_listener) is not None:
             volume = with_waiting_clients(volume, run, nbd.held(name), nbd.is_retried(volume))
+        if self._member is not None and settings and settings.entry_id:
+            is_newcomer = self._member.is_newcomer(name)
+            volume = reporting.with_advice(volume, node, is_newcomer=is_newcomer)
         return volume | {"health": judge_volume(volume).to_json()}
 
     def _event_counts(self) -> EventCounts:

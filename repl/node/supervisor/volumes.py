@@ -142,7 +142,7 @@ class Volumes:
                 continue
             if volume.entry_id:
                 self[name].settings = volume
-                self[name].lifecycle.services.change(volume.start)
+                self[name].lifecycle.services.change(volume.start, volume.former_start)
             settings = WorkerSettings.of(config, config.volumes[name])
             worker.reconfigure(settings, self._times_of(config))
 
@@ -258,10 +258,11 @@ class Volumes:
     async def remove(self, name: str, by: str, delete_data: bool) -> str:
         """Forget a stopped volume. Return a note on its data for the operator."""
         volume = self[name]
+        volume_id = int(volume.worker.last_volume().get("volume_id") or "0", 16)
         await self.forget(name)
         if delete_data:
             note = await self._in_state_dir(
-                removed_volumes.delete_data, volume.settings, self._node
+                removed_volumes.delete_data, volume.settings, self._node, volume_id
             )
         else:
             note = await self._in_state_dir(removed_volumes.mark_removed, volume.settings)

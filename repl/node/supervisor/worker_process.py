@@ -157,6 +157,8 @@ class WorkerProcess:
         self.name = settings.volume.name
         self.state = WorkerState.STOPPED
         self.starts = 0
+        #: The volume is being deleted, or gets its filesystem. Only a local device is admitted.
+        self.is_closing = self.is_formatting = False
         self._settings = settings
         self._launcher = launcher
         self._end_turn: Callable[[], None] = lambda: None

@@ -24,6 +24,7 @@ from nbdserver.connection import Connection
 from repl.api import standby
 from repl.api.placeholders import closed_volume
 from repl.api.schema import SnapshotsStatus, SpaceStatus, UndoStatus, VolumeStatus
+from repl.config.snapshots import default_limit_bytes
 from repl.core import actions, queries
 from repl.core.membership.permits import AskOperator, Manual
 from repl.core.model.budget import CELLS, Budget
@@ -46,6 +47,8 @@ from repl.node.worker_settings import WorkerSettings, WorkerVolume
 from repl.node.writeback_watch import WritebackGuard
 from repl.store.backing import is_in_use
 from repl.store.open import Store, adopt_store, open_store
+from repl.store.space import space_of
+from repl.store.spare_room import SpareRoom
 from repl.store.stamp import BackingKind
 from repl.system.boot import boot_id
 from repl.undo.file import State
@@ -60,9 +63,8 @@ if TYPE_CHECKING:
 HANDOVER_TIMEOUT_S = 6.0
 #: The peer hears of the room in the undo area in steps of this size.
 ROOM_STEP_BYTES = 1 << 20
-#: Without `snapshot_size`, snapshots may take this many times the volume's size, or this much.
-SNAPSHOT_VOLUMES = 2
-SNAPSHOT_BYTES_MIN = 4 << 30
+#: The free space that the wastebasket leaves for making the files of a replica.
+NEW_REPLICA_BYTES = 8 << 20
 #: Shared memory. The forker maps it with this import, so all its workers have the same.
 _BUDGET_CELLS = memoryview(mmap.mmap(-1, 8 * CELLS)).cast("d")
 
@@ -127,7 +129,13 @@ class ServedVolume:
     def _store_by(self, opener: Callable[..., Store]) -> Store:
         volume, peers = self.settings.volume, self.settings.linked_names
         state_dir = self.settings.state_dir
-        return opener(state_dir, self.name, volume.size_bytes, volume.backing, peers, random_id)
+        spare = SpareRoom(self.settings.run_dir, self.name)
+        if not os.path.lexists(volume.backing):
+            for folder in (state_dir, os.path.dirname(volume.backing)):
+                spare.claim(folder, NEW_REPLICA_BYTES)
+        store = opener(state_dir, self.name, volume.size_bytes, volume.backing, peers, random_id)
+        store.backing.spare = spare
+        return store
 
     def _serve(self, store: Store, *, discarded_id: int = 0) -> None:
         self._problem = None
@@ -220,7 +228,7 @@ class ServedVolume:
     def _limit_snapshots(self, core: Volume) -> None:
         """Give the core the limit on the snapshots' space, whose default follows the size."""
         configured = self.settings.volume.snapshot_bytes_max
-        default = max(SNAPSHOT_BYTES_MIN, SNAPSHOT_VOLUMES * core.size_bytes)
+        default = default_limit_bytes(core.size_bytes)
         core.snapshots.configure(default if configured is None else configured)
 
     def _set_timeouts(self, timeouts: Timeouts) -> None:
@@ -250,6 +258,8 @@ class ServedVolume:
     def _reserve_space(self, store: Store) -> None:
         """Preallocate the backing. On failure, emit an event and serve the volume anyway."""
         backing = store.backing
+        if (space := space_of(backing)) is not None:
+            backing.spare.claim(backing.path, space.needed_bytes)
         try:
             reserved = backing.reserve(0, backing.size_bytes)
         except OSError as error:

@@ -11,11 +11,14 @@ from repl.delta.files import DiskFolder, Folder
 from repl.store.backing import Backing
 from repl.store.metadata.file import sync_dir
 from repl.store.space import LOW_PART, space_of
+from repl.store.spare_room import free_bytes
 
 #: This much stays free on any filesystem, so that the catalogue can still be changed.
 RESERVE_BYTES: Final = 8 << 20
 #: On the filesystem of `state_dir`, which is often the system's, a tenth stays free, within these.
 STATE_RESERVE_BYTES: Final = (256 << 20, 16 << 30)
+#: The wastebasket's room counts as free. It yields early enough for a job of this size.
+MARGIN_BYTES: Final = 128 << 20
 
 
 class Place(Protocol):
@@ -80,7 +83,12 @@ class DiskPlace:
         if self.shares_backing() and (space := space_of(self._backing)) is not None:
             # A sparse backing grows into the same space. It may be far larger than the filesystem.
             reserve_bytes += min(space.needed_bytes, int(space.size_bytes * LOW_PART), tenth_bytes)
-        return filesystem.f_bavail * filesystem.f_frsize - reserve_bytes
+        spare, real_bytes = self._backing.spare, filesystem.f_bavail * filesystem.f_frsize
+        margin_bytes = min(MARGIN_BYTES, filesystem.f_blocks * filesystem.f_frsize // 8)
+        if real_bytes < reserve_bytes + margin_bytes and spare.bytes_at(self.path):
+            spare.claim(self.path, reserve_bytes + margin_bytes)
+            real_bytes = free_bytes(self.path)
+        return real_bytes - reserve_bytes + spare.bytes_at(self.path)
 
     def shares_backing(self) -> bool:
         return os.stat(self.path).st_dev == os.fstat(self._backing.fileno()).st_dev

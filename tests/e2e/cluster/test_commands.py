@@ -18,6 +18,7 @@ from tests.support.ledger_client import LedgerClient, judge_over_nbd
 from tests.support.listing import (
     code_of,
     ctl,
+    files_on,
     is_healthy,
     listed,
     wait_all_up,
@@ -54,7 +55,11 @@ def first_read(nodes, name):
 
 
 def files_of(nodes):
-    return {node.name for node in nodes if any(node.backings.iterdir())}
+    return {node.name for node in nodes if files_on(node)}
+
+
+def wait_files(nodes, *names):
+    wait_for(lambda: files_of(nodes) == set(names), what=f"only {names} have replicas")
 
 
 def names_on(node):
@@ -113,7 +118,7 @@ def test_a_wrong_order_gets_its_code_and_leaves_nothing(tmp_path):
         ):
             assert code_of(alpha, *arguments.split()) == code, arguments
         assert list(listed(alpha)) == ["db"]
-        assert sum(len(list(node.backings.iterdir())) for node in nodes) == 2
+        wait_for(lambda: sum(len(list(node.backings.iterdir())) for node in nodes) == 2)
         assert used.read_bytes().startswith(b"data")
 
 
@@ -157,7 +162,7 @@ def test_nodes_serve_without_etcd_and_rebuild_an_empty_or_restored_one(tmp_path)
                 lambda: list(listed(gamma)) == ["db"] and not names_on(gamma), what="caught up"
             )
             gamma.wipe()
-        assert files_of(nodes) == {"alpha", "beta"} and transfer(alpha, "db") == DATA
+        assert files_of([alpha, beta]) == {"alpha", "beta"} and transfer(alpha, "db") == DATA
 
 
 @pytest.mark.slow
@@ -298,9 +303,9 @@ def test_a_replica_moves_with_its_snapshots_under_a_writer():
             client.wait_acknowledged(50)
         assert (client.connections, client.error_replies) == (1, [])
         assert moved["entry"]["nodes"] == ["alpha", "gamma"]
-        assert files_of(nodes) == {"alpha", "gamma"}
+        wait_files(nodes, "alpha", "gamma")
         ctl(beta, "node", "drain", "alpha", "--replicas")
-        assert files_of(nodes) == {"beta", "gamma"}
+        wait_files(nodes, "beta", "gamma")
         assert [each["name"] for each in ctl(beta, "snapshot", "list", "db")["snapshots"]] == [
             "before"
         ]
@@ -321,7 +326,7 @@ def test_no_move_strands_a_client_of_the_leaving_node():
         late.connect_uri(beta.uri("db"))
         ctl(alpha, "resync", "db", "resume")
         ctl(alpha, "move", "db", "--from", "beta")
-        assert files_of(nodes) == {"alpha", "gamma"}
+        wait_files(nodes, "alpha", "gamma")
         with pytest.raises(libnbd.load().Error):
             late.pread(512, 0)
         assert transfer(gamma, "db") == DATA
@@ -335,9 +340,10 @@ def test_a_deletion_removes_the_snapshots_from_where_the_volume_has_kept_them(tm
         (old := tmp_path / "old").mkdir()
         ctl(alpha, "create", "db", "8MiB", f"snapshot_dir={old}")
         ctl(alpha, "snapshot", "create", "db", "then")
-        assert code_of(alpha, "set", "db", f"snapshot_dir={new}/none") == "SETTING_REFUSED"
-        assert ctl(alpha, "set", "db", f"snapshot_dir={new}")["notes"] and any(old.iterdir())
-        ctl(alpha, "delete", "db", "--confirm", "db")
+        change = ("set", "db", "--confirm=db")
+        assert code_of(alpha, *change, f"snapshot_dir={new}/none") == "SETTING_REFUSED"
+        assert ctl(alpha, *change, f"snapshot_dir={new}")["notes"] and any(old.iterdir())
+        ctl(alpha, "delete", "db", "--confirm", "db", "--purge")
         assert not any(old.iterdir())
 
 
@@ -362,7 +368,7 @@ def test_a_replaced_replica_is_kept_if_it_has_the_only_good_copy_of_a_block():
         )
         assert next(beta.backings.iterdir()).read_bytes().startswith(DATA * 512)
         ctl(gamma, "delete", "db", "--former-on", "beta", "--confirm", "db")
-        assert files_of(nodes) == {"alpha", "gamma"}
+        wait_files(nodes, "alpha", "gamma")
 
 
 @pytest.mark.slow

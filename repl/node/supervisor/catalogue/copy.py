@@ -15,7 +15,7 @@ from repl.catalogue.entries import Catalogue, NodeEntry, VolumeEntry, newer
 from repl.catalogue.reports import DOWN_AFTER_S, NodeReport, View
 from repl.etcd.catalogue import WRITES_MAX, EtcdCatalogue
 from repl.etcd.causes import EtcdError
-from repl.vocabulary.errors import Refused, UsageError
+from repl.vocabulary.errors import Refused, TimedOut, UsageError
 
 #: How long a change is tried while other nodes keep writing first.
 CHANGE_TIMEOUT_S: Final = 10.0
@@ -73,6 +73,11 @@ class Copy:
             await self._refresh(with_reports)
         return self.view()
 
+    async def settled(self) -> View:
+        """Like `refresh`, once etcd has all of this node's entries. Raises Refused."""
+        await self.change(lambda _view: None)
+        return self.view()
+
     async def _refresh(self, with_reports: bool) -> bool:
         """Return whether etcd had all entries."""
         etcd = self.etcd
@@ -102,6 +107,7 @@ class Copy:
         """Write the entry that `decide` returns for the current view, and return it as written.
 
         `decide` may run several times. Raises its ReplError, or Refused if etcd cannot be used.
+        Only after TimedOut (ORDER_UNCERTAIN) may the entry be written all the same.
         """
         until_s = time.monotonic() + CHANGE_TIMEOUT_S
         async with self._using_etcd():
@@ -124,8 +130,16 @@ class Copy:
         if len(encoding.encode(new)) > ENTRY_BYTES_MAX:
             why = f"they take over {ENTRY_BYTES_MAX} bytes"
             raise UsageError(f"The settings of {entry.name} cannot be used.", why)
-        if not await self.etcd.write([new]):
-            return None
+        try:
+            if not await self.etcd.write([new]):
+                return None
+        except EtcdError as error:
+            raise TimedOut(
+                f"The change of {entry.name} may have been recorded.",
+                f"etcd has not confirmed it: {error}",
+                "replctl list;  then repeat the command",
+                code="ORDER_UNCERTAIN",
+            ) from None
         self._take(self.catalogue.merged([new]))
         return new
 

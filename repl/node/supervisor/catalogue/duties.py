@@ -5,6 +5,7 @@ Each duty is a task, and is safe to repeat after a crash at any point.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import time
@@ -17,25 +18,28 @@ from repl.api.commands import JsonObject
 from repl.api.declaration import Command
 from repl.api.schema import VolumeStatus
 from repl.api.standby import COPY_SNAPSHOT
-from repl.api.status import is_in_charge, is_in_sync, problem_code
-from repl.catalogue.entries import VolumeEntry
-from repl.catalogue.reports import Trouble, View
+from repl.api.status import is_connected, is_in_charge, is_in_sync, problem_code
+from repl.catalogue.entries import Trouble, VolumeEntry
+from repl.catalogue.reports import View
 from repl.node.supervisor import file_work
 from repl.node.supervisor.catalogue.reconciler import BY, Reconciler
 from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.services import local_device
 from repl.node.supervisor.volumes import Volumes
+from repl.node.supervisor.wastebasket.keeper import Wastebasket
 from repl.node.tasks import Tasks
 from repl.vocabulary.errors import Refused, ReplError
 
 #: A node hands over at most so many volumes at a time.
 SWITCHES_MAX: Final = 4
 RETRY_PAUSE_S: Final = 5.0
+END_PAUSE_S: Final = 0.05
 #: A device counts as blank if it begins with so many zeroes. Every signature lies within them.
 BLANK_BYTES: Final = 1 << 20
 #: The errors of a creation that a later attempt can outlast.
 _PASSING: Final = (
     "CATALOGUE_UNAVAILABLE",
+    "ORDER_UNCERTAIN",
     "WORKER_SILENT",
     "VOLUME_BUSY",
     "NOT_PRIMARY",
@@ -55,11 +59,12 @@ class Duties:
         reconciler: Reconciler,
         reloader: Reloader,
         volumes: Volumes,
+        wastebasket: Wastebasket,
         run: Run,
         on_change: Callable[[], None],
     ) -> None:
         self._reconciler, self._reloader, self._volumes = reconciler, reloader, volumes
-        self._run = run
+        self._wastebasket, self._run = wastebasket, run
         self._on_change = on_change
         self._node = reloader.config.node.name
         #: By volume: the running duty's verb, and why the last one has failed.
@@ -67,9 +72,16 @@ class Duties:
         self.troubles: dict[str, Trouble] = {}
         self._retry_s: dict[str, float] = {}
         self._tasks = Tasks()
+        reconciler.await_duty = self._await_end
 
     async def close(self) -> None:
         await self._tasks.close()
+
+    async def _await_end(self, name: str) -> None:
+        while name in self.running:
+            await asyncio.sleep(END_PAUSE_S)
+        self.troubles.pop(name, None)
+        self._retry_s.pop(name, None)
 
     def look_after(self, entry: VolumeEntry | None, status: VolumeStatus, gives_way: bool) -> None:
         """Begin the duty that is due for a volume, if any. `entry` is None for one of the files."""
@@ -85,13 +97,14 @@ class Duties:
                 and problem_code(status) == "BACKING_UNKNOWN"
             ):
                 return self._begin(name, "adopt", lambda: self._adopt(entry, is_first), is_new)
-            # A copy may take longer than an order counts as current. It makes no generation.
-            is_copy = bool(entry.creation and entry.creation.source and reconciler.copy.is_fresh)
-            if (is_new or is_copy) and status["serving"] and is_in_sync(status):
-                if is_copy and entry.replicas[0] != replica:
+            # A volume that is served has its generation, so the order's age does not matter.
+            if entry.creation and reconciler.copy.is_fresh and _is_ready(status):
+                if not entry.creation.source or entry.replicas[0] == replica:
+                    return self._begin(name, "create", lambda: self._finish_creation(entry), True)
+                if is_in_sync(status):  # only the first replica's node has the snapshot to copy
                     return self._begin(name, "switch", lambda: self._switch(name))
-                return self._begin(name, "create", lambda: self._finish_creation(entry), True)
-            if is_first and is_in_sync(status) and status["promotable"]["ok"]:
+            is_revived = entry.revival is not None and entry.revival.node == self._node
+            if (is_revived or (is_first and is_in_sync(status))) and _is_promotable(status):
                 return self._begin(name, "promote", lambda: self._promote(name))
             if replica.is_imported and name in self._reloader.file_volumes:
                 return self._begin(name, "import", lambda: self._leave_files(name), True)
@@ -137,14 +150,24 @@ class Duties:
     async def _adopt(self, entry: VolumeEntry, is_first: bool) -> None:
         device = self._reconciler.replica_of(entry).backing
         await file_work.run(_require_blank, device, self._node)
-        await self._run(commands.Adopt(discard=not is_first, by=BY), entry.name)
+        await self._wastebasket.release_device(device, entry.name)
+        await self._run(commands.Adopt(discard=not is_first, is_blank=True, by=BY), entry.name)
 
     async def _finish_creation(self, entry: VolumeEntry) -> None:
         """Make the filesystem, then record that the volume exists."""
         assert entry.creation is not None
         name = entry.name
         if entry.creation.filesystem:
-            await self._make_filesystem(name, entry.creation.filesystem)
+            worker = self._volumes.workers[name]
+            worker.is_formatting = True
+            try:
+                await self._make_filesystem(name, entry.creation.filesystem)
+            except ReplError as error:
+                # Under release 0.3, a client may have written to it already.
+                if entry.creation.is_guarded or error.code != "HOLDS_DATA":
+                    raise
+            finally:
+                worker.is_formatting = False
         if source := entry.creation.source:
             site = self._volumes[name].lifecycle.services.site
             copy = f"--from={source}", f"--only-copy={entry.creation.source_id}"
@@ -154,7 +177,7 @@ class Duties:
 
         def created(view: View) -> VolumeEntry | None:
             current = view.catalogue.volumes[entry.id]
-            is_due = volume_id and current.creation is not None
+            is_due = volume_id and current.creation and current.volume_id in (0, volume_id)
             return replace(current, creation=None, volume_id=volume_id) if is_due else None
 
         await self._reconciler.copy.change(created)
@@ -163,11 +186,11 @@ class Duties:
                 await self._run(commands.SnapshotDelete(name=COPY_SNAPSHOT), name)
 
     async def _make_filesystem(self, name: str, kind: str) -> None:
-        """Mount it where its service will. That service then takes the mount over."""
+        """Mount it meanwhile where no user looks, because the creation may still be undone."""
         site = self._volumes[name].lifecycle.services.site
-        directory = site.directory or str(site.run / f"mkfs-{name}")
+        directory = str(site.run / f"mkfs-{name}")
         try:
-            await file_work.run(os.makedirs, directory, 0o755, True)
+            await file_work.run(os.makedirs, directory, 0o700, True)
         except OSError as error:
             what = f"{directory} cannot be created on {self._node}."
             raise Refused(what, str(error.strerror), code="MOUNT_FAILED") from None
@@ -181,19 +204,25 @@ class Duties:
                 await local_device.replctl(site, *mount)
             except ReplError:
                 raise error from None
-        if site.directory:
-            with contextlib.suppress(ReplError):  # the status shows a service that fails
-                await self._run(commands.ServicesStart(by=BY), name)
-        else:
-            await local_device.replctl(site, "umount", directory)
-            with contextlib.suppress(OSError):
-                await file_work.run(os.rmdir, directory)
+        await local_device.replctl(site, "umount", directory)
+        with contextlib.suppress(OSError):
+            await file_work.run(os.rmdir, directory)
 
     async def _leave_files(self, name: str) -> None:
         """Have an imported volume's table removed. The daemon's unit may not write the files."""
         site = self._volumes[name].lifecycle.services.site
         await local_device.replctl(site, "import", name, "--only-edit-files")
         await self._reloader.forget_file_volume(name)
+
+
+def _is_ready(status: VolumeStatus) -> bool:
+    """Return whether it is served, and its peer is either in sync or has been left behind."""
+    is_alone = not any(is_connected(peer) or peer.get("member", True) for peer in status["peers"])
+    return status["serving"] and (is_in_sync(status) or (is_alone and not status["is_solitary"]))
+
+
+def _is_promotable(status: VolumeStatus) -> bool:
+    return status["role"] != "primary" and status["promotable"]["ok"]
 
 
 def _require_blank(device: str, node: str) -> None:

@@ -12,24 +12,30 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from repl.api.schema import MemberStatus, VolumeStatus
 from repl.api.status import is_connected
+from repl.catalogue import answers as live
 from repl.catalogue import healing
-from repl.catalogue.entries import NodeEntry, NodeState, VolumeEntry
+from repl.catalogue.entries import NodeEntry, NodeState, Trouble, VolumeEntry
 from repl.catalogue.healing import Primary
-from repl.catalogue.reports import FileVolume, NodeReport, ReplicaReport, Trouble, View
+from repl.catalogue.reports import FileVolume, NodeReport, ReplicaReport, View
+from repl.catalogue.wastebasket import Proof, is_purged
 from repl.etcd.catalogue import EtcdCatalogue
 from repl.etcd.causes import EtcdError
 from repl.etcd.client import EtcdClient
 from repl.node.supervisor import file_work
+from repl.node.supervisor.attachment_status import holds_on
 from repl.node.supervisor.catalogue import reporting
-from repl.node.supervisor.catalogue.copy import random_id
+from repl.node.supervisor.catalogue.copy import Copy, random_id
 from repl.node.supervisor.catalogue.duties import Duties, Run
+from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.reconciler import Reconciler
 from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.volumes import Volumes
+from repl.node.supervisor.wastebasket.keeper import Surroundings, Wastebasket
 from repl.node.tasks import Tasks, set_within
 from repl.vocabulary.errors import ReplError
 
@@ -40,6 +46,8 @@ IDLE_PAUSE_S: Final = 2.0
 BUSY_PAUSE_S: Final = 0.1
 BUSY_S: Final = 8.0
 MEASURE_PAUSE_S: Final = 10.0
+#: How long a command that can do without etcd waits for it.
+REFRESH_TIMEOUT_S: Final = 2.0
 
 
 class Member:
@@ -51,16 +59,29 @@ class Member:
         volumes: Volumes,
         complete: Callable[[VolumeStatus], VolumeStatus],
         run: Run,
+        inquiry: Inquiry,
     ) -> None:
         self._reloader, self._volumes, self._complete = reloader, volumes, complete
         self.node = reloader.config.node.name
         #: Runs a command on a volume, on whichever node has that.
         self.run = run
+        self.inquiry = inquiry
         self._woken, self._has_news = asyncio.Event(), asyncio.Event()
         self._busy_until_s = 0.0
-        self._reconciler = Reconciler(reloader, volumes, self._wake)
-        self.copy = self._reconciler.copy
-        self._duties = Duties(self._reconciler, reloader, volumes, run, self._wake)
+        self.wastebasket = wastebasket = Wastebasket(
+            Surroundings(
+                config=lambda: reloader.config,
+                catalogue=lambda: self.copy.catalogue if self._reconciler.is_informed else None,
+                refresh=self.try_refresh,
+                held=lambda: map(self._reconciler.replica_of, self._reconciler.held.values()),
+                prove=self._prove,
+                emit=volumes.emit,
+                on_change=self._on_wastebasket_change,
+            )
+        )
+        self._reconciler: Reconciler = Reconciler(reloader, volumes, wastebasket, self._wake)
+        self.copy: Copy = self._reconciler.copy
+        self._duties = Duties(self._reconciler, reloader, volumes, wastebasket, run, self._wake)
         self._tasks = Tasks()
         #: By volume: since when its peer is disconnected, and why it is not healed.
         self._away_since_s: dict[str, float] = {}
@@ -85,6 +106,7 @@ class Member:
         self._tasks.start(self._measure(), "measure the room for replicas", essential=True)
         self._tasks.start(self._follow(), "follow the catalogue", essential=True)
         self._tasks.start(self._talk(), "read the catalogue", essential=True)
+        self._tasks.start(self.wastebasket.tend(), "tend the wastebasket", essential=True)
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -93,6 +115,26 @@ class Member:
 
     def _wake(self) -> None:
         self._woken.set()
+
+    def _on_wastebasket_change(self) -> None:
+        if self.wastebasket.reports() != self.copy.own_report.wastebasket:
+            self._busy_until_s = time.monotonic() + BUSY_S
+            self._measure_now.set()
+            self._wake()
+
+    async def try_refresh(self, *, with_reports: bool = True) -> str:
+        """Read the cluster again. If etcd does not answer soon, return why."""
+        with contextlib.suppress(ReplError, TimeoutError):
+            async with asyncio.timeout(REFRESH_TIMEOUT_S):
+                await self.copy.refresh(with_reports=with_reports)
+                return ""
+        return self.copy.error or "etcd does not answer"
+
+    async def _prove(self, volume: VolumeEntry) -> Proof | Trouble:
+        """Ask what a volume holds now. The primary's state is read last, so it is the freshest."""
+        source = live.source_of(await self.inquiry.answers(volume))
+        listing = await self.inquiry.snapshots(volume, source) if source else None
+        return live.proof_of(volume, await self.inquiry.answers(volume), listing)
 
     def locate(self, name: str) -> tuple[str, ...]:
         """Return the other nodes that have a volume, the serving one first."""
@@ -113,16 +155,27 @@ class Member:
 
     def status(self) -> MemberStatus:
         """Return `cluster` of the node's status."""
+        holds = holds_on(Path(self._reloader.config.node.control).parent)
+        troubles = self._troubles(self.copy.own_report) + [
+            Trouble(
+                "ATTACH_FROZEN",
+                f"the device of {each['volume']} on this node is out of service: {each['frozen']}",
+                f"replctl status {each['volume']}",
+            )
+            for each in holds
+            if each["frozen"]
+        ]
         return {
             "state": self.copy.view().state_of(self.node).value,
             "problems": [
-                {"code": each.code, "why": each.why, "next": each.next}
-                for each in self._troubles(self.copy.own_report)
+                {"code": each.code, "why": each.why, "next": each.next} for each in troubles
             ],
+            "holds": holds,
         }
 
     def _troubles(self, report: NodeReport) -> list[Trouble]:
         found = [*self._reconciler.troubles.values(), *self._unhealed.values()]
+        found += [k.trouble for k in report.wastebasket if k.trouble and k.trouble.is_final]
         if not self._reconciler.is_informed:
             why = f"this node has not read the catalogue, so it may lack volumes: {self.copy.error}"
             found.append(Trouble("CATALOGUE_UNAVAILABLE", why, "replctl failover status"))
@@ -142,8 +195,9 @@ class Member:
                 self._files = await file_work.run(reporting.file_volumes, config)
                 if (folders := self._snapshot_dirs()) or self._dir_problems:
                     self._dir_problems = await file_work.run(reporting.dir_problems, folders)
+                spare_bytes = self.wastebasket.spare_bytes()
                 self._capacity_bytes = await file_work.run(
-                    reporting.capacity_bytes, config.cluster.backings, files
+                    reporting.capacity_bytes, config.cluster.backings, files, spare_bytes
                 )
             self._wake()
             is_lacking = any(self._dir_problems.values())
@@ -156,8 +210,10 @@ class Member:
     async def _follow(self) -> None:
         while True:
             self._woken.clear()
-            before = self._reconciler.held
+            before, was_settled = self._reconciler.held, self._reconciler.is_settled
             await self._reconciler.step()
+            if not was_settled:
+                self.wastebasket.on_new_catalogue()
             if self._reconciler.held != before or self._duties.running:
                 self._busy_until_s = time.monotonic() + BUSY_S
             self._look()
@@ -184,9 +240,14 @@ class Member:
                 self._primaries[name] = primary
         for name in reconciler.held.keys() - replicas.keys():
             replica_id = reconciler.replica_of(reconciler.held[name]).id
-            trouble = reconciler.troubles.get(name)
+            trouble, held = reconciler.troubles.get(name), reconciler.held[name]
+            is_doomed = reconciler.is_doomed(held)
             replicas[name] = ReplicaReport(
-                name, replica_id, sentence="it is retired", trouble=trouble
+                name,
+                replica_id,
+                counter=0 if is_doomed or not trouble else held.counter,
+                sentence="it is retired" if is_doomed else "it has not started",
+                trouble=trouble,
             )
         self._unhealed = {n: each for n, each in self._unhealed.items() if n in self._primaries}
         own = view.catalogue.nodes.get(self.node)
@@ -202,6 +263,7 @@ class Member:
             replicas=replicas,
             files={n: each for n, each in self._files.items() if not reconciler.is_running(n)},
             troubles=tuple(unreadable),
+            wastebasket=self.wastebasket.reports(),
         )
         if self.copy.own_report != self._published[0] and time.monotonic() < self._busy_until_s:
             self._has_news.set()
@@ -212,8 +274,11 @@ class Member:
         is_adopted_next = entry is not None and reconciler.replica_of(entry).is_device
         if is_adopted_next and report.trouble and report.trouble.code == "BACKING_UNKNOWN":
             report = replace(report, trouble=replace(report.trouble, is_final=False))
-        if entry is not None and entry.creation and report.services == "unformatted":
-            report = replace(report, trouble=None)
+        is_revived = entry is not None and entry.revival and entry.revival.node == self.node
+        if is_revived and status.get("volume_id") == "":
+            why = f"{self.node} keeps the replica no longer that was to become {name}"
+            advice = f"delete {name}, and undelete another replica:  replctl list --deleted"
+            report = replace(report, trouble=Trouble("NOT_KEPT", why, advice, is_final=True))
         folder = entry.settings.get("snapshot_dir", "") if entry is not None else ""
         if problem := self._dir_problems.get(folder):
             why, advice = f"the snapshot_dir of {name} is missing", f"on {self.node}, {problem}"
@@ -235,13 +300,17 @@ class Member:
             self._away_since_s.pop(name, None)
         else:
             self._away_since_s.setdefault(name, now_s - 1e-3)
+        outcome = self._volumes[name].lifecycle.services.trial_outcome
+        trial = outcome if isinstance(outcome, bool) else _trouble_of(outcome, self.node)
         return Primary(
             self.node,
             report,
-            generations=tuple(int(each, 16) for each in status.get("lineage", ())),
+            generations=reporting.generations_of(status),
             peer_away_s=now_s - self._away_since_s.get(name, now_s),
             is_degraded=not any(peer.get("member", True) for peer in status["peers"]),
             replace_after_s=cluster.replace_after_s,
+            is_solitary=status.get("is_solitary", False),
+            trial=trial,
         )
 
     # etcd.
@@ -304,7 +373,7 @@ class Member:
         self._published = report, version, time.monotonic()
 
     async def _forget_retired(self, volume: VolumeEntry) -> None:
-        """Take this node's retired replicas out of an entry once their files are gone."""
+        """Take this node's retired replicas out of an entry once they are put away."""
         reconciler = self._reconciler
 
         def without(view: View) -> VolumeEntry | None:
@@ -312,8 +381,13 @@ class Member:
             if not reconciler.is_settled:
                 return None
             held_id = reconciler.replica_of(held).id if held else 0
+            kept = {each.kept.id: each.kept for each in self.wastebasket.reports()}
+            # The entry carries an order to erase one until that is done.
+            ordered = [each.id for each in kept.values() if is_purged(each, view.catalogue)]
             left = [
-                r for r in entry.retired if r.replica.node != self.node or r.replica.id == held_id
+                each
+                for each in entry.retired
+                if each.replica.node != self.node or each.replica.id in (held_id, *ordered)
             ]
             return None if len(left) == len(entry.retired) else replace(entry, retired=tuple(left))
 
@@ -325,7 +399,7 @@ class Member:
         entry, report = self._entry_of(view, name), self._primaries[name].report
         return entry is not None and (
             not report.is_in_sync
-            or entry.move is not None
+            or bool(entry.move or entry.trial or entry.revival)
             or report.size_bytes > entry.size_bytes
             or any(view.state_of(node) is NodeState.EVACUATED for node in entry.nodes)
         )
@@ -373,3 +447,8 @@ class Member:
         else:
             code, text = "MOVE_CANCELLED", f"the move from {leaving} to {to} is given up"
         self._volumes.emit(name, code, text, leaving=leaving, to=to)
+
+
+def _trouble_of(error: ReplError, node: str) -> Trouble:
+    advice = error.next_step and f"on {node}:  {error.next_step}"
+    return Trouble(error.code, f"{error.what.rstrip('.')}: {error.why}"[:1000], advice[:1000])

@@ -1,7 +1,8 @@
 """Making this node's volumes match the catalogue: starting, changing and removing replicas.
 
 An entry is stored before it takes effect, so a restart never goes back behind what has run. A
-replica stops only for its volume's tombstone, or because its own id is retired.
+replica stops only for its volume's tombstone, or because its own id is retired. It then goes into
+the wastebasket.
 """
 
 from __future__ import annotations
@@ -10,14 +11,13 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Final
 
 from repl.catalogue import keys
 from repl.catalogue.encoding import Unreadable
-from repl.catalogue.entries import Catalogue, NodeState, Replica, VolumeEntry
-from repl.catalogue.reports import Trouble
+from repl.catalogue.entries import Catalogue, Replica, Trouble, VolumeEntry
 from repl.config.addresses import parse_address
 from repl.config.settings import PeerSettings, VolumeSettings
 from repl.node.supervisor import file_work
@@ -27,6 +27,7 @@ from repl.node.supervisor.catalogue.reporting import accepting
 from repl.node.supervisor.catalogue.stored import Stored
 from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.volumes import Volumes
+from repl.node.supervisor.wastebasket.keeper import Wastebasket
 from repl.node.tasks import Tasks
 from repl.vocabulary.errors import ReplError
 
@@ -42,8 +43,14 @@ _OF_NODE: Final = ""
 class Reconciler:
     """This node's replicas of the catalogue's volumes. `on_change` is called after each step."""
 
-    def __init__(self, reloader: Reloader, volumes: Volumes, on_change: Callable[[], None]) -> None:
-        self._reloader, self._volumes = reloader, volumes
+    def __init__(
+        self,
+        reloader: Reloader,
+        volumes: Volumes,
+        wastebasket: Wastebasket,
+        on_change: Callable[[], None],
+    ) -> None:
+        self._reloader, self._volumes, self._wastebasket = reloader, volumes, wastebasket
         self._node = reloader.config.node.name
         self._state_dir = reloader.config.node.state_dir
         self._on_change = on_change
@@ -57,7 +64,7 @@ class Reconciler:
         #: False on a blank machine, until etcd has told it what it should have.
         self.is_informed = False
         self._stored = Stored()
-        #: The catalogue that `held` follows, and the replicas whose files are removed.
+        #: The catalogue that `held` follows, and the replicas that are put away.
         self._followed: Catalogue | None = None
         self._gone: set[int] = set()
         self._removing: dict[str, asyncio.Task[None]] = {}
@@ -65,6 +72,8 @@ class Reconciler:
         self._snapshot_dirs: dict[int, str] = {}
         self._retry_s: dict[str, float] = {}
         self._tasks = Tasks()
+        #: Returns when no duty works on the volume of this name any more.
+        self.await_duty: Callable[[str], Awaitable[None]] = lambda _name: asyncio.sleep(0)
 
     async def load(self) -> None:
         """Read the stored catalogue, and declare its volumes. Call it before any volume starts."""
@@ -78,7 +87,7 @@ class Reconciler:
             self._stored, self.is_informed = found, True
             self.copy.catalogue = Catalogue().merged([*found.nodes, *found.volumes])
             self.held = {each.name: each for each in found.held}
-        wanted = {name: each for name, each in self.held.items() if not self.is_doomed(each)}
+        wanted = await self._wanted({})
         self._reloader.set_catalogue(self._settings_of(wanted), self._peers())
         self._volumes.declare(self._reloader.config)
         self.counters = {name: each.counter for name, each in wanted.items()}
@@ -190,22 +199,36 @@ class Reconciler:
     def _peers(self) -> dict[str, PeerSettings]:
         catalogue = self.copy.catalogue
         needed = {each.node for entry in self.held.values() for each in entry.placed}
+        # A removed node that returns must ask for the proof by which its replicas go.
         found = {
             name: PeerSettings(name, (parse_address(node.address),))
             for name, node in catalogue.nodes.items()
-            if node.state is not NodeState.REMOVED or name in needed
         }
         # A node whose entry is unreadable can still connect to this one.
         found |= {name: PeerSettings(name) for name in needed - found.keys()}
         return {name: peer for name, peer in found.items() if name != self._node}
 
+    async def _wanted(self, troubles: dict[str, Trouble]) -> dict[str, VolumeEntry]:
+        """Return the entries that are to run. An undeleted replica is brought back first."""
+        wanted = {}
+        for name, entry in self.held.items():
+            try:
+                if not self.is_running(name) and not self.is_doomed(entry):
+                    await self._bring_back(entry)
+            except (ReplError, OSError) as error:
+                troubles[name] = replace(removal.trouble_of(name, error), is_final=True)
+            else:
+                if self.is_running(name) or not self.is_doomed(entry):
+                    wanted[name] = entry
+        return wanted
+
+    async def _bring_back(self, entry: VolumeEntry) -> None:
+        if entry.revival is not None and entry.revival.node == self._node:
+            await self._wastebasket.bring_back(entry)
+
     async def _apply(self, troubles: dict[str, Trouble]) -> None:
         reloader, volumes = self._reloader, self._volumes
-        wanted = {
-            name: entry
-            for name, entry in self.held.items()
-            if self.is_running(name) or not self.is_doomed(entry)
-        }
+        wanted = await self._wanted(troubles)
         before, settings = reloader.config, self._settings_of(wanted)
         for name, each in settings.items():
             if name not in before.volumes or before.volumes[name].start != each.start:
@@ -216,7 +239,8 @@ class Reconciler:
         for name, entry in wanted.items():
             if name not in volumes.workers:
                 is_newcomer = entry.move is not None and entry.move.newcomer.node == self._node
-                await volumes.add(reloader.config, name, BY, is_newcomer or bool(entry.creation))
+                is_new = is_newcomer or bool(entry.creation or entry.revival)
+                await volumes.add(reloader.config, name, BY, is_new)
             self.counters[name] = entry.counter
             if name in reloader.file_volumes:
                 # An imported volume's table is about to be removed.
@@ -239,35 +263,31 @@ class Reconciler:
             self._removing[name] = self._tasks.start(self._remove(name, held), f"remove {name}")
 
     async def _remove(self, name: str, held: VolumeEntry) -> None:
-        settings = keys.settings_on(self._node, held, may_create=False)
+        replica = self.replica_of(held)
         try:
             if self.is_running(name):
                 self._snapshot_dirs[held.id] = self._reloader.config.volumes[name].snapshot_dir
                 is_retired = not self.copy.catalogue.volumes[held.id].is_deleted
                 await removal.stop(self._volumes, name, BY, is_retired=is_retired)
+                await self.await_duty(name)  # it must not go on with a later volume of that name
                 async with self._reloader.paused():
                     await self._volumes.forget(name)
                     await self._apply({})
             entry = self.copy.catalogue.volumes[held.id]
             if held.id in self._snapshot_dirs:
-                settings = replace(settings, snapshot_dir=self._snapshot_dirs[held.id])
+                settings = {**held.settings, "snapshot_dir": self._snapshot_dirs[held.id]}
+                held = replace(held, settings={k: v for k, v in settings.items() if v != ""})
             async with asyncio.timeout(FILES_TIMEOUT_S * 6):
-                note = await file_work.run(
-                    removal.discard,
-                    self._state_dir,
-                    self._node,
-                    settings,
-                    entry,
-                    self.replica_of(held),
-                )
+                await self._bring_back(held)
+                await self._wastebasket.put_away(held, entry, replica.id)
         except (ReplError, OSError) as error:
             self.troubles[name] = removal.trouble_of(name, error)
             self._retry_s[name] = time.monotonic() + RETRY_PAUSE_S
         else:
             verb = "deleted" if entry.is_deleted else "moved away"
-            self._volumes.emit(name, "VOLUME_REMOVED", f"{name} was {verb}. {note}", by=BY)
+            self._volumes.emit(name, "VOLUME_REMOVED", f"{name} was {verb}", by=BY)
             self._snapshot_dirs.pop(held.id, None)
-            self._gone.add(self.replica_of(held).id)
+            self._gone.add(replica.id)
         self._on_change()
 
 

@@ -1,20 +1,30 @@
-"""Removing a replica that is deleted or retired."""
+"""Stopping a volume for its deletion, or because its replica is retired."""
 
 from __future__ import annotations
 
 import contextlib
-import os
+from collections.abc import AsyncIterator
 
 from repl.api.usage import local_use
-from repl.catalogue.entries import Replica, VolumeEntry
-from repl.catalogue.reports import Trouble
-from repl.config.settings import VolumeSettings
-from repl.core.model.retirement import is_dispensable
-from repl.node.supervisor import removed_volumes
+from repl.catalogue.entries import Trouble
 from repl.node.supervisor.volumes import Volumes
-from repl.store.metadata import file as metafile
-from repl.store.metadata.commit import read_body
-from repl.vocabulary.errors import Refused, ReplError
+from repl.vocabulary.errors import ReplError
+
+
+@contextlib.asynccontextmanager
+async def vacated(volumes: Volumes, name: str) -> AsyncIterator[None]:
+    """Keep new clients out, and stop the services. Raises ReplError if one does not stop.
+
+    After an error, also of the block, clients are admitted and the services start again.
+    """
+    volume = volumes[name]
+    volume.worker.is_closing = True
+    try:
+        async with volume.lifecycle.services.stopped_for_good():
+            yield
+    except BaseException:
+        volume.worker.is_closing = False
+        raise
 
 
 async def stop(volumes: Volumes, name: str, by: str, *, is_retired: bool) -> None:
@@ -23,6 +33,7 @@ async def stop(volumes: Volumes, name: str, by: str, *, is_retired: bool) -> Non
     The NBD clients of a retired replica are closed, because no primary answers them any more.
     """
     lifecycle = volumes[name].lifecycle
+    volumes[name].worker.is_closing = True
     if lifecycle.services.has_started:
         await lifecycle.services.stop(closing=True)
     status = await volumes[name].worker.await_volume()
@@ -33,45 +44,10 @@ async def stop(volumes: Volumes, name: str, by: str, *, is_retired: bool) -> Non
     await lifecycle.stop(by, drop_clients=drops_clients)
 
 
-def discard(
-    state_dir: str, node: str, settings: VolumeSettings, entry: VolumeEntry, replica: Replica
-) -> str:
-    """Delete a stopped replica's files, and return a note. Blocks. Raises OSError and ReplError.
-
-    A retired replica stays if it may hold a write that the volume lacks, or has only damaged.
-    """
-    name, path = settings.name, metafile.metadata_path(state_dir, settings.name)
-    try:
-        file = metafile.open_for_reading(path)
-    except FileNotFoundError:
-        return ""
-    with contextlib.closing(file):
-        record = read_body(file, name).facts
-    if entry.volume_id and record.volume_id not in (0, entry.volume_id):
-        return f"Nothing was deleted: {replica.backing} holds another volume."
-    retired = next((each for each in entry.retired if each.replica.id == replica.id), None)
-    if retired is None or entry.is_deleted or retired.is_given_up:
-        is_needless = True
-    else:
-        is_needless = is_dispensable(record, retired.generations)
-    if not is_needless:
-        raise Refused(
-            f"The former replica of {name} is kept in {replica.backing} on {node}.",
-            "it may hold data that the volume lacks, or has only in damaged form",
-            f"copy what you need from it, then:  replctl delete {name} --former-on {node} "
-            f"--confirm {name}",
-            code="REPLICA_KEPT",
-        )
-    note = removed_volumes.delete_data(state_dir, settings, node)
-    if os.path.exists(path) and not os.path.lexists(replica.backing):
-        removed_volumes.free_name(state_dir, settings)  # a crash has interrupted the deletion
-    return note
-
-
 def trouble_of(name: str, error: ReplError | OSError) -> Trouble:
-    """Return why a replica is not removed."""
+    """Return why a replica is not put away, or not brought back."""
     if isinstance(error, OSError):
-        why = f"the files of {name} cannot be removed: {error.strerror or 'the disk hangs'}"
+        why = f"the files of {name} cannot be moved: {error.strerror or 'the disk hangs'}"
         return Trouble("NODE_LAGS", why, "check that disk")
-    is_final = error.code in ("REPLICA_KEPT", "VOLUME_IN_USE")
+    is_final = error.code == "VOLUME_IN_USE"
     return Trouble(error.code, f"{error.what.rstrip('.')}: {error.why}", error.next_step, is_final)

@@ -5,19 +5,22 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import Final
 
 import repl
 from repl.api import progress
 from repl.api.schema import VolumeStatus
 from repl.api.status import is_in_charge, is_in_sync
-from repl.catalogue.entries import VolumeEntry
+from repl.catalogue.answers import Answer
+from repl.catalogue.entries import Trouble, VolumeEntry
 from repl.catalogue.keys import PLACED_KEYS
-from repl.catalogue.reports import FileVolume, NodeReport, ReplicaReport, Trouble
+from repl.catalogue.reports import FileVolume, NodeReport, ReplicaReport
 from repl.config import backing_checks
 from repl.config.settings import Config
 from repl.node.supervisor.lifecycle import is_opening
+from repl.store.spare_room import free_bytes
 
 #: The capacity is rounded down to this, so that the report does not change with every write.
 CAPACITY_STEP_BYTES: Final = 16 << 20
@@ -27,16 +30,19 @@ def accepting(config: Config) -> NodeReport:
     """Return a report with only what the configuration says."""
     assert config.cluster is not None
     cluster = config.cluster
-    return NodeReport(repl.__version__, cluster.backings, 0, cluster.commands, (*config.stores,))
+    report = NodeReport(repl.__version__, cluster.backings, 0, cluster.commands, (*config.stores,))
+    return replace(report, keep_s=int(cluster.keep_deleted_s))
 
 
-def capacity_bytes(directory: str, files: Iterable[str]) -> int:
-    """Return the free bytes in a directory plus what these files hold, or 0. Blocks."""
+def capacity_bytes(directory: str, files: Iterable[str], spare_bytes: Mapping[int, int]) -> int:
+    """Return the free bytes in a directory plus what these files hold, or 0. Blocks.
+
+    spare_bytes: what the wastebasket would yield, by the device number of each filesystem.
+    """
     try:
-        found = os.statvfs(directory)
+        total_bytes = free_bytes(directory) + spare_bytes.get(os.stat(directory).st_dev, 0)
     except OSError:
         return 0
-    total_bytes = found.f_bavail * found.f_frsize
     for path in files:
         with contextlib.suppress(OSError):
             total_bytes += os.stat(path).st_blocks * 512
@@ -88,8 +94,47 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         holder=_holder_of(status),
         move=move["state"] if move else "",
         percent=int(progress.percent(work)) if work else None,
-        trouble=_trouble_of(status),
+        trouble=_trouble_of(status, node),
     )
+
+
+def answer_of(status: VolumeStatus, node: str, volume: VolumeEntry) -> Answer:
+    """Return what a node's status of some volume with this name says of this very volume."""
+    report = of_status(status, node, volume)
+    if "entry_id" in status:
+        is_same = status["entry_id"] == f"{volume.id:016x}"
+    else:  # release 0.3
+        is_same = not volume.volume_id or report.volume_id in (0, volume.volume_id)
+    if not is_same:
+        return Answer()
+    is_open = status["problem"] is None and status["disk_state"] != "diskless"
+    return Answer(
+        report,
+        generations_of(status),
+        is_blank=is_open and not report.volume_id,
+        is_creating=status.get("is_creating", False),
+        is_frozen=bool(status.get("alone")),
+    )
+
+
+def generations_of(status: VolumeStatus) -> tuple[int, ...]:
+    return tuple(int(each, 16) for each in status.get("lineage", ()))
+
+
+def with_advice(status: VolumeStatus, node: str, *, is_newcomer: bool) -> VolumeStatus:
+    """Replace the advice for a pair where a catalogue's volume has replicas on other nodes."""
+    name, problem = status["name"], status["problem"]
+    if problem is not None and problem["code"] == "BACKING_UNKNOWN":
+        advice = (
+            f"wait until another node serves it (replctl list {name}); then overwrite this "
+            f"backing, on {node}:  replctl volume adopt {name} --discard --confirm {name}"
+        )
+        status = status | {"problem": problem | {"next": advice}}
+    elif is_newcomer and problem is None and not status.get("volume_id"):
+        advice = f"a move brings it here; its replicas are elsewhere:  replctl list {name}"
+    else:
+        return status
+    return status | {"next": advice, "promotable": status["promotable"] | {"next": advice}}
 
 
 def _has_damage(status: VolumeStatus, node: str) -> bool:
@@ -122,7 +167,7 @@ def _user_of(status: VolumeStatus) -> str:
     return "it is attached" if status.get("attachment") else ""
 
 
-def _trouble_of(status: VolumeStatus) -> Trouble | None:
+def _trouble_of(status: VolumeStatus, node: str) -> Trouble | None:
     services = status.get("services")
     error = None if is_opening(status) else status["problem"]
     if error is None and services and status["serving"]:
@@ -130,4 +175,6 @@ def _trouble_of(status: VolumeStatus) -> Trouble | None:
     if error is None:
         return None
     why = f"{error['what'].rstrip('.')}: {error['why']}"
-    return Trouble(error["code"], why, error["next"], is_final=True)
+    # The cluster's listing is read on any node.
+    advice = error["next"] if f"on {node}:" in error["next"] else f"on {node}:  {error['next']}"
+    return Trouble(error["code"], why, advice if error["next"] else "", is_final=True)

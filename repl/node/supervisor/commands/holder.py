@@ -7,6 +7,7 @@ from pathlib import Path
 
 from repl.api.commands import Acquire, JsonObject, Release, Route
 from repl.api.status import is_connected
+from repl.catalogue.entries import NodeState
 from repl.config.addresses import Address
 from repl.config.settings import Config, PeerSettings
 from repl.link import preamble
@@ -23,10 +24,13 @@ async def acquire(call: Call, command: Acquire) -> JsonObject:
     if command.node != me and command.node not in config.peers:
         why = f"the nodes are: {', '.join(sorted([me, *config.peers]))}"
         raise NoSuchThing(what, why, "replctl list", code="NO_SUCH_PEER")
+    if call.member and call.member.copy.view().state_of(command.node) is NodeState.REMOVED:
+        why, advice = f"{command.node} is removed", f"replctl node resume {command.node}"
+        raise Refused(what, why, advice, code="ATTACH_IMPOSSIBLE")
     if primary := await _primary_elsewhere(call):
         return await call.remote_nodes.run(primary, command, name, caller_fd=call.caller_fd)
-    if config.volumes[name].is_copying:
-        why = "it is still being copied from a snapshot"
+    if config.volumes[name].is_creating or call.worker.is_closing:
+        why = "it is being deleted" if call.worker.is_closing else "it is still being created"
         raise Refused(what, why, f"replctl list {name}", code="VOLUME_BUSY")
     if own := [
         each.name for each in config.volumes[name].start if each.kind in ("mount", "device")

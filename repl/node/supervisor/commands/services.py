@@ -78,4 +78,6 @@ async def start_services(call: Call, _command: ServicesStart) -> JsonObject:
 
 @handles(ServicesStop)
 async def stop_services(call: Call, command: ServicesStop) -> JsonObject:
-    return await call.lifecycle.services.stop(closing=command.closing)
+    services = call.lifecycle.services
+    is_changed = services.are_due
+    return await services.stop(closing=command.closing) | {"changed": is_changed}

@@ -6,6 +6,7 @@ knows nothing of the peer.
 
 No failure is final. A primary repeats a failed start, any node repeats a failed stop, and a
 secondary forgets its failed start so that the volume can come back. Each has its `Backoff`.
+Only a list that is on trial is given up: the former one then returns.
 """
 
 from __future__ import annotations
@@ -118,6 +119,11 @@ class Runner:
         self.error_time_s = 0.0
         #: Why a start would fail, or running services are of no use, as found by the last check.
         self.obstacles: list[ReplError] = []
+        #: While the list is on trial: the one that returns if an added service fails.
+        self.former: Sequence[ServiceSettings] | None = None
+        #: True once the list on trial has run for a while, or the error that has ended it.
+        self.trial_outcome: ReplError | bool = False
+        self._ordered = list(settings)
         self._site = site
         self._emit = site.emit
         self._on_change = on_change
@@ -270,9 +276,30 @@ class Runner:
                 self.cut_off()
         self._notify()
 
+    def try_out(
+        self, settings: Sequence[ServiceSettings], former: Sequence[ServiceSettings] | None
+    ) -> None:
+        """Take another list, which is on trial unless `former` is None."""
+        if (list(settings), former) != (self._ordered, self.former):
+            self._ordered, self.former, self.trial_outcome = list(settings), former, False
+            self.change(settings)
+
+    def _is_rejected(self, service: Service, error: ReplError) -> bool:
+        """Return to the former list, if the failure may be due to a service on trial."""
+        former, earlier = self.former, self.services[: self.services.index(service) + 1]
+        if former is None or self.trial_outcome or all(e.settings in former for e in earlier):
+            return False
+        if error.code == "UNFORMATTED" and not former:
+            return False  # no other service waits for the operator's mkfs
+        self.trial_outcome = error
+        text = f"{service.name} is taken out again: {error.why}"
+        self._emit("SERVICE_REJECTED", text, service=service.name, error=error.code)
+        self.change(former)
+        return True
+
     def change(self, settings: Sequence[ServiceSettings]) -> None:
         """Take another list. The services before the first one that differs keep running."""
-        old = self.services
+        old, self._site.directory = self.services, mount_point_of(settings)
         if [each.settings for each in old] == list(settings):
             return
         same = 0
@@ -434,7 +461,8 @@ class Runner:
                 self._enter(service, State.STOPPED)
             elif service in self._started:
                 self._enter(service, State.FAILED)
-            self._give_up(service, error)
+            if service in self.services and not self._is_rejected(service, error):
+                self._give_up(service, error)
             return False
         self._enter(service, State.RUNNING)
         self._emit("SERVICE_STARTED", f"{service.name} is started", service=service.name)
@@ -476,7 +504,7 @@ class Runner:
             except ReplError as error:
                 self._report(service, error)
                 # What could not start often cannot stop either. That must not pin the volume here.
-                if not (has_failed and has_given_up):
+                if not (has_failed and (has_given_up or service not in self.services)):
                     first_error = first_error or error
                     self._enter(service, State.UNKNOWN)
                     if self.holds == {Hold.DEMOTION} and not self._is_cut_off:
@@ -550,18 +578,28 @@ class Runner:
             # A service that waits for the volume is not to blame.
             if why and not await self._was_disturbed(began_s) and is_running():
                 self._on_loss(service, why, self.services[:index])
+        is_proven = is_running() and began_s - self._running_since_s >= WATCH_PAUSE_S / 2
+        if is_proven and self.former is not None and not self.trial_outcome:
+            self.trial_outcome = True
 
     def _on_loss(self, service: Service, why: str, earlier: list[Service]) -> None:
         now_s = time.monotonic()
         self._restarts_s = [at for at in self._restarts_s if now_s - at < RESTARTS_SPAN_S]
         self._restarts_s.append(now_s)
         error = service.failure("keep running", why)
-        if len(self._restarts_s) > RESTARTS_MAX:
+        if self._is_rejected(service, error):
+            self._restarts_s.pop()
+        elif len(self._restarts_s) > RESTARTS_MAX:
             self._give_up(service, error)
         else:
             self._must_restart, self._kept = True, earlier
             self._report(service, error)
         self._enter(service, State.FAILED)
+
+
+def mount_point_of(services: Sequence[ServiceSettings]) -> str:
+    """Return the directory of a list's `mount:`, or ""."""
+    return next((each.words[0] for each in services if each.kind == "mount"), "")
 
 
 async def _limited(service: Service, verb: str, step: Awaitable[None], timeout_s: float) -> None:

@@ -114,7 +114,7 @@ class Switch:
 
     async def demote(self, by: str) -> Message:
         """Stop the services and demote. Raises ReplError, with the services started again."""
-        with self._exclusive():
+        with self.exclusive():
             status = await self._status()
             if not await self._foreign_clients(status):
                 return await self._step_back(False, by, is_switch=False)
@@ -133,7 +133,7 @@ class Switch:
         or_back: take the volume back if the peer's services fail.
         """
         volume, node, peer = self._volume, self._site.node, self.peer
-        with self._exclusive():
+        with self.exclusive():
             await self._check_movable(drop_clients)
             await self._check_peer()
             self._emit("SWITCH_STARTED", f"{by} moves {volume} to {peer}", peer=peer, by=by)
@@ -298,7 +298,7 @@ class Switch:
             if self._worker.why_stopped is not None:
                 return
             if status["promotable"]["ok"] and not self._own_sickness(status):
-                with contextlib.suppress(ReplError), self._exclusive():
+                with contextlib.suppress(ReplError), self.exclusive():
                     await self._request(Promote(by=by))
             await self._reaches(lambda s: s["export"]["primary"] is not None, RETURN_PAUSE_S)
 
@@ -358,7 +358,7 @@ class Switch:
 
     async def on_take(self, args: Message) -> Message:
         """Promote, and wait for the services. With `or_back`, demote again if they fail."""
-        with self._exclusive():
+        with self.exclusive():
             await self._request(Promote(by=args["by"]))
             try:
                 await self._runner.await_start()
@@ -396,7 +396,7 @@ class Switch:
             raise Refused(what, why, f"replctl status {self._volume}", code="VOLUME_BUSY")
 
     @contextlib.contextmanager
-    def _exclusive(self) -> Iterator[None]:
+    def exclusive(self) -> Iterator[None]:
         self._check_idle()
         self.is_busy, self._why_cut_off = True, ""
         try:

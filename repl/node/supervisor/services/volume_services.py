@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -28,7 +28,7 @@ from repl.node.supervisor.services.kinds.attached import AttachedService
 from repl.node.supervisor.services.kinds.service import then_repeat
 from repl.node.supervisor.services.peer_calls import Handler, PeerCalls
 from repl.node.supervisor.services.reports import Report
-from repl.node.supervisor.services.runner import Duty, Hold, Runner, State
+from repl.node.supervisor.services.runner import Duty, Hold, Runner, State, mount_point_of
 from repl.node.supervisor.services.site import Site
 from repl.node.supervisor.services.switch import Switch
 from repl.node.supervisor.services.tenure import Tenure
@@ -78,7 +78,7 @@ class VolumeServices:
             address_lifetime_s=MANUAL_LIFETIME_S
             if config.failover.engine == "manual"
             else lifetime_s,
-            directory=_mount_point(volume.start),
+            directory=mount_point_of(volume.start),
             is_confirmed=lambda: volume_now_s() < self._confirmed_until_s,
             is_closing=lambda: Hold.CLOSING in self._runner.holds,
             emit=emit,
@@ -86,6 +86,7 @@ class VolumeServices:
             is_in_catalogue=bool(volume.entry_id),
         )
         self._runner: Runner = Runner(volume.start, site, self._on_change, self._was_disturbed)
+        self._runner.former = volume.former_start
         has_engine = config.failover.engine != "manual"
         self._tenure = Tenure(site, self._runner, has_engine, self._on_status)
         self._calls = PeerCalls(volume.name, self._peer, self._send_notice)
@@ -132,11 +133,23 @@ class VolumeServices:
         await asyncio.gather(*self._tasks, *closing, return_exceptions=True)
         self._next_handover.cancel()
 
-    def change(self, services: Sequence[ServiceSettings]) -> None:
-        """Take another `start` list from the catalogue while the volume runs."""
+    def change(
+        self, services: Sequence[ServiceSettings], former: Sequence[ServiceSettings] | None
+    ) -> None:
+        """Take another `start` list from the catalogue. `former` returns if that fails."""
         self._site.is_in_catalogue = True  # it may have been imported
-        self._site.directory = _mount_point(services)
-        self._runner.change(services)
+        self._runner.try_out(services, former)
+
+    @property
+    def trial_outcome(self) -> ReplError | bool:
+        """True once the services on trial run, or the error for which they were taken out."""
+        return self._runner.trial_outcome
+
+    @property
+    def are_due(self) -> bool:
+        """Whether any service runs here, or would be started."""
+        runner = self._runner
+        return runner.has_started or (runner.duty is not Duty.LEAVE and not runner.holds)
 
     @property
     def has_started(self) -> bool:
@@ -209,6 +222,17 @@ class VolumeServices:
             hold = Hold.CLOSING if closing else Hold.OPERATOR
             await self._run(commands.ServicesStop.verb, self._runner.stop(hold))
         return await self._result()
+
+    @contextlib.asynccontextmanager
+    async def stopped_for_good(self) -> AsyncIterator[None]:
+        """Stop the services for a deletion. After any error they run again. Raises ReplError."""
+        with self._switch.exclusive():
+            try:
+                await self._runner.stop(Hold.DEMOTION)
+                yield
+                await self._runner.stop(Hold.CLOSING)
+            finally:
+                self._runner.release(Hold.DEMOTION)
 
     async def _run(self, verb: str, work: Coroutine[Any, Any, T]) -> T:
         """Return the result of a command's work, which runs to its end if the caller leaves."""
@@ -350,10 +374,6 @@ class VolumeServices:
         if error is not None and not isinstance(error, ReplError):
             context = {"message": f"A switch of {self._site.volume} failed", "exception": error}
             task.get_loop().call_exception_handler(context)
-
-
-def _mount_point(services: Sequence[ServiceSettings]) -> str:
-    return next((each.words[0] for each in services if each.kind == "mount"), "")
 
 
 def _is_connected(status: VolumeStatus) -> bool:

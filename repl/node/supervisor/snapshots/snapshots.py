@@ -18,6 +18,7 @@ from repl.api.commands import (
     SnapshotRollback,
 )
 from repl.api.schema import VolumeStatus
+from repl.config.snapshots import surplus
 from repl.core.model.catalogue import BACKUP, NAME, OPERATOR
 from repl.node.ipc import Message
 from repl.node.supervisor.attachment_status import attachment_of
@@ -190,7 +191,7 @@ class Snapshots:
                         await self._take([subject], name, period)
         finally:
             listed = (await worker.run(SnapshotList()))["snapshots"]
-            for name in schedule.surplus(subject.settings.snapshots, listed):
+            for name in surplus(subject.settings.snapshots, listed):
                 # One that is in use goes with the next.
                 with _unless("SNAPSHOT_IN_USE", "NO_SUCH_SNAPSHOT"):
                     await worker.run(SnapshotDelete(name=name))

@@ -62,7 +62,8 @@ async def adopt(call: Call, command: Adopt) -> JsonObject:
         in_contact = call.volume.peer_hello is not None
         verdict = call.volume.query(queries.judge_discard)
         primary = ": it is primary" if verdict.code == "ADOPT_PRIMARY" else ""
-        require_granted(f"Cannot discard the replica of {call.here}{primary}", verdict)
+        if not (command.lose_data and verdict.code == "ADOPT_LAST_COPY"):
+            require_granted(f"Cannot discard the replica of {call.here}{primary}", verdict)
         await hand_over_to_peer(call, by)
         served.reopen(discard=True, in_contact=in_contact)
     if not discard:

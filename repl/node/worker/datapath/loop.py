@@ -67,7 +67,7 @@ from repl.node.worker.datapath.verify_host import VerifyHost
 from repl.node.worker.datapath.verify_jobs import VerifyJobs
 from repl.store.open import Store
 from repl.store.snapshots.place import DiskPlace
-from repl.store.space import space_of
+from repl.store.space import claim_space, space_of
 from repl.vocabulary.events import Note
 
 #: Turns longer than this are counted and shown.
@@ -275,7 +275,7 @@ class DataPath:
             self._disk_threads.run(self._look_at_backing, done=self._on_watched)
 
     def _look_at_backing(self) -> None:
-        self.space = space_of(self._backing)
+        self.space = claim_space(self._backing)
         self.undo_room_bytes = self.store.undo.room_bytes()
         self._backing.refuse_if_disturbed()
 

@@ -1,0 +1,150 @@
+"""`replctl delete` and `undelete`: moving a volume into the wastebasket, and out of it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from repl.api import cluster_commands as commands
+from repl.cli import parameters
+from repl.cli.commands.catalogue import (
+    TIMEOUT_S,
+    Reply,
+    finish,
+    order,
+    request,
+    waiting_options,
+    where,
+)
+from repl.cli.confirm import confirm_by_name
+from repl.cli.output import Session, pass_session, write_words
+from repl.vocabulary import units
+from repl.vocabulary.errors import Refused
+from repl.vocabulary.sanitize import one_line
+
+_id_option = click.option(
+    "--id", "volume_id", metavar="ID", help="Which volume of that name, as `list --deleted` shows."
+)
+
+
+@click.command()
+@click.argument("name", metavar="VOL", type=parameters.VOLUME)
+@click.option("--confirm", metavar="VOL", help="The volume's name, repeated.")
+@click.option("--purge", is_flag=True, help="Erase it at once. It cannot be undeleted.")
+@click.option(
+    "--former-on",
+    metavar="NODE",
+    type=parameters.NODE,
+    help="Erase only the former replica that NODE keeps.",
+)
+@_id_option
+@waiting_options(TIMEOUT_S)
+@pass_session
+def delete(
+    session: Session,
+    /,
+    name: str,
+    confirm: str | None,
+    purge: bool,
+    former_on: str | None,
+    volume_id: str | None,
+    **waiting: Any,
+) -> None:
+    """Delete VOL from the cluster. Its nodes keep it for a day, for `replctl undelete`.
+
+    Its services are stopped first. If one does not stop, or anything else uses the volume, nothing
+    is deleted. Its backups stay.
+    """
+    cluster = request(session, commands.ClusterList())  # without a catalogue, it refuses
+    named = (each for each in cluster["volumes"] if each["name"] == name and each["id"])
+    volume = next((each for each in named if volume_id in (None, each["id"])), None)
+    arguments: dict[str, Any] = {"name": name, "former_on": former_on or ""}
+    if "deleted" in cluster:  # else the daemon is of release 0.3
+        # The order names the volume that was confirmed, even if another one gets its name.
+        arguments |= {"id": volume["id"] if volume else volume_id or "", "purge": purge}
+    keep_s = 0
+    if volume and not (purge or former_on):
+        keep_s = _say_what_is_kept(cluster, volume)
+    what = f"the former replica of {name} on {former_on}" if former_on else name
+    stake = f"All data and snapshots of {what} will be ERASED."
+    if keep_s:
+        stake = f"{name} will be deleted. Its nodes keep it for up to {_duration(keep_s)}."
+    stake += f" {name} itself stays." if former_on and volume else ""
+    words = [f"--id {volume_id}"] * bool(volume_id) + [f"--former-on {former_on}"] * bool(former_on)
+    command = f"replctl delete {' '.join([name, *words, *['--purge'] * purge])} --confirm {name}"
+    confirm_by_name(name, confirm, command, lambda: stake, "its data is deleted")
+    reply = order(session, commands.ClusterDelete, name, **waiting, **arguments)
+    sentence = f"{'Erased' if purge or former_on else 'Deleted'} {what}."
+    if not reply["changed"]:
+        sentence = "" if former_on else f"{name} is deleted already."
+    elif keep_s:
+        sentence += f" For up to {_duration(keep_s)}, this brings it back:  replctl undelete {name}"
+    finish(session, reply, sentence)
+
+
+def _duration(seconds: int) -> str:
+    return units.describe_duration(seconds)
+
+
+def _say_what_is_kept(cluster: Reply, volume: Reply) -> int:
+    """Warn of each node that will keep nothing. Return the longest time that one keeps it."""
+    times_s = {
+        each["name"]: each.get("keep_deleted_s")
+        for each in cluster["nodes"]
+        if each["name"] in volume["nodes"]
+    }
+    for node, keep_s in times_s.items():
+        if not keep_s:
+            why = "its keep_deleted is 0" if keep_s == 0 else "its release has no wastebasket"
+            write_words(one_line(f"Warning: {node} will keep nothing of {volume['name']}: {why}."))
+    return max((keep_s or 0 for keep_s in times_s.values()), default=0)
+
+
+@click.command()
+@click.argument("name", metavar="VOL", type=parameters.VOLUME)
+@click.option("--as", "new_name", metavar="NAME", type=parameters.VOLUME, help="Its new name.")
+@_id_option
+@click.option(
+    "--from", "node", metavar="NODE", type=parameters.NODE, help="By default the best replica's."
+)
+@click.option("--lose-data", is_flag=True, help="Accept a replica that may lack writes.")
+@waiting_options(TIMEOUT_S)
+@pass_session
+def undelete(
+    session: Session,
+    /,
+    name: str,
+    new_name: str | None,
+    volume_id: str | None,
+    node: str | None,
+    lose_data: bool,
+    **waiting: Any,
+) -> None:
+    """Bring VOL back from the wastebasket, with its snapshots and its settings.
+
+    It becomes a new volume, whose second replica is built while it is in use. Services that would
+    collide with another volume's stay off.
+    """
+    if "deleted" not in request(session, commands.ClusterList()):
+        what, advice = "The running repld has no wastebasket.", "run it on a node that is upgraded"
+        raise Refused(what, "it is of an older release", advice, code="DAEMON_TOO_OLD")
+    arguments: dict[str, Any] = {
+        "new_name": new_name or "",
+        "id": volume_id or "",
+        "node": node or "",
+    }
+    subject = new_name or name
+    reply = order(
+        session,
+        commands.ClusterUndelete,
+        subject,
+        **waiting,
+        **arguments,
+        name=name,
+        lose_data=lose_data,
+    )
+    sentence = f"{subject} is back, {where(reply['entry'])}."
+    if not reply["entry"]["in_sync"]:
+        sentence += f" Its second replica is being built:  replctl list {subject}"
+    finish(session, reply, sentence)

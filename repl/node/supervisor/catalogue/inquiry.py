@@ -1,0 +1,73 @@
+"""Asking the nodes of a volume directly, where a report in etcd is not good enough."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterable
+from typing import Final, Protocol
+
+from repl.api.commands import JsonObject, SnapshotList
+from repl.api.declaration import Command
+from repl.api.schema import VolumeStatus
+from repl.catalogue.answers import Answer, Answers
+from repl.catalogue.entries import VolumeEntry
+from repl.node.supervisor.catalogue import reporting
+from repl.node.supervisor.remote_nodes import RemoteNodes
+from repl.vocabulary.errors import ReplError
+
+ANSWER_TIMEOUT_S: Final = 4.0
+#: A node measures its snapshots before it lists them.
+LISTING_TIMEOUT_S: Final = 30.0
+
+
+class Local(Protocol):
+    """This node's own answers. Both raise ReplError."""
+
+    async def volume_here(self, name: str) -> VolumeStatus: ...
+
+    async def run_here(self, command: Command, name: str, caller_fd: int | None) -> JsonObject: ...
+
+
+class Inquiry:
+    """Questions and commands for any node, this one included. It needs no etcd."""
+
+    def __init__(self, node: str, local: Local, remote: RemoteNodes) -> None:
+        self._node, self._local, self._remote = node, local, remote
+
+    async def run(
+        self,
+        node: str,
+        command: Command,
+        volume: str = "",
+        timeout_s: float | None = None,
+        caller_fd: int | None = None,
+    ) -> JsonObject:
+        """Run a command on a node. Raises ReplError."""
+        if node == self._node:
+            return await self._local.run_here(command, volume, caller_fd)
+        return await self._remote.run(node, command, volume, timeout_s, caller_fd)
+
+    async def answers(self, volume: VolumeEntry, nodes: Iterable[str] | None = None) -> Answers:
+        """Ask these nodes, or else those of its replicas and its newcomer, about a volume."""
+        asked = list([each.node for each in volume.placed] if nodes is None else nodes)
+        found = await asyncio.gather(*(self._answer(volume, node) for node in asked))
+        return dict(zip(asked, found, strict=True))
+
+    async def _answer(self, volume: VolumeEntry, node: str) -> Answer | None:
+        try:
+            if node == self._node:
+                status = await self._local.volume_here(volume.name)
+            else:
+                status = await self._remote.volume(node, volume.name, ANSWER_TIMEOUT_S)
+        except ReplError as error:
+            return Answer() if error.code == "NO_SUCH_VOLUME" else None
+        return reporting.answer_of(status, node, volume)
+
+    async def snapshots(self, volume: VolumeEntry, node: str) -> JsonObject | None:
+        """Return a node's list of the volume's snapshots; None if it does not give one."""
+        with contextlib.suppress(ReplError):
+            listing = await self.run(node, SnapshotList(), volume.name, LISTING_TIMEOUT_S)
+            if int(listing["volume_id"], 16) in (0, volume.volume_id) or not volume.volume_id:
+                return listing
+        return None

@@ -1,0 +1,250 @@
+"""The commands that delete a volume, bring it back, and empty the wastebasket."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Iterable, Iterator
+from dataclasses import replace
+from typing import Final
+
+from repl.api import cluster_commands as commands
+from repl.api.commands import JsonObject, ServicesStart, ServicesStop, caller_gone
+from repl.catalogue import answers as live
+from repl.catalogue import effects, encoding, orders, placement, undeleting
+from repl.catalogue.answers import Answers
+from repl.catalogue.effects import Lag
+from repl.catalogue.entries import Deletion, VolumeEntry
+from repl.catalogue.reports import View
+from repl.catalogue.wastebasket import Kept
+from repl.node.supervisor.catalogue import removal
+from repl.node.supervisor.catalogue.copy import random_id
+from repl.node.supervisor.catalogue.member import Member
+from repl.node.supervisor.commands import ordering
+from repl.node.supervisor.commands.call import Call, handles
+from repl.node.supervisor.relay import SERVICES_TIMEOUT_S
+from repl.vocabulary.errors import Refused, ReplError, TimedOut, UsageError
+
+#: How long a worker may take to notice that a client has left.
+CLIENT_LEAVES_S: Final = 3.0
+
+
+@handles(commands.ClusterDelete)
+async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
+    member = ordering.member_of(call, f"replctl volume remove {command.name}")
+    entry_id = ordering.id_in(command)
+    view = await member.copy.settled()
+    if command.former_on:
+        return await _erase_former(member, view, command, entry_id)
+    is_final = command.purge and not command.only_wait
+    entry = orders.to_delete(view, command.name, entry_id, must_be_unique=is_final)
+    is_changed = False
+    if not (entry.is_deleted or command.only_wait):
+        answers = await _await_unused(member, entry)
+        primary = next(iter(live.serving(answers)), "")
+        if primary not in ("", member.node) and not command.here and view.are_upgraded([primary]):
+            return await _delete_on(primary, call, member, command, entry)
+        entry, is_changed = await _commit(call, member, entry, answers, command.purge)
+    elif is_final:
+        deleted, purge = entry, Deletion(int(time.time()), is_purged=True)
+        entry, is_changed = await ordering.change(
+            member, lambda view: orders.tombstone(view.catalogue.volumes[deleted.id], purge)
+        )
+
+    def lags_of(view: View) -> Iterable[Lag]:
+        current = view.catalogue.volumes[entry.id]
+        return effects.of_deletion(view, current) if current.is_deleted else ()
+
+    _view, lags = await ordering.wait(member, command.wait_s, lags_of)
+    return ordering.progress(lags, is_changed) | {"id": f"{entry.id:016x}", "notes": []}
+
+
+async def _await_unused(
+    member: Member, entry: VolumeEntry, nodes: list[str] | None = None
+) -> Answers:
+    """Return answers by which only the services use the volume. Raises Refused."""
+    until_s = time.monotonic() + CLIENT_LEAVES_S
+    while True:
+        answers, view = await member.inquiry.answers(entry, nodes), member.copy.view()
+        # A node that does not answer may still reach etcd.
+        reported = {r.node: view.report_of(entry.name, r) for r in entry.placed}
+        reports = {n: each for n, each in reported.items() if each and answers.get(n, 1) is None}
+        try:
+            live.require_unused(entry, reports | live.reports_in(answers))
+        except Refused:
+            if time.monotonic() > until_s:
+                raise
+            await asyncio.sleep(ordering.POLL_PAUSE_S)
+        else:
+            return answers
+
+
+async def _delete_on(
+    primary: str, call: Call, member: Member, command: commands.ClusterDelete, entry: VolumeEntry
+) -> JsonObject:
+    """Have the primary do the work. If it dies meanwhile, its services are not left stopped."""
+    given: JsonObject = {**vars(command), "id": f"{entry.id:016x}", "here": True}
+    order = commands.ClusterDelete(**given)
+    try:
+        return await member.inquiry.run(primary, order, "", SERVICES_TIMEOUT_S, call.caller_fd)
+    except TimedOut as error:
+        if error.code != "NODE_SILENT":
+            raise
+        what, advice = f"{entry.name} may have been deleted.", "replctl list;  then repeat it"
+        raise TimedOut(what, f"{primary}: {error.why}", advice, code="ORDER_UNCERTAIN") from None
+
+
+async def _commit(
+    call: Call, member: Member, entry: VolumeEntry, answers: Answers, is_purged: bool
+) -> tuple[VolumeEntry, bool]:
+    """Stop the services first, so that a volume which stays in use gets no tombstone."""
+    primary = next(iter(live.serving(answers)), "")
+    async with contextlib.AsyncExitStack() as stack:
+        if primary:
+            await stack.enter_async_context(_vacated(call, member, entry, primary))
+            answers = {**answers, **await _await_unused(member, entry, [primary])}
+        if not call.is_waiting():
+            raise caller_gone(commands.ClusterDelete.verb)
+        deletion = Deletion(int(time.time()), live.final_generation(answers), is_purged)
+        return await ordering.change(
+            member, lambda view: orders.tombstone(view.catalogue.volumes[entry.id], deletion)
+        )
+
+
+@contextlib.asynccontextmanager
+async def _vacated(
+    call: Call, member: Member, entry: VolumeEntry, primary: str
+) -> AsyncIterator[None]:
+    is_here = primary == member.node
+    vacating = removal.vacated(call.volumes, entry.name) if is_here else None
+    async with contextlib.AsyncExitStack() as stack:
+        try:
+            await stack.enter_async_context(vacating or _vacated_on(member, entry, primary))
+        except ReplError as error:
+            raise Refused(
+                f"Cannot delete {entry.name}: its services do not stop. They run on as before.",
+                f"{primary}: {error.what.rstrip('.')}: {error.why}",
+                f"end what uses it on {primary}, then repeat the command",
+                code="VOLUME_BUSY" if error.code == "VOLUME_BUSY" else "VOLUME_IN_USE",
+            ) from None
+        yield
+
+
+@contextlib.asynccontextmanager
+async def _vacated_on(member: Member, entry: VolumeEntry, primary: str) -> AsyncIterator[None]:
+    """Stop the services on a primary that cannot do the deletion itself, as one of release 0.3."""
+    try:
+        if entry.settings.get("start"):
+            await member.inquiry.run(primary, ServicesStop(), entry.name, SERVICES_TIMEOUT_S)
+        yield
+    except ReplError:
+        with contextlib.suppress(ReplError):  # its status says that they are held
+            await member.inquiry.run(primary, ServicesStart(), entry.name, SERVICES_TIMEOUT_S)
+        raise
+
+
+async def _erase_former(
+    member: Member, view: View, command: commands.ClusterDelete, entry_id: int
+) -> JsonObject:
+    """Erase what one node keeps of a volume. One that is not put away yet goes when it is."""
+    node, is_changed, note = command.former_on, False, ""
+    placement.require_node(view, node)
+    entry_id = orders.former_id(view, command.name, entry_id, node)
+
+    def given_up(view: View) -> VolumeEntry:
+        entry = view.catalogue.volumes[entry_id]
+        retired = [
+            replace(r, is_given_up=r.is_given_up or r.replica.node == node) for r in entry.retired
+        ]
+        return replace(entry, retired=tuple(retired))
+
+    def lags_of(view: View) -> list[Lag]:
+        entry = view.catalogue.volumes.get(entry_id)
+        nodes = [each.replica.node for each in (entry.retired if entry else ()) if each.is_given_up]
+        is_kept = is_changed and any((n, k.entry_id) == (node, entry_id) for n, k in view.kept())
+        return [Lag(node, "it erases its former replica")] if node in nodes or is_kept else []
+
+    if not command.only_wait:
+        is_kept = any((n, kept.entry_id) == (node, entry_id) for n, kept in view.kept())
+        if is_kept or (view.is_up(node) and view.are_upgraded([node])):
+            order = commands.KeptErase(entry_id=entry_id, by=command.operator)
+            is_changed = bool((await member.inquiry.run(node, order))["count"])
+        if entry_id in view.catalogue.volumes and not is_changed:
+            _entry, is_changed = await ordering.change(member, given_up)
+        note = "" if is_changed else f"{node} keeps no former replica of {command.name}."
+    _view, lags = await ordering.wait(member, command.wait_s, lags_of)
+    notes = [note] if note and not lags else []
+    return ordering.progress(lags, is_changed) | {"id": f"{entry_id:016x}", "notes": notes}
+
+
+@handles(commands.ClusterUndelete)
+async def undelete(call: Call, command: commands.ClusterUndelete) -> JsonObject:
+    member = ordering.member_of(call, "replctl volume create")
+    order = undeleting.Undelete(
+        command.name,
+        command.new_name or command.name,
+        ordering.id_in(command),
+        command.node,
+        command.lose_data,
+    )
+    ordering.require_name(order.new_name)
+    view, is_changed, notes = await member.copy.settled(), False, list[str]()
+    if command.only_wait:
+        entry = orders.find(view, order.new_name)
+    elif (made := undeleting.already_back(view, order)) is not None:
+        entry = made
+    else:
+        node, listed = undeleting.choose(view, order)
+        reserved = await member.inquiry.run(node, commands.KeptReserve(kept_id=listed.id))
+        kept = encoding.decode(Kept, reserved["kept"])
+
+        def decide(view: View) -> VolumeEntry:
+            if (made := undeleting.already_back(view, order)) is not None:
+                return made
+            entry, notes[:] = undeleting.revive(view, order, node, kept, random_id)
+            return entry
+
+        entry, is_changed = await ordering.change(member, decide)
+
+    def lags_of(view: View) -> Iterable[Lag]:
+        current = view.catalogue.volumes[entry.id]
+        return () if current.is_deleted else effects.of_revival(view, current)
+
+    view, lags = await ordering.wait(member, command.wait_s, lags_of)
+    return ordering.result(view, entry.id, lags, is_changed, notes)
+
+
+@handles(commands.KeptReserve)
+async def reserve(call: Call, command: commands.KeptReserve) -> JsonObject:
+    wastebasket = ordering.member_of(call, "replctl status").wastebasket
+    with _explained(call):
+        return {"kept": encoding.encode(await wastebasket.reserve(command.kept_id))}
+
+
+@handles(commands.KeptErase)
+async def erase(call: Call, command: commands.KeptErase) -> JsonObject:
+    wastebasket = ordering.member_of(call, "replctl status").wastebasket
+    with _explained(call):
+        return {"count": await wastebasket.erase_former(command.entry_id, command.operator)}
+
+
+@handles(commands.MakeRoom)
+async def make_room(call: Call, command: commands.MakeRoom) -> JsonObject:
+    wastebasket = ordering.member_of(call, "replctl status").wastebasket
+    ordering.require_name(command.volume)
+    if not (command.path.startswith("/") and command.path.isprintable()):
+        raise UsageError(f"{command.path!r} cannot be used.", "it is no absolute path")
+    with _explained(call):
+        await wastebasket.make_room(command.path, command.free_bytes, command.volume)
+    return {}
+
+
+@contextlib.contextmanager
+def _explained(call: Call) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        what = f"{call.config.node.name} cannot use a file of its wastebasket."
+        why = f"{error.filename}: {error.strerror}"
+        raise Refused(what, why, "check that disk", code="BACKING_UNREADABLE") from None

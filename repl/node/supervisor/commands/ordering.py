@@ -1,0 +1,143 @@
+"""What all orders on the catalogue share: writing one entry, and waiting for its effect."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, TypeVar
+
+from repl.api import cluster_commands as commands
+from repl.api.commands import JsonObject
+from repl.catalogue import orders, overview
+from repl.catalogue.effects import Lag
+from repl.catalogue.entries import NodeEntry, Trouble, VolumeEntry
+from repl.catalogue.reports import View
+from repl.config.constants import NAME_PATTERN, NAME_RULE
+from repl.node.supervisor.catalogue.member import Member
+from repl.node.supervisor.commands.call import Call
+from repl.vocabulary.errors import NoSuchThing, Refused, UsageError
+
+POLL_PAUSE_S: Final = 0.1
+#: A node's report tells of a change within this time.
+REPORT_AGE_S: Final = 3.5
+WAIT_S_MAX: Final = 3600
+
+_Entry = TypeVar("_Entry", NodeEntry, VolumeEntry)
+
+
+def member_of(call: Call, instead: str) -> Member:
+    """Return this node as a member. Without a catalogue, refuse and advise `instead`."""
+    if call.member is not None:
+        return call.member
+    advice = f"run on each node:  {instead}"
+    if call.config.failover.engine == "etcd":
+        advice += "   (or add a [cluster] table on each node, and restart repld)"
+    why = 'that needs a [cluster] table, and [failover] engine = "etcd"'
+    raise Refused(f"{call.config.node.name} has no catalogue.", why, advice, code="NO_CATALOGUE")
+
+
+def require_name(name: str) -> None:
+    if not NAME_PATTERN.fullmatch(name):
+        raise UsageError(f"{name!r} is no volume's name.", f"a name is {NAME_RULE}")
+
+
+def id_in(command: commands.VolumeOrder) -> int:
+    """Check an order's name, and return the id that it names, or 0. Raises UsageError."""
+    require_name(command.name)
+    if command.id and not (re.fullmatch(r"[0-9a-f]{16}", command.id) and int(command.id, 16)):
+        why = "an id has 16 hexadecimal digits"
+        raise UsageError(f"{command.id!r} is no volume's id.", why, "replctl list --deleted")
+    return int(command.id or "0", 16)
+
+
+async def target_of(member: Member, command: commands.VolumeOrder) -> VolumeEntry:
+    """Return the volume that an order means. From here on, the order goes by its id."""
+    entry_id = id_in(command)
+    return orders.find(await member.copy.settled(), command.name, entry_id)
+
+
+async def change(member: Member, decide: Callable[[View], _Entry]) -> tuple[_Entry, bool]:
+    """Write an entry. Return it, and whether it has changed.
+
+    A report may still name a client that has just left, so a refusal for that is outwaited.
+    """
+    until_s, is_new = time.monotonic() + REPORT_AGE_S, False
+
+    def deciding(view: View) -> _Entry:
+        nonlocal is_new
+        entry = decide(view)
+        is_new = entry != member.copy.etcd.entries.get(entry.key)
+        return entry
+
+    while True:
+        try:
+            return await member.copy.change(deciding), is_new
+        except Refused as refusal:
+            if refusal.code not in ("VOLUME_IN_USE", "NODE_IN_USE") or time.monotonic() > until_s:
+                raise
+        await asyncio.sleep(POLL_PAUSE_S)
+
+
+async def wait(
+    member: Member, wait_s: int, lags_of: Callable[[View], Iterable[Lag]]
+) -> tuple[View, list[Lag]]:
+    """Wait until nothing lags, or only what will not pass by itself.
+
+    The order is recorded by now. So a failure of etcd ends the wait, but refuses nothing.
+    """
+    until_s = time.monotonic() + min(max(0, wait_s), WAIT_S_MAX)
+    while True:
+        try:
+            view = await member.copy.refresh(with_reports=True)
+        except Refused as refusal:
+            why = f"it cannot read the catalogue: {member.copy.error}"
+            trouble = Trouble(refusal.code, why, refusal.next_step)
+            return member.copy.view(), [Lag(member.node, why, trouble)]
+        lags = list(lags_of(view))
+        if all(map(is_stuck, lags)) or time.monotonic() >= until_s:
+            return view, lags
+        await asyncio.sleep(POLL_PAUSE_S)
+
+
+def is_stuck(lag: Lag) -> bool:
+    return lag.trouble is not None and lag.trouble.is_final
+
+
+def progress(lags: list[Lag], is_changed: bool) -> JsonObject:
+    """Return the fields that the result of every order has."""
+    waiting = [
+        {
+            "node": lag.node,
+            "why": lag.why,
+            "code": lag.trouble.code if lag.trouble else "",
+            "next": lag.trouble.next if lag.trouble else "",
+            "is_stuck": is_stuck(lag),
+            "percent": lag.percent,
+        }
+        for lag in lags
+    ]
+    return {"done": not lags, "waiting": waiting, "changed": is_changed}
+
+
+def result(
+    view: View, entry_id: int, lags: list[Lag], is_changed: bool, notes: Sequence[str] = ()
+) -> JsonObject:
+    """Return the result of an order that leaves a volume in the catalogue."""
+    entry = view.catalogue.volumes[entry_id]
+    if entry.is_deleted:
+        raise NoSuchThing(f"{entry.name} was deleted meanwhile.", "", "replctl list")
+    reports = [(each.node, view.report_of(entry.name, each)) for each in entry.replicas]
+    notes = list(notes) + [
+        f"On {node}, {', '.join(report.pending)} takes effect when {entry.name} starts again: "
+        f"replctl volume stop {entry.name} && replctl volume start {entry.name}"
+        for node, report in reports
+        if report is not None and report.pending
+    ]
+    if any(report and "snapshot_dir" in report.pending for _node, report in reports):
+        notes.append(
+            f"While it is stopped, move the directories {entry.name}@* to the new snapshot_dir, "
+            "or that node gives up its snapshots."
+        )
+    return progress(lags, is_changed) | {"entry": overview.of_volume(view, entry), "notes": notes}

@@ -1,0 +1,58 @@
+"""The commands that overrule a replica's history. For a catalogue's volume, all nodes are asked."""
+
+from __future__ import annotations
+
+from repl.api.commands import Adopt, JsonObject, Promote
+from repl.api.status import is_connected
+from repl.catalogue import answers as live
+from repl.catalogue.answers import Answers
+from repl.catalogue.entries import NodeState, VolumeEntry
+from repl.catalogue.reports import View
+from repl.node.supervisor.commands.call import Call, handles
+
+
+async def _ask_others(call: Call) -> tuple[View, VolumeEntry, Answers, list[str]] | None:
+    """Return the cluster, the entry, the answers and the warnings; None for a volume of the files.
+
+    Without etcd the stored entry may be old, so every node is asked.
+    """
+    member, entry_id = call.member, call.config.volumes[call.name].entry_id
+    if member is None or not entry_id:
+        return None
+    has_etcd = not await member.try_refresh()
+    view = member.copy.view()
+    entry = view.catalogue.volumes[entry_id]
+    nodes = list(entry.named_nodes)
+    if not has_etcd:
+        nodes += [n for n in view.catalogue.nodes if view.state_of(n) is not NodeState.REMOVED]
+    others = await member.inquiry.answers(entry, sorted(set(nodes) - {member.node}))
+    return view, entry, others, live.unchecked(entry, others, has_etcd=has_etcd)
+
+
+@handles(Adopt)
+async def adopt(call: Call, command: Adopt) -> JsonObject:
+    own = call.worker.last_volume()
+    # The worker refuses these itself, with a better reason.
+    is_pointless = own["role"] == "primary" or (own.get("volume_id") and not command.discard)
+    if command.is_blank or is_pointless or (found := await _ask_others(call)) is None:
+        return await call.forward(command)
+    view, entry, others, warnings = found
+    node = call.config.node.name
+    if not command.discard:
+        live.require_adoptable(view, entry, node, others, loses_data=command.lose_data)
+    elif not command.lose_data:
+        live.require_discardable(entry, node, others)
+    result = await call.forward(command)
+    return result | {"warnings": [*result["warnings"], *warnings]}
+
+
+@handles(Promote)
+async def promote(call: Call, command: Promote) -> JsonObject:
+    warnings: list[str] = []
+    if (command.peer_dead or command.lose_data) and (found := await _ask_others(call)):
+        _view, entry, others, warnings = found
+        # The core judges a peer that is connected.
+        connected = {p["name"] for p in call.worker.last_volume()["peers"] if is_connected(p)}
+        apart = {node: each for node, each in others.items() if node not in connected}
+        live.require_no_primary(entry, call.config.node.name, apart)
+    return await call.forward(command) | {"warnings": warnings}

@@ -1,0 +1,1 @@
+"""Replicas that no volume uses any more: keeping them, bringing them back, and erasing them."""

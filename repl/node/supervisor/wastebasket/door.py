@@ -1,0 +1,139 @@
+"""The only code that erases a replica's files.
+
+Each erasure needs a warrant: an operator's order for this very volume, or a proof that a healthy
+volume has all that the replica has. A backing goes only if the metadata identifies it, or if an
+order names a file that has none. A device is never overwritten.
+
+All functions block, and raise OSError and ReplError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from pathlib import Path
+
+from repl.catalogue.wastebasket import Cause, Kept, Order, Proof, Warrant, Worth
+from repl.config.settings import VolumeSettings
+from repl.core.model.retirement import is_dispensable
+from repl.node.supervisor.wastebasket import files
+from repl.node.supervisor.wastebasket.files import Item
+from repl.store.backing import Backing
+from repl.store.digests import digests_path
+from repl.store.findings_file import FindingsFile
+from repl.store.metadata.file import metadata_path
+from repl.store.stamp import BackingKind
+from repl.undo.file import folder_of as undo_folder_of
+from repl.vocabulary.errors import Refused, ReplError
+
+
+def objection(item: Item, warrant: Warrant) -> str:
+    """Return why the warrant does not cover a kept replica; "" if it does."""
+    if isinstance(warrant, Order):
+        return "" if warrant.entry_id == item.kept.entry_id else "the order is for another volume"
+    return _unproven(item, warrant)
+
+
+def _unproven(item: Item, proof: Proof) -> str:
+    record = item.record
+    if record is None or item.kept.cause is Cause.FOUND or item.kept.worth is Worth.MISSING:
+        return "it is not known what it holds"
+    if record.volume_id not in (0, proof.volume_id):
+        return "it belongs to another volume"
+    if not is_dispensable(record, proof.generations):
+        return "it may hold acknowledged writes that the volume lacks"
+    if item.snapshots is None:
+        return "its snapshots cannot be read"
+    lacking = [each.name for each in item.snapshots if each.id not in proof.snapshots]
+    return f"it has the snapshot {lacking[0]}, which the volume lacks" if lacking else ""
+
+
+def erase(state_dir: str, kept: Kept, warrant: Warrant) -> None:
+    """Erase a kept replica. Raises Refused (REPLICA_KEPT) unless the warrant covers it now."""
+    if why := objection(files.read_item(state_dir, kept), warrant):
+        raise Refused(
+            f"{kept.backing} is kept.", why, "replctl list --deleted", code="REPLICA_KEPT"
+        )
+    folder = files.folder_of(state_dir, kept.id)
+    with contextlib.ExitStack() as locks:
+        backing = _locked_backing(folder, kept, locks)
+        files.rename(folder, folder + files.ERASING)
+        if backing is not None:
+            _unlink(backing)
+    _erase_rest(state_dir, folder + files.ERASING, kept)
+
+
+def _locked_backing(folder: str, kept: Kept, locks: contextlib.ExitStack) -> Backing | None:
+    """Return None if the path leads to nothing, or to something else. A scan then finds that."""
+    if kept.is_device or not os.path.exists(kept.backing):
+        return None
+    if kept.cause is Cause.FOUND:
+        return locks.enter_context(contextlib.closing(Backing.open(kept.backing, kept.name)))
+    try:
+        store = files.open_identified(folder, kept.name, kept.backing)
+    except ReplError as error:
+        if error.code in ("BACKING_FOREIGN", "BACKING_SIZE", "METADATA_CORRUPT"):
+            return None
+        raise
+    return locks.enter_context(contextlib.closing(store)).backing
+
+
+def _unlink(backing: Backing) -> None:
+    if backing.kind is BackingKind.FILE:
+        os.unlink(os.path.realpath(backing.path))
+        if os.path.islink(backing.path):
+            os.unlink(backing.path)
+
+
+def _erase_rest(state_dir: str, folder: str, kept: Kept) -> None:
+    alias = files.alias_of(kept)
+    with contextlib.suppress(ReplError):
+        if (record := files.read_record(folder, kept.name)) is not None:
+            Path(FindingsFile(state_dir, record.node_id).path).unlink(missing_ok=True)
+    _erase_named(state_dir, alias, files.areas_of(state_dir, kept))
+    with contextlib.suppress(FileNotFoundError):
+        shutil.rmtree(folder)
+
+
+def _erase_named(state_dir: str, name: str, areas: list[str]) -> None:
+    Path(digests_path(state_dir, name)).unlink(missing_ok=True)
+    for folder in (*areas, undo_folder_of(state_dir, name)):
+        with contextlib.suppress(FileNotFoundError):
+            shutil.rmtree(folder)
+
+
+def resume(state_dir: str) -> None:
+    """End the erasures that a crash has interrupted. A backing that is left needs a new warrant."""
+    for folder in Path(files.root_of(state_dir)).glob(f"*{files.ERASING}"):
+        if (kept := files.read_kept(str(folder))) is None:
+            shutil.rmtree(folder)
+        elif os.path.exists(kept.backing) and os.path.exists(metadata_path(str(folder), kept.name)):
+            files.rename(str(folder), files.folder_of(state_dir, kept.id))
+        else:
+            _erase_rest(state_dir, str(folder), kept)
+
+
+def erase_file_volume(state_dir: str, volume: VolumeSettings, node: str, volume_id: int) -> str:
+    """Erase a stopped volume of the node's files, on an operator's order. Return a note.
+
+    volume_id: that of the replica which ran under the name when the order came, or 0 if unknown.
+    """
+    name, path = volume.name, metadata_path(state_dir, volume.name)
+    if not os.path.exists(path):
+        return f"Nothing was deleted: {name} has no metadata that identifies {volume.backing}."
+    try:
+        store = files.open_identified(state_dir, name, volume.backing)
+    except ReplError as error:
+        return f"Nothing was deleted: {error.what} {error.why}"
+    with contextlib.closing(store):
+        if volume_id not in (0, store.record.volume_id):
+            return f"Nothing was deleted: {volume.backing} holds another volume."
+        _unlink(store.backing)
+        folder = volume.snapshot_dir or os.path.join(state_dir, "snapshots")
+        _erase_named(state_dir, name, files.areas_in(folder, f"{name}@{node}@"))
+        os.unlink(path)
+    Path(FindingsFile(state_dir, store.record.node_id).path).unlink(missing_ok=True)
+    if store.backing.kind is BackingKind.FILE:
+        return f"Deleted {volume.backing} and the metadata of {name}."
+    return f"Deleted the metadata of {name}. The device {volume.backing} was not overwritten."

@@ -1,0 +1,310 @@
+"""The files of kept replicas: putting them away, reading them, and bringing them back.
+
+    STATE_DIR/wastebasket/ID/kept.json          the record, written first and removed last
+    STATE_DIR/wastebasket/ID/volumes/NAME.meta  the metadata
+
+The backing stays in place. The snapshots, digests and undo files stay in their directories, under
+a name that no volume can have. Nothing here erases data. All functions block, raise OSError and
+ReplError, and are safe to repeat after a crash.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import secrets
+import shutil
+import stat
+import time
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Final
+
+from repl.catalogue import encoding
+from repl.catalogue.encoding import Unreadable
+from repl.catalogue.entries import Replica, VolumeEntry
+from repl.catalogue.wastebasket import Cause, Kept, Worth, worth_of
+from repl.config import kinds
+from repl.config.constants import NAME_PATTERN
+from repl.core.model.catalogue import ANCHOR, BACKUP, IMAGE, Snapshot
+from repl.core.model.outbox import Commit
+from repl.core.model.record import VolumeRecord
+from repl.core.model.retirement import as_new_volume, whole_generations
+from repl.delta.files import DiskFolder
+from repl.store import errors
+from repl.store.digests import digests_path
+from repl.store.metadata import file as metafile
+from repl.store.metadata.commit import OPENING_COMMIT, read_body
+from repl.store.open import Store, adopt_store, open_store
+from repl.store.snapshots.records import read_catalogue
+from repl.system.boot import boot_id
+from repl.system.files import replace_file
+from repl.undo.file import folder_of as undo_folder_of
+from repl.vocabulary.errors import ReplError
+
+FORMAT_VERSION: Final = 1
+RECORD_NAME: Final = "kept.json"
+#: The mark on the folder of a replica whose erasure has begun.
+ERASING: Final = ".erasing"
+_FOLDER: Final = re.compile(r"[0-9a-f]{16}")
+_REPLICA_FILE: Final = re.compile(r"(.+)\.([0-9a-f]{8})\.img")
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    """A kept replica, and what its files show."""
+
+    kept: Kept
+    #: None without readable metadata.
+    record: VolumeRecord | None = None
+    #: Those that an operator can see. None if their files cannot be read.
+    snapshots: tuple[Snapshot, ...] | None = ()
+    #: By the device number of each filesystem.
+    used_bytes: Mapping[int, int] = field(default_factory=dict)
+
+
+def root_of(state_dir: str) -> str:
+    return os.path.join(state_dir, "wastebasket")
+
+
+def folder_of(state_dir: str, kept_id: int) -> str:
+    """Return the folder of a kept replica. To the store it is a state directory."""
+    return os.path.join(root_of(state_dir), f"{kept_id:016x}")
+
+
+def alias_of(kept: Kept) -> str:
+    """Return what stands for the volume's name in the names of the files that stay in place."""
+    return f".kept-{kept.id:016x}"
+
+
+def areas_of(state_dir: str, kept: Kept, prefix: str = "") -> list[str]:
+    """Return the directories of a replica's snapshots, by default those under its alias."""
+    folder = str(kept.settings.get("snapshot_dir") or os.path.join(state_dir, "snapshots"))
+    return areas_in(folder, prefix or f"{alias_of(kept)}@")
+
+
+def areas_in(folder: str, prefix: str) -> list[str]:
+    return [os.path.join(folder, name) for name in _names_in(folder) if name.startswith(prefix)]
+
+
+def _names_in(folder: str) -> list[str]:
+    try:
+        return sorted(os.listdir(folder))
+    except FileNotFoundError:
+        return []
+
+
+def rename(old: str, new: str) -> None:
+    """Rename a file or a directory durably, unless that has happened already."""
+    if os.path.lexists(old) and old != new:
+        os.rename(old, new)
+    if os.path.lexists(new):
+        for folder in dict.fromkeys(map(os.path.dirname, (new, old))):
+            metafile.sync_dir(folder)
+
+
+def read_record(state_dir: str, name: str) -> VolumeRecord | None:
+    """Return the record in a volume's metadata; None if there is no such file."""
+    try:
+        file = metafile.open_for_reading(metafile.metadata_path(state_dir, name))
+    except FileNotFoundError:
+        return None
+    with contextlib.closing(file):
+        return read_body(file, name).facts
+
+
+def open_identified(state_dir: str, name: str, backing: str) -> Store:
+    """Open a replica that exists, and thereby check that its metadata describes this backing."""
+    if not os.path.exists(metafile.metadata_path(state_dir, name)):
+        raise errors.corrupt_metadata(name, state_dir, "it is missing")
+    return open_store(state_dir, name, 0, backing, (), _random_id)
+
+
+def _random_id() -> int:
+    return secrets.randbits(63) or 1
+
+
+# Putting away.
+
+
+def put_away(state_dir: str, node: str, held: VolumeEntry, entry: VolumeEntry) -> None:
+    """Move a stopped replica into the wastebasket. A file without metadata is left for a scan.
+
+    held: the entry by which it has run. entry: the one that deletes or retires it.
+    """
+    name, replica = held.name, held.replica_on(node)
+    assert replica is not None
+    folder, cause, worth, counter = folder_of(state_dir, replica.id), Cause.FOUND, Worth.UNKNOWN, 0
+    paths = metafile.metadata_path(state_dir, name), metafile.metadata_path(folder, name)
+    if os.path.exists(paths[1]) and not os.path.exists(paths[0]):
+        rename(*paths)  # a crash may have come before its sync
+        return
+    size_bytes = held.size_bytes
+    with contextlib.suppress(ReplError):  # unreadable metadata identifies nothing
+        record = read_record(state_dir, name)
+        if record is None or (entry.volume_id and record.volume_id not in (0, entry.volume_id)):
+            return
+        is_member = entry.is_deleted and replica in entry.placed
+        final = entry.deletion.generation if entry.deletion else 0
+        cause = Cause.DELETED if is_member else Cause.RETIRED
+        worth = worth_of(whole_generations(record, boot_id()), final, is_retired=not is_member)
+        size_bytes, counter = record.size_bytes, record.lineage[0].counter if record.lineage else 0
+    kept = Kept(
+        replica.id,
+        held.id,
+        name,
+        cause,
+        worth,
+        replica.backing,
+        size_bytes,
+        replica.is_device,
+        int(time.time()),
+        counter,
+        held.filesystem,
+        held.settings,
+    )
+    _store(state_dir, kept)
+    _move_files(state_dir, node, kept, name, alias_of(kept))
+    rename(*paths)
+
+
+def _store(state_dir: str, kept: Kept) -> None:
+    folder = folder_of(state_dir, kept.id)
+    for each in (root_of(state_dir), folder, metafile.volumes_dir(folder)):
+        os.makedirs(each, 0o700, exist_ok=True)
+        metafile.sync_dir(os.path.dirname(each))
+    replace_file(Path(folder, RECORD_NAME), encoding.encode(kept, FORMAT_VERSION).encode(), 0o600)
+
+
+def _move_files(state_dir: str, node: str, kept: Kept, old: str, new: str) -> None:
+    """Rename the snapshots, the digests and the undo files."""
+    for area in areas_of(state_dir, kept, f"{old}@{node}@"):
+        folder, name = os.path.split(area)
+        rename(area, os.path.join(folder, new + name.removeprefix(old)))
+    rename(digests_path(state_dir, old), digests_path(state_dir, new))
+    source, target = undo_folder_of(state_dir, old), undo_folder_of(state_dir, new)
+    if os.path.lexists(source) and os.path.lexists(target):  # an earlier volume has left it
+        rename(target, metafile.retired_path(target))
+    rename(source, target)
+
+
+# Reading.
+
+
+def read_kept(folder: str) -> Kept | None:
+    """Return the record in a folder; None if it is missing, damaged, or of a later release."""
+    with contextlib.suppress(FileNotFoundError, Unreadable):
+        text = Path(folder, RECORD_NAME).read_bytes().decode("latin-1")
+        kept = encoding.decode(Kept, text, FORMAT_VERSION)
+        return kept if NAME_PATTERN.fullmatch(kept.name) else None
+    return None
+
+
+def read_item(state_dir: str, kept: Kept) -> Item:
+    """Read a kept replica's metadata, and measure its files."""
+    record, snapshots = None, None
+    with contextlib.suppress(ReplError):
+        record = read_record(folder_of(state_dir, kept.id), kept.name)
+    areas, area_id = areas_of(state_dir, kept), record.snapshots_id if record else 0
+    for area in (each for each in areas if each.endswith(f"@{area_id:016x}")):
+        with contextlib.suppress(OSError):
+            listed = read_catalogue(DiskFolder(area), area_id).snapshots
+            snapshots = tuple(each for each in listed if each.kind not in (ANCHOR, BACKUP, IMAGE))
+    used_bytes: dict[int, int] = {}
+    for path in (kept.backing, *(os.path.join(a, n) for a in areas for n in _names_in(a))):
+        with contextlib.suppress(OSError):
+            if stat.S_ISREG((found := os.stat(path)).st_mode):
+                used_bytes[found.st_dev] = used_bytes.get(found.st_dev, 0) + found.st_blocks * 512
+    if not os.path.exists(kept.backing):
+        kept = replace(kept, worth=Worth.MISSING)
+    return Item(kept, record, snapshots if area_id else (), used_bytes)
+
+
+def read_all(state_dir: str, known: Mapping[int, Item]) -> dict[int, Item]:
+    """Return the wastebasket's items. A `known` item is read again if its disk came or went."""
+    items = {}
+    for name in filter(_FOLDER.fullmatch, _names_in(root_of(state_dir))):
+        old = known.get(int(name, 16))
+        if old and os.path.exists(old.kept.backing) != (old.kept.worth is Worth.MISSING):
+            items[old.kept.id] = old
+        elif (kept := read_kept(os.path.join(root_of(state_dir), name))) is not None:
+            items[kept.id] = read_item(state_dir, kept)
+    return items
+
+
+def find_strays(
+    directory: str, former: Mapping[str, tuple[VolumeEntry, Replica]], used: Iterable[str]
+) -> list[Item]:
+    """Return the replicas' files that are none of those `used`.
+
+    former: by path, the replicas that this node has had and that the catalogue still names.
+    """
+    items, used = [], set(map(os.path.realpath, used))
+    paths = [os.path.join(directory, name) for name in _names_in(directory)]
+    for path in paths:
+        match = _REPLICA_FILE.fullmatch(os.path.basename(path))
+        if path in former:
+            entry, replica = former[path]
+            ids = replica.id, entry.id, entry.name
+        elif match and NAME_PATTERN.fullmatch(match[1]):
+            ids = int(match[2], 16), int(match[2], 16), match[1]
+        else:
+            continue
+        with contextlib.suppress(OSError):
+            found = os.lstat(path)
+            if stat.S_ISREG(found.st_mode) and os.path.realpath(path) not in used:
+                size_bytes = found.st_size - found.st_size % kinds.BLOCK_BYTES
+                worth = Worth.UNKNOWN if size_bytes >= kinds.SIZE_BYTES_MIN else Worth.INCOMPLETE
+                kept = Kept(*ids, Cause.FOUND, worth, path, size_bytes, False, int(found.st_mtime))
+                items.append(Item(kept, used_bytes={found.st_dev: found.st_blocks * 512}))
+    return items
+
+
+# Bringing back.
+
+
+def prepare(state_dir: str, kept: Kept) -> None:
+    """Check that a kept replica opens. Give a file without usable metadata new metadata."""
+    folder = folder_of(state_dir, kept.id)
+    if kept.cause is not Cause.FOUND:
+        open_identified(folder, kept.name, kept.backing).close()
+        return
+    _store(state_dir, kept)
+    if os.path.exists(path := metafile.metadata_path(folder, kept.name)):
+        rename(path, metafile.retired_path(path))
+    size_bytes = kept.size_bytes
+    adopt_store(folder, kept.name, size_bytes, kept.backing, (), _random_id, discard=False).close()
+
+
+def bring_back(state_dir: str, node: str, kept_id: int, entry: VolumeEntry) -> bool:
+    """Make a kept replica the first replica of a new volume. Return False if none is kept."""
+    folder, replica = folder_of(state_dir, kept_id), entry.replica_on(node)
+    if replica is None or (kept := read_kept(folder)) is None:
+        return False
+    old, new = (
+        metafile.metadata_path(folder, kept.name),
+        metafile.metadata_path(state_dir, entry.name),
+    )
+    if os.path.exists(old):
+        if not os.path.exists(replica.backing):
+            os.stat(kept.backing)  # its disk may not be mounted
+        rename(kept.backing, replica.backing)
+        _move_files(state_dir, node, kept, alias_of(kept), entry.name)
+        _give_identity(folder, kept.name, replica.backing, entry)
+        metafile.make_volumes_dir(state_dir)
+        if os.path.exists(new):  # a volume of the files has left it
+            rename(new, metafile.retired_path(new))
+    rename(old, new)
+    shutil.rmtree(folder)
+    return True
+
+
+def _give_identity(folder: str, name: str, backing: str, entry: VolumeEntry) -> None:
+    if (record := read_record(folder, name)) is not None and record.volume_id == entry.volume_id:
+        return
+    with contextlib.closing(open_identified(folder, name, backing)) as store:
+        record = as_new_volume(store.record, entry.volume_id, _random_id(), int(time.time()))
+        store.metadata.set_volume(entry.name)
+        store.commit(Commit(OPENING_COMMIT, record), idle=record.clean)

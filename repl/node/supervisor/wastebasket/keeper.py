@@ -1,0 +1,352 @@
+"""This node's wastebasket: what it holds, and when each replica expires or yields its room."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass, replace
+from typing import Final
+
+from repl.catalogue import wastebasket as rules
+from repl.catalogue.entries import Catalogue, Replica, Trouble, VolumeEntry
+from repl.catalogue.reports import KeptReport
+from repl.catalogue.wastebasket import Cause, Kept, Order, Proof, Warrant, Worth
+from repl.config.settings import Config
+from repl.node.supervisor import file_work
+from repl.node.supervisor.wastebasket import door, files
+from repl.node.supervisor.wastebasket.files import Item
+from repl.node.tasks import set_within
+from repl.store import spare_room
+from repl.vocabulary.errors import NoSuchThing, Refused, ReplError
+from repl.vocabulary.units import format_size
+
+SCAN_PAUSE_S: Final = 10.0
+#: How long a proof stands for the listing and the room. An erasure always takes a new one.
+PROOF_SHOWN_S: Final = 120.0
+#: How long a replica is reserved for an undelete whose entry is not written yet.
+RESERVED_S: Final = 60.0
+#: Some filesystems show freed space only after a while.
+FREEING_S: Final = 2.0
+
+
+@dataclass(frozen=True, slots=True)
+class Surroundings:
+    """What the wastebasket needs of its node."""
+
+    config: Callable[[], Config]
+    #: The newest that is known, and None while this node may lack volumes.
+    catalogue: Callable[[], Catalogue | None]
+    #: Reads the catalogue again, if etcd answers soon.
+    refresh: Callable[[], Awaitable[object]]
+    #: The replicas that run here, or are being put away.
+    held: Callable[[], Iterable[Replica]]
+    #: Asks a volume's primary. Returns the proof, or why there is none.
+    prove: Callable[[VolumeEntry], Awaitable[Proof | Trouble]]
+    #: Takes a volume's name, and an event's code, text and fields.
+    emit: Callable[..., None]
+    on_change: Callable[[], None]
+
+
+class Wastebasket:
+    """Run `tend` as a task. All changes of the files happen one at a time."""
+
+    def __init__(self, node: Surroundings) -> None:
+        self._node = node
+        self._name, self._state_dir = node.config().node.name, node.config().node.state_dir
+        #: Those with a folder, and all that are listed.
+        self._stored: dict[int, Item] = {}
+        self._items: dict[int, Item] = {}
+        #: By item: since when, by the monotonic clock, it counts as given up.
+        self._since_s: dict[tuple[int, bool], float] = {}
+        self._put_away: set[int] = set()
+        self._proven_s: dict[int, float] = {}
+        self._reserved_until_s: dict[int, float] = {}
+        self._troubles: dict[int, Trouble] = {}
+        self._published: dict[int, int] | None = None
+        self._turn, self._woken = asyncio.Lock(), asyncio.Event()
+        self._started_time_s = time.time()
+
+    @property
+    def _catalogue(self) -> Catalogue:
+        return self._node.catalogue() or Catalogue()
+
+    @property
+    def _keep_s(self) -> float:
+        cluster = self._node.config().cluster
+        assert cluster is not None
+        return cluster.keep_deleted_s
+
+    def on_new_catalogue(self) -> None:
+        """Look again, because an order may concern a kept replica."""
+        if self._items:
+            self._woken.set()
+
+    # What it holds.
+
+    def reports(self) -> tuple[KeptReport, ...]:
+        """Return `wastebasket` of the node's report."""
+        return tuple(
+            KeptReport(
+                replace(item.kept, settings={}),
+                sum(item.used_bytes.values()),
+                len(item.snapshots or ()),
+                self._trouble_of(item),
+            )
+            for item in list(self._items.values())[: 2 * rules.KEPT_MAX]
+        )
+
+    def _trouble_of(self, item: Item) -> Trouble | None:
+        kept = item.kept
+        if kept.worth is Worth.MISSING:
+            why = f"{kept.backing} is missing on {self._name}, as if its disk were not mounted"
+            return self._staying(kept, why, "mount that disk")
+        if kept.id in self._troubles:
+            return self._troubles[kept.id]
+        if self._is_given_up(item):
+            return None
+        if kept.cause is Cause.FOUND:
+            why = f"no metadata on {self._name} says what {kept.backing} holds"
+            return self._staying(kept, why, "copy what you need from it")
+        return Trouble("REPLICA_KEPT", f"{self._name} has not checked the volume yet")
+
+    def _staying(self, kept: Kept, why: str, first: str, *, is_final: bool = False) -> Trouble:
+        words = f"{kept.name} --id {kept.entry_id:016x} --former-on {self._name}"
+        advice = f"{first}; or this deletes it:  replctl delete {words} --confirm {kept.name}"
+        return Trouble("REPLICA_KEPT", why, advice, is_final)
+
+    def _is_given_up(self, item: Item) -> bool:
+        kept = item.kept
+        return kept.id in self._proven_s or rules.order_for(kept, self._catalogue) is not None
+
+    def _is_reserved(self, kept: Kept) -> bool:
+        is_claimed = time.monotonic() < self._reserved_until_s.get(kept.id, 0.0)
+        return is_claimed or rules.is_wanted_back(kept, self._name, self._catalogue)
+
+    def _spare(self) -> list[Item]:
+        """Return the items that would yield their room, in that order."""
+        spare = (
+            item.kept
+            for item in self._items.values()
+            if self._trouble_of(item) is None and not self._is_reserved(item.kept)
+        )
+        return [self._items[each.id] for each in rules.in_order_of_yielding(spare)]
+
+    def spare_bytes(self) -> dict[int, int]:
+        """Return how much would yield, by the device number of each filesystem."""
+        found: dict[int, int] = {}
+        for item in self._spare():
+            for device, used_bytes in item.used_bytes.items():
+                found[device] = found.get(device, 0) + used_bytes
+        return found
+
+    async def _scan(self) -> None:
+        config, catalogue = self._node.config(), self._node.catalogue()
+        held = {each.id: each.backing for each in self._node.held()}
+        self._put_away &= held.keys()
+        held = {key: path for key, path in held.items() if key not in self._put_away}
+        stored = await file_work.run(files.read_all, self._state_dir, self._stored)
+        self._stored = {key: item for key, item in stored.items() if key not in held}
+        strays: list[Item] = []
+        if catalogue is not None and config.cluster is not None:
+            used = [*held.values(), *(each.kept.backing for each in stored.values())]
+            used += [each.backing for each in config.volumes.values()]
+            used += [r.backing for e in catalogue.live if (r := e.replica_on(self._name))]
+            former = rules.former_files(catalogue, self._name)
+            strays = await file_work.run(files.find_strays, config.cluster.backings, former, used)
+        self._items = {each.kept.id: each for each in strays} | self._stored
+        self._since_s = {key: at for key, at in self._since_s.items() if key[0] in self._items}
+        for by_item in (self._proven_s, self._reserved_until_s, self._troubles):
+            for key in by_item.keys() - self._items.keys():
+                del by_item[key]
+
+    async def _publish(self) -> None:
+        """Tell the workers and the report how much room would yield."""
+        if (spare := self.spare_bytes()) != self._published:
+            with contextlib.suppress(OSError):  # the next look tries again
+                await file_work.run(spare_room.publish, self._node.config().node.control, spare)
+                self._published = spare
+        self._node.on_change()
+
+    # Into it and out of it. These raise OSError and ReplError.
+
+    async def put_away(self, held: VolumeEntry, entry: VolumeEntry, replica_id: int) -> None:
+        """Take a stopped replica, and list it although its node still counts it as held."""
+        async with self._turn:
+            await file_work.run(files.put_away, self._state_dir, self._name, held, entry)
+            self._stored.pop(replica_id, None)
+            self._put_away.add(replica_id)
+            await self._scan()
+            await self._publish()
+        self._woken.set()
+
+    async def reserve(self, kept_id: int) -> Kept:
+        """Check that a replica can be brought back, and keep it from yielding for a while."""
+        async with self._turn:
+            await self._scan()
+            if (item := self._items.get(kept_id)) is None:
+                what = f"{self._name} keeps that replica no longer."
+                raise NoSuchThing(what, "", "replctl list --deleted", code="NOT_KEPT")
+            try:
+                await file_work.run(files.prepare, self._state_dir, item.kept)
+            except ReplError as error:
+                what = f"The replica of {item.kept.name} that {self._name} keeps cannot be opened."
+                advice = "use another one with --from NODE:  replctl list --deleted"
+                raise Refused(what, f"{error.what} {error.why}", advice, code=error.code) from None
+            self._reserved_until_s[kept_id] = time.monotonic() + RESERVED_S
+            await self._publish()
+            return item.kept
+
+    async def bring_back(self, entry: VolumeEntry) -> None:
+        """Make the kept replica that an entry names this node's replica of that volume."""
+        assert entry.revival is not None
+        async with self._turn:
+            kept_id = entry.revival.kept_id
+            if await file_work.run(files.bring_back, self._state_dir, self._name, kept_id, entry):
+                text = f"{self._name} has made {entry.name} of a replica from its wastebasket"
+                self._node.emit(entry.name, "VOLUME_UNDELETED", text, id=f"{entry.origin:016x}")
+            self._stored.pop(kept_id, None)
+            self._items.pop(kept_id, None)
+        self._woken.set()
+
+    async def erase_former(self, entry_id: int, by: str) -> int:
+        """Erase, on an order, what is kept here of a volume. Return the number of replicas."""
+        await self._node.refresh()
+        async with self._turn:
+            await self._scan()
+            named = [each for each in self._items.values() if each.kept.entry_id == entry_id]
+            for item in named:
+                if self._is_reserved(item.kept):
+                    what = f"{item.kept.name} is not deleted on {self._name}."
+                    raise Refused(what, "it is being undeleted", "replctl list", code="VOLUME_BUSY")
+            for item in named:
+                await self._erase(item, Order(entry_id), "KEPT_ERASED", f"{by} ordered that")
+            await self._publish()
+            return len(named)
+
+    async def release_device(self, device: str, successor: str) -> None:
+        """Forget the deleted volumes that have used a device which an operator has blanked."""
+        async with self._turn:
+            for item in [each for each in self._items.values() if each.kept.backing == device]:
+                if order := rules.order_for(item.kept, self._catalogue):
+                    await self._erase(item, order, "KEPT_YIELDED", f"{successor} takes its device")
+
+    # Erasing.
+
+    async def _erase(self, item: Item, warrant: Warrant, code: str, why: str) -> None:
+        kept = item.kept
+        await file_work.run(door.erase, self._state_dir, kept, warrant)
+        self._stored.pop(kept.id, None)
+        del self._items[kept.id]
+        used_bytes = sum(item.used_bytes.values())
+        text = (
+            f"{self._name} has erased its kept replica of {kept.name} ({format_size(used_bytes)})"
+        )
+        fields = {"id": f"{kept.entry_id:016x}", "used_bytes": used_bytes}
+        self._node.emit(kept.name, code, f"{text}: {why}", **fields)
+
+    async def _warrant_for(self, item: Item) -> Warrant | None:
+        """Return the order, or a proof of this moment. Without either, note why the item stays."""
+        kept, catalogue = item.kept, self._catalogue
+        if (order := rules.order_for(kept, catalogue)) is not None:
+            self._troubles.pop(kept.id, None)
+            return order
+        if kept.cause is Cause.FOUND or (entry := catalogue.volumes.get(kept.entry_id)) is None:
+            return None
+        proof = await self._node.prove(entry)
+        why = proof.why if isinstance(proof, Trouble) else door.objection(item, proof)
+        if isinstance(proof, Proof) and not why:
+            self._troubles.pop(kept.id, None)
+            self._proven_s[kept.id] = time.monotonic()
+            return proof
+        self._proven_s.pop(kept.id, None)
+        is_final = isinstance(proof, Proof) or proof.is_final
+        why = f"the former replica of {kept.name} stays in {kept.backing} on {self._name}: {why}"
+        first = "copy what you need from it" if is_final else "wait until the volume is healthy"
+        self._troubles[kept.id] = self._staying(kept, why, first, is_final=is_final)
+        return None
+
+    async def _let_go(self, item: Item, code: str, why: str) -> bool:
+        """Erase an item if a warrant covers it now. Return whether it is gone."""
+        if self._is_reserved(item.kept) or (warrant := await self._warrant_for(item)) is None:
+            return False
+        try:
+            await self._erase(item, warrant, code, why)
+        except (ReplError, OSError) as error:
+            cause = error.why if isinstance(error, ReplError) else error.strerror
+            why = f"{item.kept.backing} cannot be erased on {self._name}: {cause}"
+            advice = error.next_step if isinstance(error, ReplError) else "check that disk"
+            self._troubles[item.kept.id] = Trouble("NODE_LAGS", why, advice, is_final=True)
+            return False
+        return True
+
+    async def make_room(self, path: str, free_bytes: int, volume: str) -> None:
+        """Let items yield until the filesystem of `path` has this much free. Raises OSError."""
+        await self._node.refresh()
+        async with self._turn:
+            device = (await file_work.run(os.stat, path)).st_dev
+            for item in (each for each in self._spare() if each.used_bytes.get(device)):
+                if (before := await file_work.run(spare_room.free_bytes, path)) >= free_bytes:
+                    break
+                if await self._let_go(item, "KEPT_YIELDED", f"{volume} needs the room"):
+                    await _await_free(path, before + item.used_bytes[device] // 2)
+            await self._publish()
+
+    def _is_expired(self, item: Item) -> bool:
+        """Count by the monotonic clock, so that a wall clock that jumps erases nothing."""
+        kept, keep_s, now_s = item.kept, self._keep_s, time.monotonic()
+        # A retired replica gets the whole time again when its volume is deleted.
+        entry = self._catalogue.volumes.get(kept.entry_id)
+        key = kept.id, entry is not None and entry.is_deleted
+        if key not in self._since_s:
+            began_s = max(kept.since_s, entry.deletion.at_s if entry and entry.deletion else 0)
+            left_s = keep_s
+            if began_s < self._started_time_s:
+                left_s = rules.time_left_s(time.time() - began_s, keep_s)
+            self._since_s[key] = now_s - (keep_s - left_s)
+        return now_s - self._since_s[key] >= keep_s
+
+    async def tend(self) -> None:
+        """Keep the list current, and erase what is due. It never returns."""
+        while True:
+            self._woken.clear()
+            with contextlib.suppress(OSError, ReplError):  # the disk may be back at the next look
+                async with self._turn:
+                    await file_work.run(door.resume, self._state_dir)
+                    await self._scan()
+                await self._judge_all()
+            await self._publish()
+            await set_within(self._woken, min(SCAN_PAUSE_S, self._keep_s or math.inf))
+
+    async def _judge_all(self) -> None:
+        surplus = self._spare()[: max(0, len(self._items) - rules.KEPT_MAX)]
+        for item in list(self._items.values()):
+            kept, code, why = item.kept, "KEPT_ERASED", ""
+            if rules.is_purged(kept, self._catalogue):
+                why = "an operator has purged it"
+            elif kept.worth is Worth.MISSING:
+                continue
+            elif rules.is_needless(kept, self._catalogue):
+                why = "its creation was undone"
+            elif self._is_expired(item):
+                why = "its time has run out"
+            elif item in surplus:
+                code, why = "KEPT_YIELDED", f"a node keeps at most {rules.KEPT_MAX}"
+            if time.monotonic() - self._proven_s.get(kept.id, -math.inf) > PROOF_SHOWN_S:
+                await self._warrant_for(item)
+            if why and self._is_given_up(item):
+                await self._node.refresh()
+                async with self._turn:
+                    if kept.id in self._items:
+                        await self._let_go(item, code, why)
+
+
+async def _await_free(path: str, free_bytes: int) -> None:
+    until_s = time.monotonic() + FREEING_S
+    while await file_work.run(spare_room.free_bytes, path) < free_bytes:
+        if time.monotonic() > until_s:
+            return
+        await asyncio.sleep(0.05)

@@ -1,0 +1,237 @@
+"""Deleted volumes and former replicas on real daemons: what is kept, comes back, and yields."""
+
+import os
+import shutil
+import subprocess
+
+import pytest
+
+from tests.e2e.cluster.test_commands import DATA, start, transfer
+from tests.e2e.snapshots import steps
+from tests.support.attached import own_mounts
+from tests.support.daemon import MIB, wait_for
+from tests.support.listing import (
+    cluster_of,
+    code_of,
+    ctl,
+    kept_by,
+    listed,
+    wait_healthy,
+    wait_listed,
+)
+from tests.support.nodes import Nodes
+from tests.support.released import RELEASE_0_3, released_tree
+
+LATE = b"late" * 1024
+
+
+def create(node, name="db", *words, nodes="alpha,beta", size="8MiB"):
+    ctl(node, "create", name, size, f"--nodes={nodes}", *words)
+    return wait_listed(node, name, lambda volume: volume["level"] == "ok")
+
+
+def delete(node, name="db", *words):
+    return ctl(node, "delete", name, f"--confirm={name}", *words)
+
+
+def states(node, name="db"):
+    return {each["node"]: (each["cause"], each["data"]) for each in kept_by(node, name)}
+
+
+def wait_down(node, name):
+    wait_for(lambda: name in [n["name"] for n in cluster_of(node)["nodes"] if not n["up"]])
+
+
+def all_files(nodes):
+    folders = [(n.backings, *(n.state_dir / d for d in ("snapshots", "digests"))) for n in nodes]
+    return [path for each in folders for folder in each for path in folder.glob("*")]
+
+
+def test_a_deleted_volume_comes_back_with_its_snapshots_beside_a_new_one_of_its_name():
+    with Nodes.make(3, lease_s=2) as nodes:
+        alpha, beta, gamma = start(nodes)
+        old = create(alpha, "db", "spin=false")
+        transfer(alpha, "db", DATA)
+        ctl(alpha, "snapshot", "create", "db", "then")
+        transfer(alpha, "db", LATE)
+        assert delete(gamma)["changed"] and not delete(gamma)["changed"]
+        assert states(gamma) == dict.fromkeys(("alpha", "beta"), ("deleted", "current"))
+        assert "db" in gamma.ctl_ok("list", "--deleted")
+        create(alpha)
+        assert transfer(alpha, "db") == bytes(len(DATA))
+        assert code_of(gamma, "undelete", "db") == "VOLUME_EXISTS"
+        back = ctl(gamma, "undelete", "db", "--as=back")["entry"]
+        assert back["id"] != old["id"] and back["settings"] == old["settings"]
+        assert transfer(nodes[back["primary"]], "back") == LATE
+        assert not ctl(beta, "undelete", "db", "--as=back")["changed"]
+        wait_listed(gamma, "back", lambda volume: volume["level"] == "ok")
+        nodes[back["primary"]].kill()
+        (heir := nodes[back["nodes"][1]]).wait_primary("back")
+        assert transfer(heir, "back") == LATE and steps.read(heir, "back@then").startswith(DATA)
+
+
+@pytest.mark.slow
+def test_a_purge_and_the_end_of_the_time_leave_no_file():
+    with Nodes.make(3, cluster=("keep_deleted = 8",)) as nodes:
+        alpha, _beta, gamma = start(nodes)
+        for words in (["--purge"], []):
+            create(alpha)
+            ctl(alpha, "snapshot", "create", "db", "then")
+            delete(gamma, "db", *words)
+            assert bool(all_files(nodes)) != bool(words)
+        wait_for(lambda: not all_files(nodes) and not kept_by(gamma), what="the time has run out")
+        assert len(alpha.events("KEPT_ERASED")) == 2
+        assert code_of(gamma, "undelete", "db") == "NOT_KEPT"
+
+
+@pytest.mark.slow
+def test_an_older_replica_comes_back_only_on_an_order_to_lose_data():
+    with Nodes.make(3, lease_s=2) as nodes:
+        alpha, beta, gamma = start(nodes)
+        create(alpha)
+        transfer(alpha, "db", DATA)
+        beta.kill()
+        transfer(alpha, "db", LATE)
+        delete(gamma, "db", "--background")
+        wait_for(lambda: states(gamma))
+        alpha.kill()
+        beta.start()
+        wait_down(gamma, "alpha")
+        both = {"alpha": ("deleted", "current"), "beta": ("deleted", "older")}
+        wait_for(lambda: states(gamma) == both)
+        assert code_of(gamma, "undelete", "db") == "KEPT_NOT_CURRENT"
+        assert not listed(gamma)
+        ctl(gamma, "undelete", "db", "--lose-data")
+        assert transfer(beta, "db") == DATA
+
+
+@pytest.mark.slow
+def test_a_replaced_replica_stays_when_the_volume_has_lost_its_own():
+    with Nodes.make(3, cluster=("replace_after = 1", "keep_deleted = 0"), lease_s=2) as nodes:
+        alpha, beta, gamma = start(nodes)
+        create(alpha)
+        transfer(alpha, "db", DATA)
+        beta.kill()
+        wait_listed(gamma, "db", lambda v: v["in_sync"] and "beta" not in v["nodes"], 120)
+        for node in (alpha, gamma):
+            node.wipe()
+        nodes.start()
+        wait_for(lambda: "--lose-data" in listed(beta, "db")["next"], what="the advice is there")
+        assert code_of(alpha, "volume", "adopt", "db") == "OTHER_REPLICA_HAS_DATA"
+        advice = listed(beta, "db")["next"].rpartition("replctl ")[2].replace("NAME", "saved")
+        ctl(beta, *advice.split())
+        assert transfer(beta, "saved") == DATA
+
+
+@pytest.mark.slow
+def test_a_replica_that_has_moved_away_expires_beside_a_healthy_volume():
+    with Nodes.make(3, cluster=("keep_deleted = 5",)) as nodes:
+        alpha, beta, gamma = start(nodes)
+        create(alpha)
+        ctl(alpha, "snapshot", "create", "db", "then")
+        ctl(alpha, "move", "db", "--from=beta", "--to=gamma")
+        assert states(gamma) == {"beta": ("retired", "older")}
+        ctl(alpha, "snapshot", "delete", "db", "then")
+        wait_for(lambda: not all_files([beta]), what="it has expired")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["unmounted", "reinstalled"])
+def test_the_file_of_a_node_that_missed_the_deletion_is_listed(fault):
+    with Nodes.make(3, lease_s=2) as nodes:
+        alpha, beta, gamma = start(nodes)
+        create(alpha)
+        transfer(alpha, "db", DATA)
+        beta.stop()
+        (file,) = beta.backings.iterdir()
+        if fault == "unmounted":
+            file.rename(away := beta.folder / "away")
+            beta.start()
+        else:
+            shutil.rmtree(beta.state_dir)
+        delete(gamma, "db", "--background")
+        if fault == "unmounted":
+            wait_for(lambda: states(gamma).get("beta") == ("deleted", "missing"))
+            away.rename(file)
+            wait_for(lambda: states(gamma)["beta"][1] != "missing")
+        else:
+            beta.start()
+            wait_for(lambda: states(gamma).get("beta") == ("found", "unknown"))
+            assert code_of(gamma, "undelete", "db", "--from=beta") == "KEPT_NOT_CURRENT"
+            ctl(gamma, "undelete", "db", "--from=beta", "--lose-data")
+            assert transfer(beta, "db") == DATA
+            delete(gamma, "db", "--purge")
+        (volume_id,) = {each["id"] for each in wait_for(lambda: kept_by(gamma))}
+        delete(gamma, "db", "--purge", f"--id={volume_id}")
+        assert not all_files(nodes)
+
+
+@pytest.mark.slow
+def test_a_node_of_release_0_3_is_named_before_it_keeps_nothing():
+    with Nodes.make(3, lease_s=2) as nodes:
+        nodes["alpha"].root = released_tree(RELEASE_0_3)
+        alpha, beta, gamma = start(nodes)
+        create(alpha)
+        transfer(alpha, "db", DATA)
+        refused = gamma.ctl("delete", "db")
+        assert refused.returncode == 7 and "alpha" in refused.stderr
+        delete(gamma)
+        assert states(gamma) == {"beta": ("deleted", "current")}
+        ctl(gamma, "undelete", "db")
+        assert transfer(beta, "db") == DATA
+        wait_healthy(alpha, "db")
+
+
+@pytest.fixture
+def small_nodes(tmp_path):
+    """Two nodes, each with 96 MiB for its backings and snapshots."""
+    if os.geteuid():
+        pytest.skip("needs root")
+    with own_mounts(), Nodes.make(2, lease_s=2) as nodes:
+        for node in nodes:
+            subprocess.run(
+                ["mount", "-t", "tmpfs", "-osize=96M", "disk", node.backings], check=True
+            )
+        try:
+            yield start(nodes)
+        finally:
+            for node in nodes:
+                node.kill()
+                subprocess.run(["umount", "--lazy", node.backings], check=True)
+
+
+def fill(node, name, size_bytes, data=b"x"):
+    with steps.connected(node, name) as handle:
+        for offset in range(0, size_bytes, MIB):
+            handle.pwrite(data * MIB, offset)
+        handle.flush()
+
+
+@pytest.mark.slow
+def test_the_oldest_entry_yields_to_a_new_volume(small_nodes):
+    alpha, beta = small_nodes
+    ids = []
+    for name in ("old", "new"):
+        ids.append(create(alpha, name, size="32MiB")["id"])
+        fill(alpha, name, 32 * MIB)
+        delete(alpha, name)
+    create(alpha, size="48MiB")
+    fill(alpha, "db", 48 * MIB)
+    wait_for(lambda: [each["name"] for each in kept_by(alpha)] == ["new", "new"])
+    for node in (alpha, beta):
+        assert [each["id"] for each in node.events("KEPT_YIELDED")] == ids[:1]
+        assert not node.events("DISK_FULL")
+
+
+@pytest.mark.slow
+def test_an_entry_yields_before_a_snapshot_is_given_up(small_nodes):
+    alpha, beta = small_nodes
+    create(alpha, "old", size="48MiB")
+    fill(alpha, "old", 48 * MIB)
+    create(alpha, "db", f"snapshot_dir={alpha.backings}", size="16MiB")  # for both nodes
+    fill(alpha, "db", 16 * MIB)
+    delete(alpha, "old")
+    ctl(alpha, "snapshot", "create", "db", "then")
+    fill(alpha, "db", 16 * MIB, b"y")
+    assert steps.read(alpha, "db@then") == steps.read(beta, "db@then") == b"x" * 16 * MIB
+    assert alpha.events("KEPT_YIELDED")
