@@ -101,7 +101,7 @@ def rename(old: str, new: str) -> None:
     if os.path.lexists(old) and old != new:
         os.rename(old, new)
     if os.path.lexists(new):
-        for folder in dict.fromkeys(map(os.path.dirname, (new, old))):
+        for folder in filter(os.path.isdir, dict.fromkeys(map(os.path.dirname, (new, old)))):
             metafile.sync_dir(folder)
 
 

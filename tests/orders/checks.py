@@ -1,0 +1,154 @@
+"""The promises of the orders, judged from the real files and from each write to etcd."""
+
+import os
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from repl.catalogue import encoding
+from repl.catalogue.entries import VolumeEntry
+from tests.orders.runtime import ORDER
+
+
+class Violation(Exception):
+    def __init__(self, rule, why):
+        super().__init__(f"{rule}: {why}")
+        self.rule = rule
+
+
+class Write(NamedTuple):
+    number: int
+    #: The id of the entry through which a client has written it.
+    volume: int
+
+
+class File:
+    """A backing's data. The descriptor keeps its inode from being used again."""
+
+    def __init__(self, path):
+        self.fd = os.open(path, os.O_PATH)
+        self.writes = set()
+
+    @property
+    def exists(self):
+        return os.fstat(self.fd).st_nlink > 0
+
+
+@dataclass
+class Order:
+    """One run of a command by the operator."""
+
+    command: object
+    began_s: float
+    #: The entries that it has written.
+    written: list = field(default_factory=list)
+    is_refused: bool = False
+
+
+class Checks:
+    def __init__(self, world):
+        self._world = world
+        self.files = {}
+        #: The acknowledged writes that no fault has destroyed.
+        self.acknowledged = set()
+        #: By id: the deleted volumes, with the writes from before that, and those that may be gone.
+        self.deleted = {}
+        self.given_up = set()
+        #: By id: the writes that an undeleted volume must have, and the volumes that it stems from.
+        self.inherited = {}
+        self.ancestors = {}
+        self.entries = {}
+
+    def fail(self, rule, why):
+        self._world.fail(Violation(rule, why))
+
+    def surviving(self):
+        return set().union(*(each.writes for each in self.files.values() if each.exists))
+
+    def excuse_losses(self):
+        """Call it after a fault has destroyed files."""
+        self.acknowledged &= self.surviving()
+
+    def _due(self, volume):
+        own = {each for each in self.acknowledged if each.volume == volume}
+        return own | (self.inherited.get(volume, set()) & self.acknowledged)
+
+    def on_entries(self, values):
+        order = ORDER.get()
+        for key, text in values.items():
+            entry = encoding.decode_entry(key.partition("/entries/")[2], text)
+            if not isinstance(entry, VolumeEntry) or (entry.id, entry.nonce) in self.entries:
+                continue  # a node refills etcd
+            self.entries[entry.id, entry.nonce] = entry
+            if order is not None:
+                order.written.append(entry)
+                self.check_refusal(order)
+            if entry.is_deleted:
+                self._on_tombstone(entry, order)
+            elif entry.origin and entry.id not in self.ancestors:
+                self.ancestors[entry.id] = {entry.origin, *self.ancestors.get(entry.origin, ())}
+                if not order.command.lose_data:
+                    self.inherited[entry.id] = self.deleted[entry.origin]
+
+    def _on_tombstone(self, entry, order):
+        verb = order and order.command.verb
+        if entry.deletion.is_purged and verb == "delete":
+            self.given_up.add(entry.id)
+        if entry.id in self.deleted:
+            return
+        if self._due(entry.id) and not (verb == "delete" and order.command.name == entry.name):
+            self.fail("ordered", f"{entry.name} has data, and is deleted by {verb}")
+        self.deleted[entry.id] = self._due(entry.id)
+        for replica in self._world.replicas():
+            is_seen = replica.is_primary and order and replica.primary_s < order.began_s
+            if replica.settings.entry_id == entry.id and is_seen and replica.services.is_busy:
+                self.fail("in-use", f"{replica} is busy, and gets its tombstone")
+
+    def check_refusal(self, order):
+        """A creation that was undone has left nothing, and is the only refusal that writes."""
+        if order.is_refused and order.written and not order.written[-1].is_deleted:
+            self.fail("refusal", f"{order.command.verb} was refused, and has written an entry")
+        if order.is_refused and order.written and order.command.verb != "create":
+            self.fail("refusal", f"{order.command.verb} was refused, and has deleted")
+
+    def check_kept(self):
+        """Check that no acknowledged write is gone without an order that names its volume."""
+        for write in sorted(self.acknowledged - self.surviving()):
+            # An undelete has moved the file, so the write is then the new volume's to lose.
+            heirs = [each for each, older in self.ancestors.items() if write.volume in older]
+            owners = [e for e in heirs if write in self.inherited.get(e, ())] if heirs else None
+            for volume in [write.volume] if owners is None else owners:
+                if volume not in self.given_up and not self._may_expire(volume):
+                    self.fail("kept", f"{write} is gone, which {volume:x} must have")
+            self.acknowledged.discard(write)
+
+    def _may_expire(self, volume):
+        world = self._world
+        return volume in self.deleted and (world.keep_s < 1000 or world.has_lacked_room)
+
+    def check_serving(self):
+        serving = {}
+        for replica in self._world.replicas():
+            if not replica.can_acknowledge:
+                continue
+            volume, writes = replica.settings.entry_id, replica.file.writes
+            if other := serving.get(volume):
+                self.fail("one-primary", f"{replica} and {other} both serve")
+            serving[volume] = replica
+            family = {volume, *self.ancestors.get(volume, ())}
+            if foreign := sorted(each for each in writes if each.volume not in family):
+                self.fail("identity", f"{replica} serves {foreign[0]} of another volume")
+            others = [
+                r for r in self._world.replicas() if r.settings.entry_id == volume and r.store
+            ]
+            present = set().union(*(each.file.writes for each in others))
+            is_revived = volume in self.inherited and volume not in self._world.wiped_since
+            needed = self._due(volume) & present
+            if lacking := sorted((needed | (self._due(volume) if is_revived else set())) - writes):
+                self.fail("current", f"{replica} serves without {lacking[0]}")
+
+    def check_at_rest(self):
+        """Check that no refused or interrupted deletion has left a volume closed."""
+        for replica in self._world.replicas():
+            is_live = replica.settings.entry_id not in self.deleted
+            if is_live and replica.is_closing and replica.can_acknowledge:
+                self.fail("refusal", f"{replica} stays closed")

@@ -1,0 +1,77 @@
+"""The product with one fix taken out. The simulation must find each by itself.
+
+Each mutant yields (owner, name, value), and names the rules of which one must break.
+"""
+
+import contextlib
+from dataclasses import replace
+
+from repl.catalogue import answers, healing, keys, orders
+from repl.catalogue.entries import Trouble
+from repl.catalogue.wastebasket import Proof
+from repl.node.supervisor.catalogue import duties, removal, reporting
+from repl.node.supervisor.catalogue.member import Member
+
+
+def undo_trusts_the_flag(_world):
+    """Services start during a creation, which is undone as long as its entry says so."""
+    settings_on = keys.settings_on
+
+    def with_services(node, volume, **options):
+        return replace(settings_on(node, volume, **options), start=keys.parsed(volume).start)
+
+    yield keys, "settings_on", with_services
+    yield answers, "is_unwritten", lambda volume, _answers: volume.creation is not None
+    yield duties, "_is_ready", lambda status: status["serving"] and duties.is_in_sync(status)
+
+
+def adoption_asks_no_node(_world):
+    """A newcomer advises and takes an adoption, and then ends the move."""
+    yield reporting, "with_advice", lambda status, *_node, **_options: status
+    yield answers, "require_discardable", lambda *_arguments: None
+    yield healing, "_has_not_joined", lambda *_arguments: False
+    yield healing, "_has_rival", lambda *_arguments: False
+    require_adoptable = answers.require_adoptable
+
+    def only_outside_moves(view, volume, node, others, **options):
+        if not (volume.move and volume.move.newcomer.node == node):
+            require_adoptable(view, volume, node, others, **options)
+
+    yield answers, "require_adoptable", only_outside_moves
+
+
+def tombstone_comes_first(_world):
+    """A deletion does not stop the services before it is recorded."""
+    yield removal, "vacated", lambda _volumes, _name: contextlib.nullcontext()
+
+
+def replicas_meet_by_name(_world):
+    """A new volume has no id until its first generation, so it takes that of any peer."""
+    create = orders.create
+
+    def without_id(view, order, *arguments):
+        volume = create(view, order, *arguments)
+        return volume if volume.counter else replace(volume, volume_id=0)
+
+    yield orders, "create", without_id
+
+
+def proof_is_from_the_retirement(world):
+    """A retired replica goes by what its volume held when it was retired."""
+
+    async def prove(_member, volume):
+        entries = (each for each in world.checks.entries.values() if each.id == volume.id)
+        known = {id_ for each in entries for retired in each.retired for id_ in retired.generations}
+        unknown = Trouble("REPLICA_KEPT", "its volume had damage")
+        return Proof(volume.volume_id, tuple(known), frozenset()) if known else unknown
+
+    yield Member, "_prove", prove
+
+
+MUTANTS = {
+    undo_trusts_the_flag: {"ordered"},
+    adoption_asks_no_node: {"one-primary", "current", "kept"},
+    tombstone_comes_first: {"in-use"},
+    replicas_meet_by_name: {"identity"},
+    proof_is_from_the_retirement: {"kept"},
+}

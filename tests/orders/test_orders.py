@@ -1,0 +1,39 @@
+"""The orders keep their promises under random faults, and the checks notice a missing fix."""
+
+import pytest
+
+from tests.orders.checks import Violation
+from tests.orders.mutants import MUTANTS
+from tests.orders.world import simulate
+
+#: Where the hunt for each mutant begins. It goes on from there if the code has changed.
+FIRST_SEEDS = {}
+HUNTED_MAX = 150
+
+
+def assert_passes(seed):
+    world = simulate(seed)
+    assert world.failure is None, (
+        f"python -m tests.orders --seeds {seed} --trace: {world.failure!r}"
+    )
+    return world
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(1, 9), *(pytest.param(each, marks=pytest.mark.slow) for each in range(9, 200))]
+)
+def test_no_order_destroys_data(seed):
+    assert_passes(seed)
+
+
+def test_a_seed_repeats_its_run():
+    assert simulate(7).trace == simulate(7).trace != []
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda each: each.__name__)
+def test_a_fix_that_is_taken_out_is_noticed(mutant):
+    first = FIRST_SEEDS.get(mutant.__name__, 1)
+    failures = (simulate(seed, mutant).failure for seed in range(first, first + HUNTED_MAX))
+    assert any(isinstance(each, Violation) and each.rule in MUTANTS[mutant] for each in failures)
