@@ -113,6 +113,11 @@ PROOFS = {
     "repl/store/renaming.py::_rename": (
         "store/test_renaming.py::test_undo_versions_keep_the_new_name_in_a_power_loss"
     ),
+    **dict.fromkeys(
+        (f"repl/node/supervisor/wastebasket/files.py::{scope}" for scope in ("rename", "_store")),
+        "node/supervisor/wastebasket/test_files.py::"
+        "test_each_new_name_is_durable_before_the_next_step",
+    ),
     "repl/delta/files.py::Tail.sync": _SAVED_FIRST,
     "repl/store/undo.py::UndoArea.__init__": _UNDO_RESUMED,
     "repl/store/undo.py::UndoArea.begin": f"{_UNDO}test_version_has_the_unsynced_writes",

@@ -25,8 +25,8 @@ SMOKE = (
     "e2e/snapshots/test_backups.py::test_a_mounted_backup_has_the_files",
     "interop/test_qemu.py::test_qemu_io_writes_data_that_looks_like_requests",
 )
-#: Not in `make test` however quick they are: they start daemons or need a compiler.
-NEVER_QUICK = ("e2e/", "interop/", "deploy/test_compile.py")
+#: Never in `make test`: they start daemons, simulate a cluster, or compile.
+NEVER_QUICK = ("e2e/", "interop/", "orders/", "deploy/test_compile.py")
 #: The slow tests that CI runs: the five guarantees, and each feature under faults.
 GUARDS = (
     "e2e/failover/test_failover.py",
@@ -35,6 +35,10 @@ GUARDS = (
     "compat/test_mixed_pair.py",
     "compat/test_mixed_cluster.py",
     "sim/test_mutants.py",
+    "orders/test_orders.py::test_a_fix_that_is_taken_out_is_noticed",
+    "e2e/cluster/test_safe_orders.py::test_a_repeated_create",
+    "e2e/cluster/test_safe_orders.py::test_a_delete_that_meets_a_busy_mount",
+    "e2e/cluster/test_wastebasket.py::test_a_replaced_replica_stays",
     "e2e/snapshots/test_lasting.py::test_snapshots_outlive_the_loss_of_both_machines_power",
     "e2e/snapshots/test_rollback.py::test_the_peer_finishes_an_interrupted_rollback",
     "e2e/snapshots/test_standby.py::test_an_interrupted_restore_is_undone",

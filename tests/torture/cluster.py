@@ -32,6 +32,8 @@ STANDBY = "far"
 LASTS_MAX_S = 4.0
 #: This outlasts `replace_after` and the time until a node counts as down.
 DEAD_S = 16.0
+#: The share of the rounds that end with a deletion by mistake.
+UNDELETED_SHARE = 0.3
 
 
 class Round:
@@ -53,6 +55,8 @@ class Round:
             ("node", "drain", node, "--replicas"),
             ("set", name, f"snapshots.daily={dice.randint(1, 9)}"),
             ("create", SPARE, "4MiB"),
+            ("delete", SPARE, "--confirm", SPARE),
+            ("undelete", SPARE),
             ("create", SPARE, "--from", f"{VOLUMES[0]}@first"),
         ]
         others = [
@@ -96,6 +100,17 @@ class Round:
         begin()
         time.sleep(DEAD_S if kind == "dead" else lasts_s)
         end()
+
+    def delete_and_undelete(self, name: str) -> None:
+        """Delete a volume that has a ledger, and bring it back beside a fault."""
+        alpha = self._nodes.all[0]
+        ctl(alpha, "delete", name, "--confirm", name)
+        with ThreadPoolExecutor() as pool:
+            given = pool.submit(self.give, alpha, self._dice.uniform(0, 2), ("undelete", name))
+            self.strike(may_wipe=False)
+            given.result()
+        wait_for(lambda: ctl(alpha, "undelete", name), deadline_s=120)
+        self.tidy_up()
 
     def tidy_up(self) -> None:
         """Take back what would keep the cluster from its rest. A command may meet an election."""
@@ -152,6 +167,9 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                 for client in clients:
                     client.wait_acknowledged(20, deadline_s=120)
             _update_standby(nodes)
+            if dice.random() < UNDELETED_SHARE:
+                judge_cluster(nodes.all, ledgers)
+                this.delete_and_undelete(VOLUMES[1])
             volumes = judge_cluster(nodes.all, ledgers)
             done, played = done + this.done, played + 1
     return f"{played} rounds; {', '.join(f'{n} × {what}' for what, n in sorted(done.items()))}"

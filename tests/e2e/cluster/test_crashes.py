@@ -121,6 +121,17 @@ class Delete(Order):
         return ("delete", "db", "--confirm=db"), parties
 
 
+class Undelete(Order):
+    writing = contextlib.nullcontext
+
+    def prepare(self, _run):
+        parties = self.pair_of()
+        with Order.writing(self) as client:
+            client.wait_acknowledged(50)
+        ctl(self.asked, "delete", "db", "--confirm=db")
+        return ("undelete", "db", f"--from={parties[0]}"), parties
+
+
 class Import(Order):
     def prepare(self, _run):
         for node, peer in (("alpha", "beta"), ("beta", "alpha")):
@@ -163,7 +174,7 @@ def run_with_crash(order, words, victim, steps):
     return step
 
 
-@pytest.mark.parametrize("kind", [Create, Copy, Set, Move, Drain, Delete, Import])
+@pytest.mark.parametrize("kind", [Create, Copy, Set, Move, Drain, Delete, Undelete, Import])
 def test_a_command_takes_effect_whoever_loses_power_at_whichever_step(kind):
     with ClusterLab.make(can_step=True) as lab:
         order, runs, struck = kind(lab), itertools.count(1), []

@@ -72,7 +72,31 @@ def test_manual_leads_through_the_life_of_a_volume():
         site.follow(page, "Delete a volume")
         assert list(listed(site, "volumes")) == ["r0"]
         for name in NODES:
-            site.run(name, "! mountpoint /srv/db && ! ls /srv/repl/db.*")
+            site.run(name, "! mountpoint /srv/db")
+        site.run("alpha", "replctl undelete db; replctl delete db --purge --confirm db")
+        site.run("alpha", "! ls /srv/repl/db.*")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_replaced_machine_gets_no_twin_of_a_volume_that_was_imported_and_has_moved():
+    with blank_site() as site:
+        site.run(
+            "alpha",
+            """replctl cluster init c alpha=10.0.0.1 beta=10.0.0.2 witness=10.0.0.3 --volume r0=8MiB
+            replctl cluster add witness --dir c
+            replctl cluster join c/alpha.tgz
+            ssh 10.0.0.2 replctl cluster join - <c/beta.tgz
+            ssh 10.0.0.3 replctl cluster join - <c/witness.tgz
+            replctl wait r0 --for in-sync --timeout 60
+            replctl import r0
+            replctl move r0 --from beta --to witness""",
+        )
+        site.reinstall("beta")
+        site.run("alpha", "replctl cluster replace beta --dir c")
+        site.run("alpha", "ssh 10.0.0.2 replctl cluster join - <c/beta.tgz")
+        site.run("beta", "test ! -e /etc/repl/conf.d/r0.toml")
+        assert listed(site, "volumes")["r0"]["nodes"] == ["alpha", "witness"]
 
 
 @pytest.mark.slow

@@ -78,6 +78,16 @@ def test_every_commit_of_postgresql_is_there(kind):
 
 
 @pytest.mark.slow
+def test_postgresql_that_is_deleted_by_mistake_is_back_with_one_command():
+    with EtcdCluster.make() as cluster:
+        cluster.follow("postgresql")
+        commits = Commits(cluster).started()
+        with riding_through("deletion", commits):
+            cluster.follow("postgresql", continued_in="wastebasket")
+        fail_over(cluster, "db", commits)
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @on_each_engine
 def test_either_node_takes_both_services_and_they_spread_again(kind):

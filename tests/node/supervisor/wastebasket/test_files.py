@@ -1,0 +1,179 @@
+"""Putting a replica away, bringing it back and erasing it, with a crash at each step."""
+
+import contextlib
+import itertools
+import os
+import secrets
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from repl.catalogue.entries import Deletion, Replica, Retired, Revival, VolumeEntry
+from repl.catalogue.wastebasket import Order, Proof, Worth
+from repl.core.model.lineage import Generation, Origin
+from repl.core.model.outbox import Commit
+from repl.node.supervisor.wastebasket import door, files
+from repl.store.open import open_store
+from repl.vocabulary.errors import Refused
+
+SIZE_BYTES, AT = 2 << 20, 300 << 10
+ENTRY_ID, VOLUME_ID, GENERATION_ID = 11, 22, 33
+ORDER = Order(ENTRY_ID)
+
+
+class Killed(BaseException):
+    pass
+
+
+class Site:
+    """A stopped replica of `db` on alpha, with a file of each kind."""
+
+    def __init__(self, root, **changes):
+        (root / "disk").mkdir(parents=True)
+        self.root, self.state_dir = root, str(root / "state")
+        (root / "state").mkdir()
+        self.replica = Replica("alpha", 5, str(root / "disk/db.00000005.img"))
+        replicas = self.replica, Replica("beta", 6, "/other")
+        self.held = VolumeEntry(ENTRY_ID, "db", SIZE_BYTES, replicas, volume_id=VOLUME_ID)
+        with contextlib.closing(self.open("db", self.replica.backing)) as store:
+            first = Generation(
+                1, GENERATION_ID, 9, (9, store.record.node_id), True, Origin.JOINED, 0
+            )
+            store.commit(Commit(1, replace(store.record.create(VOLUME_ID, first), **changes)))
+        with open(self.replica.backing, "r+b") as backing:
+            os.pwrite(backing.fileno(), b"data", AT)
+        for name in ("snapshots/db@alpha@07/delta", "digests/db", "undo/db/1.whole"):
+            (path := root / "state" / name).parent.mkdir(parents=True)
+            path.write_text(name)
+
+    def open(self, name, backing):
+        return open_store(
+            self.state_dir, name, SIZE_BYTES, backing, (), lambda: secrets.randbits(62) + 9
+        )
+
+    def put_away(self, *, is_retired=False):
+        entry = replace(self.held, is_deleted=True, deletion=Deletion(generation=GENERATION_ID))
+        if is_retired:
+            entry = replace(self.held, retired=(Retired(self.replica),))
+        files.put_away(self.state_dir, "alpha", self.held, entry)
+
+    def bring_back(self):
+        replica = Replica("alpha", 7, str(self.root / "disk/new.00000007.img"))
+        entry = VolumeEntry(12, "new", SIZE_BYTES, (replica,), volume_id=23)
+        files.bring_back(self.state_dir, "alpha", 5, replace(entry, revival=Revival("alpha", 5)))
+
+    def erase(self, warrant=ORDER):
+        door.resume(self.state_dir)
+        for item in files.read_all(self.state_dir, {}).values():
+            door.erase(self.state_dir, item.kept, warrant)
+
+    def files(self):
+        return sorted(str(p.relative_to(self.root)) for p in self.root.rglob("*") if p.is_file())
+
+
+def with_each_crash(tmp_path, monkeypatch, prepare, work):
+    """Yield a site for each step of `work`, at which it was killed and then repeated."""
+    for steps in itertools.count(1):
+        prepare(site := Site(tmp_path / str(steps)))
+        left = itertools.count(steps - 1, -1)
+
+        def dying(call, *arguments, left=left, **options):
+            call(*arguments, **options)
+            if not next(left):
+                raise Killed
+
+        with monkeypatch.context() as patched, contextlib.suppress(Killed):
+            for call in (os.rename, os.unlink, os.mkdir, os.rmdir):
+                patched.setattr(os, call.__name__, lambda *a, call=call, **k: dying(call, *a, **k))
+            work(site)
+            assert steps > 4
+            return
+        work(site)
+        yield site
+
+
+@pytest.mark.parametrize("crashing", ["put_away", "bring_back"])
+def test_a_replica_comes_back_whole_whichever_step_is_interrupted(tmp_path, monkeypatch, crashing):
+    prepare = Site.put_away if crashing == "bring_back" else lambda _site: None
+    for site in with_each_crash(tmp_path, monkeypatch, prepare, getattr(Site, crashing)):
+        site.bring_back()
+        assert site.files() == [
+            "disk/new.00000007.img",
+            "state/digests/new",
+            "state/snapshots/new@alpha@07/delta",
+            "state/undo/new/1.whole",
+            "state/volumes/new.meta",
+        ]
+        with contextlib.closing(
+            site.open("new", str(site.root / "disk/new.00000007.img"))
+        ) as store:
+            assert (store.record.volume_id, store.record.alone) == (23, True)
+            assert os.pread(store.backing.fileno(), 4, AT) == b"data"
+
+
+def test_an_interrupted_erasure_leaves_no_file(tmp_path, monkeypatch):
+    for site in with_each_crash(tmp_path, monkeypatch, Site.put_away, Site.erase):
+        assert site.files() == []
+
+
+def test_each_new_name_is_durable_before_the_next_step(tmp_path, monkeypatch):
+    site, unsynced = Site(tmp_path), set()
+
+    def changing(call):
+        def change(*arguments, **options):
+            assert not unsynced
+            call(*arguments, **options)
+            unsynced.update(os.path.dirname(each) for each in arguments if isinstance(each, str))
+
+        return change
+
+    for call in (os.rename, os.mkdir):
+        monkeypatch.setattr(os, call.__name__, changing(call))
+    monkeypatch.setattr(
+        os, "fsync", lambda fd: unsynced.discard(os.readlink(f"/proc/self/fd/{fd}"))
+    )
+    site.put_away()
+    site.bring_back()
+    assert not unsynced
+
+
+@pytest.mark.parametrize(
+    ("changes", "worth"),
+    [
+        ({}, Worth.CURRENT),
+        ({"clean": False, "boot_id": "an earlier boot"}, Worth.OLDER),
+        ({"inconsistent": True, "everything_suspect": True}, Worth.OLDER),
+        ({"inconsistent": True, "source_generation": 4}, Worth.INCOMPLETE),
+    ],
+)
+def test_only_a_whole_replica_of_the_final_generation_is_current(tmp_path, changes, worth):
+    (site := Site(tmp_path, **changes)).put_away()
+    assert [each.kept.worth for each in files.read_all(site.state_dir, {}).values()] == [worth]
+
+
+@pytest.mark.parametrize(
+    ("warrant", "changes", "is_erased"),
+    [
+        (Order(ENTRY_ID), {}, True),
+        (Order(ENTRY_ID + 1), {}, False),
+        (Proof(VOLUME_ID, (44, GENERATION_ID), frozenset()), {}, True),
+        (Proof(VOLUME_ID, (44,), frozenset()), {}, False),
+        (Proof(VOLUME_ID + 1, (GENERATION_ID,), frozenset()), {}, False),
+        (Proof(VOLUME_ID, (GENERATION_ID,), frozenset()), {"snapshots_id": 8}, False),
+    ],
+)
+def test_only_a_warrant_for_this_replica_erases_it(tmp_path, warrant, changes, is_erased):
+    (site := Site(tmp_path, **changes)).put_away(is_retired=True)
+    before = site.files()
+    with contextlib.nullcontext() if is_erased else pytest.raises(Refused):
+        site.erase(warrant)
+    assert site.files() == ([] if is_erased else before)
+
+
+def test_another_file_at_the_same_path_is_not_erased(tmp_path):
+    (site := Site(tmp_path)).put_away()
+    (other := tmp_path / "other").write_bytes(b"x" * SIZE_BYTES)
+    other.rename(site.replica.backing)
+    site.erase()
+    assert Path(site.replica.backing).read_bytes() == b"x" * SIZE_BYTES
