@@ -15,13 +15,13 @@ PART ?=
 RESUME ?=
 JOURNALS := $(CURDIR)/.cache/journals
 JOURNAL = $(JOURNALS)/$@$(if $(PART),-$(subst /,-of-,$(PART)))
-RUN_STEPS = $(if $(RESUME),,rm -rf '$(JOURNAL)';) deploy/setup/run-steps.sh "make $@"
+RUN_STEPS = $(if $(filter 1,$(RESUME)),,rm -rf '$(JOURNAL)';) deploy/setup/run-steps.sh "make $@"
 # run-steps.sh sets STEP. tests/tiers/rules.py gives each test its tier.
 ONE_PYTEST = $(PYTHON) -m pytest -q --journal='$(JOURNAL)'/\$$STEP.jsonl$(if $(PART), --part $(PART))
 PYTEST = $(ONE_PYTEST) -n $(TEST_WORKERS) --dist worksteal
 # The later tiers meet the hot path compiled, as an installation has it. What a compiled build does
 # not allow (the marker `interpreted`) meets the sources as they are.
-IN_COMPILED := cd build/compiled && ../../
+IN_COMPILED := cd build/compiled && test -e compiled-stamp && ../../
 # Collecting only these files takes a fraction of the time.
 FILES_WITH_INTERPRETED_MARK = $(shell grep -rlw --include='test_*.py' interpreted tests | sort)
 # These meet little of the hot path, so CI runs them only on the sources, beside the compiler.
@@ -50,7 +50,7 @@ REPEATED := $(if $(REPETITIONS),--repetitions $(REPETITIONS))
 export PATH := $(CURDIR)/.venv/bin:$(PATH):/usr/sbin:/sbin
 
 .PHONY: help setup demo deb lint test test-guards test-all test-release durations bench-quick bench \
-  bench-full bench-scale bench-failover bench-operations bench-micro sim torture fuzz cases screenshot clean
+  bench-full bench-scale bench-failover bench-operations bench-micro sim sim-orders torture fuzz cases screenshot clean
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 20
@@ -103,7 +103,7 @@ test-release: ## emulated machines, packages, pods, browser, benchmarks, second 
 	  "compile" "deploy/setup/compile.sh" \
 	  "alone" "$(ONE_PYTEST) -m 'tier_release and (alone or interpreted)'" \
 	  "compiled" "$(IN_COMPILED)$(PYTEST) -n 2 -m 'tier_release and not alone and not interpreted'" \
-	  "cold" "$(IN_COMPILED)$(PYTEST) -m 'not slow and not interpreted' $(COLD_TESTS)" \
+	  "optimized" "$(IN_COMPILED)$(PYTEST) -m '(tier_quick or tier_ci) and not interpreted'" \
 	  "asyncio" "export REPL_EVENT_LOOP=asyncio; $(IN_COMPILED)$(PYTEST) -m \
 	    'not slow and not interpreted' $(LOOP_TESTS)"
 
@@ -154,6 +154,9 @@ bench-micro: setup ## what the Python between two system calls costs (bench/READ
 sim: setup ## simulated faults until stopped, or make sim SEEDS=1..1000
 	@deploy/setup/compile.sh
 	@$(IN_COMPILED)$(PYTHON) -m tests.sim --jobs $(JOBS) $(if $(SEEDS),--seeds $(SEEDS))
+
+sim-orders: setup ## simulated orders on the catalogue until stopped, or make sim-orders SEEDS=1..100
+	@$(PYTHON) -m tests.orders $(if $(SEEDS),--seeds $(SEEDS))
 
 torture: setup ## real nodes under random kills, stops, cuts and full disks until stopped, or ROUNDS=200, DURATION=2h, ENGINE=etcd
 	@deploy/setup/compile.sh

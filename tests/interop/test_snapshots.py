@@ -57,3 +57,17 @@ def test_both_clients_map_the_changes_since_an_older_snapshot(export, run_tool):
     source = f"driver=nbd,path={export.path},export={NAME},x-dirty-bitmap={CHANGES}"
     mapped = json.loads(run_tool("qemu-img", "map", "--output=json", "--image-opts", source))
     assert [(it["start"], it["length"]) for it in mapped if not it["data"]] == [(4 * MIB, MIB)]
+
+
+def test_a_forced_write_to_a_snapshot_is_refused_with_its_payload(export, run_tool):
+    script = f"""if True:
+        import nbd
+        handle = nbd.NBD()
+        handle.set_uri_allow_local_file(True)
+        handle.set_strict_mode(0)
+        handle.connect_uri({export.uri(NAME)!r})
+        try:
+            handle.pwrite(b"x" * 65536, 0)
+        except nbd.Error as error:
+            print(error.errno, handle.pread(16, 0).hex())"""
+    assert run_tool("python3", "-c", script).split() == ["EPERM", CONTENT[:16].hex()]

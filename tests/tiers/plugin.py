@@ -15,12 +15,12 @@ import pytest
 
 from tests.support.patience import PATIENCE
 from tests.tiers import durations, rules
-from tests.tiers.journal import Journal, name_of, passed_in
+from tests.tiers.journal import Journal, failed_in, name_of, passed_in
 
 #: A test's timeout only ends a hang. It allows for a machine that is this much slower.
 BUSY_FACTOR = 50
 SLOW_TIMEOUT_FACTOR = 3
-#: What the first process tells xdist's workers: the tests that have passed, and a folder for locks.
+#: What the first process tells xdist's workers: the earlier results, and a folder for locks.
 SHARED = pytest.StashKey[dict]()
 
 
@@ -48,7 +48,13 @@ def pytest_configure(config):
         return
     journal, locks = config.option.journal, tempfile.mkdtemp(prefix="repl-cores-")
     config.add_cleanup(lambda: shutil.rmtree(locks))
-    config.stash[SHARED] = {"passed": set(passed_in(journal) if journal else ()), "locks": locks}
+    passed = (
+        {n for n in passed_in(journal) if not n.startswith(rules.NEVER_RESUMED)}
+        if journal
+        else set()
+    )
+    failed = failed_in(journal) if journal else set()
+    config.stash[SHARED] = {"passed": passed, "failed": failed, "locks": locks}
     if journal:
         config.pluginmanager.register(Journal(journal))
 
@@ -73,9 +79,8 @@ def pytest_collection_modifyitems(config, items):
     yield  # `-m` and `-k` select here
     number, count = config.option.part or (1, 1)
     names = [name_of(item.nodeid) for item in items]
-    # Passed tests count here too, so that a resumed part has the tests of the interrupted one.
-    parts = rules.divide({name: expected_s[name] for name in names}, count)
-    wanted = {name for name in names if parts[name] == number} - config.stash[SHARED]["passed"]
+    parts, shared = rules.divide(names, recorded, count), config.stash[SHARED]
+    wanted = {name for name in names if parts[name] == number} - shared["passed"] | shared["failed"]
     config.hook.pytest_deselected(items=[it for it in items if name_of(it.nodeid) not in wanted])
     items[:] = [item for item in items if name_of(item.nodeid) in wanted]
 

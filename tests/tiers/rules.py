@@ -3,12 +3,13 @@
 A test's name is its pytest id without `tests/`. The lists here hold beginnings of names.
 """
 
+import zlib
 from collections import Counter
 
 QUICK, CI, ALL, RELEASE = TIERS = ("quick", "ci", "all", "release")
 #: A test that takes this long leaves `make test`.
 QUICK_S = 0.5
-#: What a test without a recorded duration counts for in the balance of the parts.
+#: What a test without a recorded duration is expected to take.
 UNRECORDED_S = {QUICK: 0.05, CI: 0.5, ALL: 10.0, RELEASE: 60.0}
 
 #: In `make test` however long they take, unless they are marked `slow`.
@@ -74,6 +75,8 @@ UNDIVIDED = (
     "e2e/systemd/test_init_system.py",
     "e2e/mounts/test_kernel_nbd.py",
 )
+#: Their replicas are compared only after all tests that share them, so a resumed run repeats them.
+NEVER_RESUMED = ("interop/",)
 #: These start etcd or Pacemaker, whose leases expire on a crowded core.
 CLUSTERS = ("e2e/cluster/", "e2e/csi/", "e2e/failover/", "e2e/pacemaker/", "e2e/recipes/")
 
@@ -90,17 +93,28 @@ def tier_of(name, is_slow, duration_s):
     return CI if is_long or name.startswith(NEVER_QUICK) else QUICK
 
 
-def divide(durations_s, count):
-    """Return the part of each test, from 1 to `count`, so that all take about equally long."""
-    groups = {
-        name: name.partition("::")[0] if name.startswith(UNDIVIDED) else name
-        for name in sorted(durations_s)
-    }
+def _group_of(name):
+    return name.partition("::")[0] if name.startswith(UNDIVIDED) else name
+
+
+def divide(names, recorded_s, count):
+    """Return the part of each test, from 1 to `count`, so that all take about equally long.
+
+    A test's part does not depend on the other `names`. Otherwise a new test would move others
+    into a part that has already run.
+    """
     weights_s = Counter()
-    for name, group in groups.items():
-        weights_s[group] += durations_s[name]
-    loads_s, parts = dict.fromkeys(range(1, count + 1), 0.0), {}
-    for group, weight_s in weights_s.most_common():
-        parts[group] = min(loads_s, key=loads_s.get)
-        loads_s[parts[group]] += weight_s
-    return {name: parts[group] for name, group in groups.items()}
+    for name in sorted(recorded_s):
+        weights_s[_group_of(name)] += recorded_s[name]
+    parts = {}
+    for is_for_release in (False, True):
+        loads_s = dict.fromkeys(range(1, count + 1), 0.0)
+        for group, weight_s in weights_s.most_common():
+            if group.startswith(FOR_RELEASE) == is_for_release:
+                parts[group] = min(loads_s, key=loads_s.get)
+                loads_s[parts[group]] += weight_s
+    groups = {name: _group_of(name) for name in names}
+    return {
+        name: parts.get(group) or 1 + zlib.crc32(group.encode()) % count
+        for name, group in groups.items()
+    }

@@ -27,6 +27,7 @@ def test_it(name, resource):
         if name == "interrupted":
             raise KeyboardInterrupt
 """
+EVERY_TEST = ["bad", "good", "interrupted", "later", "skipped", "teardown"]
 
 
 @pytest.fixture
@@ -45,21 +46,33 @@ def run(tmp_path):
 
 def test_resumed_run_has_what_did_not_pass(run, tmp_path):
     assert run("--journal=j")[0] == pytest.ExitCode.INTERRUPTED
+    assert run("--journal=k", "-k", "not teardown")[0] == pytest.ExitCode.INTERRUPTED
     (tmp_path / "fixed").touch()
-    assert run("--journal=j", "-n2") == (0, ["bad", "interrupted", "later", "skipped", "teardown"])
+    assert run("--journal=k") == (0, [each for each in EVERY_TEST if each != "good"])
+    assert run("--journal=j", "-n2") == (
+        0,
+        EVERY_TEST,
+    )  # a failed teardown counts for its whole file
     assert run("--journal=j") == (0, [])
 
 
 def test_parts_together_run_each_test_once(run, tmp_path):
     (tmp_path / "fixed").touch()
     first, second = (run(f"--part={number}/2")[1] for number in (1, 2))
-    assert len(first) == len(second) == 3 and len({*first, *second}) == 6
+    assert first and second and sorted(first + second) == EVERY_TEST
 
 
 def test_parts_are_balanced_and_keep_a_shared_machine_together():
     one, other = (f"{rules.UNDIVIDED[0]}::test_{name}" for name in "ab")
-    parts = rules.divide({one: 5, other: 5, "long": 9, "x": 3, "y": 3, "z": 3}, 3)
-    assert parts == {one: 1, other: 1, "long": 2, "x": 3, "y": 3, "z": 3}
+    recorded_s = {one: 5, other: 5, "long": 9, "x": 3, "y": 3, "z": 3}
+    parts = rules.divide(recorded_s, recorded_s, 2)
+    assert parts == {one: 1, other: 1, "long": 1, "x": 2, "y": 2, "z": 2}
+
+
+def test_a_test_that_comes_or_goes_moves_no_other_into_another_part():
+    recorded_s, names = {"a": 9, "b": 5, "c": 3}, [*"abcdefgh"]
+    before, after = (rules.divide(each, recorded_s, 3) for each in (names, [*names[1:], "0"]))
+    assert all(after[name] == before[name] for name in names[1:])
 
 
 def test_rules_name_only_tests_that_exist():
