@@ -31,6 +31,7 @@ sys.dont_write_bytecode = False
 # aiohttp reads the bundle of the system's authorities twice at import, which is a seventh of a
 # daemon's start. Without the bundle, OpenSSL still finds each authority in the system's folder.
 os.environ["SSL_CERT_FILE"] = os.devnull
+os.environ.setdefault("SSL_CERT_DIR", "/etc/ssl/certs")  # the S3 client must be told of it
 # With more threads, each idle etcd voter spends processor time on looking for work.
 os.environ["GOMAXPROCS"] = "1"
 

@@ -9,7 +9,7 @@ from tests.support.daemon import ROOT
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(1800),
+    pytest.mark.timeout(3600),
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
 ]
 

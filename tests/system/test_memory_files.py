@@ -1,3 +1,5 @@
+"""Files in memory, also on a Python that lacks the call."""
+
 import fcntl
 import os
 
