@@ -90,10 +90,10 @@ def replctl(
         (["demote", "r0", "--drop-clients"], ("demote", {"drop_clients": True})),
         (["connect", "r0"], ("connect", {"peer": None})),
         (["connect", "r0", "beta"], ("connect", {"peer": "beta"})),
-        (["volume", "adopt", "r0"], ("adopt", {"discard": False})),
+        (["volume", "adopt", "r0"], ("adopt", {"discard": False, "lose_data": False})),
         (
             ["volume", "adopt", "r0", "--discard", "--confirm", "r0"],
-            ("adopt", {"discard": True}),
+            ("adopt", {"discard": True, "lose_data": False}),
         ),
         (["metadata", "dump", "r0"], ("metadata-dump", {})),
         (["splitbrain", "show", "r0"], ("splitbrain", {})),

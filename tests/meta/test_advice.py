@@ -65,6 +65,7 @@ BUILDERS = {
     "adopt-anew",
     "lose-data",
     "lose-data-half-copied",
+    "repl/catalogue/answers.py:_discard",
     "repl/store/errors.py:_discard",
     "repl/store/errors.py:_replace_small",
 }
@@ -78,7 +79,6 @@ EXCUSED = {
             "repl/cli/commands/splitbrain.py:resolve",
             "repl/cli/commands/undo.py:delete",
             "repl/cli/commands/verify.py:_confirm_repair",
-            "repl/cli/commands/volume.py:adopt",
         ),
         "It completes the operator's own command, and `confirm_by_name` names the loss.",
     ),

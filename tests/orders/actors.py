@@ -17,7 +17,7 @@ NAMES = ("a", "b")
 SIZE_BYTES = 1 << 20
 #: After these errors, the order is or may be recorded, as their texts say.
 NO_REFUSALS = {"ORDER_UNCERTAIN", "NODE_SILENT", "MOVE_FAILED", "SERVICE_REJECTED"}
-_ADOPT = re.compile(r"(?:on (\w+): +)?replctl volume adopt (\w+)((?: --[\w-]+(?: \w(?=\W|$))?)*)")
+_ADOPT = re.compile(r"replctl volume adopt (\w+)((?: --[\w-]+(?: \w(?=\W|$))?)*)")
 
 
 class Operator:
@@ -164,11 +164,11 @@ class Operator:
                 status = await node.serve(lambda it, name=name: it.volume_here(name))
                 texts.append((node.name, status["next"]))
         for place, text in texts:
-            for node, volume, options in _ADOPT.findall(text):
-                if "--lose-data" not in options and (node or place):
+            node = place or text.removeprefix("on ").partition(":")[0]
+            for volume, options in _ADOPT.findall(text) if node in self._world.nodes else ():
+                if "--lose-data" not in options:
                     with contextlib.suppress(ReplError):
-                        command = Adopt(discard="--discard" in options)
-                        await self._on_replica(node or place, volume, command)
+                        await self._on_replica(node, volume, Adopt(discard="--discard" in options))
 
 
 class Faults:

@@ -27,7 +27,7 @@ def undo_trusts_the_flag(_world):
 
 def adoption_asks_no_node(_world):
     """A newcomer advises and takes an adoption, and then ends the move."""
-    yield reporting, "with_advice", lambda status, *_node, **_options: status
+    yield reporting, "with_advice", lambda status, **_options: status
     yield answers, "require_discardable", lambda *_arguments: None
     yield healing, "_has_not_joined", lambda *_arguments: False
     yield healing, "_has_rival", lambda *_arguments: False

@@ -137,7 +137,7 @@ class Node:
             "health": {"level": level, "sentence": level},
         }
         is_newcomer = self.member.is_newcomer(status["name"])
-        return reporting.with_advice(status, self.name, is_newcomer=is_newcomer)
+        return reporting.with_advice(status, is_newcomer=is_newcomer)
 
     def _worker(self, name):
         if name not in self.workers:

@@ -7,7 +7,13 @@ from tests.orders.mutants import MUTANTS
 from tests.orders.world import simulate
 
 #: Where the hunt for each mutant begins. It goes on from there if the code has changed.
-FIRST_SEEDS = {}
+FIRST_SEEDS = {
+    "undo_trusts_the_flag": 7,
+    "adoption_asks_no_node": 7,
+    "tombstone_comes_first": 3,
+    "replicas_meet_by_name": 1,
+    "proof_is_from_the_retirement": 13,
+}
 HUNTED_MAX = 150
 
 

@@ -412,7 +412,7 @@ class Supervisor:
             volume = with_waiting_clients(volume, run, nbd.held(name), nbd.is_retried(volume))
         if self._member is not None and settings and settings.entry_id:
             is_newcomer = self._member.is_newcomer(name)
-            volume = reporting.with_advice(volume, node, is_newcomer=is_newcomer)
+            volume = reporting.with_advice(volume, is_newcomer=is_newcomer)
         return volume | {"health": judge_volume(volume).to_json()}
 
     def _event_counts(self) -> EventCounts:

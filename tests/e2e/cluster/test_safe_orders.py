@@ -61,7 +61,7 @@ def calls(programs):
 
 def follow(nodes, advice):
     """Run the last command of an advice, on the node that it names."""
-    node, _, command = advice.rpartition("on ")[2].partition(":  replctl ")
+    node, command = advice.removeprefix("on ").partition(":")[0], advice.rpartition("replctl ")[2]
     return ctl(nodes[node], *command.split())
 
 

@@ -351,7 +351,7 @@ def test_control_api_answers_while_a_worker_hangs(tmp_path: Path) -> None:
             async with aiohttp.ClientSession("http://repld", connector=connector) as session:
                 stuck = asyncio.create_task(session.post("/v1/volumes/r0/demote"))
                 async with session.post("/v1/volumes/r1/promote", json={}) as answer:
-                    assert (answer.status, await answer.json()) == (200, {})
+                    assert (answer.status, await answer.json()) == (200, {"warnings": []})
                 for _ in range(20):
                     async with session.get("/v1/status") as answer:
                         first, second = (await answer.json())["volumes"]

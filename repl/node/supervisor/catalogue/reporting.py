@@ -121,13 +121,13 @@ def generations_of(status: VolumeStatus) -> tuple[int, ...]:
     return tuple(int(each, 16) for each in status.get("lineage", ()))
 
 
-def with_advice(status: VolumeStatus, node: str, *, is_newcomer: bool) -> VolumeStatus:
+def with_advice(status: VolumeStatus, *, is_newcomer: bool) -> VolumeStatus:
     """Replace the advice for a pair where a catalogue's volume has replicas on other nodes."""
     name, problem = status["name"], status["problem"]
     if problem is not None and problem["code"] == "BACKING_UNKNOWN":
         advice = (
             f"wait until another node serves it (replctl list {name}); then overwrite this "
-            f"backing, on {node}:  replctl volume adopt {name} --discard --confirm {name}"
+            f"backing:  replctl volume adopt {name} --discard --confirm {name}"
         )
         status = status | {"problem": problem | {"next": advice}}
     elif is_newcomer and problem is None and not status.get("volume_id"):
@@ -176,5 +176,4 @@ def _trouble_of(status: VolumeStatus, node: str) -> Trouble | None:
         return None
     why = f"{error['what'].rstrip('.')}: {error['why']}"
     # The cluster's listing is read on any node.
-    advice = error["next"] if f"on {node}:" in error["next"] else f"on {node}:  {error['next']}"
-    return Trouble(error["code"], why, advice if error["next"] else "", is_final=True)
+    return Trouble(error["code"], why, error["next"] and f"on {node}:  {error['next']}", True)
