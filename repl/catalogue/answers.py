@@ -30,6 +30,8 @@ class Answer:
     is_creating: bool = False
     #: It serves, but its requests wait for a permit.
     is_frozen: bool = False
+    #: It has stored a generation without its peer.
+    is_degraded: bool = False
 
 
 #: By node. None for a node that has not answered.
@@ -80,7 +82,11 @@ def final_generation(answers: Answers) -> int:
     if not nodes and len(reports) == len(answers) and all(r.is_in_sync for r in reports.values()):
         nodes = list(reports)[:1]
     answer = answers[nodes[0]] if len(nodes) == 1 else None
-    return answer.generations[0] if answer and answer.generations else 0
+    if answer is None or answer.report is None or not answer.generations:
+        return 0
+    # A member that does not answer may have taken over.
+    is_certain = answer.report.is_in_sync or answer.is_degraded or None not in answers.values()
+    return answer.generations[0] if is_certain else 0
 
 
 def is_unwritten(volume: VolumeEntry, answers: Answers) -> bool:
@@ -139,8 +145,8 @@ def require_discardable(volume: VolumeEntry, node: str, others: Answers) -> None
     raise Refused(
         f"Cannot discard the replica of {name} on {node}.",
         f"{why}, so this replica may be the only one with some of the data",
-        f"bring another replica into service first (replctl list {name}); or lose what only this "
-        f"one has:  {_discard(name, node)} --lose-data",
+        f"bring another replica into service first. If none has data, keep this one:  replctl "
+        f"volume adopt {name}   Or lose what only it has, {_discard(name, node)} --lose-data",
         code="ADOPT_LAST_COPY",
     )
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from repl.catalogue.entries import NodeState, Replica, Trouble, VolumeEntry
-from repl.catalogue.reports import ReplicaReport, View
-from repl.catalogue.wastebasket import is_purged
+from repl.catalogue.reports import KeptReport, ReplicaReport, View
+from repl.catalogue.wastebasket import Worth, is_purged
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,21 +81,31 @@ def of_deletion(view: View, volume: VolumeEntry) -> Iterator[Lag]:
     for replica in volume.named_replicas:
         if view.state_of(replica.node) is not NodeState.REMOVED:
             yield from _of_removal(view, volume, replica)
-    for node, report in view.reports.items():
-        for each in report.wastebasket if view.state_of(node) is not NodeState.REMOVED else ():
+    for node in view.keepers():
+        for each in view.reports[node].wastebasket:
             if each.kept.entry_id == volume.id and is_purged(each.kept, view.catalogue):
-                if not view.is_up(node):
-                    yield _down(node, "erases its replica")
-                else:
-                    is_stuck = each.trouble is not None and each.trouble.code != "REPLICA_KEPT"
-                    yield Lag(node, "it erases its replica", each.trouble if is_stuck else None)
+                yield _of_erasure(view, node, each)
+
+
+def _of_erasure(view: View, node: str, report: KeptReport) -> Lag:
+    trouble = report.trouble
+    if not view.is_up(node):
+        return _down(node, "erases its replica")
+    if trouble is not None and (trouble.code == "NODE_LAGS" or report.kept.worth is Worth.MISSING):
+        return Lag(node, trouble.why, replace(trouble, code="NODE_LAGS", is_final=True))
+    return Lag(node, "it erases its replica")
 
 
 def _of_removal(view: View, volume: VolumeEntry, replica: Replica) -> Iterator[Lag]:
+    work = "puts its replica away" if view.are_upgraded([replica.node]) else "erases its replica"
     if not view.is_up(replica.node):
-        yield _down(replica.node, "removes its replica")
+        yield _down(replica.node, work)
     elif (report := view.report_of(volume.name, replica)) is not None:
-        yield _troubled(replica.node, report, "it removes its replica")
+        # A report from before the order may have a trouble that does not hinder the removal.
+        trouble = report.trouble
+        if trouble and trouble.is_final and trouble.code not in ("VOLUME_IN_USE", "REPLICA_KEPT"):
+            report = replace(report, trouble=None)
+        yield _troubled(replica.node, report, f"it {work}")
 
 
 def of_move(view: View, volume: VolumeEntry) -> Iterator[Lag]:
@@ -104,7 +114,7 @@ def of_move(view: View, volume: VolumeEntry) -> Iterator[Lag]:
         for each in volume.retired:
             if view.is_up(each.replica.node):
                 lags = list(_of_removal(view, volume, each.replica))
-                yield from lags or [Lag(each.replica.node, "it removes its replica")]
+                yield from lags or [Lag(each.replica.node, "it puts its replica away")]
         for replica in volume.replicas:  # a switch may have come before a short move
             report = view.report_of(volume.name, replica)
             if report is not None and report.is_serving and report.services == "starting":

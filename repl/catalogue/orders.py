@@ -178,10 +178,11 @@ def to_delete(view: View, name: str, entry_id: int, *, must_be_unique: bool) -> 
     gone = [e for e in volumes if e.name == name and e.is_deleted and entry_id in (0, e.id)]
     if not gone or (not entry_id and (view.catalogue.named(name) or in_files(view, name))):
         return find(view, name, entry_id)
-    kept = {each.entry_id for _node, each in view.kept()} & {each.id for each in gone}
-    if must_be_unique:
-        _require_one(name, kept)
-    return max(gone, key=lambda each: (each.id in kept, each.deletion.at_s if each.deletion else 0))
+    last = max(gone, key=lambda each: (each.deletion.at_s if each.deletion else 0, each.id))
+    # Clocks tell which was the last, and an erasure must not rest on them.
+    if must_be_unique and not (last.deletion and last.deletion.is_purged):
+        _require_one(name, {each.id for each in gone})
+    return last
 
 
 def former_id(view: View, name: str, entry_id: int, node: str) -> int:
@@ -189,15 +190,17 @@ def former_id(view: View, name: str, entry_id: int, node: str) -> int:
     kept = {each.entry_id for place, each in view.kept() if (place, each.name) == (node, name)}
     if entry_id in kept:
         return entry_id
-    if kept and not entry_id and view.catalogue.named(name) is None:
-        _require_one(name, kept)
-        return min(kept)
+    if not entry_id and view.catalogue.named(name) is None:
+        ids = kept | {each.id for each in view.catalogue.volumes.values() if each.name == name}
+        _require_one(name, ids)
+        if ids:
+            return min(ids)
     return to_delete(view, name, entry_id, must_be_unique=False).id
 
 
 def _require_one(name: str, ids: set[int]) -> None:
     if len(ids) > 1:
-        why = f"the wastebasket has {len(ids)} volumes of that name"
+        why = f"{len(ids)} volumes have had that name"
         advice = "name one with --id ID:  replctl list --deleted"
         raise UsageError(f"Nothing of {name} was erased.", why, advice)
 

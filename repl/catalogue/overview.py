@@ -38,8 +38,7 @@ def _of_wastebaskets(view: View) -> list[dict[str, Any]]:
             "why": each.trouble.why if each.trouble else "",
             "next": each.trouble.next if each.trouble else "",
         }
-        for node, report in view.reports.items()
-        if view.is_up(node) or view.state_of(node) is not NodeState.REMOVED
+        for node, report in ((node, view.reports[node]) for node in view.keepers())
         for each in report.wastebasket
     ]
     return sorted(found, key=lambda each: (each["name"], each["id"], each["node"]))

@@ -128,9 +128,14 @@ class View:
         """Return whether each of these nodes has reported a release after 0.3."""
         return all(node in self.reports and self.reports[node].keep_s is not None for node in nodes)
 
+    def keepers(self) -> list[str]:
+        """Return the nodes whose wastebaskets count: all but those that are removed and down."""
+        nodes = sorted(self.reports)
+        return [n for n in nodes if self.is_up(n) or self.state_of(n) is not NodeState.REMOVED]
+
     def kept(self) -> list[tuple[str, Kept]]:
         """Return each kept replica with its node, by the last report of a node that is down."""
-        reports = sorted(self.reports.items())
+        reports = [(node, self.reports[node]) for node in self.keepers()]
         return [(node, each.kept) for node, report in reports for each in report.wastebasket]
 
     def primaries_of(self, volume: VolumeEntry) -> list[str]:

@@ -10,7 +10,7 @@ from repl.catalogue import keys, orders, placement
 from repl.catalogue.entries import NodeState, Replica, Revival, VolumeEntry
 from repl.catalogue.placement import RandomId
 from repl.catalogue.reports import View
-from repl.catalogue.wastebasket import Kept, Worth, file_suffix
+from repl.catalogue.wastebasket import Cause, Kept, Worth, file_suffix
 from repl.vocabulary.errors import NoSuchThing, Refused, UsageError
 
 
@@ -111,25 +111,37 @@ def revive(
         origin=kept.entry_id,
         revival=Revival(node, kept.id),
     )
-    second = placement.new_replica(view, name, _second_node(view, volume, kept), "", random_id)
+    second, room_notes = _second_replica(view, volume, kept, random_id)
     volume = replace(volume, replicas=(first, second))
     settings, notes = _usable_settings(view, volume, kept)
-    return replace(volume, settings=settings), notes
+    return replace(volume, settings=settings), room_notes + notes
 
 
-def _second_node(view: View, volume: VolumeEntry, kept: Kept) -> str:
-    """Prefer a former node, which is set up for the services. One that is down will do."""
-    first, old = volume.nodes[0], view.catalogue.volumes.get(kept.entry_id)
-    former = [node for node in (old.nodes if old else ()) if node != first]
-    able = placement.candidates(view, volume, first)
-    down = [
+def _second_replica(
+    view: View, volume: VolumeEntry, kept: Kept, random_id: RandomId
+) -> tuple[Replica, list[str]]:
+    """Prefer a former node, which is set up for the services, and its former device.
+
+    The data comes back even if no node is fit for it, and a note then says so.
+    """
+    name, first, old = volume.name, volume.nodes[0], view.catalogue.volumes.get(kept.entry_id)
+    others = [
         node
-        for node in former
-        if node in view.reports and not view.is_up(node)
-        if view.state_of(node) is not NodeState.REMOVED
+        for node in view.catalogue.nodes
+        if node != first and node in view.reports and view.state_of(node) is not NodeState.REMOVED
     ]
-    for node in (*(each for each in former if each in able), *able, *down):
-        return node
+    former = [node for node in (old.nodes if old else ()) if node in others]
+    used = {(each.node, each.backing) for e in view.catalogue.live for each in e.named_replicas}
+    for node, each in view.kept():
+        is_twin = (each.entry_id, each.cause) == (kept.entry_id, Cause.DELETED) and node in former
+        if is_twin and each.is_device and (node, each.backing) not in used:
+            return placement.new_replica(view, name, node, each.backing, random_id), []
+    able = placement.candidates(view, volume, first)
+    for node in (*(each for each in former if each in able), *able, *former, *others):
+        why = placement.obstacle(view, volume, node, first)
+        note = f"Its second replica goes to {node}, although {why}. To change that:  replctl move "
+        notes = [f"{note}{name} --from {node}"] if why else []
+        return placement.new_replica(view, name, node, "", random_id), notes
     raise placement.no_place(view, volume, first)
 
 

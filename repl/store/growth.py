@@ -202,7 +202,7 @@ def _check_file(backing: Backing, size_bytes: int) -> None:
         ) from None
     if backing.keeps_space:
         needed_bytes = size_bytes - os.fstat(fd).st_blocks * 512
-        backing.spare.claim(backing.path, needed_bytes)
+        needed_bytes -= backing.spare.bytes_at(backing.path)  # it yields once both nodes agree
         _check_free(backing.path, os.fstatvfs(fd), needed_bytes)
 
 
@@ -235,6 +235,7 @@ def prepare(store: Store, size_bytes: int, progress: Progress, *, needs_zeroes: 
             os.ftruncate(fd, size_bytes)
             undo.callback(os.ftruncate, fd, old_end)
         if backing.keeps_space:
+            backing.spare.claim(backing.path, size_bytes - start)
             _in_pieces(start, size_bytes, lambda at, n: fallocate.reserve(fd, at, n), progress)
         if needs_zeroes:
             end = min(old_end, size_bytes)

@@ -25,6 +25,7 @@ from repl.delta import chain
 from repl.delta.delta import Delta, Piece, bytes_for
 from repl.delta.files import DiskFile
 from repl.delta.format import BLOCK_BYTES, Damaged
+from repl.store import spare_room
 from repl.store.backing import Backing, is_no_space
 from repl.store.metadata.file import sync_dir
 from repl.store.snapshots.area import STEP_BYTES, read_blocks
@@ -112,8 +113,8 @@ class UndoArea:
             "used_bytes": sum(self._used_bytes.values()),
         }
 
-    def room_bytes(self) -> int:
-        """Return how much more may be saved. Blocks."""
+    def room_bytes(self, claimed_bytes: int = 0) -> int:
+        """Return how much more may be saved. The wastebasket yields what is claimed. Blocks."""
         state_dir = os.path.dirname(os.path.dirname(self._folder))
         reserve_bytes = RESERVE_BYTES
         try:
@@ -124,7 +125,13 @@ class UndoArea:
         if is_shared and (space := space_of(self._backing)) is not None:
             # A sparse backing grows into the same space.
             reserve_bytes += min(space.needed_bytes, int(space.size_bytes * LOW_PART))
-        free_bytes = filesystem.f_bavail * filesystem.f_frsize - reserve_bytes
+        spare, free_bytes = self._backing.spare, filesystem.f_bavail * filesystem.f_frsize
+        if not claimed_bytes:
+            free_bytes += spare.bytes_at(state_dir)
+        elif free_bytes < reserve_bytes + claimed_bytes and spare.bytes_at(state_dir):
+            spare.claim(state_dir, reserve_bytes + claimed_bytes)
+            free_bytes = spare_room.free_bytes(state_dir)
+        free_bytes -= reserve_bytes
         return max(0, min(free_bytes, self.bytes_max - sum(self._used_bytes.values())))
 
     def describe(self) -> list[dict[str, Any]]:
@@ -183,7 +190,7 @@ class UndoArea:
             else:
                 # It equals the new one. A crash has interrupted the command that began it.
                 self.delete(earlier.number)
-        if not self.room_bytes():
+        if not self.room_bytes(BLOCK_BYTES):
             raise OSError(errno.ENOSPC, "the undo area has no room")
         header = Header(cause, int(time.time()), self._backing.size_bytes, self._node_id)
         path = path_of(self._folder, number, State.WHOLE)
@@ -385,8 +392,8 @@ class _WholeVersion:
             delta = self._delta = _add_delta(self._file, self._header, end + -end % BLOCK_BYTES)
             self._header = Header.read(self._file)
         blocks = delta.lacking(pieces)
-        needed_bytes = bytes_for(blocks)
-        if needed_bytes + delta.unwritten_bytes > self._area.room_bytes():
+        needed_bytes = bytes_for(blocks) + delta.unwritten_bytes
+        if needed_bytes > self._area.room_bytes(needed_bytes):
             raise OSError(errno.ENOSPC, "")
         if delta.length >= self._checkpoint_length + CHECKPOINT_BYTES:
             delta.checkpoint()

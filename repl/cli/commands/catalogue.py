@@ -66,6 +66,13 @@ def request(session: Session, command: commands.Order | commands.ClusterList) ->
         ) from None
 
 
+def require_wastebasket(cluster: Reply) -> None:
+    """Refuse unless the daemon that has given this listing knows the wastebasket."""
+    if "deleted" not in cluster:
+        what, advice = "The running repld has no wastebasket.", "run it on a node that is upgraded"
+        raise Refused(what, "it is of an older release", advice, code="DAEMON_TOO_OLD")
+
+
 def order(
     session: Session,
     kind: type[commands.Order],

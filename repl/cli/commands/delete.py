@@ -14,13 +14,14 @@ from repl.cli.commands.catalogue import (
     finish,
     order,
     request,
+    require_wastebasket,
     waiting_options,
     where,
 )
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, write_words
 from repl.vocabulary import units
-from repl.vocabulary.errors import Refused
+from repl.vocabulary.errors import ReplError
 from repl.vocabulary.sanitize import one_line
 
 _id_option = click.option(
@@ -57,6 +58,8 @@ def delete(
     is deleted. Its backups stay.
     """
     cluster = request(session, commands.ClusterList())  # without a catalogue, it refuses
+    if volume_id or purge:
+        require_wastebasket(cluster)
     named = (each for each in cluster["volumes"] if each["name"] == name and each["id"])
     volume = next((each for each in named if volume_id in (None, each["id"])), None)
     arguments: dict[str, Any] = {"name": name, "former_on": former_on or ""}
@@ -74,12 +77,18 @@ def delete(
     words = [f"--id {volume_id}"] * bool(volume_id) + [f"--former-on {former_on}"] * bool(former_on)
     command = f"replctl delete {' '.join([name, *words, *['--purge'] * purge])} --confirm {name}"
     confirm_by_name(name, confirm, command, lambda: stake, "its data is deleted")
-    reply = order(session, commands.ClusterDelete, name, **waiting, **arguments)
+    way_back = f"For up to {_duration(keep_s)}, this brings it back:  replctl undelete {name}"
+    try:
+        reply = order(session, commands.ClusterDelete, name, **waiting, **arguments)
+    except ReplError as error:
+        if keep_s and error.code == "NODE_LAGS":
+            error.next_step += f"   {way_back}"
+        raise
     sentence = f"{'Erased' if purge or former_on else 'Deleted'} {what}."
     if not reply["changed"]:
         sentence = "" if former_on else f"{name} is deleted already."
     elif keep_s:
-        sentence += f" For up to {_duration(keep_s)}, this brings it back:  replctl undelete {name}"
+        sentence += f" {way_back}"
     finish(session, reply, sentence)
 
 
@@ -126,9 +135,7 @@ def undelete(
     It becomes a new volume, whose second replica is built while it is in use. Services that would
     collide with another volume's stay off.
     """
-    if "deleted" not in request(session, commands.ClusterList()):
-        what, advice = "The running repld has no wastebasket.", "run it on a node that is upgraded"
-        raise Refused(what, "it is of an older release", advice, code="DAEMON_TOO_OLD")
+    require_wastebasket(request(session, commands.ClusterList()))
     arguments: dict[str, Any] = {
         "new_name": new_name or "",
         "id": volume_id or "",

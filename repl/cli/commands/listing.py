@@ -11,7 +11,7 @@ from repl.api import cluster_view
 from repl.api.cluster_commands import ClusterList
 from repl.api.schema import ClusterStatus, conform
 from repl.cli import parameters
-from repl.cli.commands.catalogue import request
+from repl.cli.commands.catalogue import request, require_wastebasket
 from repl.cli.output import Session, pass_session
 from repl.vocabulary.errors import NoSuchThing
 from repl.vocabulary.sanitize import one_line
@@ -32,6 +32,7 @@ def list_(session: Session, name: str | None, shows_all: bool, deleted: bool) ->
     """
     reply = request(session, ClusterList())
     if deleted:
+        require_wastebasket(reply)
         _list_deleted(session, reply, name)
         return
     if name is not None:

@@ -59,9 +59,10 @@ def calls(programs):
     return log.read_text().splitlines() if log.exists() else []
 
 
-def follow(nodes, advice):
-    """Run the last command of an advice, on the node that it names."""
-    node, command = advice.removeprefix("on ").partition(":")[0], advice.rpartition("replctl ")[2]
+def follow(nodes, advice, number=1):
+    """Run one command of an advice, on the node that it names."""
+    node = advice.removeprefix("on ").partition(":")[0]
+    command = advice.split("replctl ")[number].partition("   ")[0]
     return ctl(nodes[node], *command.split())
 
 
@@ -101,6 +102,20 @@ def test_a_reinstalled_node_makes_no_second_primary_and_follows_the_advice(nodes
     nodes.voters.start()
     assert wait_healthy(gamma, "db")["primary"] == "alpha"
     assert next(beta.backings.iterdir()).read_bytes().startswith(DATA)
+
+
+def test_the_advice_keeps_the_only_copy_although_it_has_lost_its_metadata(nodes):
+    alpha, beta, gamma = nodes
+    create(alpha)
+    transfer(alpha, "db", DATA)
+    beta.kill()
+    shutil.rmtree(beta.state_dir)
+    alpha.wipe()
+    nodes.start()
+    advice = wait_listed(gamma, "db", lambda volume: "adopt" in volume["next"])["next"]
+    assert code_of(beta, "volume", "adopt", "db", "--discard", "--confirm=db") == "ADOPT_LAST_COPY"
+    wait_for(lambda: follow(nodes, advice, 2))
+    assert transfer(nodes[wait_healthy(gamma, "db")["primary"]], "db") == DATA
 
 
 def test_a_half_copy_does_not_become_the_volume(nodes):

@@ -1,5 +1,6 @@
 """Deleted volumes and former replicas on real daemons: what is kept, comes back, and yields."""
 
+import contextlib
 import os
 import shutil
 import subprocess
@@ -9,7 +10,7 @@ import pytest
 from tests.e2e.cluster.test_commands import DATA, start, transfer
 from tests.e2e.snapshots import steps
 from tests.support.attached import own_mounts
-from tests.support.daemon import MIB, wait_for
+from tests.support.daemon import MIB, ROOT, wait_for
 from tests.support.listing import (
     cluster_of,
     code_of,
@@ -21,6 +22,7 @@ from tests.support.listing import (
 )
 from tests.support.nodes import Nodes
 from tests.support.released import RELEASE_0_3, released_tree
+from tests.support.small_disk import loop_device_on
 
 LATE = b"late" * 1024
 
@@ -182,8 +184,45 @@ def test_a_node_of_release_0_3_is_named_before_it_keeps_nothing():
         wait_healthy(alpha, "db")
 
 
+@pytest.mark.slow
+def test_no_order_erases_another_volume_of_the_same_name():
+    with Nodes.make(3) as nodes:
+        alpha, _beta, gamma = nodes
+        gamma.root = released_tree(RELEASE_0_3)
+        start(nodes)
+        gamma.root = ROOT  # its package is upgraded, and its daemon is not restarted yet
+        old = create(alpha)["id"]
+        delete(alpha)
+        create(alpha)
+        by_id = ("delete", "db", "--purge", f"--id={old}", "--confirm=db")
+        assert code_of(gamma, *by_id) == code_of(gamma, "list", "--deleted") == "DAEMON_TOO_OLD"
+        for node in ("alpha", "beta"):
+            ctl(nodes[node], "volume", "stop", "db")
+        assert [delete(alpha, "db", "--purge")["changed"] for _ in range(2)] == [True, False]
+        assert [each["id"] for each in kept_by(alpha)] == [old, old]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_a_volume_on_devices_comes_back_on_both(tmp_path):
+    with contextlib.ExitStack() as stack:
+        devices = {}
+        for node in ("alpha", "beta"):
+            (tmp_path / node).write_bytes(bytes(8 * MIB))
+            devices[node] = stack.enter_context(loop_device_on(tmp_path / node))
+        nodes = stack.enter_context(Nodes.make(2, lease_s=2))
+        alpha, _beta = start(nodes)
+        first = create(alpha, "db", *(f"--backing={n}={d}" for n, d in devices.items()))["primary"]
+        transfer(nodes[first], "db", DATA)
+        delete(alpha)
+        ctl(alpha, "undelete", "db")
+        assert transfer(nodes[wait_healthy(alpha, "db")["primary"]], "db") == DATA
+        wait_for(lambda: not kept_by(alpha), what="both devices are in use again")
+        assert not any(path for node in nodes for path in node.backings.iterdir())
+
+
 @pytest.fixture
-def small_nodes(tmp_path):
+def small_nodes():
     """Two nodes, each with 96 MiB for its backings and snapshots."""
     if os.geteuid():
         pytest.skip("needs root")
@@ -193,7 +232,8 @@ def small_nodes(tmp_path):
                 ["mount", "-t", "tmpfs", "-osize=96M", "disk", node.backings], check=True
             )
         try:
-            yield start(nodes)
+            start(nodes)
+            yield nodes
         finally:
             for node in nodes:
                 node.kill()
@@ -235,3 +275,20 @@ def test_an_entry_yields_before_a_snapshot_is_given_up(small_nodes):
     fill(alpha, "db", 16 * MIB, b"y")
     assert steps.read(alpha, "db@then") == steps.read(beta, "db@then") == b"x" * 16 * MIB
     assert alpha.events("KEPT_YIELDED")
+
+
+@pytest.mark.slow
+def test_a_refused_grow_erases_nothing_and_an_undelete_needs_no_free_room(small_nodes):
+    alpha, _beta = small_nodes
+    create(alpha, "old", size="48MiB")
+    fill(alpha, "old", 8 * MIB)
+    delete(alpha, "old")
+    create(alpha, "db", "preallocate=true", size="56MiB")
+    small_nodes.voters.kill()  # so that only the disks can refuse
+    assert code_of(alpha, "volume", "grow", "db", "10GiB") == "GROW_NO_ROOM"
+    small_nodes.voters.start()
+    wait_for(lambda: not cluster_of(alpha)["stale"] and len(kept_by(alpha)) == 2)
+    wait_for(lambda: all(each["up"] for each in cluster_of(alpha)["nodes"]))
+    reply = ctl(alpha, "undelete", "old")
+    assert reply["notes"]
+    assert transfer(small_nodes[reply["entry"]["primary"]], "old") == b"x" * len(DATA)

@@ -91,12 +91,12 @@ class Duties:
             is_new = reconciler.may_create(entry)
             is_newcomer = entry.move is not None and entry.move.newcomer == replica
             is_first = is_new and entry.replicas[0] == replica
-            if (
-                replica.is_device
-                and (is_new or is_newcomer)
-                and problem_code(status) == "BACKING_UNKNOWN"
-            ):
-                return self._begin(name, "adopt", lambda: self._adopt(entry, is_first), is_new)
+            if replica.is_device and problem_code(status) == "BACKING_UNKNOWN":
+                kept_id = self._wastebasket.keeper_of(replica.backing, entry.origin)
+                if kept_id and not entry.revival:
+                    return self._begin(name, "reuse", lambda: self._reuse_device(entry, kept_id))
+                if is_new or is_newcomer:
+                    return self._begin(name, "adopt", lambda: self._adopt(entry, is_first), is_new)
             # A volume that is served has its generation, so the order's age does not matter.
             if entry.creation and reconciler.copy.is_fresh and _is_ready(status):
                 if not entry.creation.source or entry.replicas[0] == replica:
@@ -152,6 +152,13 @@ class Duties:
         await file_work.run(_require_blank, device, self._node)
         await self._wastebasket.release_device(device, entry.name)
         await self._run(commands.Adopt(discard=not is_first, is_blank=True, by=BY), entry.name)
+
+    async def _reuse_device(self, entry: VolumeEntry, kept_id: int) -> None:
+        """Build an undeleted volume's second replica on the device that has its other old one."""
+        device = self._reconciler.replica_of(entry).backing
+        await self._wastebasket.reserve(kept_id)  # it checks that this is still that device
+        await self._run(commands.Adopt(discard=True, by=BY), entry.name)
+        await self._wastebasket.release_device(device, entry.name)
 
     async def _finish_creation(self, entry: VolumeEntry) -> None:
         """Make the filesystem, then record that the volume exists."""

@@ -307,7 +307,7 @@ class Member:
             report,
             generations=reporting.generations_of(status),
             peer_away_s=now_s - self._away_since_s.get(name, now_s),
-            is_degraded=not any(peer.get("member", True) for peer in status["peers"]),
+            is_degraded=reporting.is_degraded(status),
             replace_after_s=cluster.replace_after_s,
             is_solitary=status.get("is_solitary", False),
             trial=trial,

@@ -114,7 +114,13 @@ def answer_of(status: VolumeStatus, node: str, volume: VolumeEntry) -> Answer:
         is_blank=is_open and not report.volume_id,
         is_creating=status.get("is_creating", False),
         is_frozen=bool(status.get("alone")),
+        is_degraded=is_degraded(status),
     )
+
+
+def is_degraded(status: VolumeStatus) -> bool:
+    """Return whether the replica has stored a generation without its peer."""
+    return not any(peer.get("member", True) for peer in status["peers"])
 
 
 def generations_of(status: VolumeStatus) -> tuple[int, ...]:
@@ -126,8 +132,9 @@ def with_advice(status: VolumeStatus, *, is_newcomer: bool) -> VolumeStatus:
     name, problem = status["name"], status["problem"]
     if problem is not None and problem["code"] == "BACKING_UNKNOWN":
         advice = (
-            f"wait until another node serves it (replctl list {name}); then overwrite this "
-            f"backing:  replctl volume adopt {name} --discard --confirm {name}"
+            f"wait until another node serves it, and then overwrite this backing:  replctl volume "
+            f"adopt {name} --discard --confirm {name}   If no other node has the data, keep this "
+            f"backing:  replctl volume adopt {name}"
         )
         status = status | {"problem": problem | {"next": advice}}
     elif is_newcomer and problem is None and not status.get("volume_id"):

@@ -166,8 +166,12 @@ async def _erase_former(
         return [Lag(node, "it erases its former replica")] if node in nodes or is_kept else []
 
     if not command.only_wait:
-        is_kept = any((n, kept.entry_id) == (node, entry_id) for n, kept in view.kept())
-        if is_kept or (view.is_up(node) and view.are_upgraded([node])):
+        entry = view.catalogue.volumes.get(entry_id)
+        is_named = entry is not None and any(each.replica.node == node for each in entry.retired)
+        if not (view.is_up(node) or is_named):
+            what, advice = f"Nothing of {command.name} was erased.", "repeat it when that is up"
+            raise Refused(what, f"{node} is down", advice, code="NODE_UNREACHABLE")
+        if view.is_up(node) and view.are_upgraded([node]):
             order = commands.KeptErase(entry_id=entry_id, by=command.operator)
             is_changed = bool((await member.inquiry.run(node, order))["count"])
         if entry_id in view.catalogue.volumes and not is_changed:

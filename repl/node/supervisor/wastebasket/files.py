@@ -243,7 +243,8 @@ def find_strays(
     """
     items, used = [], set(map(os.path.realpath, used))
     paths = [os.path.join(directory, name) for name in _names_in(directory)]
-    for path in paths:
+    paths += [path for path, (_entry, replica) in former.items() if replica.is_imported]
+    for path in dict.fromkeys(paths):
         match = _REPLICA_FILE.fullmatch(os.path.basename(path))
         if path in former:
             entry, replica = former[path]

@@ -103,7 +103,7 @@ class Wastebasket:
         kept = item.kept
         if kept.worth is Worth.MISSING:
             why = f"{kept.backing} is missing on {self._name}, as if its disk were not mounted"
-            return self._staying(kept, why, "mount that disk")
+            return self._staying(kept, why, "mount that disk", "forgets it, if that disk is lost")
         if kept.id in self._troubles:
             return self._troubles[kept.id]
         if self._is_given_up(item):
@@ -113,9 +113,11 @@ class Wastebasket:
             return self._staying(kept, why, "copy what you need from it")
         return Trouble("REPLICA_KEPT", f"{self._name} has not checked the volume yet")
 
-    def _staying(self, kept: Kept, why: str, first: str, *, is_final: bool = False) -> Trouble:
+    def _staying(
+        self, kept: Kept, why: str, first: str, does: str = "deletes it", *, is_final: bool = False
+    ) -> Trouble:
         words = f"{kept.name} --id {kept.entry_id:016x} --former-on {self._name}"
-        advice = f"{first}; or this deletes it:  replctl delete {words} --confirm {kept.name}"
+        advice = f"{first}; or this {does}:  replctl delete {words} --confirm {kept.name}"
         return Trouble("REPLICA_KEPT", why, advice, is_final)
 
     def _is_given_up(self, item: Item) -> bool:
@@ -134,6 +136,11 @@ class Wastebasket:
             if self._trouble_of(item) is None and not self._is_reserved(item.kept)
         )
         return [self._items[each.id] for each in rules.in_order_of_yielding(spare)]
+
+    def keeper_of(self, device: str, entry_id: int) -> int:
+        """Return the id of the deleted volume's replica that lies on a device, or 0."""
+        found = (each.kept for each in self._items.values() if each.kept.cause is Cause.DELETED)
+        return next((e.id for e in found if (e.backing, e.entry_id) == (device, entry_id)), 0)
 
     def spare_bytes(self) -> dict[int, int]:
         """Return how much would yield, by the device number of each filesystem."""
@@ -192,7 +199,8 @@ class Wastebasket:
                 raise NoSuchThing(what, "", "replctl list --deleted", code="NOT_KEPT")
             try:
                 await file_work.run(files.prepare, self._state_dir, item.kept)
-            except ReplError as error:
+            except (ReplError, OSError) as failure:
+                error = failure if isinstance(failure, ReplError) else _unusable(failure)
                 what = f"The replica of {item.kept.name} that {self._name} keeps cannot be opened."
                 advice = "use another one with --from NODE:  replctl list --deleted"
                 raise Refused(what, f"{error.what} {error.why}", advice, code=error.code) from None
@@ -228,7 +236,7 @@ class Wastebasket:
             return len(named)
 
     async def release_device(self, device: str, successor: str) -> None:
-        """Forget the deleted volumes that have used a device which an operator has blanked."""
+        """Forget the deleted volumes that have used a device which a new replica takes."""
         async with self._turn:
             for item in [each for each in self._items.values() if each.kept.backing == device]:
                 if order := rules.order_for(item.kept, self._catalogue):
@@ -325,10 +333,10 @@ class Wastebasket:
         surplus = self._spare()[: max(0, len(self._items) - rules.KEPT_MAX)]
         for item in list(self._items.values()):
             kept, code, why = item.kept, "KEPT_ERASED", ""
+            if kept.worth is Worth.MISSING:
+                continue
             if rules.is_purged(kept, self._catalogue):
                 why = "an operator has purged it"
-            elif kept.worth is Worth.MISSING:
-                continue
             elif rules.is_needless(kept, self._catalogue):
                 why = "its creation was undone"
             elif self._is_expired(item):
@@ -342,6 +350,10 @@ class Wastebasket:
                 async with self._turn:
                     if kept.id in self._items:
                         await self._let_go(item, code, why)
+
+
+def _unusable(error: OSError) -> ReplError:
+    return Refused(f"{error.filename}:", str(error.strerror), code="BACKING_UNREADABLE")
 
 
 async def _await_free(path: str, free_bytes: int) -> None:
