@@ -21,6 +21,7 @@ apt-get -y install --no-install-recommends ./dist/repl_*.deb
 cd "$(mktemp -d)"
 cat > repld.toml <<END
 node = { name = "alpha", state_dir = "$PWD/state" }
+nbd = { socket = "/run/repl/nbd.sock" }
 volumes.r0 = { size = "64MiB", backing = "$PWD/r0.img", peers = [] }
 END
 mkdir -p /run/repl mnt

@@ -90,6 +90,7 @@ def test_replaced_machine_gets_no_twin_of_a_volume_that_was_imported_and_has_mov
             ssh 10.0.0.3 replctl cluster join - <c/witness.tgz
             replctl wait r0 --for in-sync --timeout 60
             replctl import r0
+            replctl create other 8MiB --nodes alpha,beta
             replctl move r0 --from beta --to witness""",
         )
         site.reinstall("beta")
