@@ -76,6 +76,7 @@ def test_a_repeated_create_keeps_a_volume_whose_first_primary_died(mounting, pro
     wait_for(lambda: calls(programs) == ["start alpha"], deadline_s=60)
     beta.wait_volume(lambda v: not v["failover"]["blockers"], "could take over", "db")
     alpha.kill()
+    (programs / "start-alpha").unlink()  # the program has outlived its daemon
     alpha.ctl("detach", "db", "--force")
     beta.wait_volume(lambda v: v["services"]["state"] == "running", "has taken over", "db", 60)
     (tmp_path / "db/file").write_bytes(DATA)
