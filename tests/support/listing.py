@@ -1,6 +1,7 @@
 """Commands on a cluster's catalogue, waits for what `replctl list` shows, and a judge of it all."""
 
 import json
+import os
 
 from repl.api.client import Client
 from repl.api.cluster_commands import ClusterList
@@ -44,8 +45,10 @@ def kept_by(node, name=None):
 
 def files_on(node, asked=None):
     """Return a node's backings, without those that its wastebasket will erase by itself."""
-    spare = {each["backing"] for each in kept_by(asked or node) if not each["why"]}
-    return sorted(path for path in node.backings.iterdir() if str(path) not in spare)
+    # By name, because a node in a namespace has other paths than the test.
+    rows = (each for each in kept_by(asked or node) if each["node"] == node.name)
+    spare = {os.path.basename(each["backing"]) for each in rows if not each["why"]}
+    return sorted(path for path in node.backings.iterdir() if path.name not in spare)
 
 
 def wait_listed(node, name, condition, deadline_s=60):
