@@ -47,7 +47,6 @@ xfsprogs        xfs_repair
 util-linux      blkid
 util-linux      unshare
 util-linux      nsenter
-util-linux-extra addpart
 iproute2        ip
 iproute2        tc
 nftables        nft

@@ -3,6 +3,7 @@
 import contextlib
 import fcntl
 import os
+import struct
 import subprocess
 import threading
 
@@ -47,9 +48,11 @@ def mount(undo, source, folder):
 
 def partitioned(undo, image):
     """Return a disk and its two partitions."""
+    table = b"".join(struct.pack("<4xB3xII", 0x83, first, 6144) for first in (2048, 8192))
+    with image.open("r+b") as file:
+        file.write(bytes(446) + table.ljust(64, b"\0") + b"\x55\xaa")
     disk = loop(undo, image, "--partscan")
-    for number in (1, 2):
-        run("addpart", disk, str(number), str(number * 6144 - 4096), "6144")
+    run("partx", "--update", disk)  # the kernel may have no parser for this table
     return disk, f"{disk}p1", f"{disk}p2"
 
 
