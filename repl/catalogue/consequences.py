@@ -56,6 +56,8 @@ def require_harmless(old: VolumeEntry, new: VolumeEntry, listings: Listings) -> 
     more = f", and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
     whys = [f"it would drop: {', '.join(names[:_NAMED_MAX])}{more}"] if names else []
     whys += [f"{node} cannot say what it holds" for node in old.nodes if node not in known]
+    if whys and keys.parsed(old).snapshot_dir != keys.parsed(new).snapshot_dir:
+        whys.append("a node keeps them only if you move their files before its volume starts again")
     if whys:
         raise NotConfirmed(
             f"Not done: this change of {old.name} can delete snapshots.",

@@ -29,6 +29,9 @@ pytestmark = [
 class Order:
     """One kind of command. `prepare` returns its words, and its parties but the one asked."""
 
+    #: Whether the node that is asked passes the order on, and so takes no step.
+    is_forwarded = False
+
     def __init__(self, lab):
         self.lab, self.ledgers = lab, {}
         #: It runs no voter, and never gets a replica.
@@ -113,7 +116,7 @@ class Drain(Order):
 
 
 class Delete(Order):
-    writing = contextlib.nullcontext
+    writing, is_forwarded = contextlib.nullcontext, True
 
     def prepare(self, _run):
         parties = self.pair_of()
@@ -188,4 +191,4 @@ def test_a_command_takes_effect_whoever_loses_power_at_whichever_step(kind):
             struck += [party] if step else []
             # The node that was asked only writes the entry.
             party, steps = (party, steps + 1) if step and party else (party + 1, 1)
-        assert {*struck} == {*range(party_count)}
+        assert {*struck} == {*range(int(order.is_forwarded), party_count)}
