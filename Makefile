@@ -47,6 +47,8 @@ ENGINE ?=
 # How many samples of each figure a benchmark takes; none: as many as its suite says.
 REPETITIONS ?=
 REPEATED := $(if $(REPETITIONS),--repetitions $(REPETITIONS))
+# Without cached bytecode, each worker of each step compiles all tests anew.
+unexport PYTHONDONTWRITEBYTECODE
 export PATH := $(CURDIR)/.venv/bin:$(PATH):/usr/sbin:/sbin
 
 .PHONY: help setup demo deb lint test test-guards test-all test-release durations bench-quick bench \
@@ -76,8 +78,10 @@ STATIC_STEPS := "format" "ruff format --check ." "lint" "ruff check ." \
 lint: setup ## format, lint, import layers and types
 	@deploy/setup/run-steps.sh "make lint" $(STATIC_STEPS)
 
+# The core that mypy leaves idle compiles the tests. An error in them shows in the last step.
 test: setup ## lint, types, the quick tests and a few of real daemons: under 5 minutes on two cores
-	@$(RUN_STEPS) $(STATIC_STEPS) "tests" "$(PYTEST) -m tier_quick"
+	@$(RUN_STEPS) "beside: bytecode" "$(PYTHON) -m pytest --collect-only >/dev/null || true" \
+	  $(STATIC_STEPS) "wait for: bytecode" "" "tests" "$(PYTEST) -m tier_quick"
 
 test-guards: setup ## what CI adds: the compiled build, other clients, and each feature under faults
 	@$(RUN_STEPS) \
