@@ -26,7 +26,7 @@ def assert_passes(seed):
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(1, 9), *(pytest.param(each, marks=pytest.mark.slow) for each in range(9, 100))]
+    "seed", [*range(1, 3), *(pytest.param(each, marks=pytest.mark.slow) for each in range(3, 100))]
 )
 def test_no_order_destroys_data(seed):
     assert_passes(seed)
