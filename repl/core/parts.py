@@ -105,7 +105,7 @@ class Parts:
         for session in self.sessions.values():
             if session.peer.connected:
                 spans += session.receiver.unapplied()
-        return spans + self.verification.replica.changing
+        return spans + self.verification.replica.repairing
 
     @property
     def splits(self) -> dict[str, SplitBrain]:

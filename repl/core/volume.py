@@ -410,6 +410,10 @@ class Volume:
         if source is not None:
             source.chunk_damaged(number, data, spans, self.verification.urgent.heal)
 
+    def has_damage(self, offset: int, length: int) -> bool:
+        """Return whether a range has a block that is listed as damaged on this replica."""
+        return bool(overlapping(self.state.damaged, offset, offset + length))
+
     def fetch_damaged(self, offset: int, length: int, then: Callable[[Fetched], None]) -> bool:
         """Get what a read of a range needs beside the backing. False if it meets no known damage.
 

@@ -89,6 +89,8 @@ class Hello:
     wanted_volume_id: int = 0
     #: Whether the sender can be a newcomer, and knows RETIRE.
     moves: bool = False
+    #: Whether the sender knows the request to save blocks before a repair.
+    saves: bool = False
 
     @property
     def fresh(self) -> bool:
@@ -152,6 +154,7 @@ def build(
         snapshots=snapshots,
         standbys=snapshots,
         moves=True,
+        saves=snapshots and digests,
         voided_holder=record.voided_holder,
         may_create=placement.may_create or not record.fresh,
         wanted_volume_id=0 if placement.volume_id == record.volume_id else placement.volume_id,
@@ -278,6 +281,8 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["standbys"] = True
     if hello.moves:
         body["moves"] = True
+    if hello.saves:
+        body["saves"] = True
     if hello.voided_holder is not None:
         body["voided_holder"] = hello.voided_holder
     if not hello.may_create:
@@ -324,6 +329,7 @@ def from_json(body: dict[str, Any]) -> Hello:
         snapshots=fields.has("snapshots") and fields.flag("snapshots"),
         standbys=fields.has("standbys") and fields.flag("standbys"),
         moves=fields.has("moves") and fields.flag("moves"),
+        saves=fields.has("saves") and fields.flag("saves"),
         voided_holder=_holder_number(fields, "voided_holder"),
         may_create=not fields.has("may_create") or fields.flag("may_create"),
         wanted_volume_id=fields.number("wanted_volume_id") if fields.has("wanted_volume_id") else 0,

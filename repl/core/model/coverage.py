@@ -16,7 +16,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from repl.core.model.bitmap import Bitmap
-from repl.core.model.differences import BLOCK_BYTES, Span
+from repl.core.model.differences import BLOCK_BYTES, Differences, Span
+from repl.core.model.guards import Guards
 
 EXTENT_SHIFT: Final = 20
 EXTENT_BYTES: Final = 1 << EXTENT_SHIFT
@@ -61,8 +62,11 @@ class Watch:
 class Coverage:
     """The two bitmaps, and the watches. `digests_id` is 0 while the replica has no digests."""
 
-    def __init__(self, uncovered: Bitmap, tabled: Bitmap, digests_id: int) -> None:
+    def __init__(
+        self, uncovered: Bitmap, tabled: Bitmap, digests_id: int, guarded: Differences = ()
+    ) -> None:
         self.uncovered = uncovered
+        self.guards = Guards(uncovered, guarded)
         self.tabled = tabled
         self.digests_id = digests_id
         self.is_on = bool(digests_id)
@@ -163,6 +167,7 @@ class Coverage:
         """Drop all digests. The caller has emptied both bitmaps."""
         self.digests_id, self.is_on = digests_id, bool(digests_id)
         self._void_watches()
+        self.guards.on_maps_replaced()
         self.track_outgoing(self.has_outgoing)
         if self.is_on and not is_zeroes:
             self.uncovered.mark_all()
@@ -175,6 +180,7 @@ class Coverage:
         self._void_watches()
         self.uncovered.resize(size_bytes, block_shift)
         self.tabled.resize(size_bytes, EXTENT_SHIFT)
+        self.guards.on_maps_replaced()
         self.track_outgoing(self.has_outgoing)
         if self.is_on and end % BLOCK_BYTES:
             self.uncovered.mark(end - 1, 1)  # its digest is that of a short block
@@ -239,6 +245,7 @@ class Coverage:
         assert watch.users > 0, "stale-digest rule: the watch has ended"
         for span in watch.untouched(offset, length):
             self._count(span[0], span[1], -self.uncovered.clear(span[0], span[1]))
+            self.guards.on_covered(span[0], span[1])
 
     def uncovered_extents(self, first: int, last: int) -> Iterator[int]:
         """Yield the extents from `first` to `last` (exclusive) that have an uncovered block."""

@@ -61,7 +61,7 @@ def revise(
                 seen_bytes += before[-1].differing_bytes
         if tail.end > end:
             behind.insert(0, _cut(tail, end, tail.end, seen_bytes))
-    return _bounded([*_touching_joined([*before, *found]), *behind], end)
+    return bounded([*_touching_joined([*before, *found]), *behind], end)
 
 
 def agrees(differences: Differences, start: int, end: int, spans: Iterable[Span]) -> bool:
@@ -93,7 +93,7 @@ def union(*lists: Differences) -> Differences:
         count = max(last.differing_bytes, each.differing_bytes)
         is_whole = is_exact(last) and is_exact(each)
         merged[-1] = Difference(last.start, end, end - last.start if is_whole else count)
-    return _bounded(_touching_joined(merged), -1)
+    return bounded(_touching_joined(merged), -1)
 
 
 def is_exact(difference: Difference) -> bool:
@@ -126,9 +126,9 @@ def _touching_joined(differences: list[Difference]) -> list[Difference]:
     return joined
 
 
-def _bounded(differences: list[Difference], cursor: int) -> Differences:
+def bounded(differences: list[Difference], cursor: int, count_max: int = 0) -> Differences:
     """Close the narrowest gaps, except at `cursor`: exact counts must not mix with estimates."""
-    excess = len(differences) - RANGES_MAX
+    excess = len(differences) - (count_max or RANGES_MAX)
     if excess <= 0:
         return tuple(differences)
     gaps = sorted(

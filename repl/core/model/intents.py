@@ -105,22 +105,25 @@ class Intents:
     def touch(
         self, offset: int, length: int, number: int, ahead_extents: int = AHEAD_EXTENTS
     ) -> bool:
-        """Record write `number`, and return whether all its regions have durable intents.
+        """Record write `number`, and return whether it may change the backing.
 
+        That needs durable intents for all its regions, and the guard rule (`guards.py`).
         Unmarked regions are set in the bitmap and added to `coming`. If the result is False, the
         caller must request a commit and hold the data until that is durable. For a sequential
         stream, at least `ahead_extents` following extents are marked as well, if slots are free.
         """
-        coverage = self.coverage
+        coverage, ready = self.coverage, True
         if coverage is not None and coverage.is_on:
             coverage.on_change(offset, length)
+            if coverage.guards.ranges:
+                ready = not coverage.guards.holds_back(offset, length)
         first = offset >> self.shift
         last = (offset + length - 1) >> self.shift
         hot = self.hot
         if first == last and first in hot and first not in self.coming:
             hot[first] = number
-            return True
-        ready, is_cold = True, False
+            return ready
+        is_cold = False
         for region in range(first, last + 1):
             if region not in hot and self._mark(region):
                 is_cold = True
@@ -171,12 +174,16 @@ class Intents:
             if self._scatter_commits >= SCATTER_COMMITS and len(self.hot) > SCATTER_REGIONS:
                 self._widen()
         self._storing = set(self.coming)
+        if self.coverage is not None:
+            self.coverage.guards.on_commit_begins()
         self.has_cleared = False
 
     def on_commit_done(self) -> None:
         """Record that the bits which the running commit took are durable."""
         self.coming.difference_update(self._storing)
         self._storing.clear()
+        if self.coverage is not None:
+            self.coverage.guards.on_commit_done()
         self._is_resizing = False
 
     def durable(self, offset: int, length: int) -> bool:
@@ -232,8 +239,8 @@ class Intents:
         self.connection_ended()
         self._set_doublings(0)
         for number, offset, length in sorted(in_flight):
-            is_marked = self.touch(offset, length, number)
-            assert is_marked, "a write in flight has lost its intent"
+            self.touch(offset, length, number)
+            assert self.durable(offset, length), "a write in flight has lost its intent"
 
     def age(self) -> None:
         """Discount older commits, and return to single extents if nothing is hot."""

@@ -104,6 +104,8 @@ class VolumeRecord:
     #: The id of the digest file, or 0, and a serial that the file has had. Any other file is void.
     digests_id: int = 0
     digests_serial: int = 0
+    #: The start and the end of each range whose digests outlive a crash. See `guards.py`.
+    guarded: tuple[int, ...] = ()
     #: The nodes of the last move: the former peer, and the one that has taken its place.
     moved_from: str = ""
     moved_to: str = ""
@@ -215,6 +217,10 @@ class VolumeRecord:
     def with_digests(self, digests_id: int, serial: int) -> VolumeRecord:
         """Name the digest file, and record how far it has come."""
         return replace(self, digests_id=digests_id, digests_serial=serial)
+
+    def with_guarded(self, guarded: tuple[int, ...]) -> VolumeRecord:
+        """Name the guarded ranges. The commit of this record must store `uncovered` too."""
+        return replace(self, guarded=guarded)
 
     def with_voided_holder(self, number: int) -> VolumeRecord:
         """Take the source's `voided_holder` at the end of a resync, together with its data."""

@@ -24,6 +24,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from repl.core.model.differences import overlapping
 from repl.core.model.intents import Intents
 from repl.core.model.outbox import Op, WriteKind
 from repl.core.model.ranges import Ranges
@@ -551,7 +552,10 @@ class ClientWrites:
 
     def _begin(self, write: Write) -> None:
         """Continue with a write that has claimed its range."""
-        if write.kind is _TRIM:
+        # A listed hole may be damage. Its trim changes the peer, and so needs an intent.
+        if write.kind is _TRIM and not overlapping(
+            self._volume.listed, write.offset, write.offset + write.length
+        ):
             self._surveyed[write.op] = write
             self._volume.outbox.disk.append(
                 (write.op, WriteKind.SURVEY, write.offset, write.length)

@@ -112,8 +112,8 @@ class Source:
         self._compare = Bitmap(blank.size_bytes, blank.block_shift, blank.page_bytes)
         self._dirty = self._volume.maps.dirty[peer.name]
         self._chunks: dict[int, _Chunk] = {}
-        #: The number of chunks that could not be read, and wait for a read repair.
-        self._unreadable = 0
+        #: The chunks that could not be read, or are damaged, and wait for a repair.
+        self._unreadable: list[Span] = []
         #: The offsets of the damaged blocks that the target could not supply.
         self._lost: set[int] = set()
         #: Reservations that were requested and not yet released, whether granted or not.
@@ -413,14 +413,14 @@ class Source:
         if chunk is None:
             return None
         self._window_bytes -= chunk.length
-        self._unreadable += 1
+        self._unreadable.append((chunk.offset, chunk.length))
         todo, end = chunk.withheld or (self._compare, chunk.offset + chunk.length)
         if chunk.reservation is not None:
             self._reserved.remove(chunk.reservation)
             self._writes.release(chunk.reservation)
 
         def retry() -> None:
-            self._unreadable -= 1
+            self._unreadable.remove((chunk.offset, chunk.length))
             todo.mark(chunk.offset, end - chunk.offset)
 
         return chunk.offset, chunk.length, retry
@@ -471,6 +471,15 @@ class Source:
             seq = self._peer.send_numbered(Type.RESYNC_WRITE, offset, len(data), 0, data)
         self._sent(seq, chunk.length, sum([len(data) for _offset, data in parts]))
         self._equal.append((seq, chunk.offset, chunk.length))
+
+    def may_have_sent(self, span: Span) -> bool:
+        """Return False if the resync has yet to read all of a range."""
+        offset, length = span
+        if not self._working:
+            return False
+        if any(at <= offset and offset + length <= at + size for at, size in self._unreadable):
+            return False
+        return not (self._copy.all_in(offset, length) or self._compare.all_in(offset, length))
 
     def target_has(self, offset: int, length: int) -> bool:
         """Return whether the target holds every flushed write to a range, and has applied the rest.

@@ -125,7 +125,9 @@ class Commits:
             self._take_pages(commit, MapName.REMAINING, "")
             for peer in self._maps.dirty:
                 self._take_pages(commit, MapName.DIRTY, peer)
-        if self._with_maps or self._emptied or self._intents.has_cleared:
+        coverage = self._intents.coverage
+        is_guarding = coverage is not None and coverage.guards.wants_maps
+        if self._with_maps or self._emptied or self._intents.has_cleared or is_guarding:
             # After a crash, only the intents tell of changes that the stored maps lack.
             for name in _LAZY_MAPS:
                 self._take_pages(commit, name, "")

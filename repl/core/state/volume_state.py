@@ -20,7 +20,7 @@ from typing import Any, Protocol
 from repl.core import wire
 from repl.core.handshake.decision import Action, Decision
 from repl.core.handshake.hello import Hello
-from repl.core.model import throttle
+from repl.core.model import guards, throttle
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.budget import Budget
 from repl.core.model.coverage import Coverage
@@ -126,6 +126,8 @@ class ResyncObserver(Protocol):
     def remaining_bytes(self) -> int: ...
     def target_has(self, offset: int, length: int) -> bool: ...
 
+    def may_have_sent(self, span: tuple[int, int]) -> bool: ...
+
 
 class VolumeState:
     """The replication state of one volume on one node."""
@@ -167,7 +169,9 @@ class VolumeState:
         #: The read lease that this node gives and expects; 0 if it uses none.
         self.lease_s = lease_s
         self.maps = maps
-        self.coverage = Coverage(maps.uncovered, maps.tabled, record.digests_id)
+        self.coverage = Coverage(
+            maps.uncovered, maps.tabled, record.digests_id, guards.ranges_of(record.guarded)
+        )
         self.intents = Intents(maps.intents, self.coverage)
         self.intents.may_widen = wide_intents
         self.commits = Commits(record, maps, self.intents, self._on_record_stored)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 
+from repl.core.model import guards
 from repl.core.model import verify_jobs as jobs
 from repl.core.model.coverage import (
     EXTENT_BYTES,
@@ -23,7 +24,7 @@ from repl.core.model.coverage import (
     spans_in,
     spans_of,
 )
-from repl.core.model.differences import BLOCK_BYTES, Span, overlapping
+from repl.core.model.differences import BLOCK_BYTES, Differences, Span, overlapping, union
 from repl.core.model.outbox import MapName
 from repl.core.model.pins import Trust
 from repl.core.model.states import Phase
@@ -90,7 +91,22 @@ class Digests:
             self.restart()
         elif self._coverage.is_on and has_crashed:
             # The bits of a change are stored only before its intent is cleared.
-            self._volume.intents.mark_suspects_in(self._coverage.uncovered)
+            self._coverage.guards.uncover_after_crash(self._volume.intents.suspect)
+
+    def guard(self, damaged: Differences) -> None:
+        """Let the digests of these ranges, and of no others, outlive a crash."""
+        volume, kept = self._volume, self._coverage.guards
+        wanted = guards.stored_form(damaged)
+        if wanted == volume.record.guarded:
+            return
+
+        def on_stored() -> None:
+            if volume.commits.stored.guarded == volume.record.guarded:
+                kept.ranges = guards.ranges_of(volume.record.guarded)
+
+        kept.ranges = union(kept.ranges, guards.ranges_of(wanted))
+        volume.change_record(volume.record.with_guarded(wanted))
+        volume.commits.request(on_stored, with_maps=True)
 
     def configure(self, is_wanted: bool) -> None:
         """Begin to keep digests, or drop them."""
@@ -125,7 +141,7 @@ class Digests:
             then(self._wanted(request.offset, is_alone=bool(request.detail)))
         elif step in (Step.SCAN, Step.EXAMINE):
             self._scan(request, is_valid, then)
-        elif step is Step.ADOPT and self._coverage.is_on and self._is_target:
+        elif step is Step.ADOPT and self._coverage.is_on and self.is_target:
             # The old digests must go even if the file cannot be written.
             for span in request.spans:
                 self._coverage.uncover(*span)
@@ -139,7 +155,8 @@ class Digests:
             self._answer_in_time(not request.length, lambda: then(Result()))
 
     @property
-    def _is_target(self) -> bool:
+    def is_target(self) -> bool:
+        """Whether this replica is being resynced."""
         return any(peer.phase is Phase.TARGET for peer in self._volume.peers.values())
 
     # Reading.
@@ -171,6 +188,11 @@ class Digests:
     ) -> None:
         offset, length, found = request.offset, request.length, result.checked
         assert found is not None
+        if watch.is_void and request.step is Step.EXAMINE and is_valid():
+            # Without its digests, listed damage would pass for data.
+            self._coverage.release(watch)
+            self._scan(request, is_valid, then)
+            return
         untouched = mask_of(offset, watch.untouched(offset, length))
         missing = spans_of(offset, length, cover.covered & ~found.valid & untouched)
         for span in missing:

@@ -1,8 +1,11 @@
 """The rule for a read that meets an unreadable sector: a client's, or that of a resync's source.
 
 The node has the range repaired from its peer, then runs the read again from the start. So the
-client gets data from the local disk only, under the usual checks of role and lease. If that cannot
-work, the caller fails the replica, and the client repeats the read on the node that takes over.
+client gets data from the local disk only, under the usual checks of role and lease.
+
+A block that no replica can supply is listed as lost. The repeated read then fails for a client, and
+a resync leaves the block out. In any other case the caller fails the replica, and the client
+repeats the read on the node that takes over.
 """
 
 from __future__ import annotations
@@ -35,20 +38,31 @@ class FailedReads:
         `read` identifies it across its attempts. `again` repeats it, and may be called at once.
         """
         volume, sectors = self._volume, self._volume.sectors
-        if not (volume.verifies and self._has_peer_to_ask()):
+        has_peer = self._has_peer_to_ask()
+        if not volume.verifies or (volume.members() and not has_peer):
             return False
         if sectors.is_exhausted or self._attempts.count(read) == ATTEMPTS_MAX:
             return False
         self._attempts.append(read)
         repaired_bytes = sectors.repaired_bytes
 
-        def read_again(_is_readable: bool) -> None:
+        def read_again() -> None:
             if sectors.repaired_bytes == repaired_bytes:
                 # A repair counts its own error. One that went away by itself counts too.
                 sectors.may_repair(offset, length)
             again()
 
-        self._verification.urgent.mend(offset, length, read_again)
+        def on_mended(is_readable: bool) -> None:
+            if is_readable or volume.failed:
+                read_again()
+            else:
+                urgent.list_unreadable(offset, length, read_again)
+
+        urgent = self._verification.urgent
+        if has_peer:
+            urgent.mend(offset, length, on_mended)
+        else:
+            on_mended(False)
         return True
 
     def _has_peer_to_ask(self) -> bool:

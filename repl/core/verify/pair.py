@@ -95,6 +95,11 @@ class Pair(Replicas):
             super().ask(request, then, is_remote=False)
             return
         assert self._facts is not None, "a request outside a term"
+        if request.step is Step.SAVE and not (
+            self.peer.their_hello and self.peer.their_hello.saves
+        ):
+            then(Result())
+            return
         if request.step > Step.SYNC and not self.peer_knows_digests:
             if request.step not in requests.OLDER_STEPS:
                 then(Result(bytes(request.result_bytes), self.volume.size_bytes))

@@ -153,20 +153,42 @@ class _Check:
         if self._aim.fetches:
             self._fetch(proof)
             return
+        if (overruled := self._overruled(proof)) and (Step.SAVE, True) not in self._tried:
+            self._tried.add((Step.SAVE, True))
+            self._replicas.ask_both(self._request(Step.SAVE, overruled), self._on_saved)
+            return
         for (step, to_peer), mask in self._copies(proof).items():
             if mask and (step, to_peer) not in self._tried:
                 self._tried.add((step, to_peer))
                 then = partial(self._on_read, step, to_peer, mask)
                 self._replicas.ask(self._request(Step.READ, mask), then, is_remote=not to_peer)
                 return
-        lost = proof.damaged_here & ~proof.good_there
-        self._note_lost(proof, proof.damaged_here)
+        unsupplied = self._unsupplied(proof)
+        lost = (proof.damaged_here & ~proof.good_there | unsupplied) & ~proof.knows(there)
+        self._note_lost(proof, proof.damaged_here | unsupplied)
         if lost and self._aim.heals and not self._is_in_sync:
             self._outdate_there(proof, lost)
             return
         if self._is_in_sync and (here.stored or there.stored):
             self._adopt(proof, here)
         self._complete(proof)
+
+    def _unsupplied(self, proof: Proof) -> int:
+        """Return the blocks that this replica cannot read, and that the peer cannot supply."""
+        supplied = proof.unreadable_here & ~proof.unreadable_there & ~proof.damaged_there
+        return proof.unreadable_here & ~(self._current_there(supplied) | proof.good_there)
+
+    def _overruled(self, proof: Proof) -> int:
+        """Return the good blocks that an operator's repair replaces with proven damage."""
+        if self._peer is None or not self._aim.source_id:
+            return 0
+        if self._aim.source_id == self._peer.node_id:
+            return proof.damaged_there & proof.good_here
+        return proof.damaged_here & proof.good_there
+
+    def _on_saved(self, here: Result, there: Result) -> None:
+        if self._goes_on(here, there):
+            self._compare()
 
     def _outdate_there(self, proof: Proof, lost: int) -> None:
         """Give a resync's target the digests of the blocks that the resync leaves out.
@@ -189,8 +211,7 @@ class _Check:
         """Return the blocks for each kind of copy: (step, whether to the peer)."""
         if self._peer is None:
             return {}
-        supplied = proof.unreadable_here & ~proof.unreadable_there & ~proof.damaged_there
-        copies = {(Step.MEND, False): self._current_there(supplied)}
+        copies = {(Step.MEND, False): proof.unreadable_here & ~self._unsupplied(proof)}
         if self._is_in_sync:
             copies[Step.MEND, True] = (
                 proof.unreadable_there & ~proof.unreadable_here & ~proof.damaged_here
@@ -232,12 +253,10 @@ class _Check:
             proof.damaged_there,
             proof.unequal,
         )
-        if self._peer is None:
-            damaged_here |= proof.unreadable_here
-        elif self._is_in_sync:
-            # A block that one replica cannot read is lost if the other's is damaged.
-            damaged_here |= proof.unreadable_here & proof.damaged_there
-            damaged_there |= proof.unreadable_there & proof.damaged_here
+        # A block that one replica cannot read is lost if the other cannot supply it.
+        damaged_here |= self._unsupplied(proof)
+        if self._is_in_sync:
+            damaged_there |= proof.unreadable_there & damaged_here
         else:
             # The target's other blocks are only old, and the resync brings them.
             damaged_there &= damaged_here
@@ -257,7 +276,7 @@ class _Check:
         """Read from the peer what is damaged here, or differs and is not proven to be good here."""
         doubted = proof.differing & ~(proof.good_here | proof.damaged_here | proof.damaged_there)
         mask = proof.damaged_here & proof.good_there | self._current_there(doubted)
-        self._note_lost(proof, proof.damaged_here & ~mask)
+        self._note_lost(proof, proof.damaged_here & ~mask | self._unsupplied(proof))
 
         def on_read(result: Result) -> None:
             if not self._goes_on(result):

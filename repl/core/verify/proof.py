@@ -38,6 +38,13 @@ class Proof:
         """The units that differ, or that a replica cannot read."""
         return self.differing | self.unreadable_here | self.unreadable_there
 
+    def knows(self, answer: Result) -> int:
+        """Return the blocks whose right digest the replica with this answer has stored."""
+        return sum(
+            (stored_of(answer, block) == self.expected[at : at + STORED_BYTES]) << block
+            for block, at in enumerate(range(0, len(self.expected), STORED_BYTES))
+        )
+
 
 def compare(here: bytes, there: bytes) -> Proof:
     """Compare the digests of the units of two replicas."""
@@ -53,7 +60,7 @@ def compare(here: bytes, there: bytes) -> Proof:
 def judge(here: Result, there: Result, *, is_in_sync: bool) -> Proof:
     """Judge two answers to `Step.EXAMINE`.
 
-    Unless `is_in_sync`, the peer's replica may be older. Its digests then count for nothing.
+    Unless `is_in_sync`, the peer's replica may be older. Its digests then judge only itself.
     """
     proof = compare(here.data, there.data)
     found_here, found_there = stored_form(here.data), stored_form(there.data)
@@ -77,6 +84,8 @@ def judge(here: Result, there: Result, *, is_in_sync: bool) -> Proof:
             proof.damaged_there |= for_there * (theirs not in valid)
             # With it, the damaged node still knows when its peer is away.
             proof.adoptable |= bit * (b"" in each)
+        elif not is_in_sync and stored_of(there, block) not in (b"", theirs):
+            proof.damaged_there |= bit & ~proof.unreadable_there  # it must supply nothing
         proof.expected += min(valid, default=bytes(STORED_BYTES))
     assert not proof.good_here & proof.damaged_here and not proof.good_there & proof.damaged_there
     return proof

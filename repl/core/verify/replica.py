@@ -3,14 +3,19 @@
 A repair changes blocks without a write intent. An intent would start a crash-recovery resync after
 a crash, and that could overwrite the good block with the bad one. None is needed either: an
 interrupted write leaves blocks that differed before, and that are still listed.
+
+A repair restores what a block should hold, so the snapshots share it. Two steps instead change what
+it should hold, and the snapshots save the block first: a resync leaves it out, or an operator keeps
+proven damage in place of a good copy.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 
 from repl.core.model import verify_jobs as jobs
-from repl.core.model.differences import Span
+from repl.core.model.differences import Span, overlapping
 from repl.core.model.verify_jobs import Result
 from repl.core.state.undo import Cause, keep_version
 from repl.core.state.volume_state import VolumeState
@@ -26,7 +31,9 @@ class Replica:
         self.digests = Digests(volume, self._number)
         self._jobs: dict[int, Then] = {}
         #: The spans that are about to be written, or written and not yet durable.
-        self.changing: list[Span] = []
+        self._changing: list[Span] = []
+        #: Those of them that an operator's repair changes. A heal leaves the digests true.
+        self.repairing: list[Span] = []
         #: Whether the next repair of a block is the first of its run.
         self.keeps_version = False
 
@@ -53,13 +60,45 @@ class Replica:
             volume.syncs.request(lambda: then(Result()))
         elif step in (Step.REPAIR, Step.MEND, Step.HEAL):
             self._prepare_write(request, is_valid, then)
+        elif step is Step.SAVE:
+            self._save(request.spans, lambda: then(Result()))
+        elif step is Step.ADOPT and self.digests.is_target:
+            adopt = partial(self.digests.carry_out, request, is_valid, then)
+            self._save(request.spans, lambda: adopt() if is_valid() else then(DECLINED))
         else:
+            if step is Step.ADOPT:
+                self._copy_to_guest_again(
+                    [each for each in request.spans if self._is_damaged(each)]
+                )
             self.digests.carry_out(request, is_valid, then)
+
+    def _save(self, spans: list[Span], then: Callable[[], None]) -> None:
+        """Call `then` when the snapshots no longer read these blocks from the backing."""
+        gate, commits = self._volume.gate, self._volume.commits
+        if not gate.is_on:
+            then()
+            return
+        # No write intent tells of this change, so the change map is stored at once.
+        stored = partial(commits.request, then, with_maps=True)
+        if ticket := max(gate.request(offset, length, False) for offset, length in spans):
+            gate.after(ticket, stored)
+        else:
+            stored()
+
+    def _is_damaged(self, span: Span) -> bool:
+        return bool(overlapping(self._volume.damaged, span[0], sum(span)))
+
+    def _copy_to_guest_again(self, spans: list[Span]) -> None:
+        """No repair reaches a newcomer. Its next connection compares all that it has."""
+        guest = self._volume.guest
+        source = None if guest is None else guest.source
+        if guest is not None and source is not None and any(map(source.may_have_sent, spans)):
+            guest.drop("a repair has changed blocks that it has: the handshake begins anew")
 
     def exempt(self) -> None:
         """Keep the store's samples out of the ranges that are listed, or that a repair changes."""
         listed = [(start, end - start) for start, end, _ in self._volume.listed]
-        self._volume.outbox.add_verify_job(jobs.Exempt([*listed, *self.changing]))
+        self._volume.outbox.add_verify_job(jobs.Exempt([*listed, *self._changing]))
 
     def _mark_for_backups(self, spans: Iterable[Span]) -> None:
         """Count the blocks that this replica supplies as changed here too.
@@ -95,6 +134,7 @@ class Replica:
                 end(DECLINED)
 
         def on_written(result: Result) -> None:
+            self._copy_to_guest_again([] if is_mend else spans)
             volume.syncs.request(lambda: on_durable(result))
 
         def on_durable(result: Result) -> None:
@@ -104,11 +144,15 @@ class Replica:
 
         def end(result: Result) -> None:
             for span in spans:
-                self.changing.remove(span)
+                self._changing.remove(span)
+            for span in repaired:
+                self.repairing.remove(span)
             self.exempt()
             then(result)
 
-        self.changing += spans
+        repaired = spans if request.step is Step.REPAIR else []
+        self._changing += spans
+        self.repairing += repaired
         self.exempt()
         for offset, length in () if is_mend else spans:
             volume.gate.mark_only(offset, length)

@@ -59,6 +59,8 @@ class Step(enum.IntEnum):
     #: Return a bit for each cold extent of a window that has uncovered blocks. `Result.hole_end` is
     #: the next uncovered block behind the window. With `detail`, only sole copies count.
     WANTED = 11
+    #: Have the snapshots save the blocks. It needs `Hello.saves`.
+    SAVE = 12
 
 
 _HASHING = (Step.DIGEST, Step.SCAN, Step.EXAMINE)
@@ -173,7 +175,7 @@ def _is_possible(request: Request) -> bool:
         return False
     if step is Step.ADOPT:
         return len(request.data) == -(-request.length // BLOCK_BYTES) * STORED_BYTES
-    return step is Step.READ or len(request.data) == span_bytes(request.spans)
+    return step in (Step.READ, Step.SAVE) or len(request.data) == span_bytes(request.spans)
 
 
 def send_result(peer: Peer, number: int, result: Result) -> None:

@@ -15,6 +15,7 @@ from repl.core.state.volume_state import VolumeState
 from repl.core.verify import pieces
 from repl.core.verify.pair import Pair
 from repl.core.verify.pieces import Aim, Outcome, Pieces
+from repl.core.verify.requests import span_bytes
 
 
 @dataclass(slots=True)
@@ -69,6 +70,30 @@ class Urgent:
                 then(outcome.is_readable_here)
 
         check_next(Outcome(is_readable_here=True))
+
+    def list_unreadable(self, offset: int, length: int, then: Callable[[], None]) -> None:
+        """List as lost the blocks of a range that no replica can supply. `then` may run at once.
+
+        Nothing is listed of a piece without any readable block, because the whole disk may be gone.
+        """
+        start, end = offset - offset % pieces.PIECE_BYTES, offset + length
+        left = self._pieces_of([(start, end + -end % pieces.PIECE_BYTES - start)])
+
+        def on_checked(outcome: Outcome) -> None:
+            seen = outcome.seen
+            if seen is None or span_bytes(outcome.lost) == seen.end - seen.start:
+                left.clear()
+            elif outcome.lost:
+                self._on_seen(seen)
+            check_next()
+
+        def check_next() -> None:
+            if left:
+                self._check(left.pop(), Aim(), on_checked, waits=True)
+            else:
+                then()
+
+        check_next()
 
     def fetch(self, spans: list[Span], then: Callable[[Fetched], None]) -> None:
         """Get the current content of blocks that may be damaged here. `then` may run at once."""

@@ -15,6 +15,7 @@ from typing import Any
 from repl.core.handshake.decision import Action
 from repl.core.model import findings as stored_form
 from repl.core.model.damage import Seen
+from repl.core.model.differences import union
 from repl.core.model.findings import Findings, Run, merge
 from repl.core.model.progress import Progress
 from repl.core.model.states import AGREED
@@ -342,6 +343,8 @@ class Verification:
         """Guard the differences against resyncs. Known damage must not refute the backing."""
         volume = self._volume
         volume.damaged = findings.damage_of(volume.record.node_id).ranges
+        if (findings.differences, findings.damage) != self._listed or not findings.damage:
+            self.digests.guard(union(*(each.ranges for each in findings.damage)))
         if (findings.differences, findings.damage) != self._listed:
             volume.listed, self._listed = findings.ranges, (findings.differences, findings.damage)
             for start, end, _ in volume.listed:

@@ -30,7 +30,7 @@ from repl.core.model.record import (
 from repl.store.metadata.record_json import FormatError, from_json, to_json
 from repl.store.stamp import Stamp
 
-FORMAT_VERSION = 9
+FORMAT_VERSION = 10
 #: Older versions are read too; see `_migrate`.
 FORMAT_VERSION_MIN = 1
 #: The size of a sampled piece. It divides every extent size, so one write intent covers a piece.
@@ -287,6 +287,8 @@ def _migrate(fields: Any, version: int) -> None:
         _add_to_each(record.get("lineage"), {"holder": "", "holder_number": 0})
     if version < 9 and isinstance(record := fields.get("facts"), dict):
         _add_to_each(record.get("lineage"), {"line": to_json(FIRST_LINE), "followed": ""})
+    if version < 10 and isinstance(record := fields.get("facts"), dict):
+        record["guarded"] = []
 
 
 def _add_to_each(objects: Any, keys: dict[str, Any]) -> None:

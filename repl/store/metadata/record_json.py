@@ -20,6 +20,7 @@ from repl.core.model.record import VolumeRecord
 INTEGER_MAX = (1 << 63) - 1
 
 Record = TypeVar("Record")
+_PLAIN = (int, str, bool)
 
 
 class FormatError(ValueError):
@@ -28,14 +29,15 @@ class FormatError(ValueError):
 
 def to_json(value: Any) -> Any:
     """Return the JSON form of a record (a dataclass of bool, int, str, enum, tuple, record)."""
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return {
-            field.name: to_json(getattr(value, field.name)) for field in dataclasses.fields(value)
-        }
-    if isinstance(value, enum.Enum):
-        return value.value
+    kind = type(value)
+    if kind in _PLAIN:
+        return value
     if isinstance(value, tuple):
         return [to_json(item) for item in value]
+    if isinstance(value, enum.Enum):
+        return value.value
+    if dataclasses.is_dataclass(kind):
+        return {name: to_json(getattr(value, name)) for name in _hints(kind)}
     return value
 
 
@@ -75,7 +77,12 @@ def _decode_record(kind: Any, value: Any, where: str) -> Any:
     if value.keys() != hints.keys():
         odd = ", ".join(sorted(value.keys() ^ hints.keys()))
         raise FormatError(f"{where} has missing or unknown fields: {odd}")
-    fields = {name: _decode(hints[name], value[name], f"{where}.{name}") for name in hints}
+    fields = dict(value)
+    for name, hint in hints.items():
+        # Each commit reads its record back, and most fields need no more than this.
+        item = value[name]
+        if type(item) is not hint or (hint is int and not 0 <= item <= INTEGER_MAX):
+            fields[name] = _decode(hint, item, f"{where}.{name}")
     if kind is Generation:
         _check_generation(fields, where)
     if kind is VolumeRecord:
@@ -100,6 +107,9 @@ def _check_generation(fields: dict[str, Any], where: str) -> None:
 def _check_record(fields: dict[str, Any], where: str) -> None:
     if fields["node_id"] == 0 or fields["size_bytes"] == 0:
         raise FormatError(f"{where} has a node id or a size of 0")
+    guarded = fields["guarded"]
+    if len(guarded) % 2 or list(guarded) != sorted(guarded):
+        raise FormatError(f"{where}.guarded is not a list of ascending ranges")
     names = [peer.name for peer in fields["peers"]]
     if "" in names or len(set(names)) != len(names):
         raise FormatError(f"{where}.peers has an empty or a repeated name")

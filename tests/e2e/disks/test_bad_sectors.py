@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import random
 
 import pytest
@@ -58,16 +59,43 @@ def test_crash_recovery_rewrites_what_its_target_cannot_read(faulty: Faulty) -> 
 
 
 @pytest.mark.slow
-@in_modes("reason", ("direct", "too many"), ("writeback", "no peer"))
-def test_replica_still_fails(faulty: Faulty, reason: str) -> None:
+@in_modes("is_newer", ("direct", True), ("writeback", False))
+def test_bad_sector_of_the_only_replica_costs_one_block(faulty: Faulty, is_newer: bool) -> None:
+    pair, disk = faulty
+    pair.alpha.promote()
+    handle, data = libnbd.load().NBD(), random.randbytes(MIB)
+    handle.connect_uri(pair.alpha.uri())
+    handle.pwrite(data, 0)
+    handle.flush()
+    pair.beta.stop()
+    if is_newer:
+        handle.pwrite(data := random.randbytes(MIB), 0)
+    handle.flush()
+    disk.spoil(range(8192, 8192 + 512))
+    with pytest.raises(libnbd.load().Error) as failure:
+        handle.pread(4096, 8192)
+    assert failure.value.errnum == errno.EIO
+    assert handle.pread(4096, 512 << 10) == data[512 << 10 :][:4096]
+    pair.beta.start()
+    pair.wait_in_sync()
+    if is_newer:
+        # The peer's block is older, and must not take the place of the lost one.
+        with pytest.raises(libnbd.load().Error):
+            handle.pread(4096, 8192)
+        handle.pwrite(data[8192:][:4096], 8192)
+    assert handle.pread(MIB, 0) == data
+    handle.flush()
+    pair.assert_copies_equal()
+
+
+@pytest.mark.slow
+def test_too_many_bad_sectors_fail_the_replica(faulty: Faulty) -> None:
     pair, disk = faulty
     pair.alpha.promote()
     handle = libnbd.load().NBD()
     handle.connect_uri(pair.alpha.uri())
     handle.pwrite(b"x" * 4096, 0)
-    if reason == "no peer":
-        pair.beta.stop()
-    for _ in range(ERRORS_MAX if reason == "too many" else 0):
+    for _ in range(ERRORS_MAX):
         disk.spoil(range(512))
         assert handle.pread(4096, 0) == b"x" * 4096
     disk.spoil(range(512))

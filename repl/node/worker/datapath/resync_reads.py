@@ -14,8 +14,8 @@ from typing import Final, Protocol, cast
 
 from nbdserver.buffers import ByteBudget, Chunk, ChunkPool
 from nbdserver.disk.queue import DiskQueue, Io
-from repl.core.model.coverage import Cover, Coverage
-from repl.core.model.differences import Span
+from repl.core.model.coverage import Cover, Coverage, mask_of, spans_of
+from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.outbox import CopyJob
 from repl.core.model.record import Bitmaps
 from repl.link.framed_socket import Owner
@@ -53,6 +53,8 @@ class Core(Protocol):
     def maps(self) -> Bitmaps: ...
     @property
     def coverage(self) -> Coverage: ...
+    def has_damage(self, offset: int, length: int) -> bool: ...
+
     def chunk_damaged(self, peer: str, number: int, data: bytes, spans: list[Span]) -> None: ...
     def chunk_read(self, peer: str, number: int, hole_end: int, digests: bytes | None) -> None: ...
     def mend_chunk(self, peer: str, number: int) -> bool: ...
@@ -87,10 +89,11 @@ class ResyncReader:
             coverage = self._volume.coverage
             cover = coverage.cover(offset, length) if coverage.is_on else None
             is_plain = not digest and start <= offset < end and not (cover and cover.covered)
-            if not is_plain or (owner := self._pool.take(length)) is None:
+            is_listed = self._volume.has_damage(offset, length)
+            if is_listed or not is_plain or (owner := self._pool.take(length)) is None:
                 # Looking for holes and computing digests are left to a thread.
                 block_bytes = 1 << self._volume.maps.remaining.block_shift if digest else 0
-                work = partial(self._read_chunk, offset, length, block_bytes, cover)
+                work = partial(self._read_chunk, offset, length, block_bytes, cover, is_listed)
                 self._disk.call(offset, length, work, self._on_found, (peer, number), changes=False)
             elif not self._read_cached(peer, number, offset, length, owner):
                 data = owner.view[:length]
@@ -163,9 +166,12 @@ class ResyncReader:
         return data
 
     def _read_chunk(
-        self, offset: int, length: int, block_bytes: int, cover: Cover | None
+        self, offset: int, length: int, block_bytes: int, cover: Cover | None, is_listed: bool
     ) -> _Found:
-        """Read a chunk, or find that it is a hole. With `block_bytes`, hash it. In a thread."""
+        """Read a chunk, or find that it is a hole. With `block_bytes`, hash it. In a thread.
+
+        In a chunk with listed damage, an unreadable block counts as damaged.
+        """
         data = self._backing.next_data(offset)
         hole_end = self._backing.size_bytes if data is None else data[0]
         if data is None or hole_end >= offset + length:
@@ -176,15 +182,32 @@ class ResyncReader:
                 return _Found(0, bytearray(length), damaged=damaged)
             return _Found(min(hole_end, cover.untabled_end))
         buffer = bytearray(length)
-        self._backing.preadv([buffer], offset)
+        unreadable = self._read_into(buffer, offset, is_listed)
         self._backing.refuse_if_cut_short()
-        if cover and cover.covered and (damaged := self._expected(cover).damaged(buffer)):
+        damaged = self._expected(cover).damaged(buffer) if cover and cover.covered else []
+        if damaged := spans_of(offset, length, mask_of(offset, damaged + unreadable)):
             # The check that follows reads the disk. If only the cache is wrong, so does the retry.
             os.posix_fadvise(self._backing.fileno(), offset, length, os.POSIX_FADV_DONTNEED)
             return _Found(0, buffer, damaged=damaged)
         if block_bytes:
             return _Found(0, digests=digests_of(buffer, block_bytes))
         return _Found(0, buffer, data=data)
+
+    def _read_into(self, buffer: bytearray, offset: int, is_listed: bool) -> list[Span]:
+        """Fill the buffer. With `is_listed`, return the bad blocks instead of raising OSError."""
+        if not is_listed:
+            self._backing.preadv([buffer], offset)
+            return []
+        unreadable: list[Span] = []
+        for at in range(0, len(buffer), BLOCK_BYTES):
+            block = memoryview(buffer)[at : at + BLOCK_BYTES]
+            try:
+                self._backing.preadv([block], offset + at)
+            except OSError as error:
+                if not is_bad_sector(error):
+                    raise
+                unreadable.append((offset + at, len(block)))
+        return unreadable
 
     def _on_found(self, io: Io) -> None:
         peer, number = cast("tuple[str, int]", io.context)
