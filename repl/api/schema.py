@@ -313,6 +313,9 @@ class SnapshotsStatus(TypedDict):
     lacking_there: Annotated[int | None, "How many only this node holds; null without a peer."]
     fetching: Annotated[str | None, "The one that this node is copying from its peer."]
     damaged: Annotated[int, "In how many a read has failed on this node."]
+    doubted: NotRequired[
+        Annotated[int, "How many this node has yet to compare with its peer's, or to replace."]
+    ]
     loss: Annotated[ProblemStatus | None, "Why this node has lately given some up."]
     has_image: Annotated[bool, "Whether a resync target keeps its last whole image."]
     rollback: Annotated[RollbackStatus | None, "The rollback that is under way."]
@@ -366,6 +369,7 @@ class SnapshotEntry(TypedDict):
     size_bytes: Annotated[int, "The volume's size then."]
     nodes: Annotated[list[str], "The nodes that hold it. A peer counts only while it is connected."]
     damaged: Annotated[bool, "Whether a read of it has failed on this node."]
+    doubted: NotRequired[Annotated[bool, "Whether this node has yet to compare or replace it."]]
     used_bytes: Annotated[int | None, "The space that it takes on this node."]
     freed_bytes: Annotated[int | None, "What deleting it would free there."]
 

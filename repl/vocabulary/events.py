@@ -188,6 +188,7 @@ EVENTS: dict[str, tuple[str, str]] = {
     "SNAPSHOT_DAMAGED": (ERROR, "A part of a snapshot cannot be read on this node."),
     "SNAPSHOT_SPACE_LOW": (WARNING, "The snapshots take 80 % of the space that they may have."),
     "SNAPSHOT_GIVEN_UP": (ERROR, "This node has given up a snapshot, for room or after damage."),
+    "SNAPSHOT_GONE": (ERROR, "The only copy of a snapshot was on a replica that was replaced."),
     "SNAPSHOTS_LOST": (ERROR, "This node has given up all snapshots and bookmarks of a volume."),
     "SNAPSHOT_PROGRAM_FAILED": (WARNING, "The program `snapshot_after` has failed."),
     "SCHEDULE_FAILED": (WARNING, "The schedule could not take or delete a snapshot."),

@@ -42,6 +42,8 @@ TEMPLATES = {
     "snapshot-not-stored": "{node} cannot store it: {error} → see that snapshot_dir exists and "
     "has room; or " + _MAKE_ROOM,
     "snapshot-not-sent": "{peer} cannot read it",
+    "copies-differ": "it differs from the copy on {peer}, and neither node could prove its disk "
+    "after a crash",
     "cut-missed": "it is not in sync",
     "rollback-on-primary": "{node} is not primary → run the command on the primary, or first: "
     "replctl promote {volume}",
@@ -93,6 +95,8 @@ TEMPLATES = {
     "SNAPSHOT_SPACE_LOW": "the snapshots take {used_bytes:size} of {limit_bytes:size} on {node}. "
     "At the limit, the oldest is given up → " + _MAKE_ROOM,
     "SNAPSHOT_GIVEN_UP": "{node} has given up snapshot {name}: {why} → " + _MAKE_ROOM,
+    "SNAPSHOT_GONE": "snapshot {name} is lost: only the replica that was replaced had it → take a "
+    "new one: replctl snapshot create {volume} NAME",
     "SNAPSHOTS_LOST": "{node} has given up all snapshots of {volume}: {why} → " + _LOOK_AT_DISK,
     "RESYNC_IMAGE_LOST": "{node} has no whole image until its resync ends: {why}",
     "ROLLBACK_STARTED": "{volume} is being rolled back to {name}. Its present data is kept as "
@@ -126,6 +130,7 @@ REMEDIES = {
     "SNAPSHOT_DAMAGED": "Check the disks of `snapshot_dir` and of the backing. " + _FETCHED,
     "SNAPSHOT_SPACE_LOW": _ROOM_REMEDY,
     "SNAPSHOT_GIVEN_UP": f"{_ROOM_REMEDY} {_FETCHED}",
+    "SNAPSHOT_GONE": "Take a new snapshot. A backup may still have the old data.",
     "SNAPSHOTS_LOST": "Repair the disk that the message names. " + _FETCHED,
     "SNAPSHOT_PROGRAM_FAILED": "Check that the application has left the state that "
     "`snapshot_before` put it in.",

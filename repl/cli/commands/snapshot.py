@@ -70,7 +70,8 @@ def list_(session: Session, volume: str) -> None:
 
 
 def _row(each: dict[str, Any]) -> tuple[str, ...]:
-    nodes = ", ".join(each["nodes"]) + ("; damaged on this node" if each["damaged"] else "")
+    flaw = "damaged" if each["damaged"] else "doubted" if each.get("doubted") else ""
+    nodes = ", ".join(each["nodes"]) + (f"; {flaw} on this node" if flaw else "")
     sizes = (each["used_bytes"], each["freed_bytes"])
     shown = ("-" if size is None else format_size(size) for size in sizes)
     return each["name"], format_time(each["made_at_s"]), nodes, *shown

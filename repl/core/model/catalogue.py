@@ -88,7 +88,7 @@ class Catalogue:
     snapshots: tuple[Snapshot, ...] = ()
     links: tuple[Link, ...] = ()
     bookmarks: tuple[Bookmark, ...] = ()
-    #: The ids of the snapshots that are to be replaced by the peer's, if it has them.
+    #: The ids of the snapshots that are to be compared with the peer's, or replaced by them.
     doubted: tuple[int, ...] = ()
     #: The ids of the snapshots that were deleted on purpose, oldest first.
     deleted: tuple[int, ...] = ()
@@ -231,9 +231,10 @@ class Catalogue:
         marks = tuple(replace(each, snapshot=rename(each.snapshot)) for each in self.bookmarks)
         return replace(self, snapshots=tuple(map(rename, self.snapshots)), bookmarks=marks)
 
-    def with_doubted(self, ids: Iterable[int]) -> Catalogue:
+    def with_doubted(self, ids: Iterable[int], trusted: Iterable[int] = ()) -> Catalogue:
         held = {each.id for each in self.snapshots}
-        return replace(self, doubted=tuple(sorted({*self.doubted, *ids} & held)))
+        doubted = set(self.doubted).difference(trusted).union(ids)
+        return replace(self, doubted=tuple(sorted(doubted & held)))
 
 
 def _path(bases: dict[int, int], first: int) -> list[int]:

@@ -61,6 +61,8 @@ class Edit:
     doubted: frozenset[int]
     deleted: tuple[int, ...]
     renamed: tuple[tuple[int, str], ...]
+    #: The snapshots that are no longer doubted.
+    trusted: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,11 +100,25 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Lend:
-    """Read a range of a snapshot for the peer, which checks it."""
+    """Read a range of a snapshot for the peer."""
 
     snapshot_id: int
     offset: int
     length: int
+    #: As for `Send`.
+    covers: tuple[Cover, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Sum:
+    """Hash the next blocks, from `cursor` on, in which a snapshot differs from another.
+
+    The XOR of all steps' payloads depends only on the content of the two.
+    """
+
+    snapshot_id: int
+    base_id: int
+    cursor: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +146,7 @@ class Measure:
 
 
 #: These only read, and may run beside the others.
-Read = Send | Lend | Check | Restore | Measure
+Read = Send | Lend | Sum | Check | Restore | Measure
 Work = Load | Purge | Cut | Save | Edit | Tidy | Receive | Read
 
 
@@ -174,6 +190,6 @@ class Result:
     unsaved: tuple[Span, ...] = ()
     #: (request, offset, length, whether it zeroes). The core submits each like a client's.
     writes: tuple[tuple[Hashable, int, int, bool], ...] = ()
-    #: Where the next `Send`, `Check` or `Restore` goes on; None at the end.
+    #: Where the next `Send`, `Sum`, `Check` or `Restore` goes on; None at the end.
     cursor: int | None = None
     count_bytes: int = 0

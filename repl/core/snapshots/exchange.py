@@ -3,17 +3,21 @@
 A node never drops a snapshot because its peer lacks it. It drops one that either node lists as
 deleted, and fetches the others. A fetch copies the blocks in which a snapshot differs from a newer
 one that both hold. If there is none, the nodes first take an **anchor**.
+
+A node that doubts its copy first compares it with the peer's. Equal copies end the doubt, also one
+that both nodes share.
 """
 
 from __future__ import annotations
 
 import enum
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
 from repl.core import wire
 from repl.core.model import snapshot_jobs as jobs
-from repl.core.model.catalogue import ANCHOR, DELETED_MAX, IMAGE, Snapshot
+from repl.core.model.catalogue import ANCHOR, BACKUP, DELETED_MAX, IMAGE, Snapshot
 from repl.core.model.snapshot_jobs import Result
 from repl.core.model.states import AGREED, Phase
 from repl.core.snapshots.keeper import Keeper
@@ -50,7 +54,7 @@ class Exchange:
         self.peer: Peer | None = next(iter(volume.peers.values()), None)
         #: The last listing of the peer. It is current only while `is_current`.
         self.theirs = Listing()
-        self._heard_on = 0
+        self._heard_on = self._heard_from = 0
         self.their_room_bytes = 0
         #: The peer's last HELLO was from a release without snapshots.
         self.is_peer_old = False
@@ -60,6 +64,10 @@ class Exchange:
         self.damaged: set[int] = set()
         #: Those of them that only a verify has found. They stay until a heal.
         self._only_listed: set[int] = set()
+        #: The ids of the doubted snapshots that no comparison has shown to equal the peer's.
+        self._unequal: set[int] = set()
+        #: Whether the catalogue has yet to doubt all snapshots.
+        self._doubts_all = False
         #: The id of the last verify for which this node has checked its snapshots.
         self.checked = 0
         self._deleted: tuple[int, ...] = ()
@@ -70,7 +78,7 @@ class Exchange:
         self.fetched: Snapshot | None = None
         #: The number of the last SNAPSHOT_ASK, and those that wait for their answers.
         self._asks = 0
-        self._asked: dict[int, Awaited[Frame]] = {}
+        self._asked: dict[int, Awaited[Result]] = {}
         self._sends = 0
         self._retry_at_s, self._retry_s = 0.0, RETRY_S
         self._losses = 0
@@ -162,6 +170,9 @@ class Exchange:
 
     def replace_damaged(self) -> None:
         """Have the peer's snapshots replace all that are damaged here."""
+        # Damage of a backing can make a comparison fail, and the heal may have ended that.
+        self.damaged -= self._unequal & self._only_listed
+        self._unequal.clear()
         self._only_listed.clear()
         self.retry_now()
 
@@ -170,11 +181,26 @@ class Exchange:
         self._asked.clear()
         self.is_peer_old = not peer.their_hello.snapshots
         self.retry_now()
+        self._forget_other_replica(peer)
+        if self._volume.record.fresh:
+            # A newcomer's snapshots may share blocks that a repair has changed since their fetch.
+            self._doubts_all = True
+
+    def _forget_other_replica(self, peer: Peer) -> None:
+        """Report the snapshots that only a replica held which the peer has replaced."""
+        if self._heard_from not in (0, peer.node_id):
+            catalogue = self._keeper.catalogue
+            for each in self.known(also_stale=True):
+                if catalogue.find(each.id) is None and each.kind != BACKUP:
+                    self._keeper.on_lost_elsewhere(each)
+            self.theirs, self._heard_from = replace(self.theirs, snapshots=()), 0
 
     def on_peer_changed(self, peer: Peer) -> None:
         """Keep the snapshots alike with another node from now on."""
+        self._forget_other_replica(peer)
         self.peer, self.is_peer_old = peer, False
         is_heard = self._guest_heard_on == peer.connection_number
+        self._heard_from = peer.node_id if is_heard else 0
         self.theirs = self._guests if is_heard else Listing()
         self._heard_on, self.their_room_bytes = self._guest_heard_on, self._guest_room_bytes
         self._guest_heard_on = 0
@@ -194,10 +220,11 @@ class Exchange:
         self.their_room_bytes = room_bytes
         if "snapshots" in body and peer.phase in AGREED:
             self.theirs, self._heard_on = listing_from(body), peer.connection_number
+            self._heard_from = peer.node_id
             self._volume.outbox.changed = True
 
     def on_ask(self, peer: Peer, number: int, cursor: int, fields: Fields) -> None:
-        """Handle SNAPSHOT_ASK: send the next blocks of a snapshot, or one range of it."""
+        """Handle SNAPSHOT_ASK: send the next blocks of a snapshot, their sum, or one range."""
         ids = fields.number("id"), fields.number("base")
         catalogue = self._keeper.catalogue
         # Only a node without any copy asks for a doubted one. A newcomer waits for a better one.
@@ -205,7 +232,10 @@ class Exchange:
         unfit = {ids[1], *(better if peer.is_guest and self.is_current else ())}
         is_held = all(map(catalogue.find, ids)) and not unfit.intersection(ids, catalogue.doubted)
 
-        work: jobs.Send | jobs.Lend = jobs.Send(*ids, cursor, wire.PAYLOAD_BYTES_MAX)
+        work: jobs.Send | jobs.Lend | jobs.Sum = jobs.Send(*ids, cursor, wire.PAYLOAD_BYTES_MAX)
+        if fields.has("sum_against"):
+            work = jobs.Sum(ids[0], fields.number("sum_against"), cursor)
+            is_held = bool(catalogue.find(ids[0])) and work.base_id not in catalogue.doubted
         if fields.has("length"):
             work = jobs.Lend(ids[0], cursor, fields.number("length"))
             is_held = bool(catalogue.find(ids[0])) and work.length <= wire.PAYLOAD_BYTES_MAX
@@ -213,7 +243,7 @@ class Exchange:
         def read_again_if_unchecked(result: Result) -> None:
             spans = () if result.error else result.unsaved
             covers = [c for span in spans for c in self._volume.coverage.covers_of_unsaved(*span)]
-            if covers and isinstance(work, jobs.Send):
+            if covers and not isinstance(work, jobs.Sum):
                 self._keeper.submit(replace(work, covers=tuple(covers)), read)
             else:
                 read(result)
@@ -224,6 +254,8 @@ class Exchange:
                 self._urgent.fetch(list(result.unsaved), lambda _fetched: None)  # that lists it
             if result.is_damaged:
                 self.on_damage(ids[0], result.error)
+            for damage in result.damaged:
+                self.on_damage(*damage)
             flags = Answer.MORE if result.cursor is not None else Answer.LAST
             flags = Answer.FAILED if result.error else flags
             if peer.connection_number == connection:
@@ -238,7 +270,7 @@ class Exchange:
         else:
             read(Result(error="not held"))
 
-    def ask(self, cursor: int, body: dict[str, int]) -> Awaited[Frame]:
+    def ask(self, cursor: int, body: dict[str, int]) -> Awaited[Result]:
         """Send SNAPSHOT_ASK. The answer never comes if the connection ends."""
         assert self.peer is not None
         self._asks += 1
@@ -248,12 +280,13 @@ class Exchange:
 
     def on_data(self, frame: Frame) -> None:
         """Handle SNAPSHOT_DATA. Raises `PeerError`."""
-        kind, number, cursor, _length, _generation, flags, payload = frame
+        _kind, number, cursor, _length, _generation, flags, payload = frame
         if number > self._asks or flags > Answer.FAILED:
             raise PeerError("SNAPSHOT_DATA: it answers no request")
         if (answer := self._asked.pop(number, None)) is not None:
             data = bytes(payload)  # type: ignore[call-overload]
-            answer.set((kind, number, cursor, 0, 0, flags, data))
+            error, is_last = "failed" if flags == Answer.FAILED else "", flags == Answer.LAST
+            answer.set(Result(error=error, payload=data, cursor=None if is_last else cursor))
 
     # Each turn in which something may have changed.
 
@@ -270,6 +303,7 @@ class Exchange:
         if keeper.is_loading:
             return
         if not keeper.is_busy and not is_cutting:
+            self._doubts_all &= keeper.has_area
             self._start_fetch()
             self._edit()
         self._tell()
@@ -279,7 +313,11 @@ class Exchange:
         if not set(catalogue.deleted) <= set(self._deleted) and len(self._deleted) < DELETED_MAX:
             self._deleted, newer = catalogue.deleted, self._deleted
             self._remember_deleted(newer)
-        self.damaged &= {each.id for each in catalogue.snapshots}
+        held = {each.id for each in catalogue.snapshots}
+        self.damaged &= held
+        self._unequal.intersection_update(catalogue.doubted)
+        if held <= set(catalogue.doubted) and not self._fetch.is_running:
+            self._doubts_all = False
         if not keeper.has_area or keeper.is_running(jobs.Edit):
             return
         deleted, unnamed = {*self._deleted, *self.theirs.deleted}, {volume.image_id}
@@ -297,7 +335,8 @@ class Exchange:
         assert all(each.id != target_id for each in dropped), "rollback rule: its target is dropped"
         # The peer tells of a deletion before it has stored it, so a crash can make it forget.
         self._remember_deleted(tuple(each.id for each in dropped if each.id in deleted))
-        doubted = self.damaged - self._only_listed - set(catalogue.doubted)
+        suspect = held if self._doubts_all else self.damaged - self._only_listed
+        doubted = suspect.difference(catalogue.doubted)
         renamed = self._renamed(deleted)
         if not (dropped or doubted or renamed or self._deleted != catalogue.deleted):
             return
@@ -333,9 +372,10 @@ class Exchange:
 
     def _tell_one(self, peer: Peer, before: tuple[int, Listing, int]) -> tuple[int, Listing, int]:
         keeper, catalogue = self._keeper, self._keeper.catalogue
+        all_ids = tuple(each.id for each in catalogue.snapshots)
         mine = Listing(
             tuple(each for each in catalogue.snapshots if each.kind != IMAGE)[-LISTED_MAX:],
-            catalogue.doubted[-LISTED_MAX:],
+            (all_ids if self._doubts_all else catalogue.doubted)[-LISTED_MAX:],
             self._deleted,
             self.in_use,
             keeper.is_fetching,
@@ -355,16 +395,18 @@ class Exchange:
     # Fetching.
 
     def _start_fetch(self) -> None:
-        if self._fetch.is_running:
+        if self._fetch.is_running or self._doubts_all:
             return
-        keeper, wanted = self._keeper, self._wanted()
+        keeper, doubted = self._keeper, self._comparable()
+        wanted = doubted or self._wanted()
         keeper.is_fetching, self.needs_anchor = wanted is not None, False
         if wanted is None:
             return
+        unfit = {*keeper.catalogue.doubted, *self.theirs.doubted, *self.damaged}
         for base in self._clean(keeper.catalogue.snapshots):
             is_newer = base.rank > wanted.rank and base.size_bytes >= wanted.size_bytes
-            if is_newer and base.id not in keeper.catalogue.doubted and self._is_offered(base):
-                self._fetch.start(self._copy(wanted, base))
+            if is_newer and base.id not in unfit and self._is_offered(base):
+                self._fetch.start((self._compare if doubted else self._copy)(wanted, base))
                 self._fetch.advance()
                 return
         self.needs_anchor = True
@@ -372,29 +414,93 @@ class Exchange:
     def _clean(self, snapshots: tuple[Snapshot, ...]) -> list[Snapshot]:
         """Return those that are not deleted, and whose copy on the peer is worth having.
 
-        One that the peer doubts is better than none, unless it is known to be damaged.
+        One that the peer doubts is better than none or a damaged one, unless it is damaged too.
         """
         theirs, catalogue = self.theirs, self._keeper.catalogue
-        poor = {each for each in theirs.doubted if each in theirs.damaged or catalogue.find(each)}
+        usable = {each.id for each in catalogue.snapshots} - (self.damaged - self._unequal)
+        poor = {each for each in theirs.doubted if each in theirs.damaged or each in usable}
         unwanted = poor | {*self._deleted, *theirs.deleted} - {self._keeper.pinned_id}
         return [each for each in snapshots if each.id not in unwanted]
 
     def _is_offered(self, snapshot: Snapshot) -> bool:
         return any(each.id == snapshot.id for each in self.theirs.snapshots)
 
+    def _may_fetch(self) -> bool:
+        volume, keeper = self._volume, self._keeper
+        if self.peer is None or not self.is_current:
+            return False
+        if not (self.peer.is_established or self.theirs.is_for_newcomer):
+            return False
+        is_able = bool(keeper.bytes_max) and not (volume.failed or keeper.is_stuck)
+        return is_able and volume.now >= self._retry_at_s
+
+    def _comparable(self) -> Snapshot | None:
+        """Return the newest doubted snapshot that the peer holds, unless a copy is damaged."""
+        catalogue = self._keeper.catalogue
+        if not (catalogue.doubted and self._may_fetch()):
+            return None
+        left_out = {*self.damaged, *self.theirs.damaged, *self._unequal}
+        ids = set(catalogue.doubted).difference(left_out, self._deleted, self.theirs.deleted)
+        found = (each for each in reversed(catalogue.snapshots) if each.id in ids and each.name)
+        return next(filter(self._is_offered, found), None)
+
+    def _compare(self, snapshot: Snapshot, base: Snapshot) -> Steps:
+        """End the doubt if the peer's copy is equal. Otherwise a fetch replaces this one."""
+        keeper, peer = self._keeper, self.peer
+        assert peer is not None
+        connection = peer.connection_number
+
+        def is_pointless() -> bool:
+            both = (snapshot, base)
+            is_held = all(keeper.catalogue.find(e.id) and self._is_offered(e) for e in both)
+            return peer.connection_number != connection or not is_held
+
+        difference: Awaited[int] = Awaited()
+        yield from self._sum_both(snapshot, base, is_pointless, difference)
+        # The catalogue must not change between a cut and its commit.
+        yield lambda: not keeper.is_busy
+        if is_pointless():
+            return
+        if difference() and not difference.value:
+            edited: Awaited[Result] = Awaited()
+            none, trusted = frozenset[int](), frozenset({snapshot.id})
+            keeper.submit(jobs.Edit(none, none, keeper.catalogue.deleted, (), trusted), edited.set)
+            yield edited
+        elif snapshot.id not in self.theirs.doubted:
+            self._unequal.add(snapshot.id)
+        elif difference():
+            self._unequal.add(snapshot.id)
+            self.on_damage(snapshot.id, peer.reason("copies-differ").why, replaces=False)
+        else:
+            self._wait()
+
+    def _sum_both(
+        self, snapshot: Snapshot, base: Snapshot, is_over: Callable[[], bool], total: Awaited[int]
+    ) -> Steps:
+        """Set `total` to the XOR of both nodes' sums, unless a step fails."""
+        volume, difference = self._volume, 0
+        # A release that does not know `sum_against` holds no snapshot 0, and so refuses.
+        body = {"id": snapshot.id, "base": 0, "sum_against": base.id}
+        for is_remote in (False, True):
+            cursor: int | None = 0
+            while cursor is not None:
+                step = self.ask(cursor, body) if is_remote else Awaited[Result]()
+                if not is_remote:
+                    self._keeper.submit(jobs.Sum(snapshot.id, base.id, cursor), step.set)
+                until_s = volume.now + ANSWER_S
+                yield lambda: step() or is_over() or volume.now > until_s  # noqa: B023
+                for damage in step.value.damaged if step() else ():
+                    self.on_damage(*damage)
+                if is_over() or not step() or step.value.error:
+                    return
+                difference ^= int.from_bytes(step.value.payload)
+                cursor = step.value.cursor
+        total.set(difference)
+
     def _wanted(self) -> Snapshot | None:
         """Return the snapshot to fetch next: the target of a rollback, or else the newest."""
         volume, keeper, catalogue = self._volume, self._keeper, self._keeper.catalogue
-        if self.peer is None or not self.is_current:
-            return None
-        if not (self.peer.is_established or self.theirs.is_for_newcomer):
-            return None
-        if (
-            volume.failed
-            or not keeper.bytes_max
-            or keeper.is_stuck
-            or volume.now < self._retry_at_s
-        ):
+        if not self._may_fetch():
             return None
         ids = {each.name: each.id for each in catalogue.snapshots}
         good = {each.id for each in catalogue.snapshots} - set(catalogue.doubted)
@@ -443,13 +549,12 @@ class Exchange:
             yield lambda: not self._keeper.is_busy
             if is_pointless():
                 break
-            if not answer() or answer.value[5] == Answer.FAILED:
+            if not answer() or answer.value.error:
                 error.set(peer.reason("snapshot-not-sent").why)
                 return
-            _kind, _number, cursor, _length, _generation, flags, payload = answer.value
-            assert isinstance(payload, bytes)
             stored: Awaited[Result] = Awaited()
-            is_last = flags == Answer.LAST
+            payload, cursor = answer.value.payload, answer.value.cursor or 0
+            is_last = answer.value.cursor is None
             # The peer may have renamed it meanwhile.
             name = next(each.name for each in self.theirs.snapshots if each.id == snapshot.id)
             work = jobs.Receive(replace(snapshot, name=name), base.id, payload, is_first, is_last)

@@ -196,6 +196,11 @@ class Keeper:
         self.last_loss = cause
         self.losses += 1
 
+    def on_lost_elsewhere(self, snapshot: Snapshot) -> None:
+        """Record that the only copy of a snapshot has gone with the peer's former replica."""
+        self._note_loss(self._volume.reason("SNAPSHOT_GONE", name=snapshot.name))
+        self._volume.emit("SNAPSHOT_GONE", name=snapshot.name)
+
     def forget_loss(self) -> None:
         """End the warning, because this node has fetched all that its peer has."""
         self.last_loss = None

@@ -234,6 +234,7 @@ class Snapshots:
                 "size_bytes": each.size_bytes,
                 "nodes": sorted(node for node, ids in holders if each.id in ids),
                 "damaged": each.id in exchange.damaged,
+                "doubted": each.id in self.keeper.catalogue.doubted,
             }
             for each in exchange.known()
         ]
@@ -269,6 +270,7 @@ class Snapshots:
             else None,
             "fetching": None if exchange.fetched is None else exchange.fetched.name,
             "damaged": sum(each.id in exchange.damaged for each in known),
+            "doubted": sum(each.id in keeper.catalogue.doubted for each in known),
             "loss": problem_status(keeper.last_loss),
             "has_image": bool(self._volume.image_id),
             "rollback": self.rollback.status(),

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from repl.core import wire
 from repl.core.model.coverage import mask_of, spans_of
 from repl.core.model.differences import Span
-from repl.core.snapshots.exchange import Answer, Exchange
+from repl.core.snapshots.exchange import Exchange
 from repl.core.snapshots.procedure import Procedure, Steps
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify.urgent import Fetched, Urgent
@@ -75,9 +75,7 @@ class Supply:
             answer = exchange.ask(offset, {"id": snapshot_id, "base": 0, "length": length})
             until_s = volume.now + volume.timeouts.peer_timeout_s
             yield lambda: answer() or not exchange.is_current or volume.now > until_s  # noqa: B023
-            if not answer() or answer.value[5] == Answer.FAILED:
+            if not answer() or answer.value.error:
                 break
-            data = answer.value[6]
-            assert isinstance(data, bytes)
-            patches.append((offset, data[:length]))
+            patches.append((offset, answer.value.payload[:length]))
         then(patches)

@@ -116,12 +116,14 @@ class SnapshotExport:
                 os.posix_fadvise(
                     engine.store.backing.fileno(), start, end - start, os.POSIX_FADV_DONTNEED
                 )
-            return reading.read(self._area, self.snapshot.id, offset, length, checker)
+            return reading.read_around(self._area, self.snapshot.id, offset, length, checker)
 
         def done(result: bytearray | None, error: Exception | None) -> None:
             if isinstance(error, Contradicted) and patches is None:
                 again, snapshots = partial(self._read, connection, request), engine.volume.snapshots
                 supply = partial(snapshots.supply, is_unreadable=error.is_unreadable)
+                if error.damage:
+                    engine.run_turn(partial(snapshots.on_damage, self.snapshot.id, error.damage))
                 engine.run_turn(partial(supply, self.snapshot.id, error.spans, again))
             else:
                 self._reply(connection, request, result, error)

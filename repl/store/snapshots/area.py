@@ -380,7 +380,7 @@ class Area:
         self._store_in_any_case(catalogue.without(ids))
 
     def edit(self, job: jobs.Edit) -> None:
-        catalogue = self.view.catalogue.without(job.dropped).with_doubted(job.doubted)
+        catalogue = self.view.catalogue.without(job.dropped).with_doubted(job.doubted, job.trusted)
         for snapshot_id, name in job.renamed:
             catalogue = catalogue.renamed(snapshot_id, name)
         self._store_in_any_case(replace(catalogue, deleted=job.deleted))

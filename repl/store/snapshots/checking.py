@@ -18,11 +18,13 @@ Patch = tuple[int, bytes]
 class Contradicted(OSError):
     """Blocks that a snapshot shares with the backing differ from their stored digests.
 
-    With `is_unreadable`, some of them cannot be read at all, and may have no digest.
+    With `is_unreadable`, some of them cannot be read at all, and may have no digest. With
+    `damage`, some are saved blocks that are damaged in that way.
     """
 
-    def __init__(self, spans: list[Span], *, is_unreadable: bool = False) -> None:
-        super().__init__(errno.EBADMSG, f"the replica is damaged at byte {spans[0][0]}")
+    def __init__(self, spans: list[Span], *, is_unreadable: bool = False, damage: str = "") -> None:
+        super().__init__(errno.EBADMSG, damage or f"the replica is damaged at byte {spans[0][0]}")
+        self.damage = damage
         self.spans = spans
         self.is_unreadable = is_unreadable
 

@@ -14,6 +14,8 @@ from typing import Any, Final
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.catalogue import BACKUP, IMAGE, Snapshot
 from repl.core.model.differences import Span
+from repl.core.model.snapshot_jobs import Result
+from repl.core.wire import DIGEST_BYTES
 from repl.delta import chain
 from repl.delta import format as formats
 from repl.delta.delta import Delta
@@ -21,6 +23,7 @@ from repl.delta.format import ABSENT, BLOCK_BYTES, PAGE_BLOCKS, ZEROES, Spoiled
 from repl.store.snapshots import records, transfer
 from repl.store.snapshots.area import Area, View, read_readable
 from repl.store.snapshots.checking import Checker, Contradicted, blocks_of
+from repl.store.uncached import digest_of
 
 #: One step of a rollback reads about this much, and zeroes at most that much behind the snapshot.
 RESTORE_BYTES = 4 << 20
@@ -76,6 +79,34 @@ def read(
             raise Contradicted(_spans_of(bad, size_bytes), is_unreadable=bool(unread))
         wrong.clear()
         unread.clear()
+
+
+def read_around(
+    area: Area, snapshot_id: int, offset: int, length: int, checker: Checker
+) -> bytearray:
+    """Like `read`, but take each damaged saved block from the checker's patches.
+
+    Raises Contradicted, with the blocks that need a patch. Its `damage` names the first saved one.
+    """
+    with contextlib.suppress(formats.Damaged):
+        return read(area, snapshot_id, offset, length, checker)
+    start, size_bytes = offset - offset % BLOCK_BYTES, _held(area, snapshot_id)[1].size_bytes
+    data, lacking, damage = bytearray(), set(), ""
+    for at in range(start, offset + length, BLOCK_BYTES):
+        block = bytearray(BLOCK_BYTES)
+        try:
+            block = read(area, snapshot_id, at, BLOCK_BYTES, checker)
+        except formats.Damaged as error:
+            checker.patch(at, block)
+            if not checker.is_patched(at // BLOCK_BYTES):
+                lacking.add(at // BLOCK_BYTES)
+                damage = damage or str(error.strerror)
+        except Contradicted:
+            lacking.add(at // BLOCK_BYTES)
+        data += block
+    if lacking:
+        raise Contradicted(_spans_of(lacking, size_bytes), is_unreadable=True, damage=damage)
+    return data[offset - start : offset - start + length]
 
 
 def _spans_of(blocks: set[int], size_bytes: int) -> list[Span]:
@@ -145,6 +176,27 @@ def send(
             payload += transfer.encode(first, bytes(data))
             first, count, total = first + step, count - step, total + step
     return payload, None
+
+
+def sum_up(area: Area, snapshot_id: int, base_id: int, cursor: int) -> Result:
+    """Return the result of a `Sum`. It names the snapshot in which it meets damage."""
+    size_bytes = _held(area, snapshot_id)[1].size_bytes
+    total, left = 0, CHECK_BYTES // BLOCK_BYTES
+    for first, count in _differences(area, snapshot_id, base_id, cursor):
+        step, offset = min(count, left), first * BLOCK_BYTES
+        length, both = min(step * BLOCK_BYTES, size_bytes - offset), []
+        for each in (snapshot_id, base_id):
+            try:
+                both.append(read(area, each, offset, length))
+            except formats.Damaged as error:
+                return Result(error=str(error.strerror), damaged=((each, str(error.strerror)),))
+        for at in range(0, length, BLOCK_BYTES):
+            own, other = (data[at : at + BLOCK_BYTES] for data in both)
+            if own != other:
+                total ^= int.from_bytes(digest_of((offset + at).to_bytes(8) + own))
+        if not (left := left - step):
+            return Result(payload=total.to_bytes(DIGEST_BYTES), cursor=first + step)
+    return Result(payload=total.to_bytes(DIGEST_BYTES))
 
 
 def restore(area: Area, snapshot_id: int, cursor: int) -> tuple[list[Write], int | None]:

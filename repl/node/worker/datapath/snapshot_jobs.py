@@ -207,8 +207,11 @@ class SnapshotJobs:
                 unsaved = tuple(checker.seen) if checker else ()
                 return Result(payload=payload, cursor=cursor, unsaved=unsaved)
             if isinstance(work, jobs.Lend):
-                lent = reading.read(area, work.snapshot_id, work.offset, work.length)
-                return Result(payload=bytes(lent))
+                checker = self._checker(work.covers)
+                lent = reading.read(area, work.snapshot_id, work.offset, work.length, checker)
+                return Result(payload=bytes(lent), unsaved=tuple(checker.seen) if checker else ())
+            if isinstance(work, jobs.Sum):
+                return reading.sum_up(area, work.snapshot_id, work.base_id, work.cursor)
             if isinstance(work, jobs.Check):
                 damaged, count_bytes, cursor = reading.check(area, work.cursor)
                 return Result(damaged=(*damaged.items(),), count_bytes=count_bytes, cursor=cursor)
