@@ -24,20 +24,10 @@ from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
     from tests.sim.node import Node
-    from tests.sim.plan import Plan
     from tests.sim.scenario import Scenario
 
-#: From this seed on, all that verify also read their bad sectors.
-FIRST_SEED = 6_000_000
 #: How long a read of the drill may take.
 READ_S = 30.0
-
-
-def with_bad_sectors(plan: Plan) -> Plan:
-    """Return the plan of a seed that verifies, with clients that read more."""
-    if plan.seed < FIRST_SEED or not plan.verifies:
-        return plan
-    return replace(plan, load=replace(plan.load, read=0.3), bad_sectors=True)
 
 
 class BadSectors:
@@ -107,7 +97,7 @@ class BadSectors:
         core, peer = node.core, node.core.state.peers[node.peer]
         self._errors[op] += 1
         has_peer = (peer.is_established and peer.is_member) or peer.source is not None
-        may = core.serving and has_peer
+        may = core.serving and (has_peer or not peer.is_member)
         may = may and not core.state.sectors.is_exhausted
         must = may and self._errors[op] == 1
         is_mended = core.mend_read(op, op.offset, op.length)

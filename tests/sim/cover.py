@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 #: Mean virtual time between two questions, for a volume of this size; rarer for larger ones.
 INTERVAL_S = 1.5
 INTERVAL_SIZE_BYTES = 4 << 20
+#: A long seed asks so much more rarely while nothing is under way.
+IDLE_FACTOR = 6
 #: How often a change of state is a reason to ask.
 AT_CHANGES = 0.06
 #: The same for a step of a commit that stores a record.
@@ -84,8 +86,9 @@ def _read(node: Node, lost: dict[int, bytes], offset: int, length: int) -> bytea
 class Cover:
     """Asks the question for one world."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, *, is_sparing: bool = False) -> None:
         self._world = world
+        self._is_sparing = is_sparing
         self._choice = world.dice.world
         self._ids = random.Random(1)
         # A stream of its own: how often is asked changes nothing of what happens.
@@ -102,6 +105,7 @@ class Cover:
 
     def _later(self) -> None:
         scale = max(1.0, self._world.geometry.size_bytes / INTERVAL_SIZE_BYTES)
+        scale *= 1 if self._world.in_motion or not self._is_sparing else IDLE_FACTOR
         delay_s = INTERVAL_S * scale * 2 * self._choice.random()
         self._world.clock.after(delay_s, self._again)
 

@@ -31,10 +31,6 @@ if TYPE_CHECKING:
     from tests.sim.scenario import Scenario
     from tests.sim.world import World
 
-#: From this seed on, every other hundred has an engine. Lower seeds have manual failover.
-FIRST_SEED = 1_000_000
-#: From this seed on, every other hundred with an engine has Pacemaker instead of etcd.
-FIRST_PACEMAKER_SEED = 2_000_000
 #: Steps and drills that only one of the engines has.
 _ONLY_ETCD = frozenset(
     {"wipe", "restore", "restore-unseen", "pause-failover"}
@@ -51,29 +47,19 @@ MARGIN_S = 1.0
 OUTAGE_S = 8.0
 
 
-def has_engine(seed: int) -> bool:
-    """Whether this seed runs with a failover engine."""
-    return seed >= FIRST_SEED and seed // 100 % 2 == 0
-
-
-def has_pacemaker(seed: int) -> bool:
-    """Whether this seed's engine is Pacemaker."""
-    return has_engine(seed) and seed >= FIRST_PACEMAKER_SEED and seed // 200 % 2 == 0
-
-
 def with_pacemaker(policy: FailoverPolicy) -> FailoverPolicy:
     """Return the settings of a node that has the same lease under Pacemaker."""
     return FailoverPolicy(PACEMAKER, PACEMAKER, policy.lease_s, fence_after_s=4.0)
 
 
-def with_failover(plan: Plan, *, may_be_managed: bool = True) -> Plan:
+def with_failover(plan: Plan, *, is_managed: bool = False) -> Plan:
     """Return the plan with an engine on both nodes, and with steps that suit it."""
     choice = random.Random(f"failover {plan.seed}")
-    is_attended = choice.random() < 0.3
-    is_managed = may_be_managed and has_pacemaker(plan.seed)
+    lies = actions.drawn(lie=True) if "lies" in plan.features else []
+    is_attended = choice.random() < 0.3 or bool(lies) or "splits" in plan.features
     foreign = _ONLY_ETCD if is_managed else _ONLY_PACEMAKER
     own = [drawn for drawn in actions.drawn(lie=False, failover=True) if drawn[0] not in foreign]
-    pool = [*actions.drawn(lie=False), *own, *own]
+    pool = [*actions.drawn(lie=False), *own, *own, *lies]
     pool = [drawn for drawn in pool if is_attended or drawn[0] not in _COMMANDS]
     likely = [drawn for drawn in pool for _ in range(choice.choice((0, 1, 1, 3)))]
     targets = [drawn for drawn in pool if ACTIONS[drawn[0]].aimed]
@@ -327,7 +313,7 @@ def pause_failover(scenario: Scenario, node: Node, values: Values) -> None:
 @action("engine", lambda choice: (choice.choice(("stop", "kill")),), aimed=False, failover=True)
 def engine(scenario: Scenario, node: Node, values: Values) -> None:
     """An operator switches the engine off or on at one node, and ends its daemon."""
-    planned = scenario.plan.policies[NODE_NAMES.index(node.name)]
+    planned = scenario.plan.policies[node is scenario.world.beta]
     node.configured = FailoverPolicy() if node.configured.arbiter_id else planned
     node.say(f"is configured with the engine {node.configured.engine}")
     ACTIONS[cast(str, values[0])].do(scenario, node, ())
@@ -452,6 +438,8 @@ def _secondary_is_restored(scenario: Scenario, primary: Node, secondary: Node) -
     own, last_known = (secondary.data, secondary.meta), secondary.last_known
     (secondary.data, secondary.meta), secondary.last_known = image, None
     world.fencing.on_restored(secondary)
+    if secondary.digests is not None:
+        scenario.digests.on_file_fault(secondary)  # the file stays, and is ahead of that image
     _start(secondary)
     scenario.run(0.3)
     _end(scenario, secondary, "kill")

@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from tests.sim.node import Node
     from tests.sim.scenario import Scenario
 
-#: The seeds in which the volume grows. They have every engine, and `export = "any"`, in turn.
-SEEDS = range(4_000_000, 5_000_000)
 #: The faults that a step may aim at the middle of a grow.
 STRIKES = ("crash", "power", "fuse", "power-both", "cut", "stop", "switch", "burst", "grow")
 #: How long a grow may take once all is well.
@@ -41,7 +39,7 @@ def with_growth(plan: Plan) -> Plan:
         block_shift=min(plan.geometry.block_shift, 13),
     )
     # Old data has many grows refused, so half of the seeds go without it.
-    has_old_data, rounds = plan.seed in SEEDS and plan.seed % 2 == 1, []
+    has_old_data, rounds = plan.seed % 2 == 1, []
     for steps in map(list, plan.rounds):
         for _ in range(choice.randint(2, 5)):
             name = choice.choice(("grow", "grow", "grow", "no-room"))
@@ -87,7 +85,8 @@ def grow(scenario: Scenario, node: Node, values: Values) -> None:
         most_bytes = scenario.plan.geometry.size_bytes
         more_bytes = int(most_bytes * cast(float, values[0])) // SECTOR_BYTES * SECTOR_BYTES
         size_bytes = min(node.core.served_bytes + more_bytes, most_bytes)
-        order(node, GrowOrder(size_bytes, frozenset(cast(str, values[1]).split())))
+        names = (scenario.world.at(place).name for place in cast(str, values[1]).split())
+        order(node, GrowOrder(size_bytes, frozenset(names)))
 
 
 @action("old-data", lambda choice: (choice.choice((0.0, 0.0, 0.04, 0.2)),), own_seeds=True)

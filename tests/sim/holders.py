@@ -1,6 +1,6 @@
 """Seeds in which devices of other nodes acquire the volume, and take it from each other.
 
-A drill plays two of the plan's rounds with such devices as the only clients.
+In the plan's second round, such devices are the only clients.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
     from tests.sim.node import Node
+    from tests.sim.plan import Plan, Step
     from tests.sim.scenario import Scenario
     from tests.sim.world import World
 
-FIRST_SEED = 16_000_000
 NAMES = ("gamma", "delta")
 
 
-def has_holders(seed: int) -> bool:
-    return seed >= FIRST_SEED and seed // 1600 % 4 == 0
+def with_holders(plan: Plan) -> Plan:
+    return replace(plan, holders=True)
 
 
 class Device(Client):
     """One attachment. Like a kernel, it caches what it wrote, and overlaps no write in flight."""
 
     def __init__(self, world: World, load: Load, granter: Node) -> None:
-        super().__init__(world, replace(load, resend=True, roams=True))
+        super().__init__(world, replace(load, resend=True, roams=True, rides=0.0))
         record = granter.core.record
         self.ticket = Ticket(record.hold, record.volume_id, record.generation.counter)
         self.line = granter.ledger
@@ -55,6 +55,8 @@ class Device(Client):
         return verdict.ok
 
     def attach_to(self, node: Node) -> None:
+        if self.has_failed:
+            return  # at the other one of two primaries
         image, name = node.data.image, self.ticket.hold
         for offset, cached in self._cache.items():
             if image[offset : offset + SECTOR_BYTES] != cached:
@@ -77,7 +79,7 @@ class Device(Client):
     def answered(self, op: Op) -> None:
         if op.kind in WRITES and self.is_fenced and op.ledger is self.line:
             raise Violation(Rule.HOLDER, f"{op} of the former holder {self.ticket.hold} has landed")
-        for place in range(0, len(op.payload), SECTOR_BYTES):
+        for place in range(0, len(op.payload) if op.acked else 0, SECTOR_BYTES):
             self._cache[op.offset + place] = op.payload[place : place + SECTOR_BYTES]
         super().answered(op)
 
@@ -162,17 +164,16 @@ class Holders:
         scenario.clients.clear()
         return others
 
-    def drill(self) -> None:
+    def play(self, steps: tuple[Step, ...]) -> None:
         scenario = self._scenario
-        for steps in scenario.plan.rounds[-2:]:
-            others = self.dismiss_clients()
-            self._meddle(self._round)
-            scenario.run(0.3)
-            scenario._faults(steps)
-            self._round += 1
-            self._release()
-            scenario.clients[:] = others
-            scenario.calm()
+        others = self.dismiss_clients()
+        scenario.has_devices = True
+        self._meddle(self._round)
+        scenario.run(0.3)
+        scenario._faults(steps)
+        self._round += 1
+        self._release()
+        scenario.clients[:], scenario.has_devices = others, False
 
     def _release(self) -> None:
         """Let the devices meet the healed pair. Then end the hold, after which each must fail."""

@@ -145,8 +145,8 @@ class Mover:
             self._world.say("world", "cancels the move")
             self._place(Move(move.leaving, move.newcomer, move.is_replacement, is_cancelled=True))
 
-    def _place(self, move: Move | None) -> None:
-        node = self.staying
+    def _place(self, move: Move | None, node: Node | None = None) -> None:
+        node = node or self.staying
         assert node is not None
         node.placement = Placement(move=move)
         if node.running:
@@ -180,8 +180,8 @@ class Mover:
             self._pair = self.pair
             node.set_peer(node.peer)
             self._world.say("world", f"the move has ended: the peer of {node.name} is {node.peer}")
-            self._place(None)
             self.staying = None
+            self._place(None, node)
 
     # The checkers.
 
@@ -217,6 +217,8 @@ class Mover:
         record, stored = node.core.record, node.laws.record
         newcomer, leaving = self._world.every[record.moved_to], self._world.every[record.moved_from]
         self._world.exactness.on_swap()
+        if node.digests is not None:
+            node.digests.checker.check_copy(node, newcomer)
         if leaving.node_id not in stored.generation.members:
             if not self.move.is_replacement:
                 raise Violation(Rule.MOVE, "a move goes on while the volume has one replica")
@@ -234,12 +236,13 @@ class Mover:
             raise Violation(Rule.SNAPSHOT_KEPT, f"{newcomer.name} joins without {lacking}")
 
     def _forget_deletions_unknown_to(self, node: Node) -> None:
-        """A deletion that only the replaced node has stored is lost with it."""
+        """A snapshot or a deletion that only the replaced node has stored is lost with it."""
         if node.snapshots is not None:
             checker = self._world.snapshots
             held = {each.id for each in node.core.snapshots.keeper.catalogue.snapshots}
             for name in [name for name, number in checker.deleted.items() if number in held]:
                 del checker.deleted[name]
+            checker.taken = {name: k for name, k in checker.taken.items() if k in held}
 
     def on_primary(self, node: Node) -> None:
         if node.name in self._retired:

@@ -12,31 +12,26 @@ from unittest import mock
 from repl.core import queries
 from repl.core.failover.forcing import FORCED_WAIT_S
 from repl.core.membership.promotion import PromoteRequest
+from repl.core.model.failover import PACEMAKER
+from repl.core.model.findings import RunState
 from repl.core.resync import source
 from tests.sim import actions
 from tests.sim.actions import ACTIONS, Values, action
 from tests.sim.mover import STAGES
 from tests.sim.plan import NODE_NAMES, Plan, Step
+from tests.sim.snapshots import seeds as snapshots
 from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
     from tests.sim.node import Node
     from tests.sim.scenario import Scenario
 
-#: From this seed on, replicas move in every fourth 1600 seeds.
-FIRST_SEED = 14_000_000
 #: How long a move may take once the faults have stopped.
 MOVE_S = 90.0
 PAUSE_S_MAX = 0.5
 #: What can happen to any of the three nodes without an operator.
 _FAULTS = ("crash", "power", "fuse", "stop", "pause", "hang", "slow", "fill", "metadata-fails")
 _STRIKES = (*_FAULTS, "kill", "cut", "stall", "demote", "burst", "cancel-move")
-#: These steps know the names or the disks of only two nodes.
-_OF_TWO = frozenset({"engine", "unmounted"})
-
-
-def has_moves(seed: int) -> bool:
-    return seed >= FIRST_SEED and seed // 1600 % 4 == 2
 
 
 def with_moves(plan: Plan) -> Plan:
@@ -48,7 +43,7 @@ def with_moves(plan: Plan) -> Plan:
 
     rounds = []
     for steps in plan.rounds:
-        kept = [each for each in steps if _OF_TWO.isdisjoint((each.action, *each.values[1:2]))]
+        kept = list(steps)
         for number in range(choice.randint(2, 4)):
             group = [step("at-swap", 0.0) for _ in range(choice.choice((0, 1, 1, 2)))]
             group.append(step("move-replica", choice.choice((0.05, 0.5, 2.0, 4.0))))
@@ -146,17 +141,48 @@ def settle(scenario: Scenario) -> None:
                 raise Violation(Rule.CONVERGENCE, f"the move does not end: {status}")
             until_s += MOVE_S
             mover.cancel()
+        elif staying.policy.engine == PACEMAKER and status["state"] == "waiting":
+            mover.cancel()  # no replica moves under Pacemaker
         elif not staying.core.is_primary and status["state"] == "waiting":
             actions.switch(scenario, staying, (0.2,))
+        else:
+            _repair_if_advised(scenario, staying)
+            _delete_if_advised(staying)
         scenario.pause_clients(0.7)
         scenario.run(1.5)
 
 
+def _repair_if_advised(scenario: Scenario, node: Node) -> None:
+    """A move waits while blocks are listed. An operator heals them, and chooses for the rest."""
+    if not node.running or node.stopping or not node.core.state.listed:
+        return
+    run = node.core.verification.findings.run
+    if run is not None and run.state is RunState.RUNNING:
+        return
+    if scenario.plan.digests and not (run is not None and run.heals):
+        ACTIONS["heal-damage"].do(scenario, node, ())
+    else:
+        name = "keep-replica" if scenario.plan.digests else "repair"
+        ACTIONS[name].do(scenario, node, (scenario.world.dice.world.choice(NODE_NAMES),))
+
+
+def _delete_if_advised(node: Node) -> None:
+    """A move waits for each snapshot. An operator deletes those that have no sound copy."""
+    if snapshots.can_be_told(node):
+        exchange = node.core.snapshots.exchange
+        damaged = [each["name"] for each in node.core.snapshots.damaged()]
+        for each in exchange.known():
+            if 0 < len(exchange.holders(each.id)) == damaged.count(each.name):
+                snapshots.delete(node, each.name)
+
+
 def _may_stick(scenario: Scenario) -> bool:
-    """Whether the newcomer may lack room for the snapshots, or hold a line of its own."""
+    """Whether the newcomer may lack room for the snapshots, or hold generations of its own."""
     world = scenario.world
     has_no_room = bool(scenario.plan.snapshot_bytes and world.snapshots.excused)
-    return has_no_room or len(world.lines.all) > 1
+    known = {entry.id for entry in world.mover.staying.stored_facts().lineage}
+    has_own = any(entry.id not in known for entry in world.mover.spare.stored_facts().lineage)
+    return has_no_room or has_own or len(world.lines.all) > 1
 
 
 # Drills.
@@ -166,6 +192,8 @@ def drill(scenario: Scenario) -> None:
     """End the seed with one move under the promises that random faults would excuse."""
     world = scenario.world
     if scenario.plan.snapshot_bytes and world.snapshots.excused:
+        return
+    if world.alpha.policy.engine == PACEMAKER or world.alpha.core.state.listed:
         return
     world.set_slow(world.mover.spare, 1.0)
     world.mover.spare.health.heal()

@@ -71,7 +71,7 @@ class Node:
         self.world = world
         self.name = name
         self.configured_peer = peer
-        self._paced_clients = pacing.Clients(world.seed, name)
+        self._paced_clients = pacing.Clients(f"{world.seed} {name}" if world.is_paced else "")
         #: With a move, on the node that stays.
         self.placement = Placement()
         self.node_id = node_id
@@ -117,6 +117,10 @@ class Node:
         self.is_tampered = False
         #: The blocks that `Damage` has changed behind the core's back, perhaps under a pin.
         self.evened_out: set[int] = set()
+        #: Those of them in which the replicas differed by a write that need not last.
+        self.ambiguous: set[int] = set()
+        #: Its next start finds no evidence for its backing, as after a crash under wide intents.
+        self.is_unproven = False
         #: It has begun an undo version since the replicas were last in sync.
         self.keeps_version = False
         #: It lost power, and was not started since.
@@ -209,6 +213,8 @@ class Node:
         data, meta = type(self.data)(self.data.size_bytes), SectorDisk(self.meta.size_bytes)
         data.image[:], meta.image[:] = self.data.image, self.meta.image
         data.allocated[:] = self.data.allocated
+        if self.digests is not None:
+            data.known = self.data.known
         return data, meta
 
     def stored(self) -> Loaded:
@@ -259,6 +265,9 @@ class Node:
         for report in loaded.reports:
             self.say(f"metadata: {report}")
         trust = judge_backing(self, loaded, self.data.pread)
+        if self.is_unproven and not loaded.record.clean and trust is not Trust.REFUTED:
+            trust = Trust.UNPROVEN
+        self.is_unproven = False
         if trust is not Trust.PROVEN:
             self.say(f"its backing is {trust.value}")
         self._notice_what_was_stored(loaded.record)

@@ -31,10 +31,10 @@ class Pacemaker:
     def __init__(self, world: World, choice: random.Random) -> None:
         self._world = world
         self._choice = choice
-        self.notes = {"alpha": "", "beta": ""}
+        self.notes = dict.fromkeys(world.names, "")
         #: By node: its stops that the peer can read, and the fencings that have not ended.
-        self.stops = {"alpha": 0, "beta": 0}
-        self._fencings = {"alpha": 0, "beta": 0}
+        self.stops = dict.fromkeys(world.names, 0)
+        self._fencings = dict.fromkeys(world.names, 0)
         #: Whether it promotes and notices stops. Off, as in maintenance mode, a script does that.
         self.is_managing = True
         #: Whether the power switch works.
@@ -70,7 +70,7 @@ class Pacemaker:
             self._world.say("crm", f"{node.name} notes {request.note!r}")
         is_joined = self._world.register.paths[peer] in (Path.UP, Path.SLOW)
         if request.fence and self.can_fence and not self._fencings[peer]:
-            self.fence(self._world.nodes[peer], self._choice.choice((0.1, 0.1, 2.0, 6.0)))
+            self.fence(self._world.every[peer], self._choice.choice((0.1, 0.1, 2.0, 6.0)))
         note = self.notes[peer] if is_joined else ""
         return PacemakerView(request.number, self.stops[peer], bool(self._fencings[peer]), note)
 
@@ -120,7 +120,7 @@ class Pacemaker:
         if not self.is_managing:
             return
         for name in sorted(self._unreported):
-            self.report_stop(world.nodes[name])
+            self.report_stop(world.every[name])
         if world.primary() is None:
             scores = {node.name: _score(node) for node in world.nodes.values()}
             best = max(scores.values())

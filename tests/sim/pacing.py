@@ -8,31 +8,29 @@ from __future__ import annotations
 import contextlib
 import random
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 from unittest import mock
 
 from repl.core.model import budget
 from repl.core.resync import source
 from repl.core.volume import Volume
 
-FIRST_SEED = 18_000_000
-
-
-def is_paced(seed: int) -> bool:
-    return seed >= FIRST_SEED
+if TYPE_CHECKING:
+    from tests.sim.plan import Plan
 
 
 @contextlib.contextmanager
-def from_the_first_byte(seed: int) -> Iterator[None]:
+def from_the_first_byte(plan: Plan) -> Iterator[None]:
     """Pace the simulated resyncs, which are all short."""
-    with mock.patch.object(source, "UNPACED_BYTES", 0 if is_paced(seed) else source.UNPACED_BYTES):
+    with mock.patch.object(source, "UNPACED_BYTES", 0 if plan.is_paced else source.UNPACED_BYTES):
         yield
 
 
 class Clients:
-    """What a data path tells the budget at each tick. The latencies are random."""
+    """What a data path tells the budget at each tick. With a seed, random latencies."""
 
-    def __init__(self, seed: int, node: str) -> None:
-        self._choice = random.Random(f"pacing {seed} {node}") if is_paced(seed) else None
+    def __init__(self, seed: str) -> None:
+        self._choice = random.Random(f"pacing {seed}") if seed else None
         self._requests = 0
 
     def tick(self, core: Volume) -> None:

@@ -144,6 +144,8 @@ class PeerPort:
 
     def _encoded(self, job: SendJob) -> list[bytes]:
         node = self._node
+        if node.digests is not None:
+            job = node.digests.on_sending(job, self._peer)
         node.laws.sent(job)
         if self._peer == node.peer:
             node.world.fencing.on_sent(node, job[0])

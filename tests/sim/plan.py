@@ -26,10 +26,6 @@ ROUNDS_MAX = 5
 #: Aimed faults of one round.
 AIMS = 3
 NODE_NAMES = ("alpha", "beta")
-#: Seeds in which operators say what is not so, of ten; and those in which they force two histories
-#: and choose between them (splits.py).
-LYING_SEEDS = frozenset({0, 1})
-FORCED_SEEDS = frozenset({9})
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +89,14 @@ class Plan:
     fitness_drill: str = ""
     #: There is a third node, and replicas move.
     moves: bool = False
+    #: In a further round, the only clients are devices that take the volume from each other.
+    holders: bool = False
+    #: Background work follows the node's budget, and an idle volume dozes.
+    is_paced: bool = False
+    #: The features whose drills end the run; None for all.
+    drills: tuple[str, ...] | None = None
+    #: The names from `features.py` that it was drawn with.
+    features: tuple[str, ...] = ()
 
     @property
     def has_engine(self) -> bool:
@@ -110,15 +114,14 @@ Drawn = tuple[str, Callable[[random.Random], tuple[Value, ...]]]
 
 
 def make_plan(seed: int, actions: list[Drawn], lies: list[Drawn], aimed: list[Drawn]) -> Plan:
-    """Draw a plan. `lies` join the actions in some seeds; `aimed` are for aims, too."""
+    """Draw a plan. `lies` join both the actions and the `aimed` ones, which are for aims."""
     choice = Dice(seed).plan
     delay_s = choice.choice((0.0002, 0.002, 0.02))
-    lying = seed % 10 in LYING_SEEDS
-    pool = actions + lies if lying else actions
+    pool = actions + lies
     # Relative weights of what may happen; each seed prefers something else.
     weighted = [(drawn, choice.choice((0, 1, 1, 3))) for drawn in pool]
     likely = [drawn for drawn, weight in weighted for _ in range(weight)] or pool
-    targets = aimed + lies if lying else aimed
+    targets = aimed + lies
     rounds = tuple(
         draw_round(seed * AIMS + number * 104_729, choice, likely, targets)
         for number in range(ROUNDS_MAX)

@@ -2,6 +2,8 @@
 
 python -m tests.sim                          new seeds until stopped (or the first failure)
 python -m tests.sim --seeds 1..1000          these
+python -m tests.sim --with moves,digests     new seeds that have these features beside their own
+python -m tests.sim --features etcd,growth   new seeds that have only these, or "none"
 python -m tests.sim --seed 17 --trace        one, with everything that happened
 python -m tests.sim --seed 17 --only 3,5     what shrinking left of it
 python -m tests.sim --seeds 1..300 --fill 400    these, and up to 400 more runs aimed at what they
@@ -19,11 +21,15 @@ import random
 import sys
 import time
 from collections.abc import Iterable
+from pathlib import Path
 
+from tests.sim import overlaps, stored_plans
 from tests.sim.aiming import Hunter
 from tests.sim.cells import named
-from tests.sim.scenario import Outcome, plan_of, run_plan
-from tests.sim.shrink import parse, shrink
+from tests.sim.features import FEATURES, features_of, parse_features, plan_of
+from tests.sim.plan import Plan
+from tests.sim.scenario import Outcome, run_plan
+from tests.sim.shrink import Smaller, parse, shrink
 from tests.sim.swarm import Totals, run_many
 from tests.sim.unreachable import missing_cells, wrongly_unreachable
 
@@ -45,6 +51,13 @@ def main(argv: list[str] | None = None) -> int:
     )
     parser.add_argument("--seed", type=int, help="run this one")
     parser.add_argument("--seeds", help="run a range: A..B (B included)")
+    parser.add_argument(
+        "--with", dest="wanted", type=parse_features, default=frozenset(), help="add these features"
+    )
+    parser.add_argument(
+        "--features", type=parse_features, help=f"only these: {', '.join(FEATURES)}"
+    )
+    parser.add_argument("--plan", type=Path, help="run the plan in this file")
     parser.add_argument("--only", help="with --seed: the steps that are done")
     parser.add_argument("--plain", default="", help="with --seed: what is made plain")
     parser.add_argument("--hasty", default="", help="with --seed: steps without a wait")
@@ -58,31 +71,37 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--jobs", type=int, default=1, help="processes side by side")
     parser.add_argument("--json", action="store_true", help="end with one object, say no more")
     arguments = parser.parse_args(argv)
+    if arguments.plan is not None:
+        return _run_one(stored_plans.loads(arguments.plan.read_text()), arguments, shrunk=True)
     if arguments.seed is not None:
         return _one(parser, arguments)
     return _many(parser, arguments)
 
 
 def _one(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> int:
+    features = arguments.features
+    if features is None:
+        features = features_of(arguments.seed, arguments.wanted)
+    options = arguments.only, arguments.plain, arguments.hasty, arguments.aim
     try:
-        smaller = parse(
-            arguments.seed, arguments.only, arguments.plain, arguments.hasty, arguments.aim
-        )
+        smaller = parse(arguments.seed, *options, features)
     except ValueError as error:
         parser.error(str(error))
-    whole = arguments.only is None and not (arguments.plain or arguments.hasty or arguments.aim)
-    plan = smaller.plan()
-    if whole:
-        plan = plan_of(arguments.seed)
+    whole = arguments.only is None and not any(options)
+    plan = plan_of(arguments.seed, features) if whole else smaller.plan()
+    return _run_one(plan, arguments, shrunk=not whole or arguments.no_shrink)
+
+
+def _run_one(plan: Plan, arguments: argparse.Namespace, *, shrunk: bool) -> int:
     begun_s = time.process_time()
     outcome = run_plan(plan, verbose=arguments.verbose)
     if arguments.trace:
         print("\n".join(outcome.log))
     totals = Totals(busy_s=time.process_time() - begun_s)
     totals.take(outcome)
-    if outcome.failure:
-        _print_failure(outcome, trace=not arguments.trace, shrunk=not whole or arguments.no_shrink)
-    print(totals.summary())
+    if outcome.failure and not arguments.json:
+        _print_failure(outcome, trace=not arguments.trace, shrunk=shrunk)
+    print(json.dumps(_as_json(totals)) if arguments.json else totals.summary())
     return 1 if outcome.failure else 0
 
 
@@ -101,6 +120,7 @@ def _many(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> int
         print(json.dumps(_as_json(totals)))
         return 1 if totals.failures else 0
     print(totals.summary())
+    print(overlaps.table(totals.overlaps))
     whole = _print_coverage(totals, every=bool(arguments.fill))
     return 1 if totals.failures or not whole else 0
 
@@ -109,8 +129,10 @@ def _sit(seeds: Iterable[int], arguments: argparse.Namespace) -> Totals:
     """Run the seeds and say so from time to time; return what they did."""
     totals = Totals()
     said_s = begun_s = time.monotonic()
+    draws = arguments.features is None
+    features = arguments.wanted if draws else arguments.features
     try:
-        for batch in run_many(seeds, arguments.jobs):
+        for batch in run_many(seeds, arguments.jobs, features, draws):
             totals.add(batch)
             now_s = time.monotonic()
             for outcome in batch.failures:
@@ -137,7 +159,13 @@ def _sit(seeds: Iterable[int], arguments: argparse.Namespace) -> Totals:
 
 def _as_json(totals: Totals) -> dict[str, object]:
     failures = [
-        {"seed": outcome.seed, "rule": outcome.rule, "failure": outcome.failure}
+        {
+            "seed": outcome.seed,
+            "features": outcome.features,
+            "rounds": outcome.rounds,
+            "rule": outcome.rule,
+            "failure": outcome.failure,
+        }
         for outcome in totals.failures
     ]
     return {
@@ -150,8 +178,9 @@ def _as_json(totals: Totals) -> dict[str, object]:
 def _print_failure(outcome: Outcome, *, trace: bool, shrunk: bool) -> None:
     if trace:
         print("\n".join(outcome.log[-TRACE_LINES:]))
-    print(f"seed {outcome.seed} FAILED: {outcome.failure}")
-    print(f"  replay: python -m tests.sim --seed {outcome.seed} --trace", flush=True)
+    print(f"seed {outcome.seed} ({', '.join(outcome.features)}) FAILED: {outcome.failure}")
+    options = Smaller.whole(outcome.seed, outcome.features).options()
+    print(f"  replay: python -m tests.sim {options} --trace", flush=True)
     if shrunk:
         return
     smaller = shrink(outcome, lambda text: print(f"  {text}", flush=True))

@@ -4,29 +4,21 @@ from __future__ import annotations
 
 import traceback
 from collections import Counter
-from collections.abc import Callable
-from dataclasses import dataclass, field, replace
-from functools import partial
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
+from unittest import mock
 
 from repl.core.failover.register import READ_INTERVAL_S, REQUEST_TIMEOUT_S
 from repl.core.model.states import ChangeKind, Role, Task
 from repl.core.model.verdict import Verdict
-from tests.sim import (
-    actions,
-    failover,
-    growth,
-    holders,
-    moves,
-    orders,
-    pacing,
-    sick_disks,
-    unfit,
-    unmounted,
-)
-from tests.sim.bad_sectors import BadSectors, with_bad_sectors
+from repl.store.metadata import recovery
+from tests.sim import actions, failover, growth, holders, moves, pacing, sick_disks, unfit
+from tests.sim.bad_sectors import BadSectors
 from tests.sim.cells import Coverage, Row
 from tests.sim.client import Client
 from tests.sim.cover import Cover
+from tests.sim.features import plan_of
 from tests.sim.forwarding import seeds as forwarding
 from tests.sim.geometry import applied
 from tests.sim.healing import seeds as healing
@@ -35,29 +27,15 @@ from tests.sim.ledger import Op, OpKind, sector_bytes
 from tests.sim.network import Link
 from tests.sim.node import Node
 from tests.sim.operators import Operators
-from tests.sim.plan import FORCED_SEEDS, Plan, Step, make_plan
+from tests.sim.overlaps import Overlaps, Pair
+from tests.sim.plan import Plan, Step
 from tests.sim.snapshots import restores
 from tests.sim.snapshots import seeds as snapshots
-from tests.sim.splits import forced
 from tests.sim.verifying import seeds as verifying
 from tests.sim.verifying.damage import Damage
 from tests.sim.violation import Rule, Violation
 from tests.sim.world import World
 
-#: Where the kinds of steps are.
-KINDS = (
-    actions,
-    failover,
-    forwarding,
-    growth,
-    moves,
-    healing,
-    orders,
-    snapshots,
-    unfit,
-    unmounted,
-    verifying,
-)
 #: Virtual time in which everything must be well again once the faults stop; longer where a person
 #: has to find out and act.
 CONVERGENCE_S = 60.0
@@ -74,6 +52,10 @@ class Outcome:
     """What a seed did; `failure` is empty when it ran clean."""
 
     seed: int
+    features: tuple[str, ...] = ()
+    #: How many rounds were begun.
+    rounds: int = 0
+    overlaps: set[Pair] = field(default_factory=set)
     acked_writes: int = 0
     acked_flushes: int = 0
     faults: int = 0
@@ -112,6 +94,7 @@ class Scenario:
             swap_ids=plan.swap_ids,
             alone_asks=plan.alone_asks,
             moves=plan.moves,
+            is_paced=plan.is_paced,
         )
         world = self.world
         for node, factor in zip(world.nodes.values(), plan.slow, strict=True):
@@ -131,54 +114,34 @@ class Scenario:
         if plan.bad_sectors:
             self.bad_sectors = BadSectors(self)
         if plan.snapshot_bytes:
-            snapshots.enable(world, plan.snapshot_bytes)
+            snapshots.enable(world, plan.snapshot_bytes, self.digests if plan.digests else None)
         self.clients = [Client(world, plan.load) for _ in range(plan.clients)]
         self.operators = Operators(self)
-        self._cover = Cover(world)
+        self._cover = Cover(world, is_sparing=plan.drills is not None or bool(plan.digests))
         #: When an aimed fault struck last; 0 before the first.
         self.struck_s = 0.0
         #: While a drill runs, the timer of an earlier fault must not end the drill's own.
         self.is_drilling = False
+        #: The volume may have a holder, so no other client may write.
+        self.has_devices = False
 
     def execute(self) -> Outcome:
         """Run to the end of the plan, or to the first broken promise."""
-        outcome = Outcome(self.plan.seed)
+        outcome, overlaps = Outcome(self.plan.seed, self.plan.features), Overlaps(self.world)
         try:
             self._begin()
-            if holders.has_holders(self.plan.seed):
-                holders.Holders(self).drill()
             for number, steps in enumerate(self.plan.rounds):
-                if number >= self.plan.rounds_wanted and self._counts:
+                if number >= self.plan.rounds_wanted + self.plan.holders and self._counts:
                     break
-                self._faults(steps)
+                outcome.rounds += 1
+                if self.plan.holders and number == 1:
+                    holders.Holders(self).play(steps)
+                else:
+                    self._faults(steps)
                 self.calm()
-            if self.plan.moves:
-                moves.drill(self)
-            if self.plan.sick_disks:
-                sick_disks.Drill(self).run()
-            if self.plan.bad_sectors:
-                self.bad_sectors.drill()
-                self.calm()
-            if self.plan.verifies:
-                verifying.drill(self)
-                self.calm()
-            if self.plan.digests:
-                healing.drill(self)
-                self.calm()
-            if self.plan.geometry.first_bytes:
-                growth.drill(self)
-                self.calm()
-            if self.plan.drill:
-                self._drill(self.plan.drill, failover.DRILLS)
-            if self.plan.fitness_drill:
-                self._drill(self.plan.fitness_drill, unfit.DRILLS)
-            if self.plan.load.rides:
-                forwarding.drill(self)
-                self.calm()
-            if self.plan.snapshot_bytes:
-                snapshots.drill(self)
-            if self.plan.restores:
-                restores.drill(self)
+            for name, drill in self._drills().items():
+                if self.plan.drills is None or name in self.plan.drills:
+                    drill()
         except Violation as error:
             outcome.rule, outcome.failure = error.rule.value, str(error)
         except Exception as error:
@@ -195,10 +158,34 @@ class Scenario:
         outcome.turns = sum(node.turns for node in world.every.values())
         outcome.virtual_s = world.clock.now_s
         outcome.forced, outcome.chosen = len(world.lines.all) - 1, world.lines.granted
-        outcome.log, outcome.coverage = world.log, world.coverage
+        outcome.log, outcome.coverage, outcome.overlaps = world.log, world.coverage, overlaps.pairs
         if self.plan.digests:
             outcome.reached = self.digests.reached
         return outcome
+
+    def _drills(self) -> dict[str, Callable[[], None]]:
+        """Return the drills of the plan's features, by the names that `Plan.drills` has."""
+        plan = self.plan
+
+        def calmed(*drills: Callable[[Scenario], None]) -> None:
+            for drill in drills:
+                drill(self)
+                self.calm()
+
+        found = {
+            "moves": plan.moves and partial(moves.drill, self),
+            "tampering": plan.sick_disks and sick_disks.Drill(self).run,
+            "verify": plan.verifies and partial(calmed, _read_bad_sectors, verifying.drill),
+            "digests": plan.digests and partial(calmed, healing.drill),
+            "growth": plan.geometry.first_bytes and partial(calmed, growth.drill),
+            "engine": plan.drill and partial(self._drill, plan.drill, failover.DRILLS),
+            "fitness": plan.fitness_drill
+            and partial(self._drill, plan.fitness_drill, unfit.DRILLS),
+            "forwarding": plan.load.rides and partial(calmed, forwarding.drill),
+            "snapshots": plan.snapshot_bytes and partial(snapshots.drill, self),
+            "restores": plan.restores and partial(restores.drill, self),
+        }
+        return {name: drill for name, drill in found.items() if drill}
 
     @property
     def _counts(self) -> bool:
@@ -227,8 +214,7 @@ class Scenario:
         for client in self.clients:
             client.start()
         self.run(0.5)
-        if not self.plan.digests:
-            self._cover.start()
+        self._cover.start()
 
     def _make_image(self, node: Node) -> None:
         choice, size_bytes = self.world.dice.world, self.plan.geometry.size_bytes
@@ -253,9 +239,8 @@ class Scenario:
         world, choice, plan = self.world, self.world.dice.world, self.plan
         world.network.link = plan.link
         world.sheltered = False
-        for step in steps:
-            node = world.beta if step.node == "beta" else world.alpha
-            actions.ACTIONS[step.action].do(self, node, step.values)
+        for number, step in enumerate(steps):
+            actions.ACTIONS[step.action].do(self, world.at(step.node), step.values)
             self.run(step.wait_s)
             if step.action in actions.AIMS:
                 continue
@@ -265,7 +250,7 @@ class Scenario:
             if choice.random() < 0.3:
                 self.heal()
             self._cover.check_apart()
-            if plan.snapshot_bytes:
+            if plan.snapshot_bytes and number % 3 == 0:
                 world.snapshots.check()
 
     def calm(self) -> None:
@@ -488,63 +473,27 @@ class Scenario:
         return "; ".join(parts)
 
 
-def plan_of(seed: int) -> Plan:
-    """Draw the plan of a seed."""
-    honest = actions.drawn(lie=False)
-    plan = make_plan(seed, honest, actions.drawn(lie=True), actions.drawn(lie=False, aimed=True))
-    if moves.has_moves(seed):
-        return _plan_with_moves(plan)
-    if failover.has_engine(seed):
-        plan = failover.with_failover(plan)
-    elif seed % 10 in FORCED_SEEDS:
-        plan = forced(plan, honest)
-    if seed in growth.SEEDS:
-        plan = growth.with_growth(plan)
-    if has_holders := holders.has_holders(seed):
-        # Their devices use no gateway, and check every sector. The drill has rounds of its own.
-        plan = replace(plan, rounds_wanted=0)
-    if forwarding.has_forwarding(seed) and not has_holders:
-        plan = forwarding.with_forwarding(plan)
-    if healing.has_digests(seed) and not has_holders:
-        plan = healing.with_digests(plan)
-    elif verifying.has_verify(seed) and not has_holders:
-        plan = sick_disks.with_sick_disks(with_bad_sectors(verifying.with_verify(plan)))
-    return restores.with_restores(snapshots.with_snapshots(unfit.with_fitness(plan)))
-
-
-def _plan_with_moves(plan: Plan) -> Plan:
-    """Leave out what knows only two nodes: Pacemaker, damage and wrong words."""
-    seed = plan.seed
-    honest = actions.drawn(lie=False)
-    plan = make_plan(seed, honest, [], actions.drawn(lie=False, aimed=True))
-    if seed % 2:
-        plan = failover.with_failover(plan, may_be_managed=False)
-        policies = [replace(each, serve_after_outage_s=0.0) for each in plan.policies]
-        plan = replace(plan, policies=(policies[0], policies[1]))
-    if seed % 5 == 0:
-        plan = growth.with_growth(plan)
-    if seed % 7 in (3, 6):
-        plan = forwarding.with_forwarding(plan)
-    if seed % 3 == 0:
-        plan = unfit.with_fitness(plan)
-    if seed // 2 % 2:
-        plan = restores.with_restores(snapshots.with_snapshots(plan))
-    return moves.with_moves(plan)
+def _read_bad_sectors(scenario: Scenario) -> None:
+    if scenario.plan.bad_sectors:
+        scenario.bad_sectors.drill()
 
 
 def run_plan(plan: Plan, *, verbose: bool = False) -> Outcome:
     """Run one plan to its end."""
+    # The checkers read the same records again and again.
+    decode = lru_cache(maxsize=32)(recovery.decode_superblock)
     with (
         applied(plan.geometry),
+        mock.patch.object(recovery, "decode_superblock", decode),
         verifying.small_units(plan),
         healing.small_pauses(plan),
         snapshots.small_steps(),
         moves.small_lag(plan),
-        pacing.from_the_first_byte(plan.seed),
+        pacing.from_the_first_byte(plan),
     ):
         return Scenario(plan, verbose=verbose).execute()
 
 
-def run_seed(seed: int, *, verbose: bool = False) -> Outcome:
-    """Run one seed to its end."""
-    return run_plan(plan_of(seed), verbose=verbose)
+def run_seed(seed: int, features: Iterable[str] | None = None, *, verbose: bool = False) -> Outcome:
+    """Run one seed to its end, with exactly these features or else with its own."""
+    return run_plan(plan_of(seed, features), verbose=verbose)

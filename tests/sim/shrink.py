@@ -9,15 +9,16 @@ from __future__ import annotations
 
 import json
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from tests.sim.actions import ACTIONS
 from tests.sim.cells import row_name
+from tests.sim.features import features_of, plan_of
 from tests.sim.geometry import Geometry
 from tests.sim.network import Link
 from tests.sim.plan import AIM_ROWS, Plan, Step, aimed_at
-from tests.sim.scenario import Outcome, plan_of, run_plan
+from tests.sim.scenario import Outcome, run_plan
 
 #: Scenarios that a shrinking runs at most.
 RUNS_MAX = 200
@@ -34,15 +35,19 @@ class Smaller:
     hasty: frozenset[int] = frozenset()
     #: What is aimed at in each round: an index of a state and an action each, as "12:crash,3:cut".
     aim: str = ""
+    #: None for the seed's own features.
+    features: frozenset[str] | None = None
 
     @classmethod
-    def whole(cls, seed: int) -> Smaller:
+    def whole(cls, seed: int, features: Iterable[str] | None = None) -> Smaller:
         """The plan as it is drawn."""
-        return cls(seed, tuple(range(len(plan_of(seed).steps))))
+        is_own = features is None or frozenset(features) == features_of(seed)
+        names = None if is_own else frozenset(features)
+        return cls(seed, tuple(range(len(plan_of(seed, names).steps))), features=names)
 
     def plan(self) -> Plan:
         """Draw the seed's plan and take from it what is left out here."""
-        plan = plan_of(self.seed)
+        plan = plan_of(self.seed, self.features)
         assert not plan.opening
         rounds, index = [], 0
         for steps in plan.rounds:
@@ -67,7 +72,9 @@ class Smaller:
     def options(self) -> str:
         """The command line options that bring this scenario back."""
         words = [f"--seed {self.seed}"]
-        if self.only != Smaller.whole(self.seed).only:
+        if self.features is not None:
+            words.append(f"--features {','.join(sorted(self.features)) or 'none'}")
+        if self.only != Smaller.whole(self.seed, self.features).only:
             words.append(f"--only {','.join(map(str, self.only)) or 'none'}")
         if self.hasty:
             words.append(f"--hasty {','.join(map(str, sorted(self.hasty)))}")
@@ -79,7 +86,7 @@ class Smaller:
 
     def listing(self) -> list[str]:
         """The steps that are left, as people read them."""
-        steps = plan_of(self.seed).steps
+        steps = plan_of(self.seed, self.features).steps
         lines = [f"  {index:3}  {steps[index]}" for index in self.only]
         lines.append(f"  made plain: {', '.join(sorted(self.plain)) or 'nothing'}")
         for row, name in _aims(self.aim):
@@ -109,7 +116,7 @@ PLAIN: dict[str, Callable[[Plan], Plan]] = {
 
 def shrink(failed: Outcome, say: Callable[[str], None], aim: str = "") -> Smaller:
     """Return the smallest scenario found that breaks the same rule as this seed did."""
-    best = replace(Smaller.whole(failed.seed), aim=aim)
+    best = replace(Smaller.whole(failed.seed, failed.features), aim=aim)
     runs = 0
     progress = True
     while progress and runs < RUNS_MAX:
@@ -145,9 +152,16 @@ def _candidates(best: Smaller) -> Iterator[Smaller]:
             yield replace(best, hasty=best.hasty | {index})
 
 
-def parse(seed: int, only: str | None, plain: str, hasty: str, aim: str = "") -> Smaller:
+def parse(
+    seed: int,
+    only: str | None,
+    plain: str,
+    hasty: str,
+    aim: str = "",
+    features: Iterable[str] | None = None,
+) -> Smaller:
     """Build the scenario of a command line; raises ValueError for what is no scenario."""
-    whole = Smaller.whole(seed)
+    whole = Smaller.whole(seed, features)
     kept = whole.only if only is None else _numbers(only)
     unknown = set(filter(None, plain.split(","))) - set(PLAIN)
     if unknown or not set(kept) <= set(whole.only):
@@ -155,7 +169,7 @@ def parse(seed: int, only: str | None, plain: str, hasty: str, aim: str = "") ->
     parts = frozenset(filter(None, plain.split(",")))
     if any(row >= len(AIM_ROWS) or name not in ACTIONS for row, name in _aims(aim)):
         raise ValueError(f"no such aim: {aim}")
-    return Smaller(seed, kept, parts, frozenset(_numbers(hasty)), aim)
+    return Smaller(seed, kept, parts, frozenset(_numbers(hasty)), aim, whole.features)
 
 
 def _aims(text: str) -> list[tuple[int, str]]:

@@ -25,16 +25,12 @@ if TYPE_CHECKING:
     from tests.sim.plan import Plan
     from tests.sim.scenario import Scenario
 
-#: From this seed on, all that verify also have these drills.
-FIRST_SEED = 7_000_000
 #: How long a batch of writes may take.
 WRITES_S = 30.0
 
 
-def with_sick_disks(plan: Plan) -> Plan:
-    """Return the plan of a seed with bad sectors, with intents that widen soon."""
-    if plan.seed < FIRST_SEED or not plan.bad_sectors:
-        return plan
+def with_tampering(plan: Plan) -> Plan:
+    """Return the plan with these drills, and with intents that widen soon."""
     geometry = replace(plan.geometry, scatter_commits=2)
     return replace(plan, geometry=geometry, rounds_wanted=1, sick_disks=True)
 
@@ -48,13 +44,14 @@ class Drill:
         self._choice = random.Random(f"sick disks {scenario.plan.seed}")
 
     def run(self) -> None:
-        scenario = self._scenario
-        for episode in (self._rot, self._tamper, self._tamper, self._both_crash):
+        scenario, has_marks = self._scenario, self._scenario.plan.verifies
+        episodes = [self._rot, self._tamper, self._tamper, self._both_crash]
+        for episode in episodes if has_marks else episodes[1:3]:
             for client in scenario.clients:
                 client.stop()
-            for node in self._world.nodes.values():
+            for node in self._world.every.values() if has_marks else ():
                 scenario.damage.marks(node).clear()
-            scenario.damage.on_marks_changed()
+                scenario.damage.on_marks_changed()
             episode(self._choice.choice(list(self._world.nodes.values())))
             for node in self._world.nodes.values():
                 if not node.running:
@@ -62,8 +59,9 @@ class Drill:
             for client in scenario.clients:
                 client.start()
             scenario.calm()
-            scenario.bad_sectors.must_mend = False
-            scenario.damage.guards_listed = scenario.damage.must_spare = False
+            if has_marks:
+                scenario.bad_sectors.must_mend = False
+                scenario.damage.guards_listed = scenario.damage.must_spare = False
 
     # Episodes.
 
@@ -78,8 +76,6 @@ class Drill:
         world, choice = self._world, self._choice
         self._scatter()
         self._scenario.run(choice.choice((0.0, 3.0)))
-        if victim.snapshots is not None:
-            victim.world.snapshots.tampered.add(victim.name)
         older = victim.data.durable(0, victim.data.size_bytes)
         self._scatter()
         self._kill(victim)
@@ -90,6 +86,10 @@ class Drill:
         victim.data.write(0, bytes(size_bytes) if is_blanked else older[:size_bytes])
         victim.data.sync()
         victim.is_tampered = True
+        if victim.snapshots is not None:
+            world.snapshots.tampered.add(victim.name)
+        if victim.digests is not None:
+            self._scenario.digests.on_tampered(victim)
         world.copy_lost(victim)
         self._scenario.run(choice.choice((0.0, 0.5, 6.0)))
 

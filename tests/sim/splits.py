@@ -16,7 +16,7 @@ from repl.core.model.states import Phase
 from tests.sim.actions import ACTIONS, Values, action
 from tests.sim.disk import Loss
 from tests.sim.node import Node
-from tests.sim.plan import NODE_NAMES, Drawn, Plan, Step
+from tests.sim.plan import NODE_NAMES, Plan, Step
 
 if TYPE_CHECKING:
     from tests.sim.scenario import Scenario
@@ -149,35 +149,27 @@ def is_unheard(world: World, node: Node) -> bool:
     return theirs.generation.id in mine.discarded and theirs.outdated
 
 
-def forced(plan: Plan, others: list[Drawn]) -> Plan:
-    """Return the plan with forced histories and choices as its steps, and a load that suits them.
-
-    A copy that failed is another story, told by the other seeds.
-    """
+def with_splits(plan: Plan) -> Plan:
+    """Return the plan with forced histories and choices among its steps, and a load for them."""
     choice = random.Random(f"forced {plan.seed}")
-    likely = [known for known in others if known[0] not in ("disk-error", "disk-fails")]
-    rounds = tuple(tuple(_round(choice, likely)) for _ in plan.rounds)
+    rounds = []
+    for steps in map(list, plan.rounds):
+        for _ in range(choice.randint(1, 3)):
+            place = choice.randint(0, len(steps))
+            chosen = [_step(choice, "choose") for _ in range(choice.randint(0, 4))]
+            steps[place:place] = [_step(choice, "part"), *chosen]
+            if choice.random() < 0.5:
+                steps.insert(
+                    place + 1 + len(chosen) + choice.randint(0, 3), _step(choice, "choose")
+                )
+        rounds.append(tuple(steps))
     load = replace(
         plan.load,
         depth=min(plan.load.depth, DEPTH_MAX),
         pause_s=LOAD_PAUSE_S,
         roams=True,
     )
-    return replace(plan, rounds=rounds, load=load, clients=CLIENTS)
-
-
-def _round(choice: random.Random, likely: list[Drawn]) -> list[Step]:
-    steps = []
-    for _ in range(choice.randint(1, 3)):
-        steps.append(_step(choice, "part"))
-        steps += [_step(choice, "choose") for _ in range(choice.randint(0, 4))]
-        for _ in range(choice.randint(0, 3)):
-            name, draw = choice.choice(likely)
-            wait_s = choice.choice((0.0, 0.05, 0.3, 1.0, 3.0)) * choice.random() * 2
-            steps.append(Step(name, choice.choice(NODE_NAMES), wait_s, draw(choice)))
-        if choice.random() < 0.5:
-            steps.append(_step(choice, "choose"))
-    return steps
+    return replace(plan, rounds=tuple(rounds), load=load, clients=CLIENTS)
 
 
 def _step(choice: random.Random, name: str) -> Step:

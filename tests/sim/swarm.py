@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from dataclasses import dataclass, field
@@ -11,13 +12,15 @@ from itertools import islice
 
 from nbdserver.linux.process import die_with_parent
 from tests.sim.cells import Coverage, Row
+from tests.sim.features import features_of
+from tests.sim.overlaps import Pair
 from tests.sim.plan import AIM_ROWS
 from tests.sim.scenario import Outcome, run_seed
 
 #: Seeds that are remembered for having visited a state.
 VISITORS_MAX = 8
 #: Seeds that a process takes at once.
-BATCH_SEEDS = 4
+BATCH_SEEDS = 2
 #: The fields of `Totals` that are added up.
 SUMMED = ("seeds", "counted", "acked_writes", "faults", "live_faults", "turns", "busy_s")
 
@@ -37,6 +40,8 @@ class Totals:
     coverage: Coverage = field(default_factory=Coverage)
     #: Seeds in which a node was in this state, some of them.
     visitors: dict[Row, list[int]] = field(default_factory=dict)
+    #: In how many seeds each pair of features and faults was under way at once.
+    overlaps: Counter[Pair] = field(default_factory=Counter)
     failures: list[Outcome] = field(default_factory=list)
 
     @property
@@ -52,6 +57,7 @@ class Totals:
         self.faults += outcome.faults
         self.live_faults += outcome.live_faults
         self.turns += outcome.turns
+        self.overlaps.update(outcome.overlaps)
         if outcome.counts:
             # A seed in which too little happened says nothing.
             self.coverage.add(outcome.coverage)
@@ -68,6 +74,7 @@ class Totals:
         self.coverage.add(other.coverage)
         for row, seeds in other.visitors.items():
             self._visited(row, seeds)
+        self.overlaps += other.overlaps
         self.failures += other.failures
 
     def _visited(self, row: Row, seeds: list[int]) -> None:
@@ -83,12 +90,15 @@ class Totals:
         )
 
 
-def run_batch(seeds: list[int]) -> Totals:
-    """Run these seeds in this process; only failures keep their trace."""
+def run_batch(seeds: list[int], features: Iterable[str] = (), draws: bool = True) -> Totals:
+    """Run these seeds with these features, and with `draws` also with their own.
+
+    Only failures keep their trace.
+    """
     totals = Totals()
     begun = time.process_time()
     for seed in seeds:
-        outcome = run_seed(seed)
+        outcome = run_seed(seed, features_of(seed, features) if draws else features)
         if not outcome.failure:
             outcome.log = []
         totals.take(outcome)
@@ -96,7 +106,9 @@ def run_batch(seeds: list[int]) -> Totals:
     return totals
 
 
-def run_many(seeds: Iterable[int], jobs: int) -> Iterator[Totals]:
+def run_many(
+    seeds: Iterable[int], jobs: int, features: Iterable[str] = (), draws: bool = True
+) -> Iterator[Totals]:
     """Run the seeds, which may have no end, in `jobs` processes; yield each batch's totals."""
     remaining = iter(seeds)
 
@@ -105,14 +117,14 @@ def run_many(seeds: Iterable[int], jobs: int) -> Iterator[Totals]:
             yield batch
 
     if jobs == 1:
-        yield from map(run_batch, batches())
+        yield from (run_batch(batch, features, draws) for batch in batches())
         return
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(jobs, context, initializer=die_with_parent) as pool:
         waiting: list[Future[Totals]] = []
         try:
             for batch in batches():
-                waiting.append(pool.submit(run_batch, batch))
+                waiting.append(pool.submit(run_batch, batch, features, draws))
                 if len(waiting) > 2 * jobs:
                     yield waiting.pop(0).result()
             while waiting:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tests.sim import actions
+from tests.sim.features import plan_of
 from tests.sim.geometry import applied
 from tests.sim.node import Node
-from tests.sim.scenario import Scenario, plan_of
+from tests.sim.scenario import Scenario
 
 
 def test_a_blink_watches_until_it_has_written_in_both_moments(
@@ -19,7 +20,7 @@ def test_a_blink_watches_until_it_has_written_in_both_moments(
         bursts.append(node.core.state.peers[node.peer].phase.value)
 
     monkeypatch.setattr(actions, "burst", burst)
-    plan = plan_of(3)
+    plan = plan_of(3, ())
     with applied(plan.geometry):
         scenario = Scenario(plan)
         scenario._begin()

@@ -1,4 +1,4 @@
-"""The seeds with unreadable sectors run clean, and their checker notices broken rules."""
+"""The checker of unreadable sectors notices broken rules."""
 
 from __future__ import annotations
 
@@ -8,29 +8,11 @@ from repl.core.state.sectors import Sectors
 from repl.core.verify.failed_reads import FailedReads
 from repl.core.verify.urgent import Urgent
 from repl.core.volume import Volume
-from tests.sim import bad_sectors
-from tests.sim.scenario import plan_of, run_seed
+from tests.sim.scenario import run_seed
 from tests.sim.violation import Rule
 
-FIRST = bad_sectors.FIRST_SEED
-#: A seed whose drill exceeds the limit on errors.
-DYING = FIRST + 2
-
-
-@pytest.mark.parametrize(
-    "seeds",
-    [
-        range(FIRST, FIRST + 2),
-        *(
-            pytest.param(range(n, n + 5), marks=pytest.mark.slow)
-            for n in range(FIRST, FIRST + 800, 200)
-        ),
-    ],
-    ids=str,
-)
-def test_seeds_run_clean(seeds: range) -> None:
-    assert all(plan_of(seed).bad_sectors for seed in seeds)
-    assert [outcome.failure for outcome in map(run_seed, seeds) if outcome.failure] == []
+#: In a seed that ends in 2, the drill exceeds the limit on errors.
+SEEDS = (1, 4, *range(2, 12))
 
 
 @pytest.mark.slow
@@ -56,5 +38,4 @@ def test_checker_notices_a_core_that(
     owner: type, name: str, broken: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(owner, name, broken)
-    seeds = (FIRST + 1, FIRST + 4, *range(DYING, DYING + 10))
-    assert any(run_seed(seed).rule == Rule.BAD_SECTOR.value for seed in seeds)
+    assert any(run_seed(seed, ["verify"]).rule == Rule.BAD_SECTOR.value for seed in SEEDS)

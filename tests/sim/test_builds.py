@@ -15,7 +15,7 @@ from tests.sim.source_copy import ROOT, copy_sources, said_in
 SAY_TRACE = """
 from repl.system import build
 from tests.sim.scenario import run_seed
-outcome = run_seed({seed}, verbose=True)
+outcome = run_seed({seed}, None if {seed} > 1 else (), verbose=True)
 print(build.kind(), outcome.acked_writes, outcome.turns, outcome.failure, *outcome.log, sep="\\n")
 """
 

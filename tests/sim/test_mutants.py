@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 
 import pytest
 
+from tests.sim import stored_plans
+from tests.sim.actions import ACTIONS
 from tests.sim.mutants.catalogue import MUTANTS, SEEDS_MAX, Mutant
-from tests.sim.mutants.hunt import ROOT, hunt
+from tests.sim.mutants.hunt import FOUND_BY, PLANS, ROOT, hunt
 
 
 def _found(mutant: Mutant) -> None:
@@ -57,3 +60,11 @@ def test_the_product_as_it_is_survives_the_hunt() -> None:
     """Without this, a checker that always cries would kill every mutant."""
     same = Mutant("none", "Volume.take", "def take", "def take", frozenset())
     assert not hunt(same, seeds=6).rule
+
+
+def test_each_mutant_without_a_script_has_a_plan_that_loads() -> None:
+    names = json.loads(FOUND_BY.read_text())
+    assert set(names) == {each.name for each in MUTANTS if not (each.script or each.case)}
+    assert set(names.values()) == {path.name for path in PLANS.iterdir()}
+    for path in PLANS.iterdir():
+        assert all(step.action in ACTIONS for step in stored_plans.loads(path.read_text()).steps)

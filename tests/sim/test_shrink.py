@@ -7,11 +7,13 @@ from collections.abc import Callable
 import pytest
 
 from tests.sim import shrink as shrinking
+from tests.sim.features import features_of, plan_of
 from tests.sim.plan import Plan
-from tests.sim.scenario import Outcome, plan_of, run_plan
+from tests.sim.scenario import Outcome, run_plan
 from tests.sim.shrink import Smaller, parse, shrink
 
 SEED = 11
+FEATURES = tuple(sorted(features_of(SEED)))
 
 
 def _fails_with(indexes: set[int]) -> Callable[[Plan], Outcome]:
@@ -21,21 +23,23 @@ def _fails_with(indexes: set[int]) -> Callable[[Plan], Outcome]:
     def run(plan: Plan) -> Outcome:
         found = [(step.action, step.node, step.values) for step in plan.steps]
         fails = all((step.action, step.node, step.values) in found for step in wanted)
-        return Outcome(SEED, rule="promise" if fails else "", failure="lost" if fails else "")
+        return Outcome(
+            SEED, FEATURES, rule="promise" if fails else "", failure="lost" if fails else ""
+        )
 
     return run
 
 
 def test_only_the_steps_that_the_failure_needs_are_left(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shrinking, "run_plan", _fails_with({3, 9}))
-    smaller = shrink(Outcome(SEED, rule="promise", failure="lost"), lambda _text: None)
+    smaller = shrink(Outcome(SEED, FEATURES, rule="promise", failure="lost"), lambda _text: None)
     assert smaller.only == (3, 9)
     assert smaller.plain == frozenset(shrinking.PLAIN) and smaller.hasty == {3, 9}
 
 
 def test_another_failure_is_not_taken_for_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shrinking, "run_plan", _fails_with({3}))
-    smaller = shrink(Outcome(SEED, rule="dirty-bits", failure="x"), lambda _text: None)
+    smaller = shrink(Outcome(SEED, FEATURES, rule="dirty-bits", failure="x"), lambda _text: None)
     assert smaller == Smaller.whole(SEED)
 
 
@@ -49,7 +53,9 @@ def test_the_options_of_a_small_scenario_bring_it_back() -> None:
 
 
 def test_a_plan_without_steps_runs_clean() -> None:
-    outcome = run_plan(parse(SEED, "none", "geometry,link,load,disks,operators,image", "").plan())
+    outcome = run_plan(
+        parse(SEED, "none", "geometry,link,load,disks,operators,image", "", features=()).plan()
+    )
     assert not outcome.failure and outcome.acked_writes
 
 

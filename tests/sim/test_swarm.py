@@ -1,109 +1,101 @@
 """Random installations under random faults keep every promise.
 
-A failure names its seed; `python -m tests.sim --seed N` replays it and makes it small.
-These fixed seeds show that each kind of seed still passes. `make sim` searches new ones.
+A failure names the command that replays it. These fixed seeds show that each feature still passes,
+alone and among the others. `make sim` searches new ones.
 """
 
 from __future__ import annotations
 
+import itertools
+from collections import Counter
+
 import pytest
 
-from tests.sim import failover, pacing, sick_disks, unfit
-from tests.sim.forwarding import seeds as forwarding
+from tests.sim import stored_plans
+from tests.sim.features import FEATURES, features_of, parse_features, plan_of
 from tests.sim.scenario import ACKED_WRITES_MIN, LIVE_FAULTS_MIN, Outcome, run_seed
-from tests.sim.snapshots import restores
-from tests.sim.snapshots import seeds as snapshots
-from tests.sim.swarm import Totals, run_batch
+from tests.sim.shrink import Smaller
+from tests.sim.swarm import Totals
 from tests.sim.unreachable import wrongly_unreachable
 
-#: The first seed and the number of seeds of each slow test of the fixed set.
-GROUPS = [(first, 12) for first in range(5, 101, 12)]
+slow = pytest.mark.slow
+#: The alternatives of one setting. `restores` is `snapshots` with restores.
+ALTERNATIVES = ({"etcd", "pacemaker"}, {"digests", "verify"}, {"snapshots", "restores"})
+HEALS = {"listed", "healed", "heals", "read from the peer"}
 
 
-def _run(first: int, count: int) -> Totals:
-    totals = run_batch(list(range(first, first + count)))
-    failures = [
-        f"python -m tests.sim --seed {outcome.seed}: {outcome.failure}"
-        for outcome in totals.failures
-    ]
-    assert not failures, "\n".join(failures)
+def _run(seeds: range, features: str | None = None) -> list[Outcome]:
+    """Run the seeds with only these features, or else with their own."""
+    names = None if features is None else parse_features(features)
+    outcomes, totals = [run_seed(seed, names) for seed in seeds], Totals()
+    for outcome in outcomes:
+        options = Smaller.whole(outcome.seed, outcome.features).options()
+        assert not outcome.failure, f"python -m tests.sim {options}: {outcome.failure}"
+        totals.take(outcome)
     assert not wrongly_unreachable(totals.coverage)
-    return totals
+    assert totals.counted >= max(1, len(seeds) // 2), "too little has happened"
+    return outcomes
 
 
 @pytest.mark.covers("drbd/stress-connect-and-2pc")
 @pytest.mark.parametrize(
-    ("first", "count"), [(1, 4), *(pytest.param(*it, marks=pytest.mark.slow) for it in GROUPS)]
+    ("features", "seeds"),
+    [
+        ("none", range(1, 5)),
+        ("etcd,forwarding", range(1, 2)),
+        ("growth,snapshots", range(1, 2)),
+        ("verify,tampering", range(1, 2)),
+        *(pytest.param(name, range(10, 18), marks=slow) for name in ("none", *FEATURES)),
+    ],
+    ids=str,
 )
-def test_no_fixed_seed_breaks_a_promise(first: int, count: int) -> None:
-    totals = _run(first, count)
-    # The group means something: nearly every seed saw enough writes and enough went wrong.
-    assert totals.counted >= count * 3 // 4
-
-
-def test_no_fixed_seed_with_an_engine_breaks_a_promise() -> None:
-    assert _run(failover.FIRST_SEED, 2).counted >= 1
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("group", range(2))
-def test_no_seed_of_the_large_set_with_an_engine_breaks_a_promise(group: int) -> None:
-    first = failover.FIRST_SEED + group * 200
-    assert failover.has_engine(first) and failover.has_engine(first + 99)
-    _run(first, 30)
-
-
-#: The first seed with `export = "any"` under Pacemaker, without an engine, and under etcd.
-FORWARDING_SEEDS = [forwarding.FIRST_SEED + hundreds * 100 for hundreds in range(3)]
-
-
-@pytest.mark.parametrize("first", FORWARDING_SEEDS[1:])
-def test_no_fixed_seed_with_forwarding_breaks_a_promise(first: int) -> None:
-    assert forwarding.has_forwarding(first)
-    assert _run(first + 1, 1).acked_writes >= ACKED_WRITES_MIN
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("first", FORWARDING_SEEDS)
-def test_no_seed_of_the_large_set_with_forwarding_breaks_a_promise(first: int) -> None:
-    assert _run(first, 16).counted >= 12
-
-
-@pytest.mark.parametrize("count", [1, pytest.param(20, marks=pytest.mark.slow)])
-def test_no_crash_beside_a_sick_disk_breaks_a_promise(count: int) -> None:
-    assert _run(sick_disks.FIRST_SEED + 100, count).acked_writes >= ACKED_WRITES_MIN
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("hundreds", [6, 8, 12, 14, 15])
-def test_no_sick_node_breaks_a_promise(hundreds: int) -> None:
-    """With verifies, with forwarding, and plain under Pacemaker, under etcd and without either."""
-    assert _run(unfit.FIRST_SEED + hundreds * 100, 10).counted >= 7
+def test_no_seed_with_few_features_breaks_a_promise(features: str, seeds: range) -> None:
+    _run(seeds, features)
 
 
 @pytest.mark.parametrize(
-    ("hundreds", "count"),
-    [(8, 1), *(pytest.param(each, 3, marks=pytest.mark.slow) for each in (0, 1, 2, 4, 9, 13))],
+    "seeds",
+    [range(1, 3), *(pytest.param(range(n, n + 10), marks=slow) for n in range(10, 90, 10))],
+    ids=str,
 )
-def test_no_seed_with_snapshots_breaks_a_promise(hundreds: int, count: int) -> None:
-    first = snapshots.FIRST_SEED + hundreds * 100 + 1
-    assert all(map(snapshots.has_snapshots, range(first, first + count)))
-    assert _run(first, count).acked_writes >= ACKED_WRITES_MIN
+def test_no_seed_with_its_own_features_breaks_a_promise(seeds: range) -> None:
+    assert all(outcome.overlaps for outcome in _run(seeds))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("hundreds", [0, 1, 2, 32])
-def test_no_seed_with_a_budget_and_dozing_breaks_a_promise(hundreds: int) -> None:
-    assert _run(pacing.FIRST_SEED + hundreds * 100, 4).acked_writes >= ACKED_WRITES_MIN
+def test_histories_are_forced_and_chosen() -> None:
+    outcomes = _run(range(1, 3), "splits")
+    assert sum(each.forced for each in outcomes) and sum(each.chosen for each in outcomes)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("hundreds", [0, 4, 9, 12])
-def test_no_seed_with_restores_breaks_a_promise(hundreds: int) -> None:
-    assert _run(restores.FIRST_SEED + hundreds * 100 + 1, 2).acked_writes >= ACKED_WRITES_MIN
+@pytest.mark.parametrize(
+    ("seeds", "wanted"),
+    [
+        (range(1, 2), HEALS),
+        pytest.param(
+            range(20, 50),
+            HEALS
+            | {"left out", "source healed", "stored alone", "read lost", "mended", "file lost"},
+            marks=slow,
+        ),
+    ],
+    ids=["one", "many"],
+)
+def test_seeds_with_digests_reach_their_situations(seeds: range, wanted: set[str]) -> None:
+    assert set(sum((each.reached for each in _run(seeds, "digests")), Counter())) >= wanted
 
 
-@pytest.mark.slow
+def test_seeds_draw_every_pair_of_features() -> None:
+    drawn = [features_of(seed) for seed in range(1000)]
+    for pair in map(set, itertools.combinations(FEATURES, 2)):
+        assert any(pair <= each for each in drawn) != (pair in ALTERNATIVES), pair
+
+
+def test_a_stored_plan_is_the_plan() -> None:
+    for plan in map(plan_of, range(20)):
+        assert stored_plans.loads(stored_plans.dumps(plan)) == plan
+
+
+@slow
 def test_a_seed_replays_exactly() -> None:
     first, second = run_seed(7), run_seed(7)
     assert first.log == second.log

@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from tests.sim.node import Node
     from tests.sim.scenario import Scenario
 
-#: From this seed on, every seed watches.
-FIRST_SEED = 9_000_000
 HELD = ("commits", "syncs", "transfers")
 #: Ticks, a promotion with its sync and commit, and a round of Pacemaker.
 MARGIN_S = 3.0
@@ -35,8 +33,6 @@ LEFT_BEHIND_S = 30.0
 
 def with_fitness(plan: Plan) -> Plan:
     """Return the plan with a disk timeout, and with sick faults between its steps."""
-    if plan.seed < FIRST_SEED:
-        return plan
     choice = random.Random(f"fitness {plan.seed}")
     names = [
         "stick",

@@ -2,7 +2,6 @@
 
 from repl.core.model.states import Phase
 from tests.sim.actions import action
-from tests.sim.disk import DataDisk
 from tests.sim.violation import Rule, Violation
 
 #: How long each step may take, in virtual time.
@@ -12,9 +11,9 @@ STEP_S = 10.0
 @action("unmounted", lambda choice: (choice.random() < 0.5,), aimed=False)
 def unmounted(scenario, _node, values):
     """The secondary lacks acknowledged writes and meets a blank peer: it must not serve."""
-    if scenario.plan.digests:
-        return  # it would leave the digest file and the findings in place
     world = scenario.world
+    if world.mover is not None and world.mover.staying is not None:
+        return  # a blank node would not know of the move
     primary = world.primary()
     if primary is None or primary.stopping or not world.established():
         return
@@ -31,7 +30,10 @@ def unmounted(scenario, _node, values):
     primary.crash()
     disks = (primary.data, primary.meta, primary.node_id, primary.last_known, primary.laws)
     sheltered, world.sheltered = world.sheltered, True
-    primary.data = DataDisk(primary.data.size_bytes)
+    primary.data = primary.take_image()[0]
+    primary.data.wipe()
+    if primary.digests is not None:
+        scenario.digests.on_file_fault(primary)  # the blank replica replaces that file
     world.new_identity(primary)
     primary.make_metadata(known_zeroes=values[0])
     scenario.heal()

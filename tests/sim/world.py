@@ -58,7 +58,9 @@ class World:
         swap_ids: bool = False,
         alone_asks: bool = False,
         moves: bool = False,
+        is_paced: bool = False,
     ) -> None:
+        self.is_paced = is_paced
         self.names = (*NODE_IDS, "gamma") if moves else tuple(NODE_IDS)
         #: Set in a seed with a third node.
         self.mover: Mover | None = None
@@ -145,6 +147,10 @@ class World:
     @property
     def beta(self) -> Node:
         return self.every["beta"] if self.mover is None else self.mover.pair[1]
+
+    def at(self, place: object) -> Node:
+        """Return the node in the place that a plan calls "alpha" or "beta"."""
+        return self.beta if place == "beta" else self.alpha
 
     def is_spare(self, node: Node) -> bool:
         return self.mover is not None and node is self.mover.spare
@@ -297,7 +303,7 @@ class World:
     def new_identity(self, node: Node, *, loses_snapshots: bool = True) -> None:
         node.node_id = 1000 + self.next_version()
         if node.snapshots is not None and loses_snapshots:
-            self.snapshots.on_loss()
+            self.snapshots.on_loss(node)
         self._names[node.node_id] = node.name
 
     def process_ended(self, node: Node) -> None:

@@ -19,15 +19,8 @@ if TYPE_CHECKING:
     from tests.sim.node import Node
     from tests.sim.scenario import Scenario
 
-#: From this seed on, every other 400 have `export = "any"`. Each 400 include every engine.
-FIRST_SEED = 3_000_000
 #: How long a drill's clients may wait for their answers, operators' commands included.
 DRILL_S = 30.0
-
-
-def has_forwarding(seed: int) -> bool:
-    """Whether either node serves in this seed."""
-    return seed >= FIRST_SEED and seed // 400 % 2 == 0
 
 
 def with_forwarding(plan: Plan) -> Plan:

@@ -17,13 +17,14 @@ from repl.core.verify import background
 from repl.core.verify.orders import Order
 from repl.core.verify.urgent import Fetched
 from tests.sim.disk import BLOCK_BYTES
+from tests.sim.features import plan_of
 from tests.sim.geometry import MIB, Geometry, applied
 from tests.sim.healing import seeds
 from tests.sim.healing.checker import work_of
 from tests.sim.healing.work import FILE_NAME, KEEPS
 from tests.sim.ledger import OpKind
 from tests.sim.network import Link
-from tests.sim.scenario import Scenario, plan_of
+from tests.sim.scenario import Scenario
 from tests.sim.verifying.seeds import run_order
 from tests.sim.violation import Rule, Violation
 
@@ -70,7 +71,7 @@ class Pair:
 def paired() -> Iterator[Pair]:
     geometry = Geometry(size_bytes=2 * MIB, first_bytes=MIB // 2)
     plan = replace(
-        plan_of(2),
+        plan_of(2, ()),
         geometry=geometry,
         link=Link(),
         timeouts=Timeouts(),
@@ -88,6 +89,15 @@ def leave_out_a_block(pair: Pair) -> None:
     pair.lose_secondary()
     pair.write(AT)
     pair.checker.plant(pair.primary, AT, 1)
+    pair.secondary.start()
+    pair.until(pair.world.established)
+
+
+def lose_a_sector_of_the_only_replica(pair: Pair) -> None:
+    pair.lose_secondary()
+    pair.write(AT)
+    pair.checker.spoil(pair.primary, AT)
+    seeds.ask(pair.scenario, [(OpKind.READ, AT, BLOCK_BYTES)], 30.0)
     pair.secondary.start()
     pair.until(pair.world.established)
 
@@ -111,6 +121,16 @@ def crash_after_the_intent_is_cleared(pair: Pair) -> None:
         pair.secondary.start()
 
 
+def crash_after_a_write_to_listed_damage(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    run_order(pair.scenario, [pair.primary], Order())
+    for offset in (AT + BLOCK_BYTES, AT):  # the first sets the intent
+        seeds.ask(pair.scenario, [(OpKind.WRITE, offset, BLOCK_BYTES)], 30.0)
+    for node in (pair.primary, pair.secondary):
+        node.crash()
+        node.start()
+
+
 def scan_under_a_waiting_write(pair: Pair) -> None:
     run_order(pair.scenario, [pair.primary], Order())
     pair.primary.held.add("commits")
@@ -125,8 +145,10 @@ CASES = {
     case.__name__: case
     for case in (
         leave_out_a_block,
+        lose_a_sector_of_the_only_replica,
         put_the_file_back,
         crash_after_the_intent_is_cleared,
+        crash_after_a_write_to_listed_damage,
         scan_under_a_waiting_write,
     )
 }

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 #: No block of the bitmaps is larger.
 _WIDEST_BYTES = 64 << 10
+_ZEROES = bytes(SECTOR_BYTES)
 
 
 def disk_of(node: Node) -> FlawedDisk:
@@ -55,7 +56,7 @@ class Checker:
         #: How often each situation has come about.
         self.reached: Counter[str] = Counter()
         #: By node: the blocks that have ever been wrong or unreadable there.
-        self._spoiled: dict[str, set[int]] = {name: set() for name in world.nodes}
+        self._spoiled: dict[str, set[int]] = {name: set() for name in world.every}
         #: By block: the digests that it has had with an exposed flaw.
         self._tolerated: dict[int, set[bytes]] = {}
         #: The blocks that a resync's source has found damaged, and that it may leave out.
@@ -72,11 +73,13 @@ class Checker:
         #: The blocks that were listed when the last resync began.
         self._spared: set[int] = set()
         self._looked: dict[str, tuple[int, ...]] = {}
+        #: By node: the flaws that it listed when it last had no commit to make.
+        self._proven: dict[str, dict[int, Flaw]] = {}
         self._phases: dict[str, Phase] = {}
         #: By place: the last request for a part of its block, since its flaw was listed.
         self._partial: dict[int, Op] = {}
         known: dict[int, list[Flaw]] = {}
-        for node, mode in zip(world.nodes.values(), modes, strict=True):
+        for node, mode in zip(world.every.values(), (*modes, KEEPS), strict=False):
             disk = node.data = FlawedDisk(node.data.size_bytes)
             disk.known, disk.on_change = known, lambda at, node=node: self._on_change(node, at)
             node.digests = DigestWork(node, self, mode)
@@ -113,6 +116,24 @@ class Checker:
         for flaw in disk_of(node).flaws.values():
             flaw.is_exposed = True
 
+    def on_tampered(self, node: Node) -> None:
+        """The backing was changed behind its digests."""
+        self.on_file_fault(node)
+        self._spoiled[node.name].update(range(0, node.data.size_bytes, BLOCK_BYTES))
+
+    def has_had_damage(self, node: Node) -> bool:
+        return bool(self._spoiled[node.name] or self._tolerated or self._ambiguous)
+
+    def spoiled_on(self, node: Node) -> set[int]:
+        return self._spoiled[node.name]
+
+    def may_show(self, snapshot_id: int, place: int, sector: bytes | bytearray) -> bool:
+        """Whether a snapshot may have this wrong sector, because no digest has told of it."""
+        return any(
+            flaw.shown == sector and flaw.is_exposed and snapshot_id not in flaw.good_in
+            for flaw in disk_of(self._world.alpha).known.get(place, ())
+        )
+
     def on_file_lost(self, node: Node) -> None:
         self.reached["file lost"] += 1
         if node.name not in self._file_faults:
@@ -143,7 +164,7 @@ class Checker:
     def check_digests(self, node: Node) -> None:
         """Each valid digest is that of its block's right content."""
         coverage = node.core.coverage
-        if not coverage.is_on or node.core.failed:
+        if not coverage.is_on or node.core.failed or node.is_tampered:
             return
         size_bytes = coverage.uncovered.size_bytes
         expected = work_of(node).digests.expected(coverage.cover(0, size_bytes))
@@ -201,8 +222,10 @@ class Checker:
             return sector
         if (flaw := disk_of(other).find(place, sector)) is not None:
             # A primary of release 0.2 asks for no stored digest before it mends its own sector.
+            is_chosen |= self.has_chosen and bool(disk.bad_in(block, BLOCK_BYTES))
             if not (flaw.is_exposed or is_chosen) and work_of(node).mode != OLDER:
                 raise Violation(Rule.SPREAD, f"{node.name} is given the damaged byte {place}")
+            self._on_overruled(node, block, flaw)
             flaw.is_exposed = True
             self._spoiled[node.name].add(block)
             return disk.tagged(place, flaw)
@@ -216,27 +239,52 @@ class Checker:
             raise Violation(Rule.REPAIR, f"a repair undoes a write: {lost}") from lost
         return sector
 
-    def on_chunk_damaged(self, source: Node, spans: list[Span]) -> None:
+    def _on_overruled(self, node: Node, block: int, flaw: Flaw) -> None:
+        """An operator keeps proven damage instead of a good block. The snapshots keep that one."""
+        is_sound = not self._file_faults and block not in self._spoiled[node.name]
+        is_sound &= all(work_of(each).mode == KEEPS for each in self._world.nodes.values())
+        if is_sound and node.snapshots is not None and not flaw.is_exposed:
+            self.reached["overruled"] += 1
+            flaw.good_in = frozenset(self._world.snapshots.truth)
+
+    def on_chunk_damaged(self, source: Node, target: Node, spans: list[Span]) -> None:
         for block in _blocks_of(spans):
             self._check_accused(source, block, "a resync")
+            if self._world.is_spare(target):
+                continue  # a newcomer gets zeroes
             self._left_out.add(block)
-            target = self._world.other(source)
             span = slice(block, block + BLOCK_BYTES)
             if target.data.image[span] != source.data.image[span]:
                 self._spoiled[target.name].add(block)
 
-    def on_sent(self, source: Node, offset: int, data: bytes) -> bytes:
+    def on_sent(self, source: Node, target: Node, offset: int, data: bytes) -> bytes:
         """A resync sends data. Return it with a tag in place of each flaw."""
         disk, sent = disk_of(source), bytearray(data)
+        if self._world.is_spare(target) and not any(data):
+            self._note_zeroed(disk, offset, len(data))
         for place in [at for at in disk.known if offset <= at < offset + len(data)]:
             part = slice(place - offset, place - offset + SECTOR_BYTES)
             flaw = disk.find(place, data[part])
             if flaw is not None and data[part] != disk.image[place : place + SECTOR_BYTES]:
                 if not flaw.is_exposed:
                     raise Violation(Rule.SPREAD, f"{source.name} sends the damaged byte {place}")
-                self._spoiled[source.peer].add(block_of(place))
+                self._spoiled[target.name].add(block_of(place))
                 sent[part] = disk.tagged(place, flaw)
         return bytes(sent)
+
+    def _note_zeroed(self, disk: FlawedDisk, offset: int, length: int) -> None:
+        """The zeroes that a newcomer gets in place of a lost block are flaws."""
+        for place in range(offset, offset + length, SECTOR_BYTES):
+            if any(disk.image[place : place + SECTOR_BYTES]) and not disk.find(place, _ZEROES):
+                flaw = Flaw(_ZEROES, self._world.clock.wall_clock_s, True)
+                disk.known.setdefault(place, []).append(flaw)
+
+    def check_copy(self, source: Node, newcomer: Node) -> None:
+        """A newcomer has no damage that its source has ceased to have, unless that is listed."""
+        for place, flaw in disk_of(newcomer).flaws.items():
+            is_shared = disk_of(source).shown(place, SECTOR_BYTES) == flaw.shown
+            if not (is_shared or overlapping(source.core.state.listed, place, place + 1)):
+                raise Violation(Rule.SPREAD, f"{newcomer.name} joins with damage at {place}")
 
     def _even_out(self, source: Node) -> None:
         """At the end of a resync, turn what it has left different on the target into flaws."""
@@ -269,6 +317,7 @@ class Checker:
                         continue  # the other checkers report it
                     source.ledger.check(theirs.image[place:][:SECTOR_BYTES], "spared", place)
                     self._ambiguous.add(block)
+                    target.ambiguous.add(block)
                 self._check_not_current(target, block)
                 theirs.overwrite_durably(place, right)
                 if shown != right:
@@ -306,6 +355,13 @@ class Checker:
                     node.ledger.check(sector, f"what {node.peer} supplies", place)
                 elif not flaw.is_exposed:
                     raise Violation(Rule.READ_DAMAGE, f"{node.peer} supplies damage at {place}")
+
+    def on_given_up(self, node: Node) -> None:
+        """A bad sector fails a replica only for a member that takes over, or on a dying disk."""
+        state = node.core.state
+        is_steady = node.core.serving and not (state.sectors.is_exhausted or node.held)
+        if is_steady and not (state.members() or state.peers[node.peer].connected):
+            raise Violation(Rule.BAD_SECTOR, f"{node.name} gives up the only replica for a sector")
 
     def listed_flaws(self, node: Node) -> dict[int, Flaw]:
         """Return the flaws in the ranges that a node lists as its own damage."""
@@ -355,11 +411,17 @@ class Checker:
             if is_kept and not flaw.is_exposed and before[1] != coverage.digests_id:
                 raise Violation(Rule.COVERED, f"{node.name} drops all digests without a cause")
             if is_new and not self.stored(node, block_of(place)):
+                if before is not None and before[1] == coverage.digests_id:
+                    self._check_proof(node, place, flaw)
                 flaw.is_exposed = True  # a loss of power can also tear a table
             elif not flaw.is_exposed and (not coverage.is_on or uncovered.any_in(place, 1)):
                 flaw.is_exposed = True
                 self._check_uncovered(node, place)
                 self._check_partial(node, place)
+        if core.state.commits.idle:
+            self._proven[node.name] = self.listed_flaws(node)
+        if self._world.is_spare(node):
+            return
         phase = core.state.peers[node.peer].phase
         if phase is not self._phases.get(node.name):
             self._phases[node.name] = phase
@@ -371,6 +433,12 @@ class Checker:
         if findings is not self._findings.get(node.name):
             self._findings[node.name] = findings
             self._check_findings(node, findings)
+
+    def _check_proof(self, node: Node, place: int, flaw: Flaw) -> None:
+        """Listed damage that no write has touched keeps its digest through a crash."""
+        was_listed = self._proven.get(node.name, {}).get(place) is flaw and not flaw.is_exposed
+        if was_listed and node.core.coverage.uncovered.any_in(place, 1):
+            raise Violation(Rule.COVERED, f"{node.name} has lost the proof for byte {place}")
 
     def _keeps_all(self, node: Node) -> bool:
         """Whether a node has no reason to drop all digests at its start."""
@@ -400,6 +468,9 @@ class Checker:
                 if (each.node_id, block) not in self._accused:
                     self._accused.add((each.node_id, block))
                     self.reached["listed"] += 1
+                    span = slice(block, block + BLOCK_BYTES)
+                    if each is not node and each.data.image[span] != node.data.image[span]:
+                        self._spoiled[each.name].add(block)  # a resync leaves it out
                     self._check_accused(each, block, f"the list of {node.name}")
         run = findings.run
         is_heal = run is not None and run.heals and not run.alone_id

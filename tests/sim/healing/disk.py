@@ -27,6 +27,8 @@ class Flaw:
     planted_s: int
     #: No valid digest has guarded it at some time, so it may spread or pass as right.
     is_exposed: bool
+    #: The snapshots that never have it: an operator has accepted it although a good copy existed.
+    good_in: frozenset[int] = frozenset()
 
 
 class _Flawed(bytes):

@@ -14,7 +14,6 @@ from repl.core import actions
 from repl.core.model.findings import Findings
 from repl.core.verify import background, digests, sweep
 from repl.core.verify.orders import Order
-from tests.sim import growth
 from tests.sim.actions import ACTIONS, action
 from tests.sim.client import Client
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
@@ -30,8 +29,6 @@ if TYPE_CHECKING:
     from tests.sim.node import Node
     from tests.sim.scenario import Scenario
 
-#: From this seed on, every other 1600 store digests. They include every engine, and forwarding.
-FIRST_SEED = 12_000_000
 #: How long the drill waits for each thing that must happen without faults.
 DRILL_S = 90.0
 _FAULTS = (
@@ -39,11 +36,8 @@ _FAULTS = (
     *("demote", "switch", "promote", "burst", "new-disk", "digests-rot", "digests-fail"),
     *("digests-lost", "full-resync"),
 )
+_CRASHES = ("crash", "power", "crash-both", "power-both")
 _CHECKS = ("check", "check", "heal-damage", "heal-damage", "self-check", "keep-replica")
-
-
-def has_digests(seed: int) -> bool:
-    return seed >= FIRST_SEED and seed // 1600 % 2 == 0
 
 
 def with_digests(plan: Plan) -> Plan:
@@ -56,7 +50,12 @@ def with_digests(plan: Plan) -> Plan:
     def episode() -> list[Step]:
         steps = [step("write-cold", 0.1), step("rest", 0.0), step("rot", 1.1)]
         if choice.random() < 0.35:
-            return [step("lose-secondary", 0.0), *steps, step("return", choice.random())]
+            steps += [step("self-check", 1.0)] * (choice.random() < 0.5)
+            back = [step("return", 2 * choice.random()), step(choice.choice(checks), 1.0)]
+            return [step("lose-secondary", 0.0), *steps, *back]
+        if choice.random() < 0.25:
+            steps += [step("check", 1.0), *[step("lose-secondary", 0.0)] * (choice.random() < 0.6)]
+            return [*steps, step("crash-beside-damage", 0.1), step("return", 1.0)]
         for _ in range(choice.randint(1, 3)):
             steps.append(step(choice.choice(checks), choice.choice((0.01, 0.1, 1.0, 1.0))))
             steps.append(step("read-damage", choice.random() * 0.2))
@@ -68,8 +67,6 @@ def with_digests(plan: Plan) -> Plan:
     if plan.geometry.size_bytes > 8 << 20:
         # The checkers hash the whole volume often.
         plan = replace(plan, geometry=replace(plan.geometry, size_bytes=(4 << 20) + 512))
-    if plan.seed % 5 == 3:
-        plan = growth.with_growth(plan)
     # An operator's choice excuses much, so most seeds go without one.
     checks = _CHECKS if choice.random() < 0.3 else _CHECKS[:-1]
     modes = [KEEPS, choice.choice((KEEPS,) * 8 + (OLDER, OFF))]
@@ -82,9 +79,7 @@ def with_digests(plan: Plan) -> Plan:
         rounds.append(tuple(steps))
     # These seeds last long in virtual time. A lighter load keeps them as cheap as the others.
     load = replace(plan.load, pause_s=0.1, depth=min(plan.load.depth, 4))
-    return replace(
-        plan, load=load, rounds=tuple(rounds), rounds_wanted=1, drill="", digests=tuple(modes)
-    )
+    return replace(plan, load=load, rounds=tuple(rounds), rounds_wanted=1, digests=tuple(modes))
 
 
 @contextlib.contextmanager
@@ -121,7 +116,7 @@ def ask(scenario: Scenario, ops: list[tuple[OpKind, int, int]], seconds: float) 
     sent = [
         Op(world.next_version(), kind, offset, min(length, size_bytes - offset), False)
         for kind, offset, length in ops
-        if offset < size_bytes
+        if offset < size_bytes and (kind is OpKind.READ or not scenario.has_devices)
     ]
     for op in sent:
         client.submit(op)
@@ -228,7 +223,7 @@ def self_check(scenario: Scenario, node: Node, _values) -> None:
 def keep_replica(scenario: Scenario, node: Node, values) -> None:
     """`replctl verify --repair --from`, from the damaged node as often as from the other."""
     scenario.digests.has_chosen = True
-    _order(scenario, node, Order(source=values[0]))
+    _order(scenario, node, Order(source=scenario.world.at(values[0]).name))
 
 
 @action("read-damage", own_seeds=True)
@@ -238,6 +233,15 @@ def read_damage(scenario: Scenario, _node: Node, _values, seconds: float = 0.05)
         return []
     blocks = sorted({block_of(at) for at in (*disk_of(primary).flaws, *disk_of(primary).bad)})
     return ask(scenario, [(OpKind.READ, at, 2 * BLOCK_BYTES) for at in blocks[:16]], seconds)
+
+
+@action("crash-beside-damage", lambda choice: (choice.choice(_CRASHES),), own_seeds=True)
+def crash_beside_damage(scenario: Scenario, node: Node, values) -> None:
+    """A client writes near each listed range, and the primary or both nodes crash."""
+    node = scenario.world.primary() or node
+    ends = [end + -end % (32 << 10) for _, end, _ in node.core.state.listed] if node.running else []
+    ask(scenario, [(OpKind.WRITE, at, BLOCK_BYTES) for at in ends[:8]], 1.0)
+    ACTIONS[values[0]].do(scenario, node, ())
 
 
 @action("full-resync", own_seeds=True)

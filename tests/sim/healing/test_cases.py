@@ -18,6 +18,7 @@ from tests.sim import node as nodes
 from tests.sim.client import Client
 from tests.sim.disk import BLOCK_BYTES
 from tests.sim.geometry import MIB
+from tests.sim.healing import seeds
 from tests.sim.healing.cases import AT, CASES, Pair, paired
 from tests.sim.healing.checker import blocks_in, disk_of, work_of
 from tests.sim.healing.work import FILE_NAME
@@ -115,3 +116,30 @@ def test_a_crash_recovery_ends_although_a_waiting_write_holds_a_damaged_block(pa
     with mock.patch.object(nodes, "judge_backing", return_value=Trust.UNPROVEN):
         secondary.start()
     pair.until(lambda: client.idle and world.established(), 4.0)
+
+
+@pytest.mark.parametrize("has_digest", [True, False])
+def test_a_resync_leaves_out_an_unreadable_block_that_its_target_lacks(
+    pair: Pair, has_digest
+) -> None:
+    pair.lose_secondary()
+    if has_digest:
+        pair.write(AT)
+    else:
+        seeds.ask(pair.scenario, [(OpKind.WRITE, AT, 2 * BLOCK_BYTES)], 30.0)
+    pair.checker.spoil(pair.primary, AT)
+    pair.secondary.start()
+    pair.until(pair.world.established)
+    findings = run_order(pair.scenario, [pair.primary], Order(heals=True))
+    assert blocks_in(findings.lost) == {AT} and pair.fetch().lost == [(AT, BLOCK_BYTES)]
+    assert disk_of(pair.primary).bad == {AT}
+
+
+def test_a_read_of_damage_fails_beside_a_heal_that_hangs(pair: Pair) -> None:
+    pair.checker.plant(pair.primary, AT, 1)
+    run_order(pair.scenario, [pair.primary], Order())
+    pair.primary.held.add("transfers")
+    seeds.heal_damage(pair.scenario, pair.primary, ())
+    pair.scenario.run(1.0)
+    pair.secondary.crash()
+    assert pair.fetch().lost == [(AT, BLOCK_BYTES)]

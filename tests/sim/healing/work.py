@@ -7,7 +7,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
-from nbdserver.disk.queue import DiskQueue
 from repl.core.model.differences import Span
 from repl.core.model.findings import Findings
 from repl.core.model.outbox import CopyJob, SendJob
@@ -42,7 +41,7 @@ class DigestWork:
 
     def __init__(self, node: Node, checker: Checker, mode: str) -> None:
         self._node = node
-        self._checker = checker
+        self.checker = checker
         self.mode = mode
         self.place = MemoryPlace()
         self.folder = self.place.create(0)
@@ -62,20 +61,17 @@ class DigestWork:
         node, core = self._node, self._node.core
         work, verification, backing = node.work, core.verification, cast(Backing, self)
         self.place.step, self.is_repairing = lambda: None, False
-        self.digests = _CheckedFile(self.folder, partial(self._checker.on_storing, node))
+        self.digests = _CheckedFile(self.folder, partial(self.checker.on_storing, node))
         verification.open(self._files.get(node.node_id, Findings()))
         if self.mode != OLDER:
             verification.digests.configure(self.mode == KEEPS)
             if not self.digests.open(core.record.digests_id, core.record.digests_serial):
-                self._checker.on_file_lost(node)
+                self.checker.on_file_lost(node)
                 verification.digests.on_file_lost()
         self.place.step = node.effect
         self.jobs = VerifyJobs(self, backing, work.disk, verification.job_done, node.disk_failed)
         self._reader = ResyncReader(self, backing, work.disk, self._failed, self.digests.expected)
         work.copy, work._backing.preadv = self._copy, self.preadv
-        node.port._encoded = partial(self._encoded, node.port._encoded)
-        if node.snapshots is not None:
-            node.snapshots.jobs._disk = _SavingQueue(work.disk)
         port = node.client_port
         port._read = partial(self._client_read, partial(type(port)._read, port))
         port._feed = partial(self._fed, partial(type(port)._feed, port))
@@ -90,12 +86,12 @@ class DigestWork:
 
     def _fed(self, feed: Callable[[Op], None], op: Op) -> None:
         if not self.has_gateway:
-            self._checker.on_request(self._node, op)
+            self.checker.on_request(self._node, op)
         feed(op)
 
     def on_turn_ended(self) -> None:
         self._reader.turn_ended()
-        self._checker.look(self._node)
+        self.checker.look(self._node)
 
     # `verify_jobs.Host`.
 
@@ -123,7 +119,7 @@ class DigestWork:
         return min(self.disk.hole_end(offset), self.size_bytes)
 
     def read(self, offset: int, length: int) -> memoryview:
-        self._checker.on_read(self._node, offset, length)
+        self.checker.on_read(self._node, offset, length)
         return memoryview(self.disk.seen(offset, length))
 
     def exempt(self, spans: list[Span]) -> None:
@@ -144,8 +140,7 @@ class DigestWork:
 
     def preadv(self, buffers, offset: int) -> None:
         (buffer,) = buffers
-        read = self.disk.pread if isinstance(buffer, _Saved) else self.disk.seen
-        buffer[:] = read(offset, len(buffer))
+        buffer[:] = self.disk.seen(offset, len(buffer))
 
     def refuse_if_cut_short(self, *, blocking: bool = True) -> None:
         """Nothing truncates a simulated disk."""
@@ -159,7 +154,7 @@ class DigestWork:
             raise OSError(errno.ENOSPC, "no room in the simulated disk")
         for start in range(0, len(data), SECTOR_BYTES):
             sector = bytes(data[start : start + SECTOR_BYTES])
-            sector = self._checker.on_repair(node, offset + start, sector, is_chosen=is_chosen)
+            sector = self.checker.on_repair(node, offset + start, sector, is_chosen=is_chosen)
             node.effect()
             self.is_repairing = True
             try:
@@ -183,18 +178,22 @@ class DigestWork:
     def coverage(self):
         return self._node.core.coverage
 
+    def has_damage(self, offset: int, length: int) -> bool:
+        return self._node.core.has_damage(offset, length)
+
     def chunk_read(self, peer: str, number: int, hole_end: int, digests: bytes | None) -> None:
-        if self._node.core.state.peers[peer].phase is Phase.SOURCE:
+        if peer == self._node.peer and self._node.core.state.peers[peer].phase is Phase.SOURCE:
             self._node.note(Event.CHUNK_READ)
         self._node.core.chunk_read(peer, number, hole_end, digests)
 
     def chunk_damaged(self, peer: str, number: int, data: bytes, spans: list[Span]) -> None:
-        self._checker.on_chunk_damaged(self._node, spans)
+        self.checker.on_chunk_damaged(self._node, self._node.world.every[peer], spans)
         self._node.core.chunk_damaged(peer, number, data, spans)
 
     def mend_chunk(self, peer: str, number: int) -> bool:
         core = self._node.core
         if not core.mend_chunk(peer, number):
+            self.checker.on_given_up(self._node)
             self.disk.bad.clear()
             core.drop_peer(peer, "the sectors have recovered, and the resync begins anew")
         return True
@@ -214,55 +213,46 @@ class DigestWork:
 
         node.unless_held("reads", read)
 
-    def _encoded(self, encoded: Callable[[SendJob], list[bytes]], job: SendJob) -> list[bytes]:
-        kind, seq, offset, length, generation, flags, source = job
-        if kind == Type.RESYNC_WRITE:
-            data = source if isinstance(source, bytes) else self._reader.take(source, [])
-            self._node.work.ready[0] = self._checker.on_sent(self._node, offset, bytes(data))
-            job = kind, seq, offset, length, generation, flags, 0
-        self._checker.reached["findings sent"] += kind == Type.VERIFY_STATE
-        return encoded(job)
+    def on_sending(self, job: SendJob, peer: str) -> SendJob:
+        """Return the frame as `PeerPort` is to send it."""
+        node, (kind, seq, offset, length, generation, flags, source) = self._node, job
+        self.checker.reached["findings sent"] += kind == Type.VERIFY_STATE
+        if kind != Type.RESYNC_WRITE:
+            return job
+        data = source if isinstance(source, bytes) else self._reader.take(source, [])
+        target = node.world.every[peer]
+        node.work.ready[0] = self.checker.on_sent(node, target, offset, bytes(data))
+        return kind, seq, offset, length, generation, flags, 0
 
     # A client's read, as `Reader` serves it.
 
     def _client_read(self, answer: Callable[..., None], op: Op, before: bytearray) -> None:
         node, port = self._node, self._node.client_port
-        core, listed = node.core, self._checker.listed_flaws(node)
+        core, listed = node.core, self.checker.listed_flaws(node)
 
         def read(fetched: Fetched) -> None:
             if op not in port._in_flight:
                 return
             if fetched.is_interrupted or (fetched is not plain and not core.serving):
                 core.client_read(op)
+            elif fetched.lost and self.disk.bad_in(op.offset, op.length):
+                answer(op, before)  # with an error
             elif bad := self.disk.bad_in(op.offset, op.length):
                 if not core.mend_read(op, op.offset, op.length):
+                    self.checker.on_given_up(node)
                     self.disk.bad -= bad  # other seeds fail the replica
                     read(fetched)
             else:
-                self._checker.on_client_read(node, op, listed, fetched)
+                self.checker.on_client_read(node, op, listed, fetched)
                 answer(op, before)
 
         def on_fetched(fetched: Fetched) -> None:
-            self._checker.on_fetched(node, fetched)
+            self.checker.on_fetched(node, fetched)
             node.later(0.0, lambda: read(fetched))
 
         plain = Fetched()
         if not (core.state.damaged and core.fetch_damaged(op.offset, op.length, on_fetched)):
             read(plain)
-
-
-class _Saved(bytearray):
-    """The buffer of a read for a snapshot."""
-
-
-class _SavingQueue:
-    """The disk's queue for the snapshots. They save the image, so that their checker holds."""
-
-    def __init__(self, disk: DiskQueue) -> None:
-        self._disk = disk
-
-    def read(self, offset: int, length: int, _into: None, done, context: object) -> None:
-        self._disk.read(offset, length, _Saved(length), done, context)
 
 
 class _CheckedFile(DigestFile):

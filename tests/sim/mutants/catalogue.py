@@ -18,7 +18,7 @@ from tests.sim.mutants.mutated import PACKAGES
 from tests.sim.violation import Rule
 
 #: Seeds within which a mutant must be found.
-SEEDS_MAX = 150
+SEEDS_MAX = 300
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,10 +37,8 @@ class Mutant:
     script: str = ""
     #: The same with a case of `tests/sim/healing/cases.py`.
     case: str = ""
-    #: Without a script: the bug needs seeds with a failover engine.
-    needs_engine: bool = False
-    #: Without a script: the hunt begins at this seed instead.
-    first_seed: int = 0
+    #: Without either: the features of the seeds that are searched if its stored plan fails.
+    features: str = "none"
 
     def apply(self, root: Path) -> tuple[Path, str]:
         """Return the file under `root` that gets the bug, and its new text.
@@ -83,15 +81,6 @@ _DATA = (Rule.DIRTY, Rule.EQUAL, Rule.LEDGER)
 #: Two nodes that both continue are found by one of these.
 _FORK = (Rule.TWO_PRIMARIES, Rule.LEDGER, Rule.CLAIM)
 
-_MOVE_SEED = 14_000_000
-#: About one seed in two hundred has a recovery that needs the target's own intents.
-_RARE_SEED = 700_150
-_SNAPSHOT_SEED = 10_000_801
-#: These seeds end with the drill of rollbacks.
-_ROLLBACK_SEED = 10_001_301
-#: These end with the drill of restores.
-_RESTORE_SEED = 11_001_203
-_DIGEST_SEED = 12_000_500
 #: A digest that does not describe its block is found by one of these.
 _STALE = (Rule.STALE_DIGEST, Rule.ACCUSED, Rule.REPAIR)
 
@@ -201,7 +190,6 @@ MUTANTS: tuple[Mutant, ...] = (
         "if follows_source and is_long else",
         "if is_long else",
         *_DATA,
-        first_seed=_RARE_SEED,
     ),
     _mutant(
         "let-the-target-give-way-before-the-source-has-synced",
@@ -341,7 +329,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "if False:",
         Rule.IDENTITY,
         *_DATA,
-        first_seed=7_000_000,
+        features="verify,tampering",
     ),
     _mutant(
         "forget-writes-that-the-peer-has-not-pinned",
@@ -350,7 +338,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "if False:",
         Rule.IDENTITY,
         *_DATA,
-        first_seed=7_000_000,
+        features="verify,tampering",
     ),
     # Two crashes.
     _mutant(
@@ -359,7 +347,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "return peer.missed is not None and",
         "return False and",
         Rule.BAD_SECTOR,
-        first_seed=7_000_000,
+        features="verify,tampering",
     ),
     _mutant(
         "repair-a-sector-from-a-target-that-lacks-it",
@@ -367,7 +355,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "mask ^= 1 << unit",
         "pass",
         Rule.REPAIR,
-        first_seed=6_000_000,
+        features="verify",
     ),
     _mutant(
         "overwrite-a-listed-difference",
@@ -375,7 +363,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "blocks.clear(offset, piece_bytes)",
         "pass",
         Rule.LISTED,
-        first_seed=7_000_000,
+        features="verify,tampering",
     ),
     _mutant(
         "keep-no-version-of-a-listed-difference",
@@ -383,7 +371,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "keep_listed(volume)",
         "pass",
         Rule.LISTED,
-        first_seed=7_000_000,
+        features="verify,tampering",
     ),
     # Acknowledgements.
     _mutant(
@@ -476,7 +464,6 @@ MUTANTS: tuple[Mutant, ...] = (
         "[dirty, suspect]",
         "[dirty]",
         *_DATA,
-        first_seed=_RARE_SEED,
     ),
     _mutant(
         "leave-out-the-sources-own-intents",
@@ -671,7 +658,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.INCONSISTENT,
         Rule.LEDGER,
         Rule.ROLLBACK,
-        first_seed=_ROLLBACK_SEED,
+        features="snapshots",
     ),
     _mutant(
         "promote-without-evidence",
@@ -802,7 +789,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "if permit or peer.shares_arbiter:",
         "if permit:",
         *_FORK,
-        needs_engine=True,
+        features="etcd",
     ),
     _mutant(
         "claim-over-the-peers-claim",
@@ -811,7 +798,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "return True",
         *_FORK,
         Rule.KEPT,
-        needs_engine=True,
+        features="etcd",
     ),
     _mutant(
         "claim-right-after-a-long-pause",
@@ -828,7 +815,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "return silent_s >= wait_s",
         "return silent_s >= wait_s + volume.timeouts.peer_timeout_s",
         Rule.LIVENESS,
-        needs_engine=True,
+        features="etcd",
     ),
     # A restarted daemon, and forced promotions.
     _mutant(
@@ -1058,7 +1045,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "return silent_s >= wait_s or not peer.connected",
         Rule.LEASE,
         Rule.TWO_PRIMARIES,
-        needs_engine=True,
+        features="etcd",
     ),
     # Pacemaker.
     _mutant(
@@ -1232,7 +1219,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "self._send(Ready())",
         Rule.CONVERGENCE,
         Rule.LIVENESS,
-        first_seed=3_000_100,
+        features="forwarding",
     ),
     # Verify and repair.
     _mutant(
@@ -1242,7 +1229,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "check.reservation.granted()",
         Rule.FALSE_DIFFERENCE,
         Rule.REPAIR,
-        first_seed=5_000_700,
+        features="verify",
     ),
     _mutant(
         "write-a-repair-after-its-term",
@@ -1250,7 +1237,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "if is_valid():",
         "if True:",
         Rule.REPAIR,
-        first_seed=5_000_700,
+        features="verify",
     ),
     _mutant(
         "give-up-a-reservation-without-a-cancel",
@@ -1258,7 +1245,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "self.peer.send(Type.VERIFY_CANCEL)",
         "pass",
         Rule.REPAIR,
-        first_seed=5_000_700,
+        features="verify",
     ),
     _mutant(
         "report-a-repair-before-its-sync",
@@ -1266,7 +1253,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "volume.syncs.request(lambda: on_durable(result))",
         "on_durable(result)",
         Rule.MISSED_DIFFERENCE,
-        first_seed=5_000_700,
+        features="verify",
     ),
     _mutant(
         "skip-a-hole-that-only-one-replica-has",
@@ -1274,7 +1261,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "min(here.hole_end, there.hole_end)",
         "max(here.hole_end, there.hole_end)",
         Rule.MISSED_DIFFERENCE,
-        first_seed=5_000_700,
+        features="verify",
     ),
     _mutant(
         "move-the-cursor-over-an-open-check",
@@ -1282,7 +1269,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "chunk.pending += len(spans)",
         "pass",
         Rule.MISSED_DIFFERENCE,
-        first_seed=5_000_700,
+        features="verify",
     ),
     _mutant(
         "repair-in-the-wrong-direction",
@@ -1290,7 +1277,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "self._aim.source_id != self._peer.node_id",
         "self._aim.source_id == self._peer.node_id",
         Rule.REPAIR,
-        first_seed=5_000_700,
+        features="verify",
     ),
     # Growing.
     _mutant(
@@ -1301,7 +1288,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LEDGER,
         Rule.DIRTY,
         Rule.EQUAL,
-        first_seed=4_000_100,
+        features="growth",
     ),
     _mutant(
         "follow-a-size-without-a-check",
@@ -1309,7 +1296,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "is_confirmed or self._may_take(size_bytes)",
         "True",
         Rule.BLANK,
-        first_seed=4_000_100,
+        features="growth",
     ),
     _mutant(
         "take-a-confirmation-for-both-nodes",
@@ -1317,7 +1304,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "peer.name in self._command.overwrite",
         "bool(self._command.overwrite)",
         Rule.BLANK,
-        first_seed=4_000_100,
+        features="growth",
     ),
     _mutant(
         "serve-a-size-that-a-member-lacks",
@@ -1325,7 +1312,7 @@ MUTANTS: tuple[Mutant, ...] = (
         " and self._smaller_peer() is None",
         "",
         Rule.SIZE,
-        first_seed=4_000_100,
+        features="growth",
     ),
     _mutant(
         "forget-the-bitmaps-in-a-grow",
@@ -1334,7 +1321,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "pass",
         Rule.DIRTY,
         Rule.ORDER,
-        first_seed=4_000_100,
+        features="growth",
     ),
     _mutant(
         "trust-wider-intents-before-they-are-stored",
@@ -1424,7 +1411,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "if ticket:",
         "if not write.length:",
         Rule.SNAPSHOT,
-        first_seed=_SNAPSHOT_SEED,
+        features="snapshots",
     ),
     _mutant(
         "apply-before-the-save",
@@ -1432,7 +1419,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "if ticket <= gate.passed:",
         "if ticket >= 0:",
         Rule.SNAPSHOT,
-        first_seed=_SNAPSHOT_SEED,
+        features="snapshots",
     ),
     _mutant(
         "cut-under-writes-in-flight",
@@ -1441,7 +1428,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "True",
         Rule.SNAPSHOT,
         Rule.CHANGES,
-        first_seed=_SNAPSHOT_SEED,
+        features="snapshots",
     ),
     _mutant(
         "forget-the-changes-before-a-crash",
@@ -1449,7 +1436,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "if has_crashed:",
         "if False:",
         Rule.CHANGES,
-        first_seed=_SNAPSHOT_SEED,
+        features="snapshots",
     ),
     _mutant(
         "lose-the-changes-of-a-forgotten-bookmark",
@@ -1457,7 +1444,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "records.joined(own, more)",
         "own",
         Rule.CHANGES,
-        first_seed=_SNAPSHOT_SEED,
+        features="snapshots",
     ),
     _mutant(
         "fetch-a-deleted-snapshot-back",
@@ -1465,7 +1452,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "            self._deleted,\n",
         "            (),\n",
         Rule.SNAPSHOT_KEPT,
-        first_seed=_SNAPSHOT_SEED,
+        features="snapshots",
     ),
     _mutant(
         "drop-the-mark-of-a-rollback-at-a-promotion",
@@ -1473,7 +1460,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "self._volume.record.generation.rollback_to or image_id",
         "image_id",
         Rule.ROLLBACK,
-        first_seed=_ROLLBACK_SEED + 1,
+        features="snapshots",
     ),
     _mutant(
         "pin-the-target-only-once-it-is-stored",
@@ -1481,7 +1468,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "rollback.update()",
         "pass",
         Rule.ROLLBACK,
-        first_seed=_ROLLBACK_SEED,
+        features="snapshots",
     ),
     # Restores.
     _mutant(
@@ -1490,7 +1477,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "volume.generation_change is not ChangeKind.RENEW",
         "True",
         Rule.ROLLBACK,
-        first_seed=_RESTORE_SEED,
+        features="restores",
     ),
     _mutant(
         "roll-back-under-the-writes-of-a-restore",
@@ -1498,7 +1485,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "self._keeper.is_loading or writes.pending",
         "self._keeper.is_loading",
         Rule.ROLLBACK,
-        first_seed=_RESTORE_SEED,
+        features="restores",
     ),
     _mutant(
         "serve-a-standby",
@@ -1506,7 +1493,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "is_rolling_back or is_standby",
         "is_rolling_back",
         Rule.ROLLBACK,
-        first_seed=_RESTORE_SEED,
+        features="restores",
     ),
     _mutant(
         "keep-unsynced-snapshots-at-a-start",
@@ -1515,7 +1502,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "if False:",
         Rule.SNAPSHOT,
         Rule.SNAPSHOT_KEPT,
-        first_seed=_RESTORE_SEED,
+        features="restores",
     ),
     # Stored digests.
     _mutant(
@@ -1524,7 +1511,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "coverage.on_change(offset, length)",
         "pass",
         *_STALE,
-        first_seed=_DIGEST_SEED,
+        features="digests",
     ),
     _mutant(
         "cover-a-block-that-changed-after-its-read",
@@ -1532,7 +1519,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "watch.touched.mark(offset, length)",
         "pass",
         *_STALE,
-        first_seed=_DIGEST_SEED,
+        features="digests",
     ),
     _mutant(
         "watch-without-the-changes-in-flight",
@@ -1548,7 +1535,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "self._volume.intents.mark_suspects_in(self._coverage.uncovered)",
         "pass",
         *_STALE,
-        first_seed=_DIGEST_SEED,
+        features="digests",
     ),
     _mutant(
         "clear-an-intent-before-uncovered-is-stored",
@@ -1565,7 +1552,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "pass",
         *_STALE,
         Rule.COVERED,
-        first_seed=_DIGEST_SEED,
+        features="digests",
     ),
     _mutant(
         "take-a-digest-file-that-was-put-back",
@@ -1593,7 +1580,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.ACCUSED,
         Rule.UNHEALED,
         Rule.MISSED_DIFFERENCE,
-        first_seed=_DIGEST_SEED,
+        features="digests",
     ),
     _mutant(
         "send-a-damaged-chunk",
@@ -1617,7 +1604,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "if self._aim.heals and self._is_in_sync:",
         "if False:",
         Rule.UNHEALED,
-        first_seed=_DIGEST_SEED,
+        features="digests",
     ),
     _mutant(
         "serve-listed-damage",
@@ -1625,7 +1612,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "found = overlapping(self.state.damaged, offset, end)",
         "found = ()",
         Rule.READ_DAMAGE,
-        first_seed=_DIGEST_SEED,
+        features="digests",
     ),
     _mutant(
         "write-into-listed-damage",
@@ -1633,11 +1620,11 @@ MUTANTS: tuple[Mutant, ...] = (
         "if self.heal_before((offset, length), on_judged):",
         "if False:",
         Rule.LAUNDERED,
-        first_seed=_DIGEST_SEED,
+        features="digests",
     ),
     # The holder.
     *(
-        _mutant(name, function, old, new, Rule.HOLDER, first_seed=16_000_000)
+        _mutant(name, function, old, new, Rule.HOLDER, features="holders")
         for name, function, old, new in (
             (
                 "keep-the-former-holder-connected",
@@ -1672,7 +1659,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "if leaving.is_member:",
         "if False:",
         Rule.MOVE,
-        first_seed=_MOVE_SEED,
+        features="moves,snapshots",
     ),
     _mutant(
         "move-on-one-replica",
@@ -1680,7 +1667,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "if move.is_replacement and not peer.is_established:",
         "if not peer.is_established:",
         Rule.MOVE,
-        first_seed=_MOVE_SEED,
+        features="moves,snapshots",
     ),
     _mutant(
         "forget-what-a-newcomer-was-not-sent",
@@ -1689,7 +1676,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "pass",
         *_DATA,
         Rule.SNAPSHOT,
-        first_seed=_MOVE_SEED,
+        features="moves,snapshots",
     ),
     _mutant(
         "wait-for-a-hung-newcomer",
@@ -1697,7 +1684,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "volume.now > until_s and",
         "False and",
         Rule.MOVE,
-        first_seed=_MOVE_SEED,
+        features="moves,snapshots",
     ),
     _mutant(
         "swap-without-the-snapshots",
@@ -1705,7 +1692,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "self._snapshots.exchange.lacking_on_guest()",
         "[]",
         Rule.SNAPSHOT_KEPT,
-        first_seed=_MOVE_SEED,
+        features="moves,snapshots",
     ),
     _mutant(
         "go-on-with-a-swap-that-no-node-has-seen",
@@ -1714,7 +1701,57 @@ MUTANTS: tuple[Mutant, ...] = (
         "if True or",
         Rule.MOVE,
         *_FORK,
-        first_seed=_MOVE_SEED,
+        features="moves,snapshots",
+    ),
+    # Features beside each other.
+    _mutant(
+        "lose-the-proof-of-damage-in-a-crash",
+        "Digests.guard",
+        "guards.stored_form(damaged)",
+        "()",
+        Rule.COVERED,
+        features="digests",
+    ),
+    _mutant(
+        "write-to-a-guarded-block-at-once",
+        "Guards.holds_back",
+        "return is_held",
+        "return False",
+        *_STALE,
+        case="crash_after_a_write_to_listed_damage",
+    ),
+    _mutant(
+        "leave-out-a-block-without-saving-it",
+        "Replica.carry_out",
+        "step is Step.ADOPT and self.digests.is_target",
+        "False",
+        Rule.SNAPSHOT,
+        Rule.CHANGES,
+        features="digests,snapshots",
+    ),
+    _mutant(
+        "overrule-a-good-block-without-saving-it",
+        "_Check._overruled",
+        "self._peer is None or not self._aim.source_id",
+        "True",
+        Rule.SNAPSHOT,
+        features="digests,snapshots",
+    ),
+    _mutant(
+        "doubt-for-ever",
+        "Exchange._comparable",
+        "not (catalogue.doubted and self._may_fetch())",
+        "True",
+        Rule.SNAPSHOT_KEPT,
+        features="snapshots",
+    ),
+    _mutant(
+        "repair-behind-a-newcomer",
+        "Replica._copy_to_guest_again",
+        "guest is not None and source is not None and",
+        "False and",
+        Rule.SPREAD,
+        features="digests,moves",
     ),
     # The metadata file.
     _mutant(

@@ -5,29 +5,34 @@ the checkers can find the bug. In production the assertions stay on: nothing sta
 
     python -m tests.sim.mutants.hunt [NAME…]      hunt these, or all, and print the table
 
-A hunt first tries the seed that found the bug last time, and then its whole range. This command
-writes those seeds to `found_at.json`. Run it when a change to the simulator has made hunts slow.
+A hunt first runs the stored plan that found the bug last time, and then searches seeds. This
+command stores the plan that finds it in `plans/`, and its name in `found_by.json`. Run it for a new
+mutant, and when a change to the product or the simulator has made hunts slow.
 """
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import subprocess
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from repl.vocabulary.errors import Refused
-from tests.sim import failover
+from tests.sim import stored_plans
+from tests.sim.features import plan_of
 from tests.sim.mutants.catalogue import MUTANTS, SEEDS_MAX, Mutant
+from tests.sim.plan import Plan
 from tests.sim.violation import Rule
 
 ROOT = Path(__file__).resolve().parents[3]
-FOUND_AT = Path(__file__).with_name("found_at.json")
+FOUND_BY = Path(__file__).with_name("found_by.json")
+PLANS = Path(__file__).with_name("plans")
 #: Real time that one hunt may take, on a busy machine.
 TIMEOUT_S = 1200
-#: The first seed of every hunt: seeds of their own, so that no fixed one is made for a mutant.
+#: The first seed of every search: seeds of their own, so that no fixed one is made for a mutant.
 FIRST_SEED = 700_000
 #: The places where a record that no start would take is refused.
 _READING = tuple(f"(at {path.name}:" for path in (ROOT / "repl/store/metadata").glob("*.py"))
@@ -40,7 +45,8 @@ class Kill:
     rule: str
     failure: str
     seeds: int
-    seed: int | None = None
+    #: The plan of the seed that has found it, if it was searched for.
+    plan: Plan | None = None
 
 
 def hunt(mutant: Mutant, seeds: int = SEEDS_MAX) -> Kill:
@@ -50,12 +56,12 @@ def hunt(mutant: Mutant, seeds: int = SEEDS_MAX) -> Kill:
         return _run(mutant, "tests.sim.script", str(script))
     if mutant.case:
         return _run(mutant, "tests.sim.healing.cases", mutant.case)
-    if (known := json.loads(FOUND_AT.read_text()).get(mutant.name)) is not None:
-        kill = _run(mutant, "tests.sim", "--seeds", f"{known}..{known}")
+    if (known := json.loads(FOUND_BY.read_text()).get(mutant.name)) is not None:
+        kill = _run(mutant, "tests.sim", "--plan", str(PLANS / known))
         if is_expected(mutant, kill):
             return kill
-    first = mutant.first_seed or (failover.FIRST_SEED if mutant.needs_engine else FIRST_SEED)
-    return _run(mutant, "tests.sim", "--seeds", f"{first}..{first + seeds - 1}")
+    wanted = f"{FIRST_SEED}..{FIRST_SEED + seeds - 1}"
+    return _run(mutant, "tests.sim", "--features", mutant.features, "--seeds", wanted)
 
 
 def is_expected(mutant: Mutant, kill: Kill) -> bool:
@@ -85,13 +91,23 @@ def _run(mutant: Mutant, *command: str) -> Kill:
     if rule == Refused.__name__ and any(place in failure for place in _READING):
         # The simulator reads the record of a stopped node as a start of that node would.
         rule = Rule.METADATA.value
-    return Kill(rule, failure, found["seeds"], first.get("seed"))
+    if "--seeds" not in command:
+        return Kill(rule, failure, found["seeds"])
+    plan = plan_of(first["seed"], first["features"])
+    return Kill(rule, failure, found["seeds"], replace(plan, rounds=plan.rounds[: first["rounds"]]))
 
 
-def _remember(mutant: Mutant, seed: int) -> None:
-    known = json.loads(FOUND_AT.read_text()) | {mutant.name: seed}
+def remember(mutant: Mutant, plan: Plan) -> None:
+    """Store the plan for this mutant, and remove the plans that no mutant has."""
+    text = stored_plans.dumps(plan)
+    name = f"{hashlib.sha256(text.encode()).hexdigest()[:8]}.json"
+    (PLANS / name).write_text(text)
+    known = json.loads(FOUND_BY.read_text()) | {mutant.name: name}
     kept = {each.name: known[each.name] for each in MUTANTS if each.name in known}
-    FOUND_AT.write_text(json.dumps(kept, indent=0) + "\n")
+    FOUND_BY.write_text(json.dumps(kept, indent=0) + "\n")
+    for path in PLANS.iterdir():
+        if path.name not in kept.values():
+            path.unlink()
 
 
 def main(names: list[str]) -> int:
@@ -107,11 +123,11 @@ def main(names: list[str]) -> int:
             away += 1
             continue
         expected = is_expected(mutant, kill)
-        if expected and kill.seed is not None:
-            _remember(mutant, kill.seed)
+        if expected and kill.plan is not None:
+            remember(mutant, kill.plan)
         away += not expected
         played = mutant.script or mutant.case
-        where = f"in {played}" if played else f"at seed {kill.seed}"
+        where = f"at seed {kill.plan.seed}" if kill.plan else f"in {played or 'its plan'}"
         verdict = f"{kill.rule} {where}" if kill.rule else "got away"
         print(f"{'' if expected else '!! '}{mutant.name}: {verdict}", flush=True)
         if not expected and kill.failure:

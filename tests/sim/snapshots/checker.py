@@ -8,20 +8,21 @@ from typing import TYPE_CHECKING
 from repl.core.model.catalogue import IMAGE, ROLLBACK, Snapshot
 from repl.core.model.states import Task
 from repl.delta.format import Damaged
-from repl.store.snapshots import reading
+from repl.store.snapshots import checking, reading, records
 from repl.vocabulary.events import Note
-from tests.sim.disk import BLOCK_BYTES
+from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
 from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
     from repl.store.snapshots.area import Area
+    from tests.sim.healing.checker import Checker as DigestChecker
     from tests.sim.node import Node
     from tests.sim.world import World
 
 
 class Checker:
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, world: World, digests: DigestChecker | None) -> None:
+        self._world, self._digests = world, digests
         #: The volume at each cut, by the snapshot's id.
         self.truth: dict[int, bytes] = {}
         self._named: dict[str, Snapshot] = {}
@@ -38,6 +39,10 @@ class Checker:
         self.unreadable: set[str] = set()
         #: The nodes whose backing was changed behind their back.
         self.tampered: set[str] = set()
+        #: The snapshots that such a node has cut by itself. Nothing says what they hold.
+        self._unknown: set[int] = set()
+        #: The node of each image of a resync target.
+        self._images: dict[int, Node] = {}
         self._target: dict[str, int] = {}
         #: The snapshots that restores have taken, and that no operator has rolled back to.
         self._undos: set[int] = set()
@@ -52,11 +57,13 @@ class Checker:
         """A node is about to store a snapshot. Both nodes must have the same data then."""
         image = bytes(node.data.image[: snapshot.size_bytes])
         if node.is_tampered or node.hidden_failure:
-            self.tampered.add(node.name)
+            self._unknown.add(snapshot.id)
         if snapshot.id in self.truth:
             self._compare(image, snapshot, f"{node.name} cuts")
             return
         self.truth[snapshot.id], self._named[snapshot.name] = image, snapshot
+        if snapshot.kind == IMAGE:
+            self._images[snapshot.id] = node
         if snapshot.kind == ROLLBACK and node.core.snapshots.restore.ticket:
             self._undos.add(snapshot.id)
         if not node.ledger.allows(node.data.image):
@@ -77,16 +84,25 @@ class Checker:
     def on_note(self, node: Node, note: Note) -> None:
         if note.code in ("SNAPSHOT_GIVEN_UP", "SNAPSHOTS_LOST", "SNAPSHOT_DAMAGED"):
             is_sick = node.core.record.everything_suspect or node.data.failing
-            is_sick = is_sick or (note.code == "SNAPSHOT_DAMAGED" and node.name in self.unreadable)
+            is_sick = is_sick or (note.code == "SNAPSHOT_DAMAGED" and self._may_be_damaged(node))
             if not (is_sick or node.name in self.excused or node.name in self.tampered):
                 raise Violation(Rule.SNAPSHOT_KEPT, f"without a cause: {note.text}")
-            self.on_loss()
+            if note.code != "SNAPSHOT_DAMAGED":
+                self.on_loss(node)
         elif note.code == "ROLLBACK_FINISHED":
             self.rolled_back += 1
 
-    def on_loss(self) -> None:
-        """A node has lost snapshots, and with them perhaps the list of the deleted ones."""
-        self.taken.clear()
+    def _may_be_damaged(self, node: Node) -> bool:
+        if node.name in self.rotten | self.unreadable:
+            return True
+        return self._digests is not None and self._digests.has_had_damage(node)
+
+    def on_loss(self, node: Node) -> None:
+        """A node has lost snapshots, and perhaps the list of the deleted ones. Its peer has not."""
+        other = self._world.other(node)
+        if not self._world.is_spare(node):
+            kept = _stored_ids(other)
+            self.taken = {name: number for name, number in self.taken.items() if number in kept}
         self.deleted.clear()
 
     def on_stored(self, node: Node, before_id: int) -> None:
@@ -100,15 +116,17 @@ class Checker:
         if is_own and not before_id and target_id in self._undos:
             what = f"{node.name} stores the mark of a restore, and since its snapshot its data"
             wanted = self.truth[target_id]
-            self._compare_with(node.data.image[: len(wanted)], wanted, what, Rule.ROLLBACK)
-        if has_ended and is_own and not self._target.pop(node.name, 0) and not self.tampered:
+            self._compare_with(
+                node.data.image[: len(wanted)], wanted, what, Rule.ROLLBACK, target_id
+            )
+        if has_ended and is_own and not self._target.pop(node.name, 0):
             wanted = node.snapshots.finishing or self.truth[before_id]
             wanted = wanted.ljust(record.size_bytes, b"\0")
             for member in self._world.nodes.values():
                 if member.node_id in record.generation.members and not member.hidden_failure:
                     what = f"the rollback has ended, and {member.name} on stable storage"
                     self._compare_with(
-                        member.data.durable(0, len(wanted)), wanted, what, Rule.ROLLBACK
+                        member.data.durable(0, len(wanted)), wanted, what, Rule.ROLLBACK, before_id
                     )
 
     def on_rolling_back(self, name: str) -> None:
@@ -121,11 +139,8 @@ class Checker:
     # What must hold at any time.
 
     def check(self) -> None:
-        for node in self._world.nodes.values():
-            if node.is_tampered:
-                self.tampered.add(node.name)
         for node in self._world.every.values():
-            if node.running and node.snapshots is not None and not node.data.failing:
+            if node.running and not (node.data.failing or node.is_tampered):
                 area = node.snapshots.jobs.area
                 if area is not None and not area.is_void and not node.snapshots.place.failing:
                     self._check_content(node, area)
@@ -143,14 +158,44 @@ class Checker:
                             raise Violation(Rule.SNAPSHOT, f"{what} a hole at {offset} over data")
                         offset += length
             except Damaged as error:
-                if node.name not in self.rotten | self.unreadable:
+                if not self._may_be_damaged(node):
                     raise Violation(Rule.SNAPSHOT, f"{what} {snapshot.name}: {error}") from error
                 node.core.snapshots.on_damage(snapshot.id, str(error))
                 continue
             except OSError:
                 continue  # a bad sector of the backing
             self.compared += 1
-            self._compare(found, snapshot, what)
+            if self._digests is not None:
+                self._correct_what_is_refused(node, area, snapshot, found)
+            if node.name not in self.tampered or snapshot.id not in area.view.catalogue.doubted:
+                self._compare(found, snapshot, what)
+
+    def _correct_what_is_refused(
+        self, node: Node, area: Area, snapshot: Snapshot, found: bytearray
+    ) -> None:
+        """Read each wrong or flawed block as an export does. It may refuse only a wrong one."""
+        wanted = self.truth[snapshot.id]
+        blocks = {at - at % BLOCK_BYTES for at in node.data.flaws if at < len(wanted)}
+        for at in range(0, len(wanted), BLOCK_BYTES) if found != wanted else ():
+            if found[at : at + BLOCK_BYTES] != wanted[at : at + BLOCK_BYTES]:
+                blocks.add(at)
+        for at in sorted(blocks):
+            block = slice(at, at + BLOCK_BYTES)
+            covers = node.core.coverage.covers_of_unsaved(at, BLOCK_BYTES)
+            checker = checking.Checker(node.snapshots.expected, covers)
+            try:
+                reading.read(area, snapshot.id, at, BLOCK_BYTES, checker)
+            except checking.Contradicted as error:
+                is_whole = at + BLOCK_BYTES <= len(wanted) and snapshot.name
+                if is_whole and found[block] == wanted[block] and at not in node.ambiguous:
+                    text = f"{node.name} has byte {at} of {snapshot.name}, and refuses it"
+                    raise Violation(Rule.SNAPSHOT, text) from error
+                found[block] = wanted[block]
+
+    def check_serves_image(self, node: Node, whole: bytes) -> None:
+        image_id = next(k for k, each in reversed(self._images.items()) if each is node)
+        what = f"{node.name} does not serve its old replica, and"
+        self._compare_with(node.data.image, whole, what, Rule.ROLLBACK, image_id)
 
     def _check_changes(self, node: Node, area: Area) -> None:
         marks = sorted(
@@ -171,19 +216,31 @@ class Checker:
                 span = slice(first << changes.block_shift, end << changes.block_shift)
                 patched[span] = wanted[span]
             what = f"{node.name}: the changes from {older.name!r} to {newer.name!r} give what"
-            self._compare_with(patched, wanted, what, Rule.CHANGES)
+            if older.id not in self._unknown:
+                self._compare_with(patched, wanted, what, Rule.CHANGES, newer.id)
 
     def _compare(self, found: bytes | bytearray, snapshot: Snapshot, what: str) -> None:
-        name = snapshot.name or snapshot.kind
-        self._compare_with(found, self.truth[snapshot.id], f"{what} {name}, which", Rule.SNAPSHOT)
+        what = f"{what} {snapshot.name or snapshot.kind}, which"
+        self._compare_with(found, self.truth[snapshot.id], what, Rule.SNAPSHOT, snapshot.id)
 
-    def _compare_with(self, found: bytes | bytearray, wanted: bytes, what: str, rule: Rule) -> None:
-        if found == wanted or self.tampered:
+    def _compare_with(
+        self, found: bytes | bytearray, wanted: bytes, what: str, rule: Rule, snapshot_id: int
+    ) -> None:
+        if found == wanted or snapshot_id in self._unknown:
             return
-        spared = {block for node in self._world.nodes.values() for block in node.evened_out}
+        spared = {block for node in self._world.every.values() for block in node.ambiguous}
+        if rule is Rule.ROLLBACK and self._digests and snapshot_id in self._images:
+            # No peer has an image, so a block that it has saved as damaged stays as it is.
+            spared |= self._digests.spoiled_on(self._images[snapshot_id])
         for at in range(0, len(wanted), BLOCK_BYTES):
-            if found[at : at + BLOCK_BYTES] != wanted[at : at + BLOCK_BYTES] and at not in spared:
-                raise Violation(rule, f"{what} differs in the block at {at}")
+            if found[at : at + BLOCK_BYTES] == wanted[at : at + BLOCK_BYTES] or at in spared:
+                continue
+            for place in range(at, at + BLOCK_BYTES, SECTOR_BYTES):
+                sector = found[place : place + SECTOR_BYTES]
+                if sector != wanted[place : place + SECTOR_BYTES] and not (
+                    self._digests and self._digests.may_show(snapshot_id, place, sector)
+                ):
+                    raise Violation(rule, f"{what} differs in the sector at {place}")
 
     # What must hold once all is well.
 
@@ -197,12 +254,17 @@ class Checker:
             if any(not each.name and each.kind == IMAGE for each in keeper.catalogue.snapshots):
                 return f"{node.name} keeps an image"
             held.append({each.id: each.name for each in keeper.catalogue.snapshots})
-        has_room = all(node.snapshots.bytes_max > 1 << 30 for node in self._world.nodes.values())
-        is_sound = not self.rotten and not any(
-            node.core.snapshots.keeper.catalogue.doubted for node in self._world.nodes.values()
-        )
-        if has_room and is_sound and (held[0] != held[1] or "" in held[0].values()):
-            return f"the nodes hold {held[0]} and {held[1]}"
+        nodes = self._world.nodes.values()
+        # A snapshot that is damaged where it is held cannot be fetched.
+        damaged = {each for node in nodes for each in node.core.snapshots.exchange.damaged}
+        is_lost = any(node.core.verification.findings.lost for node in nodes)
+        if all(node.snapshots.bytes_max > 1 << 30 for node in nodes) and not is_lost:
+            sound = [{k: name for k, name in each.items() if k not in damaged} for each in held]
+            if sound[0] != sound[1] or "" in sound[0].values():
+                return f"the nodes hold {held[0]} and {held[1]}"
+            for node in nodes:
+                if doubted := set(node.core.snapshots.keeper.catalogue.doubted) - damaged:
+                    return f"{node.name} doubts {sorted(doubted)} for ever"
         for name, snapshot_id in self.taken.items():
             if all(snapshot_id not in each for each in held):
                 return f"{name} was taken, and is gone"
@@ -210,3 +272,16 @@ class Checker:
             if any(snapshot_id in each for each in held):
                 return f"{name} was deleted, and is back"
         return ""
+
+
+def _stored_ids(node: Node) -> set[int]:
+    """Return the snapshots that a node would hold after a start."""
+    record, place = node.stored_facts(), node.snapshots.place
+    failing, place.failing = place.failing, set()
+    try:
+        stored = records.read_catalogue(place.find(record.snapshots_id), record.snapshots_id)
+    except OSError:
+        return set()
+    finally:
+        place.failing = failing
+    return {each.id for each in stored.snapshots}

@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from tests.sim.node import Node
     from tests.sim.scenario import Scenario
 
-#: From this seed on, those with snapshots also restore.
-FIRST_SEED = 11_000_000
 CHUNK_BYTES = 64 << 10
 #: When the writer leaves: never, while the mark is being stored, or between its writes.
 _FATES = ("ends", "ends", "ends", "leaves early", "leaves")
@@ -30,8 +28,6 @@ _FATES = ("ends", "ends", "ends", "leaves early", "leaves")
 
 def with_restores(plan: Plan) -> Plan:
     """Return the plan with restores among its steps, many of them followed by a fault."""
-    if plan.seed < FIRST_SEED or not plan.snapshot_bytes:
-        return plan
     choice = random.Random(f"restores {plan.seed}")
 
     def step(name: str, wait_s: float) -> Step:
@@ -147,7 +143,8 @@ def restore(scenario: Scenario, node: Node, values) -> None:
     scenario.pause_clients(0.3)
     scenario.run(0.2)
     backups = list(scenario.world.snapshots.truth.values())
-    if can_be_told(node := scenario.world.primary() or node) and backups:
+    node = scenario.world.primary() or node
+    if can_be_told(node) and backups and not node.core.record.hold.node:
         Writer(
             scenario, node, backups[int(share * len(backups))], fate, "follows" if follows else ""
         )
@@ -184,7 +181,7 @@ def drill(scenario: Scenario) -> None:
     """Leave while the mark is being stored. Then make a standby, and promote its other node."""
     world, checker = scenario.world, scenario.world.snapshots
     scenario.calm()
-    if (primary := world.primary()) is None or checker.excused or checker.tampered:
+    if (primary := world.primary()) is None or checker.excused:
         return
     _lose_power_under_a_backup(scenario, primary)
     if (primary := world.primary()) is None:

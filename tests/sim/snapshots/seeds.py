@@ -24,27 +24,21 @@ from tests.sim.snapshots.work import SnapshotWork
 from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
+    from tests.sim.healing.checker import Checker as DigestChecker
     from tests.sim.node import Node
     from tests.sim.scenario import Scenario
     from tests.sim.world import World
 
-#: From this seed on, three of four have snapshots, beside whatever else they have.
-FIRST_SEED = 10_000_000
 #: How long the nodes may take to hold the same snapshots.
 SETTLE_S = 120.0
 _COMMANDS = ("snapshot",) * 5 + ("delete-snapshot",) * 2 + ("roll-back-snapshot",) * 2
 _FAULTS = ("snapshots-fail", "snapshots-hang", "snapshots-fill", "snapshots-rot")
 STRIKES = ("crash", "power", "fuse", "power-both", "cut", "stop", "switch", "burst", "demote")
-
-
-def has_snapshots(seed: int) -> bool:
-    return seed >= FIRST_SEED and seed % 4 != 0
+_STRIKES = (*STRIKES, "crash-unproven")
 
 
 def with_snapshots(plan: Plan) -> Plan:
     """Return the plan with commands among its steps, many of them followed by a fault."""
-    if not has_snapshots(plan.seed):
-        return plan
     choice = random.Random(f"snapshots {plan.seed}")
 
     def step(name: str, wait_s: float) -> Step:
@@ -58,7 +52,7 @@ def with_snapshots(plan: Plan) -> Plan:
             wait_s = choice.choice((0.002, 0.01, 0.03, 0.1, 1.0)) * choice.random()
             group = [step(choice.choice(names), wait_s)]
             if choice.random() < 0.4:
-                group.append(step(choice.choice(STRIKES), choice.random()))
+                group.append(step(choice.choice(_STRIKES), choice.random()))
             place = choice.randint(0, len(steps))
             steps[place:place] = group
         rounds.append((step("snapshot", 0.2), *steps))
@@ -82,9 +76,9 @@ def small_steps() -> Iterator[None]:
         yield
 
 
-def enable(world: World, bytes_max: int) -> Checker:
+def enable(world: World, bytes_max: int, digests: DigestChecker | None = None) -> Checker:
     """Give both nodes snapshots from their next process on."""
-    checker = world.snapshots = Checker(world)
+    checker = world.snapshots = Checker(world, digests)
     for node in world.every.values():
         node.snapshots = SnapshotWork(node, checker, bytes_max)
         if bytes_max < 1 << 30:
@@ -145,7 +139,7 @@ def delete(node: Node, name: str) -> list[Verdict]:
 def roll_back_snapshot(scenario: Scenario, node: Node, values) -> None:
     scenario.pause_clients(0.3)
     scenario.run(0.2)
-    if can_be_told(node := scenario.world.primary() or node):
+    if can_be_told(node := scenario.world.primary() or node) and not node.core.record.hold.node:
         roll_back(node, _pick(node, values[0]))
 
 
@@ -165,6 +159,14 @@ def roll_back(node: Node, name: str) -> list[Verdict]:
         node.world.snapshots.on_abandoning(node)
     node.command(actions.RollBack(name, abandons=not name), verdicts.append)
     return verdicts
+
+
+@action("crash-unproven", lambda choice: (choice.random() < 0.6,), own_seeds=True)
+def crash_unproven(scenario: Scenario, node: Node, values) -> None:
+    """One node or both crash with all their samples under intents, and so doubt their snapshots."""
+    for each in (node, scenario.world.other(node))[: 1 + values[0]]:
+        each.is_unproven = each.running
+        ACTIONS["crash"].do(scenario, each, ())
 
 
 def _strike(scenario: Scenario, node: Node, text: str) -> None:
@@ -250,7 +252,7 @@ def drill(scenario: Scenario) -> None:
     """Roll back, or fail over in a rollback. Then promote a resync target that has no source."""
     world, checker = scenario.world, scenario.world.snapshots
     primary = world.primary()
-    if primary is None or checker.excused or checker.tampered or scenario.plan.has_engine:
+    if primary is None or checker.excused or scenario.plan.has_engine:
         return
     name = f"s{world.next_version()}"
     _expect(scenario, take(primary, name), "a snapshot")
@@ -288,8 +290,7 @@ def drill(scenario: Scenario) -> None:
         hang(scenario, target, ("commits", 0.6))
         _expect(scenario, world.promote(target, PromoteRequest(lose_data=True)), "a promotion")
         scenario.run_until(5.0, lambda: target.serving)
-        if target.data.image != whole:
-            raise Violation(Rule.ROLLBACK, f"{target.name} does not serve its old replica")
+        checker.check_serves_image(target, whole)
 
 
 def _expect(scenario: Scenario, verdicts: list[Verdict], what: str) -> None:

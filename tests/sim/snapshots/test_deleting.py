@@ -7,17 +7,18 @@ from dataclasses import replace
 
 import pytest
 
+from tests.sim.features import plan_of
 from tests.sim.geometry import applied
 from tests.sim.node import Node
 from tests.sim.plan import NODE_NAMES
-from tests.sim.scenario import Scenario, plan_of
+from tests.sim.scenario import Scenario
 from tests.sim.snapshots import seeds
 
 
 @pytest.fixture
 def scenario() -> Iterator[Scenario]:
     """A pair that is well, and holds the snapshot s1."""
-    plan = replace(plan_of(1), opening=(), rounds=(), image_on=(), snapshot_bytes=1 << 40)
+    plan = replace(plan_of(1, ()), opening=(), rounds=(), image_on=(), snapshot_bytes=1 << 40)
     with applied(plan.geometry), seeds.small_steps():
         scenario = Scenario(plan)
         scenario._begin()

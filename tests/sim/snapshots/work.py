@@ -30,8 +30,11 @@ class Backing:
 
     def preadv(self, buffers, offset: int) -> None:
         (buffer,) = buffers
+        data = self._node.data
         try:
-            buffer[:] = self._node.data.pread(offset, len(buffer))
+            buffer[:] = (data.pread if self._node.digests is None else data.seen)(
+                offset, len(buffer)
+            )
         except OSError:
             self._node.world.snapshots.unreadable.add(self._node.name)
             raise
@@ -68,10 +71,12 @@ class SnapshotWork:
         node = self._node
         self.port, self.finishing = ClientPort(node), None
         threads = (_Thread(node, self), _Thread(node, self))
-        self.jobs = SnapshotJobs(
-            self, self.place, Backing(node), node.work.disk, threads, self.request, _at_once
-        )
+        parts = self.place, Backing(node), node.work.disk, threads, self.request, _at_once
+        self.jobs = SnapshotJobs(self, *parts, self.expected)
         node.core.snapshots.configure(self.bytes_max)
+
+    def expected(self, cover):
+        return self._node.digests.digests.expected(cover)
 
     def carry_out(self, new_jobs: list[SnapshotJob]) -> None:
         for job in new_jobs:

@@ -44,7 +44,7 @@ class Damage:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._disks = {name: _Disk(self, node) for name, node in world.nodes.items()}
+        self._disks = {name: _Disk(self, node) for name, node in world.every.items()}
         #: The blocks that were ever damaged, and since when each has differed without a break.
         self._damaged: set[int] = set()
         self._differs_since_s: dict[int, int] = {}
@@ -60,7 +60,7 @@ class Damage:
         self.must_spare = False
         self._is_source: dict[str, bool] = {}
         world.on_apply.append(self._check_listed)
-        world.on_change += [partial(self._even_out, node) for node in world.nodes.values()]
+        world.on_change += [partial(self._even_out, node) for node in world.every.values()]
         world.on_start.append(lambda node: self._disks[node.name].on_start())
         world.on_verify_jobs = lambda node, jobs: self._disks[node.name].jobs.carry_out(jobs)
 
@@ -70,12 +70,16 @@ class Damage:
         self._damaged.add(_block_of(place))
         self.on_marks_changed()
 
+    @property
+    def _paired(self) -> list[_Disk]:
+        return [self._disks[name] for name in self._world.nodes]
+
     def marks(self, node: Node) -> dict[int, Mark]:
         return self._disks[node.name].marks
 
     def differing(self, *, durably: bool = False) -> set[int]:
         """The blocks with a sector that differs; with `durably`, also after a loss of power."""
-        alpha, beta = self._disks.values()
+        alpha, beta = self._paired
         places = alpha.flipped() ^ beta.flipped()
         if durably:
             places |= alpha.flipped(durable=True) ^ beta.flipped(durable=True)
@@ -85,7 +89,7 @@ class Damage:
         """The blocks that neither node can read."""
         alpha, beta = (
             {_block_of(place) for place, mark in disk.marks.items() if mark is Mark.BAD}
-            for disk in self._disks.values()
+            for disk in self._paired
         )
         return alpha & beta
 
@@ -95,10 +99,12 @@ class Damage:
 
     def _check_listed(self, target: Node, jobs: list[ApplyJob]) -> None:
         """A resync touches a listed block only if it must, and after an undo began."""
+        if not self.guards_listed:
+            return
         ranges = target.core.state.listed
         is_whole = target.core.state.peers[target.peer].decision.action is Action.FULL_TARGET
         may_overwrite = is_whole or (target.keeps_version and not self.must_spare)
-        if may_overwrite or not self.guards_listed:
+        if may_overwrite:
             return
         for _peer, kind, _seq, offset, length, _flags, _payload in jobs:
             for start, end, _ in () if kind in (Type.WRITE, Type.ZERO) else ranges:
@@ -130,7 +136,8 @@ class Damage:
                     source.ledger.check(target.data.image[block], what, at)
                     target.data.overwrite_durably(at, bytes(source.data.image[block]))
                     target.data.allocated[at // BLOCK_BYTES] = 1
-                    target.evened_out.update(range(at, block.stop, BLOCK_BYTES))
+                    for blocks in (target.evened_out, target.ambiguous):
+                        blocks.update(range(at, block.stop, BLOCK_BYTES))
 
     # covers: drbd/verify
     def check(self, node: Node, findings: Findings) -> None:
@@ -185,6 +192,7 @@ class _Disk:
         backing, done = cast(Backing, self), verification.job_done
         self.jobs = VerifyJobs(self, backing, node.work.disk, done, node.disk_failed)
         verification.open(self._damage.files.get(node.node_id, Findings()))
+        verification.digests.configure(False)
         self._is_preparing, self._exempt_spans = False, 0
         commit_step = node.work._commit_step
 

@@ -13,7 +13,6 @@ from repl.core import actions
 from repl.core.model.findings import Findings, RunState
 from repl.core.verify import pieces, sweep
 from repl.core.verify.orders import Order
-from tests.sim import growth
 from tests.sim.actions import ACTIONS, action
 from tests.sim.disk import SECTOR_BYTES
 from tests.sim.ledger import Op, OpKind
@@ -25,16 +24,9 @@ if TYPE_CHECKING:
     from tests.sim.node import Node
     from tests.sim.scenario import Scenario
 
-#: From this seed on, every other 800 verify. Each 800 include every engine, and forwarding.
-FIRST_SEED = 5_000_000
 #: How long a run of the drill may take.
 DRILL_S = 240.0
 _FAULTS = ("crash", "power", "cut", "stall", "hang", "demote", "switch", "promote", "burst", "fuse")
-
-
-def has_verify(seed: int) -> bool:
-    """Whether replicas are damaged and verified in this seed."""
-    return seed >= FIRST_SEED and seed // 800 % 2 == 0
 
 
 def with_verify(plan: Plan) -> Plan:
@@ -44,8 +36,6 @@ def with_verify(plan: Plan) -> Plan:
     def step(name: str, wait_s: float) -> Step:
         return Step(name, choice.choice(NODE_NAMES), wait_s, ACTIONS[name].draw(choice))
 
-    if plan.seed % 5 == 3:
-        plan = growth.with_growth(plan)
     rounds = []
     for steps in map(list, plan.rounds):
         for place in (choice.randint(0, len(steps)), 0):
@@ -59,7 +49,8 @@ def with_verify(plan: Plan) -> Plan:
         if choice.random() < 0.5:
             steps.insert(0, step("stall-repair", 1.0))
         rounds.append(tuple(steps))
-    return replace(plan, rounds=tuple(rounds), verifies=True)
+    load = replace(plan.load, read=0.3)  # so that clients meet the unreadable sectors
+    return replace(plan, rounds=tuple(rounds), load=load, verifies=True, bad_sectors=True)
 
 
 @contextlib.contextmanager
@@ -119,16 +110,16 @@ def stop_verify(_scenario: Scenario, node: Node, _values) -> None:
 
 
 @action("repair", lambda choice: (choice.choice(NODE_NAMES),), own_seeds=True)
-def repair(_scenario: Scenario, node: Node, values) -> None:
+def repair(scenario: Scenario, node: Node, values) -> None:
     """`replctl verify --repair --from`, from the damaged node as often as from the other."""
-    _order(node, Order(source=values[0]))
+    _order(node, Order(source=scenario.world.at(values[0]).name))
 
 
 @action("stall-repair", own_seeds=True)
 def stall_repair(scenario: Scenario, node: Node, _values) -> None:
     """A repair of this node hangs until the leader gives it up, and a client writes that block."""
     world, primary = scenario.world, scenario.world.primary()
-    if primary is None or not primary.clients or not world.established():
+    if primary is None or not primary.clients or not world.established() or scenario.has_devices:
         return
     client, piece_bytes = primary.clients[0], pieces.PIECE_BYTES
 

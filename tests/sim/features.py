@@ -1,0 +1,100 @@
+"""The features and the kinds of fault that a seed can have, and the plan that has them.
+
+A seed draws each one without regard to the others. Only alternatives of one setting exclude each
+other: a volume has one failover engine, and keeps digests or does not.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from functools import partial
+
+from tests.sim import actions, failover, growth, holders, moves, orders, splits, unfit, unmounted
+from tests.sim.forwarding.seeds import with_forwarding
+from tests.sim.healing.seeds import with_digests
+from tests.sim.plan import Plan, make_plan
+from tests.sim.sick_disks import with_tampering
+from tests.sim.snapshots.restores import with_restores
+from tests.sim.snapshots.seeds import with_snapshots
+from tests.sim.verifying.seeds import with_verify
+
+#: Importing these registers their steps.
+_STEPS = (orders, unmounted)
+#: What each feature adds to a plan. A later one puts its steps among those of the earlier ones.
+FEATURES: dict[str, Callable[[Plan], Plan]] = {
+    "lies": lambda plan: plan,  # `make_plan` and `with_failover` draw them among their steps
+    "etcd": failover.with_failover,
+    "pacemaker": partial(failover.with_failover, is_managed=True),
+    "digests": with_digests,
+    "verify": with_verify,
+    "splits": splits.with_splits,
+    "tampering": with_tampering,
+    "growth": growth.with_growth,
+    "forwarding": with_forwarding,
+    "fitness": unfit.with_fitness,
+    "snapshots": with_snapshots,
+    "restores": with_restores,
+    "moves": moves.with_moves,
+    "holders": holders.with_holders,
+    "pacing": lambda plan: replace(plan, is_paced=True),
+}
+#: Each row is one draw: the chances of its alternatives. With the rest, a seed has none of them.
+_DRAWS: tuple[dict[str, float], ...] = (
+    {"etcd": 0.35, "pacemaker": 0.15},
+    {"digests": 0.5, "verify": 0.2},
+    {"snapshots": 0.35, "restores": 0.3},
+    {"lies": 0.2},
+    {"splits": 0.15},
+    {"tampering": 0.25},
+    {"growth": 0.35},
+    {"forwarding": 0.35},
+    {"fitness": 0.4},
+    {"moves": 0.4},
+    {"holders": 0.3},
+    {"pacing": 0.5},
+)
+#: With more features than this, one round has as many steps as several otherwise.
+_FEW = 2
+_DRILLS = ("moves", "verify", "digests", "growth", "fitness", "forwarding", "snapshots", "restores")
+
+
+def features_of(seed: int, wanted: Iterable[str] = ()) -> frozenset[str]:
+    """Draw the features of a seed. It has the wanted ones in any case."""
+    choice, features = random.Random(f"features {seed}"), set(wanted)
+    for chances in _DRAWS:
+        (name,) = choice.choices([*chances, ""], [*chances.values(), 1 - sum(chances.values())])
+        if name and features.isdisjoint(chances):
+            features.add(name)
+    return frozenset(features)
+
+
+def parse_features(text: str) -> frozenset[str]:
+    """Parse names between commas, or "none". Raises ValueError for an unknown name."""
+    names = frozenset(text.split(",")) - {"", "none"}
+    if unknown := names.difference(FEATURES):
+        raise ValueError(f"no such feature: {sorted(unknown)}; there are {', '.join(FEATURES)}")
+    return names
+
+
+def plan_of(seed: int, features: Iterable[str] | None = None) -> Plan:
+    """Draw the plan of a seed, with exactly these features or else with its own."""
+    drawn = features_of(seed) if features is None else frozenset(features)
+    names = drawn | {"snapshots"} if "restores" in drawn else drawn
+    lies = actions.drawn(lie=True) if "lies" in names else []
+    plan = make_plan(seed, actions.drawn(lie=False), lies, actions.drawn(lie=False, aimed=True))
+    plan = replace(plan, features=tuple(sorted(drawn)))
+    if len(names) > _FEW and plan.geometry.size_bytes > 8 << 20:
+        plan = replace(plan, geometry=replace(plan.geometry, size_bytes=(4 << 20) + 512))
+    for name, add in FEATURES.items():
+        plan = add(plan) if name in names else plan
+    return _shortened(plan, names) if len(names) > _FEW else plan
+
+
+def _shortened(plan: Plan, names: frozenset[str]) -> Plan:
+    """Spend the time on one round, in which the features meet, and not on all their drills."""
+    has_drill = sorted(names.intersection(_DRILLS)) + ["engine"] * plan.has_engine
+    drills = random.Random(f"drills {plan.seed}").sample(has_drill, min(_FEW, len(has_drill)))
+    drills += names & {"tampering"}  # it has no steps
+    return replace(plan, rounds_wanted=1, drills=tuple(sorted(drills)))
