@@ -9,7 +9,7 @@ inspected. `docs/internals/replication.md` describes this contract and the layer
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Sized
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence, Sized
 from typing import Any, Final, TypeVar
 
 from repl.core import dispatch
@@ -87,6 +87,7 @@ class Volume:
         arming: Arming | None = None,
         wide_intents: bool = True,
         trust: Trust = Trust.PROVEN,
+        damaged: Collection[int] = (),
         placement: Placement | None = None,
         budget: Budget | None = None,
     ) -> None:
@@ -134,14 +135,15 @@ class Volume:
         self._client_reads = 0
         #: Snapshots. The data path gives it the limit, and the results of its jobs.
         self.snapshots = self.parts.snapshots
-        self._open(boot_id, trust)
+        self._open(boot_id, trust, damaged)
 
-    def _open(self, boot_id: str, trust: Trust) -> None:
+    def _open(self, boot_id: str, trust: Trust, damaged: Collection[int]) -> None:
         state = self.state
         was_eager = state.record.is_eager
         has_crashed, is_doubted = not state.record.clean, trust is Trust.UNPROVEN
         self.snapshots.keeper.open(has_crashed=has_crashed, is_doubted=is_doubted)
         self.verification.digests.on_opened(has_crashed=has_crashed, trust=trust)
+        self.verification.digests.on_damage_found(damaged)
         # A few blocks that are rewritten all the time make the right disk dated too. That must not
         # cost a comparison of wide intents.
         is_few = state.intents.suspect.set_bytes <= DATED_BYTES_MAX

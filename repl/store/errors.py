@@ -92,6 +92,10 @@ def _move_away(path: str) -> str:
     return f"mv --backup=numbered {quote(path)} {quote(path + '.old')}"
 
 
+#: New metadata names no snapshot area.
+_DROPS = "which drops this node's snapshots"
+
+
 def _keep_replica(name: str, metadata_path: str) -> str:
     """Return the command that keeps a replica whose metadata is mismatched or unreadable."""
     return f"{_move_away(metadata_path)} && replctl volume adopt {name}"
@@ -149,9 +153,9 @@ def foreign_backing(name: str, path: str, metadata_path: str, reason: str) -> Re
         f"The backing {path} of volume {name} is not the one that its metadata describes.",
         _sentence(reason),
         f"Put the right one in its place, then:  {_restart(name)}   "
-        "If another node has every write, "
-        f"overwrite this backing:  {_discard(name)}   If only this backing has the data, keep it, "
-        "and afterwards discard the peer's replica:  "
+        f"If another node has every write, overwrite this backing, {_DROPS}:  {_discard(name)}   "
+        f"If only this backing has the data, keep it as it is, {_DROPS} "
+        "and accepts any damage, and afterwards discard the peer's replica:  "
         f"{_keep_replica(name, metadata_path)}",
         code="BACKING_FOREIGN",
     )
@@ -254,8 +258,9 @@ def corrupt_metadata(name: str, metadata_path: str, clause: str) -> Refused:
     return Refused(
         f"The metadata of volume {name} cannot be trusted.",
         _sentence(clause),
-        f"If only this replica has the data, keep it:  {_keep_replica(name, metadata_path)}   "
-        f"If another node has every write, overwrite this replica:  {_discard(name)}",
+        f"If only this replica has the data, keep it, {_DROPS}:  "
+        f"{_keep_replica(name, metadata_path)}   "
+        f"If another node has every write, overwrite this replica, {_DROPS}:  {_discard(name)}",
         code="METADATA_CORRUPT",
     )
 

@@ -29,7 +29,7 @@ from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.pins import PinTable, Trust
 from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord, block_shift_for
-from repl.store import errors
+from repl.store import errors, rot
 from repl.store.backing import Backing
 from repl.store.block_identity import attachment_of
 from repl.store.metadata import file as metafile
@@ -66,6 +66,9 @@ class Store:
     warnings: list[tuple[str, str]]
     #: What the samples and pins have shown of the backing. The core must be told.
     trust: Trust
+    #: The blocks that they have shown to be damaged, with their right digests. Before the first
+    #: commit, `rot_listing.list_damage` must store them.
+    damaged: dict[int, bytes]
     _sampler: Sampler = field(repr=False)
     _file: metafile.DiskMetadataFile = field(repr=False)
     #: The metadata file for the size that `prepare_metadata` was last called with.
@@ -396,7 +399,7 @@ def _open_with(
         # number, or a restore the inode number.
         loaded.metadata.set_stamp(replace(found, tag=found.tag or recorded.tag))
     warnings = _risks(request) + size_warnings
-    sampler, trust = _check_content(request, loaded, backing, found, warnings)
+    sampler, trust, damaged = _check_content(request, loaded, backing, found, warnings)
     record = configure_peers(loaded.record, loaded.maps, request.peer_names, PEER_SLOTS)
     folder, trusted = folder_of(request.state_dir, name), not record.everything_suspect
     area = UndoArea(folder, backing, record.node_id, trusted=trusted)
@@ -411,6 +414,7 @@ def _open_with(
         loaded.reports,
         warnings,
         trust,
+        damaged,
         sampler,
         file,
     )
@@ -459,10 +463,11 @@ def _check_content(
     backing: Backing,
     found: Stamp,
     warnings: list[tuple[str, str]],
-) -> tuple[Sampler, Trust]:
+) -> tuple[Sampler, Trust, dict[int, bytes]]:
     """Check the backing against its samples and pins. Raises Refused if it must not be opened.
 
-    The rules are in docs/internals/metadata-format.md, "Samples".
+    The last result is `Store.damaged`. The rules are in docs/internals/metadata-format.md,
+    "Samples".
     """
     path, record, stored = request.backing_path, loaded.record, loaded.metadata.samples
     identified = bool(found.tag or found.serial)
@@ -472,15 +477,25 @@ def _check_content(
     sampler = Sampler(backing, samples, record, loaded.maps.intents, spread=not identified)
     result = sampler.compare()
     is_marked = loaded.maps.intents.count > 0 and not stored.sealed
-    trust, why = sampler.pins.check(is_marked=is_marked, has_other_proof=result.proven)
+    mostly_equal = result.recognised and result.equal > len(result.changed)
+    is_same_disk = identified or mostly_equal
+    damaged: dict[int, bytes] = {}
+    # A replica that awaits its first or a full resync has nothing that a list could protect.
+    found_rot = None if record.fresh or record.everything_suspect else rot.explain(result.readings)
+    if found_rot is not None and found_rot.blocks and (is_same_disk or found_rot.is_recognised):
+        damaged, is_same_disk = found_rot.blocks, True
+        result = replace(
+            result, changed=(), recognised=result.recognised or found_rot.is_recognised
+        )
+    trust, why = sampler.pins.check(
+        is_marked=is_marked, has_other_proof=result.proven, damaged=damaged
+    )
     is_doubted = trust in (Trust.UNPROVEN, Trust.REFUTED)
     is_proven = result.proven or not is_marked or (sampler.pins.has_data and not is_doubted)
     if result.went_blank and not (is_proven or result.recognised or stored.exhausted):
         trust, why = Trust.REFUTED, "it is blank where this node had sampled data"
     can_be_target = record.inconsistent or not (record.fresh or record.alone)
     has_source = bool(request.peer_names) and can_be_target
-    mostly_equal = result.recognised and result.equal > len(result.changed)
-    is_same_disk = identified or mostly_equal
     reason = ""
     if record.everything_suspect and is_same_disk and (result.changed or trust is not Trust.PROVEN):
         # The pending full comparison will repair the differences. An operator may also accept the
@@ -507,6 +522,7 @@ def _check_content(
         raise errors.foreign_backing(request.name, path, request.metadata_path, reason)
     if trust is Trust.REFUTED:
         sampler.forget()
+        damaged = {}
     if trust in (Trust.UNPROVEN, Trust.REFUTED) and has_source:
         text = f"{path} is compared with the peer in full, because {why}"
         warnings.append(("BACKING_DOUBTED", text))
@@ -516,7 +532,7 @@ def _check_content(
             "this start cannot check that it is the right disk"
         )
         warnings.append(("BACKING_UNVERIFIED", text))
-    return sampler, trust
+    return sampler, trust, damaged
 
 
 def _finish_creation(request: _Request, metadata: Metadata, undo: contextlib.ExitStack) -> Backing:

@@ -7,7 +7,7 @@ the other samples, they stay binding under write intents.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import replace
 
 from crc32c import crc32c
@@ -53,13 +53,15 @@ class PinnedBlocks:
         spent = dict.fromkeys(self._spent, Pin.SPENT)
         return spent | {at: Pin.BLANK if checksum == _BLANK else Pin.DATA for at, checksum in pins}
 
-    def check(self, *, is_marked: bool, has_other_proof: bool) -> tuple[Trust, str]:
+    def check(
+        self, *, is_marked: bool, has_other_proof: bool, damaged: Container[int] = ()
+    ) -> tuple[Trust, str]:
         """Compare the backing with the pins. Return the result, and a clause that explains it.
 
         `is_marked`: a crash has left write intents. `has_other_proof`: a binding sample with data
-        matches.
+        matches. `damaged`: the blocks that are no evidence, like unreadable ones.
         """
-        found = {offset: self._checksum(offset) for offset in self._checksums}
+        found = {at: None if at in damaged else self._checksum(at) for at in self._checksums}
         changed = [at for at, crc in found.items() if crc not in (None, self._checksums[at])]
         if changed:
             return Trust.REFUTED, (

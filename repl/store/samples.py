@@ -23,8 +23,10 @@ from repl.core.model.outbox import Commit, MapName
 from repl.core.model.pins import PIN_BYTES, ROUND_PINS
 from repl.core.model.record import VolumeRecord, extent_shift_for
 from repl.store.backing import Backing
+from repl.store.digests import stored_digests_of
 from repl.store.metadata.format import PIECE_BYTES, Sample, Samples
 from repl.store.pins import PinnedBlocks, touched
+from repl.store.rot import Reading
 
 #: Where filesystems, LVM, md, LUKS and partition tables keep their headers. The last piece of the
 #: volume is sampled too.
@@ -51,6 +53,8 @@ class Comparison:
     proven: bool
     #: Whether a piece that had data under an intent is all zeroes now.
     went_blank: bool
+    #: All binding samples and pins.
+    readings: tuple[Reading, ...]
 
 
 class Sampler:
@@ -73,8 +77,13 @@ class Sampler:
         self._intents = intents.copy()
         self._spread = spread
         self._fixed = _fixed_offsets(backing.size_bytes, spread=spread)
-        #: Offset → checksum, oldest first.
-        self._checksums = {sample.offset: sample.crc32c for sample in stored.pieces}
+        #: By offset, oldest first.
+        self._pieces = {sample.offset: sample for sample in stored.pieces}
+        self._pinned = {sample.offset: sample for sample in stored.pins}
+        #: The number of the last commit, counted on from those in the stored samples.
+        self._round = max([1, *(each.since for each in (*stored.pieces, *stored.pins))])
+        #: By offset: the last round after which a piece is known to have had its sampled content.
+        self._steady: dict[int, int] = {}
         #: Offsets of written pieces that have no current sample, oldest first.
         self._pending: dict[int, None] = {}
         self._started = False
@@ -86,24 +95,32 @@ class Sampler:
     def compare(self) -> Comparison:
         """Read the sampled pieces and compare them. Call it before the first commit."""
         changed, equal, recognised, proven, went_blank = [], 0, False, False, False
-        for offset, stored in self._checksums.items():
-            found, is_binding = (
-                self._read(offset),
-                self._stored.sealed or not self._is_marked(offset),
-            )
-            if found == stored:
+        readings = []
+        for offset, sample in self._pieces.items():
+            data = self._read(offset, PIECE_BYTES)
+            found = None if data is None else crc32c(data)
+            if is_binding := self._stored.sealed or not self._is_marked(offset):
+                readings.append(Reading(sample, data))
+            if data is not None and found == sample.crc32c:
                 equal += 1
-                if not self._is_blank(offset, found):
+                self._pieces[offset] = _with_digests(sample, data)
+                self._steady[offset] = self._round if is_binding else sample.since
+                if not self._is_blank(offset, sample.crc32c):
                     recognised, proven = True, proven or is_binding
             elif found is not None and is_binding:
                 changed.append(offset)
             elif found is not None:
                 went_blank = went_blank or self._is_blank(offset, found)
-        return Comparison(tuple(changed), equal, recognised, proven, went_blank)
+        for offset, sample in self._pinned.items():
+            data = self._read_block(offset)
+            readings.append(Reading(sample, data))
+            if data is not None and crc32c(data) == sample.crc32c:
+                self._pinned[offset] = _with_digests(sample, data)
+        return Comparison(tuple(changed), equal, recognised, proven, went_blank, tuple(readings))
 
     def forget(self) -> None:
         """Drop all samples; the next commit takes new ones."""
-        self._checksums.clear()
+        self._pieces.clear()
         self.pins.forget()
 
     def on_resized(self) -> None:
@@ -111,7 +128,7 @@ class Sampler:
         size_bytes = self._backing.size_bytes
         # A last piece that was cut short has another length now.
         whole_end = min(size_bytes, self._intents.size_bytes) // PIECE_BYTES * PIECE_BYTES
-        self._checksums = {at: crc for at, crc in self._checksums.items() if at < whole_end}
+        self._pieces = {at: sample for at, sample in self._pieces.items() if at < whole_end}
         self._intents.resize(size_bytes, extent_shift_for(size_bytes))
         self._fixed = _fixed_offsets(size_bytes, spread=self._spread)
         self._started = False
@@ -124,6 +141,9 @@ class Sampler:
         before, self._record = self._record, commit.record or self._record
         exempt = self.exempt  # before any read, because the repair may end during this call
         self._note_writes()
+        self._round += 1
+        # A write to a piece without an intent waits for this commit at least.
+        self._steady |= {at: self._round for at in self._pieces if not self._is_marked(at)}
         adopted = before.fresh and not self._record.fresh
         if commit.pins is not None or adopted:
             self.pins.take(self.pins.table if commit.pins is None else commit.pins, anew=adopted)
@@ -134,32 +154,39 @@ class Sampler:
         due: list[int] = []
         if previous is not None or seal:
             was_marked = previous or self._intents
-            known = (*self._fixed, *self._checksums)
+            known = (*self._fixed, *self._pieces)
             due += [offset for offset in known if was_marked.any_in(offset, 1)]
             due += [offset for offset in self._pending if seal or not self._is_marked(offset)][
                 -RECENT_PIECES:
             ]
         if adopted:
             # The operator has adopted the current content, and it is already synced.
-            due += (*self._fixed, *self._checksums)
+            due += (*self._fixed, *self._pieces)
         if not self._started:
-            self._started = True
-            missing = [offset for offset in self._fixed if offset not in self._checksums]
+            missing = [offset for offset in self._fixed if offset not in self._pieces]
             # An image that was copied into place has no write intents and may not be durable yet,
             # so sync it before sampling.
             if missing and (before.known_zeroes or not before.fresh or self._flush()):
                 due += missing
+            self._started = True
         self._take(offset for offset in due if seal or not self._is_marked(offset))
         self._seed_pins()
         self.pins.drop([*exempt, (self._backing.size_bytes, 1 << 62)])
-        for piece in touched(self._checksums, PIECE_BYTES, exempt):
-            del self._checksums[piece]
-            due.append(piece)
-        if due or self._stored.sealed != seal or len(self._checksums) != len(self._stored.pieces):
-            pieces = tuple(Sample(*item) for item in self._checksums.items())
-            self._stored = replace(self._stored, pieces=pieces, sealed=seal)
-        self._stored = self.pins.into(self._stored)
+        for piece in touched(self._pieces, PIECE_BYTES, exempt):
+            del self._pieces[piece]
+        stored = self.pins.into(self._stored)
+        self._pinned = {pin.offset: self._described(pin) for pin in stored.pins}
+        pieces, pins = tuple(self._pieces.values()), tuple(self._pinned.values())
+        self._stored = replace(stored, pieces=pieces, pins=pins, sealed=seal)
         return self._stored
+
+    def _described(self, pin: Sample) -> Sample:
+        """Return a pin with its digest and its round."""
+        known = self._pinned.get(pin.offset)
+        if known is not None and known.crc32c == pin.crc32c:
+            return known
+        pin, data = replace(pin, since=self._round), self._read_block(pin.offset)
+        return _with_digests(pin, data) if data and crc32c(data) == pin.crc32c else pin
 
     def _note_writes(self) -> None:
         written = self._backing.written_offsets
@@ -196,22 +223,35 @@ class Sampler:
         if not taken:
             return
         for offset in taken:
-            if offset in self._pending:
-                self._checksums.pop(offset, None)  # reinserted below as the newest
-            if (checksum := self._read(offset)) is None:
-                self._checksums.pop(offset, None)
-            else:
-                self._checksums[offset] = checksum
+            sample = self._sample(offset)
+            if sample is None or offset in self._pending:
+                self._pieces.pop(offset, None)  # reinserted below as the newest
+            if sample is not None:
+                self._pieces[offset] = sample
         self._pending = {
             offset: None
             for offset in self._pending
             if offset not in taken and self._is_marked(offset)
         }
-        recent = [offset for offset in self._checksums if offset not in self._fixed]
+        recent = [offset for offset in self._pieces if offset not in self._fixed]
         older = recent[:-RECENT_PIECES]
-        data = [offset for offset in older if not self._is_blank(offset, self._checksums[offset])]
+        data = [at for at in older if not self._is_blank(at, self._pieces[at].crc32c)]
         for offset in set(older) - set(data[-RECENT_PIECES:]):
-            del self._checksums[offset]
+            del self._pieces[offset]
+        self._steady = {
+            at: self._round if at in taken else self._steady.get(at, 0) for at in self._pieces
+        }
+
+    def _sample(self, offset: int) -> Sample | None:
+        """Read a piece, and return its new sample. None if it is unreadable."""
+        if (data := self._read(offset, PIECE_BYTES)) is None:
+            return None
+        checksum, old = crc32c(data), self._pieces.get(offset)
+        if old is None or old.crc32c != checksum:
+            after = 0 if old is None else self._steady.get(offset, 0)
+            return _with_digests(Sample(offset, checksum, since=self._round, after=after), data)
+        # Writes may have changed it and changed it back, so a recent image may differ here.
+        return replace(old, since=self._round) if offset in self._pending else old
 
     def _seed_pins(self) -> None:
         """If no block with data is pinned, pin some from the pieces outside the write intents.
@@ -223,8 +263,8 @@ class Sampler:
             return
         usable = [
             offset
-            for offset, checksum in self._checksums.items()
-            if not (self._is_blank(offset, checksum) or self._is_marked(offset))
+            for offset, sample in self._pieces.items()
+            if not (self._is_blank(offset, sample.crc32c) or self._is_marked(offset))
         ]
         for piece in usable[-ROUND_PINS:]:
             # The first block of a header is the likeliest to be rewritten.
@@ -244,23 +284,17 @@ class Sampler:
             return True
         return False
 
-    def _read(self, offset: int) -> int | None:
-        piece = bytearray(self._length(offset))
+    def _read(self, offset: int, length: int) -> bytes | None:
+        piece = bytearray(min(length, self._backing.size_bytes - offset))
         try:
             self._backing.preadv([piece], offset)
         except OSError:
             return None  # a bad sector says nothing about which disk this is
-        return crc32c(piece)
+        return bytes(piece)
 
     def _read_block(self, offset: int) -> bytes | None:
-        if offset >= self._backing.size_bytes:
-            return None
-        block = bytearray(min(PIN_BYTES, self._backing.size_bytes - offset))
-        try:
-            self._backing.preadv([block], offset)
-        except OSError:
-            return None
-        return bytes(block).ljust(PIN_BYTES, b"\0")
+        block = self._read(offset, PIN_BYTES) if offset < self._backing.size_bytes else None
+        return None if block is None else block.ljust(PIN_BYTES, b"\0")
 
     def _length(self, offset: int) -> int:
         return min(PIECE_BYTES, self._backing.size_bytes - offset)
@@ -270,6 +304,10 @@ class Sampler:
 
     def _is_blank(self, offset: int, checksum: int) -> bool:
         return checksum == _checksum_of_zeroes(self._length(offset))
+
+
+def _with_digests(sample: Sample, data: bytes) -> Sample:
+    return replace(sample, digests=stored_digests_of(data).hex())
 
 
 def _fixed_offsets(size_bytes: int, *, spread: bool) -> dict[int, None]:

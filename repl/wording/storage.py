@@ -10,7 +10,7 @@ REMEDIES = {
     f"Then run {_RESTART}.",
     "BACKING_SIZE": f"Enlarge the backing, or put the right one in its place. Then run {_RESTART}.",
     "BACKING_FOREIGN": f"Put the right backing back, and run {_RESTART}. If this one is to be "
-    f"overwritten from the peer, run {_OVERWRITE}.",
+    f"overwritten from the peer, run {_OVERWRITE}. That drops this node's snapshots.",
     "BACKING_UNKNOWN": "If the backing holds the volume's data, run `replctl volume adopt VOL`. "
     f"If it may be overwritten from the peer, run {_OVERWRITE}.",
     "BACKING_IN_USE": "End the use that the message names. The volume then opens by itself.",

@@ -31,9 +31,12 @@ ADDED = {
         *("facts.moved_from", "facts.moved_to", "facts.move_generation"),
     ],
     9: ["facts.lineage.line", "facts.lineage.followed"],
+    10: [
+        f"samples.{of}.{key}" for of in ("pieces", "pins") for key in ("digests", "since", "after")
+    ],
 }
 #: Format → the number of its maps. A file of `SIZE_BYTES` ends with a page of each.
-MAPS = {1: 6, 2: 6, 3: 6, 4: 6, 5: 7, 6: 7, 7: 9, 8: 9}
+MAPS = {1: 6, 2: 6, 3: 6, 4: 6, 5: 7, 6: 7, 7: 9, 8: 9, 9: 9}
 PAGE = b"\x06" + bytes(4031)
 LATER_MAPS = {MapName.CHANGED: PAGE, MapName.UNCOVERED: PAGE, MapName.TABLED: b"\1" + bytes(4031)}
 

@@ -8,7 +8,7 @@ So a crash at any point leaves a block uncovered, or covered by a durable digest
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -107,6 +107,14 @@ class Digests:
         kept.ranges = union(kept.ranges, guards.ranges_of(wanted))
         volume.change_record(volume.record.with_guarded(wanted))
         volume.commits.request(on_stored, with_maps=True)
+
+    def on_damage_found(self, blocks: Collection[int]) -> None:
+        """Take the blocks that the start has listed. Their digests hold, also under an intent."""
+        volume = self._volume
+        for offset in blocks if self._coverage.is_on else ():
+            self._coverage.uncovered.clear(offset, BLOCK_BYTES)
+        if blocks:
+            volume.emit("DAMAGE_FOUND", damaged_on=volume.node, bytes=len(blocks) * BLOCK_BYTES)
 
     def configure(self, is_wanted: bool) -> None:
         """Begin to keep digests, or drop them."""

@@ -46,7 +46,9 @@ from repl.node.worker.snapshot_exports import SnapshotExports
 from repl.node.worker_settings import WorkerSettings, WorkerVolume
 from repl.node.writeback_watch import WritebackGuard
 from repl.store.backing import is_in_use
+from repl.store.errors import open_failure
 from repl.store.open import Store, adopt_store, open_store
+from repl.store.rot_listing import list_damage
 from repl.store.space import space_of
 from repl.store.spare_room import SpareRoom
 from repl.store.stamp import BackingKind
@@ -135,6 +137,11 @@ class ServedVolume:
                 spare.claim(folder, NEW_REPLICA_BYTES)
         store = opener(state_dir, self.name, volume.size_bytes, volume.backing, peers, random_id)
         store.backing.spare = spare
+        try:
+            list_damage(store, self.name, int(time.time()))
+        except OSError as error:
+            store.close()
+            raise open_failure(str(error.filename or state_dir), self.name, error) from error
         return store
 
     def _serve(self, store: Store, *, discarded_id: int = 0) -> None:
@@ -167,6 +174,7 @@ class ServedVolume:
             arming=self._failover_link.inherited_arming(self.settings),
             wide_intents=self.settings.volume.wide_intents,
             trust=store.trust,
+            damaged=store.damaged,
             placement=self.settings.placement,
             budget=Budget(_BUDGET_CELLS),
         )

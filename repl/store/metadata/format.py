@@ -10,6 +10,7 @@ the checksum field.
 from __future__ import annotations
 
 import json
+import re
 import struct
 from dataclasses import dataclass
 from typing import Any
@@ -66,6 +67,7 @@ _SUPERBLOCK = struct.Struct("<8sIIQI36x")  # magic, crc32c, version, serial, bod
 _PAGE = struct.Struct("<8sIHxxQQQ24x")  # magic, crc32c, map id, page number, epoch, node id
 _MARKER = struct.Struct("<8sIIQ488x")  # magic, crc32c, closed, serial
 _CRC_END = 12
+_HEXADECIMAL = re.compile("[0-9a-f]*")
 PAGE_HEADER_BYTES = _PAGE.size
 SUPERBLOCK_HEADER_BYTES = _SUPERBLOCK.size
 SUPERBLOCK_BODY_BYTES_MAX = SUPERBLOCK_SLOT_BYTES - SUPERBLOCK_HEADER_BYTES
@@ -159,6 +161,12 @@ class Sample:
 
     offset: int
     crc32c: int
+    #: The stored form of each block's digest, in hexadecimal. Empty if an older version sampled it.
+    digests: str = ""
+    #: The round of sampling since which it has had this content. Each commit may be a round.
+    since: int = 0
+    #: A round after which it still had other content, or 0 if none is known.
+    after: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,6 +297,9 @@ def _migrate(fields: Any, version: int) -> None:
         _add_to_each(record.get("lineage"), {"line": to_json(FIRST_LINE), "followed": ""})
     if version < 10 and isinstance(record := fields.get("facts"), dict):
         record["guarded"] = []
+    if version < 10 and isinstance(samples := fields.get("samples"), dict):
+        for key in ("pieces", "pins"):
+            _add_to_each(samples.get(key), {"digests": "", "since": 0, "after": 0})
 
 
 def _add_to_each(objects: Any, keys: dict[str, Any]) -> None:
@@ -315,6 +326,9 @@ def _check_body(body: Body) -> None:
     for offset in (*body.samples.spent, *(pin.offset for pin in body.samples.pins)):
         if offset % PIN_BYTES or offset >= body.facts.size_bytes:
             raise FormatError("body.samples has a pin that is no block of the volume")
+    for sample in (*body.samples.pieces, *body.samples.pins):
+        if len(sample.digests) % 2 or not _HEXADECIMAL.fullmatch(sample.digests):
+            raise FormatError("body.samples has digests that are not hexadecimal")
 
 
 @dataclass(frozen=True, slots=True)

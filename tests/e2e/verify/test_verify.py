@@ -21,7 +21,7 @@ from tests.support.pair import Pair
 from tests.support.released import released_tree
 
 REPAIR = ("--repair", "--confirm", "r0", "--from")
-#: No write begins here, so damage does not make the next start refuse the backing.
+#: No write begins here, so the next start does not notice damage.
 UNSAMPLED = 7 * MIB + (128 << 10)
 
 
