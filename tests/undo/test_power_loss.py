@@ -141,3 +141,72 @@ def test_successor_of_a_killed_worker_of_format_1_trusts_only_what_is_durable(
         replica.backing.pwrite(b"z" * BLOCK, 0)
     replica.close()
     assert check(folder.cuts_at_the_end(tmp_path)) == {State.WHOLE}
+
+
+#: Writes that wait for a thread together: two overlap, and one covers a block of zeroes in part.
+BATCH = [(BLOCK, BLOCK), (2 * BLOCK - 1, 2), (3 * BLOCK + 512, 512), (0, BLOCK)]
+WITH_ZEROES = CONTENT[: 3 * BLOCK] + bytes(BLOCK)
+
+
+def write_batch(replica: Replica) -> None:
+    """Save for all writes at the first. The others then go as through a ring, without a save."""
+    backing = replica.backing
+    assert not any(backing.begin_write(*span) for span in BATCH)
+    *others, (offset, length) = BATCH
+    backing.pwritev([b"x" * length], offset)
+    for offset, length in others:
+        assert backing.begin_write(offset, length)
+        os.pwrite(backing.fileno(), b"y" * length, offset)
+
+
+def begun(root: Path, monkeypatch: pytest.MonkeyPatch) -> Replica:
+    replica = Replica.make(root, WITH_ZEROES)
+    with monkeypatch.context() as unsynced:
+        unsynced.setattr(os, "fsync", lambda fd: None)
+        replica.open()
+        replica.area.begin("repair")
+    return replica
+
+
+@pytest.mark.parametrize("how", ["in one step", "in steps", "until the room ends"])
+def test_no_write_of_a_batch_lands_before_its_block_is_saved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    replica = begun(tmp_path / "site", monkeypatch)
+    if how != "in one step":
+        monkeypatch.setattr(undo, "STEP_BYTES", 2 * BLOCK)
+        monkeypatch.setattr(undo, "CHECKPOINT_BYTES", 1)
+    if how == "until the room ends":
+        rooms = iter([1 << 30])
+        monkeypatch.setattr(replica.area, "room_bytes", lambda _needed: next(rooms, 0))
+    folder = PowerLossFolder(replica.root)
+    with monkeypatch.context() as recording:
+        folder.install(recording)
+        write_batch(replica)
+    replica.close()
+    last = State.NO_ROOM if how == "until the room ends" else State.WHOLE
+    assert check(folder.cuts(tmp_path), WITH_ZEROES) == {State.WHOLE, last}
+    assert check(folder.cuts_at_the_end(tmp_path), WITH_ZEROES) == {last}
+
+
+def test_successor_of_a_worker_that_was_killed_in_a_batch_saves_the_rest(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for steps in itertools.count(1):
+        replica = begun(tmp_path / f"killed-after-{steps}", monkeypatch)
+        folder = PowerLossFolder(replica.root)
+        with monkeypatch.context() as recording:
+            folder.install(recording, killed_after=steps)
+            try:
+                write_batch(replica)
+            except Killed:
+                replica.open()
+                replica.backing.sync()  # fewer unsynced changes, and so fewer cases
+                replica.backing.pwrite(b"z" * len(WITH_ZEROES), 0)
+            else:
+                break
+            finally:
+                replica.close()
+        cuts = folder.cuts_at_the_end(tmp_path / f"after-{steps}")
+        assert check(cuts, WITH_ZEROES) == {State.WHOLE}
+    assert steps > len(BATCH) + 3
