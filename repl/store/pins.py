@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from crc32c import crc32c
 
-from repl.core.model.pins import PIN_BYTES, Pin, PinTable, Trust
+from repl.core.model.pins import PIN_BYTES, SPENT_BYTES, Pin, PinTable, Trust
 from repl.store.metadata.format import Sample, Samples
 
 #: Returns `PIN_BYTES` from an offset, filled with zeroes beyond the volume. None if unreadable.
@@ -40,6 +40,9 @@ class PinnedBlocks:
         self._newest = stored.newest
         self._spent = list(stored.spent)
         self._is_exhausted = stored.exhausted
+        #: The spent pins whose first sector this process has seen with data. An older version kept
+        #: others too.
+        self._sound: set[int] = set()
 
     @property
     def has_data(self) -> bool:
@@ -90,10 +93,11 @@ class PinnedBlocks:
     def take(self, wanted: PinTable, *, anew: bool = False) -> None:
         """Hold exactly these pins, as far as they can be read. With `anew`, read known ones too."""
         had_data, known = self.has_data, {} if anew else self._checksums
-        self._spent = [offset for offset, pin in wanted.items() if pin is Pin.SPENT]
-        self._checksums = {}
+        spent = [offset for offset, pin in wanted.items() if pin is Pin.SPENT]
+        self._spent = [at for at in spent if at in self._sound or self._begins_with_data(at)]
+        self._sound, self._checksums = set(self._spent), {}
         for offset in wanted:
-            if offset not in self._spent:
+            if offset not in spent:
                 checksum = known[offset] if offset in known else self._checksum(offset)
                 if checksum is not None:
                     self._checksums[offset] = checksum
@@ -104,6 +108,7 @@ class PinnedBlocks:
         """Pin a block that no write can reach before the next commit ends."""
         self._checksums[offset] = checksum
         self._spent = [each for each in self._spent if each != offset]
+        self._sound.discard(offset)
 
     def drop(self, spans: Iterable[tuple[int, int]]) -> None:
         """Drop the pins in these ranges (offset, length), which change outside the core's view."""
@@ -117,6 +122,9 @@ class PinnedBlocks:
         pins = tuple(Sample(*item) for item in self._checksums.items())
         spent, exhausted = tuple(self._spent), self._is_exhausted
         return replace(samples, pins=pins, newest=self._newest, spent=spent, exhausted=exhausted)
+
+    def _begins_with_data(self, offset: int) -> bool:
+        return any((self._read(offset) or b"")[:SPENT_BYTES])
 
     def _checksum(self, offset: int) -> int | None:
         block = self._read(offset)

@@ -24,12 +24,18 @@ from tests.support.small_disk import loop_device_on, needs_loop
 SIZE_BYTES = 16 * MIB
 
 
+def new_pins():
+    pins = Pins()
+    pins.is_zeroes = lambda data, start, end: not any(data[start:end])
+    return pins
+
+
 class Replica:
     """Uses a store as the core does: an intent before each write, a sync before it is cleared."""
 
     def __init__(self, folder, path, peers=()):
         self.arguments = (str(folder), "r0", SIZE_BYTES, str(path), peers, lambda: 1)
-        self.pins = Pins()
+        self.pins = new_pins()
         self.store = adopt_store(*self.arguments, discard=False)
         self.numbers = itertools.count(1)
         self.commit(clean=False)
@@ -45,7 +51,7 @@ class Replica:
     def write(self, offset, data):
         if self.store.maps.intents.mark(offset, len(data)):
             self.commit()
-        while not self.pins.admits(offset, len(data), data if any(data) else None):
+        while not self.pins.admits(offset, len(data), data):
             self.commit()
         self.store.backing.pwrite(data, offset)
         self.pins.note(offset)
@@ -71,7 +77,7 @@ class Replica:
         self.store.close()
 
     def start(self):
-        self.store, self.pins = open_store(*self.arguments), Pins()
+        self.store, self.pins = open_store(*self.arguments), new_pins()
         self.commit(clean=False)
 
     def assert_refused(self):
@@ -342,3 +348,35 @@ def test_renumbering_does_not_change_the_attachment(
             link.symlink_to(tmp_path / place)
             found.append(attachment_of(device, str(tmp_path)))
     assert found[0] == found[1] != found[2]
+
+
+def in_sectors(*numbers):
+    """Return a block that has data in these sectors only."""
+    return b"".join((b"x" if sector in numbers else b"\0") * 512 for sector in range(8))
+
+
+@pytest.mark.parametrize(
+    ("pinned", "writes", "is_blank_refused"),
+    [
+        ((0,), [(1,)], False),
+        ((3,), [(0,)], False),
+        ((0, 1), [(0,), (1,)], False),
+        ((0, 3), [(0, 1), (0, 5)], True),
+    ],
+    ids=str,
+)
+def test_no_torn_write_makes_the_right_disk_look_blank(tmp_path, pinned, writes, is_blank_refused):
+    image = blank(tmp_path / "r0.img")
+    replica = Replica(tmp_path, image)
+    replica.write(3 * MIB, in_sectors(*pinned))
+    replica.pin()
+    for sectors in writes:
+        replica.write(3 * MIB, in_sectors(*sectors))
+    replica.end(clean=False)
+    # A power loss may leave any version of each sector.
+    always_written = set(pinned).intersection(*writes)
+    overwrite(image, 3 * MIB, in_sectors(*always_written))
+    open_store(*replica.arguments).close()
+    if is_blank_refused:
+        overwrite(image, 3 * MIB, bytes(4096))
+        replica.assert_refused()

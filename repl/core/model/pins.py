@@ -17,6 +17,8 @@ from collections.abc import Callable
 from typing import Final
 
 PIN_BYTES: Final = 4096
+#: The first sector of a spent pin. A crash can tear a write between sectors, but not within one.
+SPENT_BYTES: Final = 512
 #: A round pins the blocks of this many of the last writes. As many of the oldest pins with data are
 #: kept for good, because a block that has lasted long is likely to outlast a burst of writes too.
 ROUND_PINS: Final = 8
@@ -31,8 +33,8 @@ class Pin(enum.Enum):
     DATA = "data"
     #: Zeroes. They reveal an older image, but not a blank disk.
     BLANK = "blank"
-    #: Data that has been overwritten since, which only zeroes must wait for. It reveals a blank
-    #: disk when no other evidence is left.
+    #: Data that has been overwritten since. Its first sector is never blank, so only zeroes for
+    #: that sector must wait. It reveals a blank disk when no other evidence is left.
     SPENT = "spent"
 
 
@@ -97,8 +99,8 @@ class Pins:
             return True
         is_free = True
         for block in guarded[first : bisect_right(guarded, offset + length - 1)]:
-            start, end = max(block - offset, 0), min(block + PIN_BYTES - offset, length)
-            is_zeroing = source is None or self.is_zeroes(source, start, end)
+            start, end = max(block - offset, 0), min(block + SPENT_BYTES - offset, length)
+            is_zeroing = start < end and (source is None or self.is_zeroes(source, start, end))
             is_free = self._release(block, is_zeroing) and is_free
         return is_free
 
@@ -163,8 +165,8 @@ class Pins:
     def on_commit_done(self, stored: PinTable | None) -> None:
         """Take the pins that the store holds now. None means those that it was given.
 
-        The store leaves out a block that it cannot read. It may add one that no write can reach
-        before this commit ends.
+        The store leaves out a block that it cannot read, and a spent one with a blank first sector.
+        It may add one that no write can reach before this commit ends.
         """
         given, self._storing = self._storing, {}
         self._stored = given if stored is None else stored

@@ -31,3 +31,20 @@ def test_write_waits_for_the_commit_that_removes_its_pin(pin, payload, is_admitt
     pins.on_commit_done(stored)
     assert pins.admits(BLOCK - 1, 2, payload)
     assert ({BLOCK: pin} if stored is None else stored).get(BLOCK) is left
+
+
+@pytest.mark.parametrize(
+    ("offset", "payload", "is_admitted"),
+    [
+        (0, bytes(512) + b"x" * 3584, False),
+        (511, b"\0x", False),
+        (0, b"x" + bytes(4095), True),
+        (512, bytes(512), True),
+    ],
+    ids=["blank sector", "its last byte", "data in it", "behind it"],
+)
+def test_spent_pin_holds_back_only_zeroes_for_its_first_sector(offset, payload, is_admitted):
+    pins = Pins()
+    pins.is_zeroes = lambda source, start, end: not any(source[start:end])
+    pins.on_commit_done({BLOCK: Pin.SPENT})
+    assert pins.admits(BLOCK + offset, len(payload), payload) == is_admitted
