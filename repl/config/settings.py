@@ -374,6 +374,7 @@ class VolumeSettings:
 
 @dataclass(frozen=True, slots=True)
 class TimeoutSettings:
+    #: The outage rule relies on the maximum (`PEER_TIMEOUT_S_MAX`), also that of an older peer.
     peer_timeout_s: float = setting(
         kinds.seconds(0.1, 600),
         "How long a peer may leave a request without a reply before it is disconnected.",

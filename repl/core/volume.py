@@ -574,6 +574,11 @@ class Volume:
         if peer in self._sessions:
             self._sessions[peer].on_unreachable(refusal, code)
 
+    def peer_holds_offer(self, peer: str) -> None:
+        """Report that the peer has accepted a connection, and neither taken nor refused it yet."""
+        if peer in self._sessions:
+            self._sessions[peer].on_offer_waits()
+
     def probe_peer(self, peer: str) -> Callable[[], bool] | None:
         """Ping the peer. Return a test of whether it has replied or its connection has ended.
 

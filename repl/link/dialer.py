@@ -64,6 +64,8 @@ class Dialer:
         self._backoff_s = self._backoff_min_s
         #: Whether the attempt in progress has a TCP connection, which the peer may be using.
         self.is_engaged = False
+        #: Whether the attempt in progress waits for `preamble.TAKEN`.
+        self.is_offering = False
         self._task: asyncio.Task[None] | None = None
         self._is_backing_off = False
         self._attempts = 0
@@ -152,6 +154,7 @@ class Dialer:
         return ready
 
     async def _wait_until_taken(self, sock: socket.socket | TlsSocket, timeout_s: float) -> None:
+        self.is_offering = True
         try:
             async with asyncio.timeout(timeout_s):
                 answer = await self._receive(sock, len(preamble.TAKEN))
@@ -162,6 +165,8 @@ class Dialer:
         except TimeoutError:
             why = f"it did not take the connection within {timeout_s:g} s"
             raise LinkFailure("LINK_SILENT", why) from None
+        finally:
+            self.is_offering = False
 
     async def _receive(self, sock: socket.socket | TlsSocket, size_bytes: int) -> bytes:
         """Return exactly `size_bytes`, or fewer if the connection ends first."""

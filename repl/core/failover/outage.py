@@ -11,6 +11,7 @@ from repl.core.failover.register import RegisterArbiter
 from repl.core.membership import identity, promotion
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import Blocker, FailoverPolicy
+from repl.core.model.timeouts import PEER_TIMEOUT_S_MAX
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.wording.reasons import Reason, reason
 
@@ -54,9 +55,17 @@ class Outage:
         return self._since_s + self._delay_s(policy) - self._volume.now
 
     def _delay_s(self, policy: FailoverPolicy) -> float:
-        """Return the setting, or more: a living peer answers only after the old link's timeout."""
-        delay_s = policy.serve_after_outage_s
-        return delay_s and max(delay_s, self._volume.timeouts.peer_timeout_s + REDIAL_S)
+        """Return the setting, or more: a living peer answers only after the old link's timeout.
+
+        That is the peer's own timeout, which this node does not know. Such a peer leaves each
+        offer of a connection waiting, and this node makes the next one within `meeting_s`.
+        """
+        volume, delay_s = self._volume, policy.serve_after_outage_s
+        timeouts = volume.timeouts
+        since_s = volume.now - timeouts.meeting_s - REDIAL_S
+        if any(peer.offer_waited_s >= since_s for peer in volume.peers.values()):
+            return delay_s and max(delay_s, PEER_TIMEOUT_S_MAX + REDIAL_S)
+        return delay_s and max(delay_s, max(timeouts.peer_timeout_s, timeouts.meeting_s) + REDIAL_S)
 
     def _may_serve(self) -> bool:
         return self._lacks_proof() and not self._obstacle()

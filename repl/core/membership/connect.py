@@ -208,6 +208,10 @@ class Session:
         """Record the peer's reason for a failed attempt to connect. An earlier one is stale."""
         self.peer.refusal, self.peer.refusal_code = refusal, code
 
+    def on_offer_waits(self) -> None:
+        """Record that the peer may still hold a connection that this node has lost."""
+        self.peer.offer_waited_s = self._volume.now
+
     def on_goodbye(self, fields: Fields) -> None:
         """Handle GOODBYE: record why the peer refuses the connection, and close it."""
         peer = self.peer

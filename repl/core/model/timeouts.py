@@ -11,6 +11,8 @@ PAUSE_S: Final = 0.5
 #: A process pause shorter than this does not interrupt connecting or a handshake. The wait for
 #: peers (`meeting_s`) is extended by its length instead of starting again.
 SHORT_PAUSE_S = 1.0
+#: The longest `peer_timeout_s` that any release accepts.
+PEER_TIMEOUT_S_MAX: Final = 600
 
 
 @dataclass(frozen=True, slots=True)

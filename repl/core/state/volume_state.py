@@ -634,6 +634,8 @@ class Peer:
         self.broken_connections = 0
         #: The reason and code of the peer's last refusal. Cleared when its HELLO arrives.
         self.refusal = self.refusal_code = ""
+        #: When the peer's machine last held a connection of this node that it had not taken.
+        self.offer_waited_s = -math.inf
         #: The peer's last HELLO was from a version that cannot change a replica's size.
         self.cannot_grow = False
         self.decision: Decision | None = None

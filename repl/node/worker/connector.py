@@ -106,6 +106,11 @@ class Connector:
         else:
             self._dialer.stop()
 
+    @property
+    def is_offering(self) -> bool:
+        """Whether the chooser has accepted a connection of this node, and not taken it yet."""
+        return self._dialer.is_offering
+
     def established(self) -> None:
         """Reset the backoff delay. Call it when the connection has proved usable."""
         self._dialer.established()

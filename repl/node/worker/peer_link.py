@@ -108,10 +108,15 @@ class PeerLink:
         self._on_change()
 
     def poll(self) -> None:
-        """Sample the connection, which cannot be asked for its state once it has ended."""
+        """Sample the connection, which cannot be asked for its state once it has ended.
+
+        Without one, tell the core of an offer that waits.
+        """
         if self._current is not None and self._is_connected():
             self._tcp = tcp_state.sample(self._current[1]) or self._tcp
             self.on_volume_changed()
+        elif self._engine is not None and self._connector.is_offering:
+            self._engine.volume.peer_holds_offer(self._peer.name)
 
     def _is_connected(self) -> bool:
         return self._current is not None and not self._current[0].closed

@@ -38,3 +38,23 @@ def test_after_a_power_loss_the_status_advises_the_command_that_works(ready, nod
     ready.play(f"expect {node} blocker OUTAGE_UNPROVEN")
     advice = ready.world.nodes[node].core.status()["next"]
     assert "--lose-data" in advice and "--peer-dead" not in advice
+
+
+def hold_offers(script, seconds):
+    """Let alpha's machine accept beta's connections, with the pauses of a backoff."""
+    for _ in range(seconds // 3):
+        script.world.beta.core.peer_holds_offer("alpha")
+        script.play("run 3s")
+
+
+@pytest.mark.parametrize(("held_s", "then_s"), [(30, 5), (594, None)], ids=["dies", "hangs"])
+def test_node_outwaits_any_timeout_of_a_peer_that_holds_its_offers(script, held_s, then_s):
+    script.play("engine alpha beta outage=1", "start alpha beta", "expect ready")
+    script.play("alpha write 0 4k v1", "expect ack v1", "power alpha beta", "start beta")
+    hold_offers(script, held_s)
+    assert not script.world.beta.core.state.is_primary
+    if then_s is None:
+        hold_offers(script, 15)
+    else:
+        script.play(f"run {then_s}s")
+    assert script.world.beta.core.state.is_primary

@@ -7,10 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from repl.core.model.timeouts import PEER_TIMEOUT_S_MAX
 from repl.node import arming_memory
 from tests.e2e.failover_checks import assert_does_not_take_over, assert_stays_secondary, events
 from tests.support.daemon import wait_for
+from tests.support.lab import PEER_PORT, VOTER_CLIENT_PORT
 from tests.support.ledger_client import judge_over_nbd
+from tests.support.released import RELEASE_0_3, released_tree
 
 pytestmark = pytest.mark.slow
 
@@ -205,3 +208,30 @@ def test_node_serves_after_a_total_outage_only_if_the_operator_has_chosen_so(sta
         node.ctl_ok("config", "reload")
     assert lab.wait_ready() is lab.alpha
     return_from_a_total_outage(lab, first=lab.beta)
+
+
+@pytest.mark.parametrize("peer_runs", ["this version", "0.3"])
+def test_node_outwaits_a_living_peer_that_has_a_longer_timeout(make_lab, peer_runs):
+    lab = make_lab(failing_disks=True)
+    alpha, beta = lab.alpha, lab.beta
+    if peer_runs == "0.3":
+        alpha.root = released_tree(RELEASE_0_3)
+    alpha.timeouts, beta.timeouts = {"peer_timeout_s": PEER_TIMEOUT_S_MAX}, {"peer_timeout_s": 3}
+    configure(alpha)
+    configure(beta, "serve_after_outage_s = 1")
+    lab.start()
+    with lab.writing() as writers:
+        writers.wait_served_by(alpha)
+    # Without etcd and without a reset from beta, only its timeout makes alpha give up the link.
+    resets = [f"tcp {end} {PEER_PORT} tcp flags & (rst | fin) != 0" for end in ("sport", "dport")]
+    lab.machine(alpha).drop_arriving([f"tcp sport {VOTER_CLIENT_PORT}", *resets])
+    lab.power_off(beta)
+    lab.boot(beta)
+    beta.wait_blocker("OUTAGE_UNPROVEN")
+    assert_stays_secondary(beta, watch_s=15.0)
+
+    # A peer that is really gone costs only the usual wait.
+    lab.machine(alpha).drop_arriving([])
+    alpha.kill()
+    beta.wait_primary()
+    assert "SERVES_AFTER_OUTAGE" in events(beta)
