@@ -140,14 +140,16 @@ class Volume:
     def _open(self, boot_id: str, trust: Trust, damaged: Collection[int]) -> None:
         state = self.state
         was_eager = state.record.is_eager
-        has_crashed, is_doubted = not state.record.clean, trust is Trust.UNPROVEN
-        self.snapshots.keeper.open(has_crashed=has_crashed, is_doubted=is_doubted)
-        self.verification.digests.on_opened(has_crashed=has_crashed, trust=trust)
-        self.verification.digests.on_damage_found(damaged)
+        has_crashed = not state.record.clean
         # A few blocks that are rewritten all the time make the right disk dated too. That must not
         # cost a comparison of wide intents.
         is_few = state.intents.suspect.set_bytes <= DATED_BYTES_MAX
         is_few_and_dated = is_few and trust is Trust.DATED
+        # The snapshots share the blocks that a resync will compare. Only a peer can end a doubt.
+        is_doubted = bool(state.peers) and (trust is Trust.UNPROVEN or is_few_and_dated)
+        self.snapshots.keeper.open(has_crashed=has_crashed, is_doubted=is_doubted)
+        self.verification.digests.on_opened(has_crashed=has_crashed, trust=trust)
+        self.verification.digests.on_damage_found(damaged)
         state.change_record(state.record.open(boot_id, state.maps.dirty))
         self.parts.moves.on_opened()
         if state.placement.excludes(state.record.volume_id):

@@ -117,6 +117,8 @@ class BadSectors:
             return
         for each in world.nodes.values():
             self._heal(each, self._bad(each, 0, each.data.size_bytes))
+        if world.timeouts.disk_timeout_s:
+            self._damage.preparation_s = (0.002, 0.02)  # a slower commit makes the node unfit
         for client in scenario.clients:
             client.start()
         rounds = ERRORS_MAX + 1 if scenario.plan.seed % 10 == 2 else 5

@@ -32,7 +32,8 @@ ADDED = {
     ],
     9: ["facts.lineage.line", "facts.lineage.followed"],
     10: [
-        f"samples.{of}.{key}" for of in ("pieces", "pins") for key in ("digests", "since", "after")
+        "facts.guarded",
+        *(f"samples.{of}.{k}" for of in ("pieces", "pins") for k in ("digests", "since", "after")),
     ],
 }
 #: Format → the number of its maps. A file of `SIZE_BYTES` ends with a page of each.
