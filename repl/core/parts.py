@@ -65,6 +65,7 @@ class Parts:
             state, self.writes, self.generations, self._receiver_of, self.verification
         )
         self.verification.awaits_snapshots = self.snapshots.check.is_awaited
+        self.writes.peer_saves = lambda: bool(self.snapshots.exchange.theirs.snapshots)
         self.holding = Holding(state, self.writes, self.generations, self.snapshots.rollback)
         self.lease = Lease(state, self.writes, always=isinstance(provider, AskOperator))
         #: Both are None for manual failover.

@@ -163,6 +163,11 @@ class Coverage:
             for span in spans_in(self.tabled, offset, length, True):
                 self.on_change(*span)
 
+    def digested(self, offset: int, length: int) -> list[Span]:
+        """Return the covered parts of a range whose digests may describe more than zeroes."""
+        tabled = spans_in(self.tabled, offset, length, True) if self.is_on else []
+        return [part for span in tabled for part in spans_in(self.uncovered, *span, False)]
+
     def restart(self, digests_id: int, *, is_zeroes: bool) -> None:
         """Drop all digests. The caller has emptied both bitmaps."""
         self.digests_id, self.is_on = digests_id, bool(digests_id)
@@ -266,7 +271,7 @@ def _set_blocks(bitmap: Bitmap, offset: int, length: int) -> int:
     if bitmap.all_in(offset, length):
         return _all_blocks(length)
     mask = 0
-    if bitmap.count:
+    if bitmap.any_in(offset, length) if length == EXTENT_BYTES else bitmap.count:
         for at in range(offset, offset + length, BLOCK_BYTES):
             if bitmap.is_set(at >> bitmap.block_shift):
                 mask |= 1 << (at - offset) // BLOCK_BYTES

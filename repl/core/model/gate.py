@@ -43,9 +43,24 @@ class Gate:
         saved = self._saved
         if not self.is_closed and (saved is None or saved.all_in(offset, length)):
             return 0
-        (self._zeroings if is_zeroing else self._writes).append((offset, length))
+        return self._ticket(self._zeroings if is_zeroing else self._writes, offset, length)
+
+    def request_hole(self, offset: int, length: int) -> int:
+        """Like `request`, for zeroing what is a hole on the primary. It is no change to mark.
+
+        If that hole is damage, this node has the only good data, and its snapshots must keep it.
+        """
+        return self._ticket(self._zeroings, offset, length) if self.saves else 0
+
+    def _ticket(self, spans: list[Span], offset: int, length: int) -> int:
+        spans.append((offset, length))
         self.is_wanted = True
         return self.passed + len(self._running) + 1
+
+    @property
+    def saves(self) -> bool:
+        """Whether a change may have to wait for a save."""
+        return self.is_closed or self._saved is not None
 
     def mark_only(self, offset: int, length: int) -> None:
         """Announce a change that the snapshots are to share, because it undoes damage."""

@@ -22,6 +22,7 @@ from repl.core.model.intents import AHEAD_EXTENTS, RESYNC_AHEAD_EXTENTS
 from repl.core.model.outbox import ApplyJob
 from repl.core.model.states import Phase
 from repl.core.model.write_log import WriteLog
+from repl.core.replication.zeroings import HOLE_FACTOR
 from repl.core.state.durability import Unsynced
 from repl.core.state.volume_state import Peer
 from repl.core.wire import (
@@ -373,7 +374,7 @@ class Receiver:
 
     def _announce(self, kind: Type, offset: int, length: int, flags: int) -> int:
         if self._changes_nothing(kind, flags):
-            return 0
+            return self._volume.gate.request_hole(offset, length)
         return self._volume.gate.request(offset, length, kind in _ZEROING)
 
     def _announce_ahead(self) -> None:
@@ -386,7 +387,9 @@ class Receiver:
         ahead_bytes = 0
         for kind, seq, offset, length, _generation, flags, _payload in self._inbox:
             is_change = kind in _WITH_PAYLOAD or kind in _ZEROING
-            ahead_bytes += length if is_change else 0
+            if is_change:
+                is_hole = self._changes_nothing(kind, flags)
+                ahead_bytes += length // HOLE_FACTOR if is_hole else length
             if kind is Type.CUT or kind is Type.START or ahead_bytes > ANNOUNCED_BYTES_MAX:
                 return
             # The frame is validated later, when `_process` reaches it.

@@ -3,7 +3,8 @@
 A write passes through four stages:
 
 1. Admitted: it overlaps no write in flight, and there are intent slots for it. A trim first has
-   its range surveyed, because its holes need neither intents nor dirty bits.
+   its range surveyed, because its holes need neither intents nor dirty bits. Beside snapshots, a
+   long trim or zeroing passes the first three stages piece by piece.
 2. Launched: the write intents of its extents are durable, so it goes to the peers. It goes to the
    local disk when every member has received it, or has stored dirty bits for it (the receipt rule).
    An eager primary does not wait for that. It also waits until the snapshots have saved its blocks.
@@ -30,6 +31,7 @@ from repl.core.model.outbox import Op, WriteKind
 from repl.core.model.ranges import Ranges
 from repl.core.model.record import VolumeRecord
 from repl.core.model.write import Write
+from repl.core.replication.zeroings import Zeroings, is_small, joined
 from repl.core.state.durability import Barrier, Waiter
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import (
@@ -136,6 +138,9 @@ class ClientWrites:
         self._applying: dict[Op, Write] = {}
         #: Trims that have claimed their range, and wait to learn where it has holes.
         self._surveyed: dict[Op, Write] = {}
+        self._zeroings = Zeroings()
+        #: Whether the peer has snapshots, for which it saves blocks.
+        self.peer_saves: Callable[[], bool] = lambda: False
         #: The number of the last admitted write. Each hot region records that of its last write.
         self.number = 0
         self.ranges = Ranges()
@@ -240,7 +245,7 @@ class ClientWrites:
     def pending(self) -> int:
         """The number of requests that are held, queued, in flight or waiting for the mark."""
         held = len(self._held) + len(self._awaiting_lease) + len(self.slots.waiting)
-        begun = len(self.in_flight) + len(self._surveyed)
+        begun = len(self.in_flight) + len(self._surveyed) + len(self._zeroings.waiting)
         return begun + len(self._blocked) + len(self._unacknowledged) + held
 
     def write(self, op: Op, kind: WriteKind, offset: int, length: int, fua: bool) -> None:
@@ -255,6 +260,13 @@ class ClientWrites:
             self._begin(write)
         else:
             self._blocked.append(write)
+
+    def _resume(self, _op: Op, rest: Write) -> None:
+        """Continue a zeroing that has made way for a freeze."""
+        if self._claim(rest):
+            self._begin(rest)
+        else:
+            self._blocked.append(rest)
 
     def _meets_damage(self, op: Op, kind: WriteKind, offset: int, length: int, fua: bool) -> bool:
         """Return whether the partial-write rule holds a write back, or has rejected it."""
@@ -398,13 +410,14 @@ class ClientWrites:
         )
         volume.abandoned_writes.update(self._surveyed)
         elsewhere = [op for op in self.in_flight if op not in volume.abandoned_writes]
-        waiting = (*self.slots.waiting, *self._blocked)
+        waiting = (*self.slots.waiting, *self._blocked, *self._zeroings.waiting)
         blocked = [entry.op for entry in waiting if isinstance(entry, Write)]
         volume.outbox.forget += [*elsewhere, *blocked, *self._unacknowledged, *self._flushes]
         self.drop_held()
         self.in_flight.clear()
         self._applying.clear()
         self._surveyed.clear()
+        self._zeroings = Zeroings()
         self.ranges = Ranges()
         self._blocked.clear()
         self.slots.clear()
@@ -552,16 +565,18 @@ class ClientWrites:
 
     def _begin(self, write: Write) -> None:
         """Continue with a write that has claimed its range."""
-        # A listed hole may be damage. Its trim changes the peer, and so needs an intent.
-        if write.kind is _TRIM and not overlapping(
+        if write.kind is _WRITE:
+            self._admit(write)
+        elif write.kind is _TRIM and not overlapping(
             self._volume.listed, write.offset, write.offset + write.length
         ):
+            # A listed hole may be damage. Its trim changes the peer, and so needs an intent.
             self._surveyed[write.op] = write
             self._volume.outbox.disk.append(
                 (write.op, WriteKind.SURVEY, write.offset, write.length)
             )
         else:
-            self._admit(write)
+            self._begin_zeroing(write)
 
     def on_surveyed(self, op: Op, parts: list[tuple[int, int]]) -> None:
         """Continue a trim, of whose range only these ascending parts (offset, length) hold data.
@@ -576,9 +591,49 @@ class ClientWrites:
         for offset, length in parts:
             assert position <= offset < offset + length <= write.offset + write.length
             position = offset + length
+        if self._volume.gate.saves:
+            # A hole that has a digest may be damage, which the save must find.
+            parts = joined(parts + self._volume.coverage.digested(write.offset, write.length))
         write.limit_changes(parts)
-        self._volume.coverage.on_hole_zeroed(write.offset, write.length)
+        self._begin_zeroing(write)
+
+    def _begin_zeroing(self, write: Write) -> None:
+        if is_small(write) or not (self._volume.gate.saves or self.peer_saves()):
+            self._admit_zeroing(write)
+        else:
+            self._zeroings.waiting.append(write)
+            self._admit_pieces()
+
+    def _admit_zeroing(self, write: Write) -> None:
+        if write.kind is _TRIM:
+            self._volume.coverage.on_hole_zeroed(write.offset, write.length)
         self._admit(write)
+
+    def _admit_pieces(self) -> None:
+        while (piece := self._zeroings.take()) is not None:
+            self._admit_zeroing(piece)
+
+    def _on_zeroed(self, piece: Write) -> bool:
+        """Begin the next pieces. Return whether this one has ended its request."""
+        rest = self._zeroings.end(piece)
+        if self.replies_suppressed:
+            rest = None
+        if rest is not None:
+            is_claimed = self.ranges.claim(rest.offset, rest.offset + rest.length)
+            assert is_claimed, "another write has entered the range of a zeroing"
+            if piece.changes is not None and rest.changes is None:
+                self._begin(rest)  # the survey may have stopped here, and called the rest data
+            else:
+                self._zeroings.waiting.append(rest)
+        # A freeze holds all clients until the volume is drained, which must not take a whole trim.
+        # A blocked write may have to follow a zeroing, and a healed one must stay the first held.
+        if self.frozen and _HEALING not in self._freezes and not self.has_blocked_write:
+            while self._zeroings.waiting:
+                held = self._zeroings.waiting.pop()
+                self.ranges.remove(held.offset)
+                self._held.appendleft((self._resume, (held.op, held)))
+        self._admit_pieces()
+        return rest is None
 
     def _admit(self, write: Write) -> None:
         intents = self._volume.intents
@@ -694,7 +749,9 @@ class ClientWrites:
     def _complete(self, write: Write) -> None:
         del self.in_flight[write.op]
         self.ranges.remove(write.offset)
-        if write.fua:
+        if write.kind is not _WRITE and not self._on_zeroed(write):
+            pass  # the last piece has the reply
+        elif write.fua:
             self._flush(write.op, Waiter.WRITE)
         elif self._recovering_members or write.needs_local_sync:
             self._reply_synced(write.op)

@@ -2,6 +2,7 @@
 
 A write waits for that comparison. So it has a budget, except where the **soundness rule** applies:
 known damage, and any damage that a running backup could read, is never saved as good data.
+Zeroings are always compared, because their pieces already limit what a write waits for.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ class Guard:
         gained = (volume.now - self._counted_s) * CHECKS_PER_S
         self._checks, self._counted_s = min(CHECKS_MAX, self._checks + gained), volume.now
         is_backing_up = any(each.kind == BACKUP for each in catalogue.snapshots)
-        covers = []
-        for offset, length in (*save.writes, *save.zeroings):
+        covers = [cover for span in save.zeroings for cover in coverage.covers_of_unsaved(*span)]
+        for offset, length in save.writes:
             if is_backing_up or self._affords(1 + length // CHECK_BYTES):
                 covers += coverage.covers_of_unsaved(offset, length)
             elif volume.damaged:

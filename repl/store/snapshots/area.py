@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final, Protocol
@@ -31,8 +32,10 @@ from repl.store.snapshots import records, transfer
 from repl.store.snapshots.checking import Checker, blocks_of
 from repl.store.snapshots.place import Place
 
-#: A step of a merge, or of saving a range that is to be zeroed, moves about this much.
+#: A step of saving a range that is to be zeroed moves about this much.
 STEP_BYTES = 16 << 20
+#: A step of a merge moves about this much. A client's save may have to wait for it.
+MERGE_BYTES = 4 << 20
 #: A fetch may fill the area up to this share of the limit, so that it never costs a snapshot.
 FETCH_SHARE: Final = 0.9
 
@@ -337,22 +340,30 @@ class Area:
                         self._damaged[snapshot.id] = f"{text} when that block was saved"
                         break
 
-    def save_data(self, offset: int, end: int, checker: Checker | None = None) -> int:
-        """Save the next step of the data in a range. Return where to go on, which may be `end`."""
+    def next_step(self, zeroings: deque[Span], checker: Checker | None = None) -> list[Span]:
+        """Remove a step from the front of the zeroings, and return what `save` must read of it.
+
+        That is the data, and each hole that its stored digest shows to be damage.
+        """
         spans: list[Span] = []
         left_bytes = STEP_BYTES
-        while offset < end and left_bytes > 0 and self._live is not None:
-            found = self.backing.next_data(offset)
-            if found is None or found[0] >= end:
-                offset = end
-                break
-            start = found[0] - found[0] % BLOCK_BYTES
-            length = min(found[1], end, start + left_bytes) - start
-            length += -length % BLOCK_BYTES
-            spans.append((start, length))
-            offset, left_bytes = start + length, left_bytes - length
-        self.save([], checker, spans)
-        return end if self._live is None else min(offset, end)
+        if self._live is None:
+            zeroings.clear()
+        while zeroings and left_bytes > 0:
+            offset, length = zeroings.popleft()
+            end = offset + length
+            start, stop = self.backing.next_data(offset) or (end, end)
+            start = end if start >= end else start - start % BLOCK_BYTES
+            stop = min(stop, end, start + left_bytes)
+            found = checker.lost(offset, start) if checker and offset < start else []
+            if start < stop:
+                stop += -stop % BLOCK_BYTES
+                found.append((start, stop - start))
+            spans += found
+            left_bytes -= sum(size for _at, size in found)
+            if stop < end:
+                zeroings.appendleft((stop, end - stop))
+        return spans
 
     def _has_room(self, needed_bytes: int) -> bool:
         used_bytes = self._used_bytes + (self._fetch.delta.used_bytes if self._fetch else 0)
@@ -422,17 +433,19 @@ class Area:
         start, length = self._merges[pair]
         # A live base grows meanwhile, so each step takes that much on top.
         grown_bytes = base.length - length if length else 0
-        position, end = start, min(base.length, start + STEP_BYTES + grown_bytes)
+        position, end = start, min(base.length, start + MERGE_BYTES + grown_bytes)
         blocks: list[Saved] = []
         try:
             while position < end:
                 found, position = child.lacking_of(base, position)
                 blocks += found
-                if len(blocks) * BLOCK_BYTES >= STEP_BYTES or position >= end:
+                if len(blocks) * BLOCK_BYTES >= MERGE_BYTES or position >= end:
                     if blocks and bytes_for(blocks) > self._place.free_bytes():
                         raise OSError(errno.ENOSPC, _NO_ROOM)
                     child.append(blocks)
                     blocks = []
+                    if position > start + grown_bytes:
+                        break  # blocks of zeroes take time, but hardly any of the log
         except Damaged as error:
             self._give_up(catalogue.readers_of(child_number), str(error.strerror))
             return

@@ -59,6 +59,16 @@ class Checker:
     def is_patched(self, block: int) -> bool:
         return any(0 <= block * BLOCK_BYTES - at < len(patch) for at, patch in self._patches)
 
+    def lost(self, offset: int, end: int) -> list[Span]:
+        """Return the blocks of a hole, from `offset` on, whose digests are not those of zeroes."""
+        spans: list[Span] = []
+        for extent in range(offset >> EXTENT_SHIFT, (end - 1 >> EXTENT_SHIFT) + 1):
+            if any(cover.tabled for cover in self._covers.get(extent, ())):
+                start = max(offset, extent << EXTENT_SHIFT)
+                length = min(end, extent + 1 << EXTENT_SHIFT) - start
+                spans += self.damaged(start, bytes(length + -length % BLOCK_BYTES))
+        return spans
+
     def damaged(self, offset: int, data: Buffer) -> list[Span]:
         """Return those of the whole blocks from `offset` on that differ from their digests."""
         view, spans = memoryview(data), []

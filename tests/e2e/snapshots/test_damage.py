@@ -102,6 +102,18 @@ def test_damage_that_is_saved_is_replaced_by_the_peers_snapshot(served, change):
     assert not damaged_names(served.alpha)
 
 
+@pytest.mark.parametrize("damaged", ["alpha", "beta"])
+def test_a_trim_of_a_hole_that_is_damage_leaves_the_snapshot_as_it_was(served, damaged):
+    content, (node,) = fill(served), [each for each in served.nodes if each.name == damaged]
+    steps.create(served.alpha, "old")
+    subprocess.run(["fallocate", "-p", "-o", str(MIB), "-l", str(MIB), node.backing()], check=True)
+    with steps.connected(served.alpha) as handle:
+        handle.trim(steps.SIZE_BYTES, 0)
+    wait_for(lambda: "SNAPSHOT_FETCHED" in node.ctl_ok("--json", "events"), what="a fetch")
+    steps.assert_on_both(served, {"old": content})
+    assert not damaged_names(node)
+
+
 def test_damage_that_both_nodes_save_stays_unreadable_after_a_crash(served):
     fill(served)
     steps.create(served.alpha, "old")

@@ -14,6 +14,7 @@ from repl.core.membership.promotion import PromoteRequest
 from repl.core.model import catalogue
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict
+from repl.core.replication import zeroings
 from repl.core.snapshots import exchange
 from repl.delta import delta
 from repl.store.snapshots import area, reading
@@ -67,6 +68,8 @@ def small_steps() -> Iterator[None]:
         for module, name, value in (
             (delta, "UNINDEXED_BYTES_MAX", 256 << 10),
             (area, "STEP_BYTES", 64 << 10),
+            (area, "MERGE_BYTES", 64 << 10),
+            (zeroings, "PIECE_BYTES", 32 << 10),
             (reading, "RESTORE_BYTES", 64 << 10),
             (catalogue, "OLD_BOOKMARKS_MAX", 2),
             (exchange, "ROOM_STEP_BYTES", 16 << 10),

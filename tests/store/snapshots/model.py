@@ -2,6 +2,7 @@
 
 import itertools
 import random
+from collections import deque
 from dataclasses import dataclass
 
 import pytest
@@ -172,11 +173,11 @@ class Node:
         """Write new data to whole blocks."""
         self.write(first * BLOCK_BYTES, self.dice.randbytes(count * BLOCK_BYTES))
 
-    def zero(self, offset, length):
+    def zero(self, offset, length, checker=None):
         self.changed.mark(offset, length)
-        reached = offset - offset % BLOCK_BYTES
-        while reached < offset + length:
-            reached = self.area.save_data(reached, offset + length)
+        left = deque([(offset - offset % BLOCK_BYTES, length + offset % BLOCK_BYTES)])
+        while left:
+            self.area.save([], checker, self.area.next_step(left, checker))
             self._end_job()
         self.backing.zero(offset, length)
 

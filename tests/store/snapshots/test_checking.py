@@ -18,6 +18,7 @@ AT = BLOCK_BYTES
 def checker_of(content, patches=()):
     """Return a check against the digests of this content."""
     maps = Bitmaps.empty(content.size_bytes, ())
+    maps.tabled.mark_all()
     covers = Coverage(maps.uncovered, maps.tabled, 7).covers_of_unsaved(0, content.size_bytes)
 
     def expected(cover):
@@ -135,3 +136,16 @@ def test_a_check_names_the_snapshots_that_read_the_damage(part, monkeypatch):
     index_offset = Layout(SIZE_BYTES).index_offset + BLOCK_BYTES
     data[-1 if part == "block" else index_offset] ^= 1
     assert checked(node) == ({2, 3} if part == "block" else {1, 2, 3})
+
+
+@pytest.mark.parametrize("block", [0, 1, 3, SIZE_BYTES // BLOCK_BYTES])
+def test_a_zeroing_saves_a_hole_that_is_damage_as_spoiled(block):
+    node = Node()
+    node.backing.write(SIZE_BYTES - 512, b"end")
+    good = node.contents[node.cut()]
+    del node.backing.blocks[block]
+    node.zero(0, SIZE_BYTES, checker_of(good))
+    assert [each for each, _text in node.area.take_damaged()] == [1]
+    with pytest.raises(Damaged):
+        reading.read(node.area, 1, block * BLOCK_BYTES, 512)
+    assert reading.measure(node.area, 1) == len(good.blocks) * BLOCK_BYTES, "no true hole is saved"

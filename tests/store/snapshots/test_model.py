@@ -78,6 +78,7 @@ OPERATIONS = (
 @pytest.mark.parametrize("seed", seeds(quick=2, total=60))
 def test_random_operations_keep_every_snapshot_and_change(seed, monkeypatch):
     monkeypatch.setattr(area, "STEP_BYTES", 2 * BLOCK_BYTES)
+    monkeypatch.setattr(area, "MERGE_BYTES", 2 * BLOCK_BYTES)
     monkeypatch.setattr(reading, "RESTORE_BYTES", 4 * BLOCK_BYTES)
     monkeypatch.setattr(delta, "CHANGED_PAGES_MAX", 2)
     monkeypatch.setattr(catalogue, "OLD_BOOKMARKS_MAX", 2)
@@ -104,3 +105,20 @@ def test_random_operations_keep_every_snapshot_and_change(seed, monkeypatch):
     assert node.area.holdings().used_bytes <= node.area.bytes_max
     node.check_whole()
     node.check_files()
+
+
+@pytest.mark.parametrize("fill", [0, 1], ids=["zeroes", "data"])
+def test_a_step_of_a_merge_is_short(fill, monkeypatch):
+    monkeypatch.setattr(area, "MERGE_BYTES", 8 * BLOCK_BYTES)
+    node = Node()
+    node.write(0, bytes([fill]) * 80 * BLOCK_BYTES)
+    node.cut()
+    node.cut()
+    for first in range(0, 80, 4):
+        node.fill(first, 4)
+    node.delete(2)
+    older = node.area.view.deltas[node.catalogue.chain(1)[0]]
+    node.tidy()
+    assert older.count_from(0) == 8
+    node.settle()
+    node.check_whole()

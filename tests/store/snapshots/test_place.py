@@ -120,7 +120,7 @@ def test_a_write_costs_only_the_oldest_snapshot_on_a_full_ext4(store, tmp_path, 
 @pytest.mark.slow
 def test_memory_does_not_grow_with_the_size_of_a_merge(store, monkeypatch):
     monkeypatch.setattr(delta, "CHANGED_PAGES_MAX", 8)
-    monkeypatch.setattr(areas, "STEP_BYTES", 16 * BLOCK_BYTES)
+    monkeypatch.setattr(areas, "MERGE_BYTES", 16 * BLOCK_BYTES)
     for kind in (DiskFile, DiskFolder):
         monkeypatch.setattr(kind, "sync", lambda _self: None)
     monkeypatch.setattr(DiskPlace, "free_bytes", lambda _self: NO_LIMIT)

@@ -15,6 +15,7 @@ from tests.store.snapshots.model import RUN_BLOCKS, RUNS, Node, node_with, seeds
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch):
     monkeypatch.setattr(area, "STEP_BYTES", 2 * BLOCK_BYTES)
+    monkeypatch.setattr(area, "MERGE_BYTES", 2 * BLOCK_BYTES)
     monkeypatch.setattr(delta, "CHANGED_PAGES_MAX", 2)
     monkeypatch.setattr(catalogue, "OLD_BOOKMARKS_MAX", 1)
 

@@ -243,11 +243,8 @@ def _change(area: Area, batch: list[_Waiting], checker: Checker | None) -> None:
     work = last.job.work
     if isinstance(work, jobs.Save):
         failed = [span for each in batch for span in each.failed]
-        area.save([piece for each in batch for piece in each.pieces], checker, failed)
-        if last.zeroings:
-            offset, length = last.zeroings.popleft()
-            if (reached := area.save_data(offset, offset + length, checker)) < offset + length:
-                last.zeroings.appendleft((reached, offset + length - reached))
+        unread = failed + area.next_step(last.zeroings, checker)
+        area.save([piece for each in batch for piece in each.pieces], checker, unread)
     elif isinstance(work, jobs.Load):
         area.load(work)
     elif isinstance(work, jobs.Cut):
