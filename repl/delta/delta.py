@@ -25,6 +25,8 @@ from repl.delta.format import (
     BATCH_BLOCKS_MAX,
     BLOCK_BYTES,
     FILE_BYTES_MAX,
+    FORMAT_VERSION,
+    NOTICED_BLOCKS_MAX,
     PAGE_BLOCKS,
     PAGE_BYTES,
     SECTOR_BYTES,
@@ -38,6 +40,7 @@ from repl.delta.format import (
     Damaged,
     Gone,
     Layout,
+    Notice,
     Spoiled,
 )
 
@@ -75,11 +78,11 @@ class Delta:
         self._is_discarded = False
 
     @classmethod
-    def create(cls, file: File, salt: int, size_bytes: int) -> Delta:
+    def create(cls, file: File, salt: int, size_bytes: int, version: int = FORMAT_VERSION) -> Delta:
         """Make an empty file an empty delta, durably."""
-        layout = Layout(size_bytes)
+        layout = Layout(size_bytes, version)
         checkpoint = Checkpoint(0, 0, bytes(layout.directory_bytes))
-        file.write([formats.encode_checkpoint(layout, salt, checkpoint)], 0)
+        file.write([formats.encode_checkpoint(layout, salt, checkpoint)], layout.slot_offset(0))
         file.sync()
         return cls(file, salt, layout, checkpoint)
 
@@ -239,6 +242,10 @@ class Delta:
             for first in range(0, len(blocks), BATCH_BLOCKS_MAX):
                 batches.append(self._write_batch(end, blocks[first : first + BATCH_BLOCKS_MAX]))
                 end = batches[-1].end
+            if syncs and self._layout.notices_bytes:
+                self._give_notice(blocks, end)
+        except SyncFailed:
+            raise
         except OSError:
             self._cut_off()
             raise
@@ -246,6 +253,15 @@ class Delta:
             sync_or_fail(self._file)
         for batch in batches:
             self._index(batch)
+
+    def _give_notice(self, blocks: list[Saved], end: int) -> None:
+        """Record an append outside the log, so that `open` notices if the log loses its end."""
+        if len(blocks) <= NOTICED_BLOCKS_MAX:
+            notice = Notice(self.length, end, [(saved[0], saved[1]) for saved in blocks])
+        else:
+            sync_or_fail(self._file)  # a durable length needs no list of blocks
+            notice = Notice(end, end, [])
+        self._file.write([formats.encode_notices(self._salt, notice)], 0)
 
     def sync(self) -> None:
         sync_or_fail(self._file)
@@ -310,7 +326,7 @@ class Delta:
         slot = formats.encode_checkpoint(layout, self._salt, checkpoint)
         # This needs no sync. The log is read again if it is lost, and the sync above precedes the
         # next write to the other slot.
-        self._file.write([slot], checkpoint.number % 2 * layout.slot_bytes)
+        self._file.write([slot], layout.slot_offset(checkpoint.number))
         self._file.forget_cached(layout.log_offset)
         self._checkpoint_number, self._indexed_length = checkpoint.number, self.length
         with self._lock:
@@ -321,12 +337,13 @@ class Delta:
     @classmethod
     def observe(cls, file: File, salt: int, size_bytes: int) -> Delta:
         """Return the delta as of its newest checkpoint, for `follow`. Raises Damaged."""
-        layout = Layout(size_bytes)
-        slots = (file.read(slot * layout.slot_bytes, layout.slot_bytes) for slot in (0, 1))
-        found = [each for raw in slots if (each := formats.decode_checkpoint(layout, salt, raw))]
-        if not found:
-            raise Damaged("a file has no intact checkpoint")
-        return cls(file, salt, layout, max(found))
+        for version in range(1, FORMAT_VERSION + 1):
+            layout = Layout(size_bytes, version)
+            slots = [file.read(layout.slot_offset(slot), layout.slot_bytes) for slot in (0, 1)]
+            found = [one for raw in slots if (one := formats.decode_checkpoint(layout, salt, raw))]
+            if found:
+                return cls(file, salt, layout, max(found))
+        raise Damaged("a file has no intact checkpoint")
 
     def follow(self, durable_length: int) -> None:
         """Take in the batches that the writer has added, also those behind a damaged one.
@@ -367,24 +384,49 @@ class Delta:
             batches.append(batch)
             end = batch.end
         later = list(self._batches_between(end, file_end))
-        durable_length = max(
-            [length_min, self.length, *(b.durable_length for b in (*batches, *later))]
-        )
+        notices = formats.decode_notices(self._salt, self._file.read(0, self._layout.notices_bytes))
+        lengths = [each.durable_length for each in (*batches, *later)]
+        lengths += [each.durable_length for each in notices]
+        durable_length = max([length_min, self.length, *lengths])
         if min(end, max(0, file_end)) < durable_length:
             raise Damaged("a log has lost records")
         if read_backing is not None and not formats.is_torn(self._header_at(end)):
             raise Damaged("the last record of a log is damaged")
         while batches and (batches[0].end <= durable_length or self._is_whole(batches[0])):
             self._index(batches.popleft())
-        # The backing changes only after the sync of a batch. So such a batch was not torn.
-        for batch in (*batches, *later) if read_backing is not None else ():
-            for block, entry in zip(batch.blocks, batch.entries, strict=True):
-                checksum = ZERO_SUM if entry == ZEROES else entry & SUM_MASK
-                assert read_backing is not None
+        if read_backing is not None:
+            # The backing changes only after the sync of a batch. So such a batch was not torn.
+            for block, checksum in self._dropped([*batches, *later], notices):
                 if not _was_saved_as(read_backing(block), checksum):
                     raise Damaged("a log has lost its last records")
         if file_end > self.length:
             self._cut_off()
+        if read_backing is not None and self._layout.notices_bytes and self.length > durable_length:
+            self._confirm()
+
+    def _dropped(self, batches: list[Batch], notices: list[Notice]) -> list[tuple[int, int]]:
+        """Return (block, checksum) for the blocks whose saves the recovered log lacks."""
+        dropped = [
+            (block, ZERO_SUM if entry == ZEROES else entry & SUM_MASK)
+            for batch in batches
+            for block, entry in zip(batch.blocks, batch.entries, strict=True)
+        ]
+        # A notice outlives an append that was cut off, and a later one may have saved its blocks.
+        wanted = _Wanted(self)
+        for notice in notices:
+            if notice.end > self.length:
+                dropped += [pair for pair in notice.blocks if wanted.takes(pair[0])]
+        return dropped
+
+    def _confirm(self) -> None:
+        """Record the log's length as durable, because a crash may have kept a batch unnoticed."""
+        notice = Notice(self.length, self.length, [])
+        try:
+            self._file.write([formats.encode_notices(self._salt, notice)], 0)
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+        self._file.sync()
 
     def _header_at(self, start: int) -> bytes:
         """Return the sectors of the header at `start`, or one sector if none begins there."""

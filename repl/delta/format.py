@@ -12,7 +12,8 @@ from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
-FORMAT_VERSION: Final = 1
+#: Format 2 begins with the notices. Format 1 has none.
+FORMAT_VERSION: Final = 2
 BLOCK_BYTES: Final = 4096
 SECTOR_BYTES: Final = 512
 #: Each sector of the index has a checksum of its own, so a page that a power loss tears is valid.
@@ -22,6 +23,10 @@ PAGE_BLOCKS: Final = SECTOR_BLOCKS * PAGE_SECTORS
 PAGE_BYTES: Final = SECTOR_BYTES * PAGE_SECTORS
 #: With its header, a batch is written by one system call.
 BATCH_BLOCKS_MAX: Final = 1023
+NOTICES_BYTES: Final = 32 * SECTOR_BYTES
+NOTICE_BLOCKS: Final = 60
+#: All notices together name this many blocks.
+NOTICED_BLOCKS_MAX: Final = NOTICES_BYTES // SECTOR_BYTES * NOTICE_BLOCKS
 
 SUM_BITS: Final = 28
 SUM_MASK: Final = (1 << SUM_BITS) - 1
@@ -38,6 +43,8 @@ _SUM: Final = struct.Struct("<I")
 _CHECKPOINT: Final = struct.Struct("<8sIQQQQ")
 # count of blocks, the same again, salt, place in the log, length of the log that was durable before
 _BATCH: Final = struct.Struct("<HHQQQ")
+# count of blocks, salt, length of the log that was durable before, length of the log afterwards
+_NOTICE: Final = struct.Struct("<IQQQ")
 _BLANK: Final = bytes(SECTOR_BYTES)
 _SECTOR: Final = struct.Struct(f"<I{SECTOR_BLOCKS}Q")
 
@@ -63,16 +70,22 @@ class Gone(OSError):
 class Layout:
     """Where the parts of a delta's file begin, for a volume of `size_bytes`."""
 
-    def __init__(self, size_bytes: int) -> None:
+    def __init__(self, size_bytes: int, version: int = FORMAT_VERSION) -> None:
         self.size_bytes = size_bytes
+        self.version = version
+        self.notices_bytes = NOTICES_BYTES if version > 1 else 0
         self.block_count = -(-size_bytes // BLOCK_BYTES)
         self.page_count = -(-self.block_count // PAGE_BLOCKS)
         #: One bit for each page of the index that has been written.
         self.directory_bytes = -(-self.page_count // 8)
         slot_bytes = _SUM.size + _CHECKPOINT.size + self.directory_bytes
         self.slot_bytes = slot_bytes + -slot_bytes % PAGE_BYTES
-        self.index_offset = 2 * self.slot_bytes
+        self.index_offset = self.notices_bytes + 2 * self.slot_bytes
         self.log_offset = self.index_offset + self.page_count * PAGE_BYTES
+
+    def slot_offset(self, number: int) -> int:
+        """Return where the checkpoint with this number goes."""
+        return self.notices_bytes + number % 2 * self.slot_bytes
 
 
 class Checkpoint(NamedTuple):
@@ -93,9 +106,17 @@ class Batch(NamedTuple):
     entries: tuple[int, ...]
 
 
+class Notice(NamedTuple):
+    """A second record of an append, far from the log. It has (block, checksum) for some blocks."""
+
+    durable_length: int
+    end: int
+    blocks: list[tuple[int, int]]
+
+
 def encode_checkpoint(layout: Layout, salt: int, checkpoint: Checkpoint) -> bytes:
     number, length, directory = checkpoint
-    head = _CHECKPOINT.pack(_MAGIC, FORMAT_VERSION, salt, layout.size_bytes, number, length)
+    head = _CHECKPOINT.pack(_MAGIC, layout.version, salt, layout.size_bytes, number, length)
     return _sealed((head + directory).ljust(layout.slot_bytes - _SUM.size, b"\0"))
 
 
@@ -104,7 +125,7 @@ def decode_checkpoint(layout: Layout, salt: int, raw: bytes) -> Checkpoint | Non
     if len(raw) != layout.slot_bytes or not _is_sealed(raw):
         return None
     *identity, number, length = _CHECKPOINT.unpack_from(raw, _SUM.size)
-    if identity != [_MAGIC, FORMAT_VERSION, salt, layout.size_bytes]:
+    if identity != [_MAGIC, layout.version, salt, layout.size_bytes]:
         return None
     return Checkpoint(number, length, raw[_SUM.size + _CHECKPOINT.size :][: layout.directory_bytes])
 
@@ -162,6 +183,30 @@ def decode_header(raw: bytes) -> Batch | None:
     blocks, entries = numbers[:count], numbers[count:]
     end = start + len(raw) + (count - entries.count(ZEROES)) * BLOCK_BYTES
     return Batch(start, end, durable_length, blocks, entries)
+
+
+def encode_notices(salt: int, notice: Notice) -> bytes:
+    """Return as many sectors as the blocks need, and at least one. Each is a whole notice."""
+    numbers = [block << SUM_BITS | checksum for block, checksum in notice.blocks]
+    sectors = []
+    for first in range(0, max(1, len(numbers)), NOTICE_BLOCKS):
+        own = numbers[first : first + NOTICE_BLOCKS]
+        head = _NOTICE.pack(len(own), salt, notice.durable_length, notice.end)
+        body = head + struct.pack(f"<{len(own)}Q", *own)
+        sectors.append(_sealed(body.ljust(SECTOR_BYTES - _SUM.size, b"\0")))
+    return b"".join(sectors)
+
+
+def decode_notices(salt: int, raw: bytes) -> list[Notice]:
+    """Return the intact notices of this delta among some sectors."""
+    notices = []
+    for at in range(0, len(raw) - SECTOR_BYTES + 1, SECTOR_BYTES):
+        count, its_salt, durable_length, end = _NOTICE.unpack_from(raw, at + _SUM.size)
+        if its_salt == salt and count <= NOTICE_BLOCKS and _is_sealed(raw[at : at + SECTOR_BYTES]):
+            numbers = struct.unpack_from(f"<{count}Q", raw, at + _SUM.size + _NOTICE.size)
+            blocks = [(number >> SUM_BITS, number & SUM_MASK) for number in numbers]
+            notices.append(Notice(durable_length, end, blocks))
+    return notices
 
 
 def is_torn(raw: bytes) -> bool:

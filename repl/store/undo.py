@@ -275,7 +275,7 @@ def _create_file(path: str, header: Header) -> DiskFile:
 def _add_delta(file: DiskFile, header: Header, offset: int) -> Delta:
     """Put an empty delta at `offset`, and then name it in the header, which is not synced."""
     header = replace(header, mark_offset=offset, salt=secrets.randbits(64))
-    delta = Delta.create(header.delta_part(file), header.salt, header.size_bytes)
+    delta = Delta.create(header.delta_part(file), header.salt, header.size_bytes, 1)
     file.write([header.encode()], 0)
     return delta
 

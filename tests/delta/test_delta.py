@@ -102,11 +102,11 @@ def test_a_block_keeps_its_first_content_and_one_beyond_the_size_is_ignored():
     assert blocks_in(delta) == {1, 2}
 
 
-def test_a_save_takes_one_write_and_one_sync_and_zeroes_take_no_data():
+def test_a_save_and_its_notice_take_one_sync_and_zeroes_take_no_data():
     stored, operations = Stored(), []
     stored.place.do = operations.append
     save(stored.delta, [0, 4, 9, 1000])
-    assert operations == ["write", "sync"]
+    assert operations == ["write", "write", "sync"]
     assert stored.delta.length == SECTOR_BYTES + 2 * BLOCK_BYTES
 
 

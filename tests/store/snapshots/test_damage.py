@@ -6,9 +6,18 @@ import errno
 
 import pytest
 
-from repl.delta.format import BLOCK_BYTES, SECTOR_BYTES, Damaged, Layout
+from repl.delta.format import (
+    BLOCK_BYTES,
+    NOTICE_BLOCKS,
+    NOTICED_BLOCKS_MAX,
+    NOTICES_BYTES,
+    SECTOR_BYTES,
+    Damaged,
+    Layout,
+)
 from repl.store.snapshots import reading, records
-from tests.store.snapshots.model import AREA_ID, RUNS, SIZE_BYTES, Node, node_with
+from repl.store.snapshots.area import read_blocks
+from tests.store.snapshots.model import AREA_ID, RUNS, SIZE_BYTES, Content, Node, node_with
 
 LOG_OFFSET = Layout(SIZE_BYTES).log_offset
 
@@ -112,6 +121,62 @@ def test_a_truncation_in_the_data_of_the_last_save_before_a_crash_is_noticed(at)
     node.cut()
     node.fill(0)
     truncate(node.files[records.delta_name(node.catalogue.live.number)].data, LOG_OFFSET + at)
+    node.reopen()
+    assert node.held == []
+
+
+def blank_the_rest(data, at):
+    data[at:] = bytes(len(data) - at)
+
+
+@pytest.mark.parametrize("harm", [blank, truncate, blank_the_rest])
+@pytest.mark.parametrize("saves", [[1], [1, 1, 1], [70, 1], [1, 70], [NOTICED_BLOCKS_MAX + 1]])
+def test_the_loss_of_the_last_saves_at_a_crash_is_noticed(harm, saves):
+    """The volume record has heard of none of these saves, and no intact header is left of them."""
+    size_bytes = (sum(saves) + 1) * BLOCK_BYTES
+    for kept in range(len(saves)):
+        node, starts = Node(content=Content(size_bytes, {})), []
+        node.cut()
+        for number, count in enumerate(saves):
+            starts.append(Layout(size_bytes).log_offset + node.area.holdings().length)
+            node.fill(sum(saves[:number]), count)
+        for start in reversed(starts[kept:]):
+            harm(live_file(node).data, start)
+        node.reopen()
+        assert node.held == [] and [bool(damage) for _id, damage in node.given_up] == [True]
+
+
+def live_file(node):
+    return node.files[records.delta_name(node.catalogue.live.number)]
+
+
+def crash_in_a_save(node, first, count, *, keeps):
+    """Save blocks that then do not change. Of that save, keep only the "notice" or the "batch"."""
+    before, data = bytes(live_file(node).data), live_file(node).data
+    node.area.save([(first, read_blocks(node.backing, first * BLOCK_BYTES, count * BLOCK_BYTES))])
+    if keeps == "notice":
+        del data[len(before) :]
+    else:
+        data[:NOTICES_BYTES] = before[:NOTICES_BYTES]
+    node.reopen()
+
+
+def test_the_notice_of_a_torn_save_costs_nothing_then_or_later():
+    node = Node()
+    node.cut()
+    crash_in_a_save(node, 0, 2 * NOTICE_BLOCKS, keeps="notice")
+    node.check()
+    node.fill(RUNS[1])  # the second sector of the notice stays, and names this block
+    node.reopen()
+    node.check()
+
+
+def test_the_loss_of_a_save_that_a_crash_has_kept_without_its_notice_is_noticed():
+    node = Node()
+    node.cut()
+    crash_in_a_save(node, 0, 1, keeps="batch")
+    node.fill(0)
+    truncate(live_file(node).data, LOG_OFFSET)
     node.reopen()
     assert node.held == []
 

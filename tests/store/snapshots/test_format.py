@@ -1,6 +1,6 @@
-"""Format 1 cannot change unnoticed.
+"""The format cannot change unnoticed.
 
-`format-1.tar.gz` has the files that `sample` made. It stands for data on users' disks, so a new
+`format-N.tar.gz` has the files that `sample` made. It stands for data on users' disks, so a new
 format gets a new archive. The reader here uses only docs/internals/snapshot-format.md.
 """
 
@@ -16,7 +16,7 @@ from crc32c import crc32c
 from repl.core.model import snapshot_jobs as jobs
 from tests.store.snapshots.model import AREA_ID, SIZE_BYTES, Content, Node
 
-ARCHIVE = Path(__file__).parent / "format-1.tar.gz"
+VERSIONS = (1, 2)
 
 
 def sample():
@@ -38,10 +38,14 @@ def sample():
     return node
 
 
-@pytest.fixture(scope="module")
-def golden():
-    with tarfile.open(ARCHIVE) as archive:
+def stored(version):
+    with tarfile.open(Path(__file__).parent / f"format-{version}.tar.gz") as archive:
         return {each.name: archive.extractfile(each).read() for each in archive}
+
+
+@pytest.fixture(scope="module", params=VERSIONS)
+def golden(request):
+    return stored(request.param)
 
 
 def comparable(name, raw):
@@ -49,7 +53,8 @@ def comparable(name, raw):
     return (raw[:8], raw[12:32], zlib.decompress(raw[32:])) if name.endswith(".changes") else raw
 
 
-def test_the_same_operations_write_the_same_bytes(golden):
+def test_the_same_operations_write_the_same_bytes():
+    golden = stored(VERSIONS[-1])
     files = {name: bytes(file.data) for name, file in sample().files.items()}
     assert files.keys() == golden.keys()
     assert [n for n in files if comparable(n, files[n]) != comparable(n, golden[n])] == []
@@ -64,6 +69,10 @@ def test_the_stored_files_open_whole(golden):
     assert node.held == [1, 3]
     node.check()
     node.check_whole()
+    for go_on in (node.scribble, node.cut, node.scribble, node.settle):
+        go_on()
+        node.reopen()
+        node.check()
 
 
 def checked(raw):
@@ -82,15 +91,20 @@ def blocks_of(raw, link):
     salt = (AREA_ID + link["number"] * 0x9E3779B97F4A7C15) % 2**64
     pages = -(-link["size_bytes"] // (4096 * 504))
     slot = -(-(48 + -(-pages // 8)) // 4096) * 4096
-    log, entries = 2 * slot + pages * 4096, {}
-    slots = [checked(raw[at : at + slot]) for at in (0, slot) if any(raw[at : at + slot])]
+    version, first = (1, 0) if raw[4:12] == b"REPLDLTA" else (2, 16384)
+    for notice in (raw[at : at + 512] for at in range(0, first, 512) if any(raw[at : at + 512])):
+        count, its_salt, durable, end = struct.unpack_from("<IQQQ", checked(notice))
+        assert its_salt == salt and durable <= end and count <= 60
+    index = first + 2 * slot
+    log, entries = index + pages * 4096, {}
+    slots = [checked(raw[at : at + slot]) for at in (first, first + slot) if any(raw[at:][:slot])]
     newest = max(slots, key=lambda each: struct.unpack_from("<Q", each, 28))
     *identity, _number, at = struct.unpack_from("<8sIQQQQ", newest)
-    assert identity == [b"REPLDLTA", 1, salt, link["size_bytes"]]
+    assert identity == [b"REPLDLTA", version, salt, link["size_bytes"]]
     for sector in (n for n in range(8 * pages) if newest[44 + n // 64] >> n // 8 % 8 & 1):
-        tag, *own = struct.unpack("<I63Q", checked(raw[2 * slot + 512 * sector :][:512]))
+        tag, *own = struct.unpack("<I63Q", checked(raw[index + 512 * sector :][:512]))
         assert tag == (salt + sector) % 2**32
-        entries |= {63 * sector + index: entry for index, entry in enumerate(own) if entry}
+        entries |= {63 * sector + n: entry for n, entry in enumerate(own) if entry}
     while log + at < len(raw):
         count, *identity, _durable = struct.unpack_from("<HHQQQ", raw, log + at + 4)
         assert identity == [count, salt, at]

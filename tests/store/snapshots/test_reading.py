@@ -143,7 +143,7 @@ def test_deleting_frees_about_what_was_announced():
         node.delete(deleted)
         node.settle()
         for freed_bytes in (announced_bytes, before_bytes - node.area.holdings().used_bytes):
-            assert 0 <= freed_bytes // BLOCK_BYTES - blocks <= 4
+            assert 0 <= freed_bytes // BLOCK_BYTES - blocks <= 8
 
 
 def test_names_doubts_and_deletions_are_stored_and_a_fetch_ends_a_doubt():
