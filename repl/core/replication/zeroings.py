@@ -14,16 +14,16 @@ from repl.core.model.outbox import Op
 from repl.core.model.write import Write
 
 #: The zeroings in flight cost at most as much as this much data.
-PIECE_BYTES = 4 << 20
+PIECE_BYTES = 1 << 20
 #: Each part with data costs frames and calls. A piece has at most this many.
-PIECE_PARTS: Final = 32
+PIECE_PARTS: Final = 16
 #: A byte of data costs as much as so many of a hole.
-HOLE_FACTOR: Final = 64
+HOLE_FACTOR: Final = 256
 
 
 def is_small(write: Write) -> bool:
     """Return whether a zeroing costs no more than an ordinary write, and so needs no turn."""
-    return write.length <= PIECE_BYTES // 64
+    return write.length <= PIECE_BYTES // PIECE_PARTS
 
 
 class Zeroings:

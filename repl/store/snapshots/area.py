@@ -35,7 +35,7 @@ from repl.store.snapshots.place import Place
 #: A step of saving a range that is to be zeroed moves about this much.
 STEP_BYTES = 16 << 20
 #: A step of a merge moves about this much. A client's save may have to wait for it.
-MERGE_BYTES = 4 << 20
+MERGE_BYTES = 1 << 20
 #: A fetch may fill the area up to this share of the limit, so that it never costs a snapshot.
 FETCH_SHARE: Final = 0.9
 
