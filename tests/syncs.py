@@ -146,6 +146,13 @@ PROOFS = {
         f"{_DELTA}test_what_a_killed_process_appended_is_durable_before_it_is_believed"
     ),
     "repl/delta/delta.py::Delta.append": _SAVES,
+    "repl/delta/delta.py::Delta._give_notice": (
+        f"{_DELTA}test_a_power_cut_in_a_save_beyond_the_notices_costs_no_earlier_block"
+    ),
+    "repl/delta/delta.py::Delta._confirm": (
+        "store/snapshots/test_damage.py::"
+        "test_the_loss_of_a_save_that_a_crash_has_kept_without_its_notice_is_noticed"
+    ),
     "repl/delta/delta.py::Delta.sync": _FLEETING,
     "repl/store/snapshots/area.py::Area._store": _FLEETING,
     "repl/delta/delta.py::Delta._cut_off": (

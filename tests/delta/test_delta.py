@@ -4,6 +4,7 @@ import errno
 import itertools
 import random
 import tracemalloc
+from functools import partial
 
 import pytest
 
@@ -14,6 +15,7 @@ from repl.delta.format import (
     ABSENT,
     BATCH_BLOCKS_MAX,
     BLOCK_BYTES,
+    NOTICED_BLOCKS_MAX,
     PAGE_BLOCKS,
     PAGE_BYTES,
     SECTOR_BYTES,
@@ -256,3 +258,15 @@ def test_memory_does_not_grow_with_the_amount_saved(tmp_path, monkeypatch, limit
             tracemalloc.stop()
 
     assert peak_bytes(400) < 1.5 * peak_bytes(40)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_power_cut_in_a_save_beyond_the_notices_costs_no_earlier_block(seed):
+    blocks = range(1, NOTICED_BLOCKS_MAX + 2)
+    for steps in itertools.count(2):
+        stored = Stored()
+        save(stored.delta, [0])
+        is_stopped = stored.place.is_stopped_in(partial(save, stored.delta, blocks), steps)
+        assert blocks_in(stored.after_power_cut(seed)) >= {0, *(() if is_stopped else blocks)}
+        if not is_stopped:
+            return

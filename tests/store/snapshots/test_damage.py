@@ -171,11 +171,13 @@ def test_the_notice_of_a_torn_save_costs_nothing_then_or_later():
     node.check()
 
 
-def test_the_loss_of_a_save_that_a_crash_has_kept_without_its_notice_is_noticed():
-    node = Node()
+@pytest.mark.parametrize("seed", range(8))
+def test_the_loss_of_a_save_that_a_crash_has_kept_without_its_notice_is_noticed(seed):
+    node = Node(seed)
     node.cut()
     crash_in_a_save(node, 0, 1, keeps="batch")
     node.fill(0)
+    node.place.lose_power(node.dice)
     truncate(live_file(node).data, LOG_OFFSET)
     node.reopen()
     assert node.held == []
