@@ -567,10 +567,7 @@ class ClientWrites:
         """Continue with a write that has claimed its range."""
         if write.kind is _WRITE:
             self._admit(write)
-        elif write.kind is _TRIM and not overlapping(
-            self._volume.listed, write.offset, write.offset + write.length
-        ):
-            # A listed hole may be damage. Its trim changes the peer, and so needs an intent.
+        elif write.kind is _TRIM:
             self._surveyed[write.op] = write
             self._volume.outbox.disk.append(
                 (write.op, WriteKind.SURVEY, write.offset, write.length)
@@ -594,6 +591,11 @@ class ClientWrites:
         if self._volume.gate.saves:
             # A hole that has a digest may be damage, which the save must find.
             parts = joined(parts + self._volume.coverage.digested(write.offset, write.length))
+        end = write.offset + write.length
+        for start, stop, _ in overlapping(self._volume.listed, write.offset, end):
+            # A listed hole may be damage. Its trim changes the peer, and so needs an intent.
+            start = max(start, write.offset)
+            parts = joined([*parts, (start, min(stop, end) - start)])
         write.limit_changes(parts)
         self._begin_zeroing(write)
 

@@ -154,10 +154,11 @@ class Replica:
         self._changing += spans
         self.repairing += repaired
         self.exempt()
-        for offset, length in () if is_mend else spans:
+        for offset, length in spans:
             volume.gate.mark_only(offset, length)
-            if request.step is Step.HEAL:
-                volume.pins.admits(offset, length, None)  # a pin may be of the damaged content
+            if request.step is not Step.REPAIR:
+                # A pin may be of damaged content, or of a write that the peer has lost.
+                volume.pins.admits(offset, length, None)
             elif volume.coverage.is_on:
                 volume.coverage.on_repair(offset, length)
         volume.commits.request(write, with_maps=volume.gate.is_on or volume.coverage.is_on)

@@ -315,7 +315,8 @@ class Checker:
                 elif shown != mine.shown(place, SECTOR_BYTES):
                     if block not in spared:
                         continue  # the other checkers report it
-                    source.ledger.check(theirs.image[place:][:SECTOR_BYTES], "spared", place)
+                    if not target.is_tampered:  # the block stays listed, whatever it holds
+                        source.ledger.check(theirs.image[place:][:SECTOR_BYTES], "spared", place)
                     self._ambiguous.add(block)
                     target.ambiguous.add(block)
                 self._check_not_current(target, block)

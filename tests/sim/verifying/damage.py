@@ -133,7 +133,8 @@ class Damage:
                 block = slice(at, min(at + (1 << dirty.block_shift), size_bytes))
                 if source.data.image[block] != target.data.image[block]:
                     what = f"{target.name} is spared"
-                    source.ledger.check(target.data.image[block], what, at)
+                    if not target.is_tampered:  # the block stays listed, whatever it holds
+                        source.ledger.check(target.data.image[block], what, at)
                     target.data.overwrite_durably(at, bytes(source.data.image[block]))
                     target.data.allocated[at // BLOCK_BYTES] = 1
                     for blocks in (target.evened_out, target.ambiguous):
