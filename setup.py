@@ -53,6 +53,7 @@ COMPILED_FILES = (
     "repl/core/model/bitmap.py",
     "repl/core/model/coverage.py",
     "repl/core/model/gate.py",
+    "repl/core/model/guards.py",
     "repl/core/model/intents.py",
     "repl/core/model/liveness.py",
     "repl/core/model/outbox.py",

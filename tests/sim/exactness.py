@@ -81,6 +81,10 @@ class Exactness:
     def on_swap(self) -> None:
         self._excuse = "the new pair was never in sync"
 
+    def on_fork_discarded(self, node: Node) -> None:
+        if node.name in self._crashed:
+            self._excuse = f"only its intents tell what {node.name} wrote in its own generation"
+
     def on_stored(self, node: Node) -> None:
         """Only its intents tell what a crashed node has changed without its peer."""
         record = node.laws.record

@@ -646,6 +646,8 @@ class Node:
             self.port_to(name).drop(reason)
         for note in box.notes:
             self.say(f"{note.code or note.level}: {note.text}")
+            if note.code == "FORK_DISCARDED":
+                self.world.exactness.on_fork_discarded(self)
             if self.snapshots is not None:
                 self.world.snapshots.on_note(self, note)
         for number, verdict in box.answers:

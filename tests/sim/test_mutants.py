@@ -11,6 +11,7 @@ from tests.sim import stored_plans
 from tests.sim.actions import ACTIONS
 from tests.sim.mutants.catalogue import MUTANTS, SEEDS_MAX, Mutant
 from tests.sim.mutants.hunt import FOUND_BY, PLANS, ROOT, hunt
+from tests.sim.scenario import run_plan
 
 
 def _found(mutant: Mutant) -> None:
@@ -68,3 +69,10 @@ def test_each_mutant_without_a_script_has_a_plan_that_loads() -> None:
     assert set(names.values()) == {path.name for path in PLANS.iterdir()}
     for path in PLANS.iterdir():
         assert all(step.action in ACTIONS for step in stored_plans.loads(path.read_text()).steps)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("part", range(6))
+def test_the_product_as_it_is_survives_the_stored_plans(part: int) -> None:
+    for path in sorted(PLANS.iterdir())[part::6]:
+        assert not run_plan(stored_plans.loads(path.read_text())).failure, path.name
