@@ -1,0 +1,97 @@
+"""A block that is lost, or known to be damaged, never reads as other bytes."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import Iterator
+
+import pytest
+
+from tests.e2e.cluster.test_moves import begin_move
+from tests.e2e.conftest import SMALL_BYTES
+from tests.e2e.disks.test_rot_at_start import flip, wait_serving
+from tests.e2e.snapshots import steps
+from tests.support import libnbd
+from tests.support.daemon import MIB, Node, VolumeSpec
+from tests.support.failing_disk import FailingDisk
+from tests.support.pair import Pair
+from tests.support.placed import Trio, wait_move
+
+pytestmark = pytest.mark.slow
+
+BLOCK, AT = 4096, 8192
+WITH_DIGESTS = VolumeSpec("r0", SMALL_BYTES)
+WITHOUT_DIGESTS = VolumeSpec("r0", SMALL_BYTES, ("digests = false",))
+
+
+def block_on(node: Node) -> bytes | None:
+    """Return what a client reads at `AT`, or None if the read fails."""
+    with contextlib.suppress(libnbd.load().Error), steps.connected(node) as handle:
+        return bytes(handle.pread(BLOCK, AT))
+    return None
+
+
+def write(node: Node) -> bytes:
+    with steps.connected(node) as handle:
+        handle.pwrite(data := random.randbytes(MIB), 0)
+        handle.flush()
+    return data[AT : AT + BLOCK]
+
+
+@contextlib.contextmanager
+def lost_on_alpha(pair: Pair) -> Iterator[bytes]:
+    """Stop beta, write, and make a new block unreadable before it has a digest. Yield its data."""
+    with FailingDisk.make(pair.folder / "disk") as disk:
+        pair.alpha.disk_folder = disk.mount
+        pair.alpha.write_config()
+        try:
+            pair.start_in_sync(primary=pair.alpha)
+            write(pair.alpha)
+            pair.beta.stop()
+            written = write(pair.alpha)
+            disk.spoil(range(AT, AT + 512))
+            assert block_on(pair.alpha) is None
+            yield written
+        finally:
+            pair.alpha.clean_up()
+
+
+def test_the_peer_does_not_serve_its_older_block_after_a_switch() -> None:
+    with Pair.make((WITH_DIGESTS,)) as pair, lost_on_alpha(pair) as written:
+        pair.beta.start()
+        pair.wait_in_sync()
+        pair.beta.wait_volume(lambda v: v["verify"], "has the findings")
+        pair.alpha.ctl_ok("demote", "r0")
+        pair.beta.promote()
+        assert block_on(pair.beta) in (None, written)
+
+
+def test_without_digests_the_older_block_does_not_replace_the_lost_one() -> None:
+    with Pair.make((WITHOUT_DIGESTS,)) as pair, lost_on_alpha(pair) as written:
+        pair.beta.start()
+        pair.wait_in_sync()
+        assert block_on(pair.alpha) in (None, written)
+
+
+def test_the_zeroes_of_a_newcomer_do_not_replace_the_lost_block() -> None:
+    with Trio.make(WITH_DIGESTS) as trio:
+        alpha, beta, gamma = trio.alpha, trio.beta, trio.gamma
+        with lost_on_alpha(trio.pair(alpha, beta)) as written:
+            begin_move(alpha, beta, gamma, is_replacement=True)
+            wait_move(alpha, "done")
+            assert block_on(alpha) in (None, written)
+
+
+def test_without_digests_damage_that_a_start_has_found_is_not_served() -> None:
+    with Pair.make((WITHOUT_DIGESTS,)) as pair:
+        alpha = pair.alpha
+        pair.start_in_sync(primary=alpha)
+        written = write(alpha)
+        pair.beta.stop()
+        alpha.wait_alone()
+        alpha.stop()
+        flip(alpha, AT)
+        alpha.start()
+        wait_serving(alpha)
+        assert block_on(alpha) in (None, written)
