@@ -96,6 +96,10 @@ class Moves:
         volume, move = self._volume, self._volume.placement.move
         names = [None if each is None else (each.leaving, each.newcomer) for each in (before, move)]
         if names[0] == names[1]:
+            guest, is_same = volume.guest, before == move
+            if guest is not None and guest.source is not None and volume.damaged and not is_same:
+                # Only a replacement proves the loss of the blocks for which it sends zeroes.
+                guest.drop("the move has changed: the handshake begins anew")
             return
         self._call_off()
         self._retry_at_s, self._retry_s, self._was_slow = 0.0, RETRY_S, False

@@ -43,7 +43,7 @@ TEMPLATES = {
     "has room; or " + _MAKE_ROOM,
     "snapshot-not-sent": "{peer} cannot read it",
     "copies-differ": "it differs from the copy on {peer}, and neither node could prove its disk "
-    "after a crash",
+    "after a crash. Read both copies, save the right one, and delete the snapshot",
     "cut-missed": "it is not in sync",
     "rollback-on-primary": "{node} is not primary → run the command on the primary, or first: "
     "replctl promote {volume}",

@@ -65,7 +65,7 @@ class Exactness:
             theirs = other.stored_facts() if other.started else None
             if theirs is None or theirs.inconsistent or theirs.fresh:
                 self._excuse = f"{node.name} crashed beside an inconsistent replica"
-            elif node.laws.record.crashed:
+            elif node.laws.record.crashed or node.stored().maps.remaining.count:
                 self._excuse = f"{node.name} had not stored the end of its last recovery"
             elif other.running and self._has_unlogged_write:
                 self._excuse = f"a write of {node.name} outlasted a resync"

@@ -66,6 +66,8 @@ class Exchange:
         self._only_listed: set[int] = set()
         #: The ids of the doubted snapshots that no comparison has shown to equal the peer's.
         self._unequal: set[int] = set()
+        #: Those of `damaged` that are only known to differ from a copy which the peer doubts too.
+        self._differing: set[int] = set()
         #: Whether the catalogue has yet to doubt all snapshots.
         self._doubts_all = False
         #: The id of the last verify for which this node has checked its snapshots.
@@ -131,13 +133,22 @@ class Exchange:
         listing, doubted = self.of_guest or Listing(), self._keeper.catalogue.doubted
         # A doubted copy will do only where this node has no better one to give.
         held = {each.id for each in listing.snapshots} - {*listing.doubted}.difference(doubted)
-        return [each.name for each in self.known() if each.id not in held]
+        return [each.name for each in self.known() if each.id not in held - self._undecided()]
+
+    def _undecided(self) -> set[int]:
+        """Return the ids of the doubted snapshots of which the peer may have the right copy."""
+        if not self.is_current:
+            return set()
+        theirs = {each.id for each in self.theirs.snapshots}
+        incomparable = (self._unequal - self._differing).intersection(self.theirs.doubted)
+        return theirs.intersection(self._keeper.catalogue.doubted) - incomparable
 
     @property
     def is_replacing(self) -> bool:
         """Whether the peer's snapshots are about to replace damaged ones, or are doing so."""
         is_undoubted = not self.damaged <= set(self._keeper.catalogue.doubted)
-        is_due = is_undoubted or self._fetch.is_running or self._wanted() is not None
+        is_wanted = (self._comparable() or self._wanted()) is not None
+        is_due = is_undoubted or self._fetch.is_running or is_wanted
         return bool(self.damaged) and is_due
 
     def next_order(self) -> int:
@@ -171,7 +182,6 @@ class Exchange:
     def replace_damaged(self) -> None:
         """Have the peer's snapshots replace all that are damaged here."""
         # Damage of a backing can make a comparison fail, and the heal may have ended that.
-        self.damaged -= self._unequal & self._only_listed
         self._unequal.clear()
         self._only_listed.clear()
         self.retry_now()
@@ -228,8 +238,7 @@ class Exchange:
         ids = fields.number("id"), fields.number("base")
         catalogue = self._keeper.catalogue
         # Only a node without any copy asks for a doubted one. A newcomer waits for a better one.
-        better = {each.id for each in self.theirs.snapshots}.difference(self.theirs.doubted)
-        unfit = {ids[1], *(better if peer.is_guest and self.is_current else ())}
+        unfit = {ids[1], *(self._undecided() if peer.is_guest else ())}
         is_held = all(map(catalogue.find, ids)) and not unfit.intersection(ids, catalogue.doubted)
 
         work: jobs.Send | jobs.Lend | jobs.Sum = jobs.Send(*ids, cursor, wire.PAYLOAD_BYTES_MAX)
@@ -238,7 +247,10 @@ class Exchange:
             is_held = bool(catalogue.find(ids[0])) and work.base_id not in catalogue.doubted
         if fields.has("length"):
             work = jobs.Lend(ids[0], cursor, fields.number("length"))
+            # The other blocks of a damaged copy have checksums. A doubted one may be wrong.
+            is_sure = ids[0] not in catalogue.doubted or ids[0] in self.damaged - self._differing
             is_held = bool(catalogue.find(ids[0])) and work.length <= wire.PAYLOAD_BYTES_MAX
+            is_held &= is_sure
 
         def read_again_if_unchecked(result: Result) -> None:
             spans = () if result.error else result.unsaved
@@ -316,6 +328,7 @@ class Exchange:
         held = {each.id for each in catalogue.snapshots}
         self.damaged &= held
         self._unequal.intersection_update(catalogue.doubted)
+        self._differing &= self.damaged
         if held <= set(catalogue.doubted) and not self._fetch.is_running:
             self._doubts_all = False
         if not keeper.has_area or keeper.is_running(jobs.Edit):
@@ -417,7 +430,7 @@ class Exchange:
         One that the peer doubts is better than none or a damaged one, unless it is damaged too.
         """
         theirs, catalogue = self.theirs, self._keeper.catalogue
-        usable = {each.id for each in catalogue.snapshots} - (self.damaged - self._unequal)
+        usable = {each.id for each in catalogue.snapshots} - (self.damaged - self._differing)
         poor = {each for each in theirs.doubted if each in theirs.damaged or each in usable}
         unwanted = poor | {*self._deleted, *theirs.deleted} - {self._keeper.pinned_id}
         return [each for each in snapshots if each.id not in unwanted]
@@ -435,11 +448,11 @@ class Exchange:
         return is_able and volume.now >= self._retry_at_s
 
     def _comparable(self) -> Snapshot | None:
-        """Return the newest doubted snapshot that the peer holds, unless a copy is damaged."""
+        """Return the newest doubted snapshot that the peer holds, unless this copy is damaged."""
         catalogue = self._keeper.catalogue
         if not (catalogue.doubted and self._may_fetch()):
             return None
-        left_out = {*self.damaged, *self.theirs.damaged, *self._unequal}
+        left_out = (self.damaged - self._differing) | self._unequal
         ids = set(catalogue.doubted).difference(left_out, self._deleted, self.theirs.deleted)
         found = (each for each in reversed(catalogue.snapshots) if each.id in ids and each.name)
         return next(filter(self._is_offered, found), None)
@@ -461,18 +474,27 @@ class Exchange:
         yield lambda: not keeper.is_busy
         if is_pointless():
             return
+        theirs, hello = self.theirs, peer.their_hello
         if difference() and not difference.value:
+            if snapshot.id in self._differing:
+                self.damaged.discard(snapshot.id)
             edited: Awaited[Result] = Awaited()
             none, trusted = frozenset[int](), frozenset({snapshot.id})
             keeper.submit(jobs.Edit(none, none, keeper.catalogue.deleted, (), trusted), edited.set)
             yield edited
-        elif snapshot.id not in self.theirs.doubted:
-            self._unequal.add(snapshot.id)
-        elif difference():
+        elif difference() and snapshot.id in theirs.doubted:
             self._unequal.add(snapshot.id)
             self.on_damage(snapshot.id, peer.reason("copies-differ").why, replaces=False)
-        else:
+            self._differing.add(snapshot.id)
+        elif (
+            snapshot.id in theirs.doubted
+            and snapshot.id not in theirs.damaged
+            and hello
+            and hello.saves
+        ):
             self._wait()
+        else:
+            self._unequal.add(snapshot.id)
 
     def _sum_both(
         self, snapshot: Snapshot, base: Snapshot, is_over: Callable[[], bool], total: Awaited[int]

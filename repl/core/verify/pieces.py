@@ -15,7 +15,7 @@ from repl.core.model.coverage import spans_of
 from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.liveness import SYNC_TIMEOUT_FACTOR
-from repl.core.model.verify_jobs import Result
+from repl.core.model.verify_jobs import Fail, Result
 from repl.core.replication.writes import ClientWrites, Reservation
 from repl.core.verify.proof import Proof, judge, stored_form
 from repl.core.verify.replicas import Replicas
@@ -164,6 +164,9 @@ class _Check:
                 self._replicas.ask(self._request(Step.READ, mask), then, is_remote=not to_peer)
                 return
         unsupplied = self._unsupplied(proof)
+        if self._is_leaving_out and (unproven := unsupplied & ~proof.knows(here)):
+            self._prove_loss(proof, unproven)
+            return
         lost = (proof.damaged_here & ~proof.good_there | unsupplied) & ~proof.knows(there)
         self._note_lost(proof, proof.damaged_here | unsupplied)
         if lost and self._aim.heals and not self._is_in_sync:
@@ -177,6 +180,29 @@ class _Check:
         """Return the blocks that this replica cannot read, and that the peer cannot supply."""
         supplied = proof.unreadable_here & ~proof.unreadable_there & ~proof.damaged_there
         return proof.unreadable_here & ~(self._current_there(supplied) | proof.good_there)
+
+    @property
+    def _is_leaving_out(self) -> bool:
+        """Whether a replica will be in sync without the blocks that stay lost."""
+        volume, move = self._replicas.volume, self._replicas.volume.placement.move
+        is_replacing = volume.guest is not None and move is not None and move.is_replacement
+        is_copying = any(
+            peer.source is not None and not peer.is_established for peer in volume.peers.values()
+        )
+        return self._aim.heals and (is_copying or is_replacing)
+
+    def _prove_loss(self, proof: Proof, lost: int) -> None:
+        """Give unreadable blocks a digest that no replica matches, or else fail this replica.
+
+        Without a digest, the other replica's older block or its zeroes would later pass for them.
+        """
+        if (Step.ADOPT, False) in self._tried:
+            why = f"read at {self._spans(lost)[0][0]}: no replica has it, and it can get no digest"
+            self._replicas.volume.outbox.add_verify_job(Fail(why))
+            self._finish()
+            return
+        self._tried.add((Step.ADOPT, False))
+        self._have_adopted(lost, proof.expected, self._compare, is_remote=False)
 
     def _overruled(self, proof: Proof) -> int:
         """Return the good blocks that an operator's repair replaces with proven damage."""
@@ -196,16 +222,23 @@ class _Check:
         Wait until they are stored. Its own digests would prove its older blocks to be current.
         """
 
+        self._have_adopted(lost, proof.expected, partial(self._complete, proof), is_remote=True)
+
+    def _have_adopted(
+        self, blocks: int, digests: bytes, then: Callable[[], None], *, is_remote: bool
+    ) -> None:
+        """Have one replica store digests, and call `then` when it has tried that."""
+
         def on_adopted(result: Result) -> None:
             if self._goes_on(result):
-                self._replicas.ask(Request(Step.STORE), on_stored, is_remote=True)
+                self._replicas.ask(Request(Step.STORE), on_stored, is_remote=is_remote)
 
         def on_stored(result: Result) -> None:
             if self._goes_on(result):
-                self._complete(proof)
+                then()
 
-        request = self._request(Step.ADOPT, lost, proof.expected)
-        self._replicas.ask(request, on_adopted, is_remote=True)
+        request = self._request(Step.ADOPT, blocks, digests)
+        self._replicas.ask(request, on_adopted, is_remote=is_remote)
 
     def _copies(self, proof: Proof) -> dict[tuple[Step, bool], int]:
         """Return the blocks for each kind of copy: (step, whether to the peer)."""

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from repl.core.model import verify_jobs as jobs
+from repl.core.model.damage import Seen
 from repl.core.model.differences import Span, overlapping
 from repl.core.model.verify_jobs import Result
 from repl.core.state.undo import Cause, keep_version
@@ -36,6 +37,8 @@ class Replica:
         self.repairing: list[Span] = []
         #: Whether the next repair of a block is the first of its run.
         self.keeps_version = False
+        #: Lists damage of this replica.
+        self.on_seen: Callable[[Seen], None] = lambda _seen: None
 
     def on_job_done(self, number: int, result: Result) -> None:
         """Continue with the result of a job."""
@@ -63,14 +66,23 @@ class Replica:
         elif step is Step.SAVE:
             self._save(request.spans, lambda: then(Result()))
         elif step is Step.ADOPT and self.digests.is_target:
-            adopt = partial(self.digests.carry_out, request, is_valid, then)
-            self._save(request.spans, lambda: adopt() if is_valid() else then(DECLINED))
+            self._save(request.spans, partial(self._leave_out, request, is_valid, then))
         else:
             if step is Step.ADOPT:
                 self._copy_to_guest_again(
                     [each for each in request.spans if self._is_damaged(each)]
                 )
             self.digests.carry_out(request, is_valid, then)
+
+    def _leave_out(self, request: Request, is_valid: Callable[[], bool], then: Then) -> None:
+        if not is_valid():
+            then(DECLINED)
+            return
+        # The source sends its list only after the resync, and may be gone by then.
+        node_id = self._volume.record.node_id
+        for span in request.spans:
+            self.on_seen(Seen(span[0], sum(span), (node_id,), damaged={node_id: [span]}))
+        self.digests.carry_out(request, is_valid, then)
 
     def _save(self, spans: list[Span], then: Callable[[], None]) -> None:
         """Call `then` when the snapshots no longer read these blocks from the backing."""
@@ -134,7 +146,8 @@ class Replica:
                 end(DECLINED)
 
         def on_written(result: Result) -> None:
-            self._copy_to_guest_again([] if is_mend else spans)
+            # A newcomer has the right content of a bad sector, unless that was lost.
+            self._copy_to_guest_again([e for e in spans if not is_mend or self._is_damaged(e)])
             volume.syncs.request(lambda: on_durable(result))
 
         def on_durable(result: Result) -> None:

@@ -66,6 +66,7 @@ class Verification:
         self._told, self._told_s = self.findings, -KEEP_INTERVAL_S
         self._listed = self.findings.differences, self.findings.damage
         self.replica = Replica(volume)
+        self.replica.on_seen = self._note
         self.digests = self.replica.digests
         #: The checks of this replica alone.
         self._alone = Pieces(Replicas(volume, self.replica), writes)

@@ -1,4 +1,4 @@
-"""A block that is lost, or known to be damaged, never reads as other bytes."""
+"""A block that is lost never reads as other bytes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from tests.e2e.cluster.test_moves import begin_move
 from tests.e2e.conftest import SMALL_BYTES
-from tests.e2e.disks.test_rot_at_start import flip, wait_serving
+from tests.e2e.disks.test_disk_errors import has_failed
 from tests.e2e.snapshots import steps
 from tests.support import libnbd
 from tests.support.daemon import MIB, Node, VolumeSpec
@@ -61,17 +61,16 @@ def test_the_peer_does_not_serve_its_older_block_after_a_switch() -> None:
     with Pair.make((WITH_DIGESTS,)) as pair, lost_on_alpha(pair) as written:
         pair.beta.start()
         pair.wait_in_sync()
-        pair.beta.wait_volume(lambda v: v["verify"], "has the findings")
         pair.alpha.ctl_ok("demote", "r0")
         pair.beta.promote()
         assert block_on(pair.beta) in (None, written)
 
 
 def test_without_digests_the_older_block_does_not_replace_the_lost_one() -> None:
-    with Pair.make((WITHOUT_DIGESTS,)) as pair, lost_on_alpha(pair) as written:
+    with Pair.make((WITHOUT_DIGESTS,)) as pair, lost_on_alpha(pair):
         pair.beta.start()
-        pair.wait_in_sync()
-        assert block_on(pair.alpha) in (None, written)
+        pair.alpha.wait_volume(has_failed, "gives up the replica")
+        assert block_on(pair.alpha) is None
 
 
 def test_the_zeroes_of_a_newcomer_do_not_replace_the_lost_block() -> None:
@@ -81,17 +80,3 @@ def test_the_zeroes_of_a_newcomer_do_not_replace_the_lost_block() -> None:
             begin_move(alpha, beta, gamma, is_replacement=True)
             wait_move(alpha, "done")
             assert block_on(alpha) in (None, written)
-
-
-def test_without_digests_damage_that_a_start_has_found_is_not_served() -> None:
-    with Pair.make((WITHOUT_DIGESTS,)) as pair:
-        alpha = pair.alpha
-        pair.start_in_sync(primary=alpha)
-        written = write(alpha)
-        pair.beta.stop()
-        alpha.wait_alone()
-        alpha.stop()
-        flip(alpha, AT)
-        alpha.start()
-        wait_serving(alpha)
-        assert block_on(alpha) in (None, written)

@@ -133,6 +133,7 @@ def test_a_resync_leaves_out_an_unreadable_block_that_its_target_lacks(
     findings = run_order(pair.scenario, [pair.primary], Order(heals=True))
     assert blocks_in(findings.lost) == {AT} and pair.fetch().lost == [(AT, BLOCK_BYTES)]
     assert disk_of(pair.primary).bad == {AT}
+    assert blocks_in(pair.secondary.core.state.damaged) == {AT}
 
 
 def test_a_read_of_damage_fails_beside_a_heal_that_hangs(pair: Pair) -> None:
