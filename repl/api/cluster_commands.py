@@ -146,7 +146,7 @@ class NodeDrain(
     NodeOrder,
     verb="node-drain",
     route="POST /v1/cluster/node-drain",
-    result="done waiting changed",
+    result="done waiting changed notes",
     runs_in=_SUPERVISOR,
 ):
     """Move a node's primaries away, and place no replica on it."""
@@ -158,7 +158,7 @@ class NodeResume(
     NodeOrder,
     verb="node-resume",
     route="POST /v1/cluster/node-resume",
-    result="done waiting changed",
+    result="done waiting changed notes",
     runs_in=_SUPERVISOR,
 ):
     """Use a drained or removed node again."""
@@ -168,7 +168,7 @@ class NodeRemove(
     NodeOrder,
     verb="node-remove",
     route="POST /v1/cluster/node-remove",
-    result="done waiting changed",
+    result="done waiting changed notes",
     runs_in=_SUPERVISOR,
 ):
     """Remove a node that is empty or down. The replicas of one that is down are rebuilt at once."""

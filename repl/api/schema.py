@@ -761,7 +761,7 @@ class ListenerStatus(TypedDict):
 class VoterStatus(TypedDict):
     """A voter of etcd, as this node sees it."""
 
-    endpoint: Annotated[str, "Its entry in `[failover] endpoints`."]
+    endpoint: Annotated[str, "Its client URL, as in `[failover] endpoints`."]
     name: Annotated[str, "Its name in etcd; empty until a voter has answered."]
     usable: Annotated[bool, "True while it answers, has a leader and keeps up with the others."]
     why: Annotated[str, "Why it is not usable; empty if it is."]

@@ -4,38 +4,34 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import socket
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from repl.cluster import files
-from repl.cluster.description import VOTER_CLIENT_PORT, Cluster, Machine
+from repl.cluster import files, host
+from repl.cluster.description import VOTER_CLIENT_PORT, Machine
 from repl.config.settings import load_config
 from repl.tls.files import TlsFiles
 
 WAIT_S: Final = 15.0
 POLL_PAUSE_S: Final = 0.2
-CONNECT_TIMEOUT_S: Final = 0.5
 
 
-def wait_listed(cluster: Cluster, node: Machine) -> None:
+def wait_listed(voters: Sequence[Machine], node: Machine) -> None:
     """Wait until `node`, and the nodes whose voters run, have reported their room to etcd.
 
     Give up after `WAIT_S`. Without a majority of the voters, as on a cluster's first machine,
     return at once. `node` must be installed on this machine.
     """
-    running = [each for each in cluster.voters if each.name == node.name or _has_voter(each)]
-    if 2 * len(running) > len(cluster.voters):
+    running = [each for each in voters if each.name == node.name or _has_voter(each)]
+    if 2 * len(running) > len(voters):
         wanted = {node.name, *(each.name for each in running if each.is_node)}
         with contextlib.suppress(TimeoutError):
             asyncio.run(_wait(running, node, wanted))
 
 
 def _has_voter(machine: Machine) -> bool:
-    address = (machine.address, VOTER_CLIENT_PORT)
-    with contextlib.suppress(OSError), socket.create_connection(address, CONNECT_TIMEOUT_S):
-        return True
-    return False
+    return host.is_listening(machine.address, VOTER_CLIENT_PORT)
 
 
 async def _wait(voters: list[Machine], node: Machine, wanted: set[str]) -> None:

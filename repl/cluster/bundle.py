@@ -28,6 +28,8 @@ class Bundle:
     machine: Machine
     #: PEM files by their installed paths.
     credentials: dict[str, bytes]
+    #: For an installation by `tar`: the content of the voter's permit.
+    permit: str = ""
 
     @property
     def is_for_node(self) -> bool:
@@ -52,7 +54,7 @@ def _texts(bundle: Bundle) -> dict[str, str]:
             texts[configuration.fragment_name(volume)] = configuration.fragment_text(volume, peer)
     if machine.is_voter:
         texts[files.VOTER_SCRIPT] = voter.start_script(cluster, machine)
-        texts[files.VOTER_PERMIT] = ""
+        texts[files.VOTER_PERMIT] = bundle.permit
         texts[f"{files.UNITS}/{files.VOTER_UNIT}"] = files.shipped_unit(files.VOTER_UNIT)
     return texts
 

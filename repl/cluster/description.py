@@ -159,6 +159,11 @@ class Cluster:
     def is_on_loopback(self) -> bool:
         return self.machines[0].is_on_loopback
 
+    @property
+    def can_move_votes(self) -> bool:
+        """Whether a machine has no vote. If so, `voters` may not be etcd's members any longer."""
+        return 0 < len(self.voters) < len(self.machines)
+
     def machine(self, name: str) -> Machine:
         """Return the machine of that name. Raises ValueError."""
         for each in self.machines:

@@ -16,11 +16,11 @@ import dataclasses
 import datetime
 import os
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from shlex import quote
 
-from repl.cluster import bundle, description, files, pki
+from repl.cluster import bundle, description, files, pki, voter
 from repl.cluster.description import Cluster, Machine, Volume, new_id
 from repl.config.addresses import numeric_host
 from repl.tls.ca import Authority, authority_days, check_issued, names_of_pem
@@ -109,25 +109,40 @@ def replace(folder: Path, name: str, address: str | None) -> tuple[Cluster, bool
                 lost, address=address or lost.address, voter_id=new_id(), is_founder=False
             )
             cluster = old.changed(new)
+        voters = _current_voters(folder, old)
+        others = [each for each in voters if each != lost]
         if old.volumes and old.has_voters and lost in old.pair:
-            cluster = dataclasses.replace(cluster, volumes=_still_in_files(folder, old, lost))
-        issued = _issued(folder, cluster, [name], _hosts_of(folder, old))
-        if lost.is_voter:
+            cluster = dataclasses.replace(cluster, volumes=_still_in_files(folder, old, others))
+        members = [*others, new] if lost in voters and set(voters) != set(old.voters) else []
+        permits = {name: voter.member_list(members)}
+        issued = _issued(folder, cluster, [name], _hosts_of(folder, old), permits=permits)
+        if lost in voters:
             from repl.cluster.membership import replace_member
 
             # Before etcd is changed, make sure that the result can be stored.
             files.write(folder / DESCRIPTION, description.encode(old))
-            other = next(each for each in old.voters if each != lost)
-            asyncio.run(replace_member(old, lost, new, _voter_tls(folder, other)))
+            asyncio.run(replace_member(old, others, lost, new, _voter_tls(folder, others[0])))
         files.write_all(folder, issued)
         return cluster, new.address != lost.address
 
 
-def _still_in_files(folder: Path, cluster: Cluster, lost: Machine) -> tuple[Volume, ...]:
+def _current_voters(folder: Path, cluster: Cluster) -> tuple[Machine, ...]:
+    """Return the voters, as etcd lists them if a vote has moved and any voter answers.
+
+    The description keeps the voters with which etcd began, because the nodes' files name those.
+    """
+    if not cluster.can_move_votes:
+        return cluster.voters
+    from repl.cluster.membership import moved_listing
+
+    listing = asyncio.run(moved_listing(cluster, _voter_tls(folder, cluster.machines[0])))
+    return listing.voters if listing and listing.token == cluster.token else cluster.voters
+
+
+def _still_in_files(folder: Path, cluster: Cluster, others: list[Machine]) -> tuple[Volume, ...]:
     """Leave out the volumes that the catalogue has taken over, or the bundle would make twins."""
     from repl.cluster.membership import names_in_catalogue
 
-    others = [each for each in cluster.voters if each != lost]
     names = asyncio.run(names_in_catalogue(others, _voter_tls(folder, others[0])))
     return tuple(each for each in cluster.volumes if each.name not in names)
 
@@ -135,7 +150,8 @@ def _still_in_files(folder: Path, cluster: Cluster, lost: Machine) -> tuple[Volu
 def rebuild(folder: Path, addresses: dict[str, str], voters: Collection[str] = ()) -> Cluster:
     """Write bundles whose voters found an empty etcd cluster.
 
-    `addresses` has those that change, and `voters` the nodes that become voters too.
+    `addresses` has those that change, and `voters` the nodes that become voters too. A witness
+    whose vote has moved leaves the cluster.
     """
     with _opened(folder) as old:
         with _arguments():
@@ -143,22 +159,29 @@ def rebuild(folder: Path, addresses: dict[str, str], voters: Collection[str] = (
                 raise ValueError("this cluster has no witness, and so no voters")
             for name in (*addresses, *voters):
                 old.machine(name)
-            machines = (
+        current = _current_voters(folder, old)
+        # A move that was interrupted has left one voter more, or one less.
+        spare = [each for each in old.machines if each not in current]
+        seated = [*(each for each in old.machines if each in current), *spare][: len(old.voters)]
+        names = {*voters, *(each.name for each in seated)}
+        with _arguments():
+            machines = tuple(
                 dataclasses.replace(
                     each,
                     address=addresses.get(each.name, each.address),
                     voter_id=new_id(),
                     is_founder=True,
-                    is_voter=each.is_voter or each.name in voters,
+                    is_voter=each.name in names,
                 )
                 for each in old.machines
+                if each.is_node or each.name in names
             )
-            cluster = old.changed(*machines, token=new_id())
+            cluster = dataclasses.replace(old.changed(token=new_id()), machines=machines)
         issued = _issued(folder, cluster, addresses, _hosts_of(folder, old))
         if len(cluster.voters) > len(old.voters):
             from repl.cluster.membership import require_no_majority
 
-            asyncio.run(require_no_majority(old, _voter_tls(folder, old.voters[0])))
+            asyncio.run(require_no_majority(old, current, _voter_tls(folder, old.machines[0])))
         files.write_all(folder, issued)
         return cluster
 
@@ -273,10 +296,12 @@ def _issued(
     hosts: Sequence[str] = (),
     days: int = CERTIFICATE_DAYS,
     kept: Collection[str] = (),
+    permits: Mapping[str, str] | None = None,
 ) -> dict[str, bytes]:
     """Return the files to write: certificates for the `renewed`, all bundles, the description.
 
-    `kept` has the installed folders whose certificates are not renewed.
+    `kept` has the installed folders whose certificates are not renewed. `permits` has
+    `Bundle.permit` by machine.
     """
     made: dict[str, bytes] = {}
     now = datetime.datetime.now(datetime.UTC)
@@ -300,6 +325,7 @@ def _issued(
                 raise _unusable(folder, f"{certificate_name}: {failure}") from failure
             paths = files.tls_names(installed, machine.name)
             credentials |= dict(zip(paths, (certificate, key, authority), strict=True))
-        packed = bundle.pack(bundle.Bundle(cluster, machine, credentials))
+        permit = (permits or {}).get(machine.name, "")
+        packed = bundle.pack(bundle.Bundle(cluster, machine, credentials, permit))
         made[bundle_path(folder, machine).name] = packed
     return made | {DESCRIPTION: description.encode(cluster)}

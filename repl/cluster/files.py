@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import shlex
+import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -21,7 +22,8 @@ VOTER_SCRIPT = f"{SETTINGS}/voter/start.sh"
 VOTER_DATA = "var/lib/repl-voter"
 #: etcd's log, which exists from the voter's first start on.
 VOTER_LOG = f"{VOTER_DATA}/member/wal"
-#: Allows one start without data. It lies among the data, so that it is lost with them.
+#: Allows one start without data. It lies among the data, so that it is lost with them. It is
+#: empty, or lists the members of the running etcd if they are not those of the description.
 VOTER_PERMIT = f"{VOTER_DATA}/member/first-start"
 BACKINGS = "srv/repl"
 UNITS = "etc/systemd/system"
@@ -62,6 +64,18 @@ def write_all(folder: Path, contents: Mapping[str, bytes]) -> None:
     """Replace the files in their order."""
     for name, data in contents.items():
         write(folder / name, data)
+
+
+def erase_voter_data(root: Path) -> None:
+    """Remove the data of a voter that does not run, and its permit."""
+    if (folder := (root / VOTER_PERMIT).parent).exists():
+        shutil.rmtree(folder)
+
+
+def locked_machine(root: Path) -> contextlib.AbstractContextManager[None]:
+    """Keep other cluster commands out of the installation under `root`."""
+    # Machines made of namespaces share the directory "/", but each has its own /etc.
+    return locked(Path("/etc") if root == Path("/") else root)
 
 
 @contextlib.contextmanager

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import re
@@ -18,6 +19,7 @@ from repl.cluster.description import Machine
 from repl.vocabulary.errors import Refused, ReplError
 
 VERSION_TIMEOUT_S = 20.0
+CONNECT_TIMEOUT_S = 0.5
 _SYSTEM_PATH = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin")
 #: A path that needs no quoting, in a unit or in a shell command inside a unit.
 _PLAIN_PATH = re.compile(r"[\w/.+@-]+")
@@ -112,6 +114,13 @@ def check_address(machine: Machine, free_ports: Sequence[int]) -> None:
                 "use this machine's own bundle, or check its addresses:  ip -brief address",
                 code="CLUSTER_WRONG_MACHINE",
             ) from failure
+
+
+def is_listening(address: str, port: int) -> bool:
+    """Return whether that port accepts a connection."""
+    with contextlib.suppress(OSError), socket.create_connection((address, port), CONNECT_TIMEOUT_S):
+        return True
+    return False
 
 
 def has_systemd() -> bool:

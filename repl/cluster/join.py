@@ -6,13 +6,13 @@ import asyncio
 import datetime
 import itertools
 import shlex
-import shutil
 import stat
 import tempfile
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from repl.cluster import arrival, description, files, host, voter
 from repl.cluster.bundle import Bundle
@@ -20,13 +20,15 @@ from repl.cluster.description import (
     REPLICATION_PORT,
     VOTER_CLIENT_PORT,
     VOTER_PEER_PORT,
-    Cluster,
-    Machine,
 )
 from repl.cluster.plan import Plan, lost_voter, make_plan
+from repl.etcd import moved_votes
 from repl.tls.ca import validity_of_pem
 from repl.tls.files import TlsFiles
 from repl.vocabulary.errors import Refused
+
+if TYPE_CHECKING:
+    from repl.cluster.membership import Listing
 
 _T = TypeVar("_T")
 
@@ -50,9 +52,8 @@ def join(bundle: Bundle, root: Path, *, overwrite: bool, start: bool) -> Joined:
     """Install `bundle` under an absolute `root`. Only the root "/" is ever started."""
     with files.reported(root):
         root.mkdir(parents=True, exist_ok=True)
-        # Machines made of namespaces share the directory "/", but each has its own /etc.
-        with files.locked(Path("/etc") if root == Path("/") else root):
-            plan = make_plan(bundle, root)
+        with files.locked_machine(root):
+            plan = make_plan(bundle, root, partial(_ask_moved, bundle))
             if plan.image is None:
                 _check_machine(plan)
             if plan.replaced and not overwrite:
@@ -67,7 +68,8 @@ def join(bundle: Bundle, root: Path, *, overwrite: bool, start: bool) -> Joined:
             if files.VOTER_DATA in plan.replaced:
                 has_unit = plan.is_packaged or (root / files.UNITS / files.VOTER_UNIT).exists()
                 if is_managed and has_unit:
-                    host.run_all([["systemctl", "stop", files.VOTER_UNIT]])
+                    verb = ["disable", "--now"] if plan.is_voter_retired else ["stop"]
+                    host.run_all([["systemctl", *verb, files.VOTER_UNIT]])
                 if plan.image is None:
                     host.check_address(bundle.machine, [VOTER_CLIENT_PORT, VOTER_PEER_PORT])
             is_new_node = bundle.is_for_node and not (root / files.CONFIGURATION).exists()
@@ -75,7 +77,7 @@ def join(bundle: Bundle, root: Path, *, overwrite: bool, start: bool) -> Joined:
             if is_started := start and is_managed:
                 host.run_all(_systemctl_commands(plan))
     if is_started and is_new_node:
-        arrival.wait_listed(bundle.cluster, bundle.machine)
+        arrival.wait_listed(plan.voters, bundle.machine)
     return Joined(
         machine=bundle.machine.name,
         written=[str(root / name) for name in plan.writes],
@@ -107,7 +109,7 @@ def _check_machine(plan: Plan) -> None:
                     "set the clock, or make new bundles:  replctl cluster renew --dir DIR",
                     code="CLUSTER_BUNDLE",
                 )
-    if machine.is_voter:
+    if files.VOTER_UNIT in plan.units:
         _check_voter(plan)
 
 
@@ -115,38 +117,50 @@ def _check_voter(plan: Plan) -> None:
     """Raise Refused if the voter would exit at its start."""
     from repl.cluster.membership import cluster_version, has_voted
 
-    bundle, installed = plan.bundle, host.etcd_version()
-    _check_version(installed, voter.ETCD_VERSION_MIN, "the voter's settings need")
+    bundle, machine = plan.bundle, plan.bundle.machine
+    check_etcd_version(voter.ETCD_VERSION_MIN, "the voter's settings need")
     if not plan.is_voter_new:
         return
-    if _ask_others(has_voted, bundle):
-        raise lost_voter(bundle.machine.name, "the other voters have seen it run")
+    if member := plan.moved and plan.moved.member_at(machine):
+        has_run = member.has_started
+    else:
+        has_run = _ask_others(partial(has_voted, bundle.cluster, machine), bundle)
+    if has_run:
+        raise lost_voter(machine.name, "the other voters have seen it run")
     # Founders agree on their lowest version. During a rebuild, the old voters may still answer.
-    if not bundle.machine.is_founder:
-        _check_version(installed, _ask_others(cluster_version, bundle), "the other voters need")
+    if member or not machine.is_founder:
+        others = [each for each in plan.voters if each != machine]
+        agreed = _ask_others(partial(cluster_version, others), bundle)
+        check_etcd_version(agreed, "the other voters need")
 
 
-def _check_version(installed: tuple[int, int] | None, needed: tuple[int, int], who: str) -> None:
+def check_etcd_version(needed: tuple[int, int], who: str) -> None:
+    """Raise Refused if this machine's etcd is missing, or older than `needed`."""
+    installed = host.etcd_version()
     if installed is not None and installed < needed:
         has, wanted = ("{}.{}".format(*each) for each in (installed, needed))
         raise Refused(
             f"etcd {has} is too old.",
             f"{who} {wanted} or later; nothing was changed",
-            f"install etcd {wanted}, then join again with the same bundle:  etcd --version",
+            f"install etcd {wanted}, then repeat the command:  etcd --version",
             code="CLUSTER_ETCD_TOO_OLD",
         )
 
 
-def _ask_others(
-    ask: Callable[[Cluster, Machine, TlsFiles], Coroutine[None, None, _T]], bundle: Bundle
-) -> _T:
+def _ask_moved(bundle: Bundle) -> Listing | None:
+    from repl.cluster.membership import moved_listing
+
+    return _ask_others(partial(moved_listing, bundle.cluster), bundle)
+
+
+def _ask_others(ask: Callable[[TlsFiles], Coroutine[None, None, _T]], bundle: Bundle) -> _T:
     """Ask the other voters with the bundle's certificate, which is not installed yet."""
     with tempfile.TemporaryDirectory(prefix="repl-") as folder:
         names = files.tls_names(files.VOTER_TLS, bundle.machine.name)
         paths = files.tls_names(folder, bundle.machine.name)
         for name, path in zip(names, paths, strict=True):
             Path(path).write_bytes(bundle.credentials[name])
-        return asyncio.run(ask(bundle.cluster, bundle.machine, TlsFiles(*paths)))
+        return asyncio.run(ask(TlsFiles(*paths)))
 
 
 def _install(plan: Plan) -> list[str]:
@@ -164,10 +178,16 @@ def _install(plan: Plan) -> list[str]:
             mode = old_mode if name == files.CONFIGURATION else None
         files.write(path, data, mode)
     if plan.is_voter_new:
-        permit = root / files.VOTER_PERMIT
-        if permit.parent.exists():
-            shutil.rmtree(permit.parent)
-        files.write(permit, b"")
+        files.erase_voter_data(root)
+        members = [each.machine for each in plan.moved.members] if plan.moved else []
+        files.write(root / files.VOTER_PERMIT, voter.member_list(members).encode())
+    if plan.is_voter_retired:
+        files.erase_voter_data(root)
+        (root / files.VOTER_SCRIPT).unlink()
+    if plan.moved and (config := plan.config):
+        Path(config.node.state_dir).mkdir(mode=0o700, parents=True, exist_ok=True)
+        urls = [each.client_url for each in plan.voters]
+        moved_votes.store(config.node.state_dir, config.failover, urls)
     # Last, because it says that the voter's data and the volumes are those of this bundle.
     described = description.encode(plan.bundle.cluster, plan.bundle.machine.name)
     if files.read_if_present(root / files.DESCRIPTION) != described:
@@ -181,7 +201,8 @@ def _unused(path: Path) -> Path:
 
 
 def _systemctl_commands(plan: Plan) -> list[list[str]]:
-    commands = [["systemctl", "daemon-reload"], ["systemctl", "enable", *plan.units]]
+    commands = [["systemctl", "daemon-reload"]]
+    commands += [["systemctl", "enable", *plan.units]] if plan.units else []
     for unit, is_changed in plan.units.items():
         commands.append(["systemctl", "restart" if is_changed else "start", unit])
     if plan.reloads:

@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import os
 import tempfile
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from repl.cluster import configuration, description, files, host, voter
 from repl.cluster.bundle import Bundle
 from repl.cluster.description import Cluster, Machine
 from repl.config.editing import Table, edited
 from repl.config.files import read_files
-from repl.config.settings import load_config
+from repl.config.settings import Config, load_config
 from repl.config.text import parse
+from repl.etcd import moved_votes
 from repl.vocabulary.errors import ConfigInvalid, ConfigMistake, Refused
+
+if TYPE_CHECKING:
+    from repl.cluster.membership import Listing
 
 _DAEMON_UNITS = (files.DAEMON_UNIT, "repl-mount@.service", "repl-mounts.target")
 
@@ -30,6 +36,8 @@ class Plan:
     prefix: str
     #: The description that an earlier join has left.
     installed: Cluster | None
+    #: etcd's members, if a vote has moved and a voter with a majority says so.
+    moved: Listing | None = None
     #: The files that are missing or different, with their new content.
     writes: dict[str, bytes] = field(default_factory=dict)
     #: The files and data that would be lost.
@@ -41,6 +49,10 @@ class Plan:
     reloads: bool = False
     #: Whether the voter starts without data.
     is_voter_new: bool = False
+    #: Whether an installed voter is removed, because the machine has no vote any longer.
+    is_voter_retired: bool = False
+    #: A node's configuration, as it will be.
+    config: Config | None = None
     volumes: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
@@ -54,6 +66,20 @@ class Plan:
         """Whether a package has the units. Copies in /etc would hide those of its upgrades."""
         return host.has_packaged_units(self.root, self.image)
 
+    @property
+    def voters(self) -> tuple[Machine, ...]:
+        return self.moved.voters if self.moved else self.bundle.cluster.voters
+
+    def want_voter(self) -> bool:
+        """Add the voter's unit and script. Return whether one is missing or different."""
+        cluster, machine, texts = self.bundle.cluster, self.bundle.machine, {}
+        # The unit comes first, so that a machine with the script can stop it.
+        if not self.is_packaged:
+            texts[f"{files.UNITS}/{files.VOTER_UNIT}"] = files.shipped_unit(files.VOTER_UNIT)
+        etcd = host.find_program("etcd", self.image)
+        texts[files.VOTER_SCRIPT] = voter.start_script(cluster, machine, self.prefix, etcd)
+        return self.want({name: text.encode() for name, text in texts.items()})
+
     def want(self, contents: dict[str, bytes]) -> bool:
         """Add the files that are missing or different. Return whether there is one."""
         is_changed = False
@@ -66,20 +92,76 @@ class Plan:
         return is_changed
 
 
-def make_plan(bundle: Bundle, root: Path) -> Plan:
-    """Return the plan for an absolute `root`. Raises Refused or ConfigInvalid."""
-    prefix = str(root).rstrip("/") if bundle.cluster.is_on_loopback else ""
-    plan = Plan(bundle, root, prefix, _installed(bundle, root))
+def prefix_of(cluster: Cluster, root: Path) -> str:
+    """Return `Plan.prefix` for an absolute `root`."""
+    return str(root).rstrip("/") if cluster.is_on_loopback else ""
+
+
+def make_plan(bundle: Bundle, root: Path, ask_moved: Callable[[], Listing | None]) -> Plan:
+    """Return the plan for an absolute `root`. Raises Refused or ConfigInvalid.
+
+    `ask_moved` returns etcd's members if a vote has ever moved.
+    """
+    plan = Plan(bundle, root, prefix_of(bundle.cluster, root), _installed(bundle, root))
+    if plan.image is None and bundle.cluster.can_move_votes and (listing := ask_moved()):
+        _take_listing(plan, listing)
     has_new_keys = plan.want(bundle.credentials)
-    if bundle.machine.is_voter:
-        has_new_voter_keys = any(name.startswith(files.VOTER_TLS) for name in plan.writes)
-        plan.units[files.VOTER_UNIT] = _plan_voter(plan) or has_new_voter_keys
+    has_new_voter_keys = any(name.startswith(files.VOTER_TLS) for name in plan.writes)
+    units = {}
     if bundle.is_for_node:
         is_changed = [_plan_configuration(plan), _plan_daemon_units(plan)]
-        plan.units[files.DAEMON_UNIT] = any(is_changed)
-        plan.reloads = has_new_keys and not any(is_changed)
         _check_configuration(plan)
+        units[files.DAEMON_UNIT] = any(is_changed) or _has_lost_track(plan)
+        plan.reloads = has_new_keys and not units[files.DAEMON_UNIT]
+    if _has_vote(plan):
+        plan.units[files.VOTER_UNIT] = _plan_voter(plan) or has_new_voter_keys
+    elif bundle.cluster.has_voters and (root / files.VOTER_SCRIPT).exists():
+        plan.is_voter_retired = True
+        plan.replaced.append(files.VOTER_DATA)
+    plan.units |= units
     return plan
+
+
+def _take_listing(plan: Plan, listing: Listing) -> None:
+    cluster, installed = plan.bundle.cluster, plan.installed
+
+    def urls(voters: Iterable[Machine]) -> set[str]:
+        return {each.client_url for each in voters}
+
+    if listing.token == cluster.token:
+        plan.moved = listing if listing.is_current else None
+    elif installed and urls(installed.voters) == urls(cluster.voters) != urls(listing.voters):
+        # The old voters and the new ones could both have a majority, under one name.
+        raise _conflict(
+            "This bundle was made without knowing that a vote has moved.",
+            f"the voters are {', '.join(each.name for each in listing.voters)}",
+            "on a machine that reaches them, repeat:  replctl cluster rebuild",
+        )
+
+
+def _stored_voters(plan: Plan) -> set[str]:
+    """Return the client URLs that the node's daemon uses."""
+    if (config := plan.config) is None:
+        return {each.client_url for each in plan.bundle.cluster.voters}
+    return set(moved_votes.load(f"{plan.image or ''}{config.node.state_dir}", config.failover))
+
+
+def _has_lost_track(plan: Plan) -> bool:
+    """Return whether so many votes have moved that the daemon cannot follow by itself."""
+    stored = _stored_voters(plan)
+    kept = stored & {each.client_url for each in plan.voters}
+    return plan.moved is not None and 2 * len(kept) <= len(stored)
+
+
+def _has_vote(plan: Plan) -> bool:
+    """Return whether the machine runs a voter. Without etcd's word, an installed one stays."""
+    cluster, machine = plan.bundle.cluster, plan.bundle.machine
+    if plan.moved is not None:
+        return plan.moved.member_at(machine) is not None
+    if plan.installed is None or plan.installed.token != cluster.token:
+        return machine.is_voter
+    has_moved_away = machine.client_url not in _stored_voters(plan)
+    return (plan.root / files.VOTER_SCRIPT).exists() or (machine.is_voter and not has_moved_away)
 
 
 def _conflict(what: str, why: str, next_step: str) -> Refused:
@@ -124,8 +206,7 @@ def lost_voter(name: str, why: str) -> Refused:
 
 
 def _plan_voter(plan: Plan) -> bool:
-    cluster, machine = plan.bundle.cluster, plan.bundle.machine
-    etcd = host.find_program("etcd", plan.image)
+    machine = plan.bundle.machine
     has_data = (plan.root / files.VOTER_LOG).exists()
     known = plan.installed.machine(machine.name).voter_id if plan.installed else None
     plan.is_voter_new = known != machine.voter_id
@@ -133,11 +214,7 @@ def _plan_voter(plan: Plan) -> bool:
         plan.replaced.append(files.VOTER_DATA)
     if not (plan.is_voter_new or has_data or (plan.root / files.VOTER_PERMIT).exists()):
         raise lost_voter(machine.name, f"{plan.root / files.VOTER_LOG} is gone")
-    texts = {files.VOTER_SCRIPT: voter.start_script(cluster, machine, plan.prefix, etcd)}
-    if not plan.is_packaged:
-        texts[f"{files.UNITS}/{files.VOTER_UNIT}"] = files.shipped_unit(files.VOTER_UNIT)
-    is_changed = plan.want({name: text.encode() for name, text in texts.items()})
-    return is_changed or plan.is_voter_new
+    return plan.want_voter() or plan.is_voter_new
 
 
 def _plan_daemon_units(plan: Plan) -> bool:
@@ -222,7 +299,8 @@ def _check_configuration(plan: Plan) -> None:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(plan.writes.get(name) or (plan.root / name).read_bytes())
         try:
-            plan.volumes = list(load_config(Path(copy, files.CONFIGURATION)).volumes)
+            plan.config = load_config(Path(copy, files.CONFIGURATION))
+            plan.volumes = list(plan.config.volumes)
         except ConfigInvalid as failure:
             raise ConfigInvalid(
                 "The configuration would be invalid with this bundle; nothing was changed.",

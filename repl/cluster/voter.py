@@ -5,6 +5,7 @@ It passes flags, because etcd turns its JSON gateway off when it reads a configu
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from shlex import quote
 
 from repl.cluster import files
@@ -24,8 +25,12 @@ set -eu
 
 # A voter that starts empty a second time has forgotten its votes, and two such voters would found
 # a second cluster.
+members={members}
 if [ -d {log} ]; then
     rm -f {permit}
+    state=existing
+elif [ -s {permit} ]; then
+    members=$(cat {permit})
     state=existing
 elif [ -e {permit} ]; then
     state={first_state}
@@ -44,13 +49,17 @@ esac
 # A machine with several addresses may connect from one that its certificate does not name. The
 # certificate itself is still verified. etcd 3.6 has renamed the setting, and exits if it finds both
 # names. This is no flag, because an unknown flag is fatal.
+#
+# In 3.4 and 3.5, --trusted-ca-file alone makes etcd require a client's certificate. There,
+# --client-cert-auth adds only logins by certificate, and a warning at each request of a node.
 case $({etcd} --version) in
     *'etcd Version: 3.'[45].*) export ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION=true ;;
-    *) export ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION=true ;;
+    *) export ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION=true ETCD_CLIENT_CERT_AUTH=true ;;
 esac
 
 exec {etcd} \\
     --initial-cluster-state="$state" \\
+    --initial-cluster="$members" \\
     {flags}
 """
 
@@ -63,6 +72,11 @@ def election_timeout_ms(lease_s: float) -> int:
     """
     takeover_ms = 1000 * (lease_s + min(1.0, lease_s))
     return min(ELECTION_MS_MAX, int(takeover_ms / 4))
+
+
+def member_list(voters: Iterable[Machine]) -> str:
+    """Return the value of etcd's `--initial-cluster`."""
+    return ",".join(f"{each.name}={each.peer_url}" for each in voters)
 
 
 def start_script(cluster: Cluster, machine: Machine, prefix: str = "", etcd: str = "etcd") -> str:
@@ -78,7 +92,6 @@ def start_script(cluster: Cluster, machine: Machine, prefix: str = "", etcd: str
         "advertise-client-urls": machine.client_url,
         "listen-peer-urls": machine.peer_url,
         "initial-advertise-peer-urls": machine.peer_url,
-        "initial-cluster": ",".join(f"{each.name}={each.peer_url}" for each in cluster.voters),
         "initial-cluster-token": cluster.token,
         "heartbeat-interval": election_ms // HEARTBEATS_PER_ELECTION,
         "election-timeout": election_ms,
@@ -89,19 +102,22 @@ def start_script(cluster: Cluster, machine: Machine, prefix: str = "", etcd: str
         "snapshot-count": 10000,
         "logger": "zap",
         "log-outputs": "stderr",
+        # At the default level, each compaction and each snapshot logs several lines.
+        "log-level": "warn",
+        "peer-client-cert-auth": "true",
     }
     for side in ("", "peer-"):
         flags |= {
             f"{side}cert-file": certificate,
             f"{side}key-file": key,
             f"{side}trusted-ca-file": authority,
-            f"{side}client-cert-auth": "true",
         }
     return _SCRIPT.format(
         name=machine.name,
         data=quote(f"{prefix}/{files.VOTER_DATA}"),
         log=quote(f"{prefix}/{files.VOTER_LOG}"),
         permit=quote(f"{prefix}/{files.VOTER_PERMIT}"),
+        members=quote(member_list(cluster.voters)),
         first_state="new" if machine.is_founder else "existing",
         lost_status=ConfigInvalid.exit_status,
         etcd=quote(etcd),

@@ -99,6 +99,11 @@ class EtcdClient:
         """Send later requests over new connections with this context. Running ones go on."""
         self._context = context
 
+    def use_endpoints(self, endpoints: Sequence[str]) -> None:
+        """Ask these voters from now on. They must be members of the same etcd cluster."""
+        kept = [each for each in self._endpoints if each in endpoints]
+        self._endpoints = kept + [each for each in endpoints if each not in kept]
+
     def use_login(self, login: Login | None) -> None:
         """Log in as this user from now on, where a voter asks for a login."""
         if login != self._login:
@@ -182,9 +187,8 @@ class EtcdClient:
                     except EtcdError as error:
                         failures[endpoint] = error
                 for endpoint, answer in answers.items():
-                    if self._has_majority(answer.header["cluster_id"]):
-                        self._endpoints.remove(endpoint)
-                        self._endpoints.insert(0, endpoint)
+                    if self.has_majority(answer.header["cluster_id"]):
+                        self._endpoints.sort(key=endpoint.__ne__)
                         return endpoint, answer
         finally:
             for task in asked:
@@ -198,8 +202,18 @@ class EtcdClient:
         with contextlib.suppress(EtcdError, asyncio.CancelledError):
             task.result()
 
-    def _has_majority(self, cluster_id: str) -> bool:
-        return 2 * list(self._cluster_ids.values()).count(cluster_id) > len(self._endpoints)
+    def has_majority(self, cluster_id: str) -> bool:
+        """Return whether more than half of the endpoints last gave this cluster id."""
+        ids = [self._cluster_ids.get(each) for each in self._endpoints]
+        return 2 * ids.count(cluster_id) > len(ids)
+
+    async def read_at(self, endpoint: str, key: str, *, is_local: bool = False) -> str | None:
+        """Return the key's value at one voter, of whichever cluster. Raises EtcdError.
+
+        is_local: take the voter's own copy, which needs no majority and may be outdated.
+        """
+        body = {"key": _encoded(key), "serializable": is_local}
+        return _value_in(await self._post_read(endpoint, "/v3/kv/range", body), key, endpoint)
 
     async def _read_at(self, endpoint: str, key: str) -> _Read:
         answer = await self._post_read(endpoint, "/v3/kv/range", {"key": _encoded(key)})
@@ -236,7 +250,7 @@ class EtcdClient:
         ]
         endpoint, body = self._endpoints[0], {"compare": compare, "success": puts}
         match await self.post(endpoint, "/v3/kv/txn", body, SWAP_TIMEOUT_S):
-            case {"header": {"cluster_id": cluster_id}} if not self._has_majority(cluster_id):
+            case {"header": {"cluster_id": cluster_id}} if not self.has_majority(cluster_id):
                 raise EtcdError(f"{endpoint}: {_MINORITY}")
             case {"succeeded": True, "responses": [{"response_put": dict()}, *_]}:
                 return True

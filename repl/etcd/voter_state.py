@@ -35,6 +35,8 @@ class VoterState:
     voting_ids: frozenset[str]
     #: Each member's name, by its client URL.
     names: dict[str, str]
+    #: The client URLs of the members that vote. It has "" for one that has never started.
+    voting_urls: frozenset[str]
     alarms: frozenset[str]
     #: The number of entries that it knows to be committed. It stands still while its disk hangs.
     raft_index: int
@@ -69,11 +71,13 @@ async def read_state(client: EtcdClient, endpoint: str) -> VoterState:
     header, members = status["header"], listed.get("members")
     if not isinstance(members, list) or not all(isinstance(each, dict) for each in members):
         raise EtcdError(f"{endpoint}: its answer does not fit the question")
+    voting = [each for each in members if not each.get("isLearner")]
     return VoterState(
         cluster_id=header["cluster_id"],
         member_id=str(header.get("member_id")),
-        voting_ids=frozenset(str(each.get("ID")) for each in members if not each.get("isLearner")),
+        voting_ids=frozenset(str(each.get("ID")) for each in voting),
         names=_names(members),
+        voting_urls=frozenset(next(iter(_names([each])), "") for each in voting),
         alarms=frozenset(_ALARM.findall(str(status.get("errors")))),
         raft_index=number_in(status, "raftIndex") or 0,
         revision=number_in(header, "revision") or 0,

@@ -1,7 +1,8 @@
 """A watch on the etcd voters, which finds the faults that a working read does not show.
 
 etcd answers as long as a majority is up. But a failover follows the loss of a machine, and so of
-one more voter. The watch only reports: no decision depends on it.
+one more voter. No decision depends on what the watch reports. When a vote has moved, it gives the
+client the new voters.
 """
 
 from __future__ import annotations
@@ -11,13 +12,14 @@ import math
 import re
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
+from urllib.parse import urlsplit
 
 from repl.api.schema import ProblemStatus, VoterStatus
 from repl.config.failover import VOTERS_MIN, FailoverSettings
 from repl.core.model.failover import Blocker
-from repl.etcd import causes
+from repl.etcd import causes, moved_votes
 from repl.etcd.causes import EtcdError
 from repl.etcd.client import EtcdClient
 from repl.etcd.voter_state import (
@@ -48,41 +50,115 @@ class _BehindError(EtcdError):
     """The voter answers and names a leader, but does not store the entries of the log in time."""
 
 
+def leaving_notes(voters: Sequence[VoterStatus], node: str) -> list[str]:
+    """Return what an operator must know of the votes before the machine of `node` is shut down."""
+    down = [each["name"] or each["endpoint"] for each in voters if not each["usable"]]
+    if node not in (each["name"] for each in voters):
+        return []
+    lost = {*down, node}
+    move = "on a node without a vote:  replctl cluster vote --from"
+    if 2 * len(lost) < len(voters):
+        return [f"{node} has a vote. If it leaves for good, run {move} {node}"]
+    other = next(each for each in down if each != node)
+    return [
+        f"Warning: keep the voter of {node} running. That of {other} is down, so etcd would lose "
+        f"its majority, and no volume could fail over. First start it, or run {move} "
+        f"{urlsplit(other).hostname or other}"
+    ]
+
+
 class VoterWatch:
-    """The last known state of each voter. `emit` takes an event's code, text and fields."""
+    """The last known state of each voter. `emit` takes an event's code, text and fields.
+
+    `endpoints` are the voters if they are no longer those of `settings`. `keep` stores the voters
+    after a vote has moved.
+    """
 
     def __init__(
-        self, client: EtcdClient, settings: FailoverSettings, emit: Callable[..., None]
+        self,
+        client: EtcdClient,
+        settings: FailoverSettings,
+        emit: Callable[..., None],
+        endpoints: Sequence[str] = (),
+        keep: Callable[[Sequence[str]], object] | None = None,
     ) -> None:
-        self._client = client
-        self._emit = emit
-        self._endpoints = [str(each) for each in settings.endpoints]
-        self._hosts = {str(each): each.address.host for each in settings.endpoints}
-        hosts = Counter(self._hosts.values())
-        #: How many voters the loss of one machine can take. Voters on loopback stand for machines.
-        self._lost_with_a_machine = 1 if settings.is_on_loopback else max(hosts.values())
+        self._client, self._settings, self._emit, self._keep = client, settings, emit, keep
+        self._configured = [str(each) for each in settings.endpoints]
         #: Each endpoint is in exactly one of `_views` and `_why_down`.
         self._views: dict[str, VoterState] = {}
-        self._why_down = {each: EtcdError(f"{each}: no answer yet") for each in self._endpoints}
+        self._why_down: dict[str, EtcdError] = {}
+        #: The last list of members for which etcd had no mark.
+        self._unmarked: frozenset[str] = frozenset()
+        self._has_moved = asyncio.Event()
         #: The name that etcd last listed for an endpoint. `replctl cluster` uses the machine's.
         self._names: dict[str, str] = {}
         self._failures: Counter[str] = Counter()
         #: Each voter's last raft indexes, with the times at which they were known.
-        self._indexes: dict[str, deque[tuple[float, int]]] = {
-            each: deque(maxlen=INDEXES_KEPT) for each in self._endpoints
-        }
+        self._indexes: dict[str, deque[tuple[float, int]]] = {}
         self._quotas: dict[str, int] = {}
         self._quota_due_s: dict[str, float] = {}
         self._warnings: dict[str, ProblemStatus | None] = {}
+        self._use(endpoints or self._configured)
+
+    def _use(self, endpoints: Sequence[str]) -> None:
+        self._endpoints = list(endpoints)
+        self._client.use_endpoints(endpoints)
+        self._hosts = {each: urlsplit(each).hostname or "" for each in endpoints}
+        most = max(Counter(self._hosts.values()).values())
+        #: How many voters the loss of one machine can take. Voters on loopback stand for machines.
+        self._lost_with_a_machine = 1 if self._settings.is_on_loopback else most
+        self._views = {each: view for each, view in self._views.items() if each in endpoints}
+        self._why_down = {
+            each: self._why_down.get(each) or EtcdError(f"{each}: no answer yet")
+            for each in endpoints
+            if each not in self._views
+        }
+        self._indexes = {each: deque(maxlen=INDEXES_KEPT) for each in endpoints}
 
     async def run(self) -> None:
-        """Poll the voters until cancelled."""
-        await asyncio.gather(*map(self._follow, self._endpoints))
+        """Poll the voters, and follow a vote that moves, until cancelled."""
+        while True:
+            self._has_moved.clear()
+            async with asyncio.TaskGroup() as group:
+                polls = [group.create_task(self._follow(each)) for each in self._endpoints]
+                await self._has_moved.wait()
+                for task in polls:
+                    task.cancel()
+            await self._follow_members()
+
+    def _lists_other_voters(self, view: VoterState) -> bool:
+        urls = view.voting_urls
+        is_new = urls not in (frozenset(self._endpoints), self._unmarked)
+        # The voters of `replctl cluster` ask for no login.
+        return is_new and self._settings.user is None and moved_votes.are_usable(urls)
+
+    async def _follow_members(self) -> None:
+        """Use the voters that etcd lists, if it has the mark or if they are the configured ones."""
+        for endpoint in [e for e, view in self._views.items() if self._lists_other_voters(view)]:
+            try:
+                # After a linearizable read, the voter's list of members is current.
+                mark = await self._client.read_at(endpoint, moved_votes.MARK_KEY)
+                view = await read_state(self._client, endpoint)
+            except EtcdError:
+                continue
+            if not (self._lists_other_voters(view) and self._client.has_majority(view.cluster_id)):
+                continue
+            if mark is None and view.voting_urls != frozenset(self._configured):
+                self._unmarked = view.voting_urls
+                return
+            self._use(sorted(view.voting_urls))
+            text = f"The voters are now {', '.join(self._endpoints)}."
+            self._emit("VOTERS_CHANGED", text, endpoints=self._endpoints)
+            if self._keep is not None:
+                self._keep(self._endpoints)
+            return
 
     async def _follow(self, endpoint: str) -> None:
         while True:
             await self.poll(endpoint)
             await asyncio.sleep(RETRY_INTERVAL_S if self._failures[endpoint] else POLL_INTERVAL_S)
+            if endpoint in self._views and self._lists_other_voters(self._views[endpoint]):
+                self._has_moved.set()
 
     async def poll(self, endpoint: str) -> None:
         """Ask one voter for its state."""
@@ -201,7 +277,8 @@ class VoterWatch:
             fix = f"on {hosts}, check the network and start the voter:  systemctl start repl-voter"
             if self._has_majority and (name := self._names.get(silent[0])):
                 fix += (
-                    f"   (if {name} is lost:  replctl cluster replace {name} --dir DIR,  "
+                    f"   (if {name} is lost, on a node without a vote:  replctl cluster vote "
+                    f"--from {name}   Or:  replctl cluster replace {name} --dir DIR,  "
                     "where DIR is the directory that `cluster init` wrote)"
                 )
         return Blocker("VOTER_DOWN", self._why(down), fix)
@@ -226,7 +303,8 @@ class VoterWatch:
             count = len(view.voting_ids)
             if count < VOTERS_MIN:
                 why = f"etcd needs {VOTERS_MIN} voters to survive a failure, and has {count}"
-                return Blocker("VOTERS_TOO_FEW", why, "add a voter:  etcdctl member add")
+                fix = "repeat an interrupted  replctl cluster vote,  or:  etcdctl member add"
+                return Blocker("VOTERS_TOO_FEW", why, fix)
             if count != wanted:
                 why = f"etcd has {count} voters, but [failover] endpoints lists {wanted}"
                 return Blocker("VOTERS_DIFFER", why, fix)

@@ -40,6 +40,7 @@ CODES: dict[str, str] = {
     "CLUSTER_ETCD_TOO_OLD": "The machine's etcd is older than 3.4, or than the other voters'.",
     "CLUSTER_VOTER_LOST": "The machine's voter has lost its data, and needs a new bundle.",
     "CLUSTER_MACHINE_ALIVE": "The voter of the machine that is to be replaced still answers.",
+    "CLUSTER_VOTE_UNFINISHED": "The voter that is to get a vote does not run, or falls behind.",
     "CLUSTER_BUSY": "Another cluster command is working in the same directory.",
     "CLUSTER_FILE": "A cluster command cannot read or write a file.",
     "CLUSTER_START_FAILED": "A unit could not be enabled, started or stopped.",

@@ -95,6 +95,7 @@ EVENTS: dict[str, tuple[str, str]] = {
     "VOTER_LOST": (WARNING, "An etcd voter does not answer, has no leader, or falls behind."),
     "VOTER_FILLING": (WARNING, "An etcd voter's database has reached 80 % of its quota."),
     "VOTER_BACK": (INFO, "An etcd voter that was lost answers again."),
+    "VOTERS_CHANGED": (INFO, "A vote has moved, and the node uses the new voters."),
     "VOTERS_ON_LOOPBACK": (WARNING, "All etcd voters run on this machine, and fail with it."),
     "FENCING_REQUESTED": (WARNING, "This node asks Pacemaker to fence a peer that it has lost."),
     "FENCING_FAILED": (ERROR, "Pacemaker did not fence the peer. This node asks again later."),

@@ -100,7 +100,8 @@ TEMPLATES = {
 _PASSING = "It ends within seconds once both nodes are in sync and reach the arbiter."
 _VOTER = (
     "Run `systemctl status repl-voter` on the voter's machine. Start it, or repair what the text "
-    "names: the network, a certificate, the login or its disk."
+    "names: the network, a certificate, the login or its disk. If the machine is lost, run "
+    "`replctl cluster vote --from MACHINE` on a node without a vote."
 )
 
 REMEDIES = {
@@ -186,6 +187,8 @@ REMEDIES = {
     "with the new bundle.",
     "CLUSTER_MACHINE_ALIVE": "Check the name. To replace that machine anyway, first run "
     "`systemctl stop repl-voter` on it.",
+    "CLUSTER_VOTE_UNFINISHED": "Start the voter, or open port 7792 between the voters. "
+    "Then repeat `replctl cluster vote`.",
     "CLUSTER_BUSY": "Run the command again when the other one has ended.",
     "CLUSTER_FILE": "Check the permissions and the free space of the path in the message.",
     "CLUSTER_START_FAILED": "Read the cause in `journalctl --unit UNIT`, remove it, and join "

@@ -2,9 +2,20 @@
 
 import pytest
 
+from repl.cluster import membership
 from tests.support.cluster import done
 
 MACHINES = ("alpha=10.0.0.1", "beta=10.0.0.2", "witness=10.0.0.3")
+
+
+@pytest.fixture(autouse=True)
+def no_vote_has_moved(monkeypatch):
+    """Keep the commands from asking the made-up addresses for etcd's members."""
+
+    async def unmoved(*_arguments):
+        return None
+
+    monkeypatch.setattr(membership, "moved_listing", unmoved)
 
 
 @pytest.fixture

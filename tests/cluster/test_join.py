@@ -264,6 +264,7 @@ def test_voter_gets_only_its_versions_name_of_a_renamed_setting(
     assert [each for each in variables if "SAN_VERIFICATION" in each] == [
         f"ETCD_{infix}PEER_SKIP_CLIENT_SAN_VERIFICATION=true"
     ]
+    assert ("ETCD_CLIENT_CERT_AUTH=true" in variables) == (not infix)
 
 
 @pytest.mark.parametrize("port", [7790, 7791, 7792])

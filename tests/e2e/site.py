@@ -127,8 +127,8 @@ class Site:
 
 
 @contextlib.contextmanager
-def blank_site(*, packages=False):
-    """Yield a `Site` of three blank machines, and print its logs at the end."""
+def blank_site(*, packages=False, names=MACHINES):
+    """Yield a `Site` of blank machines, and print its logs at the end."""
     if no_network_namespaces():
         pytest.skip("this machine allows no namespaces")
     others = loop_devices()
@@ -136,7 +136,7 @@ def blank_site(*, packages=False):
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="repl-")))
         site = Site(folder, Switch(1), {})
         stack.callback(site.switch.end)
-        for number, name in enumerate(MACHINES, 1):
+        for number, name in enumerate(names, 1):
             machine = LabMachine(name, number, folder / name, site.switch, packages=packages)
             site.machines[name] = machine
             stack.callback(machine.end)

@@ -355,7 +355,7 @@ def resume(session: Session, name: str) -> None:
 def remove(session: Session, /, name: str, **waiting: Any) -> None:
     """Remove NODE, which must be empty or down. The replicas of one that is down are rebuilt now.
 
-    It does not remove the machine's voter. `replctl node resume` takes the removal back.
+    `replctl cluster vote` moves its vote. `replctl node resume` takes the removal back.
     """
     reply = order(session, commands.NodeRemove, name, **waiting, node=name)
     finish(session, reply, f"{name} is removed from the cluster.")

@@ -43,7 +43,7 @@ _JOIN_EACH = "On one machine after the other, run:  replctl cluster join --overw
 
 @click.group(no_args_is_help=False)
 def cluster() -> None:
-    """Set up two nodes and a witness, add or replace a machine, or renew the certificates."""
+    """Set up two nodes and a witness, add or replace a machine, move a vote, or renew keys."""
 
 
 @cluster.command()
@@ -179,7 +179,9 @@ def join(session: Session, file: str, overwrite: bool, no_start: bool, root: Pat
         session.say(f"Warning: {warning}")
     if joined.backups:
         session.say(f"The replaced files are kept in {os.path.dirname(joined.backups[0])}.")
-    if joined.started:
+    if not (joined.started or joined.commands):
+        session.say(f"{joined.machine} is installed. Its vote has moved, so it runs nothing.")
+    elif joined.started:
         session.say(f"{joined.machine} has joined, and runs {' and '.join(joined.started)}.")
     else:
         session.say(f"{joined.machine} is installed. To start it:")
@@ -251,6 +253,38 @@ def replace(session: Session, machine: str, folder: Path) -> None:
             f"On {each.name}, which needs the new address:  "
             f"replctl cluster join --overwrite {each.name}.tgz"
         )
+
+
+@cluster.command()
+@click.option(
+    "--from",
+    "leaving",
+    metavar="MACHINE",
+    required=True,
+    help="The name or the address of the voter that is dead, or is to leave.",
+)
+@click.option(
+    "--root",
+    metavar="DIR",
+    type=parameters.PATH,
+    default="/",
+    help="Where this machine is installed, for a cluster on loopback.",
+)
+@pass_session
+def vote(session: Session, leaving: str, root: Path) -> None:
+    """Give another machine's vote to this node, and start a voter here.
+
+    The other nodes follow by themselves, and no daemon restarts. The command needs etcd on this
+    machine, and all other voters. If it is interrupted, run it again.
+    """
+    from repl.cluster.vote import take_vote
+
+    moved = take_vote(Path(os.path.abspath(root)), leaving, session.say)
+    session.object(dataclasses.asdict(moved))
+    for warning in moved.warnings:
+        session.say(f"Warning: {warning}")
+    outcome = "" if moved.changed else "Nothing has changed. "
+    session.say(f"{outcome}The voters are {', '.join(moved.voters)}.")
 
 
 @cluster.command()

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from typing import Final
 from weakref import WeakSet
 
@@ -16,6 +17,7 @@ from repl.api.schema import VoterStatus
 from repl.config.failover import FailoverSettings, Login
 from repl.config.settings import Config
 from repl.core.model.failover import Blocker, RegisterRequest, RegisterResult
+from repl.etcd import moved_votes
 from repl.etcd.batching import SharedReads
 from repl.etcd.causes import EtcdError
 from repl.etcd.client import EtcdClient, client_context
@@ -45,10 +47,19 @@ def _read_credentials(
 class EtcdArbiter:
     """One node's use of etcd. Create it in a running loop, and `close` it.
 
-    `emit` takes an event's code, text and fields.
+    `emit` takes an event's code, text and fields. `voters` are those that `state_dir` has stored.
     """
 
-    def __init__(self, settings: FailoverSettings, node: str, emit: Callable[..., None]) -> None:
+    def __init__(
+        self,
+        settings: FailoverSettings,
+        node: str,
+        emit: Callable[..., None],
+        state_dir: str = "",
+        voters: Sequence[str] = (),
+    ) -> None:
+        self._store_voters = partial(moved_votes.store, state_dir, settings)
+        self._storing = asyncio.Lock()
         self._prefix = settings.prefix
         self._node = node
         context, login = _read_credentials(settings, node)
@@ -60,7 +71,7 @@ class EtcdArbiter:
         self._shared = SharedReads(self.client)
         self._volumes: WeakSet[WorkerProcess] = WeakSet()
         self._tasks = Tasks()
-        self._watch = VoterWatch(self.client, settings, emit)
+        self._watch = VoterWatch(self.client, settings, emit, voters, self._on_new_voters)
         self._tasks.start(self._watch.run(), "watch the etcd voters")
         if settings.warning:
             emit("VOTERS_ON_LOOPBACK", f"For trying it out only: {settings.warning}.")
@@ -68,6 +79,15 @@ class EtcdArbiter:
     async def close(self) -> None:
         await self._tasks.close()
         await self.client.close()
+
+    def _on_new_voters(self, voters: Sequence[str]) -> None:
+        self._tasks.start(self._keep_voters(voters), "store the voters")
+
+    async def _keep_voters(self, voters: Sequence[str]) -> None:
+        # After a failure, the next start learns them from etcd again.
+        async with self._storing:
+            with suppress(OSError):
+                await file_work.run(self._store_voters, voters)
 
     def add(self, _config: Config, worker: WorkerProcess, _lifecycle: Lifecycle) -> None:
         worker.serve_register = self.serve

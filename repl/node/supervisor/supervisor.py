@@ -31,9 +31,10 @@ from repl.config.settings import Config
 from repl.control.event_ring import EVENTS_MAX, EventRing
 from repl.control.events import EventStreams
 from repl.control.server import ControlServer
+from repl.etcd import moved_votes
 from repl.node.ipc import Message
 from repl.node.logs import log_event, logger
-from repl.node.supervisor import commands
+from repl.node.supervisor import commands, file_work
 from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.catalogue import reporting
@@ -177,6 +178,7 @@ class Supervisor:
         if self._member is not None:
             await self._member.load()
         await self._volumes.free_names()
+        voters = await file_work.run(moved_votes.load, node.state_dir, self._config.failover)
         await self.reloader.remember_files()
         self._stack.push_async_callback(self._certificates.close)
         await self._certificates.start()
@@ -189,7 +191,7 @@ class Supervisor:
         self.reloader.subscribe(status_group.prepare)
         await control_server.start()
         await self._stack.enter_async_context(self._servers)
-        self._open_arbiter()
+        self._open_arbiter(voters)
         proxy_lost, on_client = partial(self._emit, "TLS_PROXY_ENDED"), self._certificates.on_client
         self._nbd_listener = NbdListener(self._config, self.workers, proxy_lost, on_client)
         self.reloader.follow(self._nbd_listener.reconfigure)
@@ -230,11 +232,12 @@ class Supervisor:
             services = volume.lifecycle.services
             yield Holding(volume.worker.last_volume(), services.has_started, services.is_overdue)
 
-    def _open_arbiter(self) -> None:
+    def _open_arbiter(self, voters: Sequence[str]) -> None:
         config = self._config
         arbiter: EtcdArbiter | PacemakerLink
         if config.failover.engine == "etcd":
-            arbiter = EtcdArbiter(config.failover, config.node.name, self._emit)
+            node = config.node
+            arbiter = EtcdArbiter(config.failover, node.name, self._emit, node.state_dir, voters)
             self.reloader.subscribe(arbiter.prepare)
         elif config.failover.engine == "pacemaker":
             arbiter = PacemakerLink(config.node.name, self._emit, self._volumes.emit)

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from repl import __version__
-from tests.e2e.cluster.test_cluster_renewal import NAMES, Trial
+from tests.e2e.cluster.trial import NAMES, Trial
 from tests.e2e.judging import assert_no_error_reached
 from tests.support.cluster import install_programs
 from tests.support.daemon import wait_for

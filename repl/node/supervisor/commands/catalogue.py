@@ -18,6 +18,8 @@ from repl.catalogue.entries import Creation, Deletion, NodeState, VolumeEntry
 from repl.catalogue.reports import View
 from repl.config import kinds
 from repl.config.constants import NAME_PATTERN
+from repl.etcd.voters import leaving_notes
+from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.catalogue.copy import random_id
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.commands import ordering
@@ -290,4 +292,7 @@ async def set_node(call: Call, command: commands.NodeOrder) -> JsonObject:
             member, lambda view: orders.set_state(view, node, state)
         )
     _view, lags = await ordering.wait(member, command.wait_s, lambda v: effects.of_node(v, node))
-    return ordering.progress(lags, is_changed)
+    arbiter = call.volumes.arbiter
+    assert isinstance(arbiter, EtcdArbiter)
+    notes = [] if state is NodeState.ACTIVE else leaving_notes(arbiter.voters(), node)
+    return ordering.progress(lags, is_changed) | {"notes": notes}
