@@ -27,6 +27,23 @@ groups:
           summary: "{{ $labels.volume }} on {{ $labels.instance }} needs an operator now"
           next: "replctl status {{ $labels.volume }}"
 
+      # These two fire for every finding that has no alert of its own.
+      - alert: ReplVolumeDegraded
+        expr: repl_volume_finding{level="degraded",cause!~"stopped|peer-away|peer-behind|local-replica|services|no-failover|space-low|damaged|replicas-differ|snapshots|backup"}
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.volume }} on {{ $labels.instance }} is degraded: {{ $labels.cause }}"
+          next: "replctl status {{ $labels.volume }}"
+
+      - alert: ReplNodeDegraded
+        expr: repl_node_finding{level!="ok",code!~"(CERTIFICATE|CONFIG|WATCHDOG)_.*"}
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "repld on {{ $labels.instance }} reports {{ $labels.code }}"
+          next: "replctl status"
+
       - alert: ReplNoPrimary
         expr: max by (job, cluster, volume) (repl_volume_serving) == 0 unless on (job, cluster, volume) repl_standby_failed
         for: 5m
@@ -98,7 +115,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot use the etcd voter {{ $labels.endpoint }}"
-          next: "on the voter's machine: systemctl status repl-voter"
+          next: "on the voter's machine: systemctl status repl-voter. If it is lost, on a node without a vote: replctl cluster vote --from MACHINE"
 
   - name: repl-upkeep
     rules:

@@ -36,7 +36,7 @@ class ClusterList(
     Command,
     verb="list",
     route="GET /v1/cluster",
-    result="node stale nodes volumes deleted",
+    result="node stale nodes volumes deleted voters",
     runs_in=_SUPERVISOR,
 ):
     """Describe all nodes and volumes. The result is a [ClusterStatus](#clusterstatus)."""

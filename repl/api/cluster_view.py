@@ -7,23 +7,41 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+from repl.api import health
+from repl.api.explanations import ANY_VOLUME, for_any_volume
+from repl.api.finding import Finding, Level
 from repl.api.remarks import ago, listed
-from repl.api.schema import UNKNOWN, ClusterStatus, ListedKept, ListedNode, ListedVolume
+from repl.api.schema import (
+    UNKNOWN,
+    ClusterStatus,
+    ListedKept,
+    ListedNode,
+    ListedVolume,
+    VoterStatus,
+)
+from repl.api.status import voter_name
 from repl.vocabulary import units
 
-NODE_HEADS: Final = ("NODE", "STATE", "ADDRESS", "ZONE", "ROOM", "REPLICAS", "PRIMARIES")
+NODE_HEADS: Final = (
+    "NODE",
+    "STATE",
+    "ADDRESS",
+    "ZONE",
+    "ROOM",
+    "REPLICAS",
+    "PRIMARIES",
+    "VOTE",
+    "VERSION",
+)
 VOLUME_HEADS: Final = ("VOLUME", "HEALTH", "SIZE", "PRIMARY", "REPLICAS", "STATE")
 KEPT_HEADS: Final = ("VOLUME", "ID", "NODE", "CAUSE", "DATA", "USED", "SNAPSHOTS", "SINCE", "LEFT")
 _NAMES_MAX: Final = 4
 _EXPLANATIONS_MAX: Final = 10
 
 
-def level(cluster: ClusterStatus) -> str:
-    """Return `ok`, `degraded` or `critical`."""
-    levels = {each["level"] for each in cluster["volumes"]}
-    if "critical" in levels and not cluster["stale"]:
-        return "critical"
-    return "degraded" if levels - {"ok"} or cluster["stale"] or _down(cluster) else "ok"
+def level(cluster: ClusterStatus) -> Level:
+    """Return the level of the worst finding."""
+    return next((each.level for each in health.of_cluster(cluster)), Level.OK)
 
 
 def _down(cluster: ClusterStatus) -> list[str]:
@@ -32,7 +50,7 @@ def _down(cluster: ClusterStatus) -> list[str]:
 
 def headline(cluster: ClusterStatus) -> str:
     """Return the verdict in one line."""
-    return f"{level(cluster).upper()}  {sentence(cluster)}"
+    return f"{level(cluster).name}  {sentence(cluster)}"
 
 
 def sentence(cluster: ClusterStatus) -> str:
@@ -47,6 +65,10 @@ def sentence(cluster: ClusterStatus) -> str:
     volumes = f"{_counted(total, 'volume')} healthy." if total else "There is no volume yet."
     if needy:
         volumes = f"{needy} of {total} volumes {'needs' if needy == 1 else 'need'} attention."
+    findings = health.of_cluster(cluster)
+    for cause, words in (("voter-down", "A voter is down"), ("node", "A node needs attention")):
+        if names := [each.subject for each in findings if each.cause == cause]:
+            nodes += f" {words}: {listed(names, _NAMES_MAX)}."
     return f"{nodes} {volumes}"
 
 
@@ -72,7 +94,25 @@ def node_row(cluster: ClusterStatus, node: ListedNode) -> tuple[str, ...]:
         units.format_size(node["room_bytes"]) if node["up"] and is_current else "-",
         str(node["replicas"]),
         str(node["primaries"]) if is_current else "-",
+        next((_vote(v) for v in cluster.get("voters", ()) if v["name"] == node["name"]), "-"),
+        node["version"] or "-",
     )
+
+
+def witnesses(cluster: ClusterStatus) -> list[VoterStatus]:
+    """Return the voters that run on no node."""
+    nodes = {each["name"] for each in cluster["nodes"]}
+    return [each for each in cluster.get("voters", ()) if each["name"] not in nodes]
+
+
+def witness_row(voter: VoterStatus) -> tuple[str, ...]:
+    """Return the cells under `NODE_HEADS`."""
+    state, address = "up" if voter["usable"] else "down", voter["endpoint"].partition("//")[2]
+    return voter_name(voter), f"{state}, witness", address, "-", "-", "-", "-", _vote(voter), "-"
+
+
+def _vote(voter: VoterStatus) -> str:
+    return "yes" if voter["usable"] else "down"
 
 
 def volume_row(cluster: ClusterStatus, volume: ListedVolume) -> tuple[str, ...]:
@@ -111,13 +151,20 @@ def kept_row(kept: ListedKept) -> tuple[str, ...]:
 
 
 def explanations(cluster: ClusterStatus) -> list[tuple[str, str, str]]:
-    """Return (volumes, why, next). One cause is told once for all its volumes."""
-    names: dict[tuple[str, str], list[str]] = {}
-    for volume in cluster["volumes"]:
-        if volume["why"] and not cluster["stale"]:
-            names.setdefault((volume["why"], volume["next"]), []).append(volume["name"])
-    told = [(listed(each, _NAMES_MAX), why, advice) for (why, advice), each in names.items()]
-    return told[:_EXPLANATIONS_MAX]
+    """Return (subjects, why, next), the worst first. One cause is told once for all its volumes."""
+    alike: dict[tuple[str, str, str], list[Finding]] = {}
+    for each in health.of_cluster(cluster):
+        if each.sentence and each.subject:
+            is_volume = each.cause == "volume"
+            step = for_any_volume(each.next_step, each.subject) if is_volume else each.next_step
+            alike.setdefault((each.cause, each.sentence, step), []).append(each)
+    told = []
+    for (_cause, why, step), found in list(alike.items())[:_EXPLANATIONS_MAX]:
+        names, own_step = listed([each.subject for each in found], _NAMES_MAX), found[0].next_step
+        if len(found) > 1 and step != own_step:
+            names, own_step = f"{names} ({ANY_VOLUME} is each of them)", step
+        told.append((names, why, own_step))
+    return told
 
 
 def settings_lines(settings: Mapping[str, Any], prefix: str = "") -> Iterator[str]:

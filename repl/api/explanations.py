@@ -10,21 +10,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
-from repl.api import health, progress, remarks
-from repl.api.health import Finding, Level
+from repl.api import health, remarks
+from repl.api.finding import Finding, Level
 from repl.api.remarks import Statement
-from repl.api.schema import NodeStatus, ProblemStatus, VolumeStatus
-from repl.api.status import (
-    failover_blockers,
-    is_connected,
-    is_in_sync,
-    is_peer_in_sync,
-    is_stopped,
-    node_problems,
-    problem_code,
-    unfinished_verify,
-    worker_transition,
-)
+from repl.api.schema import NodeStatus, VolumeStatus
+from repl.api.status import is_stopped, worker_transition
 from repl.api.summaries import Line
 
 #: Stands for the volume's name in a line about several volumes, as in the usage of `replctl`.
@@ -48,154 +38,50 @@ class Explanations(NamedTuple):
 
 def of_volumes(volumes: Sequence[VolumeStatus], now_s: float | None = None) -> Explanations:
     """Explain the volumes. `now_s` is the time from which "5 s ago" is counted."""
-    told = {volume["name"]: _told(volume, now_s) for volume in volumes}
+    told, notes = {}, {}
+    for volume in volumes:
+        findings = health.of_volume(volume)
+        told[volume["name"]] = _told(volume, health.judge_volume(volume, findings), now_s)
+        notes[volume["name"]] = _statements(each for each in findings if each.level is Level.OK)
     shared = {group[0]: _take_shared(group, told) for group in _groups(told)}
-    own = {
-        volume["name"]: _laid_out([*told[volume["name"]], *_notes(volume)]) for volume in volumes
-    }
-    return Explanations(shared, own)
+    return Explanations(shared, {name: _laid_out([*told[name], *notes[name]]) for name in told})
 
 
 def of_node(node: NodeStatus) -> list[Line]:
     """Return what is wrong with the node apart from its volumes, and what to run."""
-    return _laid_out(Statement(*line) for line in _node_lines(node))
+    return _laid_out(_statements(health.of_node(node)))
 
 
-def _node_lines(node: NodeStatus) -> Iterator[Line]:
-    for listener in node["listeners"]:
-        if listener["waiting"]:
-            yield "Why", f"{listener['why']}."
-            yield "Next", listener["next"]
-    for problem in node_problems(node):
-        yield from _advice("Why", problem)
-    config = node.get("config")
-    if config and (failure := config["failure"]):
-        yield "What", f"The last reload changed nothing. {failure['what']}  [{failure['code']}]"
-        yield from (("Why", line) for line in failure["why"].splitlines())
-        yield "Next", failure["next"]
-    for change in config["pending"] if config else ():
-        yield "Note", f"The new value of {change['key']} is not in effect yet."
-        yield "Next", change["next"]
-    if (hook := node.get("hook")) and hook["last_failure"]:
-        yield "Note", f"{hook['last_failure']}  [HOOK_FAILED]"
-
-
-def _advice(label: str, problem: ProblemStatus) -> Iterator[Line]:
-    yield label, f"{problem['why']}  [{problem['code']}]"
-    yield "Next", problem["next"]
+def _statements(findings: Iterable[Finding]) -> Iterator[Statement]:
+    for each in findings:
+        code = f"  [{each.code}]" if each.code else ""
+        if each.what:
+            yield Statement("What", each.what + code)
+            yield from (Statement("Why", line) for line in each.why.splitlines())
+        else:
+            yield Statement("Note" if each.level is Level.OK else "Why", each.sentence + code)
+        yield Statement("Next", each.next_step)
 
 
 # One volume.
 
 
-def _told(volume: VolumeStatus, now_s: float | None) -> list[Statement]:
-    """Return what is wrong with a volume, why, since when, and what to run."""
-    finding, problem = health.judge_volume(volume), volume["problem"]
-    why, next_step = _why_and_next(volume, finding)
+def _told(volume: VolumeStatus, finding: Finding, now_s: float | None) -> list[Statement]:
+    """Return why a volume has its verdict, since when, and what to run."""
+    is_explained = finding.why or finding.what or finding.level is Level.OK
+    why = finding.why if is_explained else finding.sentence
     found = [Statement("Why", f"{each.rstrip('.')}.") for each in _BREAK.split(why) if each]
-    if problem is not None and not worker_transition(volume):
-        found.insert(0, Statement("What", f"{problem['what']}  [{problem['code']}]"))
+    if finding.what:
+        found.insert(0, Statement("What", f"{finding.what}  [{finding.code}]"))
     if not (is_stopped(volume) or worker_transition(volume)):
         label = "Why" if why else "Note"
         found += [each._replace(label=label) for each in remarks.remarks(volume, finding, now_s)]
         found += remarks.permits(volume, now_s)
     # A step such as "if it runs, ..." means the same only after the same steps.
-    steps = list(filter(None, _BREAK.split(next_step)))
+    steps = list(filter(None, _BREAK.split(finding.next_step)))
     return found + [
         Statement("Next", step, "; ".join(steps[:count])) for count, step in enumerate(steps, 1)
     ]
-
-
-def _why_and_next(volume: VolumeStatus, finding: Finding) -> tuple[str, str]:
-    name, problem = volume["name"], volume["problem"]
-    wait = f"wait, and if it lasts:  replctl events {name}"
-    # The `problem` of an absent worker is the error that a command would get. Its advice would
-    # lead back to the status.
-    if worker_transition(volume):
-        return problem["what"].removeprefix(f"{name}: ") if problem else finding.sentence, wait
-    if problem is not None:
-        is_absent = problem_code(volume) in ("WORKER_SILENT", "SHUTTING_DOWN")
-        leads_back = is_absent and problem["next"] in ("", f"replctl status {name}")
-        return problem["why"], wait if leads_back else problem["next"] or volume["next"]
-    if finding.cause == "services" and (trouble := health.services_trouble(volume)):
-        return f"{trouble[0]}. {volume['why']}".strip(), trouble[1]
-    if finding.cause in ("snapshots", "rollback") and (trouble := health.snapshots_trouble(volume)):
-        return trouble
-    if finding.cause == "backup" and (lacking := health.backup_problem(volume)):
-        return lacking["why"], lacking["next"]
-    if finding.cause == "standby" and (trouble := health.standby_trouble(volume)):
-        return trouble
-    if (growth := volume.get("growth")) and growth["problem"]:
-        return growth["problem"]["why"], growth["problem"]["next"]
-    if finding.cause in ("data-lost", "damaged"):
-        steps = filter(None, (volume["next"], *_against_damage(volume)))
-        return "; ".join(filter(None, (finding.sentence, volume["why"]))), "; ".join(steps)
-    if finding.level is Level.OK:
-        return volume["why"], volume["next"]
-    why = volume["why"] or finding.sentence
-    if verdict := health.OF_FAILOVER.get(finding.cause):
-        blocker = finding.sentence.removeprefix(verdict).removeprefix(": ")
-        why = "; ".join(filter(None, (verdict, blocker, volume["why"])))
-    return why, volume["next"] or _default_next_step(volume)
-
-
-def _against_damage(volume: VolumeStatus) -> Iterator[str]:
-    name, run = volume["name"], unfinished_verify(volume)
-    if health.describe_damage(volume):
-        if run and run["state"] == "running" and run["heals"]:
-            yield "wait for the heal to end"
-        else:
-            when = "" if is_in_sync(volume) else "once the replicas are in sync, "
-            yield f"{when}heal it from the good replica:  replctl verify {name} --heal"
-    if health.describe_loss(volume):
-        yield f"see the lost ranges:  replctl verify {name} --show"
-        yield f"write them again from a snapshot or a backup, then:  replctl verify {name}"
-
-
-def _default_next_step(volume: VolumeStatus) -> str:
-    """Return the next step for a volume for which the daemon gives none."""
-    name = volume["name"]
-    if volume["role"] == "secondary" and not all(map(is_connected, volume["peers"])):
-        # For a disconnected secondary, show what its promotion would need.
-        return volume["promotable"]["next"]
-    if is_in_sync(volume) and health.describe_differences(volume):
-        if (run := unfinished_verify(volume)) and run["state"] == "running":
-            return (
-                f"wait for the {run['kind']} to end; see the ranges:  replctl verify {name} --show"
-            )
-        return (
-            f"see the ranges:  replctl verify {name} --show; "
-            "then overwrite them from the node that is right:  "
-            f"replctl verify {name} --repair --from NODE"
-        )
-    if (space := volume.get("space")) and space["low"]:
-        return f"free some space under the backing of {name} on this node"
-    if is_in_sync(volume) and (blockers := failover_blockers(volume)):
-        return blockers[0]["next"]
-    if (forwarding := volume.get("forwarding")) and forwarding["refusal"]:
-        return forwarding["refusal"]["next"]
-    return ""
-
-
-def _notes(volume: VolumeStatus) -> Iterator[Statement]:
-    """Yield what deserves a look, although it does not change the verdict."""
-    for peer in volume["peers"]:
-        # Unless the peer is in sync, the daemon has put the problem into the volume's `why`.
-        if is_peer_in_sync(peer) and (problem := peer.get("link_problem")):
-            yield from (Statement(*line) for line in _advice("Note", problem))
-    if "repaired_sectors" in volume and (count := volume["repaired_sectors"]["total"]):
-        sectors = "1 unreadable sector was" if count == 1 else f"{count} unreadable sectors were"
-        yield Statement("Note", f"{sectors} rewritten from the peer. Check this node's disk.")
-    if (run := unfinished_verify(volume)) and (run["kind"], run["state"]) == ("verify", "stopped"):
-        resume = progress.resume_command(volume["name"], run)
-        yield Statement("Note", f"To continue the {progress.run_name(run)}:  {resume}")
-    for node, damage in found["damage"].items() if (found := volume.get("verify")) else ():
-        if damage["is_repeated"]:
-            text = f"Replace the disk of {node}: it has damaged data {damage['episodes']} times."
-            yield Statement("Note", f"{text}  [DAMAGE_REPEATED]")
-    if (digests := volume.get("digests")) and digests["error"]:
-        text = f"New digests cannot be stored: {digests['error']}."
-        yield Statement("Note", f"{text}  [DIGESTS_NOT_STORED]")
 
 
 # Several volumes. Their texts are compared only with each other, so they are told together only

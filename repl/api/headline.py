@@ -1,8 +1,6 @@
 """The verdict of a whole node: its level, what happened, and what follows from that.
 
-The node has the level of its worst volume. It is also DEGRADED by a listener that waits for its
-address, a certificate that expires or is unusable, an etcd that is nearly full, or files that a
-reload found invalid.
+The node has the level of its worst finding, be that of a volume or its own.
 """
 
 from __future__ import annotations
@@ -11,10 +9,10 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from repl.api import health
-from repl.api.health import Finding, Level, judge_volume
+from repl.api.finding import Finding, Level
 from repl.api.remarks import ago, listed
 from repl.api.schema import NodeStatus, VolumeStatus
-from repl.api.status import failover_blockers, is_connected, is_forwarding, node_problems
+from repl.api.status import failover_blockers, is_connected, is_forwarding
 
 #: The headline names no more volumes than this.
 _NAMES_MAX = 3
@@ -38,12 +36,9 @@ class _Event(NamedTuple):
 
 def judge_node(node: NodeStatus, now_s: float | None = None) -> Finding:
     """Return the verdict of the node. `now_s` is the time from which "5 s ago" is counted."""
-    for problem in node_problems(node):
-        if problem["code"] == "WATCHDOG_STARVED":
-            return Finding(Level.CRITICAL, "node", f"{problem['why']}.")
-    total, unhealthy = len(node["volumes"]), _unhealthy(node)
-    if not unhealthy and (concerns := _concerns(node)):
-        return Finding(Level.DEGRADED, "node", f"{concerns[0]}.")
+    total, unhealthy, concerns = len(node["volumes"]), _unhealthy(node), _concerns(node)
+    if concerns and (not unhealthy or concerns[0].level is Level.CRITICAL):
+        return Finding(concerns[0].level, "node", f"{concerns[0].sentence.rstrip('.')}.")
     if not unhealthy:
         return Finding(Level.OK, "none", _all_healthy(node))
     worst = unhealthy[0][1]
@@ -73,15 +68,13 @@ def check_line(node: NodeStatus) -> tuple[Level, str]:
     for volume, finding in _unhealthy(node):
         names.setdefault(finding.sentence, []).append(volume["name"])
     sentences = [f"{', '.join(each)}: {sentence}" for sentence, each in names.items()]
-    sentences += _concerns(node)
+    sentences += [each.sentence.rstrip(".") for each in _concerns(node)]
     return level, f"{level.name} {'; '.join(sentences) or _all_healthy(node)}"
 
 
 def _unhealthy(node: NodeStatus) -> list[tuple[VolumeStatus, Finding]]:
     """Return the volumes that are not healthy with their findings, the worst first."""
-    found = [(volume, judge_volume(volume)) for volume in node["volumes"]]
-    found.sort(key=lambda pair: -pair[1].level.value)
-    return [pair for pair in found if pair[1].level is not Level.OK]
+    return [pair for pair in health.worst_first(node["volumes"]) if pair[1].level is not Level.OK]
 
 
 def _is_alike(finding: Finding, other: Finding) -> bool:
@@ -172,15 +165,9 @@ def _more(count: int) -> str:
     return f" ({count} more {'needs' if count == 1 else 'need'} attention)" if count else ""
 
 
-def _concerns(node: NodeStatus) -> list[str]:
+def _concerns(node: NodeStatus) -> list[Finding]:
     """Return what degrades the node apart from its volumes."""
-    found = [listener["why"] for listener in node["listeners"] if listener["waiting"]]
-    found += [problem["why"].rstrip(".") for problem in node_problems(node)]
-    # Another refusal leaves files with which the daemon would start.
-    failure = node["config"]["failure"] if "config" in node else None
-    if failure is not None and failure["code"] in ("CONFIG_INVALID", "CONFIG_UNREADABLE"):
-        found.append("the last reload found the configuration unusable")
-    return found
+    return [each for each in health.of_node(node) if each.level is not Level.OK]
 
 
 def _all_healthy(node: NodeStatus) -> str:

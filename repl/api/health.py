@@ -1,24 +1,21 @@
-"""The health verdict of a volume: OK, DEGRADED or CRITICAL, with the reason.
+"""The rules that say what is wrong with a volume, a node or the cluster, as findings.
 
-CRITICAL needs an operator now: a volume that cannot be opened, a split-brain, a primary that is
-frozen, unfit or does not serve, a takeover that is due and blocked, services that have failed on
-the primary, clients that wait for a volume without a primary, or data that is damaged on every
-replica. DEGRADED is lost redundancy, a stopped volume, an unfit node, a silent worker, a slow peer,
-any other waiting client, services that are held or would not start, an automatic failover that
-would not work, a peer that takes no forwarded requests, a damaged replica, replicas that differ, a
-grow that this node cannot follow, or a scheduled backup that has failed, is overdue or is damaged.
+Each feature has one rule. CRITICAL needs an operator now. DEGRADED means that redundancy or a
+safeguard is lost or at risk, or that something waits.
 
-The verdict depends only on the status. The daemon publishes it as `health`. `replctl` computes it
-with the same functions, so that it also works with a daemon that lacks the field.
+The findings depend only on the status. The daemon publishes them as `findings`, and the worst as
+`health`. `replctl` computes them with the same rules, so that it also works with an older daemon.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass
-from enum import Enum
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Final
 
-from repl.api.schema import HealthStatus, PeerStatus, ProblemStatus, VolumeStatus
+from repl.api import progress
+from repl.api.finding import Finding, Level, ranked
+from repl.api.schema import ClusterStatus, NodeStatus, PeerStatus, ProblemStatus, VolumeStatus
 from repl.api.status import (
     failover_blockers,
     is_connected,
@@ -27,6 +24,9 @@ from repl.api.status import (
     is_split_brain,
     is_stopped,
     is_worker_silent,
+    problem_code,
+    unfinished_verify,
+    voter_name,
     worker_transition,
 )
 from repl.vocabulary import units
@@ -40,126 +40,333 @@ OF_FAILOVER = {
 }
 #: The ailments under which a primary serves no client, or no new one.
 _STOPS_SERVICE = frozenset({"DISK_STUCK", "DISK_ERRORS", "DISK_FULL", "SUPERVISOR_SILENT"})
+#: After another refused reload, the daemon would still start with its files.
+_UNUSABLE_FILES = ("CONFIG_INVALID", "CONFIG_UNREADABLE")
+_NOTE, _DEGRADED, _CRITICAL = Level.OK, Level.DEGRADED, Level.CRITICAL
+
+Findings = Iterator[Finding]
 
 
-class Level(Enum):
-    """A level of health. The value is the exit status of `status --check`."""
-
-    OK = 0
-    DEGRADED = 10
-    CRITICAL = 11
-
-
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """A level, the name of the rule that gives it, and the reason in words."""
-
-    level: Level
-    cause: str
-    sentence: str
-
-    def to_json(self) -> HealthStatus:
-        """Return the `health` object of the status."""
-        return {"level": self.level.name.lower(), "cause": self.cause, "sentence": self.sentence}
-
-
-def judge_volume(volume: VolumeStatus) -> Finding:
-    """Return the worst finding about one volume."""
+def of_volume(volume: VolumeStatus) -> list[Finding]:
+    """Return the findings about a volume, the worst first."""
     if is_stopped(volume):
-        return Finding(Level.DEGRADED, "stopped", "stopped on this node")
-    for level, rules in ((Level.CRITICAL, _critical), (Level.DEGRADED, _degraded)):
-        for cause, sentence in rules(volume):
-            return Finding(level, cause, sentence)
-    return Finding(Level.OK, "none", "in sync" if volume["peers"] else "healthy; it has no peer")
+        return [_told(volume, _DEGRADED, "stopped", "stopped on this node")]
+    return ranked(finding for rule in _RULES for finding in rule(volume))
 
 
-def _critical(volume: VolumeStatus) -> Iterator[tuple[str, str]]:
-    """Yield each cause for which the volume is critical, with its sentence, the worst first."""
-    disk, is_primary = volume["disk_state"], volume["role"] == "primary"
+def judge_volume(volume: VolumeStatus, findings: Sequence[Finding] | None = None) -> Finding:
+    """Return the verdict on a volume. `findings` is the result of `of_volume`, if it is at hand."""
+    found = of_volume(volume) if findings is None else findings
+    if found and found[0].level is not Level.OK:
+        return found[0]
+    sentence = "in sync" if volume["peers"] else "healthy; it has no peer"
+    return Finding(Level.OK, "none", sentence, volume["next"], volume["why"])
+
+
+def worst_first(volumes: Sequence[VolumeStatus]) -> list[tuple[VolumeStatus, Finding]]:
+    """Return the volumes with their verdicts, ranked."""
+    verdicts = [judge_volume(volume) for volume in volumes]
+    volume_of = {id(verdict): volume for verdict, volume in zip(verdicts, volumes, strict=True)}
+    return [(volume_of[id(verdict)], verdict) for verdict in ranked(verdicts)]
+
+
+def _told(volume: VolumeStatus, level: Level, cause: str, sentence: str) -> Finding:
+    """Return a finding that the worker explains, or else the error for which it cannot."""
+    name, problem = volume["name"], volume["problem"]
+    wait = f"wait, and if it lasts:  replctl events {name}"
+    # The `problem` of an absent worker is the error that a command would get. Its advice would
+    # lead back to the status.
+    if worker_transition(volume):
+        why = problem["what"].removeprefix(f"{name}: ") if problem else ""
+        return Finding(level, cause, sentence, wait, why)
+    if problem is not None:
+        is_absent = problem_code(volume) in ("WORKER_SILENT", "SHUTTING_DOWN")
+        leads_back = is_absent and problem["next"] in ("", f"replctl status {name}")
+        step = wait if leads_back else problem["next"] or volume["next"]
+        return Finding(
+            level, cause, sentence, step, problem["why"], problem["code"], problem["what"]
+        )
+    step = volume["next"]
+    if volume["role"] == "secondary" and not all(map(is_connected, volume["peers"])):
+        step = step or volume["promotable"]["next"]
+    return Finding(level, cause, sentence, step, volume["why"])
+
+
+def _of_problem(level: Level, cause: str, problem: ProblemStatus) -> Finding:
+    return Finding(level, cause, problem["why"], problem["next"], code=problem["code"])
+
+
+def _worker(volume: VolumeStatus) -> Findings:
     if (problem := volume["problem"]) and problem["code"] != "WORKER_SILENT":
-        yield "not-open", f"not usable: {problem['what'].rstrip('.')}"
-    for peer in filter(is_split_brain, volume["peers"]):
-        what = f"split-brain with {peer['name']}: the replicas have diverged"
-        if peer["connection_state"] != "split-brain":
-            what += f"; {peer['name']} is not connected now"
-        yield "split-brain", what
-    if disk in UNUSABLE and _has_no_usable_peer(volume) and not _awaits_peer(volume):
-        yield "no-replica", f"the local replica is {disk}, and no usable replica is connected"
-    if volume.get("disk_full") and is_primary:
-        yield "disk-full", "no space is left for the local replica; requests wait"
-    ailments = [each for each in _ailments(volume) if _is_on_primary(volume, each)]
-    yield from (("unfit", each["why"]) for each in ailments if each["code"] in _STOPS_SERVICE)
+        yield _told(volume, _CRITICAL, "not-open", f"not usable: {problem['what'].rstrip('.')}")
+    if absent := _absent_worker(volume):
+        yield _told(volume, _DEGRADED, "no-worker", absent)
+
+
+def _service(volume: VolumeStatus) -> Findings:
+    absent = _absent_worker(volume)
     if wait := volume.get("alone"):
         waited = units.describe_duration(wait["for_s"])
         what = f"frozen for {waited}: {wait['peer']} did not respond"
-        yield "no-permit", f"{what}, and there is no permit to continue degraded"
-    rollback = volume["snapshots"]["rollback"] if "snapshots" in volume else None
-    is_standby = bool(volume.get("standby"))
-    if rollback is not None and is_primary and (rollback["problem"] or not is_standby):
-        stuck, work = rollback["problem"], "restored" if rollback["restoring"] else "rolled back"
-        yield "rollback", stuck["why"] if stuck else f"being {work}; clients wait"
-    if is_primary and not volume["serving"] and (_absent_worker(volume) or not is_standby):
-        yield "not-serving", f"primary, but {_absent_worker(volume) or 'it does not serve'}"
-    if (failover := volume.get("failover")) and failover["stranded"]:
-        reasons = [b["why"] for b in failover["blockers"] if b["code"] != "PEER_NOT_IN_SYNC"]
-        yield "stranded", ": ".join([OF_FAILOVER["stranded"], *reasons[:1]])
-    clients = volume.get("waiting_clients")
-    if clients and (clients["no_primary"] or (clients["device"] and not volume["serving"])):
-        yield "clients-wait", clients["why"]
-    if primary_services(volume) == "failed" and (trouble := services_trouble(volume)):
-        yield "services", trouble[0]
-    if primary_services(volume) == "running":
-        yield from (("unfit", a["why"]) for a in ailments if a["code"] == "SERVICE_UNAVAILABLE")
-    if loss := describe_loss(volume):
-        yield "data-lost", loss
-
-
-def _degraded(volume: VolumeStatus) -> Iterator[tuple[str, str]]:
-    """Yield each cause for which the volume is degraded, with its sentence, the worst first."""
-    disk, peers = volume["disk_state"], volume["peers"]
-    if reason := _absent_worker(volume):
-        yield "no-worker", reason
-    if awaited := _awaits_peer(volume):
-        yield "new", f"new, and not created on {awaited} yet"
-    if volume.get("disk_full"):
-        yield "disk-full", "no space is left for the local replica"
-    for ailment in _ailments(volume):
-        if ailment["code"] in _STOPS_SERVICE or ailment["code"] == "DISK_SLOW":
-            yield "unfit", ailment["why"]
-    if (growth := volume.get("growth")) and growth["problem"]:
-        yield "growth", growth["problem"]["why"]
-    for peer in peers:
-        if not is_peer_in_sync(peer):
-            yield "peer-behind" if is_connected(peer) else "peer-away", _describe_peer(peer)
-        if slow := describe_slow(peer):
-            yield "peer-slow", slow
-    if peers and not is_in_sync(volume):
-        yield "local-replica", f"the local replica is {disk}"
-    if not peers and disk in UNUSABLE:
-        yield "local-replica", f"its only replica is {disk}"
+        what += ", and there is no permit to continue degraded"
+        yield _told(volume, _CRITICAL, "no-permit", what)
+    is_due = volume["role"] == "primary" and (absent or not volume.get("standby"))
+    if is_due and not volume["serving"]:
+        what = f"primary, but {absent or 'it does not serve'}"
+        yield _told(volume, _CRITICAL, "not-serving", what)
     if clients := volume.get("waiting_clients"):
-        yield "clients-wait", clients["why"]
+        is_stuck = clients["no_primary"] or (clients["device"] and not volume["serving"])
+        yield _told(volume, _CRITICAL if is_stuck else _DEGRADED, "clients-wait", clients["why"])
     if volume.get("frozen"):
-        yield "frozen", "frozen: its requests wait"
-    if damage := describe_damage(volume):
-        yield "damaged", damage
-    if differences := describe_differences(volume):
-        yield "replicas-differ", differences
+        yield _told(volume, _DEGRADED, "frozen", "frozen: its requests wait")
+    if (forwarding := volume.get("forwarding")) and (refusal := forwarding["refusal"]):
+        what = f"no forwarding: {refusal['why']}"
+        yield replace(_of_problem(_DEGRADED, "no-forwarding", refusal), sentence=what)
+
+
+def _replicas(volume: VolumeStatus) -> Findings:
+    disk, peers, awaited = volume["disk_state"], volume["peers"], _awaits_peer(volume)
+    if awaited:
+        yield _told(volume, _DEGRADED, "new", f"new, and not created on {awaited} yet")
+    elif disk in UNUSABLE and _has_no_usable_peer(volume):
+        what = f"the local replica is {disk}, and no usable replica is connected"
+        yield _told(volume, _CRITICAL, "no-replica", what)
+    if peers and disk != "up-to-date":
+        yield _told(volume, _DEGRADED, "local-replica", f"the local replica is {disk}")
+    if not peers and disk in UNUSABLE:
+        yield _told(volume, _DEGRADED, "local-replica", f"its only replica is {disk}")
+
+
+def _peers(volume: VolumeStatus) -> Findings:
+    for peer in volume["peers"]:
+        if is_split_brain(peer):
+            what = f"split-brain with {peer['name']}: the replicas have diverged"
+            if peer["connection_state"] != "split-brain":
+                what += f"; {peer['name']} is not connected now"
+            yield _told(volume, _CRITICAL, "split-brain", what)
+        if not is_peer_in_sync(peer):
+            cause = "peer-behind" if is_connected(peer) else "peer-away"
+            yield _told(volume, _DEGRADED, cause, _describe_peer(peer))
+        elif problem := peer.get("link_problem"):  # otherwise it is in the volume's `why`
+            yield _of_problem(_NOTE, "link", problem)
+        if slow := describe_slow(peer):
+            yield _told(volume, _DEGRADED, "peer-slow", slow)
+
+
+def _fitness(volume: VolumeStatus) -> Findings:
+    roles = {peer["name"]: peer["role"] for peer in volume["peers"]}
+    for ailment in volume["fitness"]["ailments"] if "fitness" in volume else ():
+        code, why = ailment["code"], ailment["why"]
+        is_on_primary = roles.get(ailment.get("node", ""), volume["role"]) == "primary"
+        if code in _STOPS_SERVICE or code == "DISK_SLOW":
+            is_critical = is_on_primary and code in _STOPS_SERVICE
+            yield _told(volume, _CRITICAL if is_critical else _DEGRADED, "unfit", why)
+        elif code == "SERVICE_UNAVAILABLE" and is_on_primary:
+            # A primary that is frozen or does not serve has a finding that says more.
+            is_at_work = volume["role"] != "primary" or volume["serving"]
+            if primary_services(volume) == "running" and is_at_work and not volume.get("alone"):
+                yield _told(volume, _CRITICAL, "unfit", why)
+
+
+def _space(volume: VolumeStatus) -> Findings:
+    what = "no space is left for the local replica"
+    if volume.get("disk_full") and volume["role"] == "primary":
+        yield _told(volume, _CRITICAL, "disk-full", f"{what}; requests wait")
+    elif volume.get("disk_full"):
+        yield _told(volume, _DEGRADED, "disk-full", what)
+    if (growth := volume.get("growth")) and growth["problem"]:
+        yield _of_problem(_DEGRADED, "growth", growth["problem"])
     if (space := volume.get("space")) and space["low"]:
         free = units.format_size(space["free_bytes"])
-        yield "space-low", f"little space under its backing: {free} free, and it may need more"
+        what = f"little space under its backing: {free} free, and it may need more"
+        step = f"free some space under the backing of {volume['name']} on this node"
+        yield Finding(_DEGRADED, "space-low", what, step)
+
+
+def _failover(volume: VolumeStatus) -> Findings:
+    def explained(cause: str, reasons: list[str]) -> tuple[str, str]:
+        parts = [OF_FAILOVER[cause], *reasons[:1]]
+        return ": ".join(parts), "; ".join(filter(None, (*parts, volume["why"])))
+
+    blockers = failover_blockers(volume)
+    if (failover := volume.get("failover")) and failover["stranded"]:
+        reasons = [each["why"] for each in blockers if each["code"] != "PEER_NOT_IN_SYNC"]
+        what, why = explained("stranded", reasons)
+        told = _told(volume, _CRITICAL, "stranded", what)
+        yield told if volume["problem"] else replace(told, why=why)
+    if volume["peers"] and blockers:
+        what, why = explained("no-failover", [blockers[0]["why"]])
+        step = volume["next"] or blockers[0]["next"]
+        yield Finding(_DEGRADED, "no-failover", what, step, why, blockers[0]["code"])
+
+
+def _services(volume: VolumeStatus) -> Findings:
     if trouble := services_trouble(volume):
-        yield "services", trouble[0]
-    if peers and (blockers := failover_blockers(volume)):
-        yield "no-failover", f"{OF_FAILOVER['no-failover']}: {blockers[0]['why']}"
-    if (forwarding := volume.get("forwarding")) and forwarding["refusal"]:
-        yield "no-forwarding", f"no forwarding: {forwarding['refusal']['why']}"
-    if trouble := standby_trouble(volume):
-        yield "standby", trouble[0]
-    if trouble := snapshots_trouble(volume):
-        yield "snapshots", trouble[0]
+        level = _CRITICAL if primary_services(volume) == "failed" else _DEGRADED
+        yield Finding(level, "services", *trouble, f"{trouble[0]}. {volume['why']}".strip())
+
+
+def _integrity(volume: VolumeStatus) -> Findings:
+    name, run = volume["name"], unfinished_verify(volume)
+    loss, damage = describe_loss(volume), describe_damage(volume)
+    step = "; ".join(filter(None, (volume["next"], *_against_damage(volume))))
+    for level, cause, what in ((_CRITICAL, "data-lost", loss), (_DEGRADED, "damaged", damage)):
+        if what:
+            yield Finding(level, cause, what, step, "; ".join(filter(None, (what, volume["why"]))))
+    if differences := describe_differences(volume):
+        step = f"see the ranges:  replctl verify {name} --show"
+        if run and run["state"] == "running":
+            step = f"wait for the {run['kind']} to end; {step}"
+        else:
+            step += "; then overwrite them from the node that is right:  "
+            step += f"replctl verify {name} --repair --from NODE"
+        yield Finding(_DEGRADED, "replicas-differ", differences, step)
+    if run and (run["kind"], run["state"]) == ("verify", "stopped"):
+        what = f"To continue the {progress.run_name(run)}:  {progress.resume_command(name, run)}"
+        yield Finding(_NOTE, "verify-stopped", what)
+
+
+def _against_damage(volume: VolumeStatus) -> Iterator[str]:
+    name, run = volume["name"], unfinished_verify(volume)
+    if describe_damage(volume):
+        if run and run["state"] == "running" and run["heals"]:
+            yield "wait for the heal to end"
+        else:
+            when = "" if is_in_sync(volume) else "once the replicas are in sync, "
+            yield f"{when}heal it from the good replica:  replctl verify {name} --heal"
+    if describe_loss(volume):
+        yield f"see the lost ranges:  replctl verify {name} --show"
+        yield f"write them again from a snapshot or a backup, then:  replctl verify {name}"
+
+
+def _disks(volume: VolumeStatus) -> Findings:
+    if "repaired_sectors" in volume and (count := volume["repaired_sectors"]["total"]):
+        sectors = "1 unreadable sector was" if count == 1 else f"{count} unreadable sectors were"
+        what = f"{sectors} rewritten from the peer. Check this node's disk."
+        yield Finding(_NOTE, "bad-sectors", what)
+    for node, damage in found["damage"].items() if (found := volume.get("verify")) else ():
+        if damage["is_repeated"]:
+            what = f"Replace the disk of {node}: it has damaged data {damage['episodes']} times."
+            yield Finding(_NOTE, "damage-repeated", what, code="DAMAGE_REPEATED")
+    if (digests := volume.get("digests")) and digests["error"]:
+        what = f"New digests cannot be stored: {digests['error']}."
+        yield Finding(_NOTE, "digests", what, code="DIGESTS_NOT_STORED")
+
+
+def _snapshots(volume: VolumeStatus) -> Findings:
+    rollback = volume["snapshots"]["rollback"] if "snapshots" in volume else None
+    trouble = snapshots_trouble(volume)
+    if rollback and volume["role"] == "primary":
+        work = "restored" if rollback["restoring"] else "rolled back"
+        if rollback["problem"]:
+            yield _of_problem(_CRITICAL, "rollback", rollback["problem"])
+        elif trouble and not volume.get("standby"):
+            what = f"being {work}; clients wait"
+            yield Finding(_CRITICAL, "rollback", what, trouble[1], trouble[0])
+    if trouble:
+        yield Finding(_DEGRADED, "snapshots", *trouble)
+    if problem := volume.get("snapshot_failure"):
+        yield _of_problem(_DEGRADED, "schedule", problem)
+
+
+def _backups(volume: VolumeStatus) -> Findings:
     if problem := backup_problem(volume):
-        yield "backup", problem["why"]
+        yield _of_problem(_DEGRADED, "backup", problem)
+    if (standby := volume.get("standby")) and (problem := standby.get("problem")):
+        yield _of_problem(_DEGRADED, "standby", problem)
+    elif standby and volume["export"]["primary"] is None:
+        what = "the standby is not updated without a primary"
+        yield Finding(_DEGRADED, "standby", what, f"replctl promote {volume['name']}")
+
+
+_RULES: Final = (
+    _worker,
+    _service,
+    _replicas,
+    _peers,
+    _fitness,
+    _space,
+    _failover,
+    _services,
+    _integrity,
+    _disks,
+    _snapshots,
+    _backups,
+)
+
+
+# A node, and the cluster.
+
+
+def of_node(node: NodeStatus) -> list[Finding]:
+    """Return the findings about a node apart from its volumes, the worst first."""
+    return ranked(_node(node))
+
+
+def _node(node: NodeStatus) -> Findings:
+    for listener in node["listeners"]:
+        if listener["waiting"]:
+            why, step = listener["why"], listener["next"]
+            yield Finding(_DEGRADED, "node", why, step, code="ADDRESS_WAITING")
+    problems = [certificate["problem"] for certificate in node.get("certificates", ())]
+    problems += node.get("missing_volumes", ())
+    problems.append(watchdog["problem"] if (watchdog := node.get("watchdog")) else None)
+    # All voters hold the same data, so one warning stands for all.
+    problems += [voter["warning"] for voter in node.get("voters", ()) if voter.get("warning")][:1]
+    problems += node["cluster"]["problems"] if "cluster" in node else []
+    for problem in filter(None, problems):
+        level = _CRITICAL if problem["code"] == "WATCHDOG_STARVED" else _DEGRADED
+        yield _of_problem(level, "node", problem)
+    config = node.get("config")
+    if config and (failure := config["failure"]):
+        level, sentence = _NOTE, "the last reload was refused"
+        if failure["code"] in _UNUSABLE_FILES:
+            level, sentence = _DEGRADED, "the last reload found the configuration unusable"
+        what = f"The last reload changed nothing. {failure['what']}"
+        step, why, code = failure["next"], failure["why"], failure["code"]
+        yield Finding(level, "node", sentence, step, why, code, what)
+    for change in config["pending"] if config else ():
+        what = f"The new value of {change['key']} is not in effect yet."
+        yield Finding(_NOTE, "node", what, change["next"])
+    if (hook := node.get("hook")) and hook["last_failure"]:
+        yield Finding(_NOTE, "node", hook["last_failure"], code="HOOK_FAILED")
+
+
+def of_cluster(cluster: ClusterStatus) -> list[Finding]:
+    """Return the findings about the cluster's volumes, nodes and voters, the worst first."""
+    if why := cluster["stale"]:  # a volume would look critical only because no node is heard
+        return [Finding(_DEGRADED, "stale", why, "replctl failover status")]
+    return ranked(_cluster(cluster))
+
+
+def _cluster(cluster: ClusterStatus) -> Findings:
+    for volume in cluster["volumes"]:
+        level = Level.__members__.get(volume["level"].upper(), _DEGRADED)
+        if volume["why"] or level is not Level.OK:
+            yield Finding(level, "volume", volume["why"], volume["next"], subject=volume["name"])
+    for node in cluster["nodes"]:
+        name = node["name"]
+        if not node["up"]:
+            step = f"on {name}:  systemctl status repld"
+            if node["state"] != "removed":
+                step += f"   (if it is lost:  replctl node remove {name})"
+            yield Finding(_DEGRADED, "node-down", "it is down", step, subject=name)
+        elif problem := node.get("problem"):
+            step = problem["next"] and f"on {name}:  {problem['next']}"
+            yield replace(_of_problem(_DEGRADED, "node", problem), next_step=step, subject=name)
+    voters = cluster.get("voters", [])
+    spare = {each["name"] for each in cluster["nodes"] if each["up"] and each["state"] == "active"}
+    spare -= {each["name"] for each in voters}
+    for voter in (each for each in voters if not each["usable"]):
+        name = voter_name(voter)
+        step = f"on {name}:  systemctl status repl-voter"
+        if spare:
+            step += f"   (if it is lost, on {min(spare)}:  replctl cluster vote --from {name})"
+        why = f"its voter cannot be used: {voter['why']}"
+        yield Finding(_DEGRADED, "voter-down", why, step, code="VOTER_DOWN", subject=name)
+
+
+# The facts and words that the rules share with the lines of the status.
 
 
 def backup_problem(volume: VolumeStatus) -> ProblemStatus | None:
@@ -167,17 +374,6 @@ def backup_problem(volume: VolumeStatus) -> ProblemStatus | None:
     if not (found := volume.get("backup")):
         return None
     return found["failure"] or found["overdue"] or found.get("damaged")
-
-
-def standby_trouble(volume: VolumeStatus) -> tuple[str, str] | None:
-    """Return why a standby gets no new backups, and what to run."""
-    if not (standby := volume.get("standby")):
-        return None
-    if problem := standby.get("problem"):
-        return problem["why"], problem["next"]
-    if volume["export"]["primary"] is None:
-        return "the standby is not updated without a primary", f"replctl promote {volume['name']}"
-    return None
 
 
 def snapshots_trouble(volume: VolumeStatus) -> tuple[str, str] | None:
@@ -208,15 +404,6 @@ def snapshots_trouble(volume: VolumeStatus) -> tuple[str, str] | None:
             f"delete snapshots, free space in snapshot_dir, or raise snapshot_size:  {listing}",
         )
     return None
-
-
-def _ailments(volume: VolumeStatus) -> list[ProblemStatus]:
-    return volume["fitness"]["ailments"] if "fitness" in volume else []
-
-
-def _is_on_primary(volume: VolumeStatus, ailment: ProblemStatus) -> bool:
-    roles = {peer["name"]: peer["role"] for peer in volume["peers"]}
-    return roles.get(ailment.get("node", ""), volume["role"]) == "primary"
 
 
 def _absent_worker(volume: VolumeStatus) -> str:

@@ -11,7 +11,8 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
-from repl.api.health import Finding, describe_slow
+from repl.api.finding import Finding
+from repl.api.health import describe_slow
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.api.status import is_connected, is_resuming
 from repl.vocabulary import units

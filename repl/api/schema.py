@@ -53,6 +53,16 @@ class HealthStatus(TypedDict):
     sentence: Annotated[str, "The reason for the level."]
 
 
+class FindingStatus(TypedDict):
+    """One thing that is wrong."""
+
+    level: Annotated[Word, "`degraded` or `critical`; `ok` for a note."]
+    cause: Annotated[Word, "One of the [causes](findings.md)."]
+    code: Annotated[str, "The code for `replctl explain`; may be empty."]
+    sentence: Annotated[str, "What is wrong."]
+    next: Annotated[str, "What to run or do next; may be empty."]
+
+
 class GenerationStatus(TypedDict):
     """The replica's current generation."""
 
@@ -718,7 +728,11 @@ class VolumeStatus(TypedDict):
     answered_by: NotRequired[
         Annotated[str, "Only from a node without a replica: the node whose status this is."]
     ]
+    snapshot_failure: NotRequired[
+        Annotated[ProblemStatus | None, "On the primary: why its schedule or a program fails."]
+    ]
     health: NotRequired[Annotated[HealthStatus, "The volume's health."]]
+    findings: NotRequired[Annotated[list[FindingStatus], "All that is wrong, the worst first."]]
 
 
 class NegotiationStatus(TypedDict, total=False):
@@ -847,6 +861,7 @@ class ListedNode(TypedDict):
     keep_deleted_s: NotRequired[Annotated[int | None, "Its `keep_deleted`; null for release 0.3."]]
     replicas: Annotated[int, "The number of its replicas."]
     primaries: Annotated[int, "The number of volumes that it serves."]
+    problem: NotRequired[Annotated[ProblemStatus | None, "Its worst finding apart from volumes."]]
 
 
 class ListedMove(TypedDict):
@@ -904,6 +919,7 @@ class ClusterStatus(TypedDict):
     nodes: Annotated[list[ListedNode], "The nodes, by name."]
     volumes: Annotated[list[ListedVolume], "The volumes, those that need attention first."]
     deleted: NotRequired[Annotated[list[ListedKept], "What the nodes' wastebaskets hold."]]
+    voters: NotRequired[Annotated[list[VoterStatus], "The voters, as `node` sees them."]]
 
 
 class HoldStatus(TypedDict):
@@ -943,6 +959,7 @@ class NodeStatus(TypedDict):
     hook: NotRequired[Annotated[HookStatus | None, "Null without a `[hook]` table."]]
     watchdog: NotRequired[Annotated[WatchdogStatus | None, "Null without a `[watchdog]` table."]]
     health: NotRequired[Annotated[HealthStatus, "The worst health of its volumes and listeners."]]
+    findings: NotRequired[Annotated[list[FindingStatus], "What is wrong apart from the volumes."]]
 
 
 Status = TypeVar("Status")

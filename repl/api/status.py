@@ -8,6 +8,7 @@ from repl.api.schema import (
     ProblemStatus,
     VerifyRunStatus,
     VolumeStatus,
+    VoterStatus,
     conform,
 )
 
@@ -22,15 +23,9 @@ def read_volume(fields: object) -> VolumeStatus:
     return conform(VolumeStatus, fields)
 
 
-def node_problems(node: NodeStatus) -> list[ProblemStatus]:
-    """Return the problems of the node's certificates, watchdog, voters and catalogue."""
-    found = [certificate["problem"] for certificate in node.get("certificates", ())]
-    found += node.get("missing_volumes", ())
-    found.append(watchdog["problem"] if (watchdog := node.get("watchdog")) else None)
-    # All voters hold the same data, so one warning stands for all.
-    found += [voter["warning"] for voter in node.get("voters", ()) if voter.get("warning")][:1]
-    found += node["cluster"]["problems"] if "cluster" in node else []
-    return [problem for problem in found if problem is not None]
+def voter_name(voter: VoterStatus) -> str:
+    """Return a voter's name, or its host while no voter has told the name."""
+    return voter["name"] or voter["endpoint"].partition("//")[2].rpartition(":")[0].strip("[]")
 
 
 # A peer.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from repl.catalogue.entries import NodeState, VolumeEntry
-from repl.catalogue.reports import ReplicaReport, View, primaries_among
+from repl.catalogue.reports import LATE_AFTER_S, ReplicaReport, View, primaries_among
 
 _LEVELS: Final = ("critical", "degraded", "ok")
 
@@ -47,6 +47,7 @@ def _of_wastebaskets(view: View) -> list[dict[str, Any]]:
 def of_node(view: View, node: str, volumes: list[dict[str, Any]]) -> dict[str, Any]:
     """Return one element of `nodes`."""
     entry, report = view.catalogue.nodes[node], view.reports.get(node)
+    problem = report.problem if report and view.is_up(node) else None
     return {
         "name": node,
         "address": entry.address,
@@ -58,6 +59,7 @@ def of_node(view: View, node: str, volumes: list[dict[str, Any]]) -> dict[str, A
         "keep_deleted_s": report.keep_s if report else None,
         "replicas": sum(node in each["nodes"] for each in volumes),
         "primaries": sum(node == each["primary"] for each in volumes),
+        "problem": problem and {"code": problem.code, "why": problem.why, "next": problem.next},
     }
 
 
@@ -136,6 +138,21 @@ def _of_files(view: View) -> list[dict[str, Any]]:
     return found
 
 
+def _step_of(node: str, report: ReplicaReport) -> str:
+    return report.next and f"on {node}:  {report.next}"
+
+
+def _doubt(view: View, reports: dict[str, ReplicaReport]) -> tuple[str, str] | None:
+    """Return why a primary's "ok" may be untrue, as its last report is, and the next step."""
+    for node, report in reports.items():
+        if report.level != "ok":
+            return f"on {node}: {report.sentence}", _step_of(node, report)
+    for node in reports:
+        if view.silent_s[node] >= LATE_AFTER_S:
+            return f"the report of {node} is out of date", f"on {node}:  replctl status"
+    return None
+
+
 def _summary(
     view: View, name: str, reports: dict[str, ReplicaReport | None], primaries: list[str]
 ) -> dict[str, Any]:
@@ -145,15 +162,18 @@ def _summary(
     trouble = next(
         (each.trouble for each in (best, *known.values()) if each and each.trouble), None
     )
-    level, why = "critical", f"no node with a replica is up: {', '.join(reports)}"
+    level, why, step = "critical", f"no node with a replica is up: {', '.join(reports)}", ""
     if best is not None:
         level = best.level if best.level in _LEVELS else "critical"
         why = "" if level == "ok" else best.sentence
+        step = _step_of(primary or next(iter(known)), best)
     elif any(map(view.is_up, reports)):
         why = "no node has started it"
     if level == "ok" and (trouble or len(known) < len(reports)):
         missing = [node for node in reports if node not in known]
         level, why = "degraded", f"{', '.join(missing)} does not report it"
+    if level == "ok" and (doubt := _doubt(view, known)):
+        level, why, step = "degraded", *doubt
     if primary is None and best is not None:
         level, why = "critical", f"no node serves it: {why}".rstrip(": ")
     return {
@@ -163,10 +183,10 @@ def _summary(
         "nodes": list(reports),
         "primary": primary,
         "holder": (best and best.holder) or None,
-        "in_sync": bool(best and best.is_in_sync),
+        "in_sync": bool(known) and all(each.is_in_sync for each in known.values()),
         "level": level,
         "why": trouble.why if trouble else why,
-        "next": trouble.next if trouble else "",
+        "next": trouble.next if trouble else step,
         "percent": best.percent if best else None,
         "is_creating": False,
         "move": None,

@@ -12,6 +12,8 @@ from repl.catalogue.wastebasket import Kept
 
 #: A node counts as down when its heartbeat has not changed for this long.
 DOWN_AFTER_S: Final = 10.0
+#: After this long, which is three heartbeats, its report no longer shows that a volume is healthy.
+LATE_AFTER_S: Final = 6.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +38,8 @@ class ReplicaReport:
     #: The health: `ok`, `degraded` or `critical`, and its reason.
     level: str = "critical"
     sentence: str = ""
+    #: The next step of its worst finding.
+    next: str = ""
     #: The state of its services, or "" without any.
     services: str = ""
     #: What uses it apart from its services, or "".
@@ -91,6 +95,8 @@ class NodeReport:
     replicas: Mapping[str, ReplicaReport] = field(default_factory=dict)
     files: Mapping[str, FileVolume] = field(default_factory=dict)
     troubles: tuple[Trouble, ...] = ()
+    #: Its worst finding apart from its volumes.
+    problem: Trouble | None = None
     #: `[cluster] keep_deleted`. None from release 0.3, which has no wastebasket.
     keep_s: int | None = None
     wastebasket: tuple[KeptReport, ...] = ()

@@ -242,6 +242,12 @@ def _health(of: NodeStatus | VolumeStatus) -> Value:
     return _one_of(LEVELS, of["health"]["level"]) if "health" in of else None
 
 
+def _findings(of: NodeStatus | VolumeStatus, key: Literal["cause", "code"]) -> list[Labels]:
+    """Return the level and the cause or code of each finding but the notes, or else `none`."""
+    found = [(each["level"], each[key]) for each in of.get("findings", ()) if each["level"] != "ok"]
+    return [*dict.fromkeys(found)] or [("ok", "none")]
+
+
 def _request_durations(latency: LatencyStatus) -> Value:
     kinds: tuple[Kind, ...] = ("read", "write", "flush", "other")
     return {str(kind): Buckets(latency["bounds_s"], latency[kind]) for kind in kinds}
@@ -282,6 +288,22 @@ METRICS: Final = (
     ),
     _NODE.metric("repl_health", "The verdict of `replctl status`.", _health, by="level"),
     _VOLUME.metric("repl_volume_health", "The verdict on one volume.", _health, by="level"),
+    Definition(
+        "repl_node_finding",
+        "1 for each finding apart from the volumes, or for the code `none`.",
+        ("level", "code"),
+        lambda status: ((labels, 1) for labels in _findings(status, "code")),
+    ),
+    Definition(
+        "repl_volume_finding",
+        "1 for each finding about the volume, or for the cause `none`.",
+        ("volume", "level", "cause"),
+        lambda status: (
+            ((volume["name"], *labels), 1)
+            for volume in status["volumes"]
+            for labels in _findings(volume, "cause")
+        ),
+    ),
     _VOLUME.metric(
         "repl_volume_role",
         "Role of the volume on this node.",

@@ -23,6 +23,7 @@ import click
 from repl.api.codes import all_uses
 from repl.api.commands import COMMANDS
 from repl.api.declaration import Command, arguments_of
+from repl.api.finding import CAUSES
 from repl.api.schema import ClusterStatus, NodeStatus, ReloadResult, SnapshotEntry
 from repl.cli.main import cli
 from repl.config.schema import Key, Kind, NamedTables, Table
@@ -208,6 +209,7 @@ SECTIONS: dict[str, Callable[[], Iterable[str]]] = {
     "exit-statuses": _exit_statuses,
     "error-codes": _error_codes,
     "blocker-codes": lambda: _codes("blocker"),
+    "causes": lambda: [_table(("Cause", "Meaning"), [(f"`{c}`", m) for c, m in CAUSES.items()])],
     "event-codes": lambda: _codes("event"),
     "metrics": _metrics,
     "verbs": _verbs,

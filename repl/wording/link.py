@@ -47,6 +47,7 @@ KINDS: Final[dict[str, Kind]] = {
     ),
     "LINK_UNKNOWN_VOLUME": Kind(
         "One node does not have the volume.",
+        "for a volume of the catalogue: replctl list {volume}; for one of the files, "
         "on the node that lacks it: replctl volume create {volume} --size SIZE; or give it one "
         f"name in both nodes' files, {_RELOAD}",
     ),
@@ -94,7 +95,7 @@ KINDS: Final[dict[str, Kind]] = {
     ),
     "LINK_NOT_A_PEER": Kind(
         "Another program answers at the peer's address.",
-        "compare the address in [peers.{peer}] with [node] listen on {peer}",
+        "compare the address {host} and its port with [node] listen on {peer}",
     ),
     "LINK_LOCAL": Kind(
         "This node lacks a resource for the connection, or forbids it.",
@@ -102,21 +103,21 @@ KINDS: Final[dict[str, Kind]] = {
     ),
     "LINK_ADDRESS": Kind(
         "The peer's name does not resolve, or its address cannot be used.",
-        "correct the address in [peers.{peer}], or the name service: getent hosts {host}",
+        "correct the address of {peer}, or the name service: getent hosts {host}",
     ),
     "LINK_PORT_CLOSED": Kind(
         "Nothing listens at the peer's address, or a firewall rejects the connection.",
-        "compare the address in [peers.{peer}] with its [node] listen, and check the firewall",
+        "compare the address {host} and its port with its [node] listen, and check the firewall",
         True,
     ),
     "LINK_NO_ROUTE": Kind(
         "There is no route to the peer, or its machine is off.",
-        "check the address in [peers.{peer}], and the route: ip route get {host}",
+        "check that {peer} has the address {host}, and the route: ip route get {host}",
         True,
     ),
     "LINK_TIMEOUT": Kind(
         "Nothing answers at the peer's address.",
-        "check the address in [peers.{peer}], and look for a firewall that drops the packets",
+        "check that {peer} has the address {host}, and look for a firewall that drops the packets",
         True,
     ),
     "LINK_SILENT": Kind(

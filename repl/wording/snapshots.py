@@ -19,7 +19,8 @@ TEMPLATES = {
     + _LIST,
     "keeps-no-snapshots": "{peer} runs a version of repld without snapshots "
     "→ upgrade {peer}, then repeat the command",
-    "snapshots-off": "snapshot_size is 0 on {node} → raise it, then: replctl config reload",
+    "snapshots-off": "snapshot_size is 0 on {node} → replctl set {volume} snapshot_size=   "
+    "(for a volume of the files: raise it in [volumes.{volume}], and reload)",
     "area-stuck": "the disk of snapshot_dir on {node} does not answer → " + _LOOK_AT_DISK,
     "deletion-not-stored": "{node} could not store the deletion, so {peer} may keep the snapshot "
     "→ run the command on {peer}",

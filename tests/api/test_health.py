@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
+from repl.api.finding import Level
 from repl.api.headline import check_line, judge_node
-from repl.api.health import Level, judge_volume
+from repl.api.health import judge_volume
 from repl.api.status import read_node, read_volume
 from tests.cli import recorded
 

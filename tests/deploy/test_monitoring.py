@@ -10,6 +10,7 @@ import click
 import pytest
 from prometheus_client import generate_latest
 
+from repl.api.finding import CAUSES
 from repl.cli.main import cli
 from repl.control.metrics import VolumeCollector
 from tests.control import healthy
@@ -28,6 +29,12 @@ PEER = (*VOLUME, "peers", 0)
 DAMAGE = (*VOLUME, "verify", "damage", "beta")
 DAMAGED = {(*VOLUME, "verify", "differing_bytes"): 4096, (*DAMAGE, "damaged_bytes"): 4096}
 BLOCKER = [{"code": "ANY"}]
+
+
+def finding(cause, code=""):
+    return {"level": "degraded", "cause": cause, "code": code}
+
+
 #: What is wrong → the alerts that fire, and the changes to the status. A function takes the minute.
 TROUBLES = {
     "nothing": ((), {}),
@@ -41,6 +48,11 @@ TROUBLES = {
         },
     ),
     "critical": (("ReplVolumeCritical",), {(*VOLUME, "health", "level"): "critical"}),
+    "schedule": (("ReplVolumeDegraded",), {(*VOLUME, "findings"): [finding("schedule")]}),
+    "finding with its own alert": ((), {(*VOLUME, "findings"): [finding("backup")]}),
+    "note": ((), {(*VOLUME, "findings"): [finding("link") | {"level": "ok"}]}),
+    "listener": (("ReplNodeDegraded",), {("findings",): [finding("node", "ADDRESS_WAITING")]}),
+    "node's finding with its own alert": ((), {("findings",): [finding("node", "CONFIG_INVALID")]}),
     "no primary": (("ReplNoPrimary",), {(*VOLUME, "serving"): False}),
     "services": (("ReplServicesBlocked",), {(*VOLUME, "services", "blockers"): BLOCKER}),
     "slow": (
@@ -160,17 +172,19 @@ def evaluate(folder, cases):
 
 def test_queries_name_only_metrics_and_label_values_that_exist():
     exposed = defaultdict(set)
-    for sample in samples(healthy.with_standby()):
+    status = healthy.with_standby()
+    status["volumes"][0]["findings"] = [finding(cause) for cause in CAUSES]
+    for sample in samples(status):
         exposed[sample.name] |= {*sample.labels.items(), ("instance", "")}
     variables = [variable["query"] for variable in DASHBOARD["templating"]["list"]]
     for query in [*QUERIES, *variables, *re.findall(r"expr: (.*)", ALERTS.read_text())]:
         for name, matchers in re.findall(r"\b(repl_\w+)(?:\{(.*?)\})?", query):
             assert name in exposed, query
             for label, value in re.findall(r'(\w+)[=!~]+"(.*?)"', matchers):
-                if value.startswith("$"):
+                if value.startswith("$") or ".*" in value:
                     assert label in dict(exposed[name]), query
                 else:
-                    assert (label, value) in exposed[name], query
+                    assert {(label, each) for each in value.split("|")} <= exposed[name], query
 
 
 def test_each_command_that_an_alert_advises_is_complete():

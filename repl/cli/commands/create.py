@@ -86,6 +86,11 @@ def create(
             why = f"{cause.what} {cause.why}"
             raise type(cause)(f"{name} was not created.", why, advice, code=cause.code)
     notes = [*plan["notes"], *_prepare_mount(config, name, directory, bool(peers))]
+    if config.cluster is not None:
+        step = f"Once {peers[0]} has it too, change that:  replctl import {name}" if peers else ""
+        notes.append(
+            f"{name} is a volume in files, so a lost replica is never rebuilt. {step}".strip()
+        )
     size_bytes = volume["size_bytes"] or size_bytes
     command = f"replctl volume create {name}"
     command += f" --size {_size_text(size_bytes)}" if size_bytes else ""

@@ -9,7 +9,7 @@ import click
 from repl.api.blockers import blockers_of
 from repl.api.commands import FailoverPause, FailoverResume
 from repl.api.explanations import for_any_volume
-from repl.api.health import Level
+from repl.api.finding import Level
 from repl.api.schema import VolumeStatus
 from repl.cli import parameters
 from repl.cli.output import Session, pass_session

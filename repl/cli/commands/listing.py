@@ -7,11 +7,12 @@ from typing import Any
 
 import click
 
-from repl.api import cluster_view
+from repl.api import cluster_view, health
 from repl.api.cluster_commands import ClusterList
 from repl.api.schema import ClusterStatus, conform
 from repl.cli import parameters
 from repl.cli.commands.catalogue import request, require_wastebasket
+from repl.cli.commands.status import print_verdict
 from repl.cli.output import Session, pass_session
 from repl.vocabulary.errors import NoSuchThing
 from repl.vocabulary.sanitize import one_line
@@ -24,17 +25,20 @@ ROWS_MAX = 40
 @click.argument("name", metavar="[VOL]", type=parameters.VOLUME, required=False)
 @click.option("--all", "shows_all", is_flag=True, help="Show every healthy volume, also of many.")
 @click.option("--deleted", is_flag=True, help="Show what the nodes' wastebaskets hold.")
+@click.option("--check", is_flag=True, help="Print one line; exit 0 ok, 10 degraded, 11 critical.")
 @pass_session
-def list_(session: Session, name: str | None, shows_all: bool, deleted: bool) -> None:
+def list_(session: Session, name: str | None, shows_all: bool, deleted: bool, check: bool) -> int:
     """Show the cluster's nodes and volumes, those that need attention first.
 
-    With VOL, show that volume and its settings.
+    With VOL, show that volume and its settings, or with --check judge only that volume.
     """
+    if check and deleted:
+        raise click.UsageError("--check judges the nodes and volumes, so not with --deleted.")
     reply = request(session, ClusterList())
     if deleted:
         require_wastebasket(reply)
         _list_deleted(session, reply, name)
-        return
+        return 0
     if name is not None:
         reply["deleted"] = [each for each in reply.get("deleted", ()) if each["name"] == name]
         reply["volumes"] = [each for each in reply["volumes"] if each["name"] == name]
@@ -42,8 +46,12 @@ def list_(session: Session, name: str | None, shows_all: bool, deleted: bool) ->
             why = "it is in the wastebasket" if reply["deleted"] else ""
             advice = f"replctl list {name} --deleted" if why else "replctl list"
             raise NoSuchThing(f"The cluster has no volume {name}.", why, advice)
-    session.object(reply)
     cluster = conform(ClusterStatus, reply)
+    if name is not None:
+        cluster |= {"nodes": [], "voters": []}  # their findings are not this volume's
+    if check:
+        return _check(session, cluster, name)
+    session.object(reply)
     volumes = cluster["volumes"]
     needy = sum(each["level"] != "ok" or bool(each["why"]) for each in volumes)
     shown = volumes if shows_all else volumes[: max(needy, ROWS_MAX)]
@@ -51,6 +59,7 @@ def list_(session: Session, name: str | None, shows_all: bool, deleted: bool) ->
     if name is None:
         lines += [cluster_view.headline(cluster), ""]
         rows = [cluster_view.node_row(cluster, each) for each in cluster["nodes"]]
+        rows += map(cluster_view.witness_row, cluster_view.witnesses(cluster))
         lines += [*_table(cluster_view.NODE_HEADS, rows), ""]
     if shown:
         rows = [cluster_view.volume_row(cluster, each) for each in shown]
@@ -64,6 +73,17 @@ def list_(session: Session, name: str | None, shows_all: bool, deleted: bool) ->
     if name is not None:
         lines += ["", *cluster_view.settings_lines(reply["volumes"][0]["settings"])]
     session.data("\n".join(map(one_line, lines)).rstrip())
+    return 0
+
+
+def _check(session: Session, cluster: ClusterStatus, name: str | None) -> int:
+    findings, level = health.of_cluster(cluster), cluster_view.level(cluster)
+    line = cluster_view.sentence(cluster)
+    if name is not None and not cluster["stale"]:
+        line = f"{name}: {findings[0].sentence if findings else 'healthy'}"
+    entries = [{"subject": each.subject, **each.to_entry()} for each in findings]
+    found = {"node": cluster["node"], "findings": entries}
+    return print_verdict(session, level, f"{level.name} {line}", found)
 
 
 def _list_deleted(session: Session, reply: dict[str, Any], name: str | None) -> None:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from repl.api import headline, health
+from repl.api.finding import Finding, Level
 from repl.api.schema import NodeStatus
 from repl.api.status import read_node
 from repl.cli import parameters
@@ -87,12 +88,12 @@ def _check(session: Session, node: NodeStatus) -> int:
         {"name": volume["name"], **health.judge_volume(volume).to_json()}
         for volume in node["volumes"]
     ]
-    return _print_verdict(
+    return print_verdict(
         session, *headline.check_line(node), {"node": node["node"], "volumes": volumes}
     )
 
 
-def _print_verdict(session: Session, level: health.Level, line: str, found: dict[str, Any]) -> int:
+def print_verdict(session: Session, level: Level, line: str, found: dict[str, Any]) -> int:
     """Print the result of --check, and return its exit status."""
     verdict = {"level": level.name.lower(), "exit_status": level.value, "sentence": line}
     session.object(found | verdict)
@@ -105,13 +106,13 @@ def _report_witness(session: Session, witness: Witness, check: bool) -> int:
     is_usable = problem is None or problem["code"] not in ("VOTER_DOWN", "VOTER_BEHIND")
     if problem is None:
         sentence = f"the voter of this witness works for {' and '.join(witness.nodes)}."
-        finding = health.Finding(health.Level.OK, "none", sentence)
+        finding = Finding(Level.OK, "none", sentence)
     else:
-        finding = health.Finding(health.Level.DEGRADED, "node", f"{problem['why']}.")
+        finding = Finding(Level.DEGRADED, "node", f"{problem['why']}.")
     found: dict[str, Any] = {"node": name, "witness": True, "volumes": []}
     if check:
         line = f"{finding.level.name} {finding.sentence}"
-        return _print_verdict(session, finding.level, line, found)
+        return print_verdict(session, finding.level, line, found)
     voter = {"endpoint": witness.machine.client_url, "usable": is_usable, "problem": problem}
     session.object(found | {"voter": voter, "health": finding.to_json()})
     lines = [("Voter", witness.machine.client_url)]

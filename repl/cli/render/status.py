@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TextIO
 
 from repl.api import explanations, headline, health, progress, summaries
-from repl.api.health import Finding, Level
+from repl.api.finding import Finding, Level
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.api.status import has_diverged, is_connected, is_split_brain, read_node, unfinished_verify
 from repl.api.summaries import Line
@@ -51,7 +51,7 @@ def render_status(
     _add_lines(page, cells, explanations.of_node(node))
     volumes = node["volumes"]
     if worst_first:
-        volumes.sort(key=lambda volume: -health.judge_volume(volume).level.value)
+        volumes = [volume for volume, _verdict in health.worst_first(volumes)]
     explained = explanations.of_volumes(volumes)
     for paragraph in explained.shared.values():
         page.add("")

@@ -76,15 +76,19 @@ def view_of_cluster(cluster: ClusterStatus) -> JsonObject:
     if cluster["stale"]:
         advice = [("Next", "replctl failover status")]
     nodes = sorted(cluster["nodes"], key=lambda node: (node["up"], node["state"] == "active"))
+    witnesses = [
+        _row(cluster_view.witness_row(each), "ok" if each["usable"] else "degraded", each["why"])
+        for each in cluster_view.witnesses(cluster)
+    ]
     return {
         "verdict": {
-            "level": cluster_view.level(cluster),
+            "level": cluster_view.level(cluster).name.lower(),
             "sentence": one_line(cluster_view.sentence(cluster)),
         },
         "advice": advice,
         "nodes": {
             "heads": cluster_view.NODE_HEADS,
-            "rows": [_node(cluster, each) for each in nodes],
+            "rows": [_node(cluster, each) for each in nodes] + witnesses,
         },
         "volumes": {
             "heads": cluster_view.VOLUME_HEADS,
@@ -95,9 +99,10 @@ def view_of_cluster(cluster: ClusterStatus) -> JsonObject:
 
 def _node(cluster: ClusterStatus, node: ListedNode) -> JsonObject:
     level = "critical" if not node["up"] else "ok" if node["state"] == "active" else "info"
+    why = problem["why"] if (problem := node.get("problem")) else ""
     if not cluster_view.is_known(cluster, node):
-        level = "unknown"
-    return _row(cluster_view.node_row(cluster, node), level, "")
+        level, why = "unknown", ""
+    return _row(cluster_view.node_row(cluster, node), "degraded" if why else level, why)
 
 
 def _volume(cluster: ClusterStatus, volume: ListedVolume) -> JsonObject:

@@ -12,7 +12,7 @@ from typing import Final
 
 from repl.api import explanations, headline, health, progress, summaries
 from repl.api.commands import JsonObject
-from repl.api.health import Level
+from repl.api.finding import Level
 from repl.api.schema import (
     UNKNOWN,
     NodeStatus,
@@ -39,7 +39,7 @@ _EVENT_KEYS: Final = ("time_s", "severity", "code", "volume", "text")
 def view_of(node: NodeStatus, events: Sequence[JsonObject]) -> JsonObject:
     """Return the view of a node. `events` are the ones to show, newest first."""
     verdict = headline.judge_node(node)
-    volumes = sorted(node["volumes"], key=lambda volume: -health.judge_volume(volume).level.value)
+    volumes = [volume for volume, _verdict in health.worst_first(node["volumes"])]
     explained = explanations.of_volumes(volumes)
     advice = [line for paragraph in explained.shared.values() for line in paragraph]
     # The worst volume is explained first under the verdict, and any other's own lines in its card.

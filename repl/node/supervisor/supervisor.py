@@ -23,10 +23,12 @@ from pathlib import Path
 from typing import Any, Final
 
 import repl
+from repl.api import health
 from repl.api.declaration import Command
+from repl.api.finding import Level
 from repl.api.headline import judge_node
-from repl.api.health import judge_volume
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, ProblemStatus, VolumeStatus
+from repl.catalogue.entries import Trouble
 from repl.config.settings import Config
 from repl.control.event_ring import EVENTS_MAX, EventRing
 from repl.control.events import EventStreams
@@ -114,6 +116,7 @@ class Supervisor:
             inquiry = Inquiry(config.node.name, self, self.remote_nodes)
             self._member = Member(self.reloader, self._volumes, self._completed, self.run, inquiry)
             self.locate = self._member.locate
+            self._member.own_problem = self._own_problem
         cluster = None if self._member is None else partial(read_cluster, self._member)
         self._page = Page(self.last_status, self._last_volumes, self.events, self._emit, cluster)
         self.reloader.subscribe(self._page.prepare)
@@ -225,6 +228,7 @@ class Supervisor:
         if self._member is not None:
             assert isinstance(self._volumes.arbiter, EtcdArbiter)
             self._stack.push_async_callback(self._member.close)
+            self._member.voters = self._volumes.arbiter.voters
             self._member.open(self._volumes.arbiter.client)
 
     def _holdings(self) -> Iterable[Holding]:
@@ -358,6 +362,22 @@ class Supervisor:
         return await commands.run(call, command)
 
     def _node_status(self, volumes: Iterable[VolumeStatus]) -> NodeStatus:
+        status = self._own_status()
+        status["volumes"] = [self._completed(v) for v in volumes if v["name"] in self.workers]
+        if self._member is not None:
+            status["cluster"] = self._member.status()
+        findings = [each.to_entry() for each in health.of_node(status)]
+        return status | {"health": judge_node(status).to_json(), "findings": findings}
+
+    def _own_problem(self) -> Trouble | None:
+        """Return the worst finding that the reports on the volumes do not show."""
+        worst = next(iter(health.of_node(self._own_status())), None)
+        if worst is None or worst.level is Level.OK:
+            return None
+        return Trouble(worst.code, worst.sentence, worst.next_step)
+
+    def _own_status(self) -> NodeStatus:
+        """Return the status without the volumes and the catalogue."""
         nbd = self._config.nbd
         exports: NodeNbdStatus = {
             "socket": nbd.socket,
@@ -379,15 +399,11 @@ class Supervisor:
             "events": self._event_counts(),
             "hook": self._hook.status(),
             "watchdog": self._watchdog.status(),
-            "volumes": [
-                self._completed(volume) for volume in volumes if volume["name"] in self.workers
-            ],
+            "volumes": [],
         }
         if isinstance(self._volumes.arbiter, EtcdArbiter):
             status["voters"] = self._volumes.arbiter.voters()
-        if self._member is not None:
-            status["cluster"] = self._member.status()
-        return status | {"health": judge_node(status).to_json()}
+        return status
 
     def _completed(self, volume: VolumeStatus) -> VolumeStatus:
         """Add what the worker does not see, such as services and waiting clients, then health."""
@@ -396,6 +412,7 @@ class Supervisor:
         volume = volume | {
             "attachment": attachment_of(run, name),
             "backup": self._volumes[name].backups.status(),
+            "snapshot_failure": self._volumes.snapshots.failure_of(name),
             "in_catalogue": bool(settings and settings.entry_id),
             "entry_id": f"{settings.entry_id:016x}" if settings and settings.entry_id else "",
             "is_creating": bool(settings and settings.is_creating),
@@ -416,7 +433,9 @@ class Supervisor:
         if self._member is not None and settings and settings.entry_id:
             is_newcomer = self._member.is_newcomer(name)
             volume = reporting.with_advice(volume, is_newcomer=is_newcomer)
-        return volume | {"health": judge_volume(volume).to_json()}
+        findings = health.of_volume(volume)
+        verdict = health.judge_volume(volume, findings).to_json()
+        return volume | {"health": verdict, "findings": [each.to_entry() for each in findings]}
 
     def _event_counts(self) -> EventCounts:
         return {

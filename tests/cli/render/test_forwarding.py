@@ -4,7 +4,8 @@ import io
 
 import pytest
 
-from repl.api.health import Level, judge_volume
+from repl.api.finding import Level
+from repl.api.health import judge_volume
 from repl.api.placeholders import unanswered_volume
 from repl.api.schema import VolumeStatus
 from repl.api.status import clients_that_hold, read_volume

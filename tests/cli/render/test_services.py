@@ -4,7 +4,8 @@ import io
 
 import pytest
 
-from repl.api.health import Level, judge_volume
+from repl.api.finding import Level
+from repl.api.health import judge_volume
 from repl.api.status import read_volume
 from repl.cli.commands.wait import judge
 from repl.cli.render.status import render_status

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from repl.api.health import Level, judge_volume
+from repl.api.finding import Level
+from repl.api.health import judge_volume
 from repl.api.status import read_volume
 from repl.wording.reasons import reason
 from tests.sim.failover import blockers

@@ -73,14 +73,14 @@ def test_page_shows_the_volumes_of_other_nodes_and_keeps_its_own_while_etcd_hang
 def browse(url):
     rows = "#cluster-volumes tbody tr"
     with chromium() as browser, opened(browser, url) as page:
-        sees(page, "#cluster-verdict h1", "Degraded")
-        sees(page, "#verdict h1", "Healthy")
+        sees(page, "#verdict h1", "Degraded")
+        assert page.locator(".verdict").count() == 1
         assert page.title().startswith("Degraded")
         assert page.locator(rows).count() == COUNT
         assert page.locator(rows).first.get_attribute("class") == "degraded"
         assert page.locator(".volume").count() == 5
         assert page.evaluate("document.documentElement.scrollHeight") < 3000
-        assert MARKUP in page.inner_text("#cluster-verdict") and not page.locator("#forged").count()
+        assert MARKUP in page.inner_text("#verdict") and not page.locator("#forged").count()
         look(page, "cluster")
 
         page.fill("#filter", "ALPHA vol19")

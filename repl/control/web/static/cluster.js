@@ -1,7 +1,7 @@
 // Draws the cluster that `repl/control/web/cluster.py` describes.
 
 import { html, show } from "./dom.js";
-import { state, verdict } from "./view.js";
+import { state } from "./view.js";
 
 const filter = document.getElementById("filter");
 
@@ -13,7 +13,6 @@ export function showCluster(cluster, view) {
   const found = rows.filter(({ cells }) => words.every((word) => cells.join(" ").toLowerCase().includes(word)));
   const link = (name) => (here.has(name) ? html("a", { href: `#${new URLSearchParams({ volume: name })}` }, name) : name);
   const marked = (name) => [name, name === view.node && html("small", {}, "this node")];
-  show("cluster-verdict", verdict(cluster));
   show("cluster-nodes", table(cluster.nodes.heads, cluster.nodes.rows, marked));
   show("cluster-volumes", table(heads, found, link));
   show("cluster-count", "Volumes", rows.length > 0 && ` (${words.length ? `${found.length} of ` : ""}${rows.length})`);

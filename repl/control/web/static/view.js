@@ -15,14 +15,26 @@ const COMMAND =
 
 // `cluster` is null on a node without one. The volume `chosen` always gets its card.
 export function showView(view, cluster, chosen) {
-  const level = Object.keys(LEVELS).findLast((each) => [view, cluster].some((part) => part?.verdict.level === each));
-  document.title = `${LEVELS[level]} · ${view.node} · repl`;
+  const banner = cluster ? joined(view, cluster) : view;
+  document.title = `${LEVELS[banner.verdict.level]} · ${view.node} · repl`;
   show("node", view.node);
-  show("verdict", verdict(view));
+  show("verdict", verdict(banner));
   show("nodes", nodes(view));
   show("volumes", volumes(view, chosen));
   show("events", view.events.length ? view.events.map(event) : html("li", { class: "empty" }, "None yet."));
   show("about", `repld ${view.version} · ${view.build} · up ${view.uptime} · read-only`);
+}
+
+// One banner for the cluster and this node. The worse comes first, and a healthy node adds no sentence.
+function joined(view, cluster) {
+  const rank = ({ verdict: { level } }) => Object.keys(LEVELS).indexOf(level);
+  const own = { ...view, verdict: { ...view.verdict, sentence: `On ${view.node}: ${view.verdict.sentence}` } };
+  const parts = rank(own) > rank(cluster) ? [own, cluster] : [cluster, own];
+  const told = parts.filter((part) => part === cluster || part.verdict.level !== "ok");
+  return {
+    verdict: { level: told[0].verdict.level, sentence: told.map((part) => part.verdict.sentence).join(" ") },
+    advice: parts.flatMap((part) => part.advice),
+  };
 }
 
 function empty(words) {
@@ -38,7 +50,7 @@ export function state({ level, words }) {
 }
 
 // The sentence counts seconds, so a screen reader announces only the level.
-export function verdict({ verdict: { level, sentence }, advice }) {
+function verdict({ verdict: { level, sentence }, advice }) {
   return html("div", { class: `verdict card ${level}` },
     html("div", { class: "headline", role: "status" }, icon(level),
       html("div", {}, html("h1", {}, LEVELS[level]), html("p", { "aria-live": "off" }, sentence))),

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from repl.api.schema import MemberStatus, VolumeStatus
+from repl.api.schema import MemberStatus, VolumeStatus, VoterStatus
 from repl.api.status import is_connected
 from repl.catalogue import answers as live
 from repl.catalogue import healing
@@ -48,6 +48,7 @@ BUSY_S: Final = 8.0
 MEASURE_PAUSE_S: Final = 10.0
 #: How long a command that can do without etcd waits for it.
 REFRESH_TIMEOUT_S: Final = 2.0
+LOOK_TIMEOUT_S: Final = 0.5
 
 
 class Member:
@@ -66,6 +67,10 @@ class Member:
         #: Runs a command on a volume, on whichever node has that.
         self.run = run
         self.inquiry = inquiry
+        #: The supervisor sets these: the node's worst finding apart from volumes, and the voters.
+        self.own_problem: Callable[[], Trouble | None] = lambda: None
+        self.voters: Callable[[], list[VoterStatus]] = list
+        self._has_looked = asyncio.Event()
         self._woken, self._has_news = asyncio.Event(), asyncio.Event()
         self._busy_until_s = 0.0
         self.wastebasket = wastebasket = Wastebasket(
@@ -129,6 +134,12 @@ class Member:
                 await self.copy.refresh(with_reports=with_reports)
                 return ""
         return self.copy.error or "etcd does not answer"
+
+    async def look_again(self) -> None:
+        """Bring this node's own report up to date, unless that takes long."""
+        self._has_looked.clear()
+        self._wake()
+        await set_within(self._has_looked, LOOK_TIMEOUT_S)
 
     async def _prove(self, volume: VolumeEntry) -> Proof | Trouble:
         """Ask what a volume holds now. The primary's state is read last, so it is the freshest."""
@@ -217,6 +228,7 @@ class Member:
             if self._reconciler.held != before or self._duties.running:
                 self._busy_until_s = time.monotonic() + BUSY_S
             self._look()
+            self._has_looked.set()
             is_busy = time.monotonic() < self._busy_until_s
             await asyncio.sleep(BUSY_PAUSE_S / 2)
             await set_within(self._woken, BUSY_PAUSE_S / 2 if is_busy else IDLE_PAUSE_S)
@@ -263,6 +275,7 @@ class Member:
             replicas=replicas,
             files={n: each for n, each in self._files.items() if not reconciler.is_running(n)},
             troubles=tuple(unreadable),
+            problem=self.own_problem(),
             wastebasket=self.wastebasket.reports(),
         )
         if self.copy.own_report != self._published[0] and time.monotonic() < self._busy_until_s:

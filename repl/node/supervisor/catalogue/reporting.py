@@ -24,6 +24,7 @@ from repl.store.spare_room import free_bytes
 
 #: The capacity is rounded down to this, so that the report does not change with every write.
 CAPACITY_STEP_BYTES: Final = 16 << 20
+STEP_CHARACTERS_MAX: Final = 300
 
 
 def accepting(config: Config) -> NodeReport:
@@ -89,6 +90,7 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         is_failover_paused=bool(failover and failover["paused"]),
         level=status["health"]["level"],
         sentence=status["health"]["sentence"],
+        next=_next_step(status),
         services=services["state"] if services and services["entries"] else "",
         user=_user_of(status),
         holder=_holder_of(status),
@@ -151,6 +153,12 @@ def _has_damage(status: VolumeStatus, node: str) -> bool:
     listed = (*found["ranges"], *found["damaged_snapshots"])
     is_listed = any(each["damaged_on"] in (node, None) for each in listed)
     return is_listed or bool(found["lost_bytes"] or (own and own["damaged_bytes"]))
+
+
+def _next_step(status: VolumeStatus) -> str:
+    """Return the step of the worst finding. A long one would swell the report of a large node."""
+    step = next((each["next"] for each in status.get("findings", ()) if each["level"] != "ok"), "")
+    return step if len(step) <= STEP_CHARACTERS_MAX else f"replctl status {status['name']}"
 
 
 def _holder_of(status: VolumeStatus) -> str:

@@ -19,7 +19,6 @@ from repl.catalogue.reports import View
 from repl.config import kinds
 from repl.config.constants import NAME_PATTERN
 from repl.etcd.voters import leaving_notes
-from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.catalogue.copy import random_id
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.commands import ordering
@@ -62,8 +61,9 @@ async def list_cluster(call: Call, _command: commands.ClusterList) -> JsonObject
 
 async def read_cluster(member: Member) -> JsonObject:
     """Return the whole cluster. Without etcd, `stale` says why it is only what this node knows."""
-    stale = await member.try_refresh()
-    return {"node": member.node, "stale": stale} | overview.of_cluster(member.copy.view())
+    stale, _ = await asyncio.gather(member.try_refresh(), member.look_again())
+    found = {"node": member.node, "stale": stale, "voters": member.voters()}
+    return found | overview.of_cluster(member.copy.view())
 
 
 @handles(commands.ClusterCreate)
@@ -292,7 +292,5 @@ async def set_node(call: Call, command: commands.NodeOrder) -> JsonObject:
             member, lambda view: orders.set_state(view, node, state)
         )
     _view, lags = await ordering.wait(member, command.wait_s, lambda v: effects.of_node(v, node))
-    arbiter = call.volumes.arbiter
-    assert isinstance(arbiter, EtcdArbiter)
-    notes = [] if state is NodeState.ACTIVE else leaving_notes(arbiter.voters(), node)
+    notes = [] if state is NodeState.ACTIVE else leaving_notes(member.voters(), node)
     return ordering.progress(lags, is_changed) | {"notes": notes}

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass
 from functools import partial
 from shlex import quote
 from typing import Final
@@ -17,7 +18,8 @@ from repl.api.commands import (
     SnapshotList,
     SnapshotRollback,
 )
-from repl.api.schema import VolumeStatus
+from repl.api.schema import ProblemStatus, VolumeStatus
+from repl.config.settings import VolumeSettings
 from repl.config.snapshots import surplus
 from repl.core.model.catalogue import BACKUP, NAME, OPERATOR
 from repl.node.ipc import Message
@@ -32,9 +34,21 @@ from repl.wording.reasons import reason
 
 #: The most volumes in one snapshot.
 VOLUMES_MAX: Final = 16
-#: How often the schedule looks at the clock, and how long it waits after a failure.
+#: How often the schedule looks at the clock, and how long it waits after a failure. It tries again
+#: sooner after the first one, which may have been a moment's, as during a switch.
 LOOK_S = 2.0
 RETRY_S = 60.0
+FIRST_RETRY_S = 4.0
+
+
+@dataclass(slots=True)
+class _Failure:
+    """The last failure of a volume's schedule, under these settings."""
+
+    settings: VolumeSettings
+    retry_at_s: float
+    #: None after the first of a series.
+    problem: ProblemStatus | None
 
 
 class Snapshots:
@@ -46,15 +60,30 @@ class Snapshots:
         #: One snapshot is taken at a time, because two would thaw each other's filesystems.
         self._taking = asyncio.Lock()
         self._tasks = Tasks()
-        #: By volume: the schedule and the names that it has dealt with, or when to try again.
+        #: By volume: the schedule and the names that it has dealt with.
         self._done: dict[str, tuple[object, ...]] = {}
-        self._retry_at_s: dict[str, float] = {}
+        self._failures: dict[str, _Failure] = {}
+        #: By volume: the `snapshot_after` that has failed at the last snapshot, and how.
+        self._failed_after: dict[str, tuple[object, str]] = {}
 
     def open(self) -> None:
         self._tasks.start(self._follow_schedules(), "follow the schedules of snapshots")
 
     async def close(self) -> None:
         await self._tasks.close()
+
+    def failure_of(self, volume: str) -> ProblemStatus | None:
+        """Return why the schedule keeps failing, or else why `snapshot_after` last has."""
+        if (failure := self._failures.get(volume)) and failure.problem:
+            return failure.problem
+        if volume not in self._failed_after:
+            return None
+        step = f"check the application, and correct the program; then:  {_trial(volume)}"
+        return {
+            "code": "SNAPSHOT_PROGRAM_FAILED",
+            "why": self._failed_after[volume][1],
+            "next": step,
+        }
 
     def peer_handlers(self, volume: str) -> dict[str, Handler]:
         """Return the handlers of the peer's calls about a volume."""
@@ -118,14 +147,22 @@ class Snapshots:
         async def work() -> None:
             async with self._taking:
                 try:
-                    outcome.set_result(await taking.take(subjects, name, kind))
+                    outcome.set_result(await taking.take(subjects, name, kind, self._on_after))
                 except ReplError as error:
                     outcome.set_result(error)
 
         self._tasks.start(work(), "take a snapshot")
         if isinstance(remarks := await asyncio.shield(outcome), ReplError):
             raise remarks
+        for each in _names(subjects) if kind == OPERATOR else ():
+            if failure := self._failures.get(each):
+                failure.retry_at_s = 0.0
         return {"name": name, "volumes": _names(subjects), "reason": "; ".join(remarks)}
+
+    def _on_after(self, settings: VolumeSettings, failure: str) -> None:
+        self._failed_after.pop(settings.name, None)
+        if failure:
+            self._failed_after[settings.name] = settings.snapshot_after, failure
 
     # Rolling back.
 
@@ -157,29 +194,56 @@ class Snapshots:
             for name in list(self._names):
                 if name in self._names:
                     await self._look_at(self._subject_of(name))
+            for kept in (self._done, self._failures, self._failed_after):
+                for name in kept.keys() - set(self._names):
+                    del kept[name]
             await asyncio.sleep(LOOK_S)
 
     async def _look_at(self, subject: Subject) -> None:
         volume, wanted = subject.settings.name, subject.settings.snapshots
-        if not subject.worker.last_volume()["serving"]:
+        status = subject.worker.last_volume()
+        if not wanted or status["role"] != "primary":
+            self._failures.pop(volume, None)
+        program, _ = self._failed_after.get(volume, (None, ""))
+        if program != subject.settings.snapshot_after or status["role"] != "primary":
+            self._failed_after.pop(volume, None)
+        if not status["serving"]:
             return
         if not self._taking.locked():
             async with self._taking:
                 await freezing.thaw_leftovers(subject.services.site)
         names = schedule.names_at(wanted, time.time())
         state = (wanted, *names.values())
-        if not wanted or self._done.get(volume) == state:
+        last = self._failures.get(volume)
+        if not wanted or (self._done.get(volume) == state and last is None):
             return
-        if time.monotonic() < self._retry_at_s.get(volume, 0.0):
+        if last and last.settings == subject.settings and time.monotonic() < last.retry_at_s:
             return
         try:
             await self._catch_up(subject, names)
         except ReplError as error:
-            self._retry_at_s[volume] = time.monotonic() + RETRY_S
-            text = f"the schedule tries again in {RETRY_S:g} s. {error.what} Why: {error.why}"
-            subject.services.site.emit("SCHEDULE_FAILED", text, error=error.code)
+            self._on_failure(subject, error, is_first=last is None)
         else:
             self._done[volume] = state
+            self._failures.pop(volume, None)
+
+    def _on_failure(self, subject: Subject, error: ReplError, *, is_first: bool) -> None:
+        volume, pause_s = subject.settings.name, FIRST_RETRY_S if is_first else RETRY_S
+        # A program's failure has no better advice than to read the event that repeats it.
+        is_advised = error.next_step and error.next_step != taking.advice_for(volume)
+        problem: ProblemStatus = {
+            "code": "SCHEDULE_FAILED",
+            "why": f"its schedule of snapshots keeps failing: {error.why or error.what}",
+            "next": error.next_step
+            if is_advised
+            else f"remove that cause; then:  {_trial(volume)}",
+        }
+        retry_at_s = time.monotonic() + pause_s
+        self._failures[volume] = _Failure(
+            subject.settings, retry_at_s, None if is_first else problem
+        )
+        text = f"the schedule tries again in {pause_s:g} s. {error.what} Why: {error.why}"
+        subject.services.site.emit("SCHEDULE_FAILED", text, error=error.code)
 
     async def _catch_up(self, subject: Subject, names: dict[str, str]) -> None:
         """Take the snapshots that are due, and then delete the surplus, also after a failure."""
@@ -224,6 +288,11 @@ def _unless(*codes: str) -> Iterator[None]:
 def _is_primary_on_peer(volume: VolumeStatus) -> bool:
     roles = (each["role"] for each in volume["peers"] if each["connection_state"] == "connected")
     return volume["role"] != "primary" and "primary" in roles
+
+
+def _trial(volume: str) -> str:
+    """Return the commands that try a volume's programs, and make its schedule try again."""
+    return f"replctl snapshot create {volume} trial && replctl snapshot delete {volume} trial"
 
 
 def _kind(is_for_backup: bool) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -26,6 +26,9 @@ from repl.vocabulary.errors import Refused, ReplError
 PROGRAM_S: Final = 60.0
 FREEZE_S: Final = 120.0
 
+#: Is told after each run of a volume's `snapshot_after` why it has failed, or "".
+OnAfter = Callable[[VolumeSettings, str], None]
+
 
 @dataclass(frozen=True, slots=True)
 class Subject:
@@ -36,7 +39,7 @@ class Subject:
     services: VolumeServices
 
 
-async def take(subjects: Sequence[Subject], name: str, kind: str) -> list[str]:
+async def take(subjects: Sequence[Subject], name: str, kind: str, on_after: OnAfter) -> list[str]:
     """Take the snapshot of all volumes, or of none. Return remarks, or raise ReplError."""
     remarks: list[str] = []
     await _all(
@@ -44,7 +47,7 @@ async def take(subjects: Sequence[Subject], name: str, kind: str) -> list[str]:
     )
     async with contextlib.AsyncExitStack() as afterwards:
         for each in subjects:
-            afterwards.push_async_callback(_run_after, each, name, remarks)
+            afterwards.push_async_callback(_run_after, each, name, remarks, on_after)
             if error := await _run(each, each.settings.snapshot_before, name):
                 raise _failure(each, f"its program snapshot_before has failed: {error}")
         async with contextlib.AsyncExitStack() as thaws:
@@ -108,13 +111,19 @@ async def _run(subject: Subject, command: Sequence[str], name: str) -> str:
     return ran.last_line if ran.status else ""
 
 
-async def _run_after(subject: Subject, name: str, remarks: list[str]) -> None:
+async def _run_after(subject: Subject, name: str, remarks: list[str], on_after: OnAfter) -> None:
     if error := await _run(subject, subject.settings.snapshot_after, name):
         remarks.append(f"the program snapshot_after of {subject.settings.name} has failed: {error}")
         subject.services.site.emit("SNAPSHOT_PROGRAM_FAILED", remarks[-1], name=name)
+    on_after(subject.settings, remarks[-1] if error else "")
+
+
+def advice_for(volume: str) -> str:
+    """Return the next step after a failure of a program or a freeze."""
+    return f"remove that cause; see: replctl events {volume}"
 
 
 def _failure(subject: Subject, why: str) -> Refused:
     volume = subject.settings.name
-    what, advice = f"Cannot take a snapshot of {volume}.", f"replctl events {volume}"
-    return Refused(what, why, f"remove that cause; see: {advice}", code="SNAPSHOT_FAILED")
+    what = f"Cannot take a snapshot of {volume}."
+    return Refused(what, why, advice_for(volume), code="SNAPSHOT_FAILED")

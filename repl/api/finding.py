@@ -1,0 +1,107 @@
+"""A finding is one thing that is wrong: its level, its cause and the next step.
+
+`repl/api/health.py` has the rules that give findings. `ranked` orders them for `status`, `list`,
+the web page and the metrics.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import Final
+
+from repl.api.schema import FindingStatus, HealthStatus
+
+#: Every cause, with its meaning. Within a level, a cause precedes those that may follow from it.
+CAUSES: Final = {
+    "stopped": "The volume is stopped on this node.",
+    "not-open": "The volume cannot be opened.",
+    "split-brain": "The replicas have diverged.",
+    "no-replica": "No usable replica is at hand.",
+    "no-worker": "The volume's worker starts, stops or does not respond.",
+    "new": "The peer has not created the volume yet.",
+    "disk-full": "No space is left for this node's replica.",
+    "unfit": "A node has an ailment.",
+    "no-permit": "The primary is frozen until it may continue without its peer.",
+    "rollback": "Clients wait for a rollback or a restore.",
+    "not-serving": "The primary does not serve.",
+    "stranded": "No primary is known, and this node cannot take over.",
+    "growth": "This node cannot follow a grow.",
+    "peer-away": "The peer is not connected.",
+    "peer-behind": "The peer is connected, and not in sync.",
+    "peer-slow": "The peer is slow to answer.",
+    "local-replica": "This node's replica is not up-to-date.",
+    "clients-wait": "Clients on this node wait for the volume.",
+    "frozen": "The volume's requests wait.",
+    "damaged": "A replica has damage that can be healed.",
+    "replicas-differ": "A verify has found differences.",
+    "space-low": "A sparse backing may run out of space.",
+    "services": "The services have failed, are held, or would not start on a node.",
+    "data-lost": "Data is damaged on every replica.",
+    "no-failover": "An automatic failover would not work now.",
+    "no-forwarding": "The peer takes no forwarded requests.",
+    "standby": "A standby gets no new backups.",
+    "snapshots": "Snapshots are damaged, were given up, or are short of space.",
+    "schedule": "The schedule of snapshots keeps failing, or `snapshot_after` has failed.",
+    "backup": "The scheduled backup has failed, is overdue or is damaged.",
+    "link": "The link has had a problem, although the peer is in sync.",
+    "bad-sectors": "Unreadable sectors were rewritten from the peer.",
+    "verify-stopped": "A verify was stopped before its end.",
+    "damage-repeated": "A disk has damaged data more than once.",
+    "digests": "New digests cannot be stored.",
+    "stale": "Of the cluster: etcd cannot be read.",
+    "volume": "Of the cluster: a volume needs attention.",
+    "node-down": "Of the cluster: a node is down.",
+    "voter-down": "Of the cluster: a voter cannot be used.",
+    "node": "Something is wrong with the node apart from its volumes. `code` says what.",
+    "none": "Nothing is wrong.",
+}
+_RANKS: Final = {cause: rank for rank, cause in enumerate(CAUSES)}
+
+
+class Level(Enum):
+    """A level of health. The value is the exit status of `--check`."""
+
+    OK = 0
+    DEGRADED = 10
+    CRITICAL = 11
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """One of level OK is a note: it deserves a look, and does not change the verdict."""
+
+    level: Level
+    #: A key of `CAUSES`.
+    cause: str
+    #: What is wrong, in one clause.
+    sentence: str
+    next_step: str = field(default="", compare=False)
+    #: The whole explanation, if there is more to say than `sentence`.
+    why: str = field(default="", compare=False)
+    #: The code for `replctl explain`, if there is one.
+    code: str = field(default="", compare=False)
+    #: If an error is the cause: what has failed.
+    what: str = field(default="", compare=False)
+    #: In a finding of the cluster: the name of its volume or machine.
+    subject: str = field(default="", compare=False)
+
+    def to_json(self) -> HealthStatus:
+        """Return the `health` object of the status."""
+        return {"level": self.level.name.lower(), "cause": self.cause, "sentence": self.sentence}
+
+    def to_entry(self) -> FindingStatus:
+        """Return an element of `findings` in the status."""
+        return {
+            "level": self.level.name.lower(),
+            "cause": self.cause,
+            "code": self.code,
+            "sentence": self.sentence,
+            "next": self.next_step,
+        }
+
+
+def ranked(findings: Iterable[Finding]) -> list[Finding]:
+    """Return the findings, the worst first: by their levels, then in the order of `CAUSES`."""
+    return sorted(findings, key=lambda each: (-each.level.value, _RANKS[each.cause]))
