@@ -95,7 +95,7 @@ def _of_this_node(parts: Parts, link: LinkAdvice) -> list[Reason]:
         return [reason("full-secondary", reason=volume.full)]
     if volume.full:
         full = reason("full-primary", reason=volume.full, pending=parts.writes.pending)
-        return [full] if volume.record.alone else [full, volume.reason("serve-on-peer")]
+        return [full] if volume.record.alone else [full, *_serve_on_peer(volume)]
     if (question := parts.permits.question) is not None:
         peer = volume.peers[question.peer]
         found = [peer.reason("awaits-permit", for_s=volume.now - parts.permits.since_s)]
@@ -146,8 +146,13 @@ def _unfit(parts: Parts) -> list[Reason]:
     has_heir = bool(volume.established_members() or parts.giving_way.heir_on_order())
     is_alone_unfit = {each for each, _ in found} == {node} and has_heir
     if is_primary and is_alone_unfit and ailment.code in fitness.DISK_UNFIT:
-        return [_ailing(ailment), volume.reason("serve-on-peer")]
+        return [_ailing(ailment), *_serve_on_peer(volume)]
     return [_ailing(ailment)]
+
+
+def _serve_on_peer(volume: VolumeState) -> list[Reason]:
+    """Return the step that switches. Under Pacemaker, a switch would be refused."""
+    return [] if volume.arbiter_id == PACEMAKER else [volume.reason("serve-on-peer")]
 
 
 def _ailing(ailment: fitness.Ailment) -> Reason:

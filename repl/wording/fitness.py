@@ -57,7 +57,7 @@ REMEDIES = {
     "PEER_LEFT_BEHIND": "Look at the peer's disk with `iostat -x 1`, and replace it if it stays "
     "slow. The peer rejoins by itself when it has recovered.",
     "DISK_STUCK": "Read `dmesg` on that node, and thaw a frozen filesystem. If the node is still "
-    "primary, move the volume with `replctl switch VOL`.",
+    "primary, follow `replctl status VOL` there. Whether a switch can work depends on its worker.",
     "DISK_ERRORS": TEMPLATES["disk-errors"] + "; repair the disk or its filesystem",
     "DISK_SLOW": TEMPLATES["disk-slow"] + "; replace one that stays slow",
     "SUPERVISOR_SILENT": TEMPLATES["supervisor-silent"],

@@ -132,11 +132,13 @@ class Lifecycle:
         if self.services.has_started and not drop_clients:
             await self.services.demote(by)
             return []
-        if volume["clients"] and not drop_clients:
+        # The clients of a worker that hangs or restarts still wait for their answers.
+        clients = self._worker.reported_clients
+        if (volume["clients"] or clients) and not drop_clients:
             name = volume["name"]
             raise Refused(
                 f"Cannot stop {name} on {self._node}: clients hold it.",
-                f"attached: {', '.join(volume['client_names'][:8])}",
+                f"attached: {', '.join(clients[:8])}",
                 f"stop them, and run the command again   {dropping(f'replctl volume stop {name}')}",
                 code="DEMOTE_CLIENTS",
             )

@@ -318,6 +318,11 @@ class WorkerProcess:
             "worker_starts_total": self.starts,
         }
 
+    @property
+    def reported_clients(self) -> list[str]:
+        """The first clients in the worker's last report. `last_volume` hides a silent worker's."""
+        return self._last_volume["client_names"]
+
     async def ask_volume(self) -> VolumeStatus:
         """Query the worker's current status. Fall back to `last_volume` if it does not respond.
 

@@ -65,3 +65,12 @@ def test_promotion_right_after_a_fencing_does_not_wait_for_the_connections_timeo
 
 def test_pause_is_left_to_pacemaker(managed):
     managed.play("alpha pause", "expect refused FAILOVER_MANAGED")
+
+
+@pytest.mark.parametrize("is_managed", [True, False])
+def test_stuck_primary_advises_a_switch_only_where_that_is_allowed(script, is_managed):
+    script.play("watch 3s", *(["pacemaker alpha beta", "crm manage off"] if is_managed else []))
+    script.play("start alpha beta", "expect alpha phase established")
+    script.play(*(["crm promote alpha", "expect ready"] if is_managed else ["alpha promote"]))
+    script.play("run 1s", "hold alpha syncs", "expect alpha ails DISK_STUCK")
+    assert ("replctl switch" in script.world.alpha.core.status()["next"]) != is_managed

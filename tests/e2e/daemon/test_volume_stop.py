@@ -7,6 +7,7 @@ import subprocess
 import pytest
 
 from tests.e2e.judging import assert_promises_kept
+from tests.support import libnbd
 from tests.support.attached import refusal
 from tests.support.daemon import VolumeSpec
 from tests.support.ledger import Ledger
@@ -45,6 +46,23 @@ def test_stopped_primary_hands_over_refuses_everything_and_returns_as_secondary(
     beta.ctl_ok("volume", "stop", "r0")
     alpha.wait_volume(lambda v: v["peers"][0].get("refusal_code") == "stopped", "is refused")
     alpha.promote()
+
+
+@pytest.mark.slow
+def test_stop_does_not_drop_the_clients_of_a_silent_worker_unasked():
+    with Pair.make((VolumeSpec("r0", SIZE_BYTES),), {"worker_timeout_s": 300}) as pair:
+        alpha = pair.alpha
+        pair.start_in_sync(primary=alpha)
+        client = libnbd.load().NBD()
+        client.connect_uri(alpha.uri())
+        alpha.wait_volume(lambda v: v["clients"], "has a client")
+        alpha.signal_worker(signal.SIGSTOP)
+        error = refusal(alpha, "volume", "stop", "r0")
+        assert error["code"] == "DEMOTE_CLIENTS"
+        alpha.signal_worker(signal.SIGCONT)
+        client.pwrite(b"still served", 0)
+        alpha.ctl_ok(*error["next"].rstrip(")").rpartition("replctl ")[2].split())
+        assert alpha.volume()["worker_state"] == "stopped"
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ import pytest
 from tests.e2e.failover_checks import Reader, assert_stays_secondary, events, failover_status
 from tests.e2e.judging import assert_promises_kept
 from tests.support import libnbd
-from tests.support.daemon import MIB, POLL_PAUSE_S, VolumeSpec
+from tests.support.daemon import MIB, POLL_PAUSE_S, VolumeSpec, wait_for
 from tests.support.etcd import Voters, wait_ready
 from tests.support.lab import BLOCK_BYTES, BaseLab
 from tests.support.ledger import Ledger
@@ -24,6 +24,7 @@ from tests.support.pair import Pair, is_in_sync
 from tests.support.services import outcome
 from tests.support.sickness import SICKNESSES
 from tests.support.small_disk import needs_loop
+from tests.torture.hardware import Hardware
 
 pytestmark = [pytest.mark.slow, needs_loop]
 
@@ -188,6 +189,27 @@ def test_primary_whose_worker_waits_for_its_disk_is_replaced(make_ward):
     assert ward.assert_recovers() is beta
 
 
+def test_without_an_engine_a_worker_that_cannot_end_costs_its_node_the_address():
+    with Pair.make((VolumeSpec("r0", 16 * MIB),), SHORT) as pair:
+        alpha, beta = pair.nodes
+        sick, fit = (Hardware.install(node, pair.mounts) for node in pair.nodes)
+        pair.start_in_sync(primary=alpha)
+        wait_for(lambda: sick.is_reachable)
+        sick.state.freeze()
+        try:
+            alpha.wait_volume(lambda v: ailments(v), "waits for its disk")
+            alpha.signal_worker(signal.SIGKILL)
+            volume = alpha.wait_volume(lambda v: "--peer-dead" in v["next"], "advises a promotion")
+            assert not sick.is_reachable
+            assert [each["state"] for each in volume["services"]["entries"]] == ["stopped"]
+            for advice in (volume["next"], alpha.ctl_ok("explain", "DISK_STUCK")):
+                assert "replctl switch" not in advice
+            beta.ctl_ok(*volume["next"].rpartition("replctl ")[2].split())
+            wait_for(lambda: fit.is_reachable)
+        finally:
+            sick.state.thaw()
+
+
 def test_primary_whose_supervisor_is_stopped_gives_way(make_ward):
     ward = make_ward()
     alpha, beta = ward.nodes
@@ -319,7 +341,9 @@ def test_without_an_engine_status_warns_and_a_switch_works(make_ward, sickness, 
             wait_ailment(node, alpha, SICKNESSES[sickness].ailment)
             assert node.ctl("status", "--check").returncode in (10, 11)
         assert_stays_secondary(beta)
-        result = outcome(getattr(ward, typed_on), "switch", "r0", "--drop-clients")
+        node = getattr(ward, typed_on)
+        advised = node.wait_volume(lambda v: "replctl switch" in v["next"], "advises a switch")
+        result = outcome(node, *advised["next"].rpartition("replctl ")[2].split())
         assert isinstance(result, dict) and result["primary"] == "beta", result
         writers.wait_served_by(beta)
     judge_over_nbd(ward.ledger, beta.uri())

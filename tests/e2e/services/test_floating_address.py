@@ -30,6 +30,10 @@ def floating(machine):
     return {each["local"] for each in found} & {V4, V6}
 
 
+def states(volume):
+    return {each["state"] for each in volume["services"]["entries"]}
+
+
 def mac(machine):
     return ip(machine, "link show dev eth0")[0]["address"]
 
@@ -111,8 +115,10 @@ def test_address_expires_while_the_worker_hangs_and_returns_without_a_restart():
         lab.alpha.ctl_ok("switch", "r0")
         worker = lab.alpha.signal_worker(signal.SIGSTOP)
         wait_for(lambda: not floating(lab.alpha.machine))
+        lab.alpha.wait_volume(lambda v: states(v) == {"stopped"}, "shows that they are gone")
         os.kill(worker, signal.SIGCONT)
         wait_for(lambda: floating(lab.alpha.machine) == {V4, V6})
+        lab.alpha.wait_volume(lambda v: states(v) == {"running"}, "shows that they are back")
         assert "SERVICE_STOPPED" not in lab.alpha.log_text()
 
 

@@ -14,6 +14,7 @@ from repl.api.schema import ProblemStatus, ServicesStatus
 from repl.core.model.fitness import Ailment
 from repl.node.ipc import Message
 from repl.node.supervisor.attachment_status import attachment_of
+from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.peer_calls import shortened
 from repl.node.supervisor.services.runner import Duty, Hold, Runner, State
 from repl.node.supervisor.services.site import Site
@@ -140,7 +141,7 @@ def status_of(
         "entries": [
             {
                 "service": service.name,
-                "state": runner.state_of(service).value,
+                "state": _shown_state(runner, service).value,
                 "start_timeout_s": service.settings.start_timeout_s,
                 "stop_timeout_s": service.settings.stop_timeout_s,
             }
@@ -149,6 +150,11 @@ def status_of(
         "blockers": cast(list[ProblemStatus], blockers),
     }
     return cast(ServicesStatus, escaped_strings(status))
+
+
+def _shown_state(runner: Runner, service: Service) -> State:
+    state = runner.state_of(service)
+    return State.STOPPED if state is State.RUNNING and service.has_lapsed else state
 
 
 def _start_list(runner: Runner) -> Message:

@@ -45,6 +45,7 @@ class AddressService(Service):
         self._renewals = Tasks()
         self._announcements_left = 0
         self._why_lost = ""
+        self._renewed_s = 0.0
         #: The interface that has had the address last.
         self._holder = ""
         #: Since when `_holder` is down or without carrier.
@@ -79,6 +80,10 @@ class AddressService(Service):
     async def cut_off(self) -> None:
         with contextlib.suppress(ReplError):  # `stop` follows, and reports a failure
             await self.stop()
+
+    @property
+    def has_lapsed(self) -> bool:
+        return time.monotonic() > self._renewed_s + self._site.address_lifetime_s
 
     async def why_lost(self) -> str:
         return self._why_lost
@@ -136,6 +141,7 @@ class AddressService(Service):
             # Otherwise the subnet's route would get the address's lifetime.
             options += ["noprefixroute"] if has_route else []
         await self._ip("address", "replace", str(self._address), "dev", interface, *options)
+        self._renewed_s = time.monotonic()
         is_due = self._announcements_left and self._down_since_s is None
         if is_due and (link := await self._link(interface)) is not None:
             self._announcements_left -= 1

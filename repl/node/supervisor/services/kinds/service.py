@@ -52,6 +52,11 @@ class Service(ABC):
     async def close(self) -> None:  # noqa: B027
         """Undo what a start has left although the service is stopped. The daemon exits next."""
 
+    @property
+    def has_lapsed(self) -> bool:
+        """Whether it has ended by itself for now, and returns without a start."""
+        return False
+
     async def why_lost(self) -> str:
         """Return why a service that was started no longer runs; "" if it does, or may."""
         return ""
