@@ -1,13 +1,17 @@
 """Moving a vote between real etcd voters, and what an idle cluster logs."""
 
+import asyncio
 import shutil
 
 import pytest
 
 from repl.api.cluster_commands import NodeDrain
+from repl.catalogue.reports import NodeReport
 from repl.cluster import files, host, membership, vote
-from repl.cluster.description import VOTER_PEER_PORT
+from repl.cluster.description import VOTER_PEER_PORT, Machine
+from repl.etcd.catalogue import EtcdCatalogue
 from repl.etcd.client import EtcdClient
+from repl.tls.files import TlsFiles
 from tests.e2e.cluster.trial import NAMES
 from tests.e2e.readme_blocks import MACHINES
 from tests.e2e.site import blank_site
@@ -130,6 +134,24 @@ def test_move_is_refused_or_taken_over_without_harm(five, monkeypatch):
     assert move(five, "delta", five.address["witness"])["voters"] == ["alpha", "beta", "delta"]
     assert refusal(*voting(five, "gamma", "witness")) == "CLUSTER_CONFLICT"
     assert not move(five, "delta", "witness")["changed"]
+
+
+def test_node_of_an_older_release_keeps_a_working_voter_in_place(five):
+    async def report_as_release_0_3():
+        tls = TlsFiles(*files.tls_names(str(five.directory / "voters"), "alpha"))
+        machines = [Machine(name, five.address[name], "0" * 16) for name in NAMES[:2]]
+        async with membership.connected(machines, tls) as client:
+            await client.read("any")
+            await EtcdCatalogue(client, "/repl").publish("beta", "1", NodeReport("0.3.0"))
+
+    join_voters(five)
+    asyncio.run(report_as_release_0_3())
+    assert refusal(*voting(five, "gamma", "witness")) == "PEER_TOO_OLD"
+    five.kill("witness")
+    five.wait_voters(five.addresses[:2])
+    assert refusal(*voting(five, "gamma", "witness")) == "CLUSTER_VOTE_UNFINISHED"
+    asyncio.run(report_as_release_0_3())
+    assert "beta" in move(five, "gamma", "witness")["warnings"][0]
 
 
 @pytest.mark.timeout(600)
