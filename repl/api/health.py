@@ -214,12 +214,13 @@ def _integrity(volume: VolumeStatus) -> Findings:
         if what:
             yield Finding(level, cause, what, step, "; ".join(filter(None, (what, volume["why"]))))
     if differences := describe_differences(volume):
-        step = f"see the ranges:  replctl verify {name} --show"
+        step = (
+            f"see the ranges:  replctl verify {name} --show; "
+            "then overwrite them from the node that is right:  "
+            f"replctl verify {name} --repair --from NODE"
+        )
         if run and run["state"] == "running":
-            step = f"wait for the {run['kind']} to end; {step}"
-        else:
-            step += "; then overwrite them from the node that is right:  "
-            step += f"replctl verify {name} --repair --from NODE"
+            step = f"wait for the {run['kind']} to end; {step.partition(';')[0]}"
         yield Finding(_DEGRADED, "replicas-differ", differences, step)
     if run and (run["kind"], run["state"]) == ("verify", "stopped"):
         what = f"To continue the {progress.run_name(run)}:  {progress.resume_command(name, run)}"

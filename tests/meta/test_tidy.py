@@ -11,6 +11,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+from repl.api.codes import all_uses
 from repl.vocabulary import errors
 from tests.conftest import allowed_skips
 from tests.support.probes import PROBES
@@ -167,11 +168,14 @@ def test_every_error_code_raised_is_registered() -> None:
         for node in ast.walk(parsed(path)):
             if not isinstance(node, ast.Call):
                 continue
+            # A finding may also have the code of an event, a blocker or a problem.
+            is_finding = isinstance(node.func, ast.Name) and node.func.id == "Finding"
+            known = {use.code for use in all_uses()} if is_finding else errors.CODES
             for keyword in node.keywords:
                 value = keyword.value
                 if keyword.arg != "code" or not isinstance(value, ast.Constant):
                     continue
-                if isinstance(value.value, str) and value.value not in errors.CODES:
+                if isinstance(value.value, str) and value.value not in known:
                     unknown.append(f"{shown(path)}:{node.lineno} {value.value}")
     assert not unknown, "\n".join(unknown)
 
