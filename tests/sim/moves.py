@@ -182,7 +182,8 @@ def _may_stick(scenario: Scenario) -> bool:
     has_no_room = bool(scenario.plan.snapshot_bytes and world.snapshots.excused)
     known = {entry.id for entry in world.mover.staying.stored_facts().lineage}
     has_own = any(entry.id not in known for entry in world.mover.spare.stored_facts().lineage)
-    return has_no_room or has_own or len(world.lines.all) > 1
+    has_older = "older" in scenario.plan.digests  # it gives no order to repair
+    return has_no_room or has_older or has_own or len(world.lines.all) > 1
 
 
 # Drills.

@@ -364,6 +364,12 @@ class Checker:
         if is_steady and not (state.members() or state.peers[node.peer].connected):
             raise Violation(Rule.BAD_SECTOR, f"{node.name} gives up the only replica for a sector")
 
+    def on_unprovable(self, node: Node) -> None:
+        """A node that keeps a digest for each block can prove that one is lost."""
+        is_coarse = node.core.coverage.uncovered.block_shift > 12
+        if work_of(node).mode == KEEPS and not (is_coarse or node.name in self._file_faults):
+            raise Violation(Rule.BAD_SECTOR, f"{node.name} gives up its replica for a lost sector")
+
     def listed_flaws(self, node: Node) -> dict[int, Flaw]:
         """Return the flaws in the ranges that a node lists as its own damage."""
         listed, flaws = node.core.state.damaged, disk_of(node).flaws

@@ -69,7 +69,7 @@ class DigestWork:
                 self.checker.on_file_lost(node)
                 verification.digests.on_file_lost()
         self.place.step = node.effect
-        self.jobs = VerifyJobs(self, backing, work.disk, verification.job_done, node.disk_failed)
+        self.jobs = VerifyJobs(self, backing, work.disk, verification.job_done, self._job_failed)
         self._reader = ResyncReader(self, backing, work.disk, self._failed, self.digests.expected)
         work.copy, work._backing.preadv = self._copy, self.preadv
         port = node.client_port
@@ -197,6 +197,14 @@ class DigestWork:
             self.disk.bad.clear()
             core.drop_peer(peer, "the sectors have recovered, and the resync begins anew")
         return True
+
+    def _job_failed(self, reason: str) -> None:
+        """Other seeds fail replicas. A sector that can get no digest recovers instead."""
+        if "can get no digest" in reason:
+            self.checker.on_unprovable(self._node)
+            self.disk.bad.clear()
+        else:
+            self._node.disk_failed(reason)
 
     def _failed(self, reason: str) -> None:
         self._node.disk_failed(reason)

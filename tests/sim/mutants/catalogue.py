@@ -1532,7 +1532,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "keep-the-digests-under-intents-after-a-crash",
         "Digests.on_opened",
-        "self._volume.intents.mark_suspects_in(self._coverage.uncovered)",
+        "self._coverage.guards.uncover_after_crash(self._volume.intents.suspect)",
         "pass",
         *_STALE,
         features="digests",
@@ -1585,8 +1585,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "send-a-damaged-chunk",
         "ResyncReader._read_chunk",
-        "if cover and cover.covered and",
-        "if False and",
+        "if cover and cover.covered else",
+        "if False else",
         Rule.SPREAD,
         case="leave_out_a_block",
     ),
