@@ -91,6 +91,17 @@ class Seen:
         blocks = blocks_of(first).intersection(*map(blocks_of, others))
         return [(at, min(BLOCK_BYTES, self.end - at)) for at in sorted(blocks)]
 
+    def within(self, span: Span) -> Seen:
+        """Return what is known of a part, which begins and ends on a block."""
+        start, end = span[0], sum(span)
+
+        def cut(spans: list[Span]) -> list[Span]:
+            parts = [(max(at, start), min(at + length, end)) for at, length in spans]
+            return [(first, last - first) for first, last in parts if first < last]
+
+        damaged = {node_id: cut(spans) for node_id, spans in self.damaged.items()}
+        return Seen(start, end, self.node_ids, cut(self.left), damaged)
+
     def add(self, part: Seen) -> None:
         """Add what the check of a part has shown."""
         self.left += part.left

@@ -83,8 +83,10 @@ class Urgent:
             seen = outcome.seen
             if seen is None or span_bytes(outcome.lost) == seen.end - seen.start:
                 left.clear()
-            elif outcome.lost:
-                self._on_seen(seen)
+            else:
+                # During a resync, the check says nothing of the other blocks' differences.
+                for span in outcome.lost:
+                    self._on_seen(seen.within(span))
             check_next()
 
         def check_next() -> None:
