@@ -32,6 +32,12 @@ class NodeOrder(Order):
     node: _Node = ""
 
 
+class DiskOrder(NodeOrder):
+    """A change of one disk of a node."""
+
+    path: Annotated[str, "the disk's directory"] = ""
+
+
 class ClusterList(
     Command,
     verb="list",
@@ -76,6 +82,7 @@ class ClusterMove(
     leaving: Annotated[str, "the node that gives up its replica"] = ""
     to: Annotated[str, "the node that gets one, or empty for any"] = ""
     backing: Annotated[str, "a device on that node, or empty for a file"] = ""
+    disk: Annotated[str, "a disk of that node, which may then be the one that leaves"] = ""
     cancel: Annotated[bool, "true to end the running move instead"] = False
 
 
@@ -132,6 +139,12 @@ class KeptErase(
     entry_id: Annotated[int, "the volume's id"] = 0
 
 
+class TryAgain(Command, verb="try-again", route="", result="", runs_in=_SUPERVISOR):
+    """Repeat the blocked work on some volumes, because an operator has repeated an order."""
+
+    volumes: Annotated[str, "lines with their names"] = ""
+
+
 class MakeRoom(
     Command, verb="make-room", route="POST /v1/cluster/make-room", result="", runs_in=_SUPERVISOR
 ):
@@ -172,3 +185,43 @@ class NodeRemove(
     runs_in=_SUPERVISOR,
 ):
     """Remove a node that is empty or down. The replicas of one that is down are rebuilt at once."""
+
+
+class DiskDrain(
+    DiskOrder,
+    verb="disk-drain",
+    route="POST /v1/cluster/disk-drain",
+    result="done waiting changed",
+    runs_in=_SUPERVISOR,
+):
+    """Move all replicas off a disk, and place no replica on it."""
+
+    in_place: Annotated[
+        bool, "true to build them on the node's other disks, without redundancy meanwhile"
+    ] = False
+
+
+class DiskResume(
+    DiskOrder,
+    verb="disk-resume",
+    route="POST /v1/cluster/disk-resume",
+    result="done waiting changed",
+    runs_in=_SUPERVISOR,
+):
+    """Use a drained disk again."""
+
+
+class DiskMark(
+    DiskOrder,
+    verb="disk-mark",
+    route="POST /v1/cluster/disk-mark",
+    result="done waiting changed",
+    runs_in=_SUPERVISOR,
+):
+    """Declare the filesystem at a directory of `[cluster] backings` to be that node's disk."""
+
+
+class MarkHere(Command, verb="mark-here", route="", result="changed", runs_in=_SUPERVISOR):
+    """Write the mark of one of this node's disks, unless it has it."""
+
+    path: Annotated[str, "the disk's directory"] = ""

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from repl.api import health
+from repl.api import disk_view, health
 from repl.api.explanations import ANY_VOLUME, for_any_volume
 from repl.api.finding import Finding, Level
 from repl.api.remarks import ago, listed
@@ -62,6 +62,8 @@ def sentence(cluster: ClusterStatus) -> str:
     nodes = f"{_counted(len(cluster['nodes']), 'node')} up."
     if down:
         nodes = f"{listed(down, _NAMES_MAX)} {'is' if len(down) == 1 else 'are'} down."
+    if disks := disk_view.needy(cluster):
+        nodes += f" {_counted(len(disks), 'disk')} unusable."
     volumes = f"{_counted(total, 'volume')} healthy." if total else "There is no volume yet."
     if needy:
         volumes = f"{needy} of {total} volumes {'needs' if needy == 1 else 'need'} attention."

@@ -53,6 +53,7 @@ CAUSES: Final = {
     "stale": "Of the cluster: etcd cannot be read.",
     "volume": "Of the cluster: a volume needs attention.",
     "node-down": "Of the cluster: a node is down.",
+    "disk": "Of the cluster: a node's disk takes no replicas.",
     "voter-down": "Of the cluster: a voter cannot be used.",
     "node": "Something is wrong with the node apart from its volumes. `code` says what.",
     "none": "Nothing is wrong.",

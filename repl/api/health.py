@@ -355,6 +355,9 @@ def _cluster(cluster: ClusterStatus) -> Findings:
         elif problem := node.get("problem"):
             step = problem["next"] and f"on {name}:  {problem['next']}"
             yield replace(_of_problem(_DEGRADED, "node", problem), next_step=step, subject=name)
+        for disk in node.get("disks", ()) if node["up"] else ():
+            if disk["why"]:
+                yield Finding(_DEGRADED, "disk", disk["why"], disk["next"], subject=name)
     voters = cluster.get("voters", [])
     spare = {each["name"] for each in cluster["nodes"] if each["up"] and each["state"] == "active"}
     spare -= {each["name"] for each in voters}

@@ -661,6 +661,9 @@ class VolumeStatus(TypedDict):
     # The worker reports these while the volume is open.
     volume_id: NotRequired[Annotated[str, "Its lineage's id in hexadecimal; empty without one."]]
     lineage: NotRequired[Annotated[list[str], "The ids of its stored generations, newest first."]]
+    is_forced: NotRequired[
+        Annotated[bool, "False if no promotion was forced since a peer was last in sync."]
+    ]
     is_solitary: NotRequired[Annotated[bool, "True if no other node has ever had its data."]]
     move: NotRequired[Annotated[MoveStatus | None, "Set on the node whose replica stays."]]
     frozen: NotRequired[Annotated[bool, "True while client requests wait."]]
@@ -848,6 +851,18 @@ class ReloadResult(TypedDict):
     notes: Annotated[list[str], "Remarks, such as why an added volume is not open."]
 
 
+class ListedDisk(TypedDict):
+    """A directory for backings on a node."""
+
+    path: Annotated[str, "The directory."]
+    state: Annotated[Word, "`ok`, `unmarked`, `foreign`, `read-only`, `failed` or `unlisted`."]
+    drained: Annotated[bool, "True after `replctl disk drain`."]
+    room_bytes: Annotated[int, "The largest new replica that it takes."]
+    replicas: Annotated[int, "The number of its replicas."]
+    why: Annotated[str, "Why it needs attention; empty if it does not."]
+    next: Annotated[str, "What to run or do next."]
+
+
 class ListedNode(TypedDict):
     """A node of the cluster."""
 
@@ -858,6 +873,7 @@ class ListedNode(TypedDict):
     up: Annotated[bool, "True if its heartbeat has changed in the last 10 s."]
     version: Annotated[str, "Its daemon's version."]
     room_bytes: Annotated[int, "The largest new replica that fits, if all files fill up."]
+    disks: NotRequired[Annotated[list[ListedDisk], "Its disks, as it has last reported them."]]
     keep_deleted_s: NotRequired[Annotated[int | None, "Its `keep_deleted`; null for release 0.3."]]
     replicas: Annotated[int, "The number of its replicas."]
     primaries: Annotated[int, "The number of volumes that it serves."]
@@ -873,7 +889,10 @@ class ListedMove(TypedDict):
 
 
 class ListedVolume(TypedDict):
-    """A volume of the cluster. It also has `settings`, the keys that `replctl set` has given it."""
+    """A volume of the cluster. It also has `settings`, the keys that `replctl set` has given it.
+
+    One of the catalogue has `backings` too, the path of the replica on each node.
+    """
 
     name: Annotated[Word, "The volume's name."]
     id: Annotated[str | None, "Its entry's id; null for a volume of the nodes' files."]

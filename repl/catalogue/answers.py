@@ -12,7 +12,7 @@ from typing import Any
 
 from repl.catalogue.entries import NodeState, Trouble, VolumeEntry
 from repl.catalogue.reports import ReplicaReport, View
-from repl.catalogue.wastebasket import Proof
+from repl.catalogue.wastebasket import Proof, file_suffix
 from repl.vocabulary.errors import Refused
 
 
@@ -32,6 +32,8 @@ class Answer:
     is_frozen: bool = False
     #: It has stored a generation without its peer.
     is_degraded: bool = False
+    #: Since it last had a peer in sync, it has served on an operator's word, or cannot deny that.
+    is_forced: bool = True
 
 
 #: By node. None for a node that has not answered.
@@ -55,6 +57,27 @@ def source_of(answers: Answers) -> str:
     if answer is None or answer.report is None or answer.is_frozen or answer.report.has_damage:
         return ""
     return nodes[0]
+
+
+def serves_alone(answers: Answers) -> bool:
+    """Return whether an undamaged replica serves, and has durably continued without its peer."""
+    answer = answers.get(source_of(answers))
+    return answer is not None and answer.is_degraded
+
+
+def may_rejoin(volume: VolumeEntry, node: str, others: Answers) -> bool:
+    """Return whether the replica on `node`, which has lost its metadata, may be overwritten.
+
+    The primary must have every acknowledged write by proof, and no damage that the file could heal.
+    """
+    replica, answer = volume.replica_on(node), others.get(source_of(others))
+    # Only a file name with the replica's id says that the backing is this replica.
+    if replica is None or not replica.backing.endswith(file_suffix(replica.id)):
+        return False
+    if answer is None or answer.report is None or answer.is_forced or answer.report.has_diverged:
+        return False
+    is_same = volume.volume_id in (0, answer.report.volume_id)
+    return is_same and answer.is_degraded and answer.report.peer == node
 
 
 def proof_of(
@@ -163,6 +186,20 @@ def require_no_primary(volume: VolumeEntry, node: str, others: Answers) -> None:
             f"{primary} has just answered that it is the primary",
             f"use it there, or first, on {primary}:  replctl demote {volume.name}",
             code="PRIMARY_ANSWERS",
+        )
+
+
+def require_not_succeeded(volume: VolumeEntry, node: str, others: Answers) -> None:
+    """Refuse a forced promotion of a node that leaves, if its newcomer has joined."""
+    if volume.move is None or volume.move.leaving != node:
+        return
+    name, to = volume.name, volume.move.newcomer.node
+    if (report := reports_in(others).get(to)) is not None and report.is_whole:
+        raise Refused(
+            f"Cannot promote {name} on {node}.",
+            f"{to} has taken its place in a move, and may have later writes",
+            f"see which node to promote:  replctl list {name}",
+            code="OTHER_REPLICA_HAS_DATA",
         )
 
 

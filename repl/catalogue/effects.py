@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 
-from repl.catalogue.entries import NodeState, Replica, Trouble, VolumeEntry
+from repl.catalogue import healing
+from repl.catalogue.entries import Move, NodeState, Replica, Trouble, VolumeEntry
 from repl.catalogue.reports import KeptReport, ReplicaReport, View
 from repl.catalogue.wastebasket import Worth, is_purged
 
@@ -30,6 +31,36 @@ def _troubled(node: str, report: ReplicaReport, otherwise: str) -> Lag:
     return Lag(node, trouble.why if trouble else otherwise, trouble, report.percent)
 
 
+def _ended(lag: Lag, report: ReplicaReport | None) -> Lag:
+    """Return the lag as a final one, if that report says that waiting has not helped."""
+    if report is None or not report.is_blocked:
+        return lag
+    trouble = lag.trouble or Trouble("NODE_LAGS", lag.why, f"replctl status {report.name}")
+    return replace(lag, trouble=replace(trouble, is_final=True))
+
+
+def _held_up(node: str, report: ReplicaReport, otherwise: str) -> Lag:
+    lag = _troubled(node, report, otherwise)
+    return _ended(lag, report) if lag.trouble else lag
+
+
+def _stuck(node: str, why: str, advice: str) -> Lag:
+    return Lag(node, why, Trouble("NODE_LAGS", why, advice, is_final=True))
+
+
+def _of_readiness(reports: Mapping[str, ReplicaReport | None]) -> Iterator[Lag]:
+    """Yield what is left until a pair in sync runs its services, and could fail over."""
+    known = {node: each for node, each in reports.items() if each is not None}
+    for node, report in known.items():
+        theirs, name = known.get(report.peer), report.name
+        if report.is_serving and report.services == "starting":
+            yield Lag(node, f"it starts the services of {name}")
+        elif report.unarmed_why:
+            yield _ended(Lag(node, f"{name} cannot fail over yet: {report.unarmed_why}"), report)
+        elif theirs and theirs.peer == node and report.is_in_sync and not theirs.is_in_sync:
+            yield Lag(report.peer, f"it has not reported {name} in sync yet")
+
+
 def of_settings(view: View, volume: VolumeEntry, counter: int) -> Iterator[Lag]:
     """Yield what is left until every replica has the entry with this counter, and its services."""
     for replica in volume.placed:
@@ -51,7 +82,7 @@ def of_settings(view: View, volume: VolumeEntry, counter: int) -> Iterator[Lag]:
 
 
 def of_creation(view: View, volume: VolumeEntry) -> Iterator[Lag]:
-    """Yield what is left until a new volume is served, with its services running."""
+    """Yield what is left until a new volume is served, and could fail over."""
     lags = list(of_settings(view, volume, volume.counter))
     yield from lags
     reports = [view.report_of(volume.name, each) for each in volume.replicas]
@@ -63,6 +94,8 @@ def of_creation(view: View, volume: VolumeEntry) -> Iterator[Lag]:
         yield _troubled(volume.nodes[0], first, work or first.sentence or "it prepares the volume")
     elif not any(each and each.is_serving for each in reports):
         yield Lag(volume.nodes[0], first.sentence)
+    else:
+        yield from _of_readiness(dict(zip(volume.nodes, reports, strict=True)))
 
 
 def of_revival(view: View, volume: VolumeEntry) -> Iterator[Lag]:
@@ -110,31 +143,80 @@ def _of_removal(view: View, volume: VolumeEntry, replica: Replica) -> Iterator[L
 
 def of_move(view: View, volume: VolumeEntry) -> Iterator[Lag]:
     """Yield what is left until a move has ended, and the replica that it has retired is gone."""
-    if (move := volume.move) is None:
-        for each in volume.retired:
-            if view.is_up(each.replica.node):
-                lags = list(_of_removal(view, volume, each.replica))
-                yield from lags or [Lag(each.replica.node, "it puts its replica away")]
-        for replica in volume.replicas:  # a switch may have come before a short move
-            report = view.report_of(volume.name, replica)
-            if report is not None and report.is_serving and report.services == "starting":
-                yield Lag(replica.node, "it starts services")
+    if volume.move is not None:
+        yield _of_running_move(view, volume, volume.move)
         return
-    reports = {each.node: view.report_of(volume.name, each) for each in volume.placed}
-    leaving, staying = reports[move.leaving], reports[volume.staying]
-    newcomer = reports[move.newcomer.node]
+    if volume.relocation is not None:
+        yield _of_relocation(view, volume, volume.relocation)
+        return
+    for replica in (each.replica for each in volume.retired if view.is_up(each.replica.node)):
+        lags = list(_of_removal(view, volume, replica))
+        report = view.report_of(volume.name, replica)
+        yield _ended(lags[0], report) if lags else Lag(replica.node, "it puts its replica away")
+    # A move that was given up has left no new replica.
+    if all(each.why and each.newcomer == each.leaving for each in volume.setbacks[-1:]):
+        yield from _of_filling(view, volume, volume.nodes)
+    yield from _of_readiness({r.node: view.report_of(volume.name, r) for r in volume.replicas})
+
+
+def _of_relocation(view: View, volume: VolumeEntry, relocation: Move) -> Lag:
+    node, work = relocation.leaving, f"it moves {volume.name} to {relocation.newcomer.folder}"
+    if not view.is_up(node):
+        return _down(node, "gets its replica")
+    if not view.primaries_of(volume):
+        return _unserved(view, volume)
+    report = view.report_of(volume.name, next(r for r in volume.replicas if r.node == node))
+    # The old replica's own trouble is no hindrance.
+    return _held_up(node, report, work) if report and report.is_blocked else Lag(node, work)
+
+
+def _of_filling(view: View, volume: VolumeEntry, nodes: Collection[str]) -> Iterator[Lag]:
+    """Yield those of these nodes whose new replica does not have the data yet."""
+    for replica in (each for each in volume.replicas if each.node in nodes):
+        node, report = replica.node, view.report_of(volume.name, replica)
+        disk = view.disk_at(node, replica.folder) if view.is_up(node) else None
+        is_new_place = disk is not None and disk.filesystem and view.takes_replicas(node, disk)
+        if not is_new_place or node in volume.named_nodes[2:]:
+            continue
+        if report is None:
+            yield Lag(node, f"it has not started {volume.name} yet")
+        elif not (report.is_whole or report.is_held_back):
+            yield _ended(_troubled(node, report, f"it gets the data of {volume.name}"), report)
+
+
+def _of_running_move(view: View, volume: VolumeEntry, move: Move) -> Lag:
+    name, to = volume.name, move.newcomer.node
+    reports = {each.node: view.report_of(name, each) for each in volume.placed}
+    leaving, staying, newcomer = reports[move.leaving], reports[volume.staying], reports[to]
+    if (trouble := healing.stranded(view, volume)) is not None:
+        return _stuck(volume.staying, trouble.why, trouble.next)
     if not view.is_up(volume.staying):
-        yield _down(volume.staying, "ends the move" if move.is_cancelled else "continues the move")
-    elif leaving is not None and leaving.is_serving:
-        yield _troubled(move.leaving, leaving, f"it hands {volume.name} to {volume.staying} first")
-    elif not move.is_cancelled and not view.is_up(move.newcomer.node):
-        yield _down(move.newcomer.node, "gets its replica")
-    elif newcomer is not None and newcomer.trouble is not None:
-        yield _troubled(move.newcomer.node, newcomer, "")
-    elif staying is not None:
-        yield _troubled(volume.staying, staying, f"it copies {volume.name} to {move.newcomer.node}")
-    else:
-        yield Lag(volume.staying, f"it has not started {volume.name} yet")
+        return _down(volume.staying, "ends the move" if move.is_cancelled else "continues the move")
+    if leaving is not None and leaving.is_serving:
+        work = "ends the move" if move.is_cancelled else f"hands {name} to {volume.staying} first"
+        return _held_up(move.leaving, leaving, f"it {work}")
+    if not view.primaries_of(volume):
+        return _unserved(view, volume)
+    if not move.is_cancelled and not view.is_up(to):
+        return _down(to, "gets its replica")
+    # Without an order for this newcomer, the primary tries another one.
+    if move.is_ordered and not move.is_cancelled and newcomer is not None and newcomer.trouble:
+        return _held_up(to, newcomer, "")
+    if staying is None:
+        return Lag(volume.staying, f"it has not started {name} yet")
+    work = f"ends the move of {name}" if move.is_cancelled else f"copies {name} to {to}"
+    return _held_up(
+        volume.staying, staying, ": ".join(filter(None, (f"it {work}", staying.move_why)))
+    )
+
+
+def _unserved(view: View, volume: VolumeEntry) -> Lag:
+    """A switch or a failover takes a while. Only then does the lack of a primary end a wait."""
+    name, why = volume.name, f"no node serves {volume.name}, so it cannot move"
+    reports = filter(None, (view.report_of(name, each) for each in volume.replicas))
+    if all(each.is_blocked for each in reports):
+        return _stuck(volume.nodes[0], why, f"replctl list {name}")
+    return Lag(volume.nodes[0], why)
 
 
 def of_node(view: View, node: str) -> Iterator[Lag]:
@@ -145,21 +227,66 @@ def of_node(view: View, node: str) -> Iterator[Lag]:
     if entry.state is NodeState.ACTIVE:
         return
     for report in view.reports[node].replicas.values() if view.is_up(node) else ():
-        if report.is_serving and report.peer:
-            yield _troubled(node, report, f"it hands {report.name} to {report.peer}")
-    if entry.state is NodeState.DRAINED:
-        return
+        if report.peer and (entry.state is NodeState.DRAINED or not report.replica_id):
+            yield from _of_handover(view, node, report)
+    if entry.state is not NodeState.DRAINED:
+        yield from _of_emptying(view, node)
+
+
+def _of_handover(view: View, node: str, report: ReplicaReport) -> Iterator[Lag]:
+    name, peer = report.name, report.peer
+    theirs = view.reports[peer].replicas.get(name) if view.is_up(peer) else None
+    stays = f"it stays the primary of {name}, because {peer}"
+    if report.is_switching or (report.is_peer_primary and theirs and not theirs.is_serving):
+        yield Lag(node, f"it hands {name} to {peer}")
+    elif not report.is_serving:
+        yield from _of_readiness({node: report, peer: theirs})
+    elif view.state_of(peer) is not NodeState.ACTIVE:
+        yield _stuck(node, f"{stays} is drained too", f"replctl node resume {peer}")
+    elif not report.is_in_sync and (theirs is None or theirs.is_unusable or theirs.is_held_back):
+        # The peer may be about to return from a reboot, and a plain drain has a time limit.
+        lag = _stuck(node, f"{stays} does not run it", f"replctl status {name}")
+        yield replace(lag, trouble=None) if view.state_of(node) is NodeState.DRAINED else lag
+    else:
+        rest = "" if report.is_in_sync else ", once that is in sync"
+        yield _held_up(node, report, f"it hands {name} to {peer}{rest}")
+
+
+def of_disk(view: View, node: str, path: str) -> Iterator[Lag]:
+    """Yield what is left until a drained disk has no replica, and each has its successor."""
+    if view.drain_of(node, path) is not None:
+        yield from _of_emptying(view, node, path)
+
+
+def of_mark(view: View, node: str, path: str) -> Iterator[Lag]:
+    """Yield what is left until a disk that was just marked is reported as usable."""
+    if not view.is_up(node):
+        yield _down(node, "reports its disk")
+    elif (disk := view.disk_at(node, path)) is not None and disk.trouble is not None:
+        yield Lag(node, disk.trouble.why, disk.trouble)
+
+
+def _of_emptying(view: View, node: str, path: str = "") -> Iterator[Lag]:
+    """Yield what is left until no volume has a replica on the node, or on one of its disks."""
+
+    def is_meant(replica: Replica) -> bool:
+        return replica.node == node and path in ("", replica.folder)
+
     for volume in view.catalogue.live:
-        is_retired = view.is_up(node) and any(r.replica.node == node for r in volume.retired)
-        if (volume.move is not None and volume.replica_on(node)) or is_retired:
+        is_placed = any(map(is_meant, volume.placed))
+        retired = (each.replica for each in volume.retired)
+        if is_placed and not (volume.move or volume.relocation):
+            yield _awaited_move(view, volume)
+        elif is_placed or any(is_meant(each) and view.is_up(each.node) for each in retired):
             yield from of_move(view, volume)
-        elif volume.replica_on(node):
-            yield _awaited_move(view, volume, node)
+        else:  # it may have left just now
+            reports = {r.node: view.report_of(volume.name, r) for r in volume.replicas}
+            yield from _of_filling(view, volume, [node])
+            yield from (each for each in _of_readiness(reports) if each.trouble is None)
 
 
-def _awaited_move(view: View, volume: VolumeEntry, node: str) -> Lag:
+def _awaited_move(view: View, volume: VolumeEntry) -> Lag:
     for replica in volume.replicas:
         if (report := view.report_of(volume.name, replica)) is not None and report.is_serving:
-            return _troubled(replica.node, report, f"{volume.name} waits for its turn to move")
-    why = f"no node serves {volume.name}, so it cannot move"
-    return Lag(node, why, Trouble("NODE_LAGS", why, f"replctl status {volume.name}"))
+            return _held_up(replica.node, report, f"{volume.name} waits for its turn to move")
+    return _unserved(view, volume)

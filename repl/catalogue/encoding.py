@@ -54,6 +54,9 @@ def decode_entry(key: str, text: str) -> Entry:
         is_move = entry.move is None or entry.move.leaving in entry.nodes
         is_pair = len(entry.replicas) == 2 and len(set(nodes)) == len(nodes)
         is_placed = all(each.id and each.backing.startswith("/") for each in entry.placed)
+        if (local := entry.relocation) is not None:
+            is_move = entry.move is None and local.leaving == local.newcomer.node in entry.nodes
+            is_placed = is_placed and bool(local.newcomer.id) and local.newcomer.backing[:1] == "/"
         if not (is_move and is_pair and is_placed and entry.id):
             raise Unreadable("its replicas do not fit together")
     else:

@@ -29,6 +29,15 @@ class NodeState(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
+class DrainedDisk:
+    """A directory that is to give up its replicas."""
+
+    path: str
+    #: Its replicas go to the node's other disks, although each then lacks its peer for a while.
+    is_in_place: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class NodeEntry:
     """A data node. It enters itself, from its own configuration."""
 
@@ -42,6 +51,7 @@ class NodeEntry:
     counter: int = 0
     #: Random for each write. It decides between two copies with the same counter.
     nonce: int = 0
+    drained_disks: tuple[DrainedDisk, ...] = ()
 
     @property
     def key(self) -> str:
@@ -60,6 +70,11 @@ class Replica:
     is_device: bool = False
     #: It was a volume of the node's files.
     is_imported: bool = False
+
+    @property
+    def folder(self) -> str:
+        """The directory of its file; "" for a device."""
+        return "" if self.is_device else self.backing.rpartition("/")[0] or "/"
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +102,19 @@ class Move:
     is_replacement: bool = False
     #: It is to end without the newcomer, unless that has joined already.
     is_cancelled: bool = False
+    #: An operator has ordered this very move.
+    is_ordered: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Setback:
+    """A move that was given up. Setbacks end the attempts that a primary makes by itself."""
+
+    leaving: str
+    newcomer: str
+    is_replacement: bool
+    #: Why the newcomer has failed. Empty if an operator has cancelled the move.
+    why: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,6 +198,10 @@ class VolumeEntry:
     trial: Trial | None = None
     #: Why the last trial has failed.
     rejection: Trouble | None = None
+    #: The last moves that were given up since an order.
+    setbacks: tuple[Setback, ...] = ()
+    #: A replica is to be built anew on its own node. `leaving` is the newcomer's node.
+    relocation: Move | None = None
     counter: int = 0
     nonce: int = 0
 
@@ -218,10 +250,11 @@ def newer(one: _Entry, other: _Entry) -> _Entry:
 
 def _rank(entry: Entry) -> tuple[bool, int, int, int]:
     if isinstance(entry, NodeEntry):
-        return False, entry.counter, entry.nonce, 0
+        return False, entry.counter, entry.nonce, len(entry.drained_disks)
     # Release 0.3 refills an empty etcd with copies that lack these fields.
     later = [entry.deletion, entry.origin, entry.revival, entry.trial, entry.rejection]
-    count = sum(map(bool, [*later, entry.creation and entry.creation.is_guarded]))
+    inner = [entry.creation and entry.creation.is_guarded, entry.move and entry.move.is_ordered]
+    count = sum(map(bool, [*later, *inner, entry.setbacks, entry.relocation]))
     return entry.is_deleted, entry.counter, entry.nonce, count
 
 

@@ -10,10 +10,11 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from repl.catalogue import keys, placement
+from repl.catalogue import healing, keys, placement
 from repl.catalogue.entries import (
     Creation,
     Deletion,
+    DrainedDisk,
     Move,
     NodeEntry,
     NodeState,
@@ -125,7 +126,9 @@ def _created_again(old: VolumeEntry, order: NewVolume, wanted: list[str]) -> Vol
     return replace(old, creation=old.creation and replace(old.creation, began_s=began_s))
 
 
-def _replica(view: View, name: str, node: str, device: str, random_id: RandomId) -> Replica:
+def _replica(
+    view: View, name: str, node: str, device: str, random_id: RandomId, disk: str = ""
+) -> Replica:
     if device and not (os.path.isabs(device) and device.isprintable()):
         raise UsageError(f"{device!r} cannot be a backing.", "it is no absolute path")
     users = [n for n, each in view.reports[node].files.items() if each.backing == device]
@@ -141,7 +144,7 @@ def _replica(view: View, name: str, node: str, device: str, random_id: RandomId)
         what = f"{device} on {node} cannot be the backing of {name}."
         why = f"it is the backing of {users[0]}"
         raise Refused(what, why, "choose another device", code="BACKING_IN_USE")
-    return placement.new_replica(view, name, node, device, random_id)
+    return placement.new_replica(view, name, node, device, random_id, disk)
 
 
 def checked(view: View, volume: VolumeEntry) -> VolumeEntry:
@@ -219,23 +222,35 @@ def tombstone(volume: VolumeEntry, deletion: Deletion) -> VolumeEntry:
         retired=tuple(replace(each, generations=()) for each in volume.retired),
         trial=None,
         rejection=None,
+        setbacks=(),
+        relocation=None,
     )
 
 
 def move(
-    view: View, volume: VolumeEntry, leaving: str, to: str, device: str, random_id: RandomId
+    view: View,
+    volume: VolumeEntry,
+    leaving: str,
+    to: str,
+    device: str,
+    random_id: RandomId,
+    disk: str = "",
 ) -> VolumeEntry:
-    """Begin to move a replica. Without `to`, the placement chooses."""
+    """Begin to move a replica. Without `to` or `disk`, the placement chooses."""
     name, what = volume.name, f"Cannot move {volume.name} from {leaving}."
     for node in filter(None, (leaving, to)):
         placement.require_node(view, node)
-    if (running := volume.move) is not None:
+    if (running := volume.move or volume.relocation) is not None:
         is_same = running.leaving == leaving and to in ("", running.newcomer.node)
-        if is_same and not running.is_cancelled:
+        if is_same and disk in ("", running.newcomer.folder) and not running.is_cancelled:
             return volume
         why = f"it is moving from {running.leaving} to {running.newcomer.node}"
         raise Refused(what, why, f"wait, or:  replctl move {name} --cancel", code="VOLUME_BUSY")
     if leaving not in volume.nodes and to in ("", *volume.nodes):
+        return volume
+    if leaving == to and any(
+        (each.node, each.folder) == (to, disk) for each in volume.replicas if disk
+    ):
         return volume
     if leaving not in volume.nodes:
         why = f"its replicas are on {' and '.join(volume.nodes)}"
@@ -243,24 +258,46 @@ def move(
     if volume.creation is not None or volume.revival is not None:
         raise Refused(what, "it is being created", "replctl list", code="VOLUME_BUSY")
     staying = next(each for each in volume.replicas if each.node != leaving)
-    if (report := view.report_of(name, staying)) is None or report.has_failed:
+    if (report := view.report_of(name, staying)) is None or report.is_unusable:
         why = f"the replica that would stay, on {staying.node}, is down or has failed"
         advice = f"replace that one:  replctl move {name} --from {staying.node}"
         raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
+    replica = next(each for each in volume.replicas if each.node == leaving)
+    if (trouble := healing.left_alone(view, volume, replica, report)) is not None:
+        raise Refused(what, trouble.why, trouble.next, code=trouble.code)
     if (refusal := placement.stranded_by(view, volume, leaving)) is not None:
         raise refusal
-    if to:
+    if disk:
+        placement.require_room_on(view, volume, to, disk)
+    if disk and to == leaving:
+        if not (view.is_up(to) and view.reports[to].disks) or to in volume.named_nodes[2:]:
+            why = f"{to} is down, or still has a former replica"
+            raise Refused(what, why, "replctl list", code="NO_PLACE")
+    elif to:
         placement.require_able(view, volume, to, staying.node, is_device=bool(device))
     elif not (to := next(iter(placement.candidates(view, volume, staying.node)), "")):
         raise placement.no_place(view, volume, staying.node)
-    old = view.report_of(name, next(each for each in volume.replicas if each.node == leaving))
-    is_lost = not report.is_in_sync and (old is None or old.has_failed)
-    return replace(volume, move=Move(leaving, _replica(view, name, to, device, random_id), is_lost))
+    old, newcomer = view.report_of(name, replica), _replica(view, name, to, device, random_id, disk)
+    is_lost = not report.is_in_sync and (old is None or old.is_unusable)
+    ordered = Move(leaving, newcomer, is_lost, is_ordered=True)
+    if to == leaving:
+        return replace(volume, relocation=ordered, setbacks=())
+    return replace(volume, move=ordered, setbacks=())
 
 
 def cancel_move(volume: VolumeEntry) -> VolumeEntry:
-    """End a move without its newcomer, unless that has joined."""
-    return replace(volume, move=volume.move and replace(volume.move, is_cancelled=True))
+    """End a move without its newcomer, unless that has joined. The primary begins no other."""
+    is_recorded = any(not each.why for each in volume.setbacks[-1:])
+    move = volume.move or volume.relocation
+    if move is None or (move.is_cancelled and is_recorded):
+        return volume
+    return healing.set_back(volume, "")
+
+
+def without_setbacks(view: View, entry_id: int, node: str) -> VolumeEntry:
+    """Let the primary try again to take the volume's replica from `node`."""
+    volume = view.catalogue.volumes[entry_id]
+    return replace(volume, setbacks=tuple(s for s in volume.setbacks if s.leaving != node))
 
 
 def set_state(view: View, node: str, state: NodeState) -> NodeEntry:
@@ -278,6 +315,26 @@ def set_state(view: View, node: str, state: NodeState) -> NodeEntry:
                 advice = f"on {node}, unmount {name}, or:  replctl detach {name}"
                 raise Refused(what, f"it has {name} attached", advice, code="NODE_IN_USE")
     return replace(entry, state=state)
+
+
+def set_disk(view: View, node: str, path: str, drain: DrainedDisk | None) -> NodeEntry:
+    """Drain a disk, or resume it if `drain` is None."""
+    if view.drain_of(node, path) is None:
+        placement.require_disk(view, node, path)
+    entry = view.catalogue.nodes[node]
+    for volume in view.catalogue.live if drain else ():
+        is_there = any((each.node, each.folder) == (node, path) for each in volume.replicas)
+        old = [n for n in volume.nodes if n in view.reports and not view.are_upgraded([n])]
+        if is_there and old:
+            what, why = (
+                f"Cannot drain {path} on {node}.",
+                f"{old[0]} has {volume.name}, and runs release 0.3",
+            )
+            raise Refused(what, why, f"upgrade {old[0]}", code="PEER_TOO_OLD")
+    drains = [each for each in entry.drained_disks if each.path != path] + (
+        [drain] if drain else []
+    )
+    return replace(entry, drained_disks=tuple(sorted(drains, key=lambda each: each.path)))
 
 
 def take_over(view: View, name: str, random_id: RandomId) -> VolumeEntry:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from repl.catalogue import healing
 from repl.catalogue.entries import NodeState, VolumeEntry
 from repl.catalogue.reports import LATE_AFTER_S, ReplicaReport, View, primaries_among
 
@@ -56,11 +57,33 @@ def of_node(view: View, node: str, volumes: list[dict[str, Any]]) -> dict[str, A
         "up": view.is_up(node),
         "version": report.version if report else "",
         "room_bytes": view.room_bytes(node),
+        "disks": _of_disks(view, node),
         "keep_deleted_s": report.keep_s if report else None,
         "replicas": sum(node in each["nodes"] for each in volumes),
         "primaries": sum(node == each["primary"] for each in volumes),
         "problem": problem and {"code": problem.code, "why": problem.why, "next": problem.next},
     }
+
+
+def _of_disks(view: View, node: str) -> list[dict[str, Any]]:
+    live = (each for each in view.catalogue.volumes.values() if not each.is_deleted)
+    folders = [replica.folder for each in live if (replica := each.replica_on(node))]
+    found = []
+    for disk in view.disks_of(node):
+        is_drained = view.drain_of(node, disk.path) is not None
+        trouble = None if is_drained else disk.trouble
+        found.append(
+            {
+                "path": disk.path,
+                "state": disk.state,
+                "drained": is_drained,
+                "room_bytes": view.room_on(node, disk),
+                "replicas": folders.count(disk.path),
+                "why": trouble.why if trouble else "",
+                "next": trouble.next if trouble else "",
+            }
+        )
+    return found
 
 
 def of_volume(view: View, entry: VolumeEntry) -> dict[str, Any]:
@@ -82,6 +105,8 @@ def of_volume(view: View, entry: VolumeEntry) -> dict[str, Any]:
             found |= {"why": trouble.why, "next": trouble.next}
     if len(primaries) > 1:
         found |= _two_primaries(entry.name, primaries)
+    elif (stranded := healing.stranded(view, entry)) is not None:
+        found |= {"why": stranded.why, "next": stranded.next}
     elif not primaries and (usable := [n for n, each in kept if each.kept.worth.is_usable]):
         salvage = (
             f"bring its nodes back; or save what the former replica on {usable[0]} has, and lose "
@@ -93,16 +118,18 @@ def of_volume(view: View, entry: VolumeEntry) -> dict[str, Any]:
         n for n, each in view.reports.items() if entry.name in each.files and view.is_up(n)
     ]:
         found["why"] = found["why"] or f"the files of {twins[0]} also have such a volume"
-    move = entry.move and {
-        "leaving": entry.move.leaving,
-        "to": entry.move.newcomer.node,
-        "is_replacement": entry.move.is_replacement,
+    ordered = entry.move or entry.relocation
+    move = ordered and {
+        "leaving": ordered.leaving,
+        "to": ordered.newcomer.node,
+        "is_replacement": ordered.is_replacement,
     }
     return found | {
         "id": f"{entry.id:016x}",
         "size_bytes": max(entry.size_bytes, found["size_bytes"]),
         "is_creating": entry.creation is not None,
         "move": move,
+        "backings": {each.node: each.backing for each in entry.replicas},
         "filesystem": entry.filesystem,
         "source": entry.source,
         "settings": dict(entry.settings),

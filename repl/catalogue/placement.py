@@ -7,8 +7,9 @@ from collections.abc import Callable, Sequence
 
 from repl.catalogue import keys
 from repl.catalogue.entries import NodeState, Replica, VolumeEntry
-from repl.catalogue.reports import View
+from repl.catalogue.reports import DiskReport, View
 from repl.catalogue.wastebasket import file_suffix
+from repl.config import disk_marks
 from repl.vocabulary import units
 from repl.vocabulary.errors import NoSuchThing, Refused
 
@@ -48,14 +49,71 @@ def obstacle(
     if (folder := volume.settings.get("snapshot_dir")) in report.missing_dirs:
         return f"it has no folder {folder}, which is the snapshot_dir"
     if not is_device and view.room_bytes(node) < volume.size_bytes:
-        return f"it has room for {units.format_size(view.room_bytes(node))} in {report.backings}"
+        return _lack_of_room(view, node, view.best_disk(node))
     return next(iter(keys.refused_by(report, volume.name, volume.settings).values()), "")
+
+
+def _lack_of_room(view: View, node: str, disk: DiskReport) -> str:
+    if disk.trouble is not None:
+        return f"{disk.trouble.why} ({disk.trouble.next})"
+    if not view.takes_replicas(node, disk):
+        return f"its disk {disk.path} is {'drained' if disk.state == disk_marks.OK else disk.state}"
+    return f"it has room for {units.format_size(view.room_on(node, disk))} in {disk.path}"
+
+
+def require_disk(view: View, node: str, path: str) -> DiskReport:
+    """Return a disk as its node has last reported it. Raises ReplError."""
+    require_node(view, node)
+    if node in view.reports and not view.reports[node].disks and not view.are_upgraded([node]):
+        what, why = f"{node} knows only one disk.", "it runs release 0.3"
+        raise Refused(what, why, f"upgrade {node}", code="PEER_TOO_OLD")
+    if (disk := view.disk_at(node, path)) is None:
+        why = (
+            f"its disks are: {', '.join(each.path for each in view.disks_of(node)) or 'not known'}"
+        )
+        advice = f"add it to [cluster] backings, then on {node}:  replctl config reload"
+        raise NoSuchThing(f"{node} has no disk {path}.", why, advice, code="NO_SUCH_DISK")
+    return disk
+
+
+def require_room_on(view: View, volume: VolumeEntry, node: str, path: str) -> None:
+    """Raise ReplError unless this disk can take a new replica."""
+    disk = require_disk(view, node, path)
+    if view.room_on(node, disk) < volume.size_bytes:
+        what, why = (
+            f"{node} cannot take a replica of {volume.name}.",
+            _lack_of_room(view, node, disk),
+        )
+        raise Refused(what, why, "choose another disk:  replctl list", code="NO_PLACE")
+
+
+def disk_in_place(view: View, volume: VolumeEntry, replica: Replica) -> str:
+    """Return the disk on which the replica's own node could build it anew; "" if there is none."""
+    node, report = replica.node, view.report_of(volume.name, replica)
+    if (
+        report is None
+        or not view.reports[node].disks
+        or view.state_of(node) is not NodeState.ACTIVE
+    ):
+        return ""
+    if replica.is_device or any(each.replica.node == node for each in volume.retired):
+        return ""
+    # Its own disk will do if that is a new one, which lacks the file.
+    is_gone = report.trouble is not None and report.trouble.code == "BACKING_MISSING"
+    rooms = {
+        disk.path: view.free_bytes(node, disk) + volume.size_bytes * (disk.path == replica.folder)
+        for disk in view.disks_of(node)
+        if view.takes_replicas(node, disk) and (disk.path != replica.folder or is_gone)
+    }
+    fitting = (path for path in rooms if rooms[path] >= volume.size_bytes)
+    return max(fitting, key=rooms.__getitem__, default="")
 
 
 def candidates(view: View, volume: VolumeEntry, beside: str) -> list[str]:
     """Return the nodes that can take a new replica, the best first."""
+    failed = {each.newcomer for each in volume.setbacks if each.why}
     able = [node for node in view.catalogue.nodes if not obstacle(view, volume, node, beside)]
-    return sorted(able, key=lambda node: (-view.room_bytes(node), node))
+    return sorted(able, key=lambda node: (node in failed, -view.room_bytes(node), node))
 
 
 def choose_pair(
@@ -88,8 +146,18 @@ def require_able(
 def require_room(view: View, volume: VolumeEntry, size_bytes: int) -> None:
     """Raise Refused unless each node that is up has room for its replica at a larger size."""
     for replica in volume.placed:
-        most_bytes = volume.size_bytes + view.room_bytes(replica.node)
-        if view.is_up(replica.node) and not replica.is_device and size_bytes > most_bytes:
+        if replica.is_device or not view.is_up(replica.node):
+            continue
+        disks = view.disks_of(replica.node)
+        disk = (
+            view.disk_at(replica.node, replica.folder)
+            if view.reports[replica.node].disks
+            else disks[0]
+        )
+        if disk is None or disk.trouble is not None:  # its room is not known
+            continue
+        most_bytes = volume.size_bytes + max(0, view.free_bytes(replica.node, disk))
+        if size_bytes > most_bytes:
             raise Refused(
                 f"Cannot grow {volume.name} to {units.format_size(size_bytes)}.",
                 f"{replica.node} has room for it to grow to {units.format_size(most_bytes)}",
@@ -125,8 +193,13 @@ def no_place(view: View, volume: VolumeEntry, beside: str) -> Refused:
     )
 
 
-def new_replica(view: View, name: str, node: str, device: str, random_id: RandomId) -> Replica:
-    """Return a replica on a device, or else in a file whose name no earlier replica has had."""
+def new_replica(
+    view: View, name: str, node: str, device: str, random_id: RandomId, disk: str = ""
+) -> Replica:
+    """Return a replica on a device, or else in a file whose name no earlier replica has had.
+
+    Without `disk`, the file lies on the disk with the most room.
+    """
     replica_id = random_id()
-    file = os.path.join(view.reports[node].backings, name + file_suffix(replica_id))
+    file = os.path.join(disk or view.best_disk(node).path, name + file_suffix(replica_id))
     return Replica(node, replica_id, device or file, is_device=bool(device))

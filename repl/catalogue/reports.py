@@ -7,13 +7,16 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final
 
-from repl.catalogue.entries import Catalogue, NodeState, Replica, Trouble, VolumeEntry
+from repl.catalogue.entries import Catalogue, DrainedDisk, NodeState, Replica, Trouble, VolumeEntry
 from repl.catalogue.wastebasket import Kept
+from repl.config import disk_marks
 
 #: A node counts as down when its heartbeat has not changed for this long.
 DOWN_AFTER_S: Final = 10.0
 #: After this long, which is three heartbeats, its report no longer shows that a volume is healthy.
 LATE_AFTER_S: Final = 6.0
+#: The state of a directory that has replicas, and is not in `[cluster] backings`.
+UNLISTED: Final = "unlisted"
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +34,20 @@ class ReplicaReport:
     #: True for the primary of a standby too.
     is_serving: bool = False
     is_in_sync: bool = False
+    #: Its node is handing it over, or knows its peer as the primary.
+    is_switching: bool = False
+    is_peer_primary: bool = False
+    #: It is a whole image with a generation. A newcomer is that once it has joined.
+    is_whole: bool = False
+    #: While it is in sync: why a node could not claim it yet. Otherwise "".
+    unarmed_why: str = ""
     has_failed: bool = False
+    #: It cannot be opened, and that will not pass by itself.
+    is_closed: bool = False
+    #: An operator has disconnected it from its peer.
+    is_disconnected: bool = False
+    #: It knows of a split-brain.
+    has_diverged: bool = False
     #: Blocks of it or of its snapshots are damaged or in doubt, so another replica may be better.
     has_damage: bool = False
     is_failover_paused: bool = False
@@ -48,11 +64,31 @@ class ReplicaReport:
     holder: str = ""
     #: On the node that stays in a move: `waiting`, `copying`, `done` or `cancelled`.
     move: str = ""
+    #: What that move waits for, or "".
+    move_why: str = ""
+    #: What its snapshots take while it fetches one, or else 0.
+    fetched_bytes: int = 0
     #: The share of a running resync or move that is done, in percent.
     percent: int | None = None
     #: The keys that take effect at its next start.
     pending: tuple[str, ...] = ()
     trouble: Trouble | None = None
+    #: Something has held it up for a while: that trouble, the lack of a primary, or the arming.
+    is_blocked: bool = False
+
+    @property
+    def is_stopped(self) -> bool:
+        return self.trouble is not None and self.trouble.code == "VOLUME_STOPPED"
+
+    @property
+    def is_held_back(self) -> bool:
+        """Whether an operator keeps it from getting in sync."""
+        return self.is_stopped or self.is_disconnected
+
+    @property
+    def is_unusable(self) -> bool:
+        """Whether it is certain not to get in sync as it is."""
+        return self.has_failed or self.is_closed
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,12 +113,27 @@ class KeptReport:
 
 
 @dataclass(frozen=True, slots=True)
+class DiskReport:
+    """The state of one directory for backings."""
+
+    path: str
+    #: A state of `disk_marks`, or UNLISTED.
+    state: str = disk_marks.OK
+    #: The disks of a node with the same number share their capacity. 0 if it is unusable.
+    filesystem: int = 0
+    #: The filesystem's bytes that are free, that the catalogue's files hold, or that the
+    #: wastebasket would yield. The reserve for snapshots and backups is taken off.
+    capacity_bytes: int = 0
+    trouble: Trouble | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class NodeReport:
     """The state of one node."""
 
     version: str = ""
-    #: `[cluster] backings`, and the bytes there that are free, that the catalogue's files hold,
-    #: or that the wastebasket would yield.
+    #: For release 0.3, which knows no `disks`: the disk with the most room, and that room plus
+    #: the sizes of all the node's files.
     backings: str = ""
     capacity_bytes: int = 0
     #: `[cluster] commands`, and the names of the node's `[stores]`.
@@ -100,6 +151,8 @@ class NodeReport:
     #: `[cluster] keep_deleted`. None from release 0.3, which has no wastebasket.
     keep_s: int | None = None
     wastebasket: tuple[KeptReport, ...] = ()
+    #: Empty from release 0.3.
+    disks: tuple[DiskReport, ...] = ()
 
 
 def primaries_among(reports: Mapping[str, ReplicaReport | None]) -> list[str]:
@@ -125,10 +178,24 @@ class View:
         entry = self.catalogue.nodes.get(node)
         return NodeState.ACTIVE if entry is None else entry.state
 
+    def is_unwanted(self, replica: Replica) -> bool:
+        """Return whether an operator has ordered that the replica's place be emptied."""
+        is_node = self.state_of(replica.node) in (NodeState.EVACUATED, NodeState.REMOVED)
+        return is_node or self.drain_of(replica.node, replica.folder) is not None
+
+    def drain_of(self, node: str, path: str) -> DrainedDisk | None:
+        entry = self.catalogue.nodes.get(node)
+        return next((d for d in (entry.drained_disks if entry else ()) if d.path == path), None)
+
     def report_of(self, name: str, replica: Replica) -> ReplicaReport | None:
         """Return the current state of a replica; None if its node is down or does not have it."""
         found = self.reports[replica.node].replicas.get(name) if self.is_up(replica.node) else None
         return found if found is not None and found.replica_id == replica.id else None
+
+    def is_blocked(self, volume: VolumeEntry) -> bool:
+        """Return whether the primary reports that the volume's move or switch does not go on."""
+        reports = (self.report_of(volume.name, each) for each in volume.replicas)
+        return any(each is not None and each.is_serving and each.is_blocked for each in reports)
 
     def are_upgraded(self, nodes: Iterable[str]) -> bool:
         """Return whether each of these nodes has reported a release after 0.3."""
@@ -150,17 +217,48 @@ class View:
         return primaries_among({each.node: self.report_of(volume.name, each) for each in replicas})
 
     @cached_property
-    def promised_bytes(self) -> Mapping[str, int]:
-        """By node: the size of the catalogue's files there, when they are full."""
-        promised: dict[str, int] = {}
+    def _promised(self) -> Mapping[str, Mapping[str, int]]:
+        """By node and directory: the size of the catalogue's files there, when they are full."""
+        promised: dict[str, dict[str, int]] = {}
         for volume in self.catalogue.volumes.values():
             kept = [each.replica for each in volume.retired]
+            kept += [volume.relocation.newcomer] if volume.relocation else []
             for replica in kept if volume.is_deleted else (*volume.placed, *kept):
-                if not replica.is_device:
-                    promised[replica.node] = promised.get(replica.node, 0) + volume.size_bytes
+                if folder := replica.folder:
+                    sizes = promised.setdefault(replica.node, {})
+                    sizes[folder] = sizes.get(folder, 0) + volume.size_bytes
         return promised
+
+    def promised_bytes(self, node: str) -> int:
+        """Return the size of all the catalogue's files on a node, when they are full."""
+        return sum(self._promised.get(node, {}).values())
+
+    def disks_of(self, node: str) -> tuple[DiskReport, ...]:
+        if (report := self.reports.get(node)) is None:
+            return ()
+        return report.disks or (DiskReport(report.backings, capacity_bytes=report.capacity_bytes),)
+
+    def disk_at(self, node: str, path: str) -> DiskReport | None:
+        return next((each for each in self.disks_of(node) if each.path == path), None)
+
+    def free_bytes(self, node: str, disk: DiskReport) -> int:
+        """Return what is left of a disk's filesystem when all files there are full, or the lack."""
+        disks, sizes = self.reports[node].disks, self._promised.get(node, {})
+        shared = [each.path for each in disks if each.filesystem == disk.filesystem]
+        return disk.capacity_bytes - sum(sizes.get(path, 0) for path in shared or sizes)
+
+    def takes_replicas(self, node: str, disk: DiskReport) -> bool:
+        return disk.state == disk_marks.OK and self.drain_of(node, disk.path) is None
+
+    def room_on(self, node: str, disk: DiskReport) -> int:
+        """Return the size of the largest new replica that a disk takes."""
+        return max(0, self.free_bytes(node, disk)) if self.takes_replicas(node, disk) else 0
+
+    def best_disk(self, node: str) -> DiskReport:
+        """Return the disk with the most room, of a node that has reported."""
+        disks = self.disks_of(node)
+        return max(disks, key=lambda d: (self.room_on(node, d), self.takes_replicas(node, d)))
 
     def room_bytes(self, node: str) -> int:
         """Return the size of the largest new replica that fits on a node."""
-        capacity_bytes = self.reports[node].capacity_bytes if node in self.reports else 0
-        return max(0, capacity_bytes - self.promised_bytes.get(node, 0))
+        return max((self.room_on(node, each) for each in self.disks_of(node)), default=0)

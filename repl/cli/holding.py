@@ -50,7 +50,8 @@ class AnyVolumes(DaemonVolumes):
 
     def role(self, volume: str) -> str:
         """Return "primary" if the volume can be attached as it is."""
-        holder = read_volume(self._client.volume(volume)).get("holder")
+        status = read_volume(self._client.volume(volume))
+        holder = status.get("holder")
         node = read_node(self._client.status())
         me, has_replica = node["node"], any(each["name"] == volume for each in node["volumes"])
         # A service of the volume must not outlast the primary role.
@@ -61,7 +62,9 @@ class AnyVolumes(DaemonVolumes):
             raise Refused(
                 f"{me} does not hold {volume}.", why, "leave out --keep-hold", code="NOT_ATTACHED"
             )
-        if has_replica and not is_mine:
+        # The secondary of a catalogue's volume uses it as any other node of the cluster does.
+        is_remote = status.get("in_catalogue") and status["export"]["primary"] not in (None, me)
+        if has_replica and not is_mine and (self._promote or is_service or not is_remote):
             if holder is not None and not self._take_over:
                 held = reason("held", holder=holder["node"], volume=volume)
                 raise Refused(f"Cannot attach {volume} on {me}.", *held.words, code="VOLUME_HELD")

@@ -18,12 +18,12 @@ PLAIN_INTERVAL_S = 3.0
 class ProgressLine:
     """A context that clears its line at the end. Without a terminal it needs `plain` to print."""
 
-    def __init__(self, plain: bool) -> None:
+    def __init__(self, plain: bool, quiet_s: float = 0.0) -> None:
         self._stream = sys.stderr
         self._is_terminal = self._stream.isatty()
         self._plain = plain
         self._shown_cells = 0
-        self._next_plain_s = 0.0
+        self._next_plain_s = time.monotonic() + quiet_s
 
     def __enter__(self) -> ProgressLine:
         return self

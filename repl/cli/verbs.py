@@ -21,6 +21,7 @@ VERBS = {
     "undelete": "delete:undelete",
     "import": "catalogue:import_",
     "node": "catalogue:node",
+    "disk": "catalogue:disk",
     "promote": "role:promote",
     "demote": "role:demote",
     "switch": "switch:switch",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import tempfile
 from collections.abc import Callable, Iterable
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING
 from repl.cluster import configuration, description, files, host, voter
 from repl.cluster.bundle import Bundle
 from repl.cluster.description import Cluster, Machine
+from repl.config import disk_marks
 from repl.config.editing import Table, edited
 from repl.config.files import read_files
 from repl.config.settings import Config, load_config
@@ -247,6 +249,16 @@ def _plan_configuration(plan: Plan) -> bool:
             table.pop("cluster", None)  # it is in conf.d, which is the operator's
         contents[files.CONFIGURATION] = _main_file(plan, table, present)
     plan.folders += [files.FRAGMENTS, files.BACKINGS]
+    # Only the set-up marks the disk. At a later join, it may just not be mounted.
+    mark = f"{files.BACKINGS}/{disk_marks.MARK_NAME}"
+    is_new = cluster.has_voters and (plan.installed is None or "cluster" not in everything)
+    if is_new and not (plan.root / mark).exists():
+        certificates = (
+            data for name, data in plan.bundle.credentials.items() if name.endswith(".crt")
+        )
+        mark_id = hashlib.sha256(b"".join(certificates)).hexdigest()[:16]
+        # It is written before the configuration, so that a repeated join makes the same mark.
+        contents = {mark: disk_marks.new_mark(node.name, mark_id), **contents}
     if plan.prefix:
         plan.folders += ["run/repl", "var/lib/repl"]
     # After the first join the volumes are the operator's, who may have changed or removed them.

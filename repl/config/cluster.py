@@ -13,10 +13,13 @@ from repl.config.schema import setting
 
 @dataclass(frozen=True, slots=True)
 class ClusterSettings:
-    backings: str = setting(
-        kinds.PATH,
-        "The directory for the backings of new replicas. It must exist.",
-        default="/srv/repl",
+    disks: tuple[str, ...] = setting(
+        kinds.PATHS,
+        "The directories for the backings of new replicas, one on each "
+        "[disk](../operations/disks.md). Each needs a mark.",
+        name="backings",
+        default=("/srv/repl",),
+        default_text='`"/srv/repl"`',
     )
     address: Address | None = setting(
         kinds.address(kinds.PEER_PORT),
@@ -39,7 +42,7 @@ class ClusterSettings:
     )
     replace_after_s: float = setting(
         kinds.seconds(1, 30 * 86400, or_off=True),
-        "How long a node may be dead before this node rebuilds the replicas of its primaries "
+        "How long the other replica of this node's primaries may be unusable before it is rebuilt "
         "elsewhere. 0 means never.",
         name="replace_after",
         default=1800.0,
@@ -53,3 +56,8 @@ class ClusterSettings:
         default=86400.0,
         default_text='`"1d"`',
     )
+
+    @property
+    def backings(self) -> str:
+        """The first disk, for what knows only one."""
+        return self.disks[0]

@@ -109,6 +109,13 @@ def _path(value: Any, place: Place) -> str:
     return path
 
 
+def _paths(value: Any, place: Place) -> tuple[str, ...]:
+    paths = tuple(os.path.normpath(_path(text, place)) for text in _texts(value, place))
+    if not paths or len(set(paths)) < len(paths):
+        raise ValueError("must be a path, or a list of different paths")
+    return paths
+
+
 def _socket_path(value: Any, place: Place) -> str:
     path = _path(value, place)
     if (length := len(os.fsencode(path))) > UNIX_PATH_BYTES_MAX:
@@ -197,6 +204,7 @@ FLAG = Kind("`true` or `false`", _flag)
 NAME = Kind("a name", _name)
 NAMES = Kind("a list of names", _texts, placeholder=())
 PATH = Kind("a path", _path)
+PATHS = Kind("a path, or a list of paths", _paths)
 SOCKET_PATH = Kind(f"a path of at most {UNIX_PATH_BYTES_MAX} bytes", _socket_path)
 GROUP = Kind("a group's name or number", _group)
 ADDRESS = address(None)

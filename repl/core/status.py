@@ -12,6 +12,7 @@ from repl.core.membership.promotion import (
 )
 from repl.core.membership.splitbrain import not_split
 from repl.core.model.bitmap import Bitmap
+from repl.core.model.lineage import FORCED_ORIGINS
 from repl.core.model.liveness import LinkAdvice
 from repl.core.model.record import VolumeRecord
 from repl.core.model.states import ConnectionState, Phase, ReplicationState
@@ -58,6 +59,7 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         "lineage": [f"{entry.id:016x}" for entry in stored.lineage],
         "line": _line(stored),
         "is_solitary": is_solitary(stored),
+        "is_forced": is_forced(stored),
         "move": parts.moves.status(),
         "serving": serving,
         "frozen": serving and (parts.writes.frozen or volume.reads_wait or bool(volume.full)),
@@ -323,6 +325,16 @@ def _resync_order(volume: VolumeState) -> dict[str, Any]:
         "by": throttle_settings.by,
         "since_s": throttle_settings.since_s or None,
     }
+
+
+def is_forced(record: VolumeRecord) -> bool:
+    """Return False if each generation since the last with a second member rests on proof."""
+    for each in record.lineage:
+        if len(each.members) > 1:
+            return False
+        if each.origin in FORCED_ORIGINS:
+            return True
+    return True
 
 
 def is_solitary(record: VolumeRecord) -> bool:

@@ -17,6 +17,10 @@ REMEDIES = {
     "SETTING_REFUSED": "Change the setting, or that node's `[cluster] commands` or `[stores]`. "
     "Or make the missing `snapshot_dir` there.",
     "MOVE_FAILED": "Read `replctl events` on the new node, correct the cause, and move again.",
+    "NO_SUCH_DISK": "See `replctl list`. Add a new disk to `[cluster] backings`, and reload.",
+    "DISK_UNUSABLE": "Mount or repair the disk. For a new one, run `replctl disk mark NODE DIR`.",
+    "DISK_MARKED": NOTHING,
+    "MOVE_BLOCKED": "Remove the cause that the message names, or run `replctl move VOL --cancel`.",
     "REPLICA_KEPT": "Copy what you need from its backing, then run "
     "`replctl delete VOL --former-on NODE`, which deletes it for good.",
     "NOT_KEPT": "See `replctl list --deleted`. Bring its node or disk back, or restore a backup.",
@@ -28,7 +32,8 @@ REMEDIES = {
     "ORDER_UNCERTAIN": "See `replctl list`, and repeat the command if it is not in effect.",
     "OTHER_REPLICA_HAS_DATA": "Bring the other replica into service. `replctl list VOL` says how.",
     "PRIMARY_ANSWERS": "Use the volume on that node, or demote it there first.",
-    "HEALING_WAITS": "Bring the nodes back, resume failover, or run `replctl node remove NODE`.",
+    "HEALING_WAITS": "Remove the cause that the message names. To rebuild the replica now, run "
+    "`replctl move VOL --from NODE`.",
     "MOVE_STARTED": NOTHING,
     "MOVE_FINISHED": NOTHING,
     "MOVE_CANCELLED": "If nobody has cancelled it, read `replctl events` on the new node.",

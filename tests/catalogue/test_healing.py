@@ -13,6 +13,7 @@ from repl.catalogue import healing, orders
 from repl.catalogue.entries import Catalogue, Creation, NodeEntry, NodeState, Trouble
 from repl.catalogue.healing import Primary
 from repl.catalogue.reports import NodeReport, ReplicaReport, View
+from repl.catalogue.stalls import Stall
 from repl.vocabulary.errors import Refused
 
 GIB = 1 << 30
@@ -59,7 +60,9 @@ class Cluster:
             )
             node = volume.staying if volume.move else up[0]
             away_s = max(self.silent_s[each] for each in volume.nodes)
-            primary = Primary(node, report, (1,), away_s, len(up) == 1, REPLACE_AFTER_S)
+            primary = Primary(
+                node, report, (1,), Stall(away_s, away_s), len(up) == 1, REPLACE_AFTER_S
+            )
             decided = healing.decide(view, volume, primary, self.random_id)
             if isinstance(decided, Trouble):
                 codes.add(decided.code)
@@ -128,7 +131,7 @@ def test_no_replica_goes_to_a_node_that_lacks_the_snapshot_dir():
 @pytest.mark.slow
 def test_fifty_nodes_share_two_thousand_volumes_and_heal_after_three_deaths():
     cluster = Cluster(nodes=50, volumes=2000, zones=5)
-    promised = cluster.view.promised_bytes.values()
+    promised = list(map(cluster.view.promised_bytes, cluster.catalogue.nodes))
     assert max(promised) - min(promised) <= 14 * GIB
     dead = ["n0", "n5", "n10"]
     cluster.silent_s |= dict.fromkeys(dead, REPLACE_AFTER_S)

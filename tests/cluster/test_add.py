@@ -5,6 +5,7 @@ import json
 import pytest
 
 from repl.cluster import files
+from repl.config import disk_marks
 from repl.config.settings import load_config
 from tests.cluster.conftest import MACHINES
 from tests.cluster.test_join import EXISTING, configure, give_voter_data
@@ -27,6 +28,7 @@ def test_a_further_node_is_only_a_client_of_the_voters(folder, tmp_path, root):
     assert list(added["bundles"]) == ["gamma"] and format_of(folder) == 2
     gamma = joined(folder, "gamma", root)
     assert gamma.cluster.zone == "b" and (root / gamma.cluster.backings[1:]).is_dir()
+    assert disk_marks.check(str(root), "gamma", str(root / "srv/repl"))[0] == disk_marks.OK
     assert not gamma.peers and not gamma.volumes
     assert gamma.failover.arbiter_id == alpha.failover.arbiter_id
     assert files.VOTER_SCRIPT not in contents(root)

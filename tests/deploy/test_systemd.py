@@ -140,6 +140,8 @@ def test_daemon_has_the_volumes_detached_before_it_stops() -> None:
         ('state_dir = "/zz/state"', "zz zz-state"),
         ('snapshot_dir = "/zz/old"', "zz zz-old"),
         ('[cluster]\nbackings = "/zz/repl"', "zz zz-repl"),
+        ('[cluster]\nbackings = ["/zz1", "/zz2"]\ncommands = "/zz3"', "zz1 zz2"),
+        ('backings = [\n  "/zz1",\n  # "/zz3",\n  "/zz2",\n]\nx = "/zz4"', "zz1 zz2"),
         ("  backing='/zz/my disk/r-0' # a comment", r"zz zz-my\x20disk zz-my\x20disk-r\x2d0"),
         ('r0 = { backing = "/zz//a/" }\nr1.backing = "/zz/b"', "zz zz-a zz-b"),
         ('backing = "{link}/a"', "zz zz-a"),

@@ -17,6 +17,7 @@ NAMES = ("a", "b")
 SIZE_BYTES = 1 << 20
 #: After these errors, the order is or may be recorded, as their texts say.
 NO_REFUSALS = {"ORDER_UNCERTAIN", "NODE_SILENT", "MOVE_FAILED", "SERVICE_REJECTED"}
+_MARK = re.compile(r"replctl disk mark (\w+) (\S+)")
 _ADOPT = re.compile(r"replctl volume adopt (\w+)((?: --[\w-]+(?: \w(?=\W|$))?)*)")
 
 
@@ -30,6 +31,7 @@ class Operator:
         # Each seed has its own habits, so that rare sequences are common in some.
         kinds = [self._create, self._create, self._delete, self._undelete, self._set, self._move]
         kinds += [self._node, self._repeat, self._follow, self._guess, self._reuse, self._former]
+        kinds += [self._disk] * 2 * world.has_two_disks
         self._kinds = [self._create, *(each for each in kinds if self._dice.random() < 0.7)]
 
     def act(self, kind=None):
@@ -73,6 +75,8 @@ class Operator:
             order.is_refused = error.code not in NO_REFUSALS and "meanwhile" not in error.what
             world.checks.check_refusal(order)
             raise
+        finally:
+            world.checks.on_order(kind)
         world.seen[kind.verb] += reply["changed"]
         while not reply["done"] and time.monotonic() < order.began_s + waits_s:
             if all(each["is_stuck"] for each in reply["waiting"]):
@@ -136,6 +140,18 @@ class Operator:
         nodes = idle if idle and kind is orders.NodeResume else sorted(self._world.nodes)
         await self._order(kind, node=self._dice.choice(nodes), **more)
 
+    async def _disk(self, name):
+        node = self._world.nodes[self._dice.choice(sorted(self._world.nodes))]
+        place = {"node": node.name, "path": str(self._dice.choice(node.disks))}
+        if (roll := self._dice.random()) < 0.3:
+            await self._order(orders.DiskDrain, in_place=roll < 0.2, **place)
+        elif roll < 0.7:
+            await self._order(orders.DiskResume, **place)
+        else:
+            await self._order(
+                orders.ClusterMove, name=name, leaving=node.name, to=node.name, disk=place["path"]
+            )
+
     async def _repeat(self, _name):
         if self._given:
             kind, arguments = self._dice.choice(self._given[-4:])
@@ -157,8 +173,13 @@ class Operator:
         self._world.seen[command.verb] += 1
 
     async def _follow(self, _name):
-        """Run each `adopt` that `list` or a node's status advises."""
-        texts = [("", each["next"]) for each in (await self._list())["volumes"]]
+        """Run each `adopt` and each `disk mark` that `list` or a node's status advises."""
+        listing = await self._list()
+        for disk in (disk for node in listing["nodes"] for disk in node["disks"]):
+            for node, path in _MARK.findall(disk["next"]):
+                with contextlib.suppress(ReplError):
+                    await self._order(orders.DiskMark, node=node, path=path, waits_s=0)
+        texts = [("", each["next"]) for each in listing["volumes"]]
         for node, name in [(each.node, each.name) for each in self._world.replicas()]:
             with contextlib.suppress(ReplError):
                 status = await node.serve(lambda it, name=name: it.volume_here(name))

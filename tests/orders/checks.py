@@ -1,11 +1,14 @@
 """The promises of the orders, judged from the real files and from each write to etcd."""
 
 import os
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from repl.api import cluster_commands as orders
 from repl.catalogue import encoding
 from repl.catalogue.entries import VolumeEntry
+from repl.catalogue.wastebasket import file_suffix
 from tests.orders.runtime import ORDER
 
 
@@ -57,6 +60,8 @@ class Checks:
         self.inherited = {}
         self.ancestors = {}
         self.entries = {}
+        #: By replica: how often a switch has stopped its services in vain since an order.
+        self._failed_switches = Counter()
 
     def fail(self, rule, why):
         self._world.fail(Violation(rule, why))
@@ -86,8 +91,15 @@ class Checks:
                 self._on_tombstone(entry, order)
             elif entry.origin and entry.id not in self.ancestors:
                 self.ancestors[entry.id] = {entry.origin, *self.ancestors.get(entry.origin, ())}
+                if entry.origin >> 32 == 0:  # a file that no entry names
+                    self.ancestors[entry.id] |= self._volumes_found(entry.revival)
                 if not order.command.lose_data:
                     self.inherited[entry.id] = self.deleted[entry.origin]
+
+    def _volumes_found(self, revival):
+        disks = self._world.nodes[revival.node].folder
+        paths = disks.glob(f"*/*{file_suffix(revival.kept_id)}")
+        return set().union(*map(self._world.volumes_in, paths))
 
     def _on_tombstone(self, entry, order):
         verb = order and order.command.verb
@@ -109,6 +121,17 @@ class Checks:
             self.fail("refusal", f"{order.command.verb} was refused, and has written an entry")
         if order.is_refused and order.written and order.command.verb != "create":
             self.fail("refusal", f"{order.command.verb} was refused, and has deleted")
+
+    def on_order(self, kind):
+        if issubclass(kind, orders.NodeOrder | orders.ClusterMove):
+            self._failed_switches.clear()
+
+    def on_failed_switch(self, replica):
+        """One attempt may have begun before the order, and one after it."""
+        self._world.seen["failed switch"] += 1
+        self._failed_switches[replica] += 1
+        if self._failed_switches[replica] > 2:
+            self.fail("undisturbed", f"the services of {replica} are stopped again and again")
 
     def check_kept(self):
         """Check that no acknowledged write is gone without an order that names its volume."""

@@ -11,6 +11,7 @@ from repl.catalogue.entries import Trouble
 from repl.catalogue.wastebasket import Proof
 from repl.node.supervisor.catalogue import duties, removal, reporting
 from repl.node.supervisor.catalogue.member import Member
+from repl.node.supervisor.catalogue.watch import Watch
 
 
 def undo_trusts_the_flag(_world):
@@ -68,10 +69,39 @@ def proof_is_from_the_retirement(world):
     yield Member, "_prove", prove
 
 
+def only_a_failed_disk_is_lost(_world):
+    """A replica whose node is up is never rebuilt, although it cannot be opened."""
+    is_lost = healing._is_lost
+
+    def if_down(view, volume, replica, primary):
+        return not view.is_up(replica.node) and is_lost(view, volume, replica, primary)
+
+    yield healing, "_is_lost", if_down
+
+
+def switch_is_repeated_on_a_timer(_world):
+    """A switch that has failed is tried again like any other duty."""
+    look_after = duties.Duties.look_after
+
+    def forgetting(self, *arguments):
+        self.failed_switches.clear()
+        look_after(self, *arguments)
+
+    yield duties.Duties, "look_after", forgetting
+
+
+def no_wait_ends(_world):
+    """A node never reports that it is blocked."""
+    yield Watch, "has_lasted", lambda *_arguments: False
+
+
 MUTANTS = {
     undo_trusts_the_flag: {"ordered"},
     adoption_asks_no_node: {"one-primary", "current", "kept"},
     tombstone_comes_first: {"in-use"},
     replicas_meet_by_name: {"identity"},
     proof_is_from_the_retirement: {"kept"},
+    only_a_failed_disk_is_lost: {"redundant"},
+    switch_is_repeated_on_a_timer: {"undisturbed"},
+    no_wait_ends: {"wait-ends"},
 }

@@ -8,9 +8,9 @@ import types
 from repl.api import commands as api
 from repl.api.declaration import parse_body
 from repl.api.status import is_in_sync
+from repl.config import disk_marks
 from repl.config.settings import load_config
 from repl.node.supervisor import commands, removed_volumes
-from repl.node.supervisor.catalogue import reporting
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.commands.call import Call
@@ -24,7 +24,7 @@ node = {{ name = "{name}", state_dir = "{folder}/state", control = "{folder}/rep
 listen = "127.0.0.1:{port}", insecure = true }}
 nbd = {{ socket = "{folder}/nbd.sock" }}
 failover = {{ engine = "etcd", endpoints = {voters} }}
-cluster = {{ backings = "{folder}/disk", replace_after = {replace_s}, keep_deleted = {keep_s} }}
+cluster = {{ backings = {disks}, replace_after = {replace_s}, keep_deleted = {keep_s} }}
 """
 
 
@@ -39,10 +39,16 @@ class Node:
         self.site = types.SimpleNamespace(run=self.folder)
         self.process = self.member = None
         self.workers = {}
-        self.disk.mkdir(parents=True)
+        #: The faults strike the first.
+        self.disks = [self.disk, self.folder / "other"][: 1 + world.has_two_disks]
+        for disk in self.disks:
+            disk.mkdir(parents=True)
+            (disk / disk_marks.MARK_NAME).write_bytes(disk_marks.new_mark(name))
         voters = [f"http://127.0.0.1:{port}" for port in (1, 2, 3)]  # never dialled
         times = {"voters": voters, "replace_s": world.replace_after_s, "keep_s": world.keep_s}
-        text = CONFIGURATION.format(name=name, folder=self.folder, port=port, **times)
+        text = CONFIGURATION.format(
+            name=name, folder=self.folder, port=port, disks=list(map(str, self.disks)), **times
+        )
         (path := self.folder / "repld.toml").write_text(text)
         self._config = load_config(path)
 
@@ -79,6 +85,10 @@ class Node:
         for replica in self.workers.values():
             replica.close()
         self.process, self.member, self.workers = None, None, {}
+
+    @property
+    def marked_disks(self):
+        return [str(each) for each in self.disks if (each / disk_marks.MARK_NAME).exists()]
 
     def lose_state(self):
         shutil.rmtree(self.state_dir, ignore_errors=True)
@@ -136,8 +146,7 @@ class Node:
             "is_creating": settings.is_creating,
             "health": {"level": level, "sentence": level},
         }
-        is_newcomer = self.member.is_newcomer(status["name"])
-        return reporting.with_advice(status, is_newcomer=is_newcomer)
+        return self.member.with_advice(status)
 
     def _worker(self, name):
         if name not in self.workers:

@@ -21,7 +21,7 @@ from repl.core.model.lineage import Generation, Origin, Relation
 from repl.core.model.outbox import Commit
 from repl.core.model.placement import Placement
 from repl.core.model.record import PeerRecord
-from repl.core.status import is_solitary
+from repl.core.status import is_forced, is_solitary
 from repl.store.open import adopt_store, open_store
 from repl.vocabulary.errors import Refused, ReplError
 from tests.orders.runtime import require_alive
@@ -150,7 +150,12 @@ class Replica:
         if self.store is not None:
             self._commit(self.record.close(resume=False))
         self.close()
-        self.problem = Refused("It is stopped.", code="VOLUME_STOPPED")
+        self.problem = self.why_stopped = Refused("It is stopped.", code="VOLUME_STOPPED")
+
+    async def start(self, *_arguments):
+        require_alive()
+        self.why_stopped = None
+        self._open(open_store)
 
     # Replication.
 
@@ -309,9 +314,10 @@ class Replica:
         (peer,), other = status["peers"], self._reach(self.peer_name)
         peer["member"] = not record.alone
         if self.link or (other and self.is_primary and other.resync and other.resync[0] is self):
-            peer["connection_state"] = "connected"
+            peer |= {"connection_state": "connected", "replication_state": "sync-source"}
         if self.link:
             peer |= {"disk_state": "up-to-date", "replication_state": "established"}
+            peer["role"] = "primary" if self.link.is_primary else "secondary"
         state = "done" if self._is_swapped else "copying"
         state = "cancelled" if settings.is_move_cancelled and not self._is_swapped else state
         is_usable = not (record.fresh or record.inconsistent)
@@ -325,6 +331,7 @@ class Replica:
             "disk_state": "up-to-date" if is_usable else "inconsistent",
             "volume_id": f"{record.volume_id:016x}" if record.volume_id else "",
             "lineage": [f"{each.id:016x}" for each in record.lineage],
+            "is_forced": is_forced(record),
             "is_solitary": is_solitary(record),
             "promotable": status["promotable"] | {"ok": self._is_promotable},
             "move": {"to": settings.newcomer, "state": state} if settings.newcomer else None,
@@ -362,11 +369,15 @@ class Replica:
     async def switch(self):
         if not (self.is_primary and self.link):
             raise Refused("It cannot switch.", code="PEER_NOT_IN_SYNC")
-        async with self.services.stopped_for_good():
-            if not self.link:
-                raise Refused("It cannot switch.", code="PEER_NOT_IN_SYNC")
-            self.primary_s = None
-            self.link._promote()
+        try:
+            async with self.services.stopped_for_good():
+                if not self.link:
+                    raise Refused("It cannot switch.", code="PEER_NOT_IN_SYNC")
+                self.primary_s = None
+                self.link._promote()
+        except Refused as error:
+            self.world.checks.on_failed_switch(self)
+            raise ReplError("The switch failed.", error.why, code="SWITCH_FAILED") from None
         self.services.holds -= 1
         return {}
 

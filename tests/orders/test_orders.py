@@ -13,6 +13,9 @@ FIRST_SEEDS = {
     "tombstone_comes_first": 3,
     "replicas_meet_by_name": 1,
     "proof_is_from_the_retirement": 13,
+    "only_a_failed_disk_is_lost": 4,
+    "switch_is_repeated_on_a_timer": 3,
+    "no_wait_ends": 2,
 }
 HUNTED_MAX = 150
 

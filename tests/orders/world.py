@@ -10,11 +10,11 @@ from pathlib import Path
 from unittest import mock
 
 from repl.node.supervisor import file_work
-from repl.node.supervisor.catalogue import reporting
+from repl.node.supervisor.catalogue import disks
 from repl.node.supervisor.services import local_device
 from repl.node.supervisor.wastebasket import door, files, keeper
 from repl.store import other_users, spare_room
-from tests.orders import runtime
+from tests.orders import rest, runtime
 from tests.orders.actors import Faults, Operator
 from tests.orders.checks import Checks, File, Write
 from tests.orders.etcd import MemoryEtcd
@@ -22,7 +22,8 @@ from tests.orders.node import Node
 
 TICK_S = 0.5
 STORM_S = 240
-CALM_S = 70
+#: After the storm, the last faults end within the first time. The cluster then gets the second.
+CALM_S, HEALING_S = 70, 240
 NODES = ("n1", "n2", "n3", "n4", "n5")
 
 
@@ -34,6 +35,7 @@ class World:
         self.failure = None
         self.keep_s = dice.choice([0, 0, 20, 86400, 86400])
         self.replace_after_s = dice.choice([0, 5, 5, 20])
+        self.has_two_disks = seed % 3 == 0
         self.has_lacked_room = self.is_calm = False
         #: By generation id: the one member that may continue it.
         self.grants = {}
@@ -108,6 +110,16 @@ class World:
                 return
             await asyncio.sleep(TICK_S)
         self.checks.check_at_rest()
+        await self._heal()
+
+    async def _heal(self):
+        until_s = self._loop.time() + HEALING_S
+        while not self.failure and (found := await rest.unfinished(self)):
+            if self._loop.time() > until_s:
+                self.checks.fail(*found)
+            for _tick in range(10):
+                self._tick()
+                await asyncio.sleep(TICK_S)
 
     async def end(self):
         for node in self.nodes.values():
@@ -152,7 +164,7 @@ class World:
         yield other_users, "kernel_user", lambda *_layers, **_options: ""
         yield spare_room, "free_bytes", lambda _path: 0
         yield keeper, "FREEING_S", 0
-        yield reporting, "capacity_bytes", lambda path, *_files: os.path.exists(path) << 30
+        yield disks, "usable_space", lambda path, _state_dir: (1 + path.endswith("other"), 1 << 30)
 
 
 def simulate(seed, mutant=lambda _world: ()):

@@ -20,10 +20,21 @@ def ctl(node, *arguments, exit_status=0):
     return json.loads(done.stdout)
 
 
-def code_of(node, *arguments):
+def error_of(node, *arguments):
     done = node.ctl("--json", *arguments, deadline_s=DEADLINE_S)
     assert done.returncode, done.stdout
-    return json.loads(done.stdout)["error"]["code"]
+    return json.loads(done.stdout)["error"]
+
+
+def code_of(node, *arguments):
+    return error_of(node, *arguments)["code"]
+
+
+def follow(nodes, advice, number=1):
+    """Run one command of an advice, on the node that it names, or else on any that runs."""
+    named = [node for node in nodes if advice.startswith(f"on {node.name}:")]
+    command = advice.split("replctl ")[number].partition("   ")[0].removesuffix(" && ")
+    return ctl(next(iter(named or (n for n in nodes if n.process))), *command.split())
 
 
 def cluster_of(node):
@@ -48,7 +59,7 @@ def files_on(node, asked=None):
     # By name, because a node in a namespace has other paths than the test.
     rows = (each for each in kept_by(asked or node) if each["node"] == node.name)
     spare = {os.path.basename(each["backing"]) for each in rows if not each["why"]}
-    return sorted(path for path in node.backings.iterdir() if path.name not in spare)
+    return sorted(path for path in node.backings.glob("[!.]*") if path.name not in spare)
 
 
 def wait_listed(node, name, condition, deadline_s=60):

@@ -9,12 +9,14 @@ with Nodes.make(3, tls=True) as nodes:
 from __future__ import annotations
 
 import contextlib
+import json
 import shutil
 import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from repl.config import disk_marks
 from tests.support.certificates import make_certificates
 from tests.support.daemon import Node, VolumeSpec
 from tests.support.etcd import Voters
@@ -30,6 +32,8 @@ class ClusterNode(Node):
     cluster: tuple[str, ...] | None = ()
     #: The ports of the nodes that its file names as peers, although it shares no volume with them.
     known: dict[str, int] = field(default_factory=dict)
+    #: Its directories for backings beyond the first.
+    more_disks: tuple[Path, ...] = ()
 
     @property
     def backings(self) -> Path:
@@ -43,22 +47,31 @@ class ClusterNode(Node):
             if self.peer is None or name != self.peer[0]:
                 lines += [f"[peers.{name}]", f'address = "127.0.0.1:{port}"', ""]
         if self.cluster is not None:
-            lines += ["[cluster]", f'backings = "{self.backings}"', *self.cluster, ""]
+            disks = [str(each) for each in (self.backings, *self.more_disks)]
+            backings = json.dumps(disks if self.more_disks else disks[0])
+            lines += ["[cluster]", f"backings = {backings}", *self.cluster, ""]
         return "\n".join(lines)
 
     def write_config(self, text: str | None = None) -> None:
-        self.backings.mkdir(parents=True, exist_ok=True)
+        self.set_up_disks()
         super().write_config(text)
+
+    def set_up_disks(self) -> None:
+        """Make and mark the directories for backings, as `cluster join` does."""
+        for disk in (self.backings, *self.more_disks):
+            disk.mkdir(parents=True, exist_ok=True)
+            if not (mark := disk / disk_marks.MARK_NAME).exists():
+                mark.write_bytes(disk_marks.new_mark(self.name))
 
     def wipe(self) -> None:
         """Kill the daemon if it runs, and leave a blank machine with the same configuration."""
         if self.process is not None:
             self.kill()
-        for folder in (self.state_dir, self.backings):
+        for folder in (self.state_dir, self.backings, *self.more_disks):
             shutil.rmtree(folder, ignore_errors=True)
         for volume in self.volumes:
             self.backing(volume.name).unlink(missing_ok=True)
-        self.backings.mkdir()
+        self.set_up_disks()
 
 
 @dataclass

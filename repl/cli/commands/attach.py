@@ -154,9 +154,9 @@ def attach(
 ) -> None:
     """Attach VOL as a block device of this node and print its path.
 
-    If VOL is already attached, print the existing path. A node with a replica must be the
-    primary. Any other node of the cluster uses VOL over the network. Its partitions appear as
-    PATHp1, PATHp2 and so on.
+    If VOL is already attached, print the existing path. A node of the cluster that is not the
+    primary uses VOL over the network. For a volume in files, a node with a replica must be the
+    primary. Its partitions appear as PATHp1, PATHp2 and so on.
     """
     volumes = AnyVolumes(session.client, take_over=take_over, keep=keep_hold)
     here = attachments(session, volumes)

@@ -1,4 +1,4 @@
-"""The verbs that change the cluster's catalogue: create, set, move, import and node.
+"""The verbs that change the cluster's catalogue: create, set, move, import, node and disk.
 
 The daemon writes the change. The command then waits for its effect, in short requests.
 """
@@ -27,6 +27,8 @@ from repl.vocabulary.sanitize import one_line
 #: How long one request waits, and so how often the progress is shown.
 REQUEST_S = 1
 TIMEOUT_S = 120.0
+#: Without a terminal, a command says what it waits for once it has waited this long.
+QUIET_S = 10.0
 #: While etcd elects a leader, the wait goes on.
 OUTAGE_S = 15.0
 #: A volume that has just got in sync may take this long to show so in its nodes' reports.
@@ -89,7 +91,7 @@ def order(
     if found and "changed" in first and kind is not commands.ClusterUndelete:
         arguments["id"] = found
     answered_s = time.monotonic()
-    with ProgressLine(plain=False) as line:
+    with ProgressLine(plain=True, quiet_s=QUIET_S) as line:
         while not (reply["done"] or background):
             lags = reply["waiting"]
             is_late = timeout is not None and time.monotonic() - began_s >= timeout
@@ -97,7 +99,8 @@ def order(
                 raise _lagging(subject, lags)
             shown = next(each for each in lags if not each["is_stuck"])
             percent = min(shown["percent"] or 0, progress.PERCENT_MAX)
-            line.show(subject, f"{shown['node']}: {shown['why']}", percent)
+            done = f" ({shown['percent']} %)" if shown["percent"] is not None else ""
+            line.show(subject, f"{shown['node']}: {shown['why']}{done}", percent)
             try:
                 reply = request(session, kind(**arguments, wait_s=REQUEST_S, only_wait=True))
                 answered_s = time.monotonic()
@@ -114,7 +117,7 @@ def order(
 
 
 def _lagging(subject: str, lags: list[Reply]) -> ReplError:
-    first = next((each for each in lags if each["code"]), lags[0])
+    first = max(lags, key=lambda each: (each["is_stuck"], bool(each["code"])))
     lines = list(dict.fromkeys(one_line(f"{each['node']}: {each['why']}") for each in lags))
     code = first["code"] if first["is_stuck"] and first["code"] in CODES else "NODE_LAGS"
     return (TimedOut if code == "NODE_LAGS" else Refused)(
@@ -261,6 +264,9 @@ def set_(
     "--to", metavar="NODE", type=parameters.NODE, help="By default the one with most room."
 )
 @click.option("--backing", metavar="DEVICE", help="A blank device on the new node, not a file.")
+@click.option(
+    "--disk", metavar="DIR", help="The disk of the new node. By default the one with most room."
+)
 @click.option("--cancel", is_flag=True, help="End the running move, and keep the old replica.")
 @waiting_options(None)
 @pass_session
@@ -271,6 +277,7 @@ def move(
     leaving: str | None,
     to: str | None,
     backing: str | None,
+    disk: str | None,
     cancel: bool,
     **waiting: Any,
 ) -> None:
@@ -279,8 +286,10 @@ def move(
     The old replica stays in sync until the new one has joined, and then goes into its node's
     wastebasket. If that node is primary, the volume first switches to the other one. The move goes
     on after Ctrl-C.
+
+    With --disk, the two nodes may be the same. VOL then has one replica until the new one is built.
     """
-    if cancel == bool(leaving) or (cancel and (to or backing)):
+    if cancel == bool(leaving) or (cancel and (to or backing or disk)):
         why = "it needs either --from NODE, or --cancel alone"
         raise UsageError(f"Cannot move {name}.", why, f"replctl move {name} --from NODE --to NODE")
     arguments: dict[str, Any] = {
@@ -289,6 +298,7 @@ def move(
         "backing": backing or "",
         "cancel": cancel,
     }
+    arguments |= {"disk": disk} if disk else {}  # an older daemon does not know it
     reply = order(session, commands.ClusterMove, name, **waiting, name=name, **arguments)
     finish(session, reply, f"{name} is {where(reply['entry'])}.")
 
@@ -359,3 +369,50 @@ def remove(session: Session, /, name: str, **waiting: Any) -> None:
     """
     reply = order(session, commands.NodeRemove, name, **waiting, node=name)
     finish(session, reply, f"{name} is removed from the cluster.")
+
+
+@click.group()
+def disk() -> None:
+    """Mark, drain or resume a disk of a node. DIR is its directory in [cluster] backings."""
+
+
+_disk_argument = click.argument("path", metavar="DIR")
+
+
+@disk.command()
+@_node_argument
+@_disk_argument
+@pass_session
+def mark(session: Session, name: str, path: str) -> None:
+    """Use the filesystem that is now at DIR for replicas. Mount the disk first."""
+    reply = order(session, commands.DiskMark, name, TIMEOUT_S, False, node=name, path=path)
+    finish(session, reply, f"{path} on {name} has its mark.")
+
+
+@disk.command("drain")
+@_node_argument
+@_disk_argument
+@click.option(
+    "--in-place",
+    is_flag=True,
+    help="Build them on the other disks of NODE. Each volume has one replica meanwhile.",
+)
+@waiting_options(None)
+@pass_session
+def drain_disk(session: Session, /, name: str, path: str, in_place: bool, **waiting: Any) -> None:
+    """Move all replicas from a disk to other nodes, as for its replacement."""
+    reply = order(
+        session, commands.DiskDrain, name, **waiting, node=name, path=path, in_place=in_place
+    )
+    after = f"Once a new disk is mounted there:  replctl disk mark {name} {shlex.quote(path)}"
+    finish(session, reply, f"{path} on {name} has no replica. {after}")
+
+
+@disk.command("resume")
+@_node_argument
+@_disk_argument
+@pass_session
+def resume_disk(session: Session, name: str, path: str) -> None:
+    """Use a drained disk again. No replica moves back by itself."""
+    reply = order(session, commands.DiskResume, name, TIMEOUT_S, False, node=name, path=path)
+    finish(session, reply, f"{path} on {name} is no longer drained.")

@@ -7,6 +7,7 @@ from typing import Any, cast
 import click
 
 from repl.api.blockers import blockers_of
+from repl.api.cluster_commands import ClusterList
 from repl.api.commands import FailoverPause, FailoverResume
 from repl.api.explanations import for_any_volume
 from repl.api.finding import Level
@@ -50,8 +51,8 @@ def status(session: Session, volume: str | None) -> int:
 def pause(session: Session, volume: str | None) -> None:
     """Stop takeovers and automatic promotions of VOL, or of all volumes.
 
-    The pause holds on both nodes, and survives restarts. A primary that loses its peer still
-    continues alone.
+    Those are this node's, and all of the catalogue. The pause holds on both nodes, and
+    survives restarts. A primary that loses its peer still continues alone.
     """
     _set_paused(session, volume, "pause")
 
@@ -118,9 +119,20 @@ def _render(report: dict[str, Any], told: dict[tuple[str, ...], str]) -> str:
     return "\n".join(lines)
 
 
+def _all_names(session: Session) -> list[str]:
+    """Return this node's volumes, and those of the cluster's catalogue."""
+    status = session.client.status()
+    names = [each["name"] for each in status.get("volumes", [])]
+    if "cluster" in status:
+        names += [
+            each["name"] for each in session.client.run(ClusterList())["volumes"] if each["id"]
+        ]
+    return list(dict.fromkeys(names))
+
+
 def _set_paused(session: Session, volume: str | None, verb: str) -> None:
     """Run `verb` on each volume. A volume that refuses does not keep it from the others."""
-    wanted = [volume] if volume else [each["name"] for each in _volumes(session, None)[1]]
+    wanted = [volume] if volume else _all_names(session)
     done: list[str] = []
     failures: list[ReplError] = []
     for name in wanted:

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from repl.api import cluster_view, health
+from repl.api import cluster_view, disk_view, health
 from repl.api.cluster_commands import ClusterList
 from repl.api.schema import ClusterStatus, conform
 from repl.cli import parameters
@@ -61,6 +61,8 @@ def list_(session: Session, name: str | None, shows_all: bool, deleted: bool, ch
         rows = [cluster_view.node_row(cluster, each) for each in cluster["nodes"]]
         rows += map(cluster_view.witness_row, cluster_view.witnesses(cluster))
         lines += [*_table(cluster_view.NODE_HEADS, rows), ""]
+        if rows := disk_view.rows(cluster):
+            lines += [*_table(disk_view.HEADS, rows), ""]
     if shown:
         rows = [cluster_view.volume_row(cluster, each) for each in shown]
         lines += _table(cluster_view.VOLUME_HEADS, rows)

@@ -71,8 +71,8 @@ def mount(
 ) -> None:
     """Mount the filesystem on VOL at DIR: promote, attach, check, mount.
 
-    A node without a replica uses VOL over the network. If a step fails, what was done before
-    it is undone.
+    A node of the cluster that is not the primary uses VOL over the network. If a step fails, what
+    was done before it is undone.
     """
     request = MountRequest(mkfs=mkfs or "", driver=driver or "", **fields)
     volume, peer_dead = request.volume, request.peer_dead

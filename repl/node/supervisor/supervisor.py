@@ -39,7 +39,6 @@ from repl.node.logs import log_event, logger
 from repl.node.supervisor import commands, file_work
 from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.attachment_status import attachment_of
-from repl.node.supervisor.catalogue import reporting
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.certificates import CertificateWatch
@@ -431,8 +430,7 @@ class Supervisor:
         if (nbd := self._nbd_listener) is not None:
             volume = with_waiting_clients(volume, run, nbd.held(name), nbd.is_retried(volume))
         if self._member is not None and settings and settings.entry_id:
-            is_newcomer = self._member.is_newcomer(name)
-            volume = reporting.with_advice(volume, is_newcomer=is_newcomer)
+            volume = self._member.with_advice(volume)
         findings = health.of_volume(volume)
         verdict = health.judge_volume(volume, findings).to_json()
         return volume | {"health": verdict, "findings": [each.to_entry() for each in findings]}

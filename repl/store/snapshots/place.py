@@ -21,6 +21,12 @@ STATE_RESERVE_BYTES: Final = (256 << 20, 16 << 30)
 MARGIN_BYTES: Final = 128 << 20
 
 
+def reserve_bytes_of(total_bytes: int, *, has_state: bool) -> int:
+    """Return how much of a filesystem no snapshot takes. Below that, none is made."""
+    least, most = STATE_RESERVE_BYTES
+    return max(min(total_bytes // 10, most), least) if has_state else RESERVE_BYTES
+
+
 class Place(Protocol):
     """The directory for the areas of one volume. Every call blocks, and raises OSError."""
 
@@ -75,16 +81,16 @@ class DiskPlace:
                     shutil.rmtree(os.path.join(self.path, name))
 
     def free_bytes(self) -> int:
-        filesystem, reserve_bytes = os.statvfs(self.path), RESERVE_BYTES
-        least, most = STATE_RESERVE_BYTES
-        tenth_bytes = min(filesystem.f_blocks * filesystem.f_frsize // 10, most)
-        if os.stat(self.path).st_dev == os.stat(self._state_dir).st_dev:
-            reserve_bytes = max(tenth_bytes, least)
+        filesystem = os.statvfs(self.path)
+        total_bytes = filesystem.f_blocks * filesystem.f_frsize
+        tenth_bytes = min(total_bytes // 10, STATE_RESERVE_BYTES[1])
+        has_state = os.stat(self.path).st_dev == os.stat(self._state_dir).st_dev
+        reserve_bytes = reserve_bytes_of(total_bytes, has_state=has_state)
         if self.shares_backing() and (space := space_of(self._backing)) is not None:
             # A sparse backing grows into the same space. It may be far larger than the filesystem.
             reserve_bytes += min(space.needed_bytes, int(space.size_bytes * LOW_PART), tenth_bytes)
         spare, real_bytes = self._backing.spare, filesystem.f_bavail * filesystem.f_frsize
-        margin_bytes = min(MARGIN_BYTES, filesystem.f_blocks * filesystem.f_frsize // 8)
+        margin_bytes = min(MARGIN_BYTES, total_bytes // 8)
         if real_bytes < reserve_bytes + margin_bytes and spare.bytes_at(self.path):
             spare.claim(self.path, reserve_bytes + margin_bytes)
             real_bytes = free_bytes(self.path)

@@ -118,7 +118,7 @@ def test_a_wrong_order_gets_its_code_and_leaves_nothing(tmp_path):
         ):
             assert code_of(alpha, *arguments.split()) == code, arguments
         assert list(listed(alpha)) == ["db"]
-        wait_for(lambda: sum(len(list(node.backings.iterdir())) for node in nodes) == 2)
+        wait_for(lambda: sum(len(list(node.backings.glob("[!.]*"))) for node in nodes) == 2)
         assert used.read_bytes().startswith(b"data")
 
 
@@ -197,7 +197,7 @@ def test_a_blank_machine_fetches_its_volumes_and_two_make_no_empty_one():
         nodes.voters.start()
         wait_for(lambda: names_on(beta) == ["db"], what="beta has it")
         beta.wait_volume(lambda v: v["disk_state"] == "up-to-date", "is in sync", "db")
-        assert next(beta.backings.iterdir()).read_bytes().startswith(DATA)
+        assert next(beta.backings.glob("[!.]*")).read_bytes().startswith(DATA)
         for node in (alpha, beta):
             node.wipe()
         nodes.start(alpha, beta)
@@ -226,7 +226,7 @@ def test_a_primary_that_returns_blank_before_a_takeover_fetches_its_volume():
         )
         nodes.voters.send_signal(signal.SIGCONT)
         beta.wait_volume(lambda v: v["serving"] and is_in_sync(v), "has taken over", "db")
-        assert next(alpha.backings.iterdir()).read_bytes().startswith(DATA)
+        assert next(alpha.backings.glob("[!.]*")).read_bytes().startswith(DATA)
 
 
 @pytest.mark.slow
@@ -247,7 +247,7 @@ def test_a_new_volume_is_a_copy_of_a_snapshot():
         entry = order.result()["entry"]
         assert entry["size_bytes"] == 8 * MIB and "gamma" in entry["nodes"]
         assert transfer(nodes[entry["primary"]], "new") == DATA
-        assert next(gamma.backings.iterdir()).read_bytes().startswith(DATA)
+        assert next(gamma.backings.glob("[!.]*")).read_bytes().startswith(DATA)
         wait_for(lambda: not ctl(gamma, "snapshot", "list", "new")["snapshots"])
 
 
@@ -357,7 +357,7 @@ def test_a_replaced_replica_is_kept_if_it_has_the_only_good_copy_of_a_block():
         for node in (alpha, beta):
             node.wait_volume(lambda v: v["digests"]["covered_share"] == 1, "is covered", "db")
         beta.kill()
-        with next(alpha.backings.iterdir()).open("r+b", buffering=0) as image:
+        with next(alpha.backings.glob("[!.]*")).open("r+b", buffering=0) as image:
             os.pwrite(image.fileno(), b"rot", MIB + (128 << 10))
             os.fsync(image.fileno())
         wait_for(lambda: "beta" in [n["name"] for n in ctl(gamma, "list")["nodes"] if not n["up"]])
@@ -366,7 +366,7 @@ def test_a_replaced_replica_is_kept_if_it_has_the_only_good_copy_of_a_block():
         wait_for(
             lambda: "REPLICA_KEPT" in [p["code"] for p in beta.status()["cluster"]["problems"]]
         )
-        assert next(beta.backings.iterdir()).read_bytes().startswith(DATA * 512)
+        assert next(beta.backings.glob("[!.]*")).read_bytes().startswith(DATA * 512)
         ctl(gamma, "delete", "db", "--former-on", "beta", "--confirm", "db")
         wait_files(nodes, "alpha", "gamma")
 

@@ -13,7 +13,7 @@ from tests.e2e.cluster.test_wastebasket import create, delete, wait_down
 from tests.support.attached import own_mounts
 from tests.support.daemon import wait_for
 from tests.support.immutable import make_removable
-from tests.support.listing import code_of, ctl, listed, wait_healthy, wait_listed
+from tests.support.listing import code_of, ctl, follow, listed, wait_healthy, wait_listed
 from tests.support.nodes import Nodes
 from tests.support.released import RELEASE_0_3, released_tree
 
@@ -61,13 +61,6 @@ def calls(programs):
     return log.read_text().splitlines() if log.exists() else []
 
 
-def follow(nodes, advice, number=1):
-    """Run one command of an advice, on the node that it names."""
-    node = advice.removeprefix("on ").partition(":")[0]
-    command = advice.split("replctl ")[number].partition("   ")[0]
-    return ctl(nodes[node], *command.split())
-
-
 @as_root
 def test_a_repeated_create_keeps_a_volume_whose_first_primary_died(mounting, programs, tmp_path):
     alpha, beta, gamma = mounting
@@ -94,17 +87,17 @@ def test_a_reinstalled_node_makes_no_second_primary_and_follows_the_advice(nodes
     create(alpha)
     transfer(alpha, "db", DATA)
     beta.kill()
-    shutil.rmtree(beta.state_dir)
+    shutil.rmtree(beta.state_dir / "volumes")
+    alpha.wait_volume(lambda v: not v["peers"][0]["member"], "continues alone", "db")
+    nodes.voters.kill()  # so that it does not rejoin by itself
     beta.start()
-    advice = wait_listed(gamma, "db", lambda volume: "adopt" in volume["next"])["next"]
+    advice = beta.wait_volume(lambda v: "adopt" in v["next"], "is unknown", "db")["next"]
     for words in ([], ["--lose-data", "--confirm=db"]):
         assert code_of(beta, "volume", "adopt", "db", *words) == "OTHER_REPLICA_HAS_DATA"
-    nodes.voters.kill()
-    assert code_of(beta, "volume", "adopt", "db") == "OTHER_REPLICA_HAS_DATA"
-    assert follow(nodes, advice)["warnings"]
+    assert follow(nodes, f"on beta:  {advice}")["warnings"]
     nodes.voters.start()
     assert wait_healthy(gamma, "db")["primary"] == "alpha"
-    assert next(beta.backings.iterdir()).read_bytes().startswith(DATA)
+    assert next(beta.backings.glob("[!.]*")).read_bytes().startswith(DATA)
 
 
 def test_the_advice_keeps_the_only_copy_although_it_has_lost_its_metadata(nodes):

@@ -7,6 +7,7 @@ import subprocess
 
 import pytest
 
+from repl.config.disk_marks import MARK_NAME
 from tests.e2e.cluster.test_commands import DATA, start, transfer
 from tests.e2e.snapshots import steps
 from tests.support.attached import own_mounts
@@ -46,7 +47,13 @@ def wait_down(node, name):
 
 def all_files(nodes):
     folders = [(n.backings, *(n.state_dir / d for d in ("snapshots", "digests"))) for n in nodes]
-    return [path for each in folders for folder in each for path in folder.glob("*")]
+    return [
+        path
+        for each in folders
+        for folder in each
+        for path in folder.glob("*")
+        if path.name != MARK_NAME
+    ]
 
 
 def test_a_deleted_volume_comes_back_with_its_snapshots_beside_a_new_one_of_its_name():
@@ -145,7 +152,7 @@ def test_the_file_of_a_node_that_missed_the_deletion_is_listed(fault):
         create(alpha)
         transfer(alpha, "db", DATA)
         beta.stop()
-        (file,) = beta.backings.iterdir()
+        (file,) = beta.backings.glob("[!.]*")
         if fault == "unmounted":
             file.rename(away := beta.folder / "away")
             beta.start()
@@ -218,7 +225,7 @@ def test_a_volume_on_devices_comes_back_on_both(tmp_path):
         ctl(alpha, "undelete", "db")
         assert transfer(nodes[wait_healthy(alpha, "db")["primary"]], "db") == DATA
         wait_for(lambda: not kept_by(alpha), what="both devices are in use again")
-        assert not any(path for node in nodes for path in node.backings.iterdir())
+        assert not any(path for node in nodes for path in node.backings.glob("[!.]*"))
 
 
 @pytest.fixture
@@ -231,6 +238,7 @@ def small_nodes():
             subprocess.run(
                 ["mount", "-t", "tmpfs", "-osize=96M", "disk", node.backings], check=True
             )
+            node.set_up_disks()
         try:
             start(nodes)
             yield nodes

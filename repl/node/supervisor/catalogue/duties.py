@@ -1,4 +1,4 @@
-"""What a node does for one volume beyond running it: creating it, handing it over, and importing.
+"""What a node does for one volume beyond running it: creating, rejoining, switching, importing.
 
 Each duty is a task, and is safe to repeat after a crash at any point.
 """
@@ -11,6 +11,7 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 from repl.api import commands
@@ -19,10 +20,13 @@ from repl.api.declaration import Command
 from repl.api.schema import VolumeStatus
 from repl.api.standby import COPY_SNAPSHOT
 from repl.api.status import is_connected, is_in_charge, is_in_sync, problem_code
+from repl.catalogue import answers as live
 from repl.catalogue.entries import Trouble, VolumeEntry
 from repl.catalogue.reports import View
 from repl.node.supervisor import file_work
+from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.reconciler import BY, Reconciler
+from repl.node.supervisor.catalogue.relocation import relocate
 from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.services import local_device
 from repl.node.supervisor.volumes import Volumes
@@ -60,16 +64,19 @@ class Duties:
         reloader: Reloader,
         volumes: Volumes,
         wastebasket: Wastebasket,
+        inquiry: Inquiry,
         run: Run,
         on_change: Callable[[], None],
     ) -> None:
         self._reconciler, self._reloader, self._volumes = reconciler, reloader, volumes
-        self._wastebasket, self._run = wastebasket, run
+        self._wastebasket, self._inquiry, self._run = wastebasket, inquiry, run
         self._on_change = on_change
         self._node = reloader.config.node.name
         #: By volume: the running duty's verb, and why the last one has failed.
         self.running: dict[str, str] = {}
         self.troubles: dict[str, Trouble] = {}
+        #: The volumes whose services a switch has stopped in vain. Only an order repeats that.
+        self.failed_switches: set[str] = set()
         self._retry_s: dict[str, float] = {}
         self._tasks = Tasks()
         reconciler.await_duty = self._await_end
@@ -80,14 +87,27 @@ class Duties:
     async def _await_end(self, name: str) -> None:
         while name in self.running:
             await asyncio.sleep(END_PAUSE_S)
+        self.try_again(name)
+
+    def try_again(self, name: str) -> None:
+        """Forget why a volume's last duty has failed."""
+        self.failed_switches.discard(name)
         self.troubles.pop(name, None)
         self._retry_s.pop(name, None)
 
     def look_after(self, entry: VolumeEntry | None, status: VolumeStatus, gives_way: bool) -> None:
         """Begin the duty that is due for a volume, if any. `entry` is None for one of the files."""
         name, reconciler = status["name"], self._reconciler
+        if name in self.failed_switches:
+            if gives_way and all(peer["role"] != "primary" for peer in status["peers"]):
+                return None
+            self.try_again(name)
         replica = None if entry is None else reconciler.replica_of(entry)
         if entry is not None and replica is not None:
+            # A replica that is whole and catches up is not given up before it is in sync.
+            is_ready = is_in_sync(status) or not any(map(is_connected, status["peers"]))
+            if status["role"] != "primary" and is_ready and self.relocate_if_due(entry):
+                return None
             is_new = reconciler.may_create(entry)
             is_newcomer = entry.move is not None and entry.move.newcomer == replica
             is_first = is_new and entry.replicas[0] == replica
@@ -97,6 +117,8 @@ class Duties:
                     return self._begin(name, "reuse", lambda: self._reuse_device(entry, kept_id))
                 if is_new or is_newcomer:
                     return self._begin(name, "adopt", lambda: self._adopt(entry, is_first), is_new)
+            elif problem_code(status) == "BACKING_UNKNOWN" and reconciler.copy.is_fresh:
+                return self._begin(name, "rejoin", lambda: self._rejoin(entry))
             # A volume that is served has its generation, so the order's age does not matter.
             if entry.creation and reconciler.copy.is_fresh and _is_ready(status):
                 if not entry.creation.source or entry.replicas[0] == replica:
@@ -109,11 +131,20 @@ class Duties:
             if replica.is_imported and name in self._reloader.file_volumes:
                 return self._begin(name, "import", lambda: self._leave_files(name), True)
         if gives_way and is_in_charge(status) and is_in_sync(status):
-            if list(self.running.values()).count("switch") < SWITCHES_MAX:
-                self._begin(name, "switch", lambda: self._switch(name))
+            if list(self.running.values()).count("hand over") < SWITCHES_MAX:
+                self._begin(name, "hand over", lambda: self._switch(name))
         elif name not in self.running:
             self.troubles.pop(name, None)
         return None
+
+    def relocate_if_due(self, entry: VolumeEntry) -> bool:
+        """Begin to give up this node's replica for a new one, if the entry says so."""
+        if entry.relocation is None or entry.relocation.leaving != self._node:
+            return False
+        if self._reconciler.copy.is_fresh:
+            work = partial(relocate, entry, self._reconciler, self._volumes, self._inquiry)
+            self._begin(entry.name, "relocate", work)
+        return True
 
     def _begin(
         self,
@@ -129,7 +160,11 @@ class Duties:
             except ReplError as error:
                 why = f"{error.what.rstrip('.')}: {error.why}"
                 is_stuck = (is_final or verb == "adopt") and error.code not in _PASSING
-                self.troubles[name] = Trouble(error.code, why, error.next_step, is_stuck)
+                advice = error.next_step
+                if verb == "hand over" and not isinstance(error, Refused):  # it had begun
+                    self.failed_switches.add(name)
+                    advice = f"remove that cause, then:  replctl switch {name}"
+                self.troubles[name] = Trouble(error.code, why, advice, is_stuck)
                 self._retry_s[name] = time.monotonic() + RETRY_PAUSE_S
             finally:
                 del self.running[name]
@@ -152,6 +187,15 @@ class Duties:
         await file_work.run(_require_blank, device, self._node)
         await self._wastebasket.release_device(device, entry.name)
         await self._run(commands.Adopt(discard=not is_first, is_blank=True, by=BY), entry.name)
+
+    async def _rejoin(self, entry: VolumeEntry) -> None:
+        """Have the primary compare and correct a file whose metadata is lost, if that is safe."""
+        name, others = entry.name, sorted(set(entry.named_nodes) - {self._node})
+        self._retry_s[name] = time.monotonic() + RETRY_PAUSE_S
+        if live.may_rejoin(entry, self._node, await self._inquiry.answers(entry, others)):
+            status = await self._volumes.workers[name].ask_volume()
+            if problem_code(status) == "BACKING_UNKNOWN":  # an operator may have been faster
+                await self._run(commands.Adopt(discard=True, by=BY), name)
 
     async def _reuse_device(self, entry: VolumeEntry, kept_id: int) -> None:
         """Build an undeleted volume's second replica on the device that has its other old one."""

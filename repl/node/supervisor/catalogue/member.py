@@ -9,20 +9,21 @@ import asyncio
 import contextlib
 import secrets
 import time
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 from repl.api.schema import MemberStatus, VolumeStatus, VoterStatus
-from repl.api.status import is_connected
 from repl.catalogue import answers as live
 from repl.catalogue import healing
-from repl.catalogue.entries import NodeEntry, NodeState, Trouble, VolumeEntry
+from repl.catalogue.entries import NodeEntry, Trouble, VolumeEntry
 from repl.catalogue.healing import Primary
-from repl.catalogue.reports import FileVolume, NodeReport, ReplicaReport, View
+from repl.catalogue.reports import DiskReport, FileVolume, NodeReport, ReplicaReport, View
 from repl.catalogue.wastebasket import Proof, is_purged
+from repl.config import disk_marks
 from repl.etcd.catalogue import EtcdCatalogue
 from repl.etcd.causes import EtcdError
 from repl.etcd.client import EtcdClient
@@ -30,14 +31,16 @@ from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import holds_on
 from repl.node.supervisor.catalogue import reporting
 from repl.node.supervisor.catalogue.copy import Copy, random_id
+from repl.node.supervisor.catalogue.disks import Disks
 from repl.node.supervisor.catalogue.duties import Duties, Run
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.reconciler import Reconciler
+from repl.node.supervisor.catalogue.watch import Watch
 from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.volumes import Volumes
 from repl.node.supervisor.wastebasket.keeper import Surroundings, Wastebasket
 from repl.node.tasks import Tasks, set_within
-from repl.vocabulary.errors import ReplError
+from repl.vocabulary.errors import NoSuchThing, Refused, ReplError
 
 POLL_PAUSE_S: Final = 0.5
 HEARTBEAT_S: Final = 2.0
@@ -86,14 +89,17 @@ class Member:
         )
         self._reconciler: Reconciler = Reconciler(reloader, volumes, wastebasket, self._wake)
         self.copy: Copy = self._reconciler.copy
-        self._duties = Duties(self._reconciler, reloader, volumes, wastebasket, run, self._wake)
+        self._duties = Duties(
+            self._reconciler, reloader, volumes, wastebasket, inquiry, run, self._wake
+        )
         self._tasks = Tasks()
-        #: By volume: since when its peer is disconnected, and why it is not healed.
-        self._away_since_s: dict[str, float] = {}
+        #: By volume: what was seen of it over time, and why it is not healed.
+        self._watches: defaultdict[str, Watch] = defaultdict(Watch)
         self._unhealed: dict[str, Trouble] = {}
         #: The primaries for which healing may have work, as of the last look.
         self._primaries: dict[str, Primary] = {}
-        self._capacity_bytes = 0
+        self._disks = Disks()
+        self._disk_reports: tuple[DiskReport, ...] = ()
         self._files: dict[str, FileVolume] = {}
         #: By `snapshot_dir` of any volume: why this node cannot use it, or "".
         self._dir_problems: dict[str, str] = {}
@@ -115,6 +121,7 @@ class Member:
 
     async def close(self) -> None:
         await self._tasks.close()
+        await self._disks.close()
         await self._duties.close()
         await self._reconciler.close()
 
@@ -164,6 +171,32 @@ class Member:
         entry = self._reconciler.held.get(name)
         return bool(entry and entry.move and entry.move.newcomer.node == self.node)
 
+    def with_advice(self, status: VolumeStatus) -> VolumeStatus:
+        """Return the status of a catalogue's volume, with advice that knows of its move."""
+        name = status["name"]
+        move = entry.move if (entry := self._reconciler.held.get(name)) else None
+        successor = move.newcomer.node if move and move.leaving == self.node else ""
+        return reporting.with_advice(
+            status, is_newcomer=self.is_newcomer(name), successor=successor
+        )
+
+    async def try_again(self, names: Collection[str]) -> None:
+        """Give the blocked work on these volumes a new start. Return once the report says so."""
+        if await self.try_refresh():
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(REFRESH_TIMEOUT_S):
+                while not self._reconciler.is_settled:  # the order may have cancelled that work
+                    await asyncio.sleep(BUSY_PAUSE_S / 2)
+                for name in self._watches.keys() & names:
+                    self._duties.try_again(name)
+                    self._unhealed.pop(name, None)
+                    self._watches[name].try_again()
+                self._busy_until_s = time.monotonic() + BUSY_S
+                self._look()
+                while self._published[0] != self.copy.own_report:
+                    await asyncio.sleep(BUSY_PAUSE_S / 2)
+
     def status(self) -> MemberStatus:
         """Return `cluster` of the node's status."""
         holds = holds_on(Path(self._reloader.config.node.control).parent)
@@ -186,6 +219,7 @@ class Member:
 
     def _troubles(self, report: NodeReport) -> list[Trouble]:
         found = [*self._reconciler.troubles.values(), *self._unhealed.values()]
+        found += [t for n, t in self._duties.troubles.items() if n in self._duties.failed_switches]
         found += [k.trouble for k in report.wastebasket if k.trouble and k.trouble.is_final]
         if not self._reconciler.is_informed:
             why = f"this node has not read the catalogue, so it may lack volumes: {self.copy.error}"
@@ -206,13 +240,47 @@ class Member:
                 self._files = await file_work.run(reporting.file_volumes, config)
                 if (folders := self._snapshot_dirs()) or self._dir_problems:
                     self._dir_problems = await file_work.run(reporting.dir_problems, folders)
-                spare_bytes = self.wastebasket.spare_bytes()
-                self._capacity_bytes = await file_work.run(
-                    reporting.capacity_bytes, config.cluster.backings, files, spare_bytes
-                )
+            spare_bytes = self.wastebasket.spare_bytes()
+            self._disk_reports = await self._disks.measure(
+                config, files, self._verified(), spare_bytes
+            )
             self._wake()
-            is_lacking = any(self._dir_problems.values())
+            is_lacking = any(self._dir_problems.values()) or any(
+                d.trouble for d in self._disk_reports
+            )
             await set_within(self._measure_now, IDLE_PAUSE_S if is_lacking else MEASURE_PAUSE_S)
+
+    def _verified(self) -> list[str]:
+        """Return the backings that their workers have identified, and that have data."""
+        statuses = {name: worker.last_volume() for name, worker in self._volumes.workers.items()}
+        names = [n for n, each in statuses.items() if each.get("lineage") and not each["problem"]]
+        return [self._volumes[name].settings.backing for name in names]
+
+    async def mark_disk(self, path: str, by: str) -> bool:
+        """Mark one of this node's disks. Return whether it lacked its mark. Raises ReplError."""
+        config, what = self._reloader.config, f"{path} on {self.node} is not marked."
+        assert config.cluster is not None
+        if path not in config.cluster.disks:
+            advice = f"add it, then on {self.node}:  replctl config reload"
+            raise NoSuchThing(what, "it is not in [cluster] backings", advice, code="NO_SUCH_DISK")
+        place = config.node.state_dir, self.node, path
+        try:
+            async with asyncio.timeout(MEASURE_PAUSE_S):
+                if (await file_work.run(disk_marks.check, *place))[0] == disk_marks.OK:
+                    return False
+                await file_work.run(disk_marks.mark, *place)
+        except OSError as error:
+            why, advice = (
+                error.strerror or "it does not answer",
+                "mount it, then repeat the command",
+            )
+            raise Refused(what, why, advice, code="DISK_UNUSABLE") from None
+        self._volumes.emit(
+            "", "DISK_MARKED", f"{by} marked {path} on {self.node}", path=path, by=by
+        )
+        self._busy_until_s = time.monotonic() + BUSY_S
+        self._measure_now.set()
+        return True
 
     def _snapshot_dirs(self) -> set[str]:
         volumes = self.copy.catalogue.volumes.values()
@@ -225,6 +293,8 @@ class Member:
             await self._reconciler.step()
             if not was_settled:
                 self.wastebasket.on_new_catalogue()
+            if self._reconciler.held != before:
+                self._measure_now.set()
             if self._reconciler.held != before or self._duties.running:
                 self._busy_until_s = time.monotonic() + BUSY_S
             self._look()
@@ -247,37 +317,46 @@ class Member:
                 continue
             gives_way = healing.should_give_way(view, entry, self.node, report.peer)
             self._duties.look_after(entry, status, gives_way and bool(report.peer))
-            primary = self._as_primary(status, report)
+            if entry is not None:
+                self._watches[name].observe(view, entry, status, report)
             if entry is not None and report.is_serving:
-                self._primaries[name] = primary
+                self._primaries[name] = self._as_primary(status, report)
         for name in reconciler.held.keys() - replicas.keys():
             replica_id = reconciler.replica_of(reconciler.held[name]).id
             trouble, held = reconciler.troubles.get(name), reconciler.held[name]
-            is_doomed = reconciler.is_doomed(held)
+            if not (is_doomed := reconciler.is_doomed(held)):
+                self._duties.relocate_if_due(held)
             replicas[name] = ReplicaReport(
                 name,
                 replica_id,
                 counter=0 if is_doomed or not trouble else held.counter,
                 sentence="it is retired" if is_doomed else "it has not started",
+                is_closed=bool(trouble and trouble.is_final),
                 trouble=trouble,
+                is_blocked=self._watches[name].has_lasted(f"closed {held.counter}"),
             )
+        for name in self._watches.keys() - replicas.keys():
+            del self._watches[name]
         self._unhealed = {n: each for n, each in self._unhealed.items() if n in self._primaries}
         own = view.catalogue.nodes.get(self.node)
         unreadable = [
             Trouble("CATALOGUE_DAMAGED", f"the entry {key} is ignored: {why}", "upgrade this node")
             for key, why in list(self.copy.etcd.unreadable.items())[:1]
         ]
-        self.copy.own_report = replace(
+        disks = self._disk_reports
+        unusable = [d.trouble for d in disks if d.trouble and not view.drain_of(self.node, d.path)]
+        own_report = replace(
             reporting.accepting(self._reloader.config),
-            capacity_bytes=self._capacity_bytes,
+            disks=disks,
             missing_dirs=tuple(sorted(path for path, why in self._dir_problems.items() if why)),
             counter=own.counter if own else 0,
             replicas=replicas,
             files={n: each for n, each in self._files.items() if not reconciler.is_running(n)},
-            troubles=tuple(unreadable),
+            troubles=(*unreadable, *unusable),
             problem=self.own_problem(),
             wastebasket=self.wastebasket.reports(),
         )
+        self.copy.own_report = reporting.with_one_disk(view, self.node, own_report)
         if self.copy.own_report != self._published[0] and time.monotonic() < self._busy_until_s:
             self._has_news.set()
 
@@ -298,32 +377,39 @@ class Member:
             report = replace(report, trouble=Trouble("SETTING_REFUSED", why, advice, is_final=True))
         is_checked = entry is not None and (not folder or problem is not None)
         found = (self._duties.troubles, reconciler.troubles, self._unhealed)
+        trouble = next((each[name] for each in found if name in each), None)
+        is_switching = self._duties.running.get(name) == "hand over"
+        is_unserved = not (report.is_serving or report.is_peer_primary or is_switching)
+        hindrances = {"trouble": trouble, "unserved": is_unserved, "unarmed": report.unarmed_why}
+        hindrance = next((key for key, each in hindrances.items() if each), "")
+        has_lasted = self._watches[name].has_lasted(hindrance)
         return replace(
             report,
+            is_switching=is_switching,
+            is_blocked=has_lasted or name in self._duties.failed_switches,
             replica_id=0 if entry is None else reconciler.replica_of(entry).id,
             counter=reconciler.counters.get(name, 0) if is_checked else 0,
             pending=self._reloader.pending_keys(name),
-            trouble=next((each[name] for each in found if name in each), report.trouble),
+            trouble=trouble or report.trouble,
         )
 
     def _as_primary(self, status: VolumeStatus, report: ReplicaReport) -> Primary:
-        name, now_s, cluster = status["name"], time.monotonic(), self._reloader.config.cluster
+        name, cluster = status["name"], self._reloader.config.cluster
         assert cluster is not None
-        if any(map(is_connected, status["peers"])):
-            self._away_since_s.pop(name, None)
-        else:
-            self._away_since_s.setdefault(name, now_s - 1e-3)
+        throttle = status.get("resync_order")
         outcome = self._volumes[name].lifecycle.services.trial_outcome
         trial = outcome if isinstance(outcome, bool) else _trouble_of(outcome, self.node)
         return Primary(
             self.node,
             report,
             generations=reporting.generations_of(status),
-            peer_away_s=now_s - self._away_since_s.get(name, now_s),
+            peer=self._watches[name].peer,
             is_degraded=reporting.is_degraded(status),
             replace_after_s=cluster.replace_after_s,
             is_solitary=status.get("is_solitary", False),
             trial=trial,
+            move=self._watches[name].move,
+            is_resync_paused=bool(throttle and throttle["paused"]),
         )
 
     # etcd.
@@ -412,9 +498,10 @@ class Member:
         entry, report = self._entry_of(view, name), self._primaries[name].report
         return entry is not None and (
             not report.is_in_sync
-            or bool(entry.move or entry.trial or entry.revival)
+            or bool(entry.move or entry.relocation or entry.trial or entry.revival)
+            or any(each.is_replacement for each in entry.setbacks)
             or report.size_bytes > entry.size_bytes
-            or any(view.state_of(node) is NodeState.EVACUATED for node in entry.nodes)
+            or any(view.is_unwanted(each) for each in entry.replicas)
         )
 
     def _entry_of(self, view: View, name: str) -> VolumeEntry | None:
@@ -448,6 +535,13 @@ class Member:
 
     def _tell(self, old: VolumeEntry, new: VolumeEntry) -> None:
         name, move = new.name, new.move or old.move
+        if (local := new.relocation) is not None and old.relocation is None:
+            node, code = (
+                local.leaving,
+                "REPLICA_REBUILDING" if local.is_replacement else "MOVE_STARTED",
+            )
+            text = f"the replica on {node} is built anew in {local.newcomer.folder}"
+            self._volumes.emit(name, code, text, leaving=node, to=node)
         if move is None or (old.move is not None and new.move is not None):
             return
         leaving, to = move.leaving, move.newcomer.node

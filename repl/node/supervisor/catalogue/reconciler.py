@@ -21,7 +21,7 @@ from repl.catalogue.entries import Catalogue, Replica, Trouble, VolumeEntry
 from repl.config.addresses import parse_address
 from repl.config.settings import PeerSettings, VolumeSettings
 from repl.node.supervisor import file_work
-from repl.node.supervisor.catalogue import removal, stored
+from repl.node.supervisor.catalogue import disks, removal, stored
 from repl.node.supervisor.catalogue.copy import Copy
 from repl.node.supervisor.catalogue.reporting import accepting
 from repl.node.supervisor.catalogue.stored import Stored
@@ -215,6 +215,7 @@ class Reconciler:
             try:
                 if not self.is_running(name) and not self.is_doomed(entry):
                     await self._bring_back(entry)
+                    await disks.require_place(self._reloader.config, name, self.replica_of(entry))
             except (ReplError, OSError) as error:
                 troubles[name] = replace(removal.trouble_of(name, error), is_final=True)
             else:
@@ -239,7 +240,8 @@ class Reconciler:
         for name, entry in wanted.items():
             if name not in volumes.workers:
                 is_newcomer = entry.move is not None and entry.move.newcomer.node == self._node
-                is_new = is_newcomer or bool(entry.creation or entry.revival)
+                is_successor = any(each.replica.node == self._node for each in entry.retired)
+                is_new = is_newcomer or is_successor or bool(entry.creation or entry.revival)
                 await volumes.add(reloader.config, name, BY, is_new)
             self.counters[name] = entry.counter
             if name in reloader.file_volumes:

@@ -5,25 +5,29 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
 import repl
 from repl.api import progress
 from repl.api.schema import VolumeStatus
-from repl.api.status import is_in_charge, is_in_sync
+from repl.api.status import (
+    failover_blockers,
+    has_diverged,
+    is_connected,
+    is_in_charge,
+    is_in_sync,
+    is_stopped,
+)
 from repl.catalogue.answers import Answer
 from repl.catalogue.entries import Trouble, VolumeEntry
 from repl.catalogue.keys import PLACED_KEYS
-from repl.catalogue.reports import FileVolume, NodeReport, ReplicaReport
+from repl.catalogue.reports import FileVolume, NodeReport, ReplicaReport, View
 from repl.config import backing_checks
 from repl.config.settings import Config
 from repl.node.supervisor.lifecycle import is_opening
-from repl.store.spare_room import free_bytes
 
-#: The capacity is rounded down to this, so that the report does not change with every write.
-CAPACITY_STEP_BYTES: Final = 16 << 20
 STEP_CHARACTERS_MAX: Final = 300
 
 
@@ -35,19 +39,13 @@ def accepting(config: Config) -> NodeReport:
     return replace(report, keep_s=int(cluster.keep_deleted_s))
 
 
-def capacity_bytes(directory: str, files: Iterable[str], spare_bytes: Mapping[int, int]) -> int:
-    """Return the free bytes in a directory plus what these files hold, or 0. Blocks.
-
-    spare_bytes: what the wastebasket would yield, by the device number of each filesystem.
-    """
-    try:
-        total_bytes = free_bytes(directory) + spare_bytes.get(os.stat(directory).st_dev, 0)
-    except OSError:
-        return 0
-    for path in files:
-        with contextlib.suppress(OSError):
-            total_bytes += os.stat(path).st_blocks * 512
-    return total_bytes - total_bytes % CAPACITY_STEP_BYTES
+def with_one_disk(view: View, node: str, report: NodeReport) -> NodeReport:
+    """Add the fields by which release 0.3 chooses the best disk, and finds its room."""
+    view = replace(view, reports={node: report})
+    if not (room_bytes := view.room_bytes(node)):
+        return report
+    capacity_bytes = room_bytes + view.promised_bytes(node)
+    return replace(report, backings=view.best_disk(node).path, capacity_bytes=capacity_bytes)
 
 
 def dir_problems(paths: Iterable[str]) -> dict[str, str]:
@@ -73,7 +71,7 @@ def file_volumes(config: Config) -> dict[str, FileVolume]:
 def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> ReplicaReport:
     """Return the part of the report of `node`'s replica that its status gives."""
     services, failover, move = status.get("services"), status.get("failover"), status.get("move")
-    peer = next(iter(status["peers"]), None)
+    peer, snapshots = next(iter(status["peers"]), None), status.get("snapshots")
     ordered = entry.move if entry is not None else None
     if not (move and ordered and move["to"] == ordered.newcomer.node):
         move = None
@@ -85,7 +83,13 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         peer=peer["name"] if peer else "",
         is_serving=is_in_charge(status),
         is_in_sync=is_in_sync(status),
+        is_peer_primary=bool(peer and is_connected(peer) and peer["role"] == "primary"),
+        is_whole=bool(status.get("lineage")) and status["disk_state"] != "inconsistent",
+        unarmed_why=_unarmed_why(status),
         has_failed=status["disk_state"] == "failed",
+        is_closed=not (status["problem"] is None or is_opening(status) or is_stopped(status)),
+        is_disconnected=bool(peer and peer.get("enabled") is False),
+        has_diverged=has_diverged(status),
         has_damage=_has_damage(status, node),
         is_failover_paused=bool(failover and failover["paused"]),
         level=status["health"]["level"],
@@ -95,6 +99,10 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         user=_user_of(status),
         holder=_holder_of(status),
         move=move["state"] if move else "",
+        move_why=move.get("why", "") if move else "",
+        fetched_bytes=snapshots["used_bytes"]
+        if snapshots and snapshots["fetching"] is not None
+        else 0,
         percent=int(progress.percent(work)) if work else None,
         trouble=_trouble_of(status, node),
     )
@@ -117,6 +125,7 @@ def answer_of(status: VolumeStatus, node: str, volume: VolumeEntry) -> Answer:
         is_creating=status.get("is_creating", False),
         is_frozen=bool(status.get("alone")),
         is_degraded=is_degraded(status),
+        is_forced=status.get("is_forced", True),
     )
 
 
@@ -129,8 +138,11 @@ def generations_of(status: VolumeStatus) -> tuple[int, ...]:
     return tuple(int(each, 16) for each in status.get("lineage", ()))
 
 
-def with_advice(status: VolumeStatus, *, is_newcomer: bool) -> VolumeStatus:
-    """Replace the advice for a pair where a catalogue's volume has replicas on other nodes."""
+def with_advice(status: VolumeStatus, *, is_newcomer: bool, successor: str = "") -> VolumeStatus:
+    """Replace the advice for a pair where a catalogue's volume has replicas on other nodes.
+
+    successor: the newcomer that is to take this node's place in a move.
+    """
     name, problem = status["name"], status["problem"]
     if problem is not None and problem["code"] == "BACKING_UNKNOWN":
         advice = (
@@ -141,9 +153,27 @@ def with_advice(status: VolumeStatus, *, is_newcomer: bool) -> VolumeStatus:
         status = status | {"problem": problem | {"next": advice}}
     elif is_newcomer and problem is None and not status.get("volume_id"):
         advice = f"a move brings it here; its replicas are elsewhere:  replctl list {name}"
+    elif successor and problem is None and _is_left_behind(status):
+        advice = (
+            f"it was moving to {successor}, which may have later writes. See which node to "
+            f"promote:  replctl list {name}"
+        )
     else:
         return status
     return status | {"next": advice, "promotable": status["promotable"] | {"next": advice}}
+
+
+def _is_left_behind(status: VolumeStatus) -> bool:
+    """Return whether a secondary has lost its primary, and may not take over."""
+    is_apart = not (any(map(is_connected, status["peers"])) or has_diverged(status))
+    return is_apart and status["role"] != "primary" and not status["promotable"]["ok"]
+
+
+def _unarmed_why(status: VolumeStatus) -> str:
+    whys = {each["code"]: each["why"] for each in failover_blockers(status)}
+    if not is_in_sync(status) or "PAUSED" in whys:
+        return ""
+    return whys.get("NOT_ARMED") or whys.get("RECORD_MISSING", "")
 
 
 def _has_damage(status: VolumeStatus, node: str) -> bool:

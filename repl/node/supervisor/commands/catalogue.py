@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Callable
 from typing import Final
@@ -223,29 +224,41 @@ async def move(call: Call, command: commands.ClusterMove) -> JsonObject:
         call, "replctl volume create  on the new node, and change `peers` here"
     )
     name, leaving = command.name, command.leaving
+    disk = command.disk and os.path.normpath(command.disk)
 
     def decide(view: View, volume: VolumeEntry) -> VolumeEntry:
         if command.cancel:
             return orders.cancel_move(volume)
-        if not leaving or (command.backing and not command.to):
-            why = "it needs the node to leave, and with a backing also the new node"
+        if (
+            not leaving
+            or ((command.backing or disk) and not command.to)
+            or (command.backing and disk)
+        ):
+            why = (
+                "it needs the node to leave, and with either a backing or a disk also the new node"
+            )
             raise UsageError(f"Cannot move {name}.", why, "replctl move --help")
-        return orders.move(view, volume, leaving, command.to, command.backing, random_id)
+        return orders.move(view, volume, leaving, command.to, command.backing, random_id, disk)
 
     target = await ordering.target_of(member, command)
     entry, is_changed = await _changed(member, command, target, decide)
-    seen: list[Lag] = []
+    if not command.only_wait:
+        await ordering.try_again(member, [name])
 
     def lags_of(view: View) -> list[Lag]:
         current = view.catalogue.volumes[entry.id]
-        lags = [] if current.is_deleted else list(effects.of_move(view, current))
-        seen.extend(lag for lag in lags if lag.trouble)
-        return lags
+        return [] if current.is_deleted else list(effects.of_move(view, current))
 
     view, lags = await ordering.wait(member, command.wait_s, lags_of)
     current = view.catalogue.volumes[entry.id]
-    if not command.cancel and current.move is None and leaving in current.nodes:
-        why = f"{seen[-1].node}: {seen[-1].why}" if seen else "the move was cancelled"
+    left = [
+        r
+        for r in current.replicas
+        if r.node == leaving and (r.node, r.folder) != (command.to, disk)
+    ]
+    if left and not (command.cancel or current.move or current.relocation):
+        failed = [f"{each.newcomer}: {each.why}" for each in current.setbacks[-1:] if each.why]
+        why = failed[0] if failed else "the move was cancelled"
         raise Refused(f"{name} stays on {leaving}.", why, "replctl events", code="MOVE_FAILED")
     return ordering.result(view, entry.id, lags, is_changed)
 
@@ -291,6 +304,13 @@ async def set_node(call: Call, command: commands.NodeOrder) -> JsonObject:
         _entry, is_changed = await ordering.change(
             member, lambda view: orders.set_state(view, node, state)
         )
+        await ordering.try_again_on(member, node)
     _view, lags = await ordering.wait(member, command.wait_s, lambda v: effects.of_node(v, node))
     notes = [] if state is NodeState.ACTIVE else leaving_notes(member.voters(), node)
     return ordering.progress(lags, is_changed) | {"notes": notes}
+
+
+@handles(commands.TryAgain)
+async def try_again(call: Call, command: commands.TryAgain) -> JsonObject:
+    await ordering.member_of(call, "replctl status").try_again(command.volumes.splitlines())
+    return {}

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 import time
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Final, TypeVar
 
 from repl.api import cluster_commands as commands
@@ -17,12 +19,13 @@ from repl.catalogue.reports import View
 from repl.config.constants import NAME_PATTERN, NAME_RULE
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.commands.call import Call
-from repl.vocabulary.errors import NoSuchThing, Refused, UsageError
+from repl.vocabulary.errors import NoSuchThing, Refused, ReplError, UsageError
 
 POLL_PAUSE_S: Final = 0.1
 #: A node's report tells of a change within this time.
 REPORT_AGE_S: Final = 3.5
 WAIT_S_MAX: Final = 3600
+TRY_AGAIN_S: Final = 5.0
 
 _Entry = TypeVar("_Entry", NodeEntry, VolumeEntry)
 
@@ -78,6 +81,31 @@ async def change(member: Member, decide: Callable[[View], _Entry]) -> tuple[_Ent
             if refusal.code not in ("VOLUME_IN_USE", "NODE_IN_USE") or time.monotonic() > until_s:
                 raise
         await asyncio.sleep(POLL_PAUSE_S)
+
+
+async def try_again(member: Member, names: Iterable[str]) -> None:
+    """Have the nodes repeat the work on these volumes that they report as blocked."""
+    view, names = member.copy.view(), set(names)
+
+    async def tell(node: str) -> None:
+        reports = view.reports[node].replicas
+        if blocked := sorted(name for name in names & reports.keys() if reports[name].is_blocked):
+            with contextlib.suppress(ReplError):  # the wait then ends with the old cause
+                order = commands.TryAgain(volumes="\n".join(blocked))
+                await member.inquiry.run(node, order, "", TRY_AGAIN_S)
+
+    await asyncio.gather(*map(tell, filter(view.is_up, view.reports)))
+
+
+async def try_again_on(member: Member, node: str) -> None:
+    """Let an order on a node begin anew what was given up or is blocked there."""
+    view = member.copy.view()
+    volumes = [each for each in view.catalogue.live if each.replica_on(node)]
+    with contextlib.suppress(ReplError):  # the order stands, and the wait names the setbacks
+        for each in (each for each in volumes if each.setbacks):
+            await member.copy.change(partial(orders.without_setbacks, entry_id=each.id, node=node))
+    running = view.reports[node].replicas if node in view.reports else ()
+    await try_again(member, [*running, *(each.name for each in volumes)])
 
 
 async def wait(

@@ -9,6 +9,7 @@ from repl.catalogue.answers import Answers
 from repl.catalogue.entries import NodeState, VolumeEntry
 from repl.catalogue.reports import View
 from repl.node.supervisor.commands.call import Call, handles
+from repl.vocabulary.errors import NoSuchThing
 
 
 async def _ask_others(call: Call) -> tuple[View, VolumeEntry, Answers, list[str]] | None:
@@ -19,6 +20,7 @@ async def _ask_others(call: Call) -> tuple[View, VolumeEntry, Answers, list[str]
     member, entry_id = call.member, call.config.volumes[call.name].entry_id
     if member is None or not entry_id:
         return None
+    worker = call.worker
     has_etcd = not await member.try_refresh()
     view = member.copy.view()
     entry = view.catalogue.volumes[entry_id]
@@ -26,6 +28,9 @@ async def _ask_others(call: Call) -> tuple[View, VolumeEntry, Answers, list[str]
     if not has_etcd:
         nodes += [n for n in view.catalogue.nodes if view.state_of(n) is not NodeState.REMOVED]
     others = await member.inquiry.answers(entry, sorted(set(nodes) - {member.node}))
+    if call.volumes.workers.get(call.name) is not worker:
+        what = f"The replica of {call.name} has left {member.node} meanwhile."
+        raise NoSuchThing(what, "", f"replctl list {call.name}")
     return view, entry, others, live.unchecked(entry, others, has_etcd=has_etcd)
 
 
@@ -55,4 +60,6 @@ async def promote(call: Call, command: Promote) -> JsonObject:
         connected = {p["name"] for p in call.worker.last_volume()["peers"] if is_connected(p)}
         apart = {node: each for node, each in others.items() if node not in connected}
         live.require_no_primary(entry, call.config.node.name, apart)
+        if not command.lose_data:
+            live.require_not_succeeded(entry, call.config.node.name, others)
     return await call.forward(command) | {"warnings": warnings}

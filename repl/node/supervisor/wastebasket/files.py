@@ -235,14 +235,19 @@ def read_all(state_dir: str, known: Mapping[int, Item]) -> dict[int, Item]:
 
 
 def find_strays(
-    directory: str, former: Mapping[str, tuple[VolumeEntry, Replica]], used: Iterable[str]
+    directories: Iterable[str],
+    former: Mapping[str, tuple[VolumeEntry, Replica]],
+    used: Iterable[str],
 ) -> list[Item]:
     """Return the replicas' files that are none of those `used`.
 
     former: by path, the replicas that this node has had and that the catalogue still names.
     """
     items, used = [], set(map(os.path.realpath, used))
-    paths = [os.path.join(directory, name) for name in _names_in(directory)]
+    paths = []
+    for directory in directories:
+        with contextlib.suppress(OSError):  # a dead disk has a finding of its own
+            paths += [os.path.join(directory, name) for name in _names_in(directory)]
     paths += [path for path, (_entry, replica) in former.items() if replica.is_imported]
     for path in dict.fromkeys(paths):
         match = _REPLICA_FILE.fullmatch(os.path.basename(path))

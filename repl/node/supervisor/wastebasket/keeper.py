@@ -163,7 +163,7 @@ class Wastebasket:
             used += [each.backing for each in config.volumes.values()]
             used += [r.backing for e in catalogue.live if (r := e.replica_on(self._name))]
             former = rules.former_files(catalogue, self._name)
-            strays = await file_work.run(files.find_strays, config.cluster.backings, former, used)
+            strays = await file_work.run(files.find_strays, config.cluster.disks, former, used)
         self._items = {each.kept.id: each for each in strays} | self._stored
         self._since_s = {key: at for key, at in self._since_s.items() if key[0] in self._items}
         for by_item in (self._proven_s, self._reserved_until_s, self._troubles):

@@ -1,0 +1,61 @@
+"""Giving up this node's replica for a new one on the same node.
+
+A node runs one replica of a volume, so the two cannot overlap as in a move. The old one is retired
+only while it is stopped and the primary has durably continued without it. So it cannot take over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from functools import partial
+from typing import Final
+
+from repl.catalogue import answers as live
+from repl.catalogue import healing
+from repl.catalogue.entries import VolumeEntry
+from repl.node.supervisor.catalogue.inquiry import Inquiry
+from repl.node.supervisor.catalogue.reconciler import BY, Reconciler
+from repl.node.supervisor.volumes import Volumes
+from repl.vocabulary.errors import Refused, ReplError
+
+#: How long the primary may take to continue without the stopped replica.
+ALONE_TIMEOUT_S: Final = 20.0
+POLL_PAUSE_S: Final = 0.2
+
+
+async def relocate(
+    entry: VolumeEntry, reconciler: Reconciler, volumes: Volumes, inquiry: Inquiry
+) -> None:
+    """Carry out the entry's `relocation`. Raises ReplError, with the old replica running again."""
+    assert entry.relocation is not None
+    name, node = entry.name, entry.relocation.leaving
+    others = [each for each in entry.nodes if each != node]
+    what, advice = f"{name} stays on its disk on {node}.", f"replctl status {name}"
+    if not live.source_of(await inquiry.answers(entry, others)):
+        why = f"{others[0]} does not serve it from an undamaged replica"
+        raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
+    is_started = reconciler.is_running(name) and volumes[name].worker.why_stopped is None
+    if is_started:
+        await volumes[name].lifecycle.stop(BY, drop_clients=False)
+    try:
+        until_s = time.monotonic() + ALONE_TIMEOUT_S
+        while not live.serves_alone(await inquiry.answers(entry, others)):
+            if time.monotonic() > until_s:
+                why = f"{others[0]} has not continued without it"
+                raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
+            await asyncio.sleep(POLL_PAUSE_S)
+        await reconciler.copy.change(partial(healing.relocated, ordered=entry))
+    except ReplError:
+        await _start_again(entry, reconciler, volumes, is_started)
+        raise
+    await _start_again(entry, reconciler, volumes, is_started)
+
+
+async def _start_again(
+    entry: VolumeEntry, reconciler: Reconciler, volumes: Volumes, was_started: bool
+) -> None:
+    if was_started and not reconciler.is_doomed(entry):
+        with contextlib.suppress(ReplError):  # its status says why it is not open
+            await volumes[entry.name].lifecycle.start(BY, 0, lambda: True)

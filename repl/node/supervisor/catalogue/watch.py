@@ -1,0 +1,77 @@
+"""What a node has seen of one volume over time: its peer, its move, and what holds them up."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from repl.api.schema import PeerStatus, VolumeStatus
+from repl.api.status import is_connected, is_in_sync
+from repl.catalogue.entries import Replica, VolumeEntry
+from repl.catalogue.reports import ReplicaReport, View
+from repl.catalogue.stalls import Stall
+
+#: A move goes on if one of its figures has changed within this time. Reports are that old at most.
+MOVING_S: Final = 5.0
+#: A trouble that lasts this long ends the commands that wait. A failover or an arming gets longer.
+TROUBLE_S: Final = 10.0
+TRANSITION_S: Final = 30.0
+
+
+class Watch:
+    """Call `observe` at each look at the volume."""
+
+    def __init__(self) -> None:
+        self.peer, self.move = Stall(), Stall()
+        self._replicas: tuple[Replica, ...] = ()
+        self._newcomer_id = 0
+        #: The sum of the move's figures, and when that has last changed.
+        self._figures, self._changed_s = 0, 0.0
+        self._hindrance, self._hindered_s = "", 0.0
+
+    def observe(
+        self, view: View, entry: VolumeEntry, status: VolumeStatus, report: ReplicaReport
+    ) -> None:
+        now_s, peer = time.monotonic(), status["peers"][0]
+        reports = {each.node: view.report_of(entry.name, each) for each in entry.placed}
+        theirs = reports.get(peer["name"])
+        is_left_alone = theirs is not None and (theirs.is_held_back or report.is_held_back)
+        is_left_alone = is_left_alone or report.has_diverged
+        if (
+            is_in_sync(status)
+            or not report.is_serving
+            or is_left_alone
+            or entry.replicas != self._replicas
+        ):
+            self.peer, self._replicas = Stall(), entry.replicas
+        self.peer.observe(now_s, -peer["out_of_sync_bytes"] if _follows(peer) else None)
+
+        newcomer_id = entry.move.newcomer.id if entry.move and report.is_serving else 0
+        if newcomer_id != self._newcomer_id:
+            self.move, self._newcomer_id, self._changed_s = Stall(), newcomer_id, now_s
+        if entry.move is not None:
+            move, newcomer = status.get("move"), reports[entry.move.newcomer.node]
+            works = (move and move.get("progress"), peer["resync"])
+            figures = sum(each["done_bytes"] for each in works if each and each["remaining_bytes"])
+            figures += newcomer.fetched_bytes if newcomer else 0
+            if figures != self._figures:
+                self._figures, self._changed_s = figures, now_s
+            self.move.observe(now_s, figures if now_s - self._changed_s < MOVING_S else None)
+
+    def has_lasted(self, hindrance: str) -> bool:
+        """Note what holds the volume up now, or "". Return whether waiting has not removed that."""
+        if hindrance != self._hindrance:
+            self._hindrance, self._hindered_s = hindrance, time.monotonic()
+        limit_s = TROUBLE_S if hindrance == "trouble" else TRANSITION_S
+        return bool(hindrance) and time.monotonic() - self._hindered_s >= limit_s
+
+    def try_again(self) -> None:
+        """Begin anew to wait for the move, and for the end of a hindrance."""
+        self._hindrance, self._changed_s, self.move = "", time.monotonic(), Stall()
+
+
+def _follows(peer: PeerStatus) -> bool:
+    """Return whether the peer is in sync, catches up, or waits because an operator wants that."""
+    state, resync = peer["replication_state"], peer["resync"]
+    is_stalled = state == "off" or bool(resync and resync["stalled"] and state != "paused")
+    return is_connected(peer) and not is_stalled

@@ -1,0 +1,65 @@
+"""The commands on a node's disks."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from typing import Final
+
+from repl.api import cluster_commands as commands
+from repl.api.commands import JsonObject
+from repl.catalogue import effects, orders, placement
+from repl.catalogue.entries import DrainedDisk
+from repl.node.supervisor.commands import ordering
+from repl.node.supervisor.commands.call import Call, handles
+
+_INSTEAD: Final = "replctl status"
+MARK_TIMEOUT_S: Final = 30.0
+
+
+@handles(commands.DiskDrain)
+@handles(commands.DiskResume)
+async def set_disk(call: Call, command: commands.DiskOrder) -> JsonObject:
+    member, node, path = ordering.member_of(call, _INSTEAD), command.node, _path_in(command)
+    is_drain, is_changed = isinstance(command, commands.DiskDrain), False
+    if command.only_wait:
+        placement.require_node(await member.copy.refresh(with_reports=True), node)
+    else:
+        drain = (
+            DrainedDisk(path, command.in_place) if isinstance(command, commands.DiskDrain) else None
+        )
+        decide = partial(orders.set_disk, node=node, path=path, drain=drain)
+        _entry, is_changed = await ordering.change(member, decide)
+        await ordering.try_again_on(member, node)
+    _view, lags = await ordering.wait(
+        member, command.wait_s, lambda view: effects.of_disk(view, node, path) if is_drain else ()
+    )
+    return ordering.progress(lags, is_changed)
+
+
+@handles(commands.DiskMark)
+async def mark(call: Call, command: commands.DiskMark) -> JsonObject:
+    member, node, path = ordering.member_of(call, _INSTEAD), command.node, _path_in(command)
+    is_changed = False
+    if not command.only_wait:
+        placement.require_disk(await member.copy.refresh(with_reports=True), node, path)
+        order = commands.MarkHere(path=path, by=command.operator)
+        is_changed = (await member.inquiry.run(node, order, "", MARK_TIMEOUT_S))["changed"]
+        if is_changed:  # a drain was for the disk that this one replaces
+            await ordering.change(
+                member, partial(orders.set_disk, node=node, path=path, drain=None)
+            )
+    _view, lags = await ordering.wait(
+        member, command.wait_s, lambda v: effects.of_mark(v, node, path)
+    )
+    return ordering.progress(lags, is_changed)
+
+
+@handles(commands.MarkHere)
+async def mark_here(call: Call, command: commands.MarkHere) -> JsonObject:
+    member = ordering.member_of(call, _INSTEAD)
+    return {"changed": await member.mark_disk(command.path, command.operator)}
+
+
+def _path_in(command: commands.DiskOrder) -> str:
+    return os.path.normpath(command.path)

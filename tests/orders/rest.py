@@ -1,0 +1,66 @@
+"""What must hold once the faults have ended: all is redundant, or the status says why not."""
+
+from repl.api import cluster_commands as orders
+from repl.catalogue.entries import NodeState
+from repl.catalogue.healing import SETBACKS_MAX
+
+
+async def unfinished(world):
+    """Return (rule, why) for the first promise that does not hold yet, or None."""
+    if down := [name for name, node in world.nodes.items() if not node.is_up]:
+        return "redundant", f"{down[0]} has not booted"
+    node = next(iter(world.nodes.values()))
+
+    async def run(command):
+        return await node.serve(lambda it: it.run_here(command))
+
+    listing = await run(orders.ClusterList())
+    if listing["stale"]:
+        return "redundant", "etcd does not answer"
+    catalogue = node.member.copy.catalogue
+    for shown in listing["volumes"]:
+        if found := _judge(world, catalogue, catalogue.volumes[int(shown["id"], 16)], shown):
+            return found
+    waits = [orders.NodeDrain(node=name, wait_s=0, only_wait=True) for name in catalogue.nodes]
+    waits += [
+        orders.DiskDrain(node=name, path=disk.path, wait_s=0, only_wait=True)
+        for name, each in catalogue.nodes.items()
+        for disk in each.drained_disks
+    ]
+    waits += [
+        orders.ClusterMove(name=each.name, cancel=True, wait_s=0, only_wait=True)
+        for each in catalogue.live
+    ]
+    for command in waits:
+        if endless := [each for each in (await run(command))["waiting"] if not each["is_stuck"]]:
+            return "wait-ends", f"{command.verb} {vars(command)} waits for {endless[0]}"
+    return None
+
+
+def _judge(world, catalogue, entry, shown):
+    replicas = [each for each in world.replicas() if each.settings.entry_id == entry.id]
+    primary = next((each for each in replicas if each.can_acknowledge), None)
+    if primary is not None and primary.link is not None:
+        return None
+    if primary is not None and _can_be_rebuilt(world, catalogue, entry, primary):
+        return "redundant", f"{primary} stays alone beside a spare: {shown['why']}"
+    is_on_purpose = primary is None or not world.replace_after_s
+    if shown["level"] == "ok" or not shown["why"] or not (shown["next"] or is_on_purpose):
+        return "explained", f"{entry.name} is not redundant, and is listed as {shown}"
+    return None
+
+
+def _can_be_rebuilt(world, catalogue, entry, primary):
+    """Judge by the machines themselves, and by what an operator has ordered."""
+    peer = primary.peer_name
+    is_ordered = catalogue.nodes[peer].state in (NodeState.EVACUATED, NodeState.REMOVED)
+    setbacks = [each for each in entry.setbacks if each.leaving == peer]
+    is_given_up = len(setbacks) >= SETBACKS_MAX or not all(each.why for each in setbacks)
+    spares = [
+        name
+        for name, node in world.nodes.items()
+        if name not in entry.nodes
+        and catalogue.nodes[name].state is NodeState.ACTIVE
+        and {*node.marked_disks} - {each.path for each in catalogue.nodes[name].drained_disks}
+    ]
+    return bool(spares) and (world.replace_after_s > 0 or is_ordered) and not is_given_up
