@@ -354,7 +354,7 @@ class Checker:
                     continue
                 if (flaw := disk_of(self._world.other(node)).find(place, sector)) is None:
                     node.ledger.check(sector, f"what {node.peer} supplies", place)
-                elif not flaw.is_exposed:
+                elif not flaw.is_exposed and work_of(node).mode != OLDER:  # it asks for no digest
                     raise Violation(Rule.READ_DAMAGE, f"{node.peer} supplies damage at {place}")
 
     def on_given_up(self, node: Node) -> None:

@@ -1735,6 +1735,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "self._peer is None or not self._aim.source_id",
         "True",
         Rule.SNAPSHOT,
+        Rule.ROLLBACK,
         features="digests,snapshots",
     ),
     _mutant(
