@@ -85,7 +85,10 @@ class EventRing:
         time_s: float | None = None,
     ) -> bool:
         """Add an event. Return False if the rate limit for its volume and code suppressed it."""
-        bucket = self._buckets.setdefault((volume, code), _Bucket(self._clock()))
+        bucket = self._buckets.pop((volume, code), None) or _Bucket(self._clock())
+        self._buckets[volume, code] = bucket
+        if len(self._buckets) > EVENTS_MAX:  # the names of deleted volumes must not pile up
+            del self._buckets[next(iter(self._buckets))]
         if not bucket.admit(self._clock()):
             bucket.suppressed += 1
             self.suppressed += 1

@@ -6,7 +6,7 @@ A replaced machine has only the volumes of its bundle. It must not pass for heal
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from repl.api.remarks import listed
@@ -23,12 +23,14 @@ _NAMES_TOLD_MAX: Final = 5
 class MissingVolumes:
     def __init__(self, present: Iterable[str]) -> None:
         #: A volume that has left the running daemon was removed on purpose.
-        self._ever_present = set(present)
+        self._ever_present = dict.fromkeys(present)
         #: Volume name → the peer that has asked for it, and when it last did.
         self._asked: dict[str, tuple[str, float]] = {}
 
-    def on_present(self, names: Iterable[str]) -> None:
-        self._ever_present.update(names)
+    def on_present(self, names: Collection[str]) -> None:
+        """Note the volumes that the node has now. Of the former ones, only the last are kept."""
+        former = [name for name in self._ever_present if name not in names]
+        self._ever_present = dict.fromkeys([*former[-NAMES_MAX:], *names])
 
     def on_asked(self, name: str, peer: str) -> None:
         self._asked.pop(name, None)

@@ -30,7 +30,7 @@ import base64
 import contextlib
 import dataclasses
 import socket
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, cast
 
@@ -100,7 +100,7 @@ class NbdListener:
         self._log = logger("nbd")
         #: Both are keyed by volume name.
         self._held: Counter[str] = Counter()
-        self._refusals: defaultdict[str, Refusals] = defaultdict(Refusals)
+        self._refusals: dict[str, Refusals] = {}
 
     def reconfigure(self, config: Config) -> None:
         """Apply a new configuration to the clients that negotiate from now on."""
@@ -146,7 +146,8 @@ class NbdListener:
     def is_retried(self, volume: VolumeStatus) -> bool:
         """Return whether a client keeps requesting the volume and would still be refused."""
         refuses = not volume["serving"] or volume["clients"] >= self._config.nbd.limits.clients
-        return refuses and self._refusals[volume["name"]].is_retrying
+        found = self._refusals.get(volume["name"])
+        return refuses and found is not None and found.is_retrying
 
     # The `nbdserver.server.Lookup` interface.
 
@@ -179,15 +180,16 @@ class NbdListener:
         try:
             decision = await self._await_decision(worker, begins=begins, is_device=is_device)
         finally:
-            self._held[worker.name] -= 1
+            self._held -= Counter([worker.name])  # which drops a count of 0
         if followed := worker.last_volume().get("standby"):
             return await _snapshot_export(worker, standby.snapshot_name(followed["backup"]))
         if begins and isinstance(decision, Refusal):
-            if self._refusals[worker.name].add():
+            self._refusals = {n: each for n, each in self._refusals.items() if each.is_recent}
+            if self._refusals.setdefault(worker.name, Refusals()).add():
                 # libnbd does not show the text of a refusal to its user.
                 self._log.info("Refused a client.", volume=worker.name, why=decision.message)
         elif begins:
-            self._refusals[worker.name].clear()
+            self._refusals.pop(worker.name, None)
         return decision
 
     async def _await_creation(self, worker: WorkerProcess, is_device: bool) -> bool:

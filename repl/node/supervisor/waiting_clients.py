@@ -39,15 +39,16 @@ class Refusals:
     def add(self) -> bool:
         """Count one refused attempt to connect. Return whether it is the first of a series."""
         now_s = self._clock()
-        if not self._count or now_s - self._last_s > RETRY_PAUSE_MAX_S:
+        if not self.is_recent:
             self._count, self._first_s, self._last_s = 0, now_s, now_s
         self._count += 1
         self._pause_s, self._last_s = now_s - self._last_s, now_s
         return self._count == 1
 
-    def clear(self) -> None:
-        """Forget all refusals: a client was granted the volume."""
-        self._count = 0
+    @property
+    def is_recent(self) -> bool:
+        """Whether a refusal now would continue the series."""
+        return bool(self._count) and self._clock() - self._last_s <= RETRY_PAUSE_MAX_S
 
     @property
     def is_retrying(self) -> bool:
