@@ -41,6 +41,9 @@ class Core:
         self.stale: set[int] = set()
         self.copier: ResyncReader
 
+    def has_damage(self, offset: int, length: int) -> bool:
+        return False
+
     def chunk_damaged(self, peer: str, number: int, data: bytes, spans: list[Span]) -> None:
         self.damaged[number] = spans
 
