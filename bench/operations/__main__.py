@@ -15,7 +15,7 @@ from bench.processes import unwind_on_signals
 
 NAMES = ("reload", "grow", "verify", "histograms", "status", "store_requests")
 #: These take minutes each, and run only if they are named.
-LONG_NAMES = ("snapshots", "trims", "backups", "digests", "cluster", "volumes")
+LONG_NAMES = ("snapshots", "trims", "backups", "digests", "cluster", "deletions", "volumes")
 
 
 def row(figure: Figure) -> list[str]:

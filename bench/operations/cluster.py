@@ -43,7 +43,8 @@ def measure(directory: Path) -> list[Figure]:
     return [figure for figure in figures if figure.samples]
 
 
-def _timed_s(node: Node, *arguments: str) -> float:
+def timed_s(node: Node, *arguments: str) -> float:
+    """Return how long a `replctl` command takes."""
     begun_s = time.perf_counter()
     done = node.ctl(*arguments, deadline_s=300)
     assert not done.returncode, done.stderr
@@ -53,7 +54,7 @@ def _timed_s(node: Node, *arguments: str) -> float:
 def _create_s(node: Node, directory: Path) -> float:
     mount = directory / "db"
     try:
-        took_s = _timed_s(node, "create", "db", "20GiB", f"--mount={mount}", "--mkfs=ext4")
+        took_s = timed_s(node, "create", "db", "20GiB", f"--mount={mount}", "--mkfs=ext4")
         assert mount.is_mount()
     finally:
         node.ctl("delete", "db", "--confirm=db", deadline_s=300)
@@ -62,7 +63,7 @@ def _create_s(node: Node, directory: Path) -> float:
 
 def _move_pauses_ms(nodes: Nodes) -> list[float]:
     alpha, leaving, to, samples = nodes["alpha"], "beta", "gamma", []
-    _timed_s(alpha, "create", "moved", f"{MOVED_MIB}MiB", "--nodes=alpha,beta")
+    timed_s(alpha, "create", "moved", f"{MOVED_MIB}MiB", "--nodes=alpha,beta")
     handle, data = libnbd.load().NBD(), os.urandom(MIB)
     handle.connect_uri(alpha.uri("moved"))
     for number in range(MOVED_MIB):
@@ -73,7 +74,7 @@ def _move_pauses_ms(nodes: Nodes) -> list[float]:
             done = threading.Event()
             longest = thread.submit(_longest_wait_ms, handle, done)
             try:
-                _timed_s(alpha, "move", "moved", f"--from={leaving}", f"--to={to}")
+                timed_s(alpha, "move", "moved", f"--from={leaving}", f"--to={to}")
             finally:
                 done.set()
             samples.append(longest.result())
@@ -89,4 +90,4 @@ def _list_ms(node: Node) -> list[float]:
             Client(str(node.control)).run(ClusterCreate(name=name, size_bytes=4 * MIB, wait_s=0))
         for name in batch:
             wait_healthy(node, name, 300)
-    return [1000 * _timed_s(node, "list") for _ in range(LISTS)]
+    return [1000 * timed_s(node, "list") for _ in range(LISTS)]

@@ -68,7 +68,11 @@ def sentence(cluster: ClusterStatus) -> str:
     if needy:
         volumes = f"{needy} of {total} volumes {'needs' if needy == 1 else 'need'} attention."
     findings = health.of_cluster(cluster)
-    for cause, words in (("voter-down", "A voter is down"), ("node", "A node needs attention")):
+    for cause, words in (
+        ("voter-down", "A voter is down"),
+        ("node", "A node needs attention"),
+        ("stray", "An entry is a stray"),
+    ):
         if names := [each.subject for each in findings if each.cause == cause]:
             nodes += f" {words}: {listed(names, _NAMES_MAX)}."
     return f"{nodes} {volumes}"

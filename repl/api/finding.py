@@ -55,6 +55,7 @@ CAUSES: Final = {
     "node-down": "Of the cluster: a node is down.",
     "disk": "Of the cluster: a node's disk takes no replicas.",
     "voter-down": "Of the cluster: a voter cannot be used.",
+    "stray": "Of the cluster: an old copy of the catalogue names a forgotten volume.",
     "node": "Something is wrong with the node apart from its volumes. `code` says what.",
     "none": "Nothing is wrong.",
 }

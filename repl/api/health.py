@@ -358,6 +358,9 @@ def _cluster(cluster: ClusterStatus) -> Findings:
         for disk in node.get("disks", ()) if node["up"] else ():
             if disk["why"]:
                 yield Finding(_DEGRADED, "disk", disk["why"], disk["next"], subject=name)
+    for stray in cluster.get("strays", ()):
+        why, step = stray["why"], stray["next"]
+        yield Finding(_DEGRADED, "stray", why, step, code="STRAY_ENTRY", subject=stray["name"])
     voters = cluster.get("voters", [])
     spare = {each["name"] for each in cluster["nodes"] if each["up"] and each["state"] == "active"}
     spare -= {each["name"] for each in voters}

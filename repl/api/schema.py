@@ -930,6 +930,16 @@ class ListedKept(TypedDict):
     next: Annotated[str, "What to do about that."]
 
 
+class ListedStray(TypedDict):
+    """A volume that lies behind the horizon, and that only an old copy of the catalogue names."""
+
+    name: Annotated[Word, "The name that it had."]
+    id: Annotated[str, "Its id."]
+    nodes: Annotated[list[str], "The nodes that had its replicas."]
+    why: Annotated[str, "What that means."]
+    next: Annotated[str, "The commands that take it back, and that delete it."]
+
+
 class ClusterStatus(TypedDict):
     """The cluster: the result of `GET /v1/cluster`."""
 
@@ -938,6 +948,7 @@ class ClusterStatus(TypedDict):
     nodes: Annotated[list[ListedNode], "The nodes, by name."]
     volumes: Annotated[list[ListedVolume], "The volumes, those that need attention first."]
     deleted: NotRequired[Annotated[list[ListedKept], "What the nodes' wastebaskets hold."]]
+    strays: NotRequired[Annotated[list[ListedStray], "The stray entries, by name."]]
     voters: NotRequired[Annotated[list[VoterStatus], "The voters, as `node` sees them."]]
 
 

@@ -15,7 +15,7 @@ import typing
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
-from repl.catalogue.entries import FORMAT_VERSION, Entry, NodeEntry, VolumeEntry
+from repl.catalogue.entries import FORMAT_VERSION, Entry, Horizon, NodeEntry, VolumeEntry
 from repl.config.addresses import parse_address
 from repl.config.constants import NAME_PATTERN
 
@@ -46,6 +46,8 @@ def decode(kind: type[T], text: str, version: int = FORMAT_VERSION) -> T:
 
 def decode_entry(key: str, text: str) -> Entry:
     """Return the entry that is stored under `key`. Raises Unreadable."""
+    if key == Horizon.key:
+        return decode(Horizon, text)
     entry = decode(NodeEntry, text) if key.startswith("nodes/") else decode(VolumeEntry, text)
     names = [entry.name]
     if isinstance(entry, VolumeEntry):
@@ -71,7 +73,8 @@ def decode_entry(key: str, text: str) -> Entry:
 
 @functools.cache
 def _hints(kind: Any) -> dict[str, Any]:
-    return typing.get_type_hints(kind)
+    hints = typing.get_type_hints(kind)
+    return {each.name: hints[each.name] for each in dataclasses.fields(kind)}
 
 
 def _decoded(kind: Any, value: Any) -> Any:

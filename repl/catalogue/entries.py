@@ -12,7 +12,8 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, TypeVar
+from functools import cached_property
+from typing import Any, ClassVar, Final, TypeVar
 
 FORMAT_VERSION: Final = 1
 
@@ -202,6 +203,8 @@ class VolumeEntry:
     setbacks: tuple[Setback, ...] = ()
     #: A replica is to be built anew on its own node. `leaving` is the newcomer's node.
     relocation: Move | None = None
+    #: The wall-clock time of its first write, but at least `next_s` of the horizon then.
+    born_s: int = 0
     counter: int = 0
     nonce: int = 0
 
@@ -239,8 +242,32 @@ class VolumeEntry:
         return next((each for each in self.placed if each.node == node), None)
 
 
-Entry = NodeEntry | VolumeEntry
-_Entry = TypeVar("_Entry", NodeEntry, VolumeEntry)
+@dataclass(frozen=True)
+class Horizon:
+    """It stands for the tombstones that are forgotten, by naming the old volumes that are not."""
+
+    #: The volumes that were born before `before_s` are forgotten, except those with these ids.
+    known: tuple[int, ...] = ()
+    before_s: int = 0
+    #: `before_s` of the next horizon.
+    next_s: int = 0
+    counter: int = 0
+    nonce: int = 0
+
+    key: ClassVar[str] = "horizon"
+    name: ClassVar[str] = "the horizon"
+
+    @cached_property
+    def _known(self) -> frozenset[int]:
+        return frozenset(self.known)
+
+    def has_forgotten(self, volume: VolumeEntry) -> bool:
+        """Return whether the volume lies behind the horizon."""
+        return volume.born_s < self.before_s and volume.id not in self._known
+
+
+Entry = NodeEntry | VolumeEntry | Horizon
+_Entry = TypeVar("_Entry", NodeEntry, VolumeEntry, Horizon)
 
 
 def newer(one: _Entry, other: _Entry) -> _Entry:
@@ -249,6 +276,8 @@ def newer(one: _Entry, other: _Entry) -> _Entry:
 
 
 def _rank(entry: Entry) -> tuple[bool, int, int, int]:
+    if isinstance(entry, Horizon):
+        return False, entry.counter, entry.nonce, 0
     if isinstance(entry, NodeEntry):
         return False, entry.counter, entry.nonce, len(entry.drained_disks)
     # Release 0.3 refills an empty etcd with copies that lack these fields.
@@ -264,6 +293,9 @@ class Catalogue:
 
     nodes: Mapping[str, NodeEntry] = field(default_factory=dict)
     volumes: Mapping[int, VolumeEntry] = field(default_factory=dict)
+    #: The entries behind the horizon that are no tombstones. They come from an old copy.
+    strays: Mapping[int, VolumeEntry] = field(default_factory=dict)
+    horizon: Horizon = field(default_factory=Horizon)
 
     @property
     def live(self) -> list[VolumeEntry]:
@@ -273,7 +305,20 @@ class Catalogue:
 
     @property
     def entries(self) -> list[Entry]:
-        return [*self.nodes.values(), *self.volumes.values()]
+        """All entries. The horizon comes first, so that an empty etcd gets it first."""
+        first = [self.horizon] if self.horizon.counter else []
+        return [*first, *self.nodes.values(), *self.volumes.values(), *self.strays.values()]
+
+    def current(self, volume: VolumeEntry) -> VolumeEntry:
+        """Return a volume's present entry. For one that is forgotten, that is a tombstone."""
+        return self.volumes.get(volume.id) or VolumeEntry(
+            volume.id,
+            volume.name,
+            volume.size_bytes,
+            volume.replicas,
+            is_deleted=True,
+            deletion=Deletion(),
+        )
 
     def named(self, name: str) -> VolumeEntry | None:
         """Return the volume with this name, unless it is deleted."""
@@ -281,12 +326,19 @@ class Catalogue:
         return min(found, key=lambda each: each.id, default=None)
 
     def merged(self, entries: Iterable[Entry]) -> Catalogue:
-        """Add entries, and keep the newer of two copies. No entry is ever dropped."""
-        nodes, volumes = dict(self.nodes), dict(self.volumes)
+        """Add entries, and keep the newer of two copies. Only forgotten tombstones are dropped."""
+        nodes, found, horizon = dict(self.nodes), {**self.volumes, **self.strays}, self.horizon
         for entry in entries:
-            if isinstance(entry, NodeEntry):
+            if isinstance(entry, Horizon):
+                horizon = newer(horizon, entry)
+            elif isinstance(entry, NodeEntry):
                 nodes[entry.name] = newer(nodes.get(entry.name, entry), entry)
             else:
-                volumes[entry.id] = newer(volumes.get(entry.id, entry), entry)
-        is_same = (nodes, volumes) == (self.nodes, self.volumes)
-        return self if is_same else replace(self, nodes=nodes, volumes=volumes)
+                known = found.get(entry.id, entry)
+                best, born_s = newer(known, entry), max(known.born_s, entry.born_s)
+                # Release 0.3 drops `born_s`, which would put a live volume behind the horizon.
+                found[entry.id] = best if best.born_s == born_s else replace(best, born_s=born_s)
+        volumes = {key: each for key, each in found.items() if not horizon.has_forgotten(each)}
+        strays = {key: e for key, e in found.items() if not (key in volumes or e.is_deleted)}
+        new = Catalogue(nodes, volumes, strays, horizon)
+        return self if new == self else new

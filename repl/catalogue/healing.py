@@ -146,7 +146,7 @@ def _watch_relocation(
 
 def relocated(view: View, ordered: VolumeEntry) -> VolumeEntry | None:
     """Return the entry with the new replica in place of the old; None if that is called off."""
-    volume, relocation = view.catalogue.volumes[ordered.id], ordered.relocation
+    volume, relocation = view.catalogue.current(ordered), ordered.relocation
     if relocation is None or (volume.relocation, volume.replicas) != (relocation, ordered.replicas):
         return None
     old = next(each for each in volume.replicas if each.node == relocation.leaving)

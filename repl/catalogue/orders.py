@@ -177,6 +177,8 @@ def change(view: View, volume: VolumeEntry, changes: Sequence[str]) -> VolumeEnt
 
 def to_delete(view: View, name: str, entry_id: int, *, must_be_unique: bool) -> VolumeEntry:
     """Return the volume that `delete` means: by its id, by its name, or else the last deleted."""
+    if (stray := view.catalogue.strays.get(entry_id)) is not None and stray.name == name:
+        return stray
     volumes = view.catalogue.volumes.values()
     gone = [e for e in volumes if e.name == name and e.is_deleted and entry_id in (0, e.id)]
     if not gone or (not entry_id and (view.catalogue.named(name) or in_files(view, name))):
@@ -294,9 +296,10 @@ def cancel_move(volume: VolumeEntry) -> VolumeEntry:
     return healing.set_back(volume, "")
 
 
-def without_setbacks(view: View, entry_id: int, node: str) -> VolumeEntry:
+def without_setbacks(view: View, volume: VolumeEntry, node: str) -> VolumeEntry | None:
     """Let the primary try again to take the volume's replica from `node`."""
-    volume = view.catalogue.volumes[entry_id]
+    if (volume := view.catalogue.current(volume)).is_deleted:
+        return None
     return replace(volume, setbacks=tuple(s for s in volume.setbacks if s.leaving != node))
 
 

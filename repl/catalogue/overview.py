@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from repl.catalogue import healing
+from repl.catalogue import forgetting, healing
 from repl.catalogue.entries import NodeState, VolumeEntry
 from repl.catalogue.reports import LATE_AFTER_S, ReplicaReport, View, primaries_among
 
@@ -12,13 +12,30 @@ _LEVELS: Final = ("critical", "degraded", "ok")
 
 
 def of_cluster(view: View) -> dict[str, Any]:
-    """Return `nodes`, `volumes` and `deleted`. The volumes that need attention come first."""
+    """Return `nodes`, `volumes`, `deleted` and `strays`. Volumes that need attention come first."""
     volumes = [of_volume(view, entry) for entry in view.catalogue.live] + _of_files(view)
     volumes.sort(key=lambda each: (_LEVELS.index(each["level"]), not each["why"], each["name"]))
     named = {node for volume in volumes for node in volume["nodes"]}
     shown = [n for n in view.catalogue.nodes if view.state_of(n) != NodeState.REMOVED or n in named]
     nodes = [of_node(view, node, volumes) for node in sorted(shown)]
-    return {"nodes": nodes, "volumes": volumes, "deleted": _of_wastebaskets(view)}
+    strays = sorted(view.catalogue.strays.values(), key=lambda each: (each.name, each.id))
+    return {
+        "nodes": nodes,
+        "volumes": volumes,
+        "deleted": _of_wastebaskets(view),
+        "strays": list(map(_of_stray, strays)),
+    }
+
+
+def _of_stray(entry: VolumeEntry) -> dict[str, Any]:
+    trouble = forgetting.trouble_of(entry)
+    return {
+        "name": entry.name,
+        "id": f"{entry.id:016x}",
+        "nodes": list(entry.nodes),
+        "why": trouble.why,
+        "next": trouble.next,
+    }
 
 
 def _of_wastebaskets(view: View) -> list[dict[str, Any]]:

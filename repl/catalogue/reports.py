@@ -153,6 +153,8 @@ class NodeReport:
     wastebasket: tuple[KeptReport, ...] = ()
     #: Empty from release 0.3.
     disks: tuple[DiskReport, ...] = ()
+    #: `forgetting.digest_of` the catalogue that it has stored. Empty from release 0.3.
+    stored_digest: str = ""
 
 
 def primaries_among(reports: Mapping[str, ReplicaReport | None]) -> list[str]:

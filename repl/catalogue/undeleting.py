@@ -48,6 +48,22 @@ def already_back(view: View, order: Undelete) -> VolumeEntry | None:
     return None
 
 
+def taken_back(view: View, order: Undelete) -> VolumeEntry:
+    """Return a stray entry as it is. Writing it makes it a volume of the cluster again."""
+    stray = view.catalogue.strays.get(order.entry_id)
+    if stray is None or stray.name != order.name:
+        return orders.find(view, order.name, order.entry_id)
+    if view.catalogue.named(stray.name) or orders.in_files(view, stray.name):
+        why = f"the cluster has a volume named {stray.name}"
+    elif order.new_name != stray.name or order.node:
+        why = "a stray entry returns only with its name and its nodes"
+    else:
+        return stray
+    words = f"{stray.name} --id {stray.id:016x}"
+    advice = f"replctl delete {words};  then:  replctl undelete {words} --as NAME"
+    raise Refused(f"Cannot undelete {stray.name}.", why, advice, code="STRAY_ENTRY")
+
+
 def choose(view: View, order: Undelete) -> tuple[str, Kept]:
     """Return the best kept replica, and its node."""
     name, what, listing = order.name, f"Cannot undelete {order.name}.", "replctl list --deleted"

@@ -15,12 +15,12 @@ import contextlib
 import math
 import secrets
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from repl.catalogue import encoding
 from repl.catalogue.encoding import Unreadable
-from repl.catalogue.entries import Entry
+from repl.catalogue.entries import Entry, Horizon, VolumeEntry
 from repl.catalogue.reports import DOWN_AFTER_S, NodeReport
 from repl.etcd.client import EtcdClient
 
@@ -35,8 +35,10 @@ class EtcdCatalogue:
 
     def __init__(self, client: EtcdClient, prefix: str) -> None:
         self._client = client
-        self._prefix = f"{prefix}/cluster/"
+        self._records, self._prefix = f"{prefix}/", f"{prefix}/cluster/"
         self.entries: dict[str, Entry] = {}
+        #: By key: the tombstones that `set_aside` has taken out of `entries`, and that etcd has.
+        self.forgotten: dict[str, VolumeEntry] = {}
         #: By key: why its value was not understood.
         self.unreadable: dict[str, str] = {}
         self.reports: dict[str, NodeReport] = {}
@@ -73,9 +75,11 @@ class EtcdCatalogue:
             return
         if is_whole:
             self.entries, self.unreadable, self._whole_read_s = {}, {}, time.monotonic()
+            self.forgotten = {}
         self._revision, self.version = revision, self.version + 1
         for key, text in texts.items():
             self.unreadable.pop(key, None)
+            self.forgotten.pop(key, None)
             try:
                 self.entries[key] = encoding.decode_entry(key, text)
             except Unreadable as error:
@@ -128,6 +132,28 @@ class EtcdCatalogue:
         values = {f"{self._prefix}entries/{each.key}": encoding.encode(each) for each in entries}
         stamp = f"{epoch}:{count + 1}:{secrets.token_hex(4)}"
         return await self._client.swap(key, self._stamp, stamp, values)
+
+    def set_aside(self, horizon: Horizon) -> None:
+        """Move the tombstones behind a horizon from `entries` to `forgotten`."""
+        for key, entry in list(self.entries.items()):
+            if isinstance(entry, VolumeEntry) and entry.is_deleted and horizon.has_forgotten(entry):
+                self.forgotten[key] = entry
+                del self.entries[key]
+
+    async def erase(self, tombstones: Sequence[VolumeEntry], volume_ids: Iterable[int]) -> bool:
+        """Delete `forgotten` tombstones, and failover records. Return False as `write` does.
+
+        The stamp keeps its value, so no node reads anything for this.
+        """
+        keys = [f"{self._prefix}entries/{each.key}" for each in tombstones]
+        keys += [f"{self._records}{each:016x}" for each in volume_ids]
+        assert len(keys) <= WRITES_MAX
+        key, stamp = f"{self._prefix}live/stamp", self._stamp
+        if stamp is None or not await self._client.swap(key, stamp, stamp, dict.fromkeys(keys)):
+            return False
+        for each in tombstones:
+            del self.forgotten[each.key]
+        return True
 
     async def publish(self, node: str, version: str, report: NodeReport | None) -> None:
         """Write this node's heartbeat, which names the version of its report, and a new report."""

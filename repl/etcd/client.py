@@ -48,6 +48,7 @@ LOGIN_PAUSE_S: Final = 5.0
 ANSWER_BYTES_MAX: Final = 16 << 10
 PAGE_BYTES_MAX: Final = 1 << 20
 RANGE_BYTES_MAX: Final = 64 << 20
+PAGE_KEYS_MAX: Final = 1000
 _LOGIN_PATH: Final = "/v3/auth/authenticate"
 _TOKEN: Final = re.compile(r"[!-~]+")
 _DECIMAL: Final = re.compile(r"[0-9]{1,20}")
@@ -142,21 +143,30 @@ class EtcdClient:
     async def read_prefix(self, prefix: str, after_revision: int = 0) -> tuple[dict[str, str], int]:
         """Return the values under a prefix, by the rest of their keys, and etcd's revision.
 
-        It leaves out the keys that have not changed since `after_revision`. Raises EtcdError.
+        It leaves out the keys that have not changed since `after_revision`. All pages are read at
+        the revision of the first. Raises EtcdError.
         """
-        _, answer = await self._read(partial(self._read_prefix_at, prefix, after_revision))
-        return answer.value, number_in(answer.header, "revision") or 0
-
-    async def _read_prefix_at(self, prefix: str, after_revision: int, endpoint: str) -> _Read:
-        body = {"key": _encoded(prefix), "range_end": _encoded(prefix + "\xff")}
+        body = {"range_end": _encoded(prefix + "\xff"), "limit": str(PAGE_KEYS_MAX)}
         body |= {"min_mod_revision": str(after_revision + 1)} if after_revision else {}
+        values: dict[str, str] = {}
+        start, revision = prefix, 0
+        while start:
+            page = body | {"key": _encoded(start), "revision": str(revision)}
+            _, answer = await self._read(partial(self._read_page_at, page))
+            found, start = answer.value
+            values |= {key.removeprefix(prefix): value for key, value in found.items()}
+            revision = revision or number_in(answer.header, "revision") or 0
+        return values, revision
+
+    async def _read_page_at(self, body: dict[str, str], endpoint: str) -> _Read:
+        """The value of the result is the page's values, and the next page's first key or ""."""
         answer = await self.post(endpoint, "/v3/kv/range", body, SWAP_TIMEOUT_S)
         with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError):
-            values = {
-                _decoded(pair["key"]).removeprefix(prefix): _decoded(pair.get("value", ""))
-                for pair in answer.get("kvs", ())
-            }
-            return _Read(answer["header"], values)
+            pairs = answer.get("kvs", ())
+            values = {_decoded(pair["key"]): _decoded(pair.get("value", "")) for pair in pairs}
+            start = f"{max(values)}\0" if answer.get("more") else ""
+            if not start or start > _decoded(body["key"]):
+                return _Read(answer["header"], (values, start))
         raise EtcdError(f"{endpoint}: its answer does not fit the question")
 
     async def read_header(self, key: str) -> tuple[str, dict[str, Any]]:
@@ -226,11 +236,15 @@ class EtcdClient:
             return await self.post(endpoint, path, body, READ_TIMEOUT_S)
 
     async def swap(
-        self, key: str, expected: str | None, value: str, also: Mapping[str, str] | None = None
+        self,
+        key: str,
+        expected: str | None,
+        value: str,
+        also: Mapping[str, str | None] | None = None,
     ) -> bool:
         """Store `value` if the key holds `expected`, or is missing for None. Raises EtcdError.
 
-        The keys and values of `also` are stored with it, or not at all.
+        The keys and values of `also` are stored with it, or not at all. None deletes a key.
         """
         compare = {"key": _encoded(key), "result": "EQUAL"}
         if expected is None:
@@ -243,9 +257,13 @@ class EtcdClient:
         """Store these keys together. Raises EtcdError."""
         await self._transact([], values)
 
-    async def _transact(self, compare: list[dict[str, str]], values: Mapping[str, str]) -> bool:
+    async def _transact(
+        self, compare: list[dict[str, str]], values: Mapping[str, str | None]
+    ) -> bool:
         puts = [
-            {"request_put": {"key": _encoded(key), "value": _encoded(value)}}
+            {"request_delete_range": {"key": _encoded(key)}}
+            if value is None
+            else {"request_put": {"key": _encoded(key), "value": _encoded(value)}}
             for key, value in values.items()
         ]
         endpoint, body = self._endpoints[0], {"compare": compare, "success": puts}

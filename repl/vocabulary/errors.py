@@ -102,6 +102,7 @@ CODES: dict[str, str] = {
     "NO_CATALOGUE": "The node has no `[cluster]` table, so its volumes are in its files.",
     "CATALOGUE_UNAVAILABLE": "The catalogue cannot be used, because etcd does not answer.",
     "NOT_IN_CATALOGUE": "The volume is defined in the nodes' files.",
+    "STRAY_ENTRY": "Only an old copy of the catalogue names this volume.",
     "NAME_IN_BOTH": "The catalogue and a node's files have a volume of the same name.",
     "NO_SUCH_NODE": "The cluster has no node of that name.",
     "NO_PLACE": "No node, or not the named one, can take a replica.",

@@ -10,6 +10,7 @@ REMEDIES = {
     "CATALOGUE_DAMAGED": "Upgrade this node, or check its `state_dir`. etcd gives it a new copy.",
     "NOT_IN_CATALOGUE": "Run `replctl import VOL`, or edit the files of both nodes.",
     "NAME_IN_BOTH": "Remove the table from the files and reload, or run `replctl delete VOL`.",
+    "STRAY_ENTRY": "Run the `undelete` or the `delete` with `--id` that `replctl list` names.",
     "NO_SUCH_NODE": "`replctl list` shows the nodes. A new one appears once its repld runs.",
     "NO_PLACE": "Make room, resume a drained node, or add one with `replctl cluster add`.",
     "NODE_IN_USE": "Detach its volumes, and run `replctl node drain NODE --replicas` first.",

@@ -32,6 +32,7 @@ class Operator:
         kinds = [self._create, self._create, self._delete, self._undelete, self._set, self._move]
         kinds += [self._node, self._repeat, self._follow, self._guess, self._reuse, self._former]
         kinds += [self._disk] * 2 * world.has_two_disks
+        kinds += [self._stray, self._reuse] * world.forgets
         self._kinds = [self._create, *(each for each in kinds if self._dice.random() < 0.7)]
 
     def act(self, kind=None):
@@ -120,6 +121,11 @@ class Operator:
                 arguments = {"id": each["id"], "former_on": each["node"]}
                 await self._order(orders.ClusterDelete, name=name, **arguments)
                 return
+
+    async def _stray(self, _name):
+        for each in (await self._list())["strays"]:
+            self._world.seen["stray"] += 1
+            await self._order(orders.ClusterDelete, name=each["name"], id=each["id"])
 
     async def _set(self, name):
         change = self._dice.choice([f"start+={TYPO}", "snapshots.daily=3", "snapshots.daily=2"])

@@ -7,9 +7,10 @@ from typing import NamedTuple
 
 from repl.api import cluster_commands as orders
 from repl.catalogue import encoding
-from repl.catalogue.entries import VolumeEntry
+from repl.catalogue.entries import Catalogue, Horizon, NodeState, VolumeEntry
 from repl.catalogue.wastebasket import file_suffix
-from tests.orders.runtime import ORDER
+from repl.node.supervisor.catalogue import stored
+from tests.orders.runtime import ORDER, PROCESS
 
 
 class Violation(Exception):
@@ -60,6 +61,7 @@ class Checks:
         self.inherited = {}
         self.ancestors = {}
         self.entries = {}
+        self._horizons = set()
         #: By replica: how often a switch has stopped its services in vain since an order.
         self._failed_switches = Counter()
 
@@ -81,6 +83,8 @@ class Checks:
         order = ORDER.get()
         for key, text in values.items():
             entry = encoding.decode_entry(key.partition("/entries/")[2], text)
+            if isinstance(entry, Horizon) and entry not in self._horizons:
+                self._on_horizon(entry)
             if not isinstance(entry, VolumeEntry) or (entry.id, entry.nonce) in self.entries:
                 continue  # a node refills etcd
             self.entries[entry.id, entry.nonce] = entry
@@ -95,6 +99,26 @@ class Checks:
                     self.ancestors[entry.id] |= self._volumes_found(entry.revival)
                 if not order.command.lose_data:
                     self.inherited[entry.id] = self.deleted[entry.origin]
+
+    def _on_horizon(self, horizon):
+        """Check that no node that counts has stored a volume as live which this one forgets."""
+        self._horizons.add(horizon)
+        self._world.seen["horizon"] += 1
+        self._world.note(f"new {horizon}")
+        writer = self._world.nodes[PROCESS.get().name].member
+        for name, node in writer.copy.catalogue.nodes.items() if writer else ():
+            found = stored.load(self._world.nodes[name].state_dir)
+            if found is not None and node.state is not NodeState.REMOVED:
+                live = Catalogue().merged([found.horizon, *found.volumes]).live
+                for volume in filter(horizon.has_forgotten, live):
+                    self.fail("horizon", f"{name} has {volume.name}, which is forgotten")
+
+    def on_start(self, node, settings):
+        """Check that a node starts no volume behind the horizon that it has stored."""
+        horizon = stored.load(node.state_dir).horizon
+        copies = [each for each in self.entries.values() if each.id == settings.entry_id]
+        if copies and all(map(horizon.has_forgotten, copies)):
+            self.fail("horizon", f"{node.name} starts {settings.name}, which is forgotten")
 
     def _volumes_found(self, revival):
         disks = self._world.nodes[revival.node].folder

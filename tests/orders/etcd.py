@@ -20,6 +20,9 @@ class MemoryEtcd:
     def backup(self):
         return dict(self._values), self._revision
 
+    def keys(self):
+        return self._values.keys()
+
     def restore(self, backup=({}, 1)):
         self._values, self._revision = dict(backup[0]), backup[1]
 
@@ -48,7 +51,7 @@ class MemoryEtcd:
         def apply():
             if is_equal := self._values.get(key, (None,))[0] == expected:
                 self._store({key: value, **also})
-                self._on_write(also)
+                self._on_write({key: text for key, text in also.items() if text is not None})
             return is_equal
 
         if self._dice.random() < self.loss_rate:
@@ -62,3 +65,4 @@ class MemoryEtcd:
     def _store(self, values):
         self._revision += 1
         self._values |= {key: (value, self._revision) for key, value in values.items()}
+        self._values = {key: pair for key, pair in self._values.items() if pair[0] is not None}

@@ -6,8 +6,8 @@ Each mutant yields (owner, name, value), and names the rules of which one must b
 import contextlib
 from dataclasses import replace
 
-from repl.catalogue import answers, healing, keys, orders
-from repl.catalogue.entries import Trouble
+from repl.catalogue import answers, forgetting, healing, keys, orders
+from repl.catalogue.entries import Catalogue, Trouble
 from repl.catalogue.wastebasket import Proof
 from repl.node.supervisor.catalogue import duties, removal, reporting
 from repl.node.supervisor.catalogue.member import Member
@@ -95,6 +95,28 @@ def no_wait_ends(_world):
     yield Watch, "has_lasted", lambda *_arguments: False
 
 
+def horizon_asks_no_node(_world):
+    """A tombstone goes although a node has not stored it."""
+    yield forgetting, "_is_stored_everywhere", lambda _view: True
+
+
+def strays_are_volumes(_world):
+    """An old copy brings a forgotten volume back."""
+    merged = Catalogue.merged
+
+    def without_strays(self, entries):
+        new = merged(self, entries)
+        new = replace(new, volumes={**new.volumes, **new.strays}, strays={})
+        return self if new == self else new
+
+    yield Catalogue, "merged", without_strays
+
+
+def nothing_is_forgotten(_world):
+    """Every tombstone stays."""
+    yield forgetting, "may_be_due", lambda _catalogue: False
+
+
 MUTANTS = {
     undo_trusts_the_flag: {"ordered"},
     adoption_asks_no_node: {"one-primary", "current", "kept"},
@@ -104,4 +126,7 @@ MUTANTS = {
     only_a_failed_disk_is_lost: {"redundant"},
     switch_is_repeated_on_a_timer: {"undisturbed"},
     no_wait_ends: {"wait-ends"},
+    horizon_asks_no_node: {"horizon"},
+    strays_are_volumes: {"horizon"},
+    nothing_is_forgotten: {"bounded"},
 }

@@ -116,10 +116,13 @@ class Node:
         self.world.note(f"{self.name}: {code} {volume}: {text}")
 
     def declare(self, config):
+        for each in config.volumes.values():
+            self.world.checks.on_start(self, each)
         self.workers |= {name: Replica(self, each) for name, each in config.volumes.items()}
 
     async def add(self, config, name, _by, is_new):
         require_alive()
+        self.world.checks.on_start(self, config.volumes[name])
         removed_volumes.free_name(self.state_dir, config.volumes[name], is_new)
         self.workers[name] = Replica(self, config.volumes[name])
         step_done()

@@ -3,6 +3,7 @@
 from repl.api import cluster_commands as orders
 from repl.catalogue.entries import NodeState
 from repl.catalogue.healing import SETBACKS_MAX
+from repl.node.supervisor.catalogue import stored
 
 
 async def unfinished(world):
@@ -21,6 +22,8 @@ async def unfinished(world):
     for shown in listing["volumes"]:
         if found := _judge(world, catalogue, catalogue.volumes[int(shown["id"], 16)], shown):
             return found
+    if world.forgets and (left := _needless_tombstones(world, listing)):
+        return "bounded", f"the tombstone {left[0]} stays"
     waits = [orders.NodeDrain(node=name, wait_s=0, only_wait=True) for name in catalogue.nodes]
     waits += [
         orders.DiskDrain(node=name, path=disk.path, wait_s=0, only_wait=True)
@@ -35,6 +38,16 @@ async def unfinished(world):
         if endless := [each for each in (await run(command))["waiting"] if not each["is_stuck"]]:
             return "wait-ends", f"{command.verb} {vars(command)} waits for {endless[0]}"
     return None
+
+
+def _needless_tombstones(world, listing):
+    """Return the ids of those in etcd or on a node of which no node has anything left."""
+    needed = {each["id"] for each in (*listing["volumes"], *listing["deleted"], *listing["strays"])}
+    found = {key[-16:] for key in list(world.etcd.keys()) if "/entries/volumes/" in key}
+    for node in world.nodes.values():
+        found |= {f"{each:016x}" for each in node.member.copy.catalogue.volumes}
+        needed |= {f"{each.id:016x}" for each in stored.load(node.state_dir).held}
+    return sorted(found - needed)
 
 
 def _judge(world, catalogue, entry, shown):

@@ -9,6 +9,7 @@ from collections import Counter
 from pathlib import Path
 from unittest import mock
 
+from repl.catalogue import forgetting
 from repl.node.supervisor import file_work
 from repl.node.supervisor.catalogue import disks
 from repl.node.supervisor.services import local_device
@@ -35,6 +36,7 @@ class World:
         self.failure = None
         self.keep_s = dice.choice([0, 0, 20, 86400, 86400])
         self.replace_after_s = dice.choice([0, 5, 5, 20])
+        self.forgets = seed % 2 == 0
         self.has_two_disks = seed % 3 == 0
         self.has_lacked_room = self.is_calm = False
         #: By generation id: the one member that may continue it.
@@ -164,6 +166,7 @@ class World:
         yield other_users, "kernel_user", lambda *_layers, **_options: ""
         yield spare_room, "free_bytes", lambda _path: 0
         yield keeper, "FREEING_S", 0
+        yield forgetting, "TOMBSTONES_KEPT", 0 if self.forgets else forgetting.TOMBSTONES_KEPT
         yield disks, "usable_space", lambda path, _state_dir: (1 + path.endswith("other"), 1 << 30)
 
 

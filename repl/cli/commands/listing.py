@@ -48,7 +48,7 @@ def list_(session: Session, name: str | None, shows_all: bool, deleted: bool, ch
             raise NoSuchThing(f"The cluster has no volume {name}.", why, advice)
     cluster = conform(ClusterStatus, reply)
     if name is not None:
-        cluster |= {"nodes": [], "voters": []}  # their findings are not this volume's
+        cluster |= {"nodes": [], "voters": [], "strays": []}  # their findings are not this volume's
     if check:
         return _check(session, cluster, name)
     session.object(reply)

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from typing import Final, TypeVar
 
-from repl.catalogue import encoding
-from repl.catalogue.entries import Catalogue, NodeEntry, VolumeEntry, newer
+from repl.catalogue import encoding, forgetting
+from repl.catalogue.entries import Catalogue, Horizon, NodeEntry, VolumeEntry, newer
 from repl.catalogue.reports import DOWN_AFTER_S, NodeReport, View
 from repl.etcd.catalogue import WRITES_MAX, EtcdCatalogue
 from repl.etcd.causes import EtcdError
@@ -20,9 +21,11 @@ from repl.vocabulary.errors import Refused, TimedOut, UsageError
 #: How long a change is tried while other nodes keep writing first.
 CHANGE_TIMEOUT_S: Final = 10.0
 ENTRY_BYTES_MAX: Final = 64 << 10
+#: The erasing of forgotten tombstones lets orders and the heartbeat go on after this long.
+ERASING_S: Final = 0.5
 
-_Entry = TypeVar("_Entry", NodeEntry, VolumeEntry)
-_Decided = TypeVar("_Decided", NodeEntry, VolumeEntry, VolumeEntry | None)
+_Entry = TypeVar("_Entry", NodeEntry, VolumeEntry, Horizon)
+_Decided = TypeVar("_Decided", NodeEntry, VolumeEntry, VolumeEntry | None, Horizon | None)
 
 
 def random_id() -> int:
@@ -87,6 +90,7 @@ class Copy:
         if self._compared == etcd.version:
             return True
         self._take(self.catalogue.merged(etcd.entries.values()))
+        etcd.set_aside(self.catalogue.horizon)
         lacking = [
             entry
             for entry in self.catalogue.entries
@@ -113,11 +117,16 @@ class Copy:
         async with self._using_etcd():
             while time.monotonic() < until_s:
                 if await self._refresh(True):
-                    entry = decide(self.view())
+                    entry = self._admitted(decide(self.view()))
                     if entry is None or (written := await self._write(entry)) is not None:
                         return entry if entry is None else written
                 await asyncio.sleep(secrets.randbelow(50) / 1000)
             raise EtcdError("other nodes kept changing it first")
+
+    def _admitted(self, entry: _Decided) -> _Decided:
+        if type(entry) is not VolumeEntry:
+            return entry
+        return forgetting.admitted(self.catalogue, entry, int(time.time()))
 
     async def _write(self, entry: _Entry) -> _Entry | None:
         known = self.etcd.entries.get(entry.key)
@@ -127,7 +136,7 @@ class Copy:
             raise EtcdError(f"this node cannot read the entry of {entry.name}: {why}")
         new = replace(entry, counter=(known.counter if known else 0) + 1, nonce=random_id())
         assert not isinstance(known, type(new)) or newer(known, new) is new, "an entry goes back"
-        if len(encoding.encode(new)) > ENTRY_BYTES_MAX:
+        if not isinstance(new, Horizon) and len(encoding.encode(new)) > ENTRY_BYTES_MAX:
             why = f"they take over {ENTRY_BYTES_MAX} bytes"
             raise UsageError(f"The settings of {entry.name} cannot be used.", why)
         try:
@@ -142,6 +151,23 @@ class Copy:
             ) from None
         self._take(self.catalogue.merged([new]))
         return new
+
+    async def move_horizon(self) -> None:
+        """Forget the tombstones that the rules let go. Raises ReplError."""
+        # An entry that this node cannot read would end up behind the horizon.
+        now_s, etcd = int(time.time()), self.etcd
+        await self.change(
+            lambda it: None if etcd.unreadable else forgetting.next_horizon(it, now_s)
+        )
+
+    async def erase_forgotten(self) -> None:
+        """Delete some forgotten tombstones and failover records from etcd. Raises Refused."""
+        until_s, etcd = time.monotonic() + ERASING_S, self.etcd
+        async with self._using_etcd():
+            is_current = await self._refresh(True)
+            while is_current and etcd.forgotten and time.monotonic() < until_s:
+                some = list(itertools.islice(etcd.forgotten.values(), WRITES_MAX // 2))
+                is_current = await etcd.erase(some, forgetting.unused_records(self.view(), some))
 
     @contextlib.asynccontextmanager
     async def _using_etcd(self) -> AsyncIterator[None]:

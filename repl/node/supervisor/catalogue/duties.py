@@ -227,7 +227,7 @@ class Duties:
         volume_id = int(status.get("volume_id") or "0", 16)
 
         def created(view: View) -> VolumeEntry | None:
-            current = view.catalogue.volumes[entry.id]
+            current = view.catalogue.current(entry)
             is_due = volume_id and current.creation and current.volume_id in (0, volume_id)
             return replace(current, creation=None, volume_id=volume_id) if is_due else None
 

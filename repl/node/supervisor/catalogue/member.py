@@ -18,7 +18,7 @@ from typing import Final
 
 from repl.api.schema import MemberStatus, VolumeStatus, VoterStatus
 from repl.catalogue import answers as live
-from repl.catalogue import healing
+from repl.catalogue import forgetting, healing
 from repl.catalogue.entries import NodeEntry, Trouble, VolumeEntry
 from repl.catalogue.healing import Primary
 from repl.catalogue.reports import DiskReport, FileVolume, NodeReport, ReplicaReport, View
@@ -49,6 +49,7 @@ IDLE_PAUSE_S: Final = 2.0
 BUSY_PAUSE_S: Final = 0.1
 BUSY_S: Final = 8.0
 MEASURE_PAUSE_S: Final = 10.0
+FORGET_PAUSE_S: Final = 5.0
 #: How long a command that can do without etcd waits for it.
 REFRESH_TIMEOUT_S: Final = 2.0
 LOOK_TIMEOUT_S: Final = 0.5
@@ -106,6 +107,7 @@ class Member:
         self._measure_now = asyncio.Event()
         #: The report that etcd was last given, its version, and the time of the last heartbeat.
         self._published: tuple[NodeReport, str, float] = (NodeReport(), "", 0.0)
+        self._forget_s = 0.0
         reloader.follow(lambda _config: self._measure_now.set())
 
     async def load(self) -> None:
@@ -355,6 +357,7 @@ class Member:
             troubles=(*unreadable, *unusable),
             problem=self.own_problem(),
             wastebasket=self.wastebasket.reports(),
+            stored_digest=reconciler.stored_digest,
         )
         self.copy.own_report = reporting.with_one_disk(view, self.node, own_report)
         if self.copy.own_report != self._published[0] and time.monotonic() < self._busy_until_s:
@@ -440,6 +443,16 @@ class Member:
         for name in due:
             await self._heal(view, name)
             await self._publish()
+        if forgetting.is_in_charge(view.catalogue, self.node):
+            await self._forget_deleted()
+
+    async def _forget_deleted(self) -> None:
+        if self.copy.etcd.forgotten:
+            await self.copy.erase_forgotten()
+        elif time.monotonic() >= self._forget_s:
+            self._forget_s = time.monotonic() + FORGET_PAUSE_S
+            if forgetting.may_be_due(self.copy.catalogue):
+                await self.copy.move_horizon()
 
     def _own_entry(self, view: View) -> NodeEntry:
         config = self._reloader.config
@@ -476,7 +489,7 @@ class Member:
         reconciler = self._reconciler
 
         def without(view: View) -> VolumeEntry | None:
-            entry, held = view.catalogue.volumes[volume.id], reconciler.held.get(volume.name)
+            entry, held = view.catalogue.current(volume), reconciler.held.get(volume.name)
             if not reconciler.is_settled:
                 return None
             held_id = reconciler.replica_of(held).id if held else 0
@@ -506,7 +519,7 @@ class Member:
 
     def _entry_of(self, view: View, name: str) -> VolumeEntry | None:
         held = self._reconciler.held.get(name)
-        return None if held is None else view.catalogue.volumes[held.id]
+        return None if held is None else view.catalogue.volumes.get(held.id)
 
     def _decide(self, view: View, name: str, primary: Primary | None) -> VolumeEntry | None:
         entry = self._entry_of(view, name)

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Final
 
-from repl.catalogue import keys
+from repl.catalogue import forgetting, keys
 from repl.catalogue.encoding import Unreadable
 from repl.catalogue.entries import Catalogue, Replica, Trouble, VolumeEntry
 from repl.config.addresses import parse_address
@@ -64,10 +64,12 @@ class Reconciler:
         #: False on a blank machine, until etcd has told it what it should have.
         self.is_informed = False
         self._stored = Stored()
+        #: `forgetting.digest_of` the catalogue that is stored.
+        self.stored_digest = ""
         #: The catalogue that `held` follows, and the replicas that are put away.
         self._followed: Catalogue | None = None
         self._gone: set[int] = set()
-        self._removing: dict[str, asyncio.Task[None]] = {}
+        self._removing: set[str] = set()
         #: By volume id: the `snapshot_dir` with which it ran. Its entry may have a pending one.
         self._snapshot_dirs: dict[int, str] = {}
         self._retry_s: dict[str, float] = {}
@@ -85,7 +87,7 @@ class Reconciler:
             found = None
         if found is not None:
             self._stored, self.is_informed = found, True
-            self.copy.catalogue = Catalogue().merged([*found.nodes, *found.volumes])
+            self.copy.catalogue = Catalogue().merged([found.horizon, *found.nodes, *found.volumes])
             self.held = {each.name: each for each in found.held}
         wanted = await self._wanted({})
         self._reloader.set_catalogue(self._settings_of(wanted), self._peers())
@@ -108,7 +110,10 @@ class Reconciler:
 
     def is_doomed(self, held: VolumeEntry) -> bool:
         """Return whether the catalogue has deleted the volume, or retired this very replica."""
-        entry, replica = self.copy.catalogue.volumes.get(held.id, held), self.replica_of(held)
+        catalogue, replica = self.copy.catalogue, self.replica_of(held)
+        if (entry := catalogue.volumes.get(held.id)) is None:
+            # Of the entries behind the horizon, only a tombstone is dropped.
+            return catalogue.horizon.has_forgotten(held) and held.id not in catalogue.strays
         return entry.is_deleted or any(each.replica.id == replica.id for each in entry.retired)
 
     def is_running(self, name: str) -> bool:
@@ -122,7 +127,10 @@ class Reconciler:
         if not await self._store(catalogue, held):
             return
         self.held, self._followed = held, catalogue
-        self.counters = {name: each for name, each in self.counters.items() if name in held}
+        self._gone &= {self.replica_of(each).id for each in held.values()}
+        for by_name in (self.counters, self._retry_s):
+            for name in by_name.keys() - held.keys():
+                del by_name[name]
         async with self._reloader.paused():
             await self._apply(troubles)
         for name, entry in self.held.items():
@@ -168,8 +176,9 @@ class Reconciler:
         return replace(entry, settings=settings)
 
     async def _store(self, catalogue: Catalogue, held: dict[str, VolumeEntry]) -> bool:
-        nodes, volumes = tuple(catalogue.nodes.values()), tuple(catalogue.volumes.values())
-        new = Stored(nodes, volumes, tuple(held.values()))
+        volumes = *catalogue.volumes.values(), *catalogue.strays.values()
+        nodes = tuple(catalogue.nodes.values())
+        new = Stored(nodes, volumes, tuple(held.values()), catalogue.horizon)
         if new != self._stored:
             try:
                 # No time limit: a late write would replace a newer file.
@@ -179,6 +188,8 @@ class Reconciler:
                 self.troubles[_OF_NODE] = Trouble("NODE_LAGS", why, "make room, or check that disk")
                 return False
             self._stored = new
+        if catalogue is not self._followed:
+            self.stored_digest = forgetting.digest_of(catalogue)
         self.is_informed |= self.copy.is_fresh
         return True
 
@@ -212,6 +223,10 @@ class Reconciler:
         """Return the entries that are to run. An undeleted replica is brought back first."""
         wanted = {}
         for name, entry in self.held.items():
+            if entry.id in self.copy.catalogue.strays:
+                troubles[name] = forgetting.trouble_of(entry)
+                if not self.is_running(name):
+                    continue
             try:
                 if not self.is_running(name) and not self.is_doomed(entry):
                     await self._bring_back(entry)
@@ -259,23 +274,25 @@ class Reconciler:
     # Removing.
 
     def _start_removal(self, name: str, held: VolumeEntry) -> None:
-        is_busy = name in self._removing and not self._removing[name].done()
-        is_busy |= self.replica_of(held).id in self._gone
+        is_busy = name in self._removing or self.replica_of(held).id in self._gone
         if not is_busy and time.monotonic() >= self._retry_s.get(name, 0.0):
-            self._removing[name] = self._tasks.start(self._remove(name, held), f"remove {name}")
+            self._removing.add(name)
+            task = self._tasks.start(self._remove(name, held), f"remove {name}")
+            task.add_done_callback(lambda _task: self._removing.discard(name))
 
     async def _remove(self, name: str, held: VolumeEntry) -> None:
         replica = self.replica_of(held)
         try:
             if self.is_running(name):
                 self._snapshot_dirs[held.id] = self._reloader.config.volumes[name].snapshot_dir
-                is_retired = not self.copy.catalogue.volumes[held.id].is_deleted
+                is_retired = not self.copy.catalogue.current(held).is_deleted
                 await removal.stop(self._volumes, name, BY, is_retired=is_retired)
                 await self.await_duty(name)  # it must not go on with a later volume of that name
                 async with self._reloader.paused():
                     await self._volumes.forget(name)
                     await self._apply({})
-            entry = self.copy.catalogue.volumes[held.id]
+            # Without its tombstone, a replica counts as retired, and so never expires.
+            entry = self.copy.catalogue.volumes.get(held.id, held)
             if held.id in self._snapshot_dirs:
                 settings = {**held.settings, "snapshot_dir": self._snapshot_dirs[held.id]}
                 held = replace(held, settings={k: v for k, v in settings.items() if v != ""})
@@ -286,7 +303,7 @@ class Reconciler:
             self.troubles[name] = removal.trouble_of(name, error)
             self._retry_s[name] = time.monotonic() + RETRY_PAUSE_S
         else:
-            verb = "deleted" if entry.is_deleted else "moved away"
+            verb = "deleted" if self.copy.catalogue.current(held).is_deleted else "moved away"
             self._volumes.emit(name, "VOLUME_REMOVED", f"{name} was {verb}", by=BY)
             self._snapshot_dirs.pop(held.id, None)
             self._gone.add(replica.id)

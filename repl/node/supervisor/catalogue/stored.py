@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from repl.catalogue import encoding
-from repl.catalogue.entries import NodeEntry, VolumeEntry
+from repl.catalogue.entries import Horizon, NodeEntry, VolumeEntry
 from repl.system.files import replace_file
 
 
@@ -19,6 +19,7 @@ class Stored:
     volumes: tuple[VolumeEntry, ...] = ()
     #: For each replica that may have files here: the last entry that named it.
     held: tuple[VolumeEntry, ...] = ()
+    horizon: Horizon = field(default_factory=Horizon)
 
 
 def path_of(state_dir: str) -> Path:

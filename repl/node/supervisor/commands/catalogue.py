@@ -78,14 +78,14 @@ async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
     )
 
     def lags_of(view: View) -> list[Lag]:
-        current = view.catalogue.volumes[entry.id]
+        current = view.catalogue.current(entry)
         lags = [] if current.is_deleted else list(effects.of_creation(view, current))
         return list(filter(ordering.is_stuck, lags)) or lags
 
     view, lags = await ordering.wait(member, command.wait_s, lags_of)
     if lags and ordering.is_stuck(lags[0]):
-        await _undo_creation(member, view.catalogue.volumes[entry.id], lags[0])
-    return ordering.result(member.copy.view(), entry.id, lags, is_changed)
+        await _undo_creation(member, view.catalogue.current(entry), lags[0])
+    return ordering.result(member.copy.view(), entry, lags, is_changed)
 
 
 async def _snapshot(member: Member, command: commands.ClusterCreate) -> SnapshotEntry | None:
@@ -143,7 +143,7 @@ async def _undo_creation(member: Member, entry: VolumeEntry, lag: Lag) -> None:
 
     def undone(view: View) -> VolumeEntry | None:
         current, deletion = (
-            view.catalogue.volumes[entry.id],
+            view.catalogue.current(entry),
             Deletion(int(time.time()), is_undo=True),
         )
         return orders.tombstone(current, deletion) if live.is_unwritten(current, answers) else None
@@ -198,12 +198,12 @@ async def _settle(
     """Wait until both nodes run with an entry. Raises Refused if its services were taken out."""
 
     def lags_of(view: View) -> list[Lag]:
-        current = view.catalogue.volumes[entry.id]
+        current = view.catalogue.current(entry)
         counter = current.counter if current.rejection else entry.counter
         return list(effects.of_settings(view, current, counter))
 
     view, lags = await ordering.wait(member, command.wait_s, lags_of)
-    current = view.catalogue.volumes[entry.id]
+    current = view.catalogue.current(entry)
     wanted = keys.edited(entry.name, current.settings, changes).get("start")
     is_settled = all(map(ordering.is_stuck, lags))
     if current.rejection and is_settled and wanted != current.settings.get("start"):
@@ -215,7 +215,7 @@ async def _settle(
             f"{current.rejection.next or 'correct that'};  then repeat the command",
             code="SERVICE_REJECTED",
         )
-    return ordering.result(view, entry.id, lags, is_changed, notes)
+    return ordering.result(view, entry, lags, is_changed, notes)
 
 
 @handles(commands.ClusterMove)
@@ -246,11 +246,11 @@ async def move(call: Call, command: commands.ClusterMove) -> JsonObject:
         await ordering.try_again(member, [name])
 
     def lags_of(view: View) -> list[Lag]:
-        current = view.catalogue.volumes[entry.id]
+        current = view.catalogue.current(entry)
         return [] if current.is_deleted else list(effects.of_move(view, current))
 
     view, lags = await ordering.wait(member, command.wait_s, lags_of)
-    current = view.catalogue.volumes[entry.id]
+    current = view.catalogue.current(entry)
     left = [
         r
         for r in current.replicas
@@ -260,7 +260,7 @@ async def move(call: Call, command: commands.ClusterMove) -> JsonObject:
         failed = [f"{each.newcomer}: {each.why}" for each in current.setbacks[-1:] if each.why]
         why = failed[0] if failed else "the move was cancelled"
         raise Refused(f"{name} stays on {leaving}.", why, "replctl events", code="MOVE_FAILED")
-    return ordering.result(view, entry.id, lags, is_changed)
+    return ordering.result(view, entry, lags, is_changed)
 
 
 @handles(Grow)
@@ -271,7 +271,8 @@ async def grow(call: Call, command: Grow) -> JsonObject:
     entry_id = call.config.volumes[call.name].entry_id
     if is_new and call.member and entry_id and not await call.member.try_refresh():
         view = call.member.copy.view()
-        placement.require_room(view, view.catalogue.volumes[entry_id], command.size_bytes)
+        if (entry := view.catalogue.volumes.get(entry_id)) is not None:
+            placement.require_room(view, entry, command.size_bytes)
     return await call.forward(command)
 
 

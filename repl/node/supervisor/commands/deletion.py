@@ -49,11 +49,11 @@ async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
     elif is_final:
         deleted, purge = entry, Deletion(int(time.time()), is_purged=True)
         entry, is_changed = await ordering.change(
-            member, lambda view: orders.tombstone(view.catalogue.volumes[deleted.id], purge)
+            member, lambda view: orders.tombstone(view.catalogue.current(deleted), purge)
         )
 
     def lags_of(view: View) -> Iterable[Lag]:
-        current = view.catalogue.volumes[entry.id]
+        current = view.catalogue.current(entry)
         return effects.of_deletion(view, current) if current.is_deleted else ()
 
     _view, lags = await ordering.wait(member, command.wait_s, lags_of)
@@ -107,9 +107,12 @@ async def _commit(
         if not call.is_waiting():
             raise caller_gone(commands.ClusterDelete.verb)
         deletion = Deletion(int(time.time()), live.final_generation(answers), is_purged)
-        return await ordering.change(
-            member, lambda view: orders.tombstone(view.catalogue.volumes[entry.id], deletion)
-        )
+
+        def deleted(view: View) -> VolumeEntry:
+            stray = view.catalogue.strays.get(entry.id)
+            return orders.tombstone(stray or view.catalogue.current(entry), deletion)
+
+        return await ordering.change(member, deleted)
 
 
 @contextlib.asynccontextmanager
@@ -153,7 +156,8 @@ async def _erase_former(
     entry_id = orders.former_id(view, command.name, entry_id, node)
 
     def given_up(view: View) -> VolumeEntry:
-        entry = view.catalogue.volumes[entry_id]
+        assert named is not None
+        entry = view.catalogue.current(named)
         retired = [
             replace(r, is_given_up=r.is_given_up or r.replica.node == node) for r in entry.retired
         ]
@@ -166,15 +170,15 @@ async def _erase_former(
         return [Lag(node, "it erases its former replica")] if node in nodes or is_kept else []
 
     if not command.only_wait:
-        entry = view.catalogue.volumes.get(entry_id)
-        is_named = entry is not None and any(each.replica.node == node for each in entry.retired)
+        named = view.catalogue.volumes.get(entry_id)
+        is_named = named is not None and any(each.replica.node == node for each in named.retired)
         if not (view.is_up(node) or is_named):
             what, advice = f"Nothing of {command.name} was erased.", "repeat it when that is up"
             raise Refused(what, f"{node} is down", advice, code="NODE_UNREACHABLE")
         if view.is_up(node) and view.are_upgraded([node]):
             order = commands.KeptErase(entry_id=entry_id, by=command.operator)
             is_changed = bool((await member.inquiry.run(node, order))["count"])
-        if entry_id in view.catalogue.volumes and not is_changed:
+        if named is not None and not is_changed:
             _entry, is_changed = await ordering.change(member, given_up)
         note = "" if is_changed else f"{node} keeps no former replica of {command.name}."
     _view, lags = await ordering.wait(member, command.wait_s, lags_of)
@@ -196,6 +200,9 @@ async def undelete(call: Call, command: commands.ClusterUndelete) -> JsonObject:
     view, is_changed, notes = await member.copy.settled(), False, list[str]()
     if command.only_wait:
         entry = orders.find(view, order.new_name)
+    elif order.entry_id in view.catalogue.strays:
+        entry, _ = await ordering.change(member, lambda it: undeleting.taken_back(it, order))
+        is_changed = True
     elif (made := undeleting.already_back(view, order)) is not None:
         entry = made
     else:
@@ -212,11 +219,11 @@ async def undelete(call: Call, command: commands.ClusterUndelete) -> JsonObject:
         entry, is_changed = await ordering.change(member, decide)
 
     def lags_of(view: View) -> Iterable[Lag]:
-        current = view.catalogue.volumes[entry.id]
+        current = view.catalogue.current(entry)
         return () if current.is_deleted else effects.of_revival(view, current)
 
     view, lags = await ordering.wait(member, command.wait_s, lags_of)
-    return ordering.result(view, entry.id, lags, is_changed, notes)
+    return ordering.result(view, entry, lags, is_changed, notes)
 
 
 @handles(commands.KeptReserve)

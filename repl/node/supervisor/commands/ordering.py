@@ -103,7 +103,7 @@ async def try_again_on(member: Member, node: str) -> None:
     volumes = [each for each in view.catalogue.live if each.replica_on(node)]
     with contextlib.suppress(ReplError):  # the order stands, and the wait names the setbacks
         for each in (each for each in volumes if each.setbacks):
-            await member.copy.change(partial(orders.without_setbacks, entry_id=each.id, node=node))
+            await member.copy.change(partial(orders.without_setbacks, volume=each, node=node))
     running = view.reports[node].replicas if node in view.reports else ()
     await try_again(member, [*running, *(each.name for each in volumes)])
 
@@ -150,10 +150,10 @@ def progress(lags: list[Lag], is_changed: bool) -> JsonObject:
 
 
 def result(
-    view: View, entry_id: int, lags: list[Lag], is_changed: bool, notes: Sequence[str] = ()
+    view: View, volume: VolumeEntry, lags: list[Lag], is_changed: bool, notes: Sequence[str] = ()
 ) -> JsonObject:
     """Return the result of an order that leaves a volume in the catalogue."""
-    entry = view.catalogue.volumes[entry_id]
+    entry = view.catalogue.current(volume)
     if entry.is_deleted:
         raise NoSuchThing(f"{entry.name} was deleted meanwhile.", "", "replctl list")
     reports = [(each.node, view.report_of(entry.name, each)) for each in entry.replicas]

@@ -23,7 +23,8 @@ async def _ask_others(call: Call) -> tuple[View, VolumeEntry, Answers, list[str]
     worker = call.worker
     has_etcd = not await member.try_refresh()
     view = member.copy.view()
-    entry = view.catalogue.volumes[entry_id]
+    if (entry := view.catalogue.volumes.get(entry_id)) is None:
+        raise NoSuchThing(f"The cluster has deleted {call.name}.", "", "replctl list")
     nodes = list(entry.named_nodes)
     if not has_etcd:
         nodes += [n for n in view.catalogue.nodes if view.state_of(n) is not NodeState.REMOVED]

@@ -111,6 +111,9 @@ class Wastebasket:
         if kept.cause is Cause.FOUND:
             why = f"no metadata on {self._name} says what {kept.backing} holds"
             return self._staying(kept, why, "copy what you need from it")
+        if self._node.catalogue() and kept.entry_id not in self._catalogue.volumes:
+            why = f"the cluster has forgotten the volume of {kept.backing} on {self._name}"
+            return self._staying(kept, why, "copy what you need from it")
         return Trouble("REPLICA_KEPT", f"{self._name} has not checked the volume yet")
 
     def _staying(
