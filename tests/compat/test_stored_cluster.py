@@ -2,6 +2,7 @@
 
 import pytest
 
+from repl.node.supervisor.catalogue import stored
 from tests.compat.stored_cluster import DAYS, content_of, restored
 from tests.e2e.snapshots import steps
 from tests.support.daemon import MIB, wait_for
@@ -58,11 +59,10 @@ def test_backups_restore_and_the_standby_follows_the_next_increment(tmp_path):
 @pytest.mark.parametrize("with_etcd", [True, False], ids=["stored etcd", "empty etcd"])
 def test_move_that_was_under_way_ends(with_etcd):
     with restored(RELEASE_0_3, with_etcd=with_etcd) as (nodes, _backups):
-        alpha, beta, gamma = start(nodes)
+        held = stored.load(str(nodes["gamma"].state_dir)).held
+        assert [each.name for each in held if each.move] == ["moving"]
+        _alpha, beta, gamma = start(nodes)
         assert set(listed(gamma)) == {"db", "far", "moving"}
-        assert listed(gamma, "moving")["move"]["to"] == "gamma"
-        alpha.wait_primary("moving")
-        ctl(alpha, "resync", "moving", "resume")
         wait_listed(beta, "moving", lambda volume: volume["nodes"] == ["alpha", "gamma"])
         wait_for(
             lambda: [e["why"] for e in kept_by(beta, "moving")] == [""], what="beta's is spare"

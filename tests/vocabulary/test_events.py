@@ -27,7 +27,8 @@ def codes_told(tree: ast.AST) -> Iterator[str]:
             continue
         named = node.func.attr if isinstance(node.func, ast.Attribute) else ast.unparse(node.func)
         if named in TELLERS:
-            first = node.args[0]
+            # The supervisor's `emit` takes a volume's name first, which is "" for the node.
+            first = node.args[ast.unparse(node.args[0]) == "''"]
             if isinstance(first, ast.Constant) and isinstance(first.value, str):
                 yield first.value
 
