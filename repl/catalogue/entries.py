@@ -16,6 +16,9 @@ from functools import cached_property
 from typing import Any, ClassVar, Final, TypeVar
 
 FORMAT_VERSION: Final = 1
+#: An order on a stray raises its counter to a multiple of this, which outranks even a tombstone.
+#: A field would not do, because release 0.3 would drop it.
+COUNTER_LEAP: Final = 1 << 32
 
 
 class NodeState(enum.Enum):
@@ -275,16 +278,16 @@ def newer(one: _Entry, other: _Entry) -> _Entry:
     return max(one, other, key=_rank)
 
 
-def _rank(entry: Entry) -> tuple[bool, int, int, int]:
+def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
     if isinstance(entry, Horizon):
-        return False, entry.counter, entry.nonce, 0
+        return 0, False, entry.counter, entry.nonce, 0
     if isinstance(entry, NodeEntry):
-        return False, entry.counter, entry.nonce, len(entry.drained_disks)
+        return 0, False, entry.counter, entry.nonce, len(entry.drained_disks)
     # Release 0.3 refills an empty etcd with copies that lack these fields.
     later = [entry.deletion, entry.origin, entry.revival, entry.trial, entry.rejection]
     inner = [entry.creation and entry.creation.is_guarded, entry.move and entry.move.is_ordered]
     count = sum(map(bool, [*later, *inner, entry.setbacks, entry.relocation]))
-    return entry.is_deleted, entry.counter, entry.nonce, count
+    return entry.counter // COUNTER_LEAP, entry.is_deleted, entry.counter, entry.nonce, count
 
 
 @dataclass(frozen=True, slots=True)

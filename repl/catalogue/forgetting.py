@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
-from repl.catalogue.entries import Catalogue, Horizon, NodeState, Trouble, VolumeEntry
+from repl.catalogue.entries import COUNTER_LEAP, Catalogue, Horizon, NodeState, Trouble, VolumeEntry
 from repl.catalogue.reports import View
 
 #: The newest tombstones stay, so that a repeated `delete` succeeds.
@@ -59,6 +59,9 @@ def admitted(catalogue: Catalogue, volume: VolumeEntry, now_s: int) -> VolumeEnt
     """Return an entry as it is to be written. One that is new or a stray is born now."""
     if volume.id in catalogue.volumes:
         return volume
+    if volume.id in catalogue.strays:
+        # Its forgotten tombstone may still return, and must not undo this order.
+        volume = replace(volume, counter=catalogue.horizon.counter * COUNTER_LEAP)
     return replace(volume, born_s=max(now_s, catalogue.horizon.next_s))
 
 

@@ -99,6 +99,19 @@ def test_a_new_volume_lies_before_the_next_horizon_too_whatever_the_clock_says()
     assert known.merged([new, rewritten_by_0_3]).volumes[9999] == replace(new, counter=2)
 
 
+@pytest.mark.parametrize("is_deleted", [False, True])
+@pytest.mark.parametrize(
+    "old", [{"is_deleted": True, "deletion": Deletion(is_purged=True)}, {"settings": {"a": 1}}]
+)
+def test_no_copy_from_behind_the_horizon_overrules_the_order_on_a_stray(old, is_deleted):
+    known = after(view_of(catalogue())).merged([stray := volume(OLDEST)])
+    ordered = forgetting.admitted(known, replace(stray, is_deleted=is_deleted), NOW_S)
+    known = known.merged([ordered, replace(stray, counter=99, **old)])
+    assert known.volumes[OLDEST] == ordered
+    deleted_by_0_3 = replace(ordered, is_deleted=True, born_s=0, counter=ordered.counter + 1)
+    assert known.merged([deleted_by_0_3]).volumes[OLDEST].is_deleted
+
+
 def test_volumes_from_a_clock_in_the_future_move_no_horizon():
     young = [replace(each, born_s=1 << 40, counter=2) for each in catalogue().volumes.values()]
     assert forgetting.next_horizon(view_of(catalogue().merged(young)), NOW_S) is None

@@ -40,7 +40,12 @@ def add_deletions(voters, count, at_s=0):
         entry = VolumeEntry(ids[2], name, 1 << 30, replicas, {}, ids[3], is_deleted=True, counter=3)
         entry = replace(entry, deletion=Deletion(at_s))
         values += [(ENTRIES + entry.key, encoding.encode(entry)), (f"/repl/{ids[3]:016x}", "{}")]
-    values.append(("/repl/cluster/live/stamp", f"{secrets.token_hex(4)}:1:0"))
+    publish(voters, dict(values))
+
+
+def publish(voters, texts):
+    """Write these keys, and make every node read all entries again."""
+    values = [*texts.items(), ("/repl/cluster/live/stamp", f"{secrets.token_hex(4)}:1:0")]
 
     async def write(client):
         for first in range(0, len(values), WRITES_MAX):

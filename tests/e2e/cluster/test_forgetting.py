@@ -4,13 +4,14 @@ import shutil
 
 import pytest
 
+from repl.catalogue import encoding
 from repl.catalogue.forgetting import TOMBSTONES_KEPT
 from repl.etcd.client import PAGE_KEYS_MAX
 from repl.node.supervisor.catalogue import stored
 from tests.e2e.cluster.test_commands import DATA, start, transfer
 from tests.e2e.cluster.test_wastebasket import create, delete
 from tests.support.daemon import wait_for
-from tests.support.deletions import ENTRIES, add_deletions, count_deletions, keys_in
+from tests.support.deletions import ENTRIES, add_deletions, count_deletions, keys_in, publish
 from tests.support.listing import cluster_of, code_of, ctl, follow, kept_by, listed, wait_listed
 from tests.support.nodes import Nodes
 
@@ -99,6 +100,8 @@ def test_a_restored_node_keeps_the_replica_of_a_forgotten_volume(tmp_path, is_wa
         for number, folder in enumerate(folders):
             shutil.copytree(folder, tmp_path / str(number))
         start(nodes)
+        ctl(alpha, "delete", "db", "--confirm=db", "--purge")
+        (tombstone,) = stored_on(alpha).volumes
         forget(nodes, nodes.all, "db")
         beta.stop()
         for number, folder in enumerate(folders):
@@ -124,3 +127,7 @@ def test_a_restored_node_keeps_the_replica_of_a_forgotten_volume(tmp_path, is_wa
         volume = wait_listed(alpha, "db", lambda volume: volume["level"] == "ok")
         assert transfer(nodes[volume["primary"]], "db") == DATA
         assert not cluster_of(alpha)["strays"]
+
+        # A removed node that returns publishes the purge that the others have forgotten.
+        publish(nodes.voters, {ENTRIES + tombstone.key: encoding.encode(tombstone)})
+        assert listed(beta, "db") and transfer(nodes[volume["primary"]], "db") == DATA

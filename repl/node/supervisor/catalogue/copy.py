@@ -134,7 +134,8 @@ class Copy:
             return entry
         if why := self.etcd.unreadable.get(entry.key):
             raise EtcdError(f"this node cannot read the entry of {entry.name}: {why}")
-        new = replace(entry, counter=(known.counter if known else 0) + 1, nonce=random_id())
+        counter = max(entry.counter, known.counter if known else 0) + 1
+        new = replace(entry, counter=counter, nonce=random_id())
         assert not isinstance(known, type(new)) or newer(known, new) is new, "an entry goes back"
         if not isinstance(new, Horizon) and len(encoding.encode(new)) > ENTRY_BYTES_MAX:
             why = f"they take over {ENTRY_BYTES_MAX} bytes"
