@@ -57,11 +57,25 @@ def taken_back(view: View, order: Undelete) -> VolumeEntry:
         why = f"the cluster has a volume named {stray.name}"
     elif order.new_name != stray.name or order.node:
         why = "a stray entry returns only with its name and its nodes"
-    else:
+    elif not (why := _why_displaced(view, stray)):
         return stray
     words = f"{stray.name} --id {stray.id:016x}"
     advice = f"replctl delete {words};  then:  replctl undelete {words} --as NAME"
     raise Refused(f"Cannot undelete {stray.name}.", why, advice, code="STRAY_ENTRY")
+
+
+def _why_displaced(view: View, stray: VolumeEntry) -> str:
+    """Return which backing or service of a stray a later volume has taken, or ""."""
+    used = {(r.node, r.backing): e.name for e in view.catalogue.live for r in e.named_replicas}
+    used |= {(n, f.backing): k for n, each in view.reports.items() for k, f in each.files.items()}
+    for each in stray.placed:
+        if user := used.get((each.node, each.backing)):
+            return f"{user} has taken {each.backing} on {each.node}"
+    try:
+        keys.check(stray, view.catalogue.live)
+    except UsageError as error:
+        return error.why
+    return ""
 
 
 def choose(view: View, order: Undelete) -> tuple[str, Kept]:

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from repl.catalogue import encoding, forgetting
+from repl.catalogue import encoding, forgetting, undeleting
 from repl.catalogue.entries import (
     Catalogue,
     Deletion,
@@ -17,6 +17,7 @@ from repl.catalogue.entries import (
 from repl.catalogue.forgetting import TOMBSTONES_KEPT
 from repl.catalogue.reports import KeptReport, NodeReport, ReplicaReport, View
 from repl.catalogue.wastebasket import Cause, Kept, Worth
+from repl.vocabulary.errors import Refused
 
 NODES = ("alpha", "beta", "gamma")
 LIVE, OLDEST, COUNT = 1, 2, 3 * TOMBSTONES_KEPT
@@ -110,6 +111,26 @@ def test_no_copy_from_behind_the_horizon_overrules_the_order_on_a_stray(old, is_
     assert known.volumes[OLDEST] == ordered
     deleted_by_0_3 = replace(ordered, is_deleted=True, born_s=0, counter=ordered.counter + 1)
     assert known.merged([deleted_by_0_3]).volumes[OLDEST].is_deleted
+
+
+@pytest.mark.parametrize(
+    ("theirs", "why"),
+    [
+        ({"replicas": volume(OLDEST).replicas}, "v9999 has taken /a on alpha"),
+        ({"settings": {"start": ["mount:/srv/db"]}}, "/srv/db"),
+    ],
+)
+def test_a_stray_does_not_return_to_what_a_later_volume_has_taken(theirs, why):
+    own = Replica("alpha", 7, "/c"), Replica("beta", 8, "/d")
+    later = replace(replace(volume(9999, born_s=500), replicas=own), **theirs)
+    stray = volume(OLDEST, settings={"start": ["mount:/srv/db"]})
+    known = after(view_of(catalogue()))
+    known = replace(known, volumes={}).merged([stray])
+    order = undeleting.Undelete(stray.name, stray.name, stray.id)
+    assert undeleting.taken_back(view_of(known), order) == stray
+    with pytest.raises(Refused) as refusal:
+        undeleting.taken_back(view_of(known.merged([later])), order)
+    assert refusal.value.code == "STRAY_ENTRY" and why in refusal.value.why
 
 
 def test_volumes_from_a_clock_in_the_future_move_no_horizon():
