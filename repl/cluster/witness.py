@@ -8,7 +8,7 @@ from pathlib import Path
 
 from repl.api.schema import ProblemStatus
 from repl.cluster import description, files
-from repl.cluster.description import Machine
+from repl.cluster.description import Cluster, Machine
 from repl.config.constants import CONTROL_DEFAULT
 from repl.tls.files import TlsFiles
 
@@ -21,14 +21,18 @@ class Witness:
 
     root: Path
     machine: Machine
-    #: The names of the nodes that its bundle knows.
-    nodes: tuple[str, ...]
+    #: As its bundle describes it.
+    cluster: Cluster
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        return tuple(each.name for each in self.cluster.nodes)
 
     def find_problem(self) -> ProblemStatus | None:
         """Ask the voter. Return what keeps it from voting, or soon will. Raises ReplError."""
         names = files.tls_names(str(self.root / files.VOTER_TLS), self.machine.name)
         with files.reported(self.root / files.VOTER_TLS):
-            return asyncio.run(_find_problem(self.machine, TlsFiles(*names)))
+            return asyncio.run(_find_problem(self.cluster, self.machine, TlsFiles(*names)))
 
 
 def find_witness(socket_path: str) -> Witness | None:
@@ -44,12 +48,12 @@ def find_witness(socket_path: str) -> Witness | None:
             return None
     except (OSError, ValueError):
         return None
-    return Witness(root, machine, tuple(each.name for each in cluster.nodes))
+    return Witness(root, machine, cluster)
 
 
-async def _find_problem(machine: Machine, tls: TlsFiles) -> ProblemStatus | None:
-    """Ask only this machine's voter, because a firewall may keep a witness from the others."""
-    from repl.cluster.membership import ANSWER_TIMEOUT_S, connected
+async def _find_problem(cluster: Cluster, machine: Machine, tls: TlsFiles) -> ProblemStatus | None:
+    """Rely only on this machine's voter, because a firewall may keep a witness from the others."""
+    from repl.cluster.membership import ANSWER_TIMEOUT_S, connected, moved_listing
     from repl.etcd import voter_state
     from repl.etcd.causes import EtcdError
 
@@ -61,6 +65,12 @@ async def _find_problem(machine: Machine, tls: TlsFiles) -> ProblemStatus | None
             fix = f"start another voter, or find what cuts this one off:  {_LOG}"
             return {"code": "VOTER_DOWN", "why": f"its voter cannot vote: {error}", "next": fix}
         except EtcdError as error:
+            listing = await moved_listing(cluster, tls)
+            if listing and listing.is_current and listing.member_at(machine) is None:
+                names = ", ".join(sorted(each.name for each in listing.voters))
+                why = f"its vote has moved, and the voters are {names}"
+                fix = "the cluster no longer needs this witness:  systemctl disable repl-voter"
+                return {"code": "VOTER_DOWN", "why": why, "next": fix}
             fix = error.remedy or f"systemctl start repl-voter   (if it runs:  {_LOG})"
             return {"code": "VOTER_DOWN", "why": f"its voter cannot vote: {error}", "next": fix}
         try:

@@ -7,7 +7,7 @@ import pytest
 
 from repl.api.cluster_commands import NodeDrain
 from repl.catalogue.reports import NodeReport
-from repl.cluster import files, host, membership, vote
+from repl.cluster import files, host, membership, vote, witness
 from repl.cluster.description import VOTER_PEER_PORT, Machine
 from repl.etcd.catalogue import EtcdCatalogue
 from repl.etcd.client import EtcdClient
@@ -134,6 +134,18 @@ def test_move_is_refused_or_taken_over_without_harm(five, monkeypatch):
     assert move(five, "delta", five.address["witness"])["voters"] == ["alpha", "beta", "delta"]
     assert refusal(*voting(five, "gamma", "witness")) == "CLUSTER_CONFLICT"
     assert not move(five, "delta", "witness")["changed"]
+
+
+def test_witness_that_has_lost_its_vote_is_not_told_to_start_its_voter(five):
+    def problem():
+        return witness.find_witness(five.client("witness").socket_path).find_problem()
+
+    join_voters(five)
+    five.kill("witness")
+    five.wait_voters(five.addresses[:2])
+    assert "systemctl start" in problem()["next"]
+    move(five, "gamma", "witness")
+    assert "gamma" in problem()["why"] and "systemctl disable" in problem()["next"]
 
 
 def test_node_of_an_older_release_keeps_a_working_voter_in_place(five):
