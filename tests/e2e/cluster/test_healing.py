@@ -48,6 +48,23 @@ def test_a_replica_whose_disk_is_gone_after_a_boot_is_rebuilt(replace_after, ord
         wait_for(lambda: states(gamma) == {"beta": ("retired", "missing")})
 
 
+def test_a_backing_that_cannot_be_opened_is_rebuilt_by_its_advice():
+    with Nodes.make(3, cluster=("replace_after = 0",), lease_s=2) as nodes:
+        alpha, beta, gamma = start(nodes)
+        create(alpha)
+        transfer(alpha, "db", DATA)
+        beta.stop()
+        (file,) = beta.backings.glob("db.*")
+        file.unlink()
+        file.mkdir()
+        beta.start()
+        advice = wait_listed(gamma, "db", lambda volume: "cannot be used" in volume["why"])["next"]
+        assert "volumes.db" not in advice
+        follow(nodes, advice, -1)
+        wait_rebuilt(gamma, "alpha", "gamma")
+        assert has_data(gamma)
+
+
 def test_a_stopped_replica_is_not_rebuilt_and_the_refusal_says_how_to_go_on():
     with Nodes.make(3, lease_s=2) as nodes:
         alpha, beta, gamma = start(nodes)

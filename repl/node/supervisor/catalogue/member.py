@@ -179,7 +179,7 @@ class Member:
         move = entry.move if (entry := self._reconciler.held.get(name)) else None
         successor = move.newcomer.node if move and move.leaving == self.node else ""
         return reporting.with_advice(
-            status, is_newcomer=self.is_newcomer(name), successor=successor
+            status, node=self.node, is_newcomer=self.is_newcomer(name), successor=successor
         )
 
     async def try_again(self, names: Collection[str]) -> None:

@@ -138,7 +138,9 @@ def generations_of(status: VolumeStatus) -> tuple[int, ...]:
     return tuple(int(each, 16) for each in status.get("lineage", ()))
 
 
-def with_advice(status: VolumeStatus, *, is_newcomer: bool, successor: str = "") -> VolumeStatus:
+def with_advice(
+    status: VolumeStatus, *, node: str, is_newcomer: bool, successor: str = ""
+) -> VolumeStatus:
     """Replace the advice for a pair where a catalogue's volume has replicas on other nodes.
 
     successor: the newcomer that is to take this node's place in a move.
@@ -149,6 +151,13 @@ def with_advice(status: VolumeStatus, *, is_newcomer: bool, successor: str = "")
             f"wait until another node serves it, and then overwrite this backing:  replctl volume "
             f"adopt {name} --discard --confirm {name}   If no other node has the data, keep this "
             f"backing:  replctl volume adopt {name}"
+        )
+        status = status | {"problem": problem | {"next": advice}}
+    elif problem is not None and problem["code"] == "BACKING_UNREADABLE":
+        advice = (
+            f"repair that path or its disk, then:  replctl volume stop {name} && replctl volume "
+            f"start {name}   Or give this replica up:  replctl move {name} "
+            + ("--cancel" if is_newcomer else f"--from {node}")
         )
         status = status | {"problem": problem | {"next": advice}}
     elif is_newcomer and problem is None and not status.get("volume_id"):
