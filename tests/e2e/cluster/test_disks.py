@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -141,6 +142,32 @@ def test_a_disk_is_emptied_onto_its_own_node_and_replaced():
         assert ctl(beta, *back)["changed"] and not ctl(beta, *back)["changed"]
         assert str(backing_on(alpha).parent) == old
         assert backing_on(alpha).read_bytes().startswith(DATA)
+
+
+def test_a_node_that_is_restored_to_its_former_disk_is_not_told_to_delete_the_volume(tmp_path):
+    with Nodes.make(3, lease_s=2) as nodes:
+        add_disks(nodes)
+        alpha, beta, gamma = start(nodes)
+        create(alpha)
+        transfer(alpha, "db", DATA)
+        beta.stop()
+        folders = beta.state_dir, beta.backings, *beta.more_disks
+        for number, folder in enumerate(folders):
+            shutil.copytree(folder, tmp_path / str(number))
+        beta.start()
+        wait_rebuilt(alpha, "alpha", "beta")
+        (other,) = set(folders[1:]) - {backing_on(beta).parent}
+        ctl(alpha, "move", "db", "--from=beta", "--to=beta", f"--disk={other}")
+        beta.stop()
+        for number, folder in enumerate(folders):
+            shutil.rmtree(folder)
+            shutil.copytree(tmp_path / str(number), folder)
+        beta.start()
+        (problem,) = wait_for(lambda: beta.status()["cluster"]["problems"], deadline_s=60)
+        assert "replctl delete" not in problem["next"]
+        follow(nodes, problem["next"])
+        wait_rebuilt(alpha, "alpha", "gamma")
+        assert backing_on(gamma).read_bytes().startswith(DATA)
 
 
 def test_three_nodes_heal_from_a_lost_disk_and_empty_another_with_one_command():

@@ -149,7 +149,9 @@ class Reconciler:
             if replica is None:
                 continue
             if old is not None and self.replica_of(old).id != replica.id:
-                if not self.is_doomed(old):
+                if not self.is_doomed(old) and old.id == entry.id:
+                    troubles[name] = _other_replica(name, self._node)
+                elif not self.is_doomed(old):
                     troubles[name] = _same_name(name, "another volume of the catalogue")
             elif (
                 old is None
@@ -312,6 +314,12 @@ class Reconciler:
 
 def _is_imported(replica: Replica, volume: VolumeSettings) -> bool:
     return replica.is_imported and replica.backing == volume.backing
+
+
+def _other_replica(name: str, node: str) -> Trouble:
+    why = f"{node} runs another replica of {name} than the catalogue names, as after a restore"
+    advice = f"rebuild it on another node:  replctl move {name} --from {node}"
+    return Trouble("NODE_LAGS", why, advice, is_final=True)
 
 
 def _same_name(name: str, other: str) -> Trouble:
