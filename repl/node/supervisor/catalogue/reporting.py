@@ -26,6 +26,7 @@ from repl.catalogue.keys import PLACED_KEYS
 from repl.catalogue.reports import FileVolume, NodeReport, ReplicaReport, View
 from repl.config import backing_checks
 from repl.config.settings import Config
+from repl.core.model.lineage import LINEAGE_KEPT
 from repl.node.supervisor.lifecycle import is_opening
 
 STEP_CHARACTERS_MAX: Final = 300
@@ -118,14 +119,16 @@ def answer_of(status: VolumeStatus, node: str, volume: VolumeEntry) -> Answer:
     if not is_same:
         return Answer()
     is_open = status["problem"] is None and status["disk_state"] != "diskless"
+    generations = generations_of(status)
     return Answer(
         report,
-        generations_of(status),
+        generations,
         is_blank=is_open and not report.volume_id,
         is_creating=status.get("is_creating", False),
         is_frozen=bool(status.get("alone")),
         is_degraded=is_degraded(status),
-        is_forced=status.get("is_forced", True),
+        # A longer lineage may have dropped a forced generation from its middle.
+        is_forced=status.get("is_forced", True) or len(generations) > LINEAGE_KEPT,
     )
 
 
@@ -138,7 +141,9 @@ def generations_of(status: VolumeStatus) -> tuple[int, ...]:
     return tuple(int(each, 16) for each in status.get("lineage", ()))
 
 
-def with_advice(status: VolumeStatus, *, is_newcomer: bool, successor: str = "") -> VolumeStatus:
+def with_advice(
+    status: VolumeStatus, *, node: str, is_newcomer: bool, successor: str = ""
+) -> VolumeStatus:
     """Replace the advice for a pair where a catalogue's volume has replicas on other nodes.
 
     successor: the newcomer that is to take this node's place in a move.
@@ -149,6 +154,13 @@ def with_advice(status: VolumeStatus, *, is_newcomer: bool, successor: str = "")
             f"wait until another node serves it, and then overwrite this backing:  replctl volume "
             f"adopt {name} --discard --confirm {name}   If no other node has the data, keep this "
             f"backing:  replctl volume adopt {name}"
+        )
+        status = status | {"problem": problem | {"next": advice}}
+    elif problem is not None and problem["code"] == "BACKING_UNREADABLE":
+        advice = (
+            f"repair that path or its disk, then:  replctl volume stop {name} && replctl volume "
+            f"start {name}   Or give this replica up:  replctl move {name} "
+            + ("--cancel" if is_newcomer else f"--from {node}")
         )
         status = status | {"problem": problem | {"next": advice}}
     elif is_newcomer and problem is None and not status.get("volume_id"):
