@@ -329,7 +329,9 @@ def _resync_order(volume: VolumeState) -> dict[str, Any]:
 
 def is_forced(record: VolumeRecord) -> bool:
     """Return False if each generation since the last with a second member rests on proof."""
-    for each in record.lineage:
+    for age, each in enumerate(record.lineage):
+        if each.counter != record.generation.counter - age:
+            return True  # a generation that was dropped from the lineage may have been forced
         if len(each.members) > 1:
             return False
         if each.origin in FORCED_ORIGINS:

@@ -16,9 +16,7 @@ from repl.catalogue.stalls import Stall
 from repl.core.model.lineage import LINEAGE_KEPT, Generation, Origin, extend
 from repl.core.model.record import VolumeRecord
 from repl.core.status import is_forced
-from repl.node.supervisor.catalogue import reporting
 from repl.vocabulary.errors import Refused
-from tests.control import healthy
 
 AFTER_S = 1800
 LATE, EARLY = Stall(AFTER_S, AFTER_S), Stall(5, 5)
@@ -218,11 +216,4 @@ def test_a_forced_promotion_counts_after_its_generation_was_dropped(origin, late
     lineage = (Generation(1, 1, 1, (1, 2), True, Origin.JOINED, 0),)
     for number, each in enumerate([origin, *[Origin.PROMOTED] * later], 2):
         lineage = extend(lineage, Generation(number, number, 1, (1,), True, each, 0), [1])
-    status = healthy.volume(1) | {
-        "lineage": [f"{each.id:016x}" for each in lineage],
-        "is_forced": is_forced(VolumeRecord(node_id=1, size_bytes=1 << 20, lineage=lineage)),
-        "verify": None,
-        "health": {"level": "ok", "sentence": ""},
-        "entry_id": f"{Scene().volume.id:016x}",
-    }
-    assert reporting.answer_of(status, "a", Scene().volume).is_forced is forced
+    assert is_forced(VolumeRecord(node_id=1, size_bytes=1 << 20, lineage=lineage)) is forced

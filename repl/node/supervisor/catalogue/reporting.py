@@ -26,7 +26,6 @@ from repl.catalogue.keys import PLACED_KEYS
 from repl.catalogue.reports import FileVolume, NodeReport, ReplicaReport, View
 from repl.config import backing_checks
 from repl.config.settings import Config
-from repl.core.model.lineage import LINEAGE_KEPT
 from repl.node.supervisor.lifecycle import is_opening
 
 STEP_CHARACTERS_MAX: Final = 300
@@ -119,16 +118,14 @@ def answer_of(status: VolumeStatus, node: str, volume: VolumeEntry) -> Answer:
     if not is_same:
         return Answer()
     is_open = status["problem"] is None and status["disk_state"] != "diskless"
-    generations = generations_of(status)
     return Answer(
         report,
-        generations,
+        generations_of(status),
         is_blank=is_open and not report.volume_id,
         is_creating=status.get("is_creating", False),
         is_frozen=bool(status.get("alone")),
         is_degraded=is_degraded(status),
-        # A longer lineage may have dropped a forced generation from its middle.
-        is_forced=status.get("is_forced", True) or len(generations) > LINEAGE_KEPT,
+        is_forced=status.get("is_forced", True),
     )
 
 
