@@ -33,6 +33,7 @@ mount           umount
 "
 
 readonly TEST_PACKAGES="
+valgrind        /usr/include/valgrind/callgrind.h
 libnbd-bin      nbdinfo
 libnbd-bin      nbdcopy
 libnbd-bin      nbddump

@@ -1,0 +1,60 @@
+"""Running the driver under callgrind, and reading its counts."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).parents[2]
+TIMEOUT_S = 900
+_CALLGRIND = (
+    "valgrind",
+    "--quiet",
+    "--tool=callgrind",
+    "--instr-atstart=no",
+    "--collect-atstart=no",
+    "--collect-systime=yes",
+)
+
+
+class Counts(NamedTuple):
+    """What a request costs both nodes together. Each turn also costs the event loop a poll."""
+
+    instructions: float
+    system_calls: float
+    clock_readings: float
+    turns: float
+
+
+def count(profiles: Path | None = None) -> dict[str, Counts]:
+    """Return the counts of each row, and copy callgrind's files into `profiles`.
+
+    It needs gcc, valgrind, io_uring, and direct I/O in $TMPDIR. Raises CalledProcessError.
+    """
+    with tempfile.TemporaryDirectory(prefix="repl-counts-") as folder:
+        probe, source = f"{folder}/probe.so", str(Path(__file__).with_name("probe.c"))
+        subprocess.run(["gcc", "-O2", "-shared", "-fPIC", "-o", probe, source], check=True)
+        command = [*_CALLGRIND, f"--callgrind-out-file={folder}/out", sys.executable]
+        output = subprocess.check_output(
+            [*command, "-m", "bench.counts.driver", folder],
+            cwd=ROOT,
+            env=os.environ | {"LD_PRELOAD": probe, "PYTHONHASHSEED": "0"},
+            timeout=TIMEOUT_S,
+        )
+        found = {}
+        for name, own in json.loads(output).items():
+            (path,) = (p for p in Path(folder).glob("out.*") if f": {name}\n" in p.read_text())
+            totals = re.search(r"^totals: (\d+) ?(\d*)", path.read_text(), re.MULTILINE)
+            assert totals is not None
+            sums = int(totals[1]), int(totals[2] or 0), own["clocks"], own["turns"]
+            found[name] = Counts(*(each / own["requests"] for each in sums))
+            if profiles is not None:
+                shutil.copy(path, profiles / re.sub(r"\W+", "-", name))
+        return found
