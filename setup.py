@@ -89,6 +89,8 @@ COMPILED_FILES = (
     "repl/node/worker/forwarding/link.py",
     "repl/node/worker/forwarding/result.py",
 )
+#: The mechanics that are written in C. Each has a Python version beside it.
+C_FILES = ("nbdserver/linux/_calls.c", "repl/core/_wire.c")
 #: Without these each call from one compiled function to another goes through the dynamic linker's
 #: table, and none is inlined.
 DIRECT_CALLS = ("-fvisibility=hidden", "-fno-plt")
@@ -115,7 +117,7 @@ def extensions() -> list[Extension]:
     found = mypycify([*flags, *COMPILED_FILES], opt_level=level, debug_level="0")
     for extension in found:
         extension.extra_compile_args = [*extension.extra_compile_args, *DIRECT_CALLS]
-    return found
+    return found + [Extension(path[:-2].replace("/", "."), [path]) for path in C_FILES]
 
 
 class AllOrNothing(build_ext):

@@ -13,7 +13,7 @@ say() { printf 'compile: %s\n' "$*" >&2; }
 
 # What decides the compiled modules: all sources of the two packages, for types cross files.
 wanted_stamp() {
-    find setup.py repl nbdserver -name '*.py' -print0 | LC_ALL=C sort -z | xargs -0 sha256sum |
+    find setup.py repl nbdserver \( -name '*.py' -o -name '*.c' \) -print0 | LC_ALL=C sort -z | xargs -0 sha256sum |
         { cat; "$PYTHON" -VV; "$PYTHON" -m mypy --version; } | sha256sum | cut -d' ' -f1
 }
 

@@ -23,6 +23,8 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Final
 
+from nbdserver.linux.calls import CQE_BYTES, SQE_BYTES, Layout, Queues
+
 READ: Final = 0
 WRITE: Final = 1
 SYNC: Final = 2
@@ -122,16 +124,10 @@ _SETUP_COOP_TASKRUN: Final = 1 << 8
 _FEATURES_NEEDED: Final = 1 << 0 | 1 << 3
 _OFF_SQES: Final = 0x10000000
 #: For `READ`, `WRITE`, `SYNC` and `WRITE_VECTOR`.
-_URING_OPCODES: Final = (22, 23, 3, 2)
+_URING_OPCODES: Final[tuple[int, ...]] = (22, 23, 3, 2)
 _FSYNC_DATASYNC: Final = 1
-_SQE_BYTES: Final = 64
-_CQE_BYTES: Final = 16
-_U32_MASK: Final = 0xFFFFFFFF
 #: Hand the operation to a kernel thread without trying it first.
 _SQE_ASYNC: Final = 1 << 4
-#: opcode, flags, fd, off, addr, len, the operation's flags, user_data. The rest stays zero.
-_pack_sqe: Final = struct.Struct("=BB2xiQQIIQ").pack_into
-_unpack_cqe: Final[Callable[[mmap.mmap, int], tuple[int, int]]] = struct.Struct("=Qi").unpack_from
 
 
 class IoUring(Ring):
@@ -139,36 +135,28 @@ class IoUring(Ring):
 
     def __init__(self, descriptor: int) -> None:
         super().__init__("io_uring")
-        self._descriptor = descriptor
         self._sqe_flags = _SQE_ASYNC if _is_direct_file(descriptor) else 0
         self._fd, params = _set_up_uring()
-        self._fd_argument = _long(self._fd)
         # struct io_uring_params in 32-bit words: sq_off begins at 10, cq_off at 20.
-        self._sq_tail_word: int = params[11] // 4
-        self._cq_head_word: int = params[20] // 4
-        self._cq_tail_word: int = params[21] // 4
-        self._cq_mask: int = params[1] - 1
-        self._cqes_offset: int = params[25]
-        array_offset: int = params[16]
-        size_bytes = max(array_offset + 4 * DEPTH, self._cqes_offset + _CQE_BYTES * params[1])
+        layout = Layout(params[11], params[20], params[21], params[25], params[1])
+        array_offset = params[16]
+        size_bytes = max(array_offset + 4 * DEPTH, layout.cqes + CQE_BYTES * layout.cq_entries)
         try:
             if params[5] & _FEATURES_NEEDED != _FEATURES_NEEDED:
                 raise OSError(errno.ENOSYS, "it needs Linux 5.6")
-            if _syscall(_URING_ENTER, self._fd_argument, _ZERO, _ZERO, _ZERO, _ZERO, _ZERO) < 0:
+            if _syscall(_URING_ENTER, _long(self._fd), _ZERO, _ZERO, _ZERO, _ZERO, _ZERO) < 0:
                 raise _last_error()
             self._rings = mmap.mmap(self._fd, size_bytes)
-            self._sqes = mmap.mmap(self._fd, DEPTH * _SQE_BYTES, offset=_OFF_SQES)
+            self._sqes = mmap.mmap(self._fd, DEPTH * SQE_BYTES, offset=_OFF_SQES)
         except OSError:
             os.close(self._fd)
             raise
-        self._words = memoryview(self._rings).cast("I")
-        for index in range(DEPTH):
-            self._words[array_offset // 4 + index] = index
-        self._sq_tail = 0
-        self._cq_head = 0
+        struct.pack_into(f"={DEPTH}I", self._rings, array_offset, *range(DEPTH))
+        self._queues = Queues(self._fd, descriptor, self._rings, self._sqes, layout)
+        self._put: Callable[[int, int, int, int, int, int, int], None] = self._queues.put
+        self._enter: Callable[[int], int] = self._queues.enter
+        self._reap: Callable[[], list[tuple[int, int]]] = self._queues.reap
         self._unsubmitted = 0
-        self._fence = threading.Lock()
-        self._fence.acquire()
 
     def always_use_threads(self) -> None:
         self._sqe_flags = _SQE_ASYNC
@@ -177,57 +165,25 @@ class IoUring(Ring):
         return self._fd
 
     def push(self, kind: int, offset: int, address: int, length: int, tag: int) -> None:
-        position = (self._sq_tail & (DEPTH - 1)) * _SQE_BYTES
         flags = _FSYNC_DATASYNC if kind == SYNC else 0
-        opcode = _URING_OPCODES[kind]
-        _pack_sqe(
-            self._sqes,
-            position,
-            opcode,
-            self._sqe_flags,
-            self._descriptor,
-            offset,
-            address,
-            length,
-            flags,
-            tag,
-        )
-        self._sq_tail = (self._sq_tail + 1) & _U32_MASK
+        self._put(_URING_OPCODES[kind], self._sqe_flags, offset, address, length, flags, tag)
         self._unsubmitted += 1
 
     def submit(self) -> bool:
-        # The kernel reads the entries only inside this thread's system call, so no fence is needed.
-        self._words[self._sq_tail_word] = self._sq_tail
         while self._unsubmitted:
-            count = _COUNTS[self._unsubmitted]
-            taken: int = _syscall(
-                _URING_ENTER, self._fd_argument, count, _ZERO, _ZERO, _ZERO, _ZERO
-            )
-            if taken < 0 and ctypes.get_errno() not in _TRANSIENT:
-                raise _last_error()
+            taken = self._enter(self._unsubmitted)
+            if taken < 0 and -taken not in _TRANSIENT:
+                raise OSError(-taken, os.strerror(-taken))
             if taken <= 0:
                 return False
             self._unsubmitted -= taken
         return True
 
     def reap(self) -> list[tuple[int, int]]:
-        head = self._cq_head
-        tail: int = self._words[self._cq_tail_word]
-        # Another processor may have posted the entries, and arm64 reorders loads. A release that
-        # is followed by an acquire keeps the loads below behind that of the tail.
-        self._fence.release()
-        self._fence.acquire()
-        ended: list[tuple[int, int]] = []
-        while head != tail:
-            position = self._cqes_offset + (head & self._cq_mask) * _CQE_BYTES
-            ended.append(_unpack_cqe(self._rings, position))
-            head = (head + 1) & _U32_MASK
-        self._cq_head = head
-        self._words[self._cq_head_word] = head
-        return ended
+        return self._reap()
 
     def close(self) -> None:
-        self._words.release()
+        self._queues.close()
         self._rings.close()
         self._sqes.close()
         os.close(self._fd)

@@ -12,11 +12,12 @@ Linux 6.12 even a read of cached pages can trigger readahead from the disk.
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import mmap
 import os
 import threading
+
+from nbdserver.linux.calls import sync_range
 
 _WAIT_BEFORE = 0x01
 _WRITE_AND_WAIT = 0x01 | 0x02 | 0x04
@@ -25,15 +26,10 @@ _PAST_END_OFFSET = 1 << 62
 #: Errors which mean that the call is unavailable or did not run, rather than that a write failed.
 UNAVAILABLE_ERRORS = frozenset({errno.ENOSYS, errno.EINVAL, errno.ESPIPE, errno.EPERM, errno.EINTR})
 
-_libc = ctypes.CDLL(None, use_errno=True)
-_libc.sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
-_libc.sync_file_range.restype = ctypes.c_int
-
 
 def write_range_out(descriptor: int, offset: int, length: int) -> None:
     """Write a range back and wait until the disk or its cache has it. Raises OSError."""
-    if _libc.sync_file_range(descriptor, offset, length, _WRITE_AND_WAIT) != 0:
-        error = ctypes.get_errno()
+    if error := sync_range(descriptor, offset, length, _WRITE_AND_WAIT):
         raise OSError(error, os.strerror(error))
 
 
@@ -46,11 +42,6 @@ class LostWrites:
         No other code may use `fd`, because the kernel reports an error only once per open file.
         """
         self._fd = fd
-        # Every read runs this check. Building the arguments each time would be a third of its cost.
-        self._arguments = (
-            *(ctypes.c_int(fd), ctypes.c_int64(_PAST_END_OFFSET)),
-            *(ctypes.c_int64(1), ctypes.c_uint(_WAIT_BEFORE)),
-        )
         self.block_bytes = max(mmap.PAGESIZE, os.fstat(self._fd).st_blksize)
         self._lock = threading.Lock()
         self.found = False
@@ -68,8 +59,10 @@ class LostWrites:
         # The kernel reports the error to only one caller. Without the lock, another thread could
         # return False before that caller has set `found`.
         with self._lock:
-            if not self.found and _libc.sync_file_range(*self._arguments) != 0:
-                self.found = ctypes.get_errno() not in UNAVAILABLE_ERRORS
+            if not self.found and (
+                error := sync_range(self._fd, _PAST_END_OFFSET, 1, _WAIT_BEFORE)
+            ):
+                self.found = error not in UNAVAILABLE_ERRORS
             return self.found
 
     def look_before_write(self, offset: int, length: int) -> bool:

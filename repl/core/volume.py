@@ -133,6 +133,7 @@ class Volume:
         self.verification = self.parts.verification
         self.verification.count_client_reads = lambda: self._client_reads
         self._client_reads = 0
+        self._spare_outbox: Outbox | None = None
         #: Snapshots. The data path gives it the limit, and the results of its jobs.
         self.snapshots = self.parts.snapshots
         self._open(boot_id, trust, damaged)
@@ -191,7 +192,7 @@ class Volume:
     def take(self) -> Outbox:
         """End the turn: run the steps that waited for its inputs, and return all effects.
 
-        The caller must not keep an empty outbox, because the next turn reuses it.
+        An empty outbox stays `state.outbox`, so the caller must not keep it.
         """
         state = self.state
         self.parts.generations.poll()
@@ -235,8 +236,14 @@ class Volume:
                 self.parts.pinning.on_sync_begins()
             invariants.replies_may_leave(box, state.commits.stored)
         if not box.empty:
-            state.outbox = Outbox()
+            spare, self._spare_outbox = self._spare_outbox, None
+            state.outbox = Outbox() if spare is None else spare
         return box
+
+    def give_back(self, box: Outbox) -> None:
+        """Take an outbox that has been carried out, to use it again."""
+        box.clear()
+        self._spare_outbox = box
 
     def tick(self, is_quiet: bool = False) -> None:
         """Run the timers: timeouts, pings, peer loss, background syncs and intent checkpoints.

@@ -15,6 +15,11 @@ from typing import Any, Final, NamedTuple
 
 from crc32c import crc32c
 
+try:
+    import repl.core._wire as _in_c
+except ImportError:  # only a compiled installation has it
+    _in_c = None
+
 #: In the compiled build, `Final` saves a lookup by name. Each frame needs several of these values.
 MAGIC: Final = b"RF"
 VERSION: Final = 1
@@ -154,6 +159,16 @@ _BARE_TYPES = frozenset(
 )
 
 
+#: For `_wire.c`, by a type's number: the type, and whether it is unknown, bare, data or any other.
+_TYPE_TABLE: Final[tuple[Type | None, ...]] = tuple(map(_TYPES.get, range(256)))
+_RULE_TABLE: Final = bytes(
+    0 if each is None else 1 if each in _BARE_TYPES else 2 if each in _DATA_TYPES else 3
+    for each in _TYPE_TABLE
+)
+_encode_in_c: Final[Any] = _in_c and _in_c.encode
+_decode_in_c: Final[Any] = _in_c and _in_c.decode
+
+
 class Header(NamedTuple):
     """A decoded frame header. What `offset` and `length` mean depends on the type."""
 
@@ -177,6 +192,9 @@ def encode_header(
     flags: int = 0,
 ) -> bytes:
     """Return the 48 bytes that go before `payload`; the checksum covers both."""
+    if _encode_in_c is not None:
+        header: bytes = _encode_in_c(kind, payload, seq, offset, length, generation, flags)
+        return header
     body = _pack_header_body(
         MAGIC, VERSION, kind, len(payload), seq, offset, length, generation, flags
     )
@@ -234,8 +252,11 @@ def decode_frames(buffer: memoryview, start: int, end: int) -> tuple[list[Frame]
     Raises `PeerError` for a damaged frame.
     """
     frames: list[Frame] = []
+    if _decode_in_c is not None:  # it leaves only a frame that is incomplete or damaged
+        start = _decode_in_c(
+            buffer, start, end, PAYLOAD_BYTES_MAX, _TYPE_TABLE, _RULE_TABLE, frames
+        )
     write, ack = _WRITE, _ACK
-    payload_bytes: int  # lets the compiled build use native integer arithmetic
     while end - start >= HEADER_BYTES:
         magic, version, kind, payload_bytes, seq, offset, length, generation, flags, checksum = (
             _unpack_header(buffer, start)

@@ -9,9 +9,10 @@ No clock here detects the pause of a virtual machine whose hypervisor also stops
 
 from __future__ import annotations
 
-import time
+from collections.abc import Callable
+from typing import Final
 
+from nbdserver.linux.calls import boot_time_s
 
-def volume_now_s() -> float:
-    """Return the seconds since boot. The value never decreases."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
+#: Returns the seconds since boot. The value never decreases.
+volume_now_s: Final[Callable[[], float]] = boot_time_s

@@ -185,6 +185,26 @@ class Outbox:
         #: The volume's status has changed. It is also published after an answer or a drop.
         self.changed = False
 
+    def clear(self) -> None:
+        """Make the outbox empty. A list with elements is replaced, because others may keep it."""
+        self.messages = self.verify = self.snapshots = self.rejected = self.growth = None
+        self.keep = self.commit = self.probe = None
+        self.resized = self.abandon_clients = self.cut_device_off = False
+        self.closed = self.changed = False
+        self.sync, self.wake_s = 0, 0.0
+        if self.send:
+            self.send = {}
+        if self.replies:
+            self.replies = []
+        if self.reads:
+            self.reads = []
+        if self.disk:
+            self.disk = []
+        if self.apply:
+            self.apply = []
+        if self.copies or self.forget or self.drop or self.notes or self.answers:
+            self.copies, self.forget, self.drop, self.notes, self.answers = [], [], [], [], []
+
     def add_message(self, message: FailoverMessage) -> None:
         """Queue a message for the supervisor."""
         self.messages = [*(self.messages or ()), message]

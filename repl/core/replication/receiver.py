@@ -88,6 +88,9 @@ class Receiver:
         self._uncleared_bytes = 0
         #: The client writes that the sender has not reported, or that are not applied here.
         self._log = WriteLog(peer.volume.maps.remaining)
+        #: `_last_seq` when the log was last bounded. Only a numbered frame makes it longer.
+        self._bounded_seq = 0
+        self._unsynced_frames_max = BACKGROUND_SYNC_FRAMES
         #: The frame up to which the sender has reported, while the log still has some of those.
         self._reported_seq = 0
         #: The gate's tickets for the frames that were announced ahead of their turn, by number.
@@ -230,7 +233,9 @@ class Receiver:
             self._announce_ahead()
         if self._awaits_intents:
             self._commit_intents()
-        self._log.bound()
+        if self._bounded_seq != self._last_seq:
+            self._bounded_seq = self._last_seq
+            self._log.bound()
         if self._reported_seq:
             self._forget_reported()
         # While frames are about to be applied, the receipt waits for the next outbox of this turn.
@@ -245,7 +250,7 @@ class Receiver:
 
     @property
     def _sync_is_due(self) -> bool:
-        if self.queued_seq - self._sync_seq >= BACKGROUND_SYNC_FRAMES:
+        if self.queued_seq - self._sync_seq >= self._unsynced_frames_max:
             return True
         if self._peer.phase is _TARGET:
             return self._unsynced.is_resync_sync_due

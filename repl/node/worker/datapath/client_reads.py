@@ -243,7 +243,7 @@ class Reader:
         volume = self._volume
         paused = paused or volume.is_revalidating or volume_now_s() - volume.now > PAUSE_S
         is_direct = self._backing.direct is not None
-        answered: set[Responder] = set()
+        answered: list[Responder] = []
         for io in ended:
             request, holes, hold = cast("tuple[Request, _Holes | None, Chunk | None]", io.context)
             connection = request.connection
@@ -261,7 +261,7 @@ class Reader:
                     # Asking the file system for holes could make the loop wait for the disk.
                     holes = zeroes_in(data)
                 reply_read(request, data, holes, hold)
-                answered.add(connection)
+                add_once(answered, connection)
         for connection in answered:
             connection.send_replies()
 
@@ -287,6 +287,14 @@ class Reader:
         if not (is_mendable and self._volume.mend_read(request, request.offset, request.length)):
             self._failed(f"read: {error}")
             self._volume.forget(request)
+
+
+def add_once(connections: list[Responder], connection: Responder) -> None:
+    """Add a connection unless it is there. For so few, a list costs a fraction of a set."""
+    for each in connections:
+        if each is connection:
+            return
+    connections.append(connection)
 
 
 def _nothing() -> None:

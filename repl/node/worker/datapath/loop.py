@@ -54,7 +54,7 @@ from repl.link.connection import PeerConnection
 from repl.link.framed_socket import Owner, Piece
 from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.busy_poll import BusyPoll
-from repl.node.worker.datapath.client_reads import Reader
+from repl.node.worker.datapath.client_reads import Reader, add_once
 from repl.node.worker.datapath.client_writes import Writer
 from repl.node.worker.datapath.growth import Grower
 from repl.node.worker.datapath.latency import ReplicaLatency
@@ -78,6 +78,8 @@ SPACE_INTERVAL_S = 1.0
 WATCH_INTERVAL_S = 0.5
 #: While no client uses the replica, one check in so many runs. The first request brings them back.
 IDLE_WATCH_ONE_IN: Final = 6
+
+_wall_clock_s: Final[Callable[[], float]] = time.time
 
 
 class DataPath:
@@ -317,7 +319,7 @@ class DataPath:
         self._commit_threads.close()
 
     def _now(self) -> None:
-        self.volume.turn(volume_now_s(), int(time.time()))
+        self.volume.turn(volume_now_s(), int(_wall_clock_s()))
 
     # Clients (nbdserver's Backend).
 
@@ -510,18 +512,19 @@ class DataPath:
         if self._running or self.closed:
             return
         self._running = True
-        begun = time.monotonic()
+        volume, begun_s = self.volume, volume_now_s()
         try:
             self._after_outbox()  # a result of the disk may have ended either wait
-            while not (box := self.volume.take()).empty:
+            while (box := volume.take()) is not volume.state.outbox:
                 self._carry_out(box)
+                volume.give_back(box)
                 self._after_outbox()
         finally:
             self._running = False
         self.disk.submit()
         self._resync_reader.turn_ended()
         self.turns += 1
-        if time.monotonic() - begun > SLOW_TURN_S:
+        if volume_now_s() - begun_s > SLOW_TURN_S:
             self.slow_turns += 1
         if self._stalled and (not self._congested() or self.volume.is_changing_holder):
             self._loop.call_soon(self._resume_stalled)
@@ -659,20 +662,22 @@ class DataPath:
             self.volume.resubmit(box.replies, box.reads)
             return
         self.volume.before_replies(box.replies)
-        answered: set[Responder] = set()
+        answered: list[Responder] = []
         replies, index = cast("Sequence[Request]", box.replies), 0
         while index < len(replies):
             connection = replies[index].connection
             assert connection is not None
             index = connection.reply_done(replies, index)
-            answered.add(connection)
-        cached: set[Responder] = set()
-        for request in box.reads:
-            self._reader.answer(request, cached)  # type: ignore[arg-type]
-        if cached and self._reader.met_old_data():
-            self.abandon_clients()  # this also discards their queued replies
-            return
-        answered.update(cached)
+            add_once(answered, connection)
+        if box.reads:
+            cached: set[Responder] = set()
+            for request in box.reads:
+                self._reader.answer(request, cached)  # type: ignore[arg-type]
+            if cached and self._reader.met_old_data():
+                self.abandon_clients()  # this also discards their queued replies
+                return
+            for connection in cached:
+                add_once(answered, connection)
         for connection in answered:
             connection.send_replies()
 

@@ -98,6 +98,8 @@ class Applier:
     @property
     def is_full(self) -> bool:
         """Whether so much waits for the disk that no more frames should be received."""
+        if not self._waiting:
+            return False
         return self._waiting_bytes > WAITING_BYTES_MAX or len(self._waiting) > WAITING_MAX
 
     @property

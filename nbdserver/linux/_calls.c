@@ -1,0 +1,213 @@
+/* The system calls of the hot path that Python reaches only at a high cost.
+ *
+ * calls.py has the same functions in Python, and their documentation. Nothing is decided here.
+ */
+
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+
+#include <errno.h>
+#include <fcntl.h>
+#include <stdint.h>
+#include <time.h>
+#include <unistd.h>
+
+enum { IO_URING_ENTER = 426 };
+
+/* struct io_uring_sqe and struct io_uring_cqe. Old kernel headers lack them. */
+typedef struct {
+    uint8_t opcode, flags;
+    uint16_t priority;
+    int32_t fd;
+    uint64_t offset, address;
+    uint32_t length, operation_flags;
+    uint64_t tag, rest[3];
+} Sqe;
+
+typedef struct {
+    uint64_t tag;
+    int32_t result;
+    uint32_t flags;
+} Cqe;
+
+/* Convert exactly `wanted` arguments. Return 0 with an exception set if that fails. */
+static int take_numbers(PyObject *const *args, Py_ssize_t count, Py_ssize_t wanted, uint64_t *to)
+{
+    if (count != wanted) {
+        PyErr_Format(PyExc_TypeError, "%zd arguments are needed", wanted);
+        return 0;
+    }
+    for (Py_ssize_t at = 0; at < count; at++) {
+        to[at] = PyLong_AsUnsignedLongLong(args[at]);
+        if (to[at] == UINT64_MAX && PyErr_Occurred())
+            return 0;
+    }
+    return 1;
+}
+
+static PyObject *boot_time_s(PyObject *module, PyObject *unused)
+{
+    struct timespec now;
+    if (clock_gettime(CLOCK_BOOTTIME, &now))
+        return PyErr_SetFromErrno(PyExc_OSError);
+    return PyFloat_FromDouble(now.tv_sec + now.tv_nsec * 1e-9);
+}
+
+static PyObject *sync_range(PyObject *module, PyObject *const *args, Py_ssize_t count)
+{
+    uint64_t given[4];
+    int error;
+    if (!take_numbers(args, count, 4, given))
+        return NULL;
+    Py_BEGIN_ALLOW_THREADS
+    error = sync_file_range(given[0], given[1], given[2], given[3]) ? errno : 0;
+    Py_END_ALLOW_THREADS
+    return PyLong_FromLong(error);
+}
+
+typedef struct {
+    PyObject_HEAD
+    /* They keep both mappings from being closed. `sqes.obj` is NULL unless all is usable. */
+    Py_buffer rings, sqes;
+    int ring_fd, file_fd;
+    uint32_t *shared_sq_tail, *cq_head, *cq_tail;
+    uint32_t sq_tail, sq_mask, cq_mask;
+    Cqe *cqes;
+} Queues;
+
+static PyObject *queues_close(Queues *self, PyObject *unused)
+{
+    PyBuffer_Release(&self->sqes);
+    PyBuffer_Release(&self->rings);
+    Py_RETURN_NONE;
+}
+
+static void queues_dealloc(Queues *self)
+{
+    Py_DECREF(queues_close(self, NULL));
+    Py_TYPE(self)->tp_free(self);
+}
+
+static PyObject *queues_new(PyTypeObject *type, PyObject *args, PyObject *keywords)
+{
+    unsigned sq_tail, cq_head, cq_tail, cqes, cq_entries;
+    Queues *self = (Queues *)type->tp_alloc(type, 0);
+    if (!self)
+        return NULL;
+    if (!PyArg_ParseTuple(args, "iiw*w*(IIIII)", &self->ring_fd, &self->file_fd, &self->rings,
+                          &self->sqes, &sq_tail, &cq_head, &cq_tail, &cqes, &cq_entries)) {
+        Py_DECREF(self);
+        return NULL;
+    }
+    uint64_t last_word = Py_MAX(sq_tail, Py_MAX(cq_head, cq_tail)), size = self->rings.len;
+    if (last_word + 4 > size || !cq_entries || cqes + (uint64_t)cq_entries * sizeof(Cqe) > size ||
+        (size_t)self->sqes.len < sizeof(Sqe)) {
+        Py_DECREF(self);
+        return PyErr_Format(PyExc_ValueError, "the layout does not fit the mappings");
+    }
+    char *base = self->rings.buf;
+    self->shared_sq_tail = (uint32_t *)(base + sq_tail);
+    self->cq_head = (uint32_t *)(base + cq_head);
+    self->cq_tail = (uint32_t *)(base + cq_tail);
+    self->cqes = (Cqe *)(base + cqes);
+    self->sq_mask = self->sqes.len / sizeof(Sqe) - 1;
+    self->cq_mask = cq_entries - 1;
+    return (PyObject *)self;
+}
+
+static int is_open(Queues *self)
+{
+    if (!self->sqes.obj)
+        PyErr_SetString(PyExc_ValueError, "the queues are closed");
+    return self->sqes.obj != NULL;
+}
+
+static PyObject *queues_put(Queues *self, PyObject *const *args, Py_ssize_t count)
+{
+    uint64_t given[7];
+    if (!is_open(self) || !take_numbers(args, count, 7, given))
+        return NULL;
+    ((Sqe *)self->sqes.buf)[self->sq_tail++ & self->sq_mask] = (Sqe){
+        .opcode = given[0],
+        .flags = given[1],
+        .fd = self->file_fd,
+        .offset = given[2],
+        .address = given[3],
+        .length = given[4],
+        .operation_flags = given[5],
+        .tag = given[6],
+    };
+    Py_RETURN_NONE;
+}
+
+static PyObject *queues_enter(Queues *self, PyObject *const *args, Py_ssize_t count)
+{
+    uint64_t wanted;
+    long taken;
+    if (!is_open(self) || !take_numbers(args, count, 1, &wanted))
+        return NULL;
+    __atomic_store_n(self->shared_sq_tail, self->sq_tail, __ATOMIC_RELEASE);
+    Py_BEGIN_ALLOW_THREADS
+    taken = syscall(IO_URING_ENTER, (long)self->ring_fd, (long)wanted, 0L, 0L, 0L, 0L);
+    taken = taken < 0 ? -errno : taken;
+    Py_END_ALLOW_THREADS
+    return PyLong_FromLong(taken);
+}
+
+static PyObject *queues_reap(Queues *self, PyObject *unused)
+{
+    if (!is_open(self))
+        return NULL;
+    uint32_t head = *self->cq_head, tail = __atomic_load_n(self->cq_tail, __ATOMIC_ACQUIRE);
+    PyObject *ended = PyList_New(tail - head);
+    for (uint32_t at = 0; ended && at != tail - head; at++) {
+        Cqe *cqe = &self->cqes[(head + at) & self->cq_mask];
+        PyObject *tag = PyLong_FromUnsignedLongLong(cqe->tag), *result = PyLong_FromLong(cqe->result);
+        PyObject *pair = tag && result ? PyTuple_Pack(2, tag, result) : NULL;
+        Py_XDECREF(tag);
+        Py_XDECREF(result);
+        if (pair)
+            PyList_SET_ITEM(ended, at, pair);
+        else
+            Py_CLEAR(ended);
+    }
+    if (ended)
+        __atomic_store_n(self->cq_head, tail, __ATOMIC_RELEASE);
+    return ended;
+}
+
+#define CALL(function) (PyCFunction)(void (*)(void))(function)
+
+static PyMethodDef queues_methods[] = {
+    {"put", CALL(queues_put), METH_FASTCALL, NULL},
+    {"enter", CALL(queues_enter), METH_FASTCALL, NULL},
+    {"reap", CALL(queues_reap), METH_NOARGS, NULL},
+    {"close", CALL(queues_close), METH_NOARGS, NULL},
+    {NULL},
+};
+
+static PyTypeObject queues_type = {
+    PyVarObject_HEAD_INIT(NULL, 0)
+    .tp_name = "nbdserver.linux._calls.Queues",
+    .tp_basicsize = sizeof(Queues),
+    .tp_flags = Py_TPFLAGS_DEFAULT,
+    .tp_new = queues_new,
+    .tp_dealloc = (destructor)queues_dealloc,
+    .tp_methods = queues_methods,
+};
+
+static PyMethodDef functions[] = {
+    {"boot_time_s", boot_time_s, METH_NOARGS, NULL},
+    {"sync_range", CALL(sync_range), METH_FASTCALL, NULL},
+    {NULL},
+};
+
+static PyModuleDef definition = {PyModuleDef_HEAD_INIT, "_calls", NULL, -1, functions};
+
+PyMODINIT_FUNC PyInit__calls(void)
+{
+    PyObject *module = PyModule_Create(&definition);
+    if (module && PyModule_AddType(module, &queues_type))
+        Py_CLEAR(module);
+    return module;
+}
