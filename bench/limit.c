@@ -1,16 +1,16 @@
-/* The limit: the same bytes over the same two hops, and nothing else.
+/* The limit: the same I/O on two nodes, and nothing else.
  *
- *   limit secondary --listen PORT --file FILE
- *   limit primary --socket PATH --file FILE [--peer PORT]
+ *   limit secondary --listen PORT --file FILE [--direct]
+ *   limit primary --socket PATH --file FILE [--direct] [--peer PORT]
  *
- * The primary is an NBD server on a Unix socket. One wake-up takes one receive from a client and
- * everything complete in it: one sendmsg to the secondary, one pwrite a request, reads from the
- * local file. The secondary writes what one receive held and acknowledges it with one frame. A FLUSH
- * syncs both files. Without --peer the primary is alone.
+ * The primary is an NBD server on a Unix socket. It passes each WRITE and FLUSH on to the secondary
+ * over TCP, as the same NBD request, and answers when both nodes have done it. With --direct, a node
+ * uses O_DIRECT and io_uring. Without, it calls pread and pwrite on the page cache. While at most
+ * one request is in flight, it polls for 300 us before it sleeps.
  *
- * It keeps no order between overlapping writes, no metadata, no state; it trusts its peer and its
- * clients and ends at the first surprise. What is slower than this is what a product adds; what is
- * left here is the kernel's. It must never grow a feature. Prints "ready" when it can be used.
+ * It has no checksums, no metadata and no order between overlapping writes. It trusts its peer and
+ * its clients, and ends at the first surprise. It must never grow a feature. It prints "ready" when
+ * it can be used.
  */
 
 #define _GNU_SOURCE
@@ -19,30 +19,34 @@
 #include <err.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <linux/io_uring.h>
 #include <netinet/in.h>
 #include <netinet/tcp.h>
 #include <poll.h>
+#include <sched.h>
 #include <signal.h>
 #include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <sys/prctl.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
+#include <sys/syscall.h>
 #include <sys/uio.h>
 #include <sys/un.h>
+#include <time.h>
 #include <unistd.h>
 
 enum {
-    REQUEST_BYTES_MAX = 4 << 20,
-    RECEIVE_BYTES = 8 << 20,  /* always room for one more request of the largest size */
-    ANSWER_BYTES = 8 << 20,
+    REQUEST_BYTES_MAX = 1 << 20,
+    RECEIVE_BYTES = 32 * (28 + 4096),  /* the rest of a larger payload goes straight to its slot */
     SOCKET_BUFFER_BYTES = 4 << 20,
     CLIENTS_MAX = 16,
-    IN_FLIGHT_MAX = 1 << 16,  /* a power of two */
-    PIECES_MAX = 1024,
+    SLOTS = 256,
+    POLL_NS = 300000,
 };
 
 /* NBD, proto.md of the NBD project: newstyle fixed handshake, simple replies. */
@@ -70,50 +74,31 @@ struct reply {
     uint64_t cookie;
 } __attribute__((packed));
 
-/* Between the two nodes, host byte order; as long as a frame header of the product. */
-enum kind { FRAME_WRITE, FRAME_FLUSH, FRAME_ACK };
-struct frame {
-    uint32_t kind, length;
-    uint64_t seq, offset;
-    uint32_t unused[6];
-};
-_Static_assert(sizeof(struct frame) == 48, "the product's frame header has 48 bytes");
-
-struct buffer {
-    unsigned char *bytes;
-    size_t start, end;
+/* What a turn sends to one socket, in one call. */
+struct connection {
+    int fd;  /* -1: none */
+    int in_flight, pieces_used;
+    struct iovec pieces[2 * SLOTS];
 };
 
-struct client {
-    int fd;  /* -1: free */
-    uint64_t serial;
-    struct buffer in;
-    unsigned char *out;
-    size_t out_bytes;
+/* A request in flight. Its cookie towards the ring and the peer is the slot's index. */
+struct slot {
+    struct connection *client;
+    struct request request;
+    struct reply reply;
+    int waits;
+    unsigned char *data;
 };
 
-struct pending {
-    struct client *client;
-    uint64_t serial, cookie;
-};
+static int file_fd;
+static uint64_t file_bytes;
+static bool is_direct;
+static struct connection clients[CLIENTS_MAX], peer = {.fd = -1};
+static struct slot slots[SLOTS];
+/* A slot is `answered` until its reply is sent, and only then `spare`. */
+static int spare[SLOTS], spares, answered[SLOTS], answers;
 
-static int file_fd, peer_fd = -1;
-static uint64_t file_bytes, sent_seq, acked_seq, serials;
-static struct client clients[CLIENTS_MAX];
-static struct pending in_flight[IN_FLIGHT_MAX];
-static struct frame frames[PIECES_MAX / 2];
-static struct iovec pieces[PIECES_MAX];
-static int pieces_used;
-
-/* Sockets and files. */
-
-static unsigned char *allocate(size_t count)
-{
-    unsigned char *bytes = malloc(count);
-    if (!bytes)
-        err(1, "malloc");
-    return bytes;
-}
+/* Sockets. */
 
 static void send_all(int fd, struct iovec *vector, int count)
 {
@@ -136,22 +121,15 @@ static void send_bytes(int fd, const void *bytes, size_t count)
     send_all(fd, &(struct iovec){(void *)(uintptr_t)bytes, count}, 1);
 }
 
+/* A completion of the ring interrupts MSG_WAITALL. */
 static void receive_bytes(int fd, void *bytes, size_t count)
 {
-    if (count && recv(fd, bytes, count, MSG_WAITALL) != (ssize_t)count)
-        errx(1, "the handshake ended early");
-}
-
-static void write_file(const void *bytes, size_t count, uint64_t offset)
-{
-    if (pwrite(file_fd, bytes, count, (off_t)offset) != (ssize_t)count)
-        err(1, "pwrite");
-}
-
-static void sync_file(void)
-{
-    if (fdatasync(file_fd))
-        err(1, "fdatasync");
+    for (size_t have = 0; have < count;) {
+        ssize_t got = recv(fd, (char *)bytes + have, count - have, MSG_WAITALL);
+        if (got <= 0)
+            errx(1, "a message ended early");
+        have += (size_t)got;
+    }
 }
 
 /* As the product does: a size cut to net.core.{w,r}mem_max (208 KiB on many machines) would also end
@@ -166,194 +144,185 @@ static void tune(int fd, bool is_tcp)
     setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);  /* fails on a Unix socket */
 }
 
-/* One receive; false at the end of the stream. Room for one largest request is made first. */
-static bool receive(int fd, struct buffer *in)
+static void add_piece(struct connection *to, void *bytes, size_t count)
 {
-    if (in->start == in->end) {
-        in->start = in->end = 0;
-    } else if (RECEIVE_BYTES - in->start < REQUEST_BYTES_MAX + sizeof(struct frame)) {
-        memmove(in->bytes, in->bytes + in->start, in->end - in->start);
-        in->end -= in->start;
-        in->start = 0;
-    }
-    ssize_t got = recv(fd, in->bytes + in->end, RECEIVE_BYTES - in->end, 0);
-    if (got <= 0)
-        return false;
-    in->end += (size_t)got;
-    return true;
+    to->pieces[to->pieces_used++] = (struct iovec){bytes, count};
 }
 
-/* The secondary. */
-
-static void serve_secondary(uint16_t port)
+static void send_pieces(struct connection *to)
 {
-    int listener = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0), on = 1;
-    struct sockaddr_in address = {
-        .sin_family = AF_INET, .sin_port = htons(port), .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
-    setsockopt(listener, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
-    if (bind(listener, (struct sockaddr *)&address, sizeof address) || listen(listener, 1))
-        err(1, "port %u", port);
-    puts("ready");
-    fflush(stdout);
-    int fd = accept(listener, NULL, NULL);
-    if (fd < 0)
-        err(1, "accept");
-    tune(fd, true);
-    struct buffer in = {.bytes = allocate(RECEIVE_BYTES)};
-    while (receive(fd, &in)) {
-        struct frame frame, ack = {.kind = FRAME_ACK};
-        bool flushes = false;
-        while (in.end - in.start >= sizeof frame) {
-            memcpy(&frame, in.bytes + in.start, sizeof frame);
-            if (in.end - in.start < sizeof frame + frame.length)
-                break;
-            unsigned char *payload = in.bytes + in.start + sizeof frame;
-            if (frame.kind == FRAME_FLUSH) {
-                flushes = true;
-            } else {
-                write_file(payload, frame.length, frame.offset);
-            }
-            in.start += sizeof frame + frame.length;
-            ack.seq = frame.seq;
-        }
-        if (flushes)
-            sync_file();
-        if (ack.seq)
-            send_bytes(fd, &ack, sizeof ack);
-    }
+    if (to->fd >= 0)
+        send_all(to->fd, to->pieces, to->pieces_used);
+    to->pieces_used = 0;
 }
 
-/* The primary: answers to clients. */
+/* The ring, by its system calls: liburing's headers are not part of a usual installation. */
 
-static void send_answers(struct client *client)
+static struct {
+    int fd;
+    unsigned queued, *sq_tail, *cq_head, *cq_tail, cq_mask;
+    struct io_uring_sqe *entries;
+    struct io_uring_cqe *completions;
+} ring = {.fd = -1};
+
+static void *map(size_t count, int fd, off_t offset)
 {
-    if (client->out_bytes && client->fd >= 0)
-        send_bytes(client->fd, client->out, client->out_bytes);
-    client->out_bytes = 0;
+    int flags = fd < 0 ? MAP_PRIVATE | MAP_ANONYMOUS : MAP_SHARED;
+    void *bytes = mmap(NULL, count, PROT_READ | PROT_WRITE, flags, fd, offset);
+    if (bytes == MAP_FAILED)
+        err(1, "mmap");
+    return bytes;
 }
 
-static unsigned char *answer(struct client *client, uint64_t cookie, size_t data_bytes)
+static void open_ring(void)
 {
-    struct reply reply = {.magic = htobe32(NBD_REPLY_MAGIC), .cookie = cookie};
-    if (client->out_bytes + sizeof reply + data_bytes > ANSWER_BYTES)
-        send_answers(client);
-    unsigned char *at = client->out + client->out_bytes;
-    memcpy(at, &reply, sizeof reply);
-    client->out_bytes += sizeof reply + data_bytes;
-    return at + sizeof reply;
+    struct io_uring_params made = {.flags = IORING_SETUP_COOP_TASKRUN};
+    if ((ring.fd = (int)syscall(SYS_io_uring_setup, SLOTS, &made)) < 0)
+        err(1, "io_uring_setup");
+    char *sq = map(made.sq_off.array + SLOTS * sizeof(unsigned), ring.fd, IORING_OFF_SQ_RING);
+    char *cq = map(made.cq_off.cqes + made.cq_entries * sizeof *ring.completions, ring.fd,
+                   IORING_OFF_CQ_RING);
+    ring.entries = map(SLOTS * sizeof *ring.entries, ring.fd, IORING_OFF_SQES);
+    ring.sq_tail = (unsigned *)(sq + made.sq_off.tail);
+    ring.cq_head = (unsigned *)(cq + made.cq_off.head);
+    ring.cq_tail = (unsigned *)(cq + made.cq_off.tail);
+    ring.cq_mask = made.cq_entries - 1;
+    ring.completions = (struct io_uring_cqe *)(cq + made.cq_off.cqes);
+    for (unsigned i = 0; i < SLOTS; i++)
+        ((unsigned *)(sq + made.sq_off.array))[i] = i;
 }
 
-static void take_acks(void)
+static void submit(void)
 {
-    static struct buffer in;
-    if (!in.bytes)
-        in.bytes = allocate(RECEIVE_BYTES);
-    if (!receive(peer_fd, &in))
-        errx(1, "the secondary is gone");
-    struct frame ack;
-    for (; in.end - in.start >= sizeof ack; in.start += sizeof ack) {
-        memcpy(&ack, in.bytes + in.start, sizeof ack);
-        while (acked_seq < ack.seq) {
-            struct pending *done = &in_flight[++acked_seq % IN_FLIGHT_MAX];
-            if (done->client->serial == done->serial)
-                answer(done->client, done->cookie, 0);
-        }
-    }
-    for (int i = 0; i < CLIENTS_MAX; i++)
-        send_answers(&clients[i]);
+    if (!ring.queued)
+        return;
+    __atomic_store_n(ring.sq_tail, *ring.sq_tail + ring.queued, __ATOMIC_RELEASE);
+    if (syscall(SYS_io_uring_enter, ring.fd, ring.queued, 0, 0, NULL, 0) != ring.queued)
+        err(1, "io_uring_enter");
+    ring.queued = 0;
 }
 
-/* The primary: requests of clients. */
+/* Requests. */
 
-static void send_frames(void)
+static void done(struct slot *slot)
 {
-    if (pieces_used)
-        send_all(peer_fd, pieces, pieces_used);
-    pieces_used = 0;
+    if (--slot->waits)
+        return;
+    add_piece(slot->client, &slot->reply, sizeof slot->reply);
+    if (be16toh(slot->request.type) == NBD_CMD_READ)
+        add_piece(slot->client, slot->data, be32toh(slot->request.length));
+    slot->client->in_flight--;
+    answered[answers++] = (int)(slot - slots);
 }
 
-static void add_frame(struct client *client, enum kind kind, const struct request *request,
-                      unsigned char *payload, uint32_t length)
+static void done_here(struct slot *slot, ssize_t result)
 {
-    if (pieces_used == PIECES_MAX)
-        send_frames();
-    struct frame *frame = &frames[pieces_used / 2];
-    *frame = (struct frame){.kind = kind, .length = length, .seq = ++sent_seq,
-                            .offset = be64toh(request->offset)};
-    pieces[pieces_used++] = (struct iovec){frame, sizeof *frame};
-    pieces[pieces_used++] = (struct iovec){payload, length};
-    if (sent_seq - acked_seq > IN_FLIGHT_MAX)
-        errx(1, "too much in flight");
-    in_flight[sent_seq % IN_FLIGHT_MAX] =
-        (struct pending){client, client->serial, request->cookie};
+    if (result != be32toh(slot->request.length))
+        errx(1, "a request of type %u ended with %zd", be16toh(slot->request.type), result);
+    done(slot);
 }
 
-static void close_client(struct client *client)
+/* In the page cache, the flushes of one receive share a sync, as the product's do. */
+static void start_here(struct slot *slot, bool *has_synced)
 {
-    close(client->fd);
-    client->fd = -1;
-    client->serial = 0;
-    client->out_bytes = client->in.start = client->in.end = 0;
-}
-
-/* How long the request at the start is with its payload; 0 if it is not all there yet. */
-static size_t complete(const struct buffer *in, struct request *request)
-{
-    if (in->end - in->start < sizeof *request)
-        return 0;
-    memcpy(request, in->bytes + in->start, sizeof *request);
-    uint32_t length = be32toh(request->length);
-    if (be32toh(request->magic) != NBD_REQUEST_MAGIC || length > REQUEST_BYTES_MAX)
-        errx(1, "a request that no client of the benchmark sends");
-    size_t bytes = sizeof *request + (be16toh(request->type) == NBD_CMD_WRITE ? length : 0);
-    return in->end - in->start < bytes ? 0 : bytes;
-}
-
-/* First what goes to the secondary, in one call; then the local file, while it travels. Flushes
- * that came together share one sync on each of two nodes, as the product's do. */
-static void carry_out(struct client *client)
-{
-    struct buffer *in = &client->in;
-    struct request request;
-    size_t bytes, first = in->start;
-    for (; peer_fd >= 0 && (bytes = complete(in, &request)); in->start += bytes) {
-        if (be16toh(request.type) == NBD_CMD_WRITE)
-            add_frame(client, FRAME_WRITE, &request, in->bytes + in->start + sizeof request,
-                      be32toh(request.length));
-        else if (be16toh(request.type) == NBD_CMD_FLUSH)
-            add_frame(client, FRAME_FLUSH, &request, NULL, 0);
-    }
-    send_frames();
-    in->start = first;
-    bool flushes = false;
-    for (; (bytes = complete(in, &request)); in->start += bytes) {
-        uint32_t length = be32toh(request.length);
-        uint64_t offset = be64toh(request.offset);
-        uint16_t type = be16toh(request.type);
-        if (type == NBD_CMD_WRITE) {
-            write_file(in->bytes + in->start + sizeof request, length, offset);
-        } else if (type == NBD_CMD_FLUSH) {
-            if (peer_fd < 0)
-                sync_file();  /* its answer is queued below */
-            else
-                flushes = true;
-        } else if (type == NBD_CMD_READ) {
-            unsigned char *data = answer(client, request.cookie, length);
-            if (pread(file_fd, data, length, (off_t)offset) != (ssize_t)length)
-                err(1, "pread");
+    uint16_t type = be16toh(slot->request.type);
+    uint32_t length = be32toh(slot->request.length);
+    uint64_t offset = be64toh(slot->request.offset);
+    if (is_direct) {
+        struct io_uring_sqe *entry = &ring.entries[(*ring.sq_tail + ring.queued++) % SLOTS];
+        *entry = (struct io_uring_sqe){.fd = file_fd, .user_data = slot->request.cookie};
+        if (type == NBD_CMD_FLUSH) {
+            entry->opcode = IORING_OP_FSYNC;
+            entry->fsync_flags = IORING_FSYNC_DATASYNC;
         } else {
-            close_client(client);
-            return;
+            entry->opcode = type == NBD_CMD_READ ? IORING_OP_READ : IORING_OP_WRITE;
+            entry->addr = (uintptr_t)slot->data;
+            entry->len = length;
+            entry->off = offset;
         }
-        if (type != NBD_CMD_READ && peer_fd < 0)
-            answer(client, request.cookie, 0);
+    } else if (type == NBD_CMD_READ) {
+        done_here(slot, pread(file_fd, slot->data, length, (off_t)offset));
+    } else if (type == NBD_CMD_WRITE) {
+        done_here(slot, pwrite(file_fd, slot->data, length, (off_t)offset));
+    } else {
+        done_here(slot, *has_synced ? 0 : fdatasync(file_fd));
+        *has_synced = true;
     }
-    if (flushes)
-        sync_file();
-    send_answers(client);
 }
 
-/* The primary: handshake, connections. */
+/* Fill `count` bytes from what was received, and then from the socket. */
+static void take(int fd, struct iovec *received, void *bytes, size_t count)
+{
+    size_t have = received->iov_len < count ? received->iov_len : count;
+    memcpy(bytes, received->iov_base, have);
+    *received = (struct iovec){(char *)received->iov_base + have, received->iov_len - have};
+    receive_bytes(fd, (char *)bytes + have, count - have);
+}
+
+/* One receive. Its requests go to the secondary first, and to the file while they travel. */
+static void take_requests(struct connection *client)
+{
+    static char bytes[RECEIVE_BYTES];
+    ssize_t got = recv(client->fd, bytes, sizeof bytes, 0);
+    struct iovec received = {bytes, got > 0 ? (size_t)got : 0};
+    struct slot *taken[SLOTS];
+    int count = 0;
+    bool has_ended = got <= 0, has_synced = false;
+    while (received.iov_len) {
+        struct request request;
+        take(client->fd, &received, &request, sizeof request);
+        uint16_t type = be16toh(request.type);
+        uint32_t length = be32toh(request.length);
+        if (be32toh(request.magic) != NBD_REQUEST_MAGIC || type > NBD_CMD_FLUSH ||
+            length > REQUEST_BYTES_MAX || !spares)
+            errx(1, "a request that no client of the benchmark sends");
+        if ((has_ended = type == NBD_CMD_DISC))
+            break;
+        struct slot *slot = taken[count++] = &slots[spare[--spares]];
+        struct reply reply = {.magic = htobe32(NBD_REPLY_MAGIC), .cookie = request.cookie};
+        request.cookie = (uint64_t)(slot - slots);
+        *slot = (struct slot){client, request, reply, 1, slot->data};
+        client->in_flight++;
+        if (type == NBD_CMD_WRITE)
+            take(client->fd, &received, slot->data, length);
+        if (type != NBD_CMD_READ && peer.fd >= 0) {
+            slot->waits++;
+            add_piece(&peer, &slot->request, sizeof request);
+            add_piece(&peer, slot->data, type == NBD_CMD_WRITE ? length : 0);
+        }
+    }
+    send_pieces(&peer);
+    for (int i = 0; i < count; i++)
+        start_here(taken[i], &has_synced);
+    submit();
+    if (has_ended) {
+        close(client->fd);
+        client->fd = -1;
+    }
+}
+
+static void take_acknowledgements(void)
+{
+    static struct reply replies[SLOTS];
+    ssize_t got = recv(peer.fd, replies, sizeof replies, 0);
+    if (got <= 0)
+        errx(1, "the secondary is gone");
+    receive_bytes(peer.fd, (char *)replies + got, (size_t)-got % sizeof *replies);
+    for (size_t i = 0; i * sizeof *replies < (size_t)got; i++)
+        done(&slots[replies[i].cookie]);
+}
+
+static void take_completions(void)
+{
+    unsigned head = *ring.cq_head;
+    for (; head != __atomic_load_n(ring.cq_tail, __ATOMIC_ACQUIRE); head++) {
+        struct io_uring_cqe *completion = &ring.completions[head & ring.cq_mask];
+        done_here(&slots[completion->user_data], completion->res);
+    }
+    __atomic_store_n(ring.cq_head, head, __ATOMIC_RELEASE);
+}
+
+/* Connections. */
 
 static void option_reply(int fd, uint32_t option, uint32_t type, const void *data, uint32_t count)
 {
@@ -393,72 +362,87 @@ static bool shake_hands(int fd)
     }
 }
 
-static void accept_client(int listener)
+/* The secondary's only client is the primary, which needs no handshake. */
+static void accept_client(int listener, bool is_secondary)
 {
     int fd = accept(listener, NULL, NULL);
     if (fd < 0)
         err(1, "accept");
-    tune(fd, false);
-    for (int i = 0; i < CLIENTS_MAX; i++) {
-        struct client *client = &clients[i];
-        if (client->fd >= 0)
-            continue;
-        if (!shake_hands(fd))
-            break;
+    tune(fd, is_secondary);
+    struct connection *client = clients;
+    while (client < clients + CLIENTS_MAX && (client->fd >= 0 || client->in_flight))
+        client++;
+    if (client < clients + CLIENTS_MAX && (is_secondary || shake_hands(fd)))
         client->fd = fd;
-        client->serial = ++serials;
-        if (!client->in.bytes) {
-            client->in.bytes = allocate(RECEIVE_BYTES);
-            client->out = allocate(ANSWER_BYTES);
-        }
-        return;
-    }
-    close(fd);
+    else
+        close(fd);
+}
+
+static struct sockaddr_in loopback(uint16_t port)
+{
+    return (struct sockaddr_in){
+        .sin_family = AF_INET, .sin_port = htons(port), .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
+}
+
+static int listen_on(const void *address, socklen_t address_bytes)
+{
+    int fd = socket(((const struct sockaddr *)address)->sa_family, SOCK_STREAM, 0), on = 1;
+    setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
+    if (bind(fd, (const struct sockaddr *)address, address_bytes) || listen(fd, CLIENTS_MAX))
+        err(1, "listen");
+    return fd;
 }
 
 static void connect_peer(uint16_t port)
 {
-    struct sockaddr_in address = {
-        .sin_family = AF_INET, .sin_port = htons(port), .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
-    peer_fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
-    if (connect(peer_fd, (struct sockaddr *)&address, sizeof address))
+    struct sockaddr_in address = loopback(port);
+    peer.fd = socket(AF_INET, SOCK_STREAM, 0);
+    if (connect(peer.fd, (struct sockaddr *)&address, sizeof address))
         err(1, "the secondary on port %u", port);
-    tune(peer_fd, true);
+    tune(peer.fd, true);
 }
 
-static void serve_primary(const char *path, uint16_t peer_port)
+static int64_t now_ns(void)
 {
-    struct sockaddr_un address = {.sun_family = AF_UNIX};
-    int listener = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0);
-    if (strlen(path) >= sizeof address.sun_path)
-        errx(2, "the path of the socket is too long");
-    strcpy(address.sun_path, path);
-    if (bind(listener, (struct sockaddr *)&address, sizeof address) || listen(listener, 16))
-        err(1, "%s", path);
-    if (peer_port)
-        connect_peer(peer_port);
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return now.tv_sec * INT64_C(1000000000) + now.tv_nsec;
+}
+
+static void serve(int listener, bool is_secondary)
+{
     for (int i = 0; i < CLIENTS_MAX; i++)
         clients[i].fd = -1;
+    for (; spares < SLOTS; spares++) {
+        spare[spares] = spares;
+        slots[spares].data = map(REQUEST_BYTES_MAX, -1, 0);
+    }
     puts("ready");
     fflush(stdout);
-    for (;;) {
-        struct pollfd polled[CLIENTS_MAX + 2] = {{listener, POLLIN, 0}, {peer_fd, POLLIN, 0}};
+    for (int64_t last_turn_ns = 0;;) {
+        struct pollfd polled[CLIENTS_MAX + 3] = {
+            {listener, POLLIN, 0}, {peer.fd, POLLIN, 0}, {ring.fd, POLLIN, 0}};
         for (int i = 0; i < CLIENTS_MAX; i++)
-            polled[i + 2] = (struct pollfd){clients[i].fd, POLLIN, 0};
-        if (poll(polled, CLIENTS_MAX + 2, -1) < 0 && errno != EINTR)
-            err(1, "poll");
-        if (polled[1].revents)
-            take_acks();
-        for (int i = 0; i < CLIENTS_MAX; i++) {
-            if (!polled[i + 2].revents || clients[i].fd < 0)
-                continue;
-            if (receive(clients[i].fd, &clients[i].in))
-                carry_out(&clients[i]);
-            else
-                close_client(&clients[i]);
+            polled[i + 3] = (struct pollfd){clients[i].fd, POLLIN, 0};
+        bool polls = SLOTS - spares < 2 && now_ns() - last_turn_ns < POLL_NS;
+        if (poll(polled, CLIENTS_MAX + 3, polls ? 0 : -1) <= 0) {
+            sched_yield();
+            continue;
         }
+        for (int i = 0; i < CLIENTS_MAX; i++)
+            if (polled[i + 3].revents)
+                take_requests(&clients[i]);
+        if (polled[1].revents)
+            take_acknowledgements();
+        if (is_direct)
+            take_completions();
+        for (int i = 0; i < CLIENTS_MAX; i++)
+            send_pieces(&clients[i]);
+        while (answers)
+            spare[spares++] = answered[--answers];
         if (polled[0].revents)
-            accept_client(listener);
+            accept_client(listener, is_secondary);
+        last_turn_ns = now_ns();
     }
 }
 
@@ -476,19 +460,30 @@ int main(int count, char **arguments)
             listen_port = (uint16_t)atoi(arguments[++i]);
         else if (!strcmp(arguments[i], "--peer") && !last)
             peer_port = (uint16_t)atoi(arguments[++i]);
+        else if (!strcmp(arguments[i], "--direct"))
+            is_direct = true;
         else
             errx(2, "what is %s?", arguments[i]);
     }
     struct stat status;
-    if (!file || (file_fd = open(file, O_RDWR | O_CLOEXEC)) < 0 || fstat(file_fd, &status))
+    if (!file || (file_fd = open(file, O_RDWR | (is_direct ? O_DIRECT : 0))) < 0 ||
+        fstat(file_fd, &status))
         err(2, "--file %s", file ? file : "is missing");
     file_bytes = (uint64_t)status.st_size;
     prctl(PR_SET_PDEATHSIG, SIGKILL);  /* nothing outlives the benchmark */
-    if (count > 1 && !strcmp(arguments[1], "secondary") && listen_port)
-        serve_secondary(listen_port);
-    else if (count > 1 && !strcmp(arguments[1], "primary") && socket_path)
-        serve_primary(socket_path, peer_port);
-    else
-        errx(2, "say: secondary --listen PORT --file FILE, or primary --socket PATH --file FILE");
-    return 0;
+    if (is_direct)
+        open_ring();
+    if (peer_port)
+        connect_peer(peer_port);
+    if (!strcmp(arguments[1], "secondary") && listen_port) {
+        struct sockaddr_in address = loopback(listen_port);
+        serve(listen_on(&address, sizeof address), true);
+    } else if (!strcmp(arguments[1], "primary") && socket_path) {
+        struct sockaddr_un address = {.sun_family = AF_UNIX};
+        if (strlen(socket_path) >= sizeof address.sun_path)
+            errx(2, "the path of the socket is too long");
+        strcpy(address.sun_path, socket_path);
+        serve(listen_on(&address, sizeof address), false);
+    }
+    errx(2, "say: secondary --listen PORT --file FILE, or primary --socket PATH --file FILE");
 }

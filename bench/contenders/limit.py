@@ -1,4 +1,4 @@
-"""The C program that moves the same bytes and does nothing else: `bench/limit.c`."""
+"""The C program that does the same I/O and does nothing else: `bench/limit.c`."""
 
 from __future__ import annotations
 
@@ -71,5 +71,5 @@ class Limit(Contender):
 
     def _run(self, stack: contextlib.ExitStack, place: Place, command: list[str]) -> int:
         log = place.folder / f"{command[0]}.log"
-        whole = [str(compiled()), *command]
+        whole = [str(compiled()), *command, *([] if place.is_cached else ["--direct"])]
         return stack.enter_context(running(whole, log, lambda: "ready" in log.read_text()))

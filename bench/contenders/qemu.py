@@ -33,9 +33,10 @@ def fastest_aio() -> str:
     return "io_uring" if ctypes.get_errno() == errno.EFAULT else "threads"
 
 
-def file_node(name: str, path: Path) -> str:
-    """Return qemu's description of a backing file."""
-    return f"driver=file,aio={fastest_aio()},node-name={name},filename={path}"
+def file_node(name: str, path: Path, place: Place) -> str:
+    """Return qemu's description of a backing file. On the disk it uses direct I/O, as we do."""
+    direct = "off" if place.is_cached else "on"
+    return f"driver=file,aio={fastest_aio()},cache.direct={direct},node-name={name},filename={path}"
 
 
 class QemuPair(Contender):
@@ -63,7 +64,7 @@ class QemuPair(Contender):
             front, monitor = place.folder / "nbd.sock", place.folder / "qmp.sock"
             command = [
                 PROGRAM,
-                *("--blockdev", file_node("local", source)),
+                *("--blockdev", file_node("local", source, place)),
                 *("--blockdev", f"driver=nbd,node-name=peer,export=copy,{peer}"),
                 *("--nbd-server", f"addr.type=unix,addr.path={front}"),
                 *("--export", "type=nbd,id=e,name=r0,node-name=local,writable=on"),
@@ -91,7 +92,7 @@ class QemuPair(Contender):
             ready = lambda: accepts_tcp(port)  # noqa: E731
         command = [
             PROGRAM,
-            *("--blockdev", file_node("copy", target)),
+            *("--blockdev", file_node("copy", target, place)),
             *("--nbd-server", address),
             *("--export", "type=nbd,id=e,name=copy,node-name=copy,writable=on"),
         ]

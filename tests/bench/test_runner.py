@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import tempfile
 from collections.abc import Iterator
 from dataclasses import replace
@@ -164,16 +165,18 @@ def test_copy_that_was_not_written_is_found(tmp_path: Path) -> None:
     assert check.difference_offset is not None
 
 
+@pytest.mark.parametrize("is_cached", [True, False])
 def test_limit_answers_flushes_mixes_and_large_blocks(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_cached: bool
 ) -> None:
     started_in = tmp_path / "here"
     started_in.mkdir()
     monkeypatch.chdir(started_in)
-    place = Place(tmp_path, 8 * MIB)
+    place = Place(tmp_path, 8 * MIB, is_cached=is_cached)
     loads = [
         Workload("randrw", 4096, 8, connections=2, read_percent=70, flush_every=4),
         Workload("read", MIB, 4),
+        Workload("write", MIB, 4),
     ]
     with Limit("limit", "C limit", replicated=True).serve(place) as served:
         for load in loads:
@@ -181,6 +184,10 @@ def test_limit_answers_flushes_mixes_and_large_blocks(
         fio.run(fio.verify_arguments(served.uri, place.size_bytes))
         assert first_difference(*served.copies) is None
         assert runner.alive(served)
+        held = [path for pid in served.groups for path in Path(f"/proc/{pid}/fd").iterdir()]
+        infos = [p.parents[1] / "fdinfo" / p.name for p in held if p.resolve() in served.copies]
+        flags = [int(info.read_text().split()[3], 8) for info in infos]
+        assert [not each & os.O_DIRECT for each in flags] == [is_cached] * 2
     assert not runner.alive(served)
     assert not list(started_in.iterdir()), "fio leaves nothing where it was started"
 
