@@ -59,15 +59,14 @@ def say(text: str) -> None:
 
 
 def chosen(
-    suite: Suite, only: str, repetitions: int | None, runtime_s: int | None, retakes: int | None
+    suite: Suite, only: str, repetitions: int | None, runtime_s: float | None, retakes: int | None
 ) -> Suite:
     """Return the suite with what the options change; `only` is searched in rows' keys."""
-    has_rounds = suite.rounds > 1
     return dataclasses.replace(
         suite,
         rows=tuple(row for row in suite.rows if re.search(only, row.key)),
-        repetitions=1 if has_rounds else repetitions or suite.repetitions,
-        rounds=repetitions or suite.rounds if has_rounds else 1,
+        repetitions=1 if suite.rounds else repetitions or suite.repetitions,
+        rounds=(repetitions or suite.rounds) if suite.rounds else 0,
         runtime_s=runtime_s or suite.runtime_s,
         retakes=suite.retakes if retakes is None else retakes,
         # Who asks for so many gets them.
@@ -131,7 +130,7 @@ def measure(suite: Suite, folder: Path, path: Path, *, with_memory: bool) -> Run
                 suite=suite.name,
                 commit=commit,
                 started=started,
-                repetitions=(repetition + 1) * suite.rounds,
+                repetitions=suite.rounds or repetition + 1,
                 runtime_s=suite.runtime_s,
                 took_s=time.monotonic() - begun_s,
                 machine=facts,
@@ -199,17 +198,16 @@ def report_command(path: Path) -> None:
 @options.SCALE
 def targets_command(full: Path, scale: Path) -> None:
     """Show the targets beside what a suite, and `make bench-scale` if it ran, have measured."""
-    found = targets.answers(results.load(full), tables.load(scale) if scale.exists() else None)
-    click.echo("\n".join(targets.markdown(found)))
+    scale_run = tables.load(scale) if scale.exists() else None
+    click.echo("\n".join(targets.shown(results.load(full), scale_run)))
 
 
 @main.command("publish")
-@options.FULL
-@options.SCALE
-def publish_command(full: Path, scale: Path) -> None:
-    """Put a run's headline rows into docs/performance.md and bench/figures/speed.svg."""
+@click.argument("path", metavar="[RESULTS]", type=Path, default=options.results_path("quick", ""))
+def publish_command(path: Path) -> None:
+    """Put the table of `make bench-quick` into docs/performance.md, its plot and the README."""
     try:
-        publish.publish(results.load(full), ROOT)
+        publish.publish(results.load(path), ROOT)
     except (publish.Doubtful, plot.NoMatplotlib) as refused:
         raise click.ClickException(f"nothing was changed:\n{refused}") from refused
 
@@ -222,7 +220,9 @@ def publish_command(full: Path, scale: Path) -> None:
     type=click.IntRange(1, 50),
     help="Samples of each cell, however long that takes; default: the suite's, within its time.",
 )
-@click.option("--seconds", "runtime_s", type=click.IntRange(1, 300), help="Length of a sample.")
+@click.option(
+    "--seconds", "runtime_s", type=click.FloatRange(0.05, 300), help="Length of a sample."
+)
 @click.option(
     "--retakes",
     type=click.IntRange(0, 10),
@@ -234,7 +234,7 @@ def run_command(
     suite_name: str,
     only: str,
     repetitions: int | None,
-    runtime_s: int | None,
+    runtime_s: float | None,
     retakes: int | None,
     folder: Path,
     output: Path | None,
@@ -245,8 +245,8 @@ def run_command(
         raise click.UsageError(f"no row's key matches {only!r}")
     prepare()
     say(
-        f"{suite.cells} cells, {suite.repetitions * suite.rounds} samples of {suite.runtime_s} s: "
-        f"about {runner.estimate_s(suite) / 60:.0f} min"
+        f"{suite.cells} cells, {suite.rounds or suite.repetitions} samples "
+        f"of {suite.runtime_s:g} s: about {runner.estimate_s(suite) / 60:.0f} min"
     )
     path = output or options.results_path(suite.name, only)
     run = measure(suite, folder, path, with_memory=not only)

@@ -49,7 +49,7 @@ SIZES = {
     Stage.POURED: 512 * MIB,
     Stage.DISTANT: LOCAL_BYTES,
     Stage.COLD: 256 * GIB,
-    Stage.DISK: 2 * GIB,
+    Stage.DISK: GIB,
     Stage.DATABASE: 2 * GIB,
     Stage.RESYNC: 3 * GIB,
 }
@@ -94,12 +94,13 @@ class Suite:
     name: str
     rows: tuple[Row, ...]
     repetitions: int
-    runtime_s: int
+    runtime_s: float
     time_max_s: float = math.inf
     #: How often at most a sample that the host disturbed is taken again.
     retakes: int = 2
-    #: How many samples of each cell a repetition takes on the same processes and files.
-    rounds: int = 1
+    #: If not 0, a repetition takes so many shuffled rounds of each row (see `rounds`), and not one
+    #: sample of each cell. The rows must lie on the disk.
+    rounds: int = 0
 
     @property
     def cells(self) -> int:
@@ -135,48 +136,58 @@ MIX = Workload("randrw", 4 * KIB, 32, read_percent=70)
 WRITE_128K, READ_128K = Workload("write", 128 * KIB, 8), Workload("read", 128 * KIB, 8)
 WRITE_1M, READ_1M = Workload("write", MIB, 4), Workload("read", MIB, 4)
 READ_1M_MALLOC = replace(READ_1M, buffers="malloc")
+COMMIT = replace(WRITE_1, flush_every=1)
+
+#: The loads of the published table, with their titles, by the key of their row. Writes come first,
+#: and the fastest of them widens our write intents for the others.
+DISK_LOADS = {
+    "disk-write-4k-32": (_title(WRITE), WRITE),
+    "disk-write-4k-1": (_title(WRITE_1), WRITE_1),
+    "disk-flush": ("4 KiB write and flush", COMMIT),
+    "disk-write-1m": (_title(WRITE_1M), WRITE_1M),
+    "disk-read-4k-32": (_title(READ), READ),
+    "disk-read-4k-1": (_title(READ_1), READ_1),
+    "disk-read-1m": (_title(READ_1M), READ_1M),
+}
+PGBENCH = Row("pgbench", "pgbench, 4 clients", WRITE_4, (), Stage.DATABASE, runtime_s_min=1)
 
 
-def headline_rows(*more: str) -> tuple[Row, ...]:
-    """Return the rows of the published table. `more` of our contenders take part on the disk."""
+def disk_rows(*ours: str) -> Iterator[Row]:
+    """Yield the rows of the published table, for these contenders of ours and the others."""
+    for key, (title, load) in DISK_LOADS.items():
+        contenders = (*ours, "limit", "mirror-unix")
+        yield Row(key, f"{title}, on the disk", replace(load, ramp_ms=0), contenders, Stage.DISK)
+    yield replace(PGBENCH, contenders=(*ours, "bare"))
 
-    def row(stage: Stage, key: str, load: Workload, other: str, *words: str) -> Row:
-        if stage.is_cached:
-            return replace(_row(key, load, ("repl", other), *words), stage=stage)
-        # The final sync is counted, so it must have only counted writes to finish.
-        load = replace(load, ramp_ms=0)
-        return replace(_row(key, load, ("repl", *more, other), *words), stage=stage)
 
-    def with_tls(plain: Row) -> Row:
-        return replace(plain, contenders=("repl-tls", *plain.contenders))
+def headline_rows() -> Iterator[Row]:
+    """Yield the published table's rows with all its contenders. No read crosses the nodes' TLS."""
+    for row in disk_rows("repl", "repl-twin"):
+        more = ("repl-tls",) * (row.stage is Stage.DISK and "write" in row.workload.pattern)
+        more += ("repl-fuse",) * (row.workload.pattern == "randread")
+        yield replace(row, contenders=(*row.contenders, *more))
 
-    disk, cold, poured, mirror = Stage.DISK, Stage.COLD, Stage.POURED, "mirror-unix"
-    stream, commit = replace(WRITE_1M, count=SIZES[disk] // MIB), replace(WRITE_1, flush_every=1)
-    flushed = row(disk, "disk-flush", commit, mirror, "flushed, on the disk")
+
+def storage_rows(*ours: str) -> tuple[Row, ...]:
+    """Return the rows whose data passes the disk: the published ones, and those that take long."""
+
+    def row(stage: Stage, key: str, load: Workload, words: str, *contenders: str) -> Row:
+        # On the disk, the final sync is counted, so it must have only counted writes to finish.
+        load = load if stage.is_cached else replace(load, ramp_ms=0)
+        return replace(_row(key, load, contenders, words), stage=stage)
+
+    cold, poured, mirror = Stage.COLD, Stage.POURED, "mirror-unix"
+    beside = row(Stage.DISK, "disk-flush-resync", COMMIT, "flushed, during a resync", "repl")
     return (
-        with_tls(row(disk, "disk-write-1m", stream, mirror, "2 GiB")),
-        replace(with_tls(flushed), tied=True),
+        *disk_rows(*ours),
         # One sample covers a whole cycle of the budget, from one of its gaps to the next.
-        replace(
-            flushed,
-            key="disk-flush-resync",
-            title=f"{flushed.title}, during a resync",
-            contenders=("repl",),
-            resyncing=True,
-            runtime_s_min=5,
-            tied=True,
-        ),
-        row(disk, "disk-read-4k-32", READ, "qemu-nbd", "on the disk"),
-        row(disk, "disk-read-4k-1", READ_1, "qemu-nbd", "on the disk"),
-        row(disk, "disk-read-1m", READ_1M, "qemu-nbd", "on the disk"),
-        row(disk, "disk-write-4k-32", WRITE, "repl-tls", "on the disk"),
-        # Beyond about 20,000 extents in all, ext4 can fail the mirror's writeback with ENOSPC.
-        row(cold, "cold", replace(WRITE, count=4096), mirror, "over 256 GiB"),
-        row(cold, "cold-1", replace(WRITE_1, count=2048), mirror, "over 256 GiB"),
-        Row("pgbench", "pgbench, 4 clients", WRITE_4, ("repl", *more, "bare"), Stage.DATABASE),
-        row(poured, "poured-write-128k", WRITE_128K, "limit", "in the cache"),
-        row(poured, "poured-write-1m", WRITE_1M, "limit", "in the cache"),
-        row(poured, "poured-write-4k-32", WRITE, mirror, "in the cache"),
+        replace(beside, resyncing=True, runtime_s_min=5),
+        # Beyond about 20,000 extents in all, ext4 can fail a writeback with ENOSPC.
+        row(cold, "cold", replace(WRITE, count=4096), "over 256 GiB", *ours, mirror),
+        row(cold, "cold-1", replace(WRITE_1, count=2048), "over 256 GiB", *ours, mirror),
+        row(poured, "poured-write-128k", WRITE_128K, "in the cache", "repl", "limit"),
+        row(poured, "poured-write-1m", WRITE_1M, "in the cache", "repl", "limit"),
+        row(poured, "poured-write-4k-32", WRITE, "in the cache", "repl", mirror),
     )
 
 
@@ -200,7 +211,7 @@ def pair_rows(
         _row("mix-4k-32", MIX, short),
         _row("write-4k-2x32", replace(WRITE, connections=2), short, "two connections"),
         _row("write-4k-4x32", replace(WRITE, connections=4), short, "four connections"),
-        _row("flush-each", replace(WRITE_1, flush_every=1), short, "a flush after each"),
+        _row("flush-each", COMMIT, short, "a flush after each"),
         _row("flush-32", replace(WRITE, flush_every=32), short, "flushes after every 32"),
         *setting_rows(),
     )
@@ -262,7 +273,7 @@ def _only(rows: tuple[Row, ...], keys: str) -> tuple[Row, ...]:
     return tuple(by_key[key] for key in keys.split())
 
 
-QUICK = Suite("quick", headline_rows(), repetitions=1, runtime_s=2, retakes=0, rounds=2)
+QUICK = Suite("quick", tuple(headline_rows()), repetitions=1, runtime_s=0.25, rounds=11)
 STANDARD = Suite(
     "standard",
     (
@@ -283,7 +294,7 @@ STANDARD = Suite(
 FULL = Suite(
     "full",
     (
-        *headline_rows("repl-writeback"),
+        *storage_rows("repl", "repl-writeback"),
         *pair_rows(PAIRS, NEAR_PAIRS, (*PAIRS, "repl-no-spin")),
         *single_rows(SINGLES, SHORT_SINGLES),
     ),

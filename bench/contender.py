@@ -73,6 +73,8 @@ class Served:
     #: Our own nodes, for cells that ask more of them than to serve.
     nodes: tuple[Node, ...] = ()
     metrics_port: int = 0
+    #: A block device of the volume. If there is one, the load goes there and not to `uri`.
+    device: str = ""
 
     @property
     def groups(self) -> tuple[int, ...]:

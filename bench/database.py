@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import re
 import shutil
@@ -69,9 +70,9 @@ def running_on(served: Served, folder: Path) -> Iterator[Served]:
         raise ContenderBroke(f"the replicas differ at {offset}")
 
 
-def measure(served: Served, runtime_s: int) -> Measured:
+def measure(served: Served, runtime_s: float) -> Measured:
     """Run pgbench; an operation is a transaction."""
-    load = (f"--client={CLIENTS}", f"--time={runtime_s}", "--no-vacuum", "postgres")
+    load = (f"--client={CLIENTS}", f"--time={math.ceil(runtime_s)}", "--no-vacuum", "postgres")
     printed = _run("pgbench", "-h", served.uri, "--log", f"--log-prefix={served.uri}/log", *load)
     (log,) = Path(served.uri).glob("log.*")
     times_us = [float(line.split()[2]) for line in log.read_text().splitlines()]

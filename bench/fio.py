@@ -1,7 +1,6 @@
 """The load: one fio with its nbd engine (libnbd), and what its JSON says.
 
 Pure but for `run`: a `Workload` becomes a command line, and fio's output becomes a `Measured`.
-Whole seconds only: fio cuts a fraction off --runtime, and 0 means for ever.
 """
 
 from __future__ import annotations
@@ -79,20 +78,20 @@ def missing() -> str:
     return "" if "nbd" in engines.stdout.split() else "this fio was built without its nbd engine"
 
 
-def arguments(workload: Workload, uri: str, size_bytes: int, runtime_s: int) -> list[str]:
+def arguments(workload: Workload, uri: str, size_bytes: int, runtime_s: float) -> list[str]:
     """Return fio's arguments for a timed run; `size_bytes` is the volume's."""
     return arguments_for_each(workload, [uri], size_bytes, runtime_s)
 
 
 def arguments_for_each(
-    workload: Workload, uris: Sequence[str], size_bytes: int, runtime_s: int
+    workload: Workload, uris: Sequence[str], size_bytes: int, runtime_s: float
 ) -> list[str]:
     """Return the arguments for the same load on several volumes at once, counted together."""
-    assert runtime_s >= 1
+    runtime_ms = round(runtime_s * 1000)
+    assert runtime_ms > 0, "0 means for ever to fio"
     part = size_bytes // workload.connections
     part -= part % workload.block_bytes
     options = {
-        "ioengine": "nbd",
         "rw": workload.pattern,
         "bs": workload.block_bytes,
         "iodepth": workload.depth,
@@ -108,7 +107,7 @@ def arguments_for_each(
         # Other places each time: a sample that is taken again would find a cold volume warm.
         "randrepeat": 0,
     }
-    options |= {"number_ios": workload.count} if workload.count else {"runtime": runtime_s}
+    options |= {"number_ios": workload.count} if workload.count else {"runtime": f"{runtime_ms}ms"}
     if workload.read_percent is not None:
         options["rwmixread"] = workload.read_percent
     if workload.flush_every:
@@ -120,8 +119,15 @@ def arguments_for_each(
         *(() if workload.count else ("--time_based",)),
         *("--group_reporting", "--thread"),
         # Options before the first name are those of every job.
-        *(option for uri in uris for option in ("--name=load", f"--uri={uri}")),
+        *(option for uri in uris for option in ("--name=load", *target_options(uri))),
     ]
+
+
+def target_options(uri: str) -> tuple[str, ...]:
+    """Return a job's options for an NBD URI, or for the path of a block device."""
+    if uri.startswith("/"):
+        return ("--ioengine=libaio", "--direct=1", f"--filename={uri}", "--allow_file_create=0")
+    return ("--ioengine=nbd", f"--uri={uri}")
 
 
 def fill_arguments(uri: str, size_bytes: int) -> list[str]:
@@ -144,23 +150,29 @@ def verify_arguments(uri: str, size_bytes: int) -> list[str]:
 
 def parse(text: str) -> Measured:
     """Read fio's JSON of one group of jobs. Raises ValueError for what is no such thing."""
-    return _of_only_job(text, _of_job)
+    (only,) = parse_each(text)
+    return only
+
+
+def parse_each(text: str) -> list[Measured]:
+    """Read fio's JSON of groups that ran in turn. Raises ValueError for what is no such thing."""
+    return _of_jobs(text, _of_job)
 
 
 def parse_fill(text: str) -> float:
     """Return the bytes per second of a fill. Raises ValueError for what is no such thing."""
-    return _of_only_job(text, lambda job: float(job["write"]["bw_bytes"]))
+    (only,) = _of_jobs(text, lambda job: float(job["write"]["bw_bytes"]))
+    return only
 
 
-def _of_only_job(text: str, read: Callable[[dict[str, Any]], _T]) -> _T:
+def _of_jobs(text: str, read: Callable[[dict[str, Any]], _T]) -> list[_T]:
     start = text.find("{")
     if start < 0:
         raise ValueError(f"fio printed no JSON: {text[:200]!r}")
     # fio may print a line before the JSON and another one behind it.
     parsed, _ = json.JSONDecoder().raw_decode(text[start:])
     try:
-        (job,) = parsed["jobs"]
-        return read(job)
+        return [read(job) for job in parsed["jobs"]]
     except (KeyError, TypeError) as error:
         raise ValueError(f"fio's JSON has another shape: {error!r}") from error
 

@@ -168,7 +168,7 @@ def markdown(run: Run) -> str:
     lines = [
         f"# Benchmark `{run.suite}` of commit {run.commit}",
         "",
-        f"{run.started}. {run.repetitions} repetitions of {run.runtime_s} s{_in_minutes(run)}. "
+        f"{run.started}. {run.repetitions} repetitions of {run.runtime_s:g} s{_in_minutes(run)}. "
         f"{machine.cpus} × {machine.cpu_model}, {machine.memory_bytes / (1 << 30):.0f} GiB, "
         f"Linux {machine.kernel}, {machine.filesystem}, Python {machine.python}, {machine.fio}.",
         "",
@@ -178,7 +178,7 @@ def markdown(run: Run) -> str:
         "",
         "## What is wanted",
         "",
-        *targets.markdown(targets.answers(run)),
+        *targets.shown(run),
         "",
         "## Rows",
     ]
@@ -191,5 +191,5 @@ def markdown(run: Run) -> str:
 
 def brief(run: Run) -> str:
     """Return what a terminal shows after a suite."""
-    wanted = targets.markdown(targets.answers(run))
+    wanted = targets.shown(run)
     return "\n".join([*wanted, "", checks_sentence(run), memory_sentence(run), *trouble(run)])

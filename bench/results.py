@@ -74,8 +74,6 @@ class Sample(Record):
     peak_bytes: int
     #: Of the processor time that there was work for, what the host of a virtual machine kept back.
     stolen_share: float = 0.0
-    #: After a sample beside a resync: the speed of the rest of it, without a client.
-    resync_bytes_per_s: float = 0.0
     note: str = ""
 
 
@@ -126,7 +124,7 @@ class Run(Record):
     commit: str
     started: str
     repetitions: int
-    runtime_s: int
+    runtime_s: float
     #: All of it; 0 if it is not known.
     took_s: float = 0.0
     machine: Machine

@@ -1,8 +1,9 @@
-"""Runs a suite: brings contenders up, takes samples in rotating order, compares copies.
+"""Runs a suite: brings contenders up, takes samples, compares copies.
 
 All contenders of a stage are up at the same time and idle but for the one that is measured; the
-samples of one row follow each other at once, in an order that rotates, so that what else happens
-on the machine hits all of them alike. Each repetition starts new processes on new files.
+samples of one row follow each other at once, in an order that rotates or is shuffled, so that what
+else happens on the machine hits all of them alike. Each repetition starts new processes on new
+files.
 
 What breaks, in whatever way, is recorded and left out; it never ends the run and never counts as a
 figure.
@@ -18,7 +19,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
-from bench import accounting, database, fio, machine, resync
+from bench import accounting, database, fio, machine, resync, rounds
 from bench.cells import (
     LINK_DELAY_MS,
     SIZES,
@@ -126,7 +127,7 @@ class Runner:
             self.repeat(repetition)
 
     def repeat(self, repetition: int) -> None:
-        """Start each stage anew, and take the suite's rounds of samples."""
+        """Start each stage anew, and take its samples."""
         self._retakes = self._suite.retakes
         self._retakes_left_s = RETAKES_TIME_SHARE * self._suite.time_max_s / self._suite.repetitions
         for stage in Stage:
@@ -146,10 +147,13 @@ class Runner:
             for key in rotated(present, repetition):
                 with self._noting(key, f"starting, {stage.value}", repetition):
                     up[key] = self.start(stack, key, rows, repetition)
-            rounds = self._suite.rounds
-            for sample in range(repetition * rounds, (repetition + 1) * rounds):
-                for number, row in enumerate(rows):
-                    self.take_row(row, up, sample, number)
+            if self._suite.rounds:
+                machine.await_idle_disk(self._folder)
+            for number, row in enumerate(rows):
+                if self._suite.rounds:
+                    self._take_rounds(row, up, repetition)
+                else:
+                    self.take_row(row, up, repetition, number)
             for key, served in up.items() if stage is not Stage.DATABASE else ():
                 with self._noting(key, f"comparing copies, {stage.value}", repetition):
                     self._check(key, served, stage, repetition)
@@ -168,8 +172,7 @@ class Runner:
         served = stack.enter_context(self._contenders[key].serve(place))
         if stage is Stage.DATABASE:
             return stack.enter_context(database.running_on(served, folder))
-        fills_itself = first.workload.count * first.workload.block_bytes == place.size_bytes
-        if stage in (Stage.POURED, Stage.DISK) and not fills_itself:
+        if stage in (Stage.POURED, Stage.DISK):
             fio.run(fio.fill_arguments(served.uri, place.size_bytes), DISK_DEADLINE_S)
         for copy in served.copies if stage.is_cached else ():
             if stage is not Stage.POURED:
@@ -192,11 +195,51 @@ class Runner:
                 if not alive(up[key]):
                     raise ContenderBroke("a server process is gone")
                 self._samples.setdefault((row.key, key), []).append(sample)
-                self._say(progress_line(self._suite, row, key, sample))
+                self._say(
+                    f"{repetition + 1}/{self._suite.repetitions}  {progress_line(row, key, sample)}"
+                )
                 sound = True
             if not sound:
                 # The other rows of this repetition would only wait for it.
                 del up[key]
+
+    def _take_rounds(self, row: Row, up: dict[str, Served], repetition: int) -> None:
+        """Take all rounds of a row. Processor time, memory and steal time are the whole row's."""
+        present = {key: up[key] for key in row.contenders if key in up}
+        runtime_s = max(self._suite.runtime_s, row.runtime_s_min)
+        os.sync()
+        for served in present.values():
+            accounting.reset_peaks(served.groups)
+        before_s = {key: accounting.cpu_s(served.groups) for key, served in present.items()}
+        ticks, taken = machine.processor_ticks(), {}
+        with self._noting("everybody", row.key, repetition):
+            taken = self._rounds(row, present, runtime_s) if present else {}
+        stolen_share = machine.processor_ticks().since(ticks).stolen_share
+        for key, served in present.items():
+            if not alive(served):
+                self._note(key, row.key, repetition, "a server process is gone")
+                del up[key]
+            elif its := taken.get(key):
+                used_s = accounting.cpu_s(served.groups) - before_s[key]
+                counted_s = used_s * len(its) / (len(its) + rounds.WARM_UP_ROUNDS)
+                cpu_us = counted_s / sum(each.operations for each in its) * 1e6
+                peak_bytes = accounting.peak_bytes(served.groups)
+                self._samples[row.key, key] = samples = [
+                    _sample_of(each, number, cpu_us, peak_bytes, stolen_share)
+                    for number, each in enumerate(its)
+                ]
+                middle = sorted(samples, key=lambda sample: sample.iops)[len(samples) // 2]
+                self._say(progress_line(row, key, middle))
+
+    def _rounds(
+        self, row: Row, present: Mapping[str, Served], runtime_s: float
+    ) -> dict[str, list[fio.Measured]]:
+        count = self._suite.rounds
+        if row.stage is Stage.DATABASE:
+            keys = rounds.order(present, count)
+            return rounds.counted(keys, [database.measure(present[key], runtime_s) for key in keys])
+        uris = {key: served.device or served.uri for key, served in present.items()}
+        return rounds.take(row.workload, uris, self._sizes[row.stage], count, runtime_s)
 
     def _least_disturbed(self, row: Row, served: Served, repetition: int) -> Sample:
         """Take a sample again where the host kept processor time back, whoever is measured.
@@ -217,10 +260,10 @@ class Runner:
         while runtime_s > 1:
             with contextlib.suppress(resync.EndedEarly):
                 return self._load(row, served, repetition, runtime_s)
-            runtime_s //= 2
+            runtime_s = max(runtime_s // 2, 1)
         return self._load(row, served, repetition, runtime_s)
 
-    def _load(self, row: Row, served: Served, repetition: int, runtime_s: int) -> Sample:
+    def _load(self, row: Row, served: Served, repetition: int, runtime_s: float) -> Sample:
         self.prepare(row, served)
         accounting.reset_peaks(served.groups)
         peaks = [0]
@@ -236,27 +279,12 @@ class Runner:
         watch()
         used_s = accounting.cpu_s(served.groups) - before_s
         note = poller.summary() if poller is not None else ""
-        resync_bytes_per_s = 0.0
         if row.resyncing:
             left_bytes, took_s = resync.end(served)
-            resync_bytes_per_s = left_bytes / took_s
-            note = f"{left_bytes >> 20} MiB left to copy after {runtime_s} s, in {took_s:.1f} s"
+            note = f"{left_bytes >> 20} MiB left to copy after {runtime_s:g} s, in {took_s:.1f} s"
         active_s = measured.runtime_s + row.workload.ramp_ms / 1000
-        return Sample(
-            repetition=repetition,
-            operations=measured.operations,
-            iops=measured.iops,
-            bytes_per_s=measured.bytes_per_s,
-            p50_us=measured.p50_us,
-            p99_us=measured.p99_us,
-            p999_us=measured.p999_us,
-            cpu_us_per_op=used_s / active_s / measured.iops * 1e6,
-            fio_cpu_share=measured.fio_cpu_share,
-            peak_bytes=max(peaks),
-            stolen_share=stolen_share,
-            resync_bytes_per_s=resync_bytes_per_s,
-            note=note,
-        )
+        cpu_us = used_s / active_s / measured.iops * 1e6
+        return _sample_of(measured, repetition, cpu_us, max(peaks), stolen_share, note)
 
     def prepare(self, row: Row, served: Served) -> None:
         """Put a contender into the state in which a sample of the row begins."""
@@ -273,12 +301,13 @@ class Runner:
             machine.await_idle_disk(self._folder)
 
     def measure(
-        self, row: Row, served: Served, runtime_s: int, watch: Callable[[], object] = lambda: None
+        self, row: Row, served: Served, runtime_s: float, watch: Callable[[], object] = lambda: None
     ) -> fio.Measured:
         """Run the row's load once. On the disk, the time includes a sync of every replica."""
         if row.stage is Stage.DATABASE:
             return database.measure(served, runtime_s)
-        command = fio.arguments(row.workload, served.uri, self._sizes[row.stage], runtime_s)
+        uri = served.device or served.uri
+        command = fio.arguments(row.workload, uri, self._sizes[row.stage], runtime_s)
         deadline_s = DISK_DEADLINE_S if row.workload.count else runtime_s + fio.DEADLINE_EXTRA_S
         with placed(row, served) as client_cpu:
             printed = fio.run(command, deadline_s, client_cpu, watch)
@@ -322,6 +351,30 @@ class Runner:
         self._say(f"{key} BROKE ({where}): {reason}")
 
 
+def _sample_of(
+    measured: fio.Measured,
+    repetition: int,
+    cpu_us_per_op: float,
+    peak_bytes: int,
+    stolen_share: float,
+    note: str = "",
+) -> Sample:
+    return Sample(
+        repetition=repetition,
+        operations=measured.operations,
+        iops=measured.iops,
+        bytes_per_s=measured.bytes_per_s,
+        p50_us=measured.p50_us,
+        p99_us=measured.p99_us,
+        p999_us=measured.p999_us,
+        cpu_us_per_op=cpu_us_per_op,
+        fio_cpu_share=measured.fio_cpu_share,
+        peak_bytes=peak_bytes,
+        stolen_share=stolen_share,
+        note=note,
+    )
+
+
 @contextlib.contextmanager
 def placed(row: Row, served: Served) -> Iterator[int | None]:
     """Put the servers on the processors that the row asks for; yield the client's, None for any."""
@@ -346,10 +399,10 @@ def repetitions_in_time(suite: Suite, now_s: Callable[[], float] = time.monotoni
         longest_s = max(longest_s, now_s() - begun_s)
 
 
-def progress_line(suite: Suite, row: Row, key: str, sample: Sample) -> str:
+def progress_line(row: Row, key: str, sample: Sample) -> str:
     """Return what is said of a sample when it is taken."""
     return (
-        f"{sample.repetition + 1}/{suite.repetitions * suite.rounds}  {row.title:<42} {key:<12} "
+        f"{row.title:<46} {key:<12} "
         f"{sample.iops:>9,.0f} IOPS {sample.bytes_per_s / 1e6:>7,.0f} MB/s "
         f"{f'{sample.stolen_share:.0%} stolen' if sample.stolen_share >= 0.01 else '':>10}  "
         f"{sample.note}"
@@ -369,16 +422,21 @@ def _empty(folder: Path) -> None:
 
 def estimate_s(suite: Suite) -> float:
     """Return roughly how long a suite takes: samples, and bringing everything up."""
-    sample_s = suite.runtime_s + fio.RAMP_MS / 1000 + 0.8
     stages = {row.stage for row in suite.rows}
     starts = sum(
         len({key for row in suite.rows if row.stage is stage for key in row.contenders})
         for stage in stages
     )
+    if suite.rounds:
+        # fio rests a tenth of a second between two jobs. A start includes a fill and a comparison.
+        round_s = sum(
+            len(row.contenders) * (max(suite.runtime_s, row.runtime_s_min) + 0.12)
+            for row in suite.rows
+        )
+        return (suite.rounds + rounds.WARM_UP_ROUNDS) * round_s + starts * 10
+    sample_s = suite.runtime_s + fio.RAMP_MS / 1000 + 0.8
     counted = sum(len(row.contenders) for row in suite.rows if row.workload.count)
-    return suite.repetitions * (
-        suite.rounds * (suite.cells * sample_s + counted * 3) + starts * 2.5
-    )
+    return suite.repetitions * (suite.cells * sample_s + counted * 3 + starts * 2.5)
 
 
 def now_text() -> str:

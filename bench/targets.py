@@ -5,30 +5,29 @@ Pure. A target is a sentence that can be false: the report shows those that were
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+from bench.cells import DISK_LOADS
 from bench.markdown import table
 from bench.results import Run, Sample
 from bench.scale.tables import ScaleRun
 from bench.summary import Spread, measures_fio, median_of, ratio, speed
 
-
-def p50_us(sample: Sample) -> float:
-    return sample.p50_us
+#: How far the ratio of two identical contenders may be from 1.
+TWINS_APART_MAX = 0.1
+HEAD = "Workload | Ours | Ratio | Median (range) | Must | Aim | Reached"
+#: The further columns of the published table: which two contenders of a row each compares.
+BESIDE = {
+    "÷ QEMU": ("repl", "mirror-unix"),
+    "TLS ÷ the limit": ("repl-tls", "limit"),
+    "TLS ÷ QEMU": ("repl-tls", "mirror-unix"),
+    "÷ its twin": ("repl", "repl-twin"),
+}
 
 
 def p99_us(sample: Sample) -> float:
     return sample.p99_us
-
-
-def cpu_us(sample: Sample) -> float:
-    return sample.cpu_us_per_op
-
-
-def copied(sample: Sample) -> float:
-    """Return the bytes a second of the resync that followed the sample, or else of its client."""
-    return sample.resync_bytes_per_s or sample.bytes_per_s
 
 
 @dataclass(frozen=True)
@@ -54,8 +53,8 @@ class Over:
         assert cell is not None
         if self.value is p99_us:
             return f"{median_of(cell, p99_us) / 1000:.1f} ms"
-        if row.in_megabytes or self.value is copied:
-            return f"{median_of(cell, copied) / 1e6:,.0f} MB/s"
+        if row.in_megabytes:
+            return f"{median_of(cell, lambda sample: sample.bytes_per_s) / 1e6:,.0f} MB/s"
         return f"{median_of(cell, speed):,.0f}/s"
 
     def measures_fio(self, run: Run) -> bool:
@@ -110,84 +109,37 @@ class Answer:
         return self.target.reached(self.value.median)
 
 
-def _headline(workload: str, row: str, other: str, must: float, aim: float) -> Target:
-    names = {"mirror-unix": "QEMU's mirror", "limit": "the C limit", "bare": "a bare filesystem"}
-    return Target(
-        workload, f"÷ {names.get(other, other)}", must, Over((row, "repl"), (row, other)), aim
-    )
+def _of_limit(row: str, must: float, aim: float) -> Target:
+    return Target(DISK_LOADS[row][0], "÷ the limit", must, Over((row, "repl"), (row, "limit")), aim)
 
 
-def _tls(workload: str, row: str, must: float) -> Target:
-    asked = Over((row, "repl-tls"), (row, "repl"))
-    return Target(f"With TLS: {workload}", "÷ without", must, asked, 0.95)
+def _of_nbd(row: str) -> Target:
+    asked = Over((row, "repl-fuse"), (row, "repl"))
+    return Target(f"{DISK_LOADS[row][0]}, through `fuse`", "÷ NBD", 0.7, asked, 0.85)
 
 
-def _read(workload: str, row: str, musts: tuple[float, float]) -> tuple[Target, Target]:
-    """Return the targets of a read, for which no second copy is needed."""
-    ours, (must, aim) = (row, "repl-single"), musts
-    return (
-        Target(workload, "IOPS of the limit's", must, Over(ours, (row, "limit-single")), aim=aim),
-        Target(workload, "IOPS of nbdkit's", 1, Over(ours, (row, "nbdkit"))),
-    )
-
-
-_SINGLE = "replicated 4 KiB random write, depth 1, pinned"
-_PINNED = ("write-4k-1-pinned", "repl"), ("write-4k-1-pinned", "limit")
-_ASLEEP = Over(("write-4k-1-pinned", "repl-no-spin"), _PINNED[1], p50_us)
-_READS = "4 KiB random read, depth 32, one copy"
-_READ_CPU = Over(("one-read-4k-32", "repl-single"), ("one-read-4k-32", "nbdkit"), cpu_us)
 #: The same load on the same volume soon after it; `write-4k-32` meets that new, and is quicker.
 _BUSY = Over(("busy", "repl"), ("tls-peer", "repl"), p99_us)
 _BESIDE = "during a resync, depth 32"
 _DURING = ("resync", "repl"), ("resynced", "repl")
-_RESYNC, _POURED = ("disk-flush-resync", "repl"), "poured-write-128k"
+_PGBENCH = Over(("pgbench", "repl"), ("pgbench", "bare"))
 
 #: The published table: what `make bench-quick` measures.
 HEADLINE = (
-    _headline("4 KiB random read, depth 32", "disk-read-4k-32", "qemu-nbd", 1.5, 2.5),
-    _headline("4 KiB random read, depth 1", "disk-read-4k-1", "qemu-nbd", 1.0, 1.3),
-    _headline("1 MiB sequential read", "disk-read-1m", "qemu-nbd", 1.0, 1.5),
-    _headline("1 MiB sequential write of 2 GiB", "disk-write-1m", "mirror-unix", 2.0, 2.8),
-    _headline("4 KiB write and flush", "disk-flush", "mirror-unix", 0.7, 1.0),
-    _headline("4 KiB random write over 256 GiB, depth 32", "cold", "mirror-unix", 1.0, 1.5),
-    _headline("4 KiB random write over 256 GiB, depth 1", "cold-1", "mirror-unix", 0.8, 1.0),
-    _headline("pgbench on a mounted volume", "pgbench", "bare", 0.6, 0.8),
-    _tls("4 KiB random write, depth 32", "disk-write-4k-32", 0.9),
-    _tls("4 KiB write and flush", "disk-flush", 0.9),
-    _tls("1 MiB sequential write", "disk-write-1m", 0.85),
-    Target(
-        "4 KiB write and flush during a resync",
-        "÷ without",
-        0.7,
-        Over(_RESYNC, ("disk-flush", "repl")),
-        0.85,
-    ),
-    Target(
-        "A resync with no client",
-        "÷ the sequential write",
-        1.0,
-        Over(_RESYNC, ("disk-write-1m", "repl"), copied),
-        1.3,
-    ),
-    _headline("In the cache: 128 KiB write", "poured-write-128k", "limit", 0.75, 0.9),
-    Target(
-        "In the cache: p99 of that",
-        "÷ the C limit's",
-        2,
-        Over((_POURED, "repl"), (_POURED, "limit"), p99_us),
-        1.2,
-        at_most=True,
-    ),
-    _headline("In the cache: 1 MiB write", "poured-write-1m", "limit", 0.75, 0.9),
-    _headline("In the cache: 4 KiB write, depth 32", "poured-write-4k-32", "mirror-unix", 2.5, 3.5),
+    _of_limit("disk-write-4k-1", 0.55, 0.8),
+    _of_limit("disk-write-4k-32", 0.8, 0.95),
+    _of_limit("disk-read-4k-1", 0.6, 0.8),
+    _of_limit("disk-read-4k-32", 0.8, 0.95),
+    _of_limit("disk-flush", 0.8, 0.95),
+    # These two must lose nothing of what commit b56226c7 reached.
+    _of_limit("disk-write-1m", 0.85, 1),
+    _of_limit("disk-read-1m", 0.99, 1),
+    _of_nbd("disk-read-4k-1"),
+    _of_nbd("disk-read-4k-32"),
+    Target("pgbench on a mounted volume", "÷ a bare filesystem", 0.65, _PGBENCH, 0.8),
 )
 TARGETS = (
     *HEADLINE,
-    Target(_SINGLE, "p50 of the limit's", 1.5, _ASLEEP, aim=1.0, at_most=True),
-    Target(_SINGLE, "p50 of the limit's, with the spin", 1.25, Over(*_PINNED, p50_us), 1.0, True),
-    *_read(_READS, "one-read-4k-32", (0.65, 0.85)),
-    Target(_READS, "CPU per operation of nbdkit's", 1, _READ_CPU, at_most=True),
-    *_read("1 MiB sequential read, one copy", "one-read-1m", (0.9, 1.5)),
     Target("busy control plane, depth 32", "p99 of the idle one's", 1.5, _BUSY, 1.1, True),
     Target(_BESIDE, "IOPS of those after it", 0.5, Over(*_DURING), aim=0.8),
     Target(_BESIDE, "p99 of that after it", 3, Over(*_DURING, p99_us), 1.5, True),
@@ -198,11 +150,7 @@ TARGETS = (
         Figure("resync", "beside_writes_of_idle"),
     ),
     Target(
-        "resync, no application",
-        "rate of the slowest of link, synced write, limit",
-        0.7,
-        Figure("resync", "of_the_slowest"),
-        aim=0.9,
+        "A resync with no client", "÷ a replicated stream", 0.7, Figure("resync", "of_a_stream"), 1
     ),
 )
 
@@ -224,6 +172,7 @@ def answers(run: Run | None = None, scale: ScaleRun | None = None) -> list[Answe
 def unanswered(run: Run | None = None, scale: ScaleRun | None = None) -> list[str]:
     """Return the targets whose rows or table were run without an answer, one sentence each."""
     rows = {row.key for row in run.rows} if run else set()
+    entered = {contender.key for contender in run.contenders} if run else set()
     keys = {table.key for table in scale.tables} if scale else set()
     return [
         f"NOT MEASURED: {target.workload}: {target.ratio}"
@@ -232,19 +181,51 @@ def unanswered(run: Run | None = None, scale: ScaleRun | None = None) -> list[st
         and (
             target.asked.table in keys
             if isinstance(target.asked, Figure)
-            else target.asked.rows <= rows
+            else target.asked.rows <= rows and target.asked.ours[1] in entered
         )
     ]
 
 
+def shown(run: Run, scale: ScaleRun | None = None) -> list[str]:
+    """Return the table of a run's targets. With twins, add the further columns and a verdict."""
+    found = answers(run, scale)
+    if not (twins := twin_ratios(run)):
+        return markdown(found)
+    lines = ([*_line(answer), *_beside(answer.target, run)] for answer in found)
+    apart = [
+        f"{title} ({value:.2f})"
+        for title, value in twins.items()
+        if round(abs(value - 1), 2) > TWINS_APART_MAX
+    ]
+    verdict = (
+        f"**not** within a tenth of each other, so these rows are uncertain: {'; '.join(apart)}"
+        if apart
+        else "within a tenth of each other in every row"
+    )
+    head = " | ".join((HEAD, *BESIDE))
+    return [*table(lines, head), "", f"Two identical contenders came out {verdict}."]
+
+
+def twin_ratios(run: Run) -> dict[str, float]:
+    """Return the median ratio of the two identical contenders, by the title of a row."""
+    found = {row.title: Over((row.key, "repl"), (row.key, "repl-twin")).of(run) for row in run.rows}
+    return {title: spread.median for title, spread in found.items() if spread}
+
+
+def _beside(target: Target, run: Run) -> list[str]:
+    if isinstance(target.asked, Figure) or target.asked.ours[1] != "repl":
+        return [""] * len(BESIDE)
+    row = target.asked.ours[0]
+    found = (Over((row, one), (row, other)).of(run) for one, other in BESIDE.values())
+    return [f"{spread.median:.2f}" if spread else "" for spread in found]
+
+
 def markdown(found: Iterable[Answer]) -> list[str]:
     """Return the table of what was measured beside what is wanted."""
-    return table(
-        map(_line, found), "Workload | Ours | Ratio | Median (range) | Must | Aim | Reached"
-    )
+    return table(map(_line, found), HEAD)
 
 
-def _line(answer: Answer) -> Sequence[str]:
+def _line(answer: Answer) -> tuple[str, ...]:
     target = answer.target
     sign = "≤" if target.at_most else "≥"
     return (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bench.contender import Contender
 from bench.contenders.limit import Limit
-from bench.contenders.ours import WRITEBACK, NbdServer, Repl, Tls
+from bench.contenders.ours import WRITEBACK, NbdServer, Repl, ThroughFuse, Tls
 from bench.contenders.plain import Nbdkit, QemuNbd
 from bench.contenders.qemu import QemuPair
 from bench.database import BareFilesystem
@@ -14,6 +14,8 @@ CONTENDERS: dict[str, Contender] = {
     contender.key: contender
     for contender in (
         Repl("repl", "this project, two copies", replicated=True),
+        Repl("repl-twin", "this project, a second time", replicated=True),
+        ThroughFuse("repl-fuse", "this project, through the driver fuse", replicated=True),
         Repl("repl-interpreted", "this project, not compiled", replicated=True, root=ROOT),
         Repl("repl-writeback", "this project, writeback", replicated=True, options=(WRITEBACK,)),
         Repl("repl-no-spin", "this project, no spin", replicated=True, options=("spin = false",)),

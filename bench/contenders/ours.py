@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 from bench.contender import Contender, Kind, Place, Served
@@ -134,6 +136,22 @@ class Repl(Contender):
                 wait_in_sync(nodes)
         except (DeadlineMissed, RuntimeError, AssertionError) as error:
             raise ContenderBroke(str(error)) from error
+
+
+class ThroughFuse(Repl):
+    """A pair whose primary has attached the volume with the driver `fuse`."""
+
+    def missing(self) -> str:
+        return "" if os.geteuid() == 0 else "attaching a volume needs root"
+
+    @contextlib.contextmanager
+    def serve(self, place: Place) -> Iterator[Served]:
+        with super().serve(place) as served:
+            device = served.nodes[0].ctl_ok("attach", VOLUME, "--way=fuse").strip()
+            try:
+                yield replace(served, device=device)
+            finally:
+                served.nodes[0].ctl_ok("detach", VOLUME, "--force")
 
 
 def give_certificates(nodes: list[Node], folder: Path) -> None:

@@ -15,7 +15,16 @@ from bench.processes import unwind_on_signals
 
 NAMES = ("reload", "grow", "verify", "histograms", "status", "store_requests")
 #: These take minutes each, and run only if they are named.
-LONG_NAMES = ("snapshots", "trims", "backups", "digests", "cluster", "deletions", "volumes")
+LONG_NAMES = (
+    "snapshots",
+    "trims",
+    "backups",
+    "digests",
+    "cluster",
+    "deletions",
+    "volumes",
+    "holders",
+)
 
 
 def row(figure: Figure) -> list[str]:
@@ -26,6 +35,8 @@ def row(figure: Figure) -> list[str]:
         target, reached = f"≥ {figure.at_least:g}{unit}", median >= figure.at_least
     if figure.at_most is not None:
         target, reached = f"≤ {figure.at_most:g}{unit}", median <= figure.at_most
+    if figure.aim is not None:
+        target += f", aim {figure.aim:g}{unit}"
     spread = f"{min(figure.samples):.3g} – {max(figure.samples):.3g}{unit}"
     word = {True: "yes", False: "**no**", None: ""}[reached]
     return [figure.name, target, f"{median:.3g}{unit}", spread, word]

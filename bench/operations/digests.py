@@ -1,4 +1,4 @@
-"""What stored digests cost: each row of the headline table, and a worker's memory.
+"""What stored digests cost: each row on the disk, and a worker's memory.
 
 Runs that follow each other differ by more than the cost. So a pair with digests and one with
 `digests = false` take each row at the same time, on one processor that they share evenly.
@@ -30,20 +30,19 @@ from tests.support.daemon import VolumeSpec
 SPEED_MIN, MEMORY_GROWTH_MAX = 0.97, 1.05
 KEYS = WITH, WITHOUT = "digests", "no-digests"
 #: Where a file lies on the disk changes its speed by more than the cost. So many pairs are started,
-#: and the table's volumes and counts of requests shrink by this factor.
+#: and the counts of requests shrink by this factor.
 SHRINK = 2
-SIZES = {**cells.SIZES, Stage.DISK: cells.SIZES[Stage.DISK] // SHRINK}
-SUITE = replace(
-    cells.QUICK,
+SUITE = Suite(
+    "digests",
     rows=tuple(
         replace(
             row, contenders=KEYS, workload=replace(row.workload, count=row.workload.count // SHRINK)
         )
-        for row in cells.QUICK.rows
+        for row in cells.storage_rows()
         if not row.resyncing
     ),
     repetitions=6,
-    rounds=1,
+    runtime_s=2,
 )
 #: The sizes of the full volumes whose workers are compared.
 MEMORY_SIZES = (GIB, 8 * GIB)
@@ -52,7 +51,7 @@ MEMORY_SIZES = (GIB, 8 * GIB)
 def measure(
     directory: Path,
     suite: Suite = SUITE,
-    sizes: Mapping[Stage, int] = SIZES,
+    sizes: Mapping[Stage, int] = cells.SIZES,
     memory_sizes: tuple[int, int] = MEMORY_SIZES,
 ) -> list[Figure]:
     """Return a ratio for each row that can run here, and the memory. Raises ContenderBroke."""

@@ -14,3 +14,5 @@ class Figure:
     unit: str = ""
     at_least: float | None = None
     at_most: float | None = None
+    #: A further goal beyond the target.
+    aim: float | None = None

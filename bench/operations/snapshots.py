@@ -33,7 +33,11 @@ from tests.support.own_filesystem import OwnFilesystem
 from tests.support.pair import Pair
 
 GIB, TIB = 1 << 30, 1 << 40
-FIRST_WRITES_MIN, OTHERS_MIN = 0.25, 0.95
+FIRST_COMMITS, FIRST_STREAM = "First 4 KiB random commits", "First 1 MiB sequential writes"
+FIRST_RANDOM = "First 4 KiB random writes, depth 32"
+#: The must and the aim of a load's ratio. The other loads must reach `OTHERS_MIN`.
+FIRST_TARGETS = {FIRST_COMMITS: (0.5, 0.7), FIRST_STREAM: (0.4, 0.5), FIRST_RANDOM: (0.25, None)}
+OTHERS_MIN = 0.95
 PAUSE_MS_MAX = 100
 MEMORY_GROWTH_MAX = 1.05
 #: The client goes on for this long before and after the command whose pause it measures.
@@ -48,9 +52,11 @@ class Scale:
     """How much is measured. The defaults take about 4 minutes."""
 
     volume_bytes: int = 2 * GIB
-    #: The stream writes in the volume's first half, and the random writes in the second.
+    #: The stream writes in the volume's first quarter, the commits in its second, and the other
+    #: random writes in its second half.
     stream_bytes: int = 512 * MIB
     random_writes: int = 16384
+    commits: int = 2048
     many_snapshots: int = 100
     #: No round but the first starts if it would end later than this.
     rounds_s: float = 170.0
@@ -109,7 +115,7 @@ def _snapshots(pair: Pair, count: int, saved_bytes: int, handle: Any = None) -> 
 def _throughput(pair: Pair, handle: Any, scale: Scale) -> list[Figure]:
     rounds: list[dict[int, Rates]] = []
     many, begun_s = scale.many_snapshots, time.monotonic()
-    saved_bytes = scale.stream_bytes + scale.random_writes * BLOCK_BYTES
+    saved_bytes = scale.stream_bytes + (scale.random_writes + scale.commits) * BLOCK_BYTES
     while not rounds or (time.monotonic() - begun_s) * (1 + 1 / len(rounds)) < scale.rounds_s:
         rounds.append({})
         for count in (many, 0, 1) if len(rounds) % 2 else (1, 0, many):
@@ -119,9 +125,11 @@ def _throughput(pair: Pair, handle: Any, scale: Scale) -> list[Figure]:
         Figure(
             f"{title}: {words} ÷ none",
             [rates[count][title] / rates[0][title] for rates in rounds],
-            at_least=FIRST_WRITES_MIN if title.startswith("First") else OTHERS_MIN,
+            at_least=must,
+            aim=aim,
         )
         for title in rounds[0][0]
+        for must, aim in [FIRST_TARGETS.get(title, (OTHERS_MIN, None))]
         for count, words in ((1, "1 snapshot"), (many, f"{many} snapshots"))
     ]
 
@@ -130,8 +138,8 @@ def _rates(pair: Pair, handle: Any, scale: Scale) -> Rates:
     """Run each load. Writes run twice over the same blocks, also without a snapshot."""
     half_bytes = scale.volume_bytes // 2
 
-    def rate(load: fio.Workload, offset: int) -> float:
-        command = fio.arguments(replace(load, ramp_ms=0), pair.alpha.uri(), half_bytes, 1)
+    def rate(load: fio.Workload, offset: int, size_bytes: int = half_bytes) -> float:
+        command = fio.arguments(replace(load, ramp_ms=0), pair.alpha.uri(), size_bytes, 1)
         os.sync()
         measured = fio.parse(fio.run([*command, f"--offset={offset}", "--randrepeat=1"]))
         begun_s = time.monotonic()
@@ -139,11 +147,13 @@ def _rates(pair: Pair, handle: Any, scale: Scale) -> Rates:
         return measured.delayed_by(time.monotonic() - begun_s).iops
 
     scattered = replace(cells.WRITE, count=scale.random_writes)
+    commits = replace(cells.COMMIT, count=scale.commits)
     stream = replace(cells.WRITE_1M, count=scale.stream_bytes // MIB)
     return {
-        "First 4 KiB random writes, depth 32": rate(scattered, half_bytes),
+        FIRST_RANDOM: rate(scattered, half_bytes),
         "Later 4 KiB random writes, depth 32": rate(scattered, half_bytes),
-        "First 1 MiB sequential writes": rate(stream, 0),
+        FIRST_COMMITS: rate(commits, half_bytes // 2, half_bytes // 2),
+        FIRST_STREAM: rate(stream, 0),
         "Later 1 MiB sequential writes": rate(stream, 0),
         "4 KiB random reads, depth 32": rate(cells.READ, half_bytes),
         "1 MiB sequential reads": rate(cells.READ_1M, 0),

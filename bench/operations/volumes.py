@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from bench import accounting
+from bench.contenders.ours import product_root
 from bench.operations.figure import Figure
 from repl.api.client import Client
 from tests.support.daemon import MIB, Node, VolumeSpec, wait_for
@@ -31,6 +32,7 @@ def measure(_directory: Path) -> list[Figure]:
     specs = tuple(VolumeSpec(f"r{number}", 64 * MIB) for number in range(VOLUMES))
     with Voters.make() as voters, Pair.make(specs) as pair:
         for node in pair.nodes:
+            node.root = product_root()
             node.failover = voters.options(LEASE_S)
             node.write_config()
         began_s = time.monotonic()
@@ -52,8 +54,8 @@ def measure(_directory: Path) -> list[Figure]:
         pair.alpha.begin_kill()
         served_s = _reached_s(pair.beta, lambda volume: volume["serving"]) - began_s
     return [
-        Figure(f"{VOLUMES} idle volumes: share of a processor", shares, "%", at_most=10),
-        Figure("Their memory (PSS)", memory, "MiB", at_most=1024),
+        Figure(f"{VOLUMES} idle volumes: share of a processor", shares, "%", at_most=8, aim=2),
+        Figure("Their memory (PSS)", memory, "MiB", at_most=1024, aim=512),
         Figure("From both daemons' start until all could fail over", [started_s], "s", at_most=30),
         Figure("From a node's death until all are served", [served_s], "s", at_most=4.5),
     ]

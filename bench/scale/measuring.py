@@ -52,8 +52,8 @@ def plan(runtime_s: int) -> list[Planned]:
             "resync",
             "Resync, no application",
             "missed",
-            "A peer is brought up to date; then the same amount as a plain file with one sync, "
-            "over one loopback connection, and through the C program into two copies.",
+            "A client overwrites the volume in order, on both nodes. Then a peer that missed the "
+            "same is brought up to date.",
             {"1 GiB": resync},
         )
     )

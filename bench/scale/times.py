@@ -7,7 +7,6 @@ request, or by asking the daemon every 10 ms (every 50 ms during a resync).
 from __future__ import annotations
 
 import os
-import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -17,8 +16,6 @@ from pathlib import Path
 from typing import Any
 
 from bench import accounting, fio
-from bench.contender import Place
-from bench.contenders.limit import Limit
 from bench.fio import Workload
 from bench.processes import ContenderBroke, running
 from bench.scale.curves import Figures
@@ -32,7 +29,6 @@ VOLUME_BYTES = 256 << 20
 RESYNC_BYTES = 1 << 30
 MISSED_BYTES = 16 << 20
 BLOCK_BYTES = 4096
-PIECE_BYTES = 1 << 20
 #: A client writes this long around a peer's death, which comes after the first so many seconds.
 AROUND_S = 10
 BEFORE_S = 2.0
@@ -149,21 +145,20 @@ EVENTS = (
 
 
 def resync(folder: Path) -> Figures:
-    """Copy 1 GiB to a peer that missed it, without and with a client; then take the yardsticks."""
+    """Overwrite 1 GiB on both nodes. Then resync as much, without and with a client."""
     volumes = (VolumeSpec("r0", RESYNC_BYTES),)
     with two_nodes(folder, volumes) as pair:
         start_serving(pair, volumes)
+        fill = fio.fill_arguments(pair.alpha.uri(), RESYNC_BYTES)
+        fio.run(fill)  # so that the stream and the resyncs both replace data
+        os.sync()
+        stream_rate = fio.parse_fill(fio.run(fill)) / 1e6
         rate = _resync_rate(pair, nullcontext())
         beside_rate = _resync_rate(pair, client(pair, folder))
-    yardsticks = {
-        "synced_write_MB_per_s": synced_write(folder),
-        "link_MB_per_s": link(),
-        "limit_MB_per_s": limit_write(folder),
-    }
     return {
         "resync_MB_per_s": rate,
-        **yardsticks,
-        "of_the_slowest": rate / min(yardsticks.values()),
+        "stream_MB_per_s": stream_rate,
+        "of_a_stream": rate / stream_rate,
         "beside_writes_MB_per_s": beside_rate,
         "beside_writes_of_idle": beside_rate / rate,
     }
@@ -199,55 +194,6 @@ def client(pair: Pair, folder: Path) -> Iterator[int]:
     command = fio.arguments(load, pair.alpha.uri(), RESYNC_BYTES, RESYNC_DEADLINE_S)
     with running(command, folder / "client.log", lambda: written_bytes() > before) as group:
         yield group
-
-
-def synced_write(folder: Path) -> float:
-    """Return MB/s of writing as much into a new file in order, and one sync."""
-    path, piece = folder / "yardstick.img", os.urandom(PIECE_BYTES)
-    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        began_s = time.monotonic()
-        for offset in range(0, RESYNC_BYTES, PIECE_BYTES):
-            os.pwrite(fd, piece, offset)
-        os.fdatasync(fd)
-        return RESYNC_BYTES / (time.monotonic() - began_s) / 1e6
-    finally:
-        os.close(fd)
-        path.unlink()
-
-
-def link() -> float:
-    """Return MB/s of one TCP connection over loopback that only sends and receives."""
-    listener = socket.create_server(("127.0.0.1", 0))
-    piece = bytes(PIECE_BYTES)
-
-    def send() -> None:
-        with socket.create_connection(listener.getsockname()) as sender:
-            for _ in range(RESYNC_BYTES // PIECE_BYTES):
-                sender.sendall(piece)
-
-    sending = threading.Thread(target=send, daemon=True)
-    room = bytearray(PIECE_BYTES)
-    began_s = time.monotonic()
-    sending.start()
-    receiver, _ = listener.accept()
-    with listener, receiver:
-        while receiver.recv_into(room):
-            pass
-    sending.join()
-    return RESYNC_BYTES / (time.monotonic() - began_s) / 1e6
-
-
-def limit_write(folder: Path) -> float:
-    """Return MB/s of 1 MiB writes in order through the C program into two copies."""
-    place = Place(folder / "limit", RESYNC_BYTES)
-    place.folder.mkdir()
-    with Limit("limit", "limit", replicated=True).serve(place) as served:
-        rate = fio.parse_fill(fio.run(fio.fill_arguments(served.uri, RESYNC_BYTES))) / 1e6
-    for path in place.folder.iterdir():
-        path.unlink()
-    place.folder.rmdir()
-    return rate
 
 
 def idle(folder: Path, count: int) -> Figures:

@@ -28,8 +28,8 @@ def test_every_contender_of_a_row_exists(suite: Suite) -> None:
 @EVERY_SUITE
 def test_contenders_of_a_row_keep_the_same_promise(suite: Suite) -> None:
     for row in suite.rows:
-        if "disk-read" in row.key or row.stage is Stage.DATABASE:
-            continue  # a read needs one replica, and the bare filesystem is a baseline
+        if row.stage is Stage.DATABASE:
+            continue  # the bare filesystem is a baseline
         assert len({CONTENDERS[key].replicated for key in row.contenders}) <= 1, row.key
 
 

@@ -87,8 +87,8 @@ def test_several_volumes_share_the_options_and_have_a_job_each() -> None:
     command = fio.arguments_for_each(
         Workload("randwrite", 4096, 1), ["nbd://x", "nbd://y"], 4096, 2
     )
-    jobs = ["--name=load", "--uri=nbd://x", "--name=load", "--uri=nbd://y"]
-    assert command[-4:] == jobs
+    jobs = [each for n in "xy" for each in ("--name=load", "--ioengine=nbd", f"--uri=nbd://{n}")]
+    assert command[-6:] == jobs
     assert "--rw=randwrite" in command[:-4]
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from bench import database, fio, resync, runner
-from bench.cells import FULL, QUICK, STANDARD, Row, Stage, Suite
+from bench.cells import FULL, QUICK, SIZES, STANDARD, Row, Stage, Suite
 from bench.contender import Contender, Kind, Place, Served
 from bench.contenders import CONTENDERS
 from bench.contenders.limit import Limit
@@ -127,26 +127,43 @@ def test_limit_keeps_two_equal_copies_and_yields_figures(tmp_path: Path) -> None
     assert not list(tmp_path.rglob("*.img")), "backing files are given back"
 
 
-def test_rounds_on_the_disk_count_the_final_sync(tmp_path, monkeypatch):
+def test_samples_on_the_disk_count_the_final_sync(tmp_path, monkeypatch):
     monkeypatch.setattr(runner, "write_out", lambda *_, **__: 1000.0)
     row = Row("w", "a write", Workload("write", MIB, 4, count=16, ramp_ms=0), ("l",), Stage.DISK)
-    suite = Suite("tiny", (row,), repetitions=1, runtime_s=1, rounds=2)
+    suite = Suite("tiny", (row,), repetitions=2, runtime_s=1)
     done = ran(suite, tmp_path, l=Limit("l", "C limit", replicated=True))
     (cell,) = done.cells
     assert [(sample.repetition, sample.operations) for sample in cell.samples] == [(0, 16), (1, 16)]
     assert all(sample.iops < 16 / 1000 for sample in cell.samples)
-    assert len(done.checks) == 1
+    assert len(done.checks) == 2
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(bool(database.missing()), reason="needs root and PostgreSQL")
-def test_pgbench_runs_on_a_mounted_volume_and_on_the_bare_filesystem():
-    (row,) = [row for row in QUICK.rows if row.stage is Stage.DATABASE]
+def test_quick_suite_samples_every_cell_in_each_round():
+    suite = replace(QUICK, rounds=1, runtime_s=0.1)
     with own_mounts(), tempfile.TemporaryDirectory() as folder:
-        done = Runner(Suite("tiny", (row,), 1, 1), CONTENDERS, Path(folder), print)
+        done = Runner(suite, CONTENDERS, Path(folder), print, {**SIZES, Stage.DISK: 32 * MIB})
         done.run()
     assert done.breakages == []
-    assert [cell.contender for cell in done.cells if cell.samples[0].operations] == ["repl", "bare"]
+    assert [len(cell.samples) for cell in done.cells] == [1] * suite.cells
+    assert {check.difference_offset for check in done.checks} == {None}
+
+
+def test_contender_that_dies_in_the_rounds_costs_one_row(tmp_path):
+    class Dead(Broken):
+        @contextlib.contextmanager
+        def serve(self, place):
+            with Limit("l", "C limit", replicated=False).serve(place) as served:
+                pass
+            yield served
+
+    rows = (replace(suite_of("dead", "limit").rows[0], key=key) for key in ("first", "second"))
+    suite = Suite("tiny", tuple(rows), repetitions=1, runtime_s=0.05, rounds=2)
+    done = ran(suite, tmp_path, dead=Dead(starts=True), limit=Limit("l", "", replicated=False))
+    assert [each.contender for each in done.breakages] == ["everybody", "dead"]
+    (cell,) = done.cells
+    assert (cell.row, [sample.repetition for sample in cell.samples]) == ("second", [0, 1])
 
 
 def test_copy_that_was_not_written_is_found(tmp_path: Path) -> None:

@@ -82,4 +82,4 @@ def test_a_resync_is_measured_with_and_without_a_client(
     monkeypatch.setattr(times, "RESYNC_BYTES", 64 << 20)
     figures = times.resync(tmp_path)
     assert figures["beside_writes_of_idle"] > 0
-    assert figures["of_the_slowest"] > 0
+    assert figures["of_a_stream"] > 0

@@ -16,7 +16,13 @@ pytestmark = [
 ]
 
 TINY = snapshots.Scale(
-    32 * MIB, stream_bytes=8 * MIB, random_writes=256, many_snapshots=3, rounds_s=0, pauses=1
+    32 * MIB,
+    stream_bytes=8 * MIB,
+    random_writes=256,
+    commits=64,
+    many_snapshots=3,
+    rounds_s=0,
+    pauses=1,
 )
 
 
@@ -25,7 +31,7 @@ def test_every_figure_gets_a_sample_and_its_target(tmp_path):
     print(*map(row, figures), sep="\n")
     assert all(min(figure.samples) > 0 for figure in figures)
     targets = [figure.at_least or figure.at_most for figure in figures]
-    assert targets.count(snapshots.FIRST_WRITES_MIN) == 4
+    assert all(targets.count(must) == 2 for must, _ in snapshots.FIRST_TARGETS.values())
     assert targets.count(snapshots.OTHERS_MIN) == 8
     assert targets.count(snapshots.PAUSE_MS_MAX) == 2
     assert targets.count(snapshots.MEMORY_GROWTH_MAX) == 1

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from bench import targets
-from bench.cells import FULL
+from bench.cells import FULL, QUICK
 from bench.scale.tables import Point, ScaleRun
 from bench.summary import Spread
 from bench.targets import TARGETS, Answer, Figure, Target
 from tests.bench.runs import run_of, scale_run_of
 
 #: Everything that any target compares, all equally fast.
-ROWS = {row.key: {key: [100.0] for key in row.contenders} for row in FULL.rows}
+ROWS = {row.key: {key: [100.0] for key in row.contenders} for row in (*FULL.rows, *QUICK.rows)}
 
 
 def scale_run(**figures: float) -> ScaleRun:
@@ -20,8 +20,8 @@ def scale_run(**figures: float) -> ScaleRun:
     return scale_run_of(point, key="resync")
 
 
-def test_full_run_and_scale_run_answer_every_target() -> None:
-    found = targets.answers(run_of(ROWS), scale_run(of_the_slowest=0.8, beside_writes_of_idle=0.2))
+def test_suites_and_scale_run_answer_every_target() -> None:
+    found = targets.answers(run_of(ROWS), scale_run(of_a_stream=0.8, beside_writes_of_idle=0.2))
     assert [answer.target for answer in found] == list(TARGETS)
 
 
@@ -38,7 +38,7 @@ def test_target_is_reached_at_its_value(at_most: bool, value: float, reached: bo
 
 
 def test_speed_that_is_the_clients_own_is_marked() -> None:
-    run = run_of({"poured-write-1m": {"repl": [60], "limit": [100]}})
+    run = run_of({"disk-write-1m": {"repl": [60], "limit": [100]}})
     (answer,) = targets.answers(run)
     assert "0.60 (0.60 – 0.60) |" in targets.markdown([answer])[2]
     ours, theirs = run.cells
@@ -48,13 +48,30 @@ def test_speed_that_is_the_clients_own_is_marked() -> None:
     assert "0.60) (!) |" in targets.markdown([answer])[2]
 
 
+def test_table_has_the_medians_of_the_ratios_within_rounds() -> None:
+    ours = [10, 200, 3000]
+    others = {"limit": [20, 100, 6000], "mirror-unix": [5, 100, 9000], "repl-tls": [8, 40, 2400]}
+    line = targets.shown(run_of({"disk-flush": {"repl": ours, "repl-twin": ours, **others}}))[2]
+    assert line.endswith(
+        "| 0.50 (0.50 – 2.00) | ≥ 0.8 | 0.95 | **no** | 2.00 | 0.40 | 0.40 | 1.00 |"
+    )
+
+
+@pytest.mark.parametrize(("ours", "agree"), [(89, False), (90, True), (110, True), (111, False)])
+def test_row_whose_twins_are_more_than_a_tenth_apart_is_named(ours: int, agree: bool) -> None:
+    speeds = {"a": {"repl": [ours], "repl-twin": [100]}, "b": {"repl": [1], "repl-twin": [1]}}
+    verdict = targets.shown(run_of(speeds))[-1]
+    assert ("in every row" in verdict, "row a" in verdict) == (agree, not agree)
+    assert "row b" not in verdict
+
+
 def test_what_was_not_measured_answers_nothing() -> None:
     assert targets.answers(run_of({"write-4k-1": {"repl": [99]}}), scale_run()) == []
 
 
 def test_target_whose_row_broke_is_named_and_one_of_another_suite_is_not() -> None:
-    broken = run_of({"poured-write-1m": {"limit": [100], "mirror-tcp": [50]}})
-    assert targets.unanswered(broken, scale_run(of_the_slowest=1.0)) == [
-        "NOT MEASURED: In the cache: 1 MiB write: ÷ the C limit",
+    broken = run_of({"disk-write-1m": {"limit": [100], "mirror-tcp": [50]}})
+    assert targets.unanswered(broken, scale_run(of_a_stream=1.0)) == [
+        "NOT MEASURED: 1 MiB sequential write, depth 4: ÷ the limit",
         "NOT MEASURED: resync beside writes: rate of one without",
     ]

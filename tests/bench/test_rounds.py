@@ -1,0 +1,34 @@
+"""Shuffled rounds: each has every contender once, and a sample stays with its contender."""
+
+import pytest
+
+from bench import fio, rounds
+from bench.fio import MIB
+from bench.operations import holders
+from bench.operations.__main__ import row
+from tests.support.small_disk import needs_loop
+
+
+def test_each_round_has_every_contender_once_and_each_goes_first():
+    keys = rounds.order("abc", 200)
+    each_round = [keys[start : start + 3] for start in range(0, len(keys), 3)]
+    assert len(each_round) == 200 + rounds.WARM_UP_ROUNDS
+    assert all(sorted(each) == ["a", "b", "c"] for each in each_round)
+    assert len(set(map(tuple, each_round))) == 6
+
+
+def test_samples_go_to_their_contenders_without_the_warm_up():
+    assert rounds.counted(list("abbaab"), list(range(6))) == {"a": [3, 4], "b": [2, 5]}
+
+
+@needs_loop
+@pytest.mark.slow
+@pytest.mark.skipif(bool(fio.missing()), reason="needs fio")
+def test_each_holder_is_judged_by_its_worst_row(tmp_path, monkeypatch):
+    for name, value in (("SIZE_BYTES", 32 * MIB), ("ROUNDS", 1), ("SAMPLE_S", 0.1)):
+        monkeypatch.setattr(holders, name, value)
+    figures = holders.measure(tmp_path)
+    print(*map(row, figures), sep="\n")
+    for *rows, worst in (figures[:8], figures[8:]):
+        assert worst.at_least
+        assert 0 < worst.samples[0] == min(each.samples[0] for each in rows)
