@@ -221,8 +221,7 @@ class Runner:
                 del up[key]
             elif its := taken.get(key):
                 used_s = accounting.cpu_s(served.groups) - before_s[key]
-                counted_s = used_s * len(its) / (len(its) + rounds.WARM_UP_ROUNDS)
-                cpu_us = counted_s / sum(each.operations for each in its) * 1e6
+                cpu_us = used_s / sum(each.operations for each in its) * 1e6
                 peak_bytes = accounting.peak_bytes(served.groups)
                 self._samples[row.key, key] = samples = [
                     _sample_of(each, number, cpu_us, peak_bytes, stolen_share)
@@ -237,7 +236,8 @@ class Runner:
         count = self._suite.rounds
         if row.stage is Stage.DATABASE:
             keys = rounds.order(present, count)
-            return rounds.counted(keys, [database.measure(present[key], runtime_s) for key in keys])
+            samples = [database.measure(present[key], runtime_s) for key in keys]
+            return rounds.by_contender(keys, samples)
         uris = {key: served.device or served.uri for key, served in present.items()}
         return rounds.take(row.workload, uris, self._sizes[row.stage], count, runtime_s)
 
@@ -428,12 +428,12 @@ def estimate_s(suite: Suite) -> float:
         for stage in stages
     )
     if suite.rounds:
-        # fio rests a tenth of a second between two jobs. A start includes a fill and a comparison.
         round_s = sum(
-            len(row.contenders) * (max(suite.runtime_s, row.runtime_s_min) + 0.12)
+            len(row.contenders) * (max(suite.runtime_s, row.runtime_s_min) + rounds.GAP_S)
             for row in suite.rows
         )
-        return (suite.rounds + rounds.WARM_UP_ROUNDS) * round_s + starts * 10
+        # A start includes a fill and a comparison.
+        return suite.rounds * round_s + starts * 12
     sample_s = suite.runtime_s + fio.RAMP_MS / 1000 + 0.8
     counted = sum(len(row.contenders) for row in suite.rows if row.workload.count)
     return suite.repetitions * (suite.cells * sample_s + counted * 3 + starts * 2.5)

@@ -12,13 +12,13 @@ from tests.support.small_disk import needs_loop
 def test_each_round_has_every_contender_once_and_each_goes_first():
     keys = rounds.order("abc", 200)
     each_round = [keys[start : start + 3] for start in range(0, len(keys), 3)]
-    assert len(each_round) == 200 + rounds.WARM_UP_ROUNDS
+    assert len(each_round) == 200
     assert all(sorted(each) == ["a", "b", "c"] for each in each_round)
     assert len(set(map(tuple, each_round))) == 6
 
 
-def test_samples_go_to_their_contenders_without_the_warm_up():
-    assert rounds.counted(list("abbaab"), list(range(6))) == {"a": [3, 4], "b": [2, 5]}
+def test_samples_go_to_their_contenders_in_order():
+    assert rounds.by_contender(list("abbaab"), list(range(6))) == {"a": [0, 3, 4], "b": [1, 2, 5]}
 
 
 @needs_loop
