@@ -32,7 +32,8 @@ def compiled(root: Path) -> Path:
 
 
 def _is_current(build: Path, root: Path) -> bool:
-    sources = [root / "setup.py", *root.glob("repl/**/*.py"), *root.glob("nbdserver/**/*.py")]
+    patterns = [f"{top}/**/*.{kind}" for top in ("repl", "nbdserver") for kind in ("py", "c")]
+    sources = [root / "setup.py", *(path for each in patterns for path in root.glob(each))]
     names = [str(source.relative_to(root)) for source in sources]
     same, _different, _missing = filecmp.cmpfiles(root, build, names, shallow=False)
     stamp = build / "compiled-stamp"
