@@ -19,7 +19,7 @@ from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
 from setuptools.errors import BaseError, CCompilerError
 
-#: What a write passes through, from the client's socket to the peer and to the disk. The rest of
+#: What a write passes through, from a device or a socket to the peer and to the disk. The rest of
 #: the package runs rarely, and compiling it would only make an installation slower.
 #: `repl/core/model/record.py` must stay out: the records' JSON form is made from their
 #: annotations, which a compiled class does not keep.
@@ -37,6 +37,9 @@ COMPILED_FILES = (
     "nbdserver/transmission.py",
     "nbdserver/wire/replies.py",
     "nbdserver/wire/validation.py",
+    "repl/attach/client/fuse_file.py",
+    "repl/attach/client/relay_loop.py",
+    "repl/attach/client/replay_buffer.py",
     "repl/core/membership/connect.py",
     "repl/core/membership/generations.py",
     "repl/core/membership/handover.py",

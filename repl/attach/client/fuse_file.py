@@ -38,10 +38,22 @@ REQUEST_BYTES_MAX: Final = WRITE_BYTES_MAX + 4096
 BACKGROUND_MAX: Final = 256
 ROOT_MODE: Final = stat.S_IFDIR | 0o700
 FILE_MODE: Final = stat.S_IFREG | 0o600
-ROOT_NODE, FILE_NODE = 1, 2
+ROOT_NODE: Final = 1
+FILE_NODE: Final = 2
 
-FORGET, GETATTR, OPEN, READ, WRITE, STATFS, RELEASE, FSYNC = 2, 3, 14, 15, 16, 17, 18, 20
-LOOKUP, INIT, DESTROY, BATCH_FORGET, FALLOCATE = 1, 26, 38, 42, 43
+LOOKUP: Final = 1
+FORGET: Final = 2
+GETATTR: Final = 3
+OPEN: Final = 14
+READ: Final = 15
+WRITE: Final = 16
+STATFS: Final = 17
+RELEASE: Final = 18
+FSYNC: Final = 20
+INIT: Final = 26
+DESTROY: Final = 38
+BATCH_FORGET: Final = 42
+FALLOCATE: Final = 43
 #: ASYNC_READ, BIG_WRITES, ASYNC_DIO and MAX_PAGES.
 _INIT_FLAGS: Final = 1 << 0 | 1 << 5 | 1 << 15 | 1 << 22
 #: DIRECT_IO and PARALLEL_DIRECT_WRITES.
@@ -96,6 +108,7 @@ class FuseFile:
 
     def request_in(self, message: memoryview) -> tuple[bytes, Reply]:
         """Return the NBD request for one message of the kernel, or the reply to it, or neither."""
+        opcode: int
         _, opcode, number = IN_HEADER.unpack_from(message)
         cookie = _COOKIE.pack(number)
         if opcode == FSYNC:
@@ -118,7 +131,7 @@ class FuseFile:
         body = self._describe(opcode, message)
         return b"", _reply(number, errno.ENOSYS) if body is None else _reply(number, 0, body)
 
-    def reply_in(self, message: bytes) -> Reply:
+    def reply_in(self, message: memoryview) -> Reply:
         """Return the reply to the kernel for a complete NBD reply."""
         _, error, cookie = SIMPLE_REPLY.unpack_from(message)
         (number,) = _COOKIE.unpack(cookie)
@@ -127,7 +140,7 @@ class FuseFile:
             return _reply(number, error if error in _ERRORS else errno.EIO)
         if written is not None:
             return _reply(number, 0, _WRITE_OUT.pack(written))
-        return _reply(number, 0, memoryview(message)[SIMPLE_REPLY_BYTES:])
+        return _reply(number, 0, message[SIMPLE_REPLY_BYTES:])
 
     def enlarge(self, size_bytes: int) -> Reply:
         """Take a larger size, and return the notification that gives it to the kernel.

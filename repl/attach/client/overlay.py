@@ -24,7 +24,7 @@ from nbdserver.protocol import (
     SIMPLE_REPLY,
 )
 from repl.attach.client.fuse_file import REQUEST_BYTES_MAX, FuseFile
-from repl.attach.client.fuse_relay import Ended, end_unless_passing
+from repl.attach.client.relay_loop import Ended, end_unless_passing
 
 BLOCK_BYTES: Final = 4096
 TICK_S: Final = 0.5
@@ -104,7 +104,7 @@ def serve(fuse: int, overlay: Overlay) -> None:
             try:
                 request, reply = file.request_in(message[: os.readv(fuse, [message])])
                 if request:
-                    reply = file.reply_in(_answer(overlay, request))
+                    reply = file.reply_in(memoryview(_answer(overlay, request)))
                 if reply:
                     os.writev(fuse, reply)
             except OSError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import random
 import socket
 import threading
 from collections.abc import Iterator
@@ -10,9 +11,11 @@ from collections.abc import Iterator
 import pytest
 
 from nbdserver import protocol as nbd
-from repl.attach.client import fuse_file, replay_proxy
+from nbdserver.net.listeners import grow_send_buffer
+from repl.attach.client import fuse_file
 from repl.attach.client.fuse_file import FALLOCATE_IN, IN_HEADER, OUT_HEADER, TRANSFER_IN
-from repl.attach.client.fuse_relay import Relay
+from repl.attach.client.relay_loop import Relay
+from repl.attach.client.replay_buffer import PENDING_BYTES_MAX, RECEIVE_BYTES
 from tests.support.patience import PATIENCE
 
 DEADLINE_S = 20.0 * PATIENCE
@@ -27,6 +30,7 @@ def pair(kind: socket.SocketKind) -> tuple[socket.socket, socket.socket]:
 class Rig:
     def __init__(self) -> None:
         self.kernel, self._fuse = pair(socket.SOCK_SEQPACKET)
+        grow_send_buffer(self._fuse, 8 << 20)
         self.link, self._link = pair(socket.SOCK_SEQPACKET)
         self.relay = Relay(self._fuse.fileno(), self._link, 1 << 30)
         self.thread = threading.Thread(target=self.relay.run, daemon=True)
@@ -142,11 +146,27 @@ def test_server_that_is_gone_before_the_first_replay_is_only_lost(rig: Rig) -> N
     assert rig.answer() == (2, 0, b"")
 
 
-def test_relay_takes_no_request_while_too_much_is_outstanding(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(replay_proxy, "PENDING_BYTES_MAX", 4)
-    rig.ask(fuse_file.READ, 2, TRANSFER_IN.pack(0, 4))
+def test_relay_takes_no_request_while_too_much_is_outstanding(rig: Rig) -> None:
+    rig.ask(fuse_file.FSYNC, 6, bytes(16))
+    rig.ask(fuse_file.READ, 2, TRANSFER_IN.pack(0, PENDING_BYTES_MAX))
     rig.ask(fuse_file.GETATTR, 4, bytes(16))
-    rig.reply(rig.request()[0], data=b"data")
+    rig.request()
+    rig.reply(rig.request()[0], nbd.NBD_EIO)
     assert [rig.answer()[0], rig.answer()[0]] == [2, 4]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_reads_of_any_size_keep_their_data_however_the_replies_are_cut(rig: Rig, seed: int) -> None:
+    chance = random.Random(seed)
+    sizes = [1, 4096, 4096, RECEIVE_BYTES - 17, RECEIVE_BYTES - 16, RECEIVE_BYTES, 400_000] * 2
+    chance.shuffle(sizes)
+    data = [chance.randbytes(size) for size in sizes]
+    for number, size in enumerate(sizes):
+        rig.ask(fuse_file.READ, number, TRANSFER_IN.pack(0, size))
+    magic = nbd.NBD_SIMPLE_REPLY_MAGIC
+    stream = b"".join(nbd.SIMPLE_REPLY.pack(magic, 0, rig.request()[0]) + each for each in data)
+    while stream:
+        count = chance.choice([7, 5000, 300_000])
+        rig.server.sendall(stream[:count])
+        stream = stream[count:]
+    assert [rig.answer() for _ in data] == [(number, 0, each) for number, each in enumerate(data)]

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from nbdserver import protocol as nbd
-from repl.attach.client.replay_proxy import (
+from repl.attach.client.replay_buffer import (
     PENDING_BYTES_MAX,
     ClientViolation,
     ReplayBuffer,
