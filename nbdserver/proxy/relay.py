@@ -8,6 +8,9 @@ A half-close is forwarded as a half-close. A client that sends close_notify or s
 sending side still gets its replies. When the server closes, the client gets the remaining data and
 a close_notify.
 
+With a TLS client's context, a relay serves a connection that its own process has dialled. `client`
+is still the encrypted socket, and `server` the plaintext one.
+
 A bug in the relay ends only the client that triggered it.
 
 Spec: RFC 8446, section 6.1 (closure alerts).
@@ -64,7 +67,10 @@ class Relay:
         self._client = client
         self._server: socket.socket | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self.session = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        has_dialled = context.protocol == ssl.PROTOCOL_TLS_CLIENT
+        self.session = context.wrap_bio(self._incoming, self._outgoing, server_side=not has_dialled)
+        #: The error that has ended the relay, if there is one.
+        self.failure = ""
         self._on_handshake: Callable[[Relay, str], None] | None = on_handshake
         self._ended = ended
         self._to_server = self._to_client = _NOTHING
@@ -79,17 +85,19 @@ class Relay:
         self._writes: set[int] = set()
         client.setblocking(False)
         self._read(client, True, self._client_readable)
+        if has_dialled:
+            self._run_handshake()
 
     def join(self, server: socket.socket) -> None:
         """Start forwarding between the client and `server`. The relay takes over `server`."""
         server.setblocking(False)
         self._server = server
 
-    def close(self, reason: str = "the client disconnected") -> None:
+    def close(self, reason: str = "") -> None:
         """Close both sides immediately, without a close_notify."""
         if self._closed:
             return
-        self._closed = True
+        self._closed, self.failure = True, reason
         if self._stall_timer is not None:
             self._stall_timer.cancel()
         for sock in (self._client, self._server):
@@ -102,7 +110,7 @@ class Relay:
                     sock.shutdown(socket.SHUT_RDWR)
                 sock.close()
         self._to_server = self._to_client = _NOTHING
-        self._report(reason)
+        self._report(reason or "the client disconnected")
         self._ended(self)
 
     def _report(self, failure: str) -> None:

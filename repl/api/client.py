@@ -40,6 +40,11 @@ _START = "start it:  systemctl start repld   (or in the foreground:  repld --con
 NODES_AWAY = frozenset({"NODE_UNREACHABLE", "NODE_SILENT"})
 
 
+def holder_socket_path(control_path: str) -> str:
+    """Return where a daemon takes the devices that hold a volume on its own node."""
+    return f"{control_path}.hold"
+
+
 def require_here(volume: dict[str, Any]) -> dict[str, Any]:
     """Return a volume's status, unless it is another node's. Raises Refused."""
     if node := volume.get("answered_by"):

@@ -11,12 +11,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from repl.api.client import Client
+from repl.api.client import Client, holder_socket_path
 from repl.api.commands import Acquire, Release, Route
 from repl.api.schema import HolderStatus
 from repl.api.status import read_node, read_volume
 from repl.attach.monitor.history import Generation, Lineage
-from repl.attach.monitor.tunnel import Replica
+from repl.attach.monitor.holder_link import Replica
 from repl.attach.registry import Folder
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.tls.files import TlsFiles
@@ -124,12 +124,14 @@ class Hold:
 
     def route(self) -> tuple[TlsFiles | None, list[Replica]]:
         found = self._client.run(Route(volume=self._volume), timeout_s=Route.timeout_s)
+        local_path = holder_socket_path(self._client.socket_path)
         replicas = [
             Replica(
                 each["node"],
                 [(host, port) for host, port in each["addresses"]],
                 each["fingerprint"],
                 bytes.fromhex(each["preamble"]),
+                local_path if each["node"] == found["node"] else "",
             )
             for each in found["replicas"]
         ]

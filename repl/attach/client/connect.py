@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from typing import Final, TypeVar
 
 from nbdserver.protocol import NBD_DEFAULT_PORT
@@ -23,31 +23,39 @@ KEEPALIVE_INTERVAL_S: Final = 2
 KEEPALIVE_COUNT: Final = 3
 
 Agreed = TypeVar("Agreed")
+#: Returns a connected socket within so many seconds. Raises OSError or HandshakeFailed.
+Connect = Callable[[float], socket.socket]
 
 
 class NoConnection(Exception):
     """No connection can be made to this address now. The message says why."""
 
 
-def dial(address: str, export: str, deadline_s: float) -> tuple[socket.socket, Offer]:
+def dial(
+    address: str, export: str, deadline_s: float, connect: Connect | None = None
+) -> tuple[socket.socket, Offer]:
     """Connect to `address` (`HOST:PORT`, `[IPV6]:PORT`, or a Unix socket path) and negotiate.
 
     Returns a blocking socket at the start of the transmission phase, and the server's offer. Raises
-    NoConnection, at the latest after `deadline_s`.
+    NoConnection, at the latest after `deadline_s`. `connect` supplies the socket in place of
+    `address`.
     """
-    sock, offer = negotiated(address, ask_for(export), deadline_s)
+    sock, offer = negotiated(address, ask_for(export), deadline_s, connect)
     sock.settimeout(None)
     return sock, offer
 
 
 def negotiated(
-    address: str, steps: Generator[Send | Need, bytes, Agreed], deadline_s: float
+    address: str,
+    steps: Generator[Send | Need, bytes, Agreed],
+    deadline_s: float,
+    connect: Connect | None = None,
 ) -> tuple[socket.socket, Agreed]:
     """Connect and run the given client handshake; see `dial`."""
     ends = time.monotonic() + deadline_s
     try:
-        sock = _connected(address, deadline_s)
-    except (OSError, ValueError) as error:
+        sock = _connected(address, deadline_s) if connect is None else connect(deadline_s)
+    except (OSError, ValueError, HandshakeFailed) as error:
         raise NoConnection(str(error)) from error
     try:
         agreed = _negotiate(sock, steps, ends)

@@ -11,6 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from repl.attach.client.connect import Connect
 from repl.attach.host.bounded import wait_until
 from repl.attach.host.processes import ProcessId
 from repl.vocabulary.errors import Refused, ReplError
@@ -39,6 +40,8 @@ class Driver(ABC):
         #: A driver that reconnects by itself calls this before it uses a new connection. Returns
         #: the reason to reject the connection, or "". May block.
         self.permit: Callable[[], str] = lambda: ""
+        #: If it is set, such a driver takes its connections from here, and not from the address.
+        self.connect: Connect | None = None
         #: The export's size. The monitor sets this before `attach`.
         self.size_bytes = 0
 

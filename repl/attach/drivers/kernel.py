@@ -126,7 +126,7 @@ class KernelDriver(Driver):
 
     def _dial(self, address: str, export: str, deadline_s: float) -> tuple[socket.socket, Offer]:
         """Connect like `dial`, but reject a connection that `permit` does not allow."""
-        sock, offer = dial(address, export, deadline_s)
+        sock, offer = dial(address, export, deadline_s, self.connect)
         reason = "the device is being detached" if self._is_ending() else self.permit()
         if reason:
             sock.close()

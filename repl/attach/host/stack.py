@@ -25,6 +25,8 @@ SYSFS = Path("/sys/class/block")
 #: LOOP_GET_STATUS64 of linux/loop.h, and its struct loop_info64, which begins with `lo_device`.
 _LOOP_GET_STATUS64 = 0x4C05
 _LOOP_INFO = struct.Struct("=Q224x")
+#: Fields of a device's `stat`. Reads and writes precede the first, and flushes follow the second.
+_IN_FLIGHT, _DISCARDS = 8, 11
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +69,15 @@ def spelled(number: int) -> str:
 def size_bytes(device: str | Path) -> int:
     """Return the size of a block device. Raises OSError."""
     return int((SYSFS / Path(device).name / "size").read_text()) * SYSFS_SECTOR_BYTES
+
+
+def progress_while_busy(device: str | Path) -> tuple[str, ...] | None:
+    """Return the counts of a device's completed requests; None if no request is in flight."""
+    # See the kernel's Documentation/block/stat.rst. Each kind has its count in every fourth field.
+    fields = read_attribute(SYSFS / Path(device).name / "stat").split()
+    if len(fields) <= _IN_FLIGHT or fields[_IN_FLIGHT] == "0":
+        return None
+    return (*fields[:_IN_FLIGHT:4], *fields[_DISCARDS::4])
 
 
 def layers(device: str, table: Sequence[Mount] = ()) -> list[Layer]:

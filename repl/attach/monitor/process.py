@@ -96,6 +96,7 @@ class Monitor:
             self._liveness,
             self._on_connection_change,
             daemon_process,
+            None if tunnel is None else partial(tunnel.connect, "monitor"),
         )
         me = ProcessId.of(os.getpid())
         self._record = Record(settings.volume, driver.name, me, settings.made_by, Phase.ATTACHING)
@@ -127,6 +128,8 @@ class Monitor:
             reconnecting = asyncio.create_task(self._connection.keep())
             tasks.append(reconnecting)
             self._driver.permit = self._connection.why_rejected
+            if self._tunnel is not None:
+                self._driver.connect = partial(self._tunnel.connect_from_thread, loop, "driver")
             device = await self._attach(offer, reconnecting)
             try:
                 with contextlib.closing(await self._serve_growth(device)):
@@ -160,6 +163,7 @@ class Monitor:
                         folder = self._folder
                         await grow_attachment(folder.run, folder.volume, tunnel.size_bytes)
 
+        tunnel.device = device
         growing = asyncio.create_task(grow())
         try:
             await tunnel.lost.wait()

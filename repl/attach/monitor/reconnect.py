@@ -12,7 +12,7 @@ import asyncio
 import logging
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Final, Protocol
 
@@ -51,7 +51,10 @@ class Daemon(Protocol):
 
 
 class DaemonConnection:
-    """One volume's connection to the daemon. Each validated socket is handed to the proxy."""
+    """One volume's connection to the daemon. Each validated socket is handed to the proxy.
+
+    `connect` supplies the sockets in place of `address`. It raises OSError or HandshakeFailed.
+    """
 
     def __init__(
         self,
@@ -62,7 +65,9 @@ class DaemonConnection:
         liveness: DaemonLiveness,
         on_change: Callable[[], None],
         process: DaemonProcess | None = None,
+        connect: Callable[[], Awaitable[socket.socket]] | None = None,
     ) -> None:
+        self._open_socket = connect or self._dial
         self._address = address
         self._volume = volume
         self._daemon = daemon
@@ -225,6 +230,14 @@ class DaemonConnection:
 
     async def _connect(self) -> tuple[socket.socket, Offer]:
         """Return a negotiated connection. Waits for as long as the daemon holds the handshake."""
+        sock = await self._open_socket()
+        try:
+            return sock, await negotiate(sock, ask_for(self._volume))
+        except BaseException:
+            sock.close()
+            raise
+
+    async def _dial(self) -> socket.socket:
         loop = asyncio.get_running_loop()
         family: socket.AddressFamily = socket.AF_UNIX
         where: str | tuple[str, int] = self._address
@@ -238,7 +251,7 @@ class DaemonConnection:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await loop.sock_connect(sock, where)
-            return sock, await negotiate(sock, ask_for(self._volume))
+            return sock
         except BaseException:
             sock.close()
             raise

@@ -1,50 +1,40 @@
 """The way from a holder's device to whichever node is primary. See docs/internals/holder.md.
 
-The tunnel holds the volume, and listens on a Unix socket. It carries each connection over TLS to
-the node that admits its ticket. To the rest of the monitor it looks like a local daemon.
+The tunnel holds the volume, and supplies connections to the node that admits its ticket. It sees
+none of their requests, but keeps a descriptor of each, to cut it when another node has taken over.
+For commands that read the volume, it also listens on a Unix socket, as a local daemon does.
 """
 
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
-import json
 import logging
 import socket
 import time
-from collections.abc import Coroutine, Sequence
-from dataclasses import dataclass
+from collections.abc import Coroutine, Iterator
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from repl.attach.client.handshake import refusal_of_go
-from repl.tls.files import Contexts, TlsFiles, fingerprint_of
-from repl.vocabulary.errors import Refused, ReplError, from_json
+from repl.attach.client.handshake import Cause, HandshakeFailed, refusal_of_go
+from repl.attach.host import stack
+from repl.attach.monitor.holder_link import Link, Replica, dial, dial_locally
+from repl.tls.files import Contexts, TlsFiles
+from repl.vocabulary.errors import Refused, ReplError
 
 #: How long one search for the primary lasts, and the pause before a node is asked again.
 SEARCH_S: Final = 4.0
 RETRY_PAUSE_S: Final = 0.2
 #: How long the first search may last.
 FIRST_SEARCH_S: Final = 20.0
-#: A request without a reply for this long, or a primary that is this slow, starts a search.
+#: A busy device that completes no request for this long starts a search.
 PATIENCE_S: Final = 1.0
 #: How often the primary is asked in any case. Its reply has the volume's size.
 CHECK_S: Final = 5.0
-#: A machine that acknowledges nothing for this long loses its connection.
-SILENCE_S: Final = 15
 CHUNK_BYTES: Final = 1 << 20
 
 _log = logging.getLogger("repl.attach")
-
-
-@dataclass(frozen=True, slots=True)
-class Replica:
-    """A node with a replica, and the bytes that open a connection to it."""
-
-    node: str
-    addresses: Sequence[tuple[str, int]]
-    fingerprint: str
-    preamble: bytes
 
 
 class Holds(Protocol):
@@ -57,15 +47,6 @@ class Holds(Protocol):
         ...
 
     def release(self, number: int) -> None: ...
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class _Link:
-    """An admitted connection, before its NBD handshake."""
-
-    replica: Replica
-    reader: asyncio.StreamReader
-    writer: asyncio.StreamWriter
 
 
 class Tunnel:
@@ -81,15 +62,16 @@ class Tunnel:
         #: Set when the device must fail, with the reason.
         self.lost = asyncio.Event()
         self.why_lost = ""
+        #: The monitor sets this, so that the tunnel notices requests that get no reply.
+        self.device: Path | None = None
         self._ticket = ""
         self._may_hold = False
         self._contexts: Contexts | None = None
         self._replicas: list[Replica] = []
         self._primary: Replica | None = None
         self._failures: dict[str, str] = {}
-        self._links: set[_Link] = set()
-        #: Since when a request has had no reply, or None.
-        self._waits_since_s: float | None = None
+        #: The last connection of each user.
+        self._links: dict[object, Link] = {}
         self._is_routing = False
         self._tasks: set[asyncio.Task[Any]] = set()
         self._server: asyncio.AbstractServer | None = None
@@ -110,7 +92,7 @@ class Tunnel:
                 f"replctl status {self._volume}",
                 code="ATTACH_FAILED",
             )
-        link.writer.close()
+        link.cut()
         self._server = await asyncio.start_unix_server(
             lambda reader, writer: self._start(self._carry(reader, writer)),
             self._path,
@@ -125,6 +107,8 @@ class Tunnel:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        for user in list(self._links):
+            self._cut(user)
         if self._may_hold and not self.lost.is_set():
             try:
                 await asyncio.to_thread(self._holds.release, self.number)
@@ -141,58 +125,74 @@ class Tunnel:
         if not task.cancelled() and task.exception() is not None:
             _log.error("The tunnel of %s failed.", self._volume, exc_info=task.exception())
 
-    # The data.
+    # The connections.
+
+    async def connect(self, user: object) -> socket.socket:
+        """Cut the user's former connection, and return a new one before its NBD handshake.
+
+        The caller owns the socket, which is non-blocking. Raises HandshakeFailed or OSError.
+        """
+        self._cut(user)
+        if (link := await self._search(SEARCH_S)) is None:
+            raise HandshakeFailed(Cause.REFUSED, self._why_unserved())
+        self._links[user] = link
+        return link.sock.dup()
+
+    def connect_from_thread(
+        self, loop: asyncio.AbstractEventLoop, user: object, timeout_s: float
+    ) -> socket.socket:
+        """Do as `connect`, on the monitor's loop, and block meanwhile."""
+        if loop.is_closed():
+            raise ConnectionError("the monitor has ended")
+        connecting = asyncio.run_coroutine_threadsafe(self.connect(user), loop)
+        try:
+            return connecting.result(timeout_s)
+        except (TimeoutError, concurrent.futures.CancelledError):
+            connecting.cancel()
+            raise TimeoutError("no answer in time") from None
+
+    def _cut(self, user: object) -> None:
+        if (link := self._links.pop(user, None)) is not None:
+            link.cut()
 
     async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.closing(writer), contextlib.suppress(OSError):
-            if (link := await self._search(SEARCH_S)) is None:
-                writer.write(refusal_of_go(self._why_unserved()))
+        """Serve one client of the Unix socket."""
+        with contextlib.ExitStack() as at_end, contextlib.suppress(OSError):
+            at_end.callback(writer.close)
+            at_end.callback(self._cut, writer)
+            try:
+                sock = await self.connect(writer)
+            except HandshakeFailed as refusal:
+                writer.write(refusal_of_go(refusal.sentence))
                 await reader.read()
                 return
-            self._links.add(link)
+            replies, requests = await asyncio.open_connection(sock=sock, limit=CHUNK_BYTES)
+            at_end.callback(requests.close)
             pumps = [
-                asyncio.create_task(self._pump(reader, link.writer, are_requests=True)),
-                asyncio.create_task(self._pump(link.reader, writer, are_requests=False)),
+                asyncio.create_task(_pump(reader, requests)),
+                asyncio.create_task(_pump(replies, writer)),
             ]
-            try:
-                await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
-            finally:
-                self._links.discard(link)
-                link.writer.close()
-                for pump in pumps:
-                    pump.cancel()
-
-    async def _pump(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, are_requests: bool
-    ) -> None:
-        with contextlib.suppress(OSError):
-            while (data := await reader.read(CHUNK_BYTES)) and not writer.is_closing():
-                if not are_requests:
-                    self._waits_since_s = None
-                elif self._waits_since_s is None:
-                    self._waits_since_s = time.monotonic()
-                writer.write(data)
-                await writer.drain()
+            for pump in pumps:
+                at_end.callback(pump.cancel)
+            await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
 
     # The primary.
 
     async def _watch(self) -> None:
         """Leave a node that has been replaced. One that hangs never closes its connections."""
-        checked_s = time.monotonic()
+        checked_s, progress = time.monotonic(), None
         while True:
             await asyncio.sleep(PATIENCE_S)
-            now_s, since_s = time.monotonic(), self._waits_since_s
-            is_stalled = since_s is not None and now_s - since_s >= PATIENCE_S
-            if not self._links:
-                self._waits_since_s = None
-            elif is_stalled or now_s - checked_s >= CHECK_S:
+            before, progress = progress, self.device and stack.progress_while_busy(self.device)
+            now_s, is_stalled = time.monotonic(), progress is not None and progress == before
+            if self._links and (is_stalled or now_s - checked_s >= CHECK_S):
                 checked_s = now_s
                 if link := await self._search(SEARCH_S):
-                    link.writer.close()
+                    link.cut()
 
-    async def _search(self, timeout_s: float) -> _Link | None:
+    async def _search(self, timeout_s: float) -> Link | None:
         """Return a connection to the node that admits the ticket, and cut those to any other."""
-        tries: dict[str, asyncio.Task[_Link | None]] = {}
+        tries: dict[str, asyncio.Task[Link | None]] = {}
         began_s, found = time.monotonic(), None
         asked = [self._primary] if self._primary else self._replicas
         try:
@@ -216,7 +216,7 @@ class Tunnel:
         finally:
             for task in tries.values():
                 if not task.cancel() and (spare := task.result()):
-                    spare.writer.close()
+                    spare.cut()
         if found:
             self._follow(found.replica)
         return found
@@ -225,9 +225,9 @@ class Tunnel:
         if self._primary is None or self._primary.node != primary.node:
             _log.info("%s is served by %s.", self._volume, primary.node)
         self._primary, self._failures = primary, {}
-        for link in self._links:
+        for user, link in list(self._links.items()):
             if link.replica.node != primary.node:
-                link.writer.transport.abort()
+                self._cut(user)
 
     async def _ask_route(self) -> None:
         """Follow the catalogue. While the local daemon is away, the known nodes must do."""
@@ -247,60 +247,45 @@ class Tunnel:
         told = (f"{it.node}: {self._failures.get(it.node, 'no answer')}" for it in self._replicas)
         return self.why_lost or f"no node serves it ({'; '.join(told)})"
 
-    async def _try(self, replica: Replica) -> _Link | None:
+    async def _try(self, replica: Replica) -> Link | None:
         self._failures.setdefault(replica.node, "no answer" if replica.addresses else "no address")
-        for address in replica.addresses:
-            try:
-                async with asyncio.timeout(SEARCH_S / len(replica.addresses)):
-                    return await self._connect(replica, address)
-            except ReplError as error:
-                self._failures[replica.node] = error.why or error.what
-                if error.code == "HOLD_LOST":
-                    self.why_lost = error.why
-                    self.lost.set()
-            except (OSError, ValueError, KeyError, TypeError) as error:
-                self._failures[replica.node] = str(error) or "no answer"
+        if (local := dial_locally(replica)) is not None:
+            # Its refusal stands. A second try at the peer port could leave the device on that way.
+            with self._noting_failure(replica):
+                async with asyncio.timeout(SEARCH_S):
+                    return await self._admitted(local)
+        else:
+            for address in replica.addresses:
+                with self._noting_failure(replica):
+                    async with asyncio.timeout(SEARCH_S / len(replica.addresses)):
+                        return await self._admitted(await dial(replica, address))
         await asyncio.sleep(RETRY_PAUSE_S)
         return None
 
-    async def _connect(self, replica: Replica, address: tuple[str, int]) -> _Link:
-        reader, writer = await asyncio.open_connection(*address, limit=CHUNK_BYTES)
-        with contextlib.ExitStack() as undo:
-            undo.callback(lambda: writer.transport.abort())
-            _watch_for_silence(writer.get_extra_info("socket"))
-            writer.write(replica.preamble)
-            if await reader.read(1) != b"\n":
-                raise ConnectionError("it takes no device of this node; its log says why")
-            if self._contexts is not None:
-                context = await asyncio.to_thread(self._contexts.get, server=False)
-                await writer.start_tls(context)
-                _check_identity(writer, replica)
-            writer.write(f"{self._ticket}\n".encode())
-            if not (line := await reader.readline()):
-                raise ConnectionError("it closed the connection; its log may say why")
-            if "error" in (reply := json.loads(line)):
-                raise from_json(reply["error"])
-            self._ticket = str(reply["ticket"])
-            self.size_bytes = max(self.size_bytes, int(reply["size_bytes"]))
-            undo.pop_all()
-        return _Link(replica, reader, writer)
+    @contextlib.contextmanager
+    def _noting_failure(self, replica: Replica) -> Iterator[None]:
+        try:
+            yield
+        except ReplError as error:
+            self._failures[replica.node] = error.why or error.what
+            if error.code == "HOLD_LOST":
+                self.why_lost = error.why
+                self.lost.set()
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            self._failures[replica.node] = str(error) or "no answer"
+
+    async def _admitted(self, link: Link) -> Link:
+        try:
+            self._ticket, size_bytes = await link.ask_admission(self._ticket, self._contexts)
+        except BaseException:
+            link.cut()
+            raise
+        self.size_bytes = max(self.size_bytes, size_bytes)
+        return link
 
 
-def _watch_for_silence(sock: socket.socket) -> None:
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in (
-        (socket.TCP_NODELAY, 1),
-        (socket.TCP_KEEPIDLE, SILENCE_S // 3),
-        (socket.TCP_KEEPINTVL, 1),
-        (socket.TCP_USER_TIMEOUT, SILENCE_S * 1000),
-    ):
-        sock.setsockopt(socket.IPPROTO_TCP, option, value)
-
-
-def _check_identity(writer: asyncio.StreamWriter, replica: Replica) -> None:
-    """Raise ValueError unless the verified certificate is that node's."""
-    session = writer.get_extra_info("ssl_object")
-    is_named = ("DNS", replica.node) in session.getpeercert().get("subjectAltName", ())
-    shown = fingerprint_of(session.getpeercert(binary_form=True))
-    if not is_named or (replica.fingerprint and shown not in replica.fingerprint.split(",")):
-        raise ValueError(f"its certificate is not that of {replica.node}")
+async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with contextlib.suppress(OSError):
+        while (data := await reader.read(CHUNK_BYTES)) and not writer.is_closing():
+            writer.write(data)
+            await writer.drain()

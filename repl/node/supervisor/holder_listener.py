@@ -1,8 +1,8 @@
-"""The devices of holders, which connect to the peer port. See docs/internals/holder.md.
+"""The devices of holders. See docs/internals/holder.md.
 
-The peer listener has checked that the preamble names a known node. A TLS proxy authenticates that
-node, the worker checks its ticket, and NBD is negotiated. The worker then gets the socket, so the
-supervisor takes no part in the data path.
+The peer listener has checked that the preamble names a known node. On the peer port a TLS proxy
+authenticates that node. The worker checks its ticket, and NBD is negotiated. The worker then gets
+the socket, so the supervisor takes no part in the data path.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ It owns an accepted connection until the 256-byte preamble (`repl.link.preamble`
 must never read past the preamble of a connection that it passes on, let one connection delay
 another, or reply to bytes that are not a preamble. If it refuses a well-formed preamble, it sends
 one frame with the reason and logs one line.
+
+On a Unix socket it takes only this node's own devices. The file's mode authenticates them.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ import contextlib
 import socket
 import time
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -144,7 +147,8 @@ class PeerListener:
         self._unverified.pop(task, None)
 
     async def _admit(self, sock: socket.socket, remote: Any) -> None:
-        host, port = str(remote[0]), int(remote[1])
+        is_local = sock.family == socket.AF_UNIX
+        host, port = ("this node", 0) if is_local else (str(remote[0]), int(remote[1]))
         with sock:
             try:
                 async with asyncio.timeout(PREAMBLE_TIMEOUT_S):
@@ -162,6 +166,9 @@ class PeerListener:
 
     async def _route(self, sock: socket.socket, host: str, port: int) -> None:
         asked = preamble.decode(await _read_exactly(sock, preamble.PREAMBLE_BYTES))
+        if sock.family == socket.AF_UNIX:
+            await self._take_own_device(sock, asked, host)
+            return
         if asked.device:
             await self._take_device(sock, asked, host)
             return
@@ -212,6 +219,13 @@ class PeerListener:
             self._drop(host, f"{me} serves no device of {asked.sender} as {asked.expected}")
         else:
             await self._holders.take(sock, asked)
+
+    async def _take_own_device(self, sock: socket.socket, asked: Preamble, host: str) -> None:
+        me = self._config.node.name
+        if self._holders is not None and asked.device and asked.sender == asked.expected == me:
+            await self._holders.take(sock, replace(asked, tls=False))
+        else:
+            self._drop(host, f"this socket is only for the devices of {me}")
 
     async def _take_call(self, sock: socket.socket, asked: Preamble, host: str) -> None:
         config, callers = self._config, self._callers

@@ -15,6 +15,7 @@ server, sockets, watchdog, lock.
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
@@ -24,6 +25,7 @@ from typing import Any, Final
 
 import repl
 from repl.api import health
+from repl.api.client import holder_socket_path
 from repl.api.declaration import Command
 from repl.api.finding import Level
 from repl.api.headline import judge_node
@@ -68,7 +70,7 @@ from repl.node.supervisor.watchdog import Holding, Watchdog
 from repl.node.supervisor.worker_process import WorkerProcess, WorkerTimes
 from repl.system import build
 from repl.system.background import spawn
-from repl.vocabulary.errors import NoSuchThing
+from repl.vocabulary.errors import NoSuchThing, ReplError
 from repl.vocabulary.events import ERROR, INFO, WARNING, event
 
 #: NBD clients such as qemu run as other users; the group of the daemon may connect.
@@ -209,12 +211,11 @@ class Supervisor:
         self._stack.push_async_callback(self._nbd_listener.close)
         # Register `close` a second time, so that accepting stops before the servers are closed.
         self._stack.push_async_callback(self._listeners.close)
+        if self._member is not None:
+            self._serve_own_holders()
         await self._listeners.start()
         if nbd_unix is not None:
-            serving = self._nbd_listener.serve(nbd_unix)
-            name = f"accept on {nbd.socket}"
-            task = spawn(asyncio.get_running_loop(), serving, name, essential=True)
-            self._stack.callback(task.cancel)
+            self._accept(self._nbd_listener.serve, nbd_unix)
         self._stack.push_async_callback(self._volumes.stop_services)
         for volume in self._volumes:
             volume.lifecycle.services.open()
@@ -229,6 +230,22 @@ class Supervisor:
             self._stack.push_async_callback(self._member.close)
             self._member.voters = self._volumes.arbiter.voters
             self._member.open(self._volumes.arbiter.client)
+
+    def _serve_own_holders(self) -> None:
+        """Listen for this node's devices. Without the socket they use the peer port."""
+        path = holder_socket_path(self._config.node.control)
+        try:
+            listening = self._stack.enter_context(listen_unix(path, OWNER_MODE, "[node] control"))
+        except ReplError as error:
+            text = f"This node's devices take the slower way through the peer port: {error.what}."
+            self._log.warning(text, why=error.why)
+        else:
+            self._accept(self._peer_listener.serve, listening)
+
+    def _accept(self, serve: Serve, listening: socket.socket) -> None:
+        name = f"accept on {listening.getsockname()}"
+        task = spawn(asyncio.get_running_loop(), serve(listening), name, essential=True)
+        self._stack.callback(task.cancel)
 
     def _holdings(self) -> Iterable[Holding]:
         for volume in self._volumes:
