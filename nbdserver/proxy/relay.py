@@ -83,6 +83,8 @@ class Relay:
         #: The descriptors that currently have a reader or a writer callback in the loop.
         self._reads: set[int] = set()
         self._writes: set[int] = set()
+        #: Whether `_update_callbacks` last found both sides open, with nothing left to send.
+        self._is_flowing = False
         client.setblocking(False)
         self._read(client, True, self._client_readable)
         if has_dialled:
@@ -172,10 +174,11 @@ class Relay:
         self._update_callbacks()
 
     def _take_plaintext(self) -> int:
-        count = 0
+        count, session, incoming = 0, self.session, self._incoming
         try:
-            while count < RECEIVE_BYTES:
-                part = int(self.session.read(RECEIVE_BYTES - count, _plaintext[count:]))
+            # Asking first saves the exception of a read that finds nothing.
+            while count < RECEIVE_BYTES and (incoming.pending or session.pending() or incoming.eof):
+                part = int(session.read(RECEIVE_BYTES - count, _plaintext[count:]))
                 if not part:
                     self._client_ended = True
                     break
@@ -249,7 +252,8 @@ class Relay:
                 return
             self._to_client = self._to_client[sent:]
             self._sent_bytes += sent
-        self._write(self._client, bool(self._to_client), self._client_writable)
+        if self._to_client or self._writes:
+            self._write(self._client, bool(self._to_client), self._client_writable)
         if self._to_client and self._stall_timer is None and not self._closed:
             self._stall_timer = self._loop.call_later(STALL_S, self._check_stall, self._sent_bytes)
 
@@ -279,6 +283,12 @@ class Relay:
     def _update_callbacks(self) -> None:
         server = self._server
         if self._closed or server is None:
+            return
+        was_flowing = self._is_flowing
+        self._is_flowing = not (
+            self._to_server or self._to_client or self._client_ended or self._server_ended
+        )
+        if was_flowing and self._is_flowing:
             return
         if self._server_ended and not self._to_client:
             self._close_gracefully()

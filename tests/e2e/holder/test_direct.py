@@ -218,7 +218,8 @@ def test_the_kernels_driver_gets_the_direct_connection_and_loses_it_to_a_takeove
         await asyncio.to_thread(use_device)
         return await asyncio.wait_for(running, DEADLINE_S)
 
+    threads = set(threading.enumerate())
     with contextlib.closing(kernel):
         assert asyncio.run(scene()) == FORCE_DETACH_EXIT_STATUS
         assert not kernel.connected
-        wait_for(lambda: not any("_keep" in each.name for each in threading.enumerate()))
+        wait_for(lambda: set(threading.enumerate()) <= threads, what="the reconnector ends")
