@@ -45,6 +45,7 @@ GUARDS = (
     "e2e/cluster/test_moves.py::test_a_frozen_newcomer_holds_no_client_back",
     "e2e/cluster/test_moves.py::test_a_dead_primary_is_replaced",
     "e2e/holder/test_catalogue.py",
+    "e2e/holder/test_direct.py::test_no_write_on_a_direct_connection_outlives_a_takeover",
 )
 #: Their slow tests keep both cores busy, and beside other tests their commands time out.
 ALONE = (
