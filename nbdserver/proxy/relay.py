@@ -8,6 +8,9 @@ A half-close is forwarded as a half-close. A client that sends close_notify or s
 sending side still gets its replies. When the server closes, the client gets the remaining data and
 a close_notify.
 
+With a TLS client's context, a relay serves a connection that its own process has dialled. `client`
+is still the encrypted socket, and `server` the plaintext one.
+
 A bug in the relay ends only the client that triggered it.
 
 Spec: RFC 8446, section 6.1 (closure alerts).
@@ -64,7 +67,10 @@ class Relay:
         self._client = client
         self._server: socket.socket | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self.session = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        has_dialled = context.protocol == ssl.PROTOCOL_TLS_CLIENT
+        self.session = context.wrap_bio(self._incoming, self._outgoing, server_side=not has_dialled)
+        #: The error that has ended the relay, if there is one.
+        self.failure = ""
         self._on_handshake: Callable[[Relay, str], None] | None = on_handshake
         self._ended = ended
         self._to_server = self._to_client = _NOTHING
@@ -77,19 +83,23 @@ class Relay:
         #: The descriptors that currently have a reader or a writer callback in the loop.
         self._reads: set[int] = set()
         self._writes: set[int] = set()
+        #: Whether `_update_callbacks` last found both sides open, with nothing left to send.
+        self._is_flowing = False
         client.setblocking(False)
         self._read(client, True, self._client_readable)
+        if has_dialled:
+            self._run_handshake()
 
     def join(self, server: socket.socket) -> None:
         """Start forwarding between the client and `server`. The relay takes over `server`."""
         server.setblocking(False)
         self._server = server
 
-    def close(self, reason: str = "the client disconnected") -> None:
+    def close(self, reason: str = "") -> None:
         """Close both sides immediately, without a close_notify."""
         if self._closed:
             return
-        self._closed = True
+        self._closed, self.failure = True, reason
         if self._stall_timer is not None:
             self._stall_timer.cancel()
         for sock in (self._client, self._server):
@@ -102,7 +112,7 @@ class Relay:
                     sock.shutdown(socket.SHUT_RDWR)
                 sock.close()
         self._to_server = self._to_client = _NOTHING
-        self._report(reason)
+        self._report(reason or "the client disconnected")
         self._ended(self)
 
     def _report(self, failure: str) -> None:
@@ -164,10 +174,11 @@ class Relay:
         self._update_callbacks()
 
     def _take_plaintext(self) -> int:
-        count = 0
+        count, session, incoming = 0, self.session, self._incoming
         try:
-            while count < RECEIVE_BYTES:
-                part = int(self.session.read(RECEIVE_BYTES - count, _plaintext[count:]))
+            # Asking first saves the exception of a read that finds nothing.
+            while count < RECEIVE_BYTES and (incoming.pending or session.pending() or incoming.eof):
+                part = int(session.read(RECEIVE_BYTES - count, _plaintext[count:]))
                 if not part:
                     self._client_ended = True
                     break
@@ -241,7 +252,8 @@ class Relay:
                 return
             self._to_client = self._to_client[sent:]
             self._sent_bytes += sent
-        self._write(self._client, bool(self._to_client), self._client_writable)
+        if self._to_client or self._writes:
+            self._write(self._client, bool(self._to_client), self._client_writable)
         if self._to_client and self._stall_timer is None and not self._closed:
             self._stall_timer = self._loop.call_later(STALL_S, self._check_stall, self._sent_bytes)
 
@@ -271,6 +283,12 @@ class Relay:
     def _update_callbacks(self) -> None:
         server = self._server
         if self._closed or server is None:
+            return
+        was_flowing = self._is_flowing
+        self._is_flowing = not (
+            self._to_server or self._to_client or self._client_ended or self._server_ended
+        )
+        if was_flowing and self._is_flowing:
             return
         if self._server_ended and not self._to_client:
             self._close_gracefully()
