@@ -54,6 +54,7 @@ class EtcdCatalogue:
         self._beats: dict[str, tuple[str, float]] = {}
         #: By node: the version of the report in `reports`.
         self._versions: dict[str, str] = {}
+        self._own_beat = ""
 
     async def poll(self) -> None:
         """Read the heartbeats, and the entries that have changed."""
@@ -155,12 +156,21 @@ class EtcdCatalogue:
             del self.forgotten[each.key]
         return True
 
-    async def publish(self, node: str, version: str, report: NodeReport | None) -> None:
-        """Write this node's heartbeat, which names the version of its report, and a new report."""
-        values = {f"{self._prefix}live/nodes/{node}": f"{version} {time.time():.3f}"}
-        if report is not None:
-            values[f"{self._prefix}reports/{node}"] = encoding.encode(report)
-        await self._client.put(values)
+    async def publish(self, node: str, version: str, report: NodeReport) -> None:
+        """Write this node's report, and a heartbeat that names its version."""
+        beat, key = f"{version} {time.time():.3f}", f"{self._prefix}reports/{node}"
+        await self._client.put({self._beat_key(node): beat, key: encoding.encode(report)})
+        self._own_beat = beat
+
+    async def beat(self, node: str) -> bool:
+        """Renew the heartbeat. Return False if etcd has lost the last, and so maybe the report."""
+        beat = f"{self._own_beat.partition(' ')[0]} {time.time():.3f}"
+        if is_renewed := await self._client.swap(self._beat_key(node), self._own_beat, beat):
+            self._own_beat = beat
+        return is_renewed
+
+    def _beat_key(self, node: str) -> str:
+        return f"{self._prefix}live/nodes/{node}"
 
 
 def _position(stamp: str | None) -> tuple[str, int] | None:

@@ -45,8 +45,9 @@ class MemoryEtcd:
         await self._travel()
         self._store(values)
 
-    async def swap(self, key, expected, value, also):
+    async def swap(self, key, expected, value, also=None):
         await self._travel()
+        is_heartbeat, also = also is None, also or {}
 
         def apply():
             if is_equal := self._values.get(key, (None,))[0] == expected:
@@ -54,12 +55,13 @@ class MemoryEtcd:
                 self._on_write({key: text for key, text in also.items() if text is not None})
             return is_equal
 
-        if self._dice.random() < self.loss_rate:
+        if not is_heartbeat and self._dice.random() < self.loss_rate:
             asyncio.get_running_loop().call_later(self._dice.uniform(0, 2), apply)
             await asyncio.sleep(1.0)
             raise EtcdError("it has not answered")
         is_stored = apply()
-        step_done()
+        if not is_heartbeat:
+            step_done()
         return is_stored
 
     def _store(self, values):

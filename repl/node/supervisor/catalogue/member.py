@@ -475,13 +475,12 @@ class Member:
         if report == NodeReport():
             return
         is_lost = etcd.polled_s > published_s and not etcd.has_report(self.node, version)
-        if report != last or is_lost:
+        is_current = report == last and not is_lost
+        if is_current and time.monotonic() - published_s < HEARTBEAT_S:
+            return
+        if not (is_current and await etcd.beat(self.node)):
             version = secrets.token_hex(4)
             await etcd.publish(self.node, version, report)
-        elif time.monotonic() - published_s >= HEARTBEAT_S:
-            await etcd.publish(self.node, version, None)
-        else:
-            return
         self._published = report, version, time.monotonic()
 
     async def _forget_retired(self, volume: VolumeEntry) -> None:
