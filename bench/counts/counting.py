@@ -20,7 +20,7 @@ _CALLGRIND = (
     "--tool=callgrind",
     "--instr-atstart=no",
     "--collect-atstart=no",
-    "--collect-systime=yes",
+    "--trace-syscalls=yes",
 )
 
 
@@ -41,20 +41,33 @@ def count(profiles: Path | None = None) -> dict[str, Counts]:
     with tempfile.TemporaryDirectory(prefix="repl-counts-") as folder:
         probe, source = f"{folder}/probe.so", str(Path(__file__).with_name("probe.c"))
         subprocess.run(["gcc", "-O2", "-shared", "-fPIC", "-o", probe, source], check=True)
-        command = [*_CALLGRIND, f"--callgrind-out-file={folder}/out", sys.executable]
+        command = [*_CALLGRIND, f"--callgrind-out-file={folder}/out", f"--log-file={folder}/log"]
         output = subprocess.check_output(
-            [*command, "-m", "bench.counts.driver", folder],
+            [*command, sys.executable, "-m", "bench.counts.driver", folder],
             cwd=ROOT,
             env=os.environ | {"LD_PRELOAD": probe, "PYTHONHASHSEED": "0"},
             timeout=TIMEOUT_S,
         )
-        found = {}
-        for name, own in json.loads(output).items():
+        found, calls = {}, _calls_in_turns(Path(folder, "log").read_text(errors="replace"))
+        for (name, own), row_calls in zip(json.loads(output).items(), calls[1:], strict=True):
             (path,) = (p for p in Path(folder).glob("out.*") if f": {name}\n" in p.read_text())
-            totals = re.search(r"^totals: (\d+) ?(\d*)", path.read_text(), re.MULTILINE)
+            totals = re.search(r"^totals: (\d+)", path.read_text(), re.MULTILINE)
             assert totals is not None
-            sums = int(totals[1]), int(totals[2] or 0), own["clocks"], own["turns"]
+            sums = int(totals[1]), row_calls, own["clocks"], own["turns"]
             found[name] = Counts(*(each / own["requests"] for each in sums))
             if profiles is not None:
                 shutil.copy(path, profiles / re.sub(r"\W+", "-", name))
         return found
+
+
+def _calls_in_turns(log: str) -> list[int]:
+    """Return the main thread's system calls inside turns, up to each dump. See `probe.c`."""
+    counts, is_in_turn = [0], False
+    for name in re.findall(r"^SYSCALL\[\d+,1\]\(\d+\) (\w+)", log, re.MULTILINE):
+        if name == "sys_getppid":
+            is_in_turn = not is_in_turn
+        elif name == "sys_getsid":
+            counts.append(0)
+        else:
+            counts[-1] += is_in_turn
+    return counts[:-1]

@@ -180,10 +180,10 @@ class Driver:
         for row in ROWS.values():  # this sets the write intents, and warms the caches
             self._run(row)
         self._probe.probe_start()
+        self._probe.probe_dump(b"warm-up")
         found = {}
         for name, row in ROWS.items():
             self._turns = 0
-            self._probe.probe_dump(b"between")
             self._run(row)
             readings = self._probe.probe_dump(name.encode())
             found[name] = {"requests": BLOCKS, "turns": self._turns, "clocks": readings}

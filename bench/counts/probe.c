@@ -27,13 +27,16 @@ void probe_start(void)
     CALLGRIND_START_INSTRUMENTATION;
 }
 
+/* In valgrind's log of system calls, getppid begins and ends a turn, and getsid ends a row. */
 void *probe_turn(void *callback)
 {
+    getppid();
     is_counting = 1;
     CALLGRIND_TOGGLE_COLLECT;
     void *result = PyObject_CallNoArgs(callback);
     CALLGRIND_TOGGLE_COLLECT;
     is_counting = 0;
+    getppid();
     return result;
 }
 
@@ -43,5 +46,6 @@ long probe_dump(const char *name)
     long count = clock_readings;
     clock_readings = 0;
     CALLGRIND_DUMP_STATS_AT(name);
+    getsid(0);
     return count;
 }

@@ -25,7 +25,13 @@ SMOKE = (
     "interop/test_qemu.py::test_qemu_io_writes_data_that_looks_like_requests",
 )
 #: Never in `make test`: they start daemons, simulate a cluster, or compile.
-NEVER_QUICK = ("e2e/", "interop/", "orders/", "deploy/test_compile.py")
+NEVER_QUICK = (
+    "e2e/",
+    "interop/",
+    "orders/",
+    "deploy/test_compile.py",
+    "node/worker/datapath/test_budgets.py",
+)
 #: The slow tests that CI runs: the five guarantees, and each feature under faults.
 GUARDS = (
     "e2e/failover/test_failover.py",

@@ -68,14 +68,13 @@ def test_a_node_gives_up_a_sick_disk_of_snapshots_and_fetches_them_again(name, f
 
 
 @pytest.mark.slow
-def test_a_damaged_snapshot_gives_an_error_and_is_replaced_by_the_peers(served):
+def test_a_damaged_snapshot_is_read_from_the_peer_and_replaced(served):
     alpha, beta = served.nodes
     contents = {"one": write(alpha, (0, 4 * MIB))}
     create(alpha, "one")
     write(alpha, (0, 4 * MIB))
     steps.spoil(beta, contents["one"][MIB:])
-    with pytest.raises(libnbd.load().Error):
-        read(beta, "r0@one")
+    assert read(beta, "r0@one") == contents["one"]
     wait_for(lambda: beta.events("SNAPSHOT_FETCHED"), what="beta has a good copy")
     assert beta.events("SNAPSHOT_DAMAGED")
     assert_on_both(served, contents)
