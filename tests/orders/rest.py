@@ -76,4 +76,6 @@ def _can_be_rebuilt(world, catalogue, entry, primary):
         and catalogue.nodes[name].state is NodeState.ACTIVE
         and {*node.marked_disks} - {each.path for each in catalogue.nodes[name].drained_disks}
     ]
+    if entry.creation is not None:
+        return False  # it has no data yet, and the status must say what it waits for
     return bool(spares) and (world.replace_after_s > 0 or is_ordered) and not is_given_up

@@ -8,14 +8,17 @@ from tests.orders.world import simulate
 
 #: Where the hunt for each mutant begins. It goes on from there if the code has changed.
 FIRST_SEEDS = {
-    "undo_trusts_the_flag": 7,
-    "adoption_asks_no_node": 7,
-    "tombstone_comes_first": 3,
-    "replicas_meet_by_name": 1,
+    "undo_trusts_the_flag": 31,
+    "adoption_asks_no_node": 8,
+    "tombstone_comes_first": 35,
+    "replicas_meet_by_name": 2,
     "proof_is_from_the_retirement": 13,
     "only_a_failed_disk_is_lost": 4,
-    "switch_is_repeated_on_a_timer": 3,
-    "no_wait_ends": 2,
+    "switch_is_repeated_on_a_timer": 13,
+    "no_wait_ends": 3,
+    "horizon_asks_no_node": 4,
+    "strays_are_volumes": 8,
+    "nothing_is_forgotten": 2,
 }
 HUNTED_MAX = 150
 

@@ -18,7 +18,10 @@ from repl.node.supervisor.waiting_clients import Refusals
     ],
 )
 def test_refusals_count_while_they_keep_coming(refused_at_s, now_s, is_retrying):
-    refusals = Refusals(iter([*refused_at_s, now_s]).__next__)
-    for _ in refused_at_s:
+    times_s = []
+    refusals = Refusals(lambda: times_s[-1])
+    for each in refused_at_s:
+        times_s.append(each)
         refusals.add()
+    times_s.append(now_s)
     assert refusals.is_retrying is is_retrying
