@@ -57,10 +57,6 @@ def published_rows():
     return rows_in((ROOT / publish.PAGE).read_text().split(publish.BEGIN)[1].split(publish.END)[0])
 
 
-@pytest.mark.skipif(
-    "its twin" not in (ROOT / publish.PAGE).read_text().split(publish.END)[0],
-    reason="no run beside the limit is published yet",
-)
 def test_committed_table_has_every_target_as_it_is_now():
     wanted = [
         (each.workload, f"{'≤' if each.at_most else '≥'} {each.must:g}")
