@@ -50,6 +50,11 @@ CHANGED_PAGES_MAX = 1024
 UNINDEXED_BYTES_MAX = 256 << 20
 #: `discard` frees at most this much itself, because a write waits for it.
 DISCARD_BYTES = 256 << 20
+#: The durable log leaves the page cache in steps of this size. Memory that is used again at once
+#: costs less than fresh memory, and freeing much of it at a time stalls a virtual machine's disk.
+CACHED_BYTES: Final = 4 << 20
+#: A small append allocates this much behind itself. The syncs of the next ones change no metadata.
+AHEAD_BYTES: Final = 256 << 10
 _SCAN_BYTES: Final = 1 << 20
 
 #: (first block, data): whole blocks.
@@ -76,6 +81,8 @@ class Delta:
         self._changed: dict[int, list[int]] = {}
         self._page_count = int.from_bytes(checkpoint.directory, "little").bit_count()
         self._is_discarded = False
+        #: How much of the log has left the page cache, and where the zeroes behind the log end.
+        self._uncached_length = self._allocated_length = 0
 
     @classmethod
     def create(cls, file: File, salt: int, size_bytes: int, version: int = FORMAT_VERSION) -> Delta:
@@ -222,9 +229,10 @@ class Delta:
             for (block, entry), data in zip(pairs, blocks, strict=True)
         ], batch.end
 
-    def append(self, blocks: list[Saved], syncs: bool = True) -> None:
+    def append(self, blocks: list[Saved], syncs: bool = True, allocates: bool = False) -> None:
         """Add blocks that the delta lacks, durably.
 
+        With `allocates`, it may take `AHEAD_BYTES` more space.
         Without `syncs`, the file must not be opened after a crash until `sync` has returned.
         After a lack of space that is no SyncFailed, the delta is as before. After any other error,
         it must not be used any more.
@@ -239,6 +247,8 @@ class Delta:
         batches: list[Batch] = []
         end = self.length
         try:
+            if allocates and syncs:
+                self._allocate(len(blocks))
             for first in range(0, len(blocks), BATCH_BLOCKS_MAX):
                 batches.append(self._write_batch(end, blocks[first : first + BATCH_BLOCKS_MAX]))
                 end = batches[-1].end
@@ -253,6 +263,17 @@ class Delta:
             sync_or_fail(self._file)
         for batch in batches:
             self._index(batch)
+        if syncs and end - self._uncached_length >= CACHED_BYTES:
+            # The kernel keeps a large folio that a range's end divides, so the ranges overlap.
+            start, self._uncached_length = max(0, self._uncached_length - CACHED_BYTES), end
+            self._file.forget_cached(self._layout.log_offset + start, end - start)
+
+    def _allocate(self, count: int) -> None:
+        """Put zeroes behind the log for an append of so many blocks, and for those that follow."""
+        size_bytes = formats.header_bytes(count) + count * BLOCK_BYTES
+        if size_bytes <= AHEAD_BYTES // 8 and self.length + size_bytes > self._allocated_length:
+            self._allocated_length = self.length + AHEAD_BYTES
+            self._file.write([bytes(AHEAD_BYTES)], self._layout.log_offset + self.length)
 
     def _give_notice(self, blocks: list[Saved], end: int) -> None:
         """Record an append outside the log, so that `open` notices if the log loses its end."""
@@ -268,6 +289,7 @@ class Delta:
 
     def _cut_off(self) -> None:
         """Remove what lies behind the log, durably, so that no crash mixes it into a new batch."""
+        self._allocated_length = 0
         try:
             self._file.truncate(min(self._file.size_bytes(), self._layout.log_offset + self.length))
             self._file.sync()
@@ -317,6 +339,8 @@ class Delta:
         if self.is_indexed:
             return
         layout = self._layout
+        if self._allocated_length > self.length:
+            self._cut_off()  # the delta may be closed by now, and then never uses that space
         # A reader takes these pages from memory meanwhile.
         for page_no in sorted(self._changed):
             page = formats.encode_page(self._salt, page_no, self._changed[page_no])

@@ -32,8 +32,8 @@ class File(Protocol):
 
     def sync(self) -> None: ...
 
-    def forget_cached(self, offset: int) -> None:
-        """Drop the clean pages from `offset` on from the page cache."""
+    def forget_cached(self, offset: int, length: int = 0) -> None:
+        """Drop the clean pages of a range from the page cache. A length of 0 means all the rest."""
 
 
 class Folder(Protocol):
@@ -98,8 +98,8 @@ class DiskFile:
     def sync(self) -> None:
         os.fdatasync(self._fd)
 
-    def forget_cached(self, offset: int) -> None:
-        os.posix_fadvise(self._fd, offset, 0, os.POSIX_FADV_DONTNEED)
+    def forget_cached(self, offset: int, length: int = 0) -> None:
+        os.posix_fadvise(self._fd, offset, length, os.POSIX_FADV_DONTNEED)
 
 
 class Tail:
@@ -123,8 +123,8 @@ class Tail:
     def sync(self) -> None:
         self._file.sync()
 
-    def forget_cached(self, offset: int) -> None:
-        self._file.forget_cached(self._start + offset)
+    def forget_cached(self, offset: int, length: int = 0) -> None:
+        self._file.forget_cached(self._start + offset, length)
 
 
 def _close(fd: int) -> None:

@@ -36,6 +36,8 @@ from repl.store.snapshots.place import Place
 STEP_BYTES = 16 << 20
 #: A step of a merge moves about this much. A client's save may have to wait for it.
 MERGE_BYTES = 1 << 20
+#: With so much room left, a save allocates ahead. That space does not count against the limit.
+ROOMY_BYTES = 16 << 20
 #: A fetch may fill the area up to this share of the limit, so that it never costs a snapshot.
 FETCH_SHARE: Final = 0.9
 
@@ -322,7 +324,8 @@ class Area:
             size_bytes = bytes_for(blocks)
             # A cut may have to sync what is left, while clients wait.
             syncs = not self._is_fleeting or self._unsynced_bytes + size_bytes > STEP_BYTES
-            if self._has_room(size_bytes) and _appends(live, blocks, syncs):
+            is_roomy = self._has_room(size_bytes + ROOMY_BYTES)
+            if (is_roomy or self._has_room(size_bytes)) and _appends(live, blocks, syncs, is_roomy):
                 self._unsynced_bytes = 0 if syncs else self._unsynced_bytes + size_bytes
                 if bad:
                     self._note_spoiled(live, sorted(bad))
@@ -525,10 +528,10 @@ def _is_full(error: OSError) -> bool:
     return is_no_space(error) and not isinstance(error, SyncFailed)
 
 
-def _appends(delta: Delta, blocks: list[Saved], syncs: bool) -> bool:
+def _appends(delta: Delta, blocks: list[Saved], syncs: bool, allocates: bool) -> bool:
     """Append the blocks, or return False if the filesystem is full."""
     try:
-        delta.append(blocks, syncs)
+        delta.append(blocks, syncs, allocates)
     except OSError as error:
         if not _is_full(error):
             raise

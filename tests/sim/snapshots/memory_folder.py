@@ -177,7 +177,7 @@ class MemoryFile:
         self._place.do("sync")
         self._undo, self._sizes = [], [len(self.data)]
 
-    def forget_cached(self, offset):
+    def forget_cached(self, offset, length=0):
         pass
 
     def lose_power(self, choice):
