@@ -100,6 +100,8 @@ class Connection(Responder):
         "_held",
         "_idle_watchdog",
         "_in_budget_queue",
+        "_in_flight_bytes_max",
+        "_in_flight_requests_max",
         "_in_turn",
         "_leftover",
         "_limits",
@@ -113,6 +115,7 @@ class Connection(Responder):
         "_reply_watchdog",
         "_sock",
         "_state",
+        "_unsent_bytes_max",
         "_wire",
         "_writing",
         "bytes_in_flight",
@@ -171,6 +174,10 @@ class Connection(Responder):
         self.bytes_read = self.bytes_written = 0
         self._backend = backend
         self._limits = limits or Limits()
+        # Each turn reads these three, and `Limits` is not compiled.
+        self._in_flight_requests_max = self._limits.in_flight_requests
+        self._in_flight_bytes_max = self._limits.in_flight_bytes
+        self._unsent_bytes_max = self._limits.unsent_bytes
         self._pool = ChunkPool(
             self._budget, self._limits.buffer_bytes, self._limits.spare_buffer_bytes
         )
@@ -283,6 +290,18 @@ class Connection(Responder):
             self._schedule_continue()
         else:
             self._resume_reading()
+
+    def sources(self) -> dict[int, Callable[[], bool]]:
+        """Return the descriptor and its turn, for an owner that polls beside the event loop.
+
+        The turn returns False if the next one needs the event loop.
+        """
+        return {self._descriptor: self._polled}
+
+    def _polled(self) -> bool:
+        if self._reading:
+            self._on_readable()
+        return self._reading and not self._writing
 
     def finish(self) -> None:
         """Stop reading, reply to the requests already received, then close."""
@@ -502,13 +521,13 @@ class Connection(Responder):
 
     def _turn(self) -> None:
         """Parse the buffered requests, submit them, and send the replies that are ready."""
-        reader, limits = self._reader, self._limits
+        reader = self._reader
         # Even if the shared budget is exhausted, each client may have `CHUNK_BYTES` of READs.
         read_bytes_max = max(self._budget.free_bytes(self._pool), CHUNK_BYTES - self._charged_bytes)
         try:
             requests = reader.take_requests(
-                limits.in_flight_requests - self.requests_in_flight,
-                limits.in_flight_bytes - self.bytes_in_flight,
+                self._in_flight_requests_max - self.requests_in_flight,
+                self._in_flight_bytes_max - self.bytes_in_flight,
                 read_bytes_max,
             )
         except ClientError as error:
@@ -589,14 +608,14 @@ class Connection(Responder):
         """Choose the next step: read more, parse buffered data, or wait for a limit to clear."""
         if self._closed:
             return
-        reader, limits, budget = self._reader, self._limits, self._budget
+        reader, budget = self._reader, self._budget
         if self._writing:
             # Replies to BLOCK_STATUS and to refused requests were not charged in advance.
             self._update_charge()
         blocked = (
-            (self.requests_in_flight >= limits.in_flight_requests and "in_flight_requests")
-            or (self.bytes_in_flight >= limits.in_flight_bytes and "in_flight_bytes")
-            or (self._replies.unsent_bytes > limits.unsent_bytes and "unsent_bytes")
+            (self.requests_in_flight >= self._in_flight_requests_max and "in_flight_requests")
+            or (self.bytes_in_flight >= self._in_flight_bytes_max and "in_flight_bytes")
+            or (self._replies.unsent_bytes > self._unsent_bytes_max and "unsent_bytes")
             or (self._writing and budget.used_bytes > budget.limit_bytes and "total_bytes")
         )
         if reader.stopped_early or blocked or self._leftover:

@@ -7,7 +7,6 @@ out of those sectors meanwhile, as `DiskQueue` does.
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import fcntl
 import mmap
@@ -18,21 +17,14 @@ import threading
 from collections.abc import Sequence
 from typing import Final
 
+from nbdserver.linux.statx import STATX_DIOALIGN, statx
 from nbdserver.linux.transfers import Buffer
 
 #: The sector size of a file whose file system does not tell, and the largest that is supported.
 SECTOR_BYTES_MAX: Final = 4096
 _STEP_BYTES: Final = 1 << 20
 _BLKSSZGET: Final = 0x1268
-_AT_EMPTY_PATH: Final = 0x1000
-_AT_STATX_DONT_SYNC: Final = 0x4000
-_STATX_SIZE: Final = 0x200
-_STATX_DIOALIGN: Final = 0x2000
-#: struct statx: stx_mask, stx_size, stx_dio_mem_align and stx_dio_offset_align.
-_STATX: Final = struct.Struct("=I36xQ104xII96x")
-_Statx: Final = ctypes.c_char * _STATX.size
 
-_statx_call = getattr(ctypes.CDLL(None), "statx", None)
 _scratch = threading.local()
 
 
@@ -121,12 +113,6 @@ class DirectIo:
             raise OSError(errno.EIO, f"the file ends before {offset + len(view)}: it was cut short")
 
 
-def known_size_bytes(descriptor: int) -> int:
-    """Return a regular file's size as the kernel knows it, without asking a server or a disk."""
-    found = _statx(descriptor, _STATX_SIZE)
-    return os.fstat(descriptor).st_size if found is None else found[1]
-
-
 def device_sector_bytes(descriptor: int) -> int:
     """Return the logical sector size of a block device."""
     (sector,) = struct.unpack("i", fcntl.ioctl(descriptor, _BLKSSZGET, bytes(4)))
@@ -138,18 +124,8 @@ def _sector_bytes(descriptor: int) -> int:
     """Return the alignment of direct I/O, in the file and in memory; 0 if there is none."""
     if stat.S_ISBLK(os.fstat(descriptor).st_mode):
         return device_sector_bytes(descriptor)
-    found = _statx(descriptor, _STATX_DIOALIGN)
+    found = statx(descriptor, STATX_DIOALIGN)
     return SECTOR_BYTES_MAX if found is None else max(found[2:])
-
-
-def _statx(descriptor: int, field: int) -> tuple[int, ...] | None:
-    """Return the members of `_STATX`, or None if the kernel does not report `field`."""
-    buffer = _Statx()
-    flags = _AT_EMPTY_PATH | _AT_STATX_DONT_SYNC
-    if _statx_call is None or _statx_call(descriptor, b"", flags, field, buffer):
-        return None
-    found = _STATX.unpack_from(buffer)
-    return found if found[0] & field else None
 
 
 def _scratch_view() -> memoryview:

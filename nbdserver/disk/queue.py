@@ -27,6 +27,7 @@ from nbdserver.disk.order import Claim, Order
 from nbdserver.disk.ring import DEPTH, READ, SYNC, WRITE, WRITE_VECTOR, Ring, address_of
 from nbdserver.disk.staging import SLOT_BYTES_MAX, Slot, Staging
 from nbdserver.disk.threads import IoThreads
+from nbdserver.linux import calls
 from nbdserver.linux.transfers import Buffer
 
 #: The limits for adjacent writes that are queued as one.
@@ -41,6 +42,9 @@ CACHED_PIECE_BYTES: Final = 256 << 10
 RETRY_S: Final = 0.01
 
 _CALL: Final = -1
+#: Compiled code looks a global up by its name, unless it is final.
+_copy_into: Final = calls.copy_into
+_first_bytes: Final = calls.first_bytes
 _IOVEC_BYTES: Final = 16
 _VECTOR_BYTES: Final = RUN_BYTES_MAX // IN_PLACE_BYTES_MIN * _IOVEC_BYTES
 _pack_iovec: Final = struct.Struct("=QQ").pack_into
@@ -301,6 +305,10 @@ class DiskQueue:
             if self._unsubmitted and self._retry is None:
                 self._retry = self._loop.call_later(RETRY_S, self._submit_again)
 
+    def sources(self) -> dict[int, Callable[[], bool]]:
+        """Return the ring's descriptor and its turn, for a caller that polls beside the loop."""
+        return {} if self._ring is None else {self._ring.fileno(): self._on_readable}
+
     def running(self) -> dict[Hashable, str]:
         """Return the operations that wait for nothing but the disk, syncs excepted, in words."""
         return {
@@ -453,8 +461,10 @@ class DiskQueue:
 
     # Ending.
 
-    def _on_readable(self) -> None:
-        self._in_turn(self._reap_all)
+    def _on_readable(self) -> bool:
+        if not self._closed:
+            self._in_turn(self._reap_all)
+        return not self._closed
 
     def _reap(self) -> None:
         assert self._ring is not None
@@ -549,9 +559,7 @@ def _copy_in(io: Io, view: memoryview, length: int) -> None:
         return
     position = 0
     for buffer in io.buffers:
-        end = position + len(buffer)
-        view[position:end] = buffer
-        position = end
+        position = _copy_into(position, view, buffer)
     assert position == length
 
 
@@ -559,7 +567,7 @@ def _copy_out(io: Io, slot: Slot | None) -> None:
     """Set a read's result, and copy the data of its last step there if it went into a slot."""
     if io.buffers is None:
         assert slot is not None
-        io.result = slot.view[: io.length].tobytes()
+        io.result = _first_bytes(io.length, slot.view)
         return
     io.result = io.buffers[0]
     if slot is not None:

@@ -9,10 +9,12 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <stdint.h>
+#include <sys/socket.h>
+#include <sys/stat.h>
 #include <time.h>
 #include <unistd.h>
 
-enum { IO_URING_ENTER = 426 };
+enum { IO_URING_ENTER = 426, PIECES_MAX = 1024 };
 
 /* struct io_uring_sqe and struct io_uring_cqe. Old kernel headers lack them. */
 typedef struct {
@@ -63,6 +65,113 @@ static PyObject *sync_range(PyObject *module, PyObject *const *args, Py_ssize_t 
     error = sync_file_range(given[0], given[1], given[2], given[3]) ? errno : 0;
     Py_END_ALLOW_THREADS
     return PyLong_FromLong(error);
+}
+
+static PyObject *known_size_bytes(PyObject *module, PyObject *const *args, Py_ssize_t count)
+{
+    uint64_t fd;
+    struct statx known;
+    struct stat asked;
+    long long size = -1;
+    if (!take_numbers(args, count, 1, &fd))
+        return NULL;
+    Py_BEGIN_ALLOW_THREADS
+    if (!statx(fd, "", AT_EMPTY_PATH | AT_STATX_DONT_SYNC, STATX_SIZE, &known) &&
+        known.stx_mask & STATX_SIZE)
+        size = known.stx_size;
+    else if (!fstat(fd, &asked))
+        size = asked.st_size;
+    Py_END_ALLOW_THREADS
+    return size < 0 ? PyErr_SetFromErrno(PyExc_OSError) : PyLong_FromLongLong(size);
+}
+
+static PyObject *count_or_error(ssize_t count)
+{
+    return count < 0 ? PyErr_SetFromErrno(PyExc_OSError) : PyLong_FromSsize_t(count);
+}
+
+static PyObject *send_pieces(PyObject *module, PyObject *const *args, Py_ssize_t count)
+{
+    uint64_t fd;
+    if (count != 2 || !PyList_Check(args[1]))
+        return PyErr_Format(PyExc_TypeError, "a descriptor and a list are needed");
+    if (!take_numbers(args, 1, 1, &fd))
+        return NULL;
+    Py_ssize_t wanted = Py_MIN(PyList_GET_SIZE(args[1]), PIECES_MAX), held = 0;
+    Py_buffer views[wanted + 1];
+    struct iovec vector[wanted + 1];
+    PyObject *result = NULL;
+    for (; held < wanted; held++) {
+        PyObject *piece = PyList_GetItem(args[1], held);
+        if (!piece || PyObject_GetBuffer(piece, &views[held], PyBUF_SIMPLE))
+            break;
+        vector[held] = (struct iovec){views[held].buf, views[held].len};
+    }
+    if (held == wanted) {
+        ssize_t sent;
+        Py_BEGIN_ALLOW_THREADS
+        sent = sendmsg(fd, &(struct msghdr){.msg_iov = vector, .msg_iovlen = held}, MSG_NOSIGNAL);
+        Py_END_ALLOW_THREADS
+        result = count_or_error(sent);
+    }
+    while (held)
+        PyBuffer_Release(&views[--held]);
+    return result;
+}
+
+/* Take a buffer that has the bytes up to `end`. Return 0 with an exception set if it lacks them. */
+static int take_part(PyObject *buffer, int flags, uint64_t start, uint64_t end, Py_buffer *view)
+{
+    if (PyObject_GetBuffer(buffer, view, flags))
+        return 0;
+    if (start <= end && end <= (uint64_t)view->len)
+        return 1;
+    PyBuffer_Release(view);
+    PyErr_SetString(PyExc_ValueError, "the range is not inside the buffer");
+    return 0;
+}
+
+static PyObject *receive_into(PyObject *module, PyObject *const *args, Py_ssize_t count)
+{
+    uint64_t given[3];
+    Py_buffer view;
+    ssize_t got;
+    if (!take_numbers(args, count - 1, 3, given) ||
+        !take_part(args[3], PyBUF_WRITABLE, given[1], given[2], &view))
+        return NULL;
+    Py_BEGIN_ALLOW_THREADS
+    got = recv(given[0], (char *)view.buf + given[1], given[2] - given[1], 0);
+    Py_END_ALLOW_THREADS
+    PyObject *result = count_or_error(got);
+    PyBuffer_Release(&view);
+    return result;
+}
+
+static PyObject *copy_into(PyObject *module, PyObject *const *args, Py_ssize_t count)
+{
+    uint64_t start;
+    Py_buffer source, target;
+    if (!take_numbers(args, count - 2, 1, &start) || !take_part(args[2], PyBUF_SIMPLE, 0, 0, &source))
+        return NULL;
+    uint64_t end = start + source.len;
+    int fits = take_part(args[1], PyBUF_WRITABLE, start, end, &target);
+    if (fits) {
+        memmove((char *)target.buf + start, source.buf, source.len);
+        PyBuffer_Release(&target);
+    }
+    PyBuffer_Release(&source);
+    return fits ? PyLong_FromUnsignedLongLong(end) : NULL;
+}
+
+static PyObject *first_bytes(PyObject *module, PyObject *const *args, Py_ssize_t count)
+{
+    uint64_t length;
+    Py_buffer view;
+    if (!take_numbers(args, count - 1, 1, &length) || !take_part(args[1], PyBUF_SIMPLE, 0, length, &view))
+        return NULL;
+    PyObject *result = PyBytes_FromStringAndSize(view.buf, length);
+    PyBuffer_Release(&view);
+    return result;
 }
 
 typedef struct {
@@ -199,6 +308,11 @@ static PyTypeObject queues_type = {
 static PyMethodDef functions[] = {
     {"boot_time_s", boot_time_s, METH_NOARGS, NULL},
     {"sync_range", CALL(sync_range), METH_FASTCALL, NULL},
+    {"known_size_bytes", CALL(known_size_bytes), METH_FASTCALL, NULL},
+    {"send_pieces", CALL(send_pieces), METH_FASTCALL, NULL},
+    {"receive_into", CALL(receive_into), METH_FASTCALL, NULL},
+    {"copy_into", CALL(copy_into), METH_FASTCALL, NULL},
+    {"first_bytes", CALL(first_bytes), METH_FASTCALL, NULL},
     {NULL},
 };
 

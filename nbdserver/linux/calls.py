@@ -1,21 +1,28 @@
 """The system calls of the hot path that Python reaches only at a high cost.
 
-A compiled installation takes `Queues`, `boot_time_s` and `sync_range` from `_calls.c`. Any other
-takes the Python versions here, which behave alike.
+A compiled installation takes the names at the end of this file from `_calls.c`. Any other takes the
+Python versions here, which behave alike.
 """
 
 from __future__ import annotations
 
 import ctypes
+import importlib
 import mmap
+import os
 import struct
 import threading
 import time
 from collections.abc import Callable
 from typing import NamedTuple
 
+from nbdserver.linux.statx import STATX_SIZE, statx
+from nbdserver.linux.transfers import Buffer
+
 SQE_BYTES = 64
 CQE_BYTES = 16
+#: IOV_MAX of Linux.
+_PIECES_MAX = 1024
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.syscall.restype = ctypes.c_long
@@ -97,12 +104,46 @@ def python_sync_range(descriptor: int, offset: int, length: int, flags: int) -> 
     return ctypes.get_errno() if _libc.sync_file_range(descriptor, offset, length, flags) else 0
 
 
-Queues: type[PythonQueues]
-boot_time_s: Callable[[], float]
-sync_range: Callable[[int, int, int, int], int]
+def python_known_size_bytes(descriptor: int) -> int:
+    """Return a regular file's size as the kernel knows it, without asking a server or a disk."""
+    found = statx(descriptor, STATX_SIZE)
+    return os.fstat(descriptor).st_size if found is None else found[1]
+
+
+def python_send_pieces(descriptor: int, pieces: list[Buffer]) -> int:
+    """Send what a socket takes of the first 1,024 pieces. Return the bytes. Raises OSError."""
+    return os.writev(descriptor, pieces[:_PIECES_MAX])
+
+
+def python_receive_into(descriptor: int, start: int, end: int, buffer: memoryview) -> int:
+    """Receive from a socket into a part of a buffer. Return the bytes. Raises OSError."""
+    return os.readv(descriptor, [buffer[start:end]])
+
+
+def python_copy_into(start: int, target: memoryview, source: Buffer) -> int:
+    """Copy all of `source`, and return where it ends. Raises ValueError if it does not fit."""
+    end = start + len(source)
+    target[start:end] = source
+    return end
+
+
+def python_first_bytes(length: int, buffer: memoryview) -> bytes:
+    """Return a copy of the beginning of a buffer."""
+    return buffer[:length].tobytes()
+
+
 try:
-    import nbdserver.linux._calls as _in_c
+    _in_c = vars(importlib.import_module("nbdserver.linux._calls"))
 except ImportError:
-    Queues, boot_time_s, sync_range = PythonQueues, python_boot_time_s, python_sync_range
-else:
-    Queues, boot_time_s, sync_range = _in_c.Queues, _in_c.boot_time_s, _in_c.sync_range
+    _in_c = {}
+
+Queues: type[PythonQueues] = _in_c.get("Queues", PythonQueues)
+boot_time_s: Callable[[], float] = _in_c.get("boot_time_s", python_boot_time_s)
+sync_range: Callable[[int, int, int, int], int] = _in_c.get("sync_range", python_sync_range)
+known_size_bytes: Callable[[int], int] = _in_c.get("known_size_bytes", python_known_size_bytes)
+send_pieces: Callable[[int, list[Buffer]], int] = _in_c.get("send_pieces", python_send_pieces)
+receive_into: Callable[[int, int, int, memoryview], int] = _in_c.get(
+    "receive_into", python_receive_into
+)
+copy_into: Callable[[int, memoryview, Buffer], int] = _in_c.get("copy_into", python_copy_into)
+first_bytes: Callable[[int, memoryview], bytes] = _in_c.get("first_bytes", python_first_bytes)

@@ -134,6 +134,8 @@ class Volume:
         self.verification.count_client_reads = lambda: self._client_reads
         self._client_reads = 0
         self._spare_outbox: Outbox | None = None
+        #: The last stored record under which replies have left. A record is immutable.
+        self._judged_record: VolumeRecord | None = None
         #: Snapshots. The data path gives it the limit, and the results of its jobs.
         self.snapshots = self.parts.snapshots
         self._open(boot_id, trust, damaged)
@@ -197,10 +199,8 @@ class Volume:
         state = self.state
         self.parts.generations.poll()
         self.parts.roles.poll()
-        if self.verification.is_active:
-            self.verification.poll()
-        if self.parts.permits.question is not None:
-            self.parts.permits.poll()
+        if state.has_rare_work:
+            self._poll_before_peers()
         if state.guest is not None:
             self.parts.moves.poll()
         for session in self._sessions.values():
@@ -211,10 +211,8 @@ class Volume:
             if session.peer.phase is not _DOWN and not state.failed:
                 # A failed replica sends no ACK: its last writes and syncs cannot be trusted.
                 session.receiver.acknowledge()
-        if state.has_holder_command:
-            self.parts.holding.poll()
-        if self.snapshots.is_due:
-            self.snapshots.poll()
+        if state.has_rare_work:
+            self._poll_after_peers()
         if state.gate.is_wanted:
             self.snapshots.keeper.start_save()
         if self._writes.slots.waiting:
@@ -234,11 +232,31 @@ class Volume:
             box.sync = state.syncs.take()
             if box.sync:
                 self.parts.pinning.on_sync_begins()
-            invariants.replies_may_leave(box, state.commits.stored)
+            if box.replies and state.commits.stored is not self._judged_record:
+                self._judged_record = state.commits.stored
+                invariants.replies_may_leave(box, state.commits.stored)
         if not box.empty:
             spare, self._spare_outbox = self._spare_outbox, None
             state.outbox = Outbox() if spare is None else spare
         return box
+
+    def _poll_before_peers(self) -> None:
+        if self.verification.is_active:
+            self.verification.poll()
+        if self.parts.permits.question is not None:
+            self.parts.permits.poll()
+
+    def _poll_after_peers(self) -> None:
+        if self.state.has_holder_command:
+            self.parts.holding.poll()
+        if self.snapshots.is_due:
+            self.snapshots.poll()
+        self.state.has_rare_work = self._needs_poll
+
+    @property
+    def _needs_poll(self) -> bool:
+        is_asking = self.parts.permits.question is not None or self.state.has_holder_command
+        return is_asking or self.verification.is_active or self.snapshots.is_due
 
     def give_back(self, box: Outbox) -> None:
         """Take an outbox that has been carried out, to use it again."""
@@ -250,6 +268,7 @@ class Volume:
 
         is_quiet: no client uses the volume, and its disk is idle. It may then tick less often.
         """
+        assert self.state.has_rare_work or not self._needs_poll, "a feature is not polled"
         self._timers.tick(is_quiet)
 
     @property

@@ -89,7 +89,7 @@ class PeerConnection(FramedSocket):
                 break
             if found:
                 self._large_bytes = _last_large_bytes(found)
-                frames += found
+                frames = frames + found if frames else found
             if self._end < limit or RECEIVE_BUFFER_BYTES - self._start < _FRAME_BYTES_MAX:
                 break
         # Valid frames that preceded the end of the connection are delivered before it is reported.

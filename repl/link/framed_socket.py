@@ -13,9 +13,10 @@ import socket
 import ssl
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
+from nbdserver.linux import calls
 from repl.link.tls import TlsSocket
 
 SOCKET_BUFFER_BYTES = 4 << 20
@@ -24,6 +25,9 @@ SO_SNDBUFFORCE = 32
 SO_RCVBUFFORCE = 33
 #: Buffers per sendmsg (Linux IOV_MAX).
 BUFFERS_PER_SEND: Final = 1024
+
+_send_pieces: Final = calls.send_pieces
+_receive_into: Final = calls.receive_into
 
 Piece = bytes | bytearray | memoryview
 
@@ -51,6 +55,8 @@ class FramedSocket(ABC):
         #: which the event loop reports no readability.
         self._tls = sock if isinstance(sock, TlsSocket) else None
         self._fd = sock.fileno()
+        #: Whether the descriptor may be used past the socket's methods, which cost more.
+        self._is_bare = type(sock) is socket.socket
         #: The bytes from `_start` to `_end` are received and not yet decoded.
         self._buffer = buffer
         self._start = 0
@@ -86,6 +92,16 @@ class FramedSocket(ABC):
         self._loop.add_reader(self._fd, self._readable)
         self._read_again_if_pending()
 
+    def sources(self) -> dict[int, Callable[[], bool]]:
+        """Return the descriptor and its turn, for a caller that polls beside the event loop."""
+        return {self._fd: self._polled}
+
+    def _polled(self) -> bool:
+        """Run a turn. Return False if the next one needs the event loop."""
+        self._readable_still()
+        has_pending = self._tls is not None and self._tls.pending
+        return not (self.closed or self._paused or self._writing or has_pending)
+
     @property
     def unsent_bytes(self) -> int:
         """The number of queued bytes that the kernel has not accepted yet."""
@@ -104,9 +120,11 @@ class FramedSocket(ABC):
         """
         if self.closed:
             return
-        self._outgoing += pieces
-        for piece in pieces:
-            self._queued_bytes += len(piece)
+        outgoing = self._outgoing
+        first = len(outgoing)
+        outgoing += pieces
+        for index in range(first, len(outgoing)):
+            self._queued_bytes += len(outgoing[index])
         if not self._writing:
             self._send()
         if owners and self._outgoing:
@@ -130,7 +148,7 @@ class FramedSocket(ABC):
         """Close the connection at once, without reporting its loss."""
         if self.closed:
             return
-        self.closed = True
+        self.closed, self._is_bare = True, False
         self._loop.remove_reader(self._fd)
         if self._writing:
             self._loop.remove_writer(self._fd)
@@ -146,7 +164,10 @@ class FramedSocket(ABC):
     def _receive(self, limit: int) -> bool:
         """Receive into the buffer, up to `limit`. Return False if nothing came; see `_ending`."""
         try:
-            count = self._sock.recv_into(self._buffer[self._end : limit])
+            if self._is_bare:
+                count = _receive_into(self._fd, self._end, limit, self._buffer)
+            else:
+                count = self._sock.recv_into(self._buffer[self._end : limit])
         except (BlockingIOError, InterruptedError):
             return False
         except OSError as error:
@@ -174,9 +195,11 @@ class FramedSocket(ABC):
     def _send(self) -> None:
         outgoing = self._outgoing
         while outgoing:
-            batch = outgoing if len(outgoing) <= BUFFERS_PER_SEND else outgoing[:BUFFERS_PER_SEND]
             try:
-                count = self._sock.sendmsg(batch)
+                if self._is_bare:
+                    count = _send_pieces(self._fd, outgoing)
+                else:
+                    count = self._sock.sendmsg(outgoing[:BUFFERS_PER_SEND])
             except (BlockingIOError, InterruptedError):
                 break
             except OSError as error:

@@ -25,8 +25,9 @@ from collections.abc import Sequence
 from functools import partial
 from typing import NoReturn, Protocol
 
-from nbdserver.disk.direct import DirectIo, device_sector_bytes, known_size_bytes
+from nbdserver.disk.direct import DirectIo, device_sector_bytes
 from nbdserver.linux import fallocate
+from nbdserver.linux.calls import known_size_bytes
 from nbdserver.linux.holes import FindData, next_data, next_data_now
 from nbdserver.linux.transfers import Buffer, write_all
 from nbdserver.linux.writeback import LostWrites

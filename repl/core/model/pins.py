@@ -11,7 +11,6 @@ checksums. See "Pins" in `docs/internals/metadata-format.md`.
 from __future__ import annotations
 
 import enum
-from collections import deque
 from collections.abc import Callable
 from typing import Final
 
@@ -75,8 +74,8 @@ class Pins:
         self._candidates: list[int] = []
         #: The offsets in all four, ascending. It may lag behind a removal.
         self._guarded: list[int] = []
-        #: The offsets of the writes since the last round began, and their number.
-        self._noted: deque[int] = deque(maxlen=_NOTED_MAX)
+        #: A ring of the offsets of the last writes, and the writes since the last round began.
+        self._noted = [0] * _NOTED_MAX
         self.writes = 0
         #: Tells whether the bytes start..end of a write's data are all zeroes. The data path sets
         #: it, because the core sees no data.
@@ -120,7 +119,7 @@ class Pins:
 
     def note(self, offset: int) -> None:
         """Record a write that the next sync covers."""
-        self._noted.append(offset)
+        self._noted[self.writes % _NOTED_MAX] = offset
         self.writes += 1
 
     # A round.
@@ -130,10 +129,11 @@ class Pins:
 
         `is_busy` tells whether that sync may miss a write into start..end.
         """
-        newest_first = dict.fromkeys(at - at % PIN_BYTES for at in reversed(self._noted))
+        ages = range(1, min(self.writes, _NOTED_MAX) + 1)
+        noted = [self._noted[(self.writes - age) % _NOTED_MAX] for age in ages]
+        newest_first = dict.fromkeys(at - at % PIN_BYTES for at in noted)
         idle = [block for block in newest_first if not is_busy(block, block + PIN_BYTES)]
         self._candidates = idle[:ROUND_PINS][::-1]
-        self._noted.clear()
         self.writes = 0
         self._index()
 

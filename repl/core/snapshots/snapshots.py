@@ -45,10 +45,19 @@ class Snapshots:
         self.cuts = Cuts(volume, writes, self.keeper, self.exchange, receiver_of)
         self.rollback = Rollback(volume, writes, generations, self.keeper, self.exchange, self.cuts)
         self.restore = Restore(volume, writes, generations, self.exchange, self.cuts, self.rollback)
-        #: Whether `poll` has anything to do. A save alone does not set it.
-        self.is_due = True
+        self._is_due = True
         #: The commands that wait until a snapshot is gone: (number, snapshot, deadline).
         self._deletions: list[tuple[int, Snapshot, float]] = []
+
+    @property
+    def is_due(self) -> bool:
+        """Whether `poll` has anything to do. A save alone does not set it."""
+        return self._is_due
+
+    @is_due.setter
+    def is_due(self, is_due: bool) -> None:
+        self._is_due = is_due
+        self._volume.has_rare_work |= is_due
 
     # For the data path.
 

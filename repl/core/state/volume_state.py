@@ -249,6 +249,10 @@ class VolumeState:
         #: Either of the two, or the holder changes. No client may use the backing.
         self.is_withheld = False
 
+        # Owner: none
+        #: A feature sets this when it needs a poll at the end of a turn. `Volume.take` clears it.
+        self.has_rare_work = True
+
         # Owner: holding.py
         #: Whether a command acquires or releases the volume, and whether that changes the holder.
         self.has_holder_command = False

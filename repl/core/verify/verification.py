@@ -48,8 +48,7 @@ class Verification:
         self._volume = volume
         self._writes = writes
         self.findings = Findings()
-        #: Whether `poll` has work. `Volume` reads this in every turn.
-        self.is_active = False
+        self._is_active = False
         self.count_client_reads: Callable[[], int] = lambda: 0
         #: Whether a node has yet to check its snapshots for a run whose cursor is at its end.
         self.awaits_snapshots: Callable[[Run], bool] = lambda _run: False
@@ -84,6 +83,16 @@ class Verification:
             volume, self.findings, self.urgent, span, then
         )
         self._background = Background(volume, self.count_client_requests, self._note)
+
+    @property
+    def is_active(self) -> bool:
+        """Whether `poll` has work."""
+        return self._is_active
+
+    @is_active.setter
+    def is_active(self, is_active: bool) -> None:
+        self._is_active = is_active
+        self._volume.has_rare_work |= is_active
 
     def open(self, findings: Findings) -> None:
         """Offer comparisons to the peer, and continue with the findings of the last process."""

@@ -4,6 +4,7 @@ import errno
 import mmap
 import os
 import select
+import socket
 import time
 import types
 
@@ -18,11 +19,8 @@ from tests.support.in_c import built
 def version(request):
     if request.param == "c":
         return built("nbdserver/linux/_calls.c")
-    return types.SimpleNamespace(
-        Queues=calls.PythonQueues,
-        boot_time_s=calls.python_boot_time_s,
-        sync_range=calls.python_sync_range,
-    )
+    twins = {k.removeprefix("python_"): v for k, v in vars(calls).items() if "python_" in k}
+    return types.SimpleNamespace(Queues=calls.PythonQueues, **twins)
 
 
 @pytest.fixture
@@ -39,6 +37,40 @@ def test_the_clock_is_that_since_the_boot(version):
 def test_a_range_is_synced_or_its_errno_returned(version, descriptor):
     assert version.sync_range(descriptor, 1 << 62, 1, 1) == 0
     assert version.sync_range(descriptor, 0, 1, 0xFF) == errno.EINVAL
+
+
+def test_a_size_is_known_or_its_error_raised(version, descriptor):
+    os.ftruncate(descriptor, 5 << 30)
+    assert version.known_size_bytes(descriptor) == 5 << 30
+    with pytest.raises(OSError, match="Bad file"):
+        version.known_size_bytes(1 << 20)
+
+
+def test_pieces_cross_a_socket_and_no_buffer_stays_held(version):
+    near, far = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    piece, buffer = bytearray(b"bc"), memoryview(bytearray(b"." * 2000))
+    with near, far:
+        with pytest.raises(BlockingIOError):
+            version.receive_into(far.fileno(), 0, 9, buffer)
+        assert version.send_pieces(near.fileno(), [b"a", piece, memoryview(b"xd")[1:]]) == 4
+        assert version.receive_into(far.fileno(), 1, 4, buffer) == 3
+        assert version.receive_into(far.fileno(), 5, 9, buffer) == 1
+        assert version.first_bytes(7, buffer) == b".abc.d."
+        assert version.send_pieces(near.fileno(), [b"e"] * 1500) == 1024
+        with pytest.raises(TypeError):
+            version.send_pieces(near.fileno(), [piece, 1])
+        far.close()
+        with pytest.raises(BrokenPipeError):
+            version.send_pieces(near.fileno(), [piece])
+    piece.clear()  # this raises while a view of it is held
+
+
+def test_a_copy_stays_inside_its_target(version):
+    target = memoryview(bytearray(b"...."))
+    assert version.copy_into(1, target, b"abc") == 4
+    with pytest.raises(ValueError, match=r"inside|structures"):
+        version.copy_into(2, target, b"xyz")
+    assert target == b".abc"
 
 
 def test_operations_pass_the_queues_for_several_laps(version, descriptor, monkeypatch):

@@ -1,20 +1,22 @@
 """Busy polling between small requests that arrive in quick succession.
 
 Waking an idle CPU costs more than a small write, and a client at queue depth 1 pays for four
-wake-ups per write. After a series of small turns, the event loop therefore keeps polling its
-sockets for `WINDOW_S` instead of sleeping.
+wake-ups per write. After a series of small turns, the worker therefore keeps polling for `WINDOW_S`
+instead of sleeping. It polls the volume's sockets and ring itself, and runs their turns. Everything
+else is left to the event loop, to which it returns after `VISIT_S`.
 
 Between two polls it calls sched_yield. The kernel may not yield to processes of another scheduling
 group (sched(7)). Those share the CPU with the worker as with any busy process.
 
-Spinning must never delay a socket or a timer. It must not happen while the volume is idle or waits
-for an I/O thread, or after a turn with large or many requests.
+Spinning must not happen while the volume is idle or waits for an I/O thread, or after a turn with
+large or many requests.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import select
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -23,6 +25,8 @@ from repl.node.clock import volume_now_s
 
 #: How long the loop keeps polling after a turn.
 WINDOW_S: Final = 300e-6
+#: After this time, no further turn begins before the event loop has had its own.
+VISIT_S: Final = 700e-6
 #: Do not spin after a turn with more requests or bytes: its wake-up cost is negligible.
 REQUESTS_MAX: Final = 4
 BYTES_MAX: Final = 32 << 10
@@ -38,12 +42,16 @@ CROWDED_S: Final = 1e-3
 REST_FACTOR: Final = 32
 REST_S_MAX: Final = 2.0
 
+#: A turn for each descriptor. It returns False if the next one needs the event loop.
+Sources = dict[int, Callable[[], bool]]
+
 
 class BusyPoll:
     """The busy polling of one event loop.
 
     It does not spin while any of `threads` has a call pending. Such a thread needs the GIL when its
-    call returns, and a loop that never sleeps would starve it.
+    call returns, and a loop that never sleeps would starve it. While `sources` returns none, the
+    event loop does all polling.
     """
 
     def __init__(
@@ -52,12 +60,14 @@ class BusyPoll:
         threads: Sequence[IoThreads],
         *,
         enabled: bool,
+        sources: Callable[[], Sources] = dict,
         now_s: Callable[[], float] = volume_now_s,
         give_way: Callable[[], None] = os.sched_yield,
     ) -> None:
         self._loop = loop
         self._threads = list(threads)
         self._enabled = enabled
+        self._sources = sources
         self._now_s = now_s
         self._give_way = give_way
         self._streak = 0
@@ -101,18 +111,33 @@ class BusyPoll:
         return True
 
     def _look(self) -> None:
-        """Yield the CPU and reschedule: with a callback ready, the loop polls without sleeping."""
-        before_s = self._now_s()
-        if not self._wanted(before_s):
-            self._looking = False
-            return
+        """Poll for a while, and reschedule: with a callback ready, the loop does not sleep."""
+        now_s = self._now_s()
+        back_s, sources, poll = now_s + VISIT_S, self._sources(), select.poll()
+        for descriptor in sources:
+            poll.register(descriptor, select.POLLIN)
+        ready: Callable[[int], list[tuple[int, int]]] = poll.poll
+        while self._wanted(now_s):
+            now_s = self._yield(now_s)
+            stays = bool(sources)
+            if stays and (events := ready(0)):
+                for descriptor, _events in events:
+                    stays = sources[descriptor]() and stays
+                self._counted_s = now_s = self._now_s()
+            if not stays or now_s >= back_s:
+                self._loop.call_soon(self._look)
+                return
+        self._looking = False
+
+    def _yield(self, before_s: float) -> float:
+        """Let others have the CPU, and return the time."""
         self._give_way()
         now_s = self._now_s()
         if now_s - before_s > CROWDED_S:
             self._rest(now_s, now_s - before_s)
         self.spun_s += now_s - self._counted_s
         self._counted_s = now_s
-        self._loop.call_soon(self._look)
+        return now_s
 
     def _rest(self, now_s: float, lost_s: float) -> None:
         again = now_s - self._rest_until_s < self._rest_s

@@ -53,7 +53,7 @@ from repl.core.wire import Frame, PeerError, Type
 from repl.link.connection import PeerConnection
 from repl.link.framed_socket import Owner, Piece
 from repl.node.clock import volume_now_s
-from repl.node.worker.datapath.busy_poll import BusyPoll
+from repl.node.worker.datapath.busy_poll import BusyPoll, Sources
 from repl.node.worker.datapath.client_reads import Reader, add_once
 from repl.node.worker.datapath.client_writes import Writer
 from repl.node.worker.datapath.growth import Grower
@@ -78,6 +78,8 @@ SPACE_INTERVAL_S = 1.0
 WATCH_INTERVAL_S = 0.5
 #: While no client uses the replica, one check in so many runs. The first request brings them back.
 IDLE_WATCH_ONE_IN: Final = 6
+#: The wall clock is read when its next second is due, and at least this often: it may be set.
+WALL_CLOCK_S: Final = 0.1
 
 _wall_clock_s: Final[Callable[[], float]] = time.time
 
@@ -130,8 +132,13 @@ class DataPath:
         self._disk_threads = IoThreads(loop, "disk", 4, on_demand=True)
         #: A separate pool: zeroing can take minutes, and must not delay syncs or reads.
         self._zero_threads = IoThreads(loop, "zero", 4, on_demand=True)
-        threads = (self._commit_threads, self._disk_threads, self._zero_threads)
-        self.spin = BusyPoll(loop, threads, enabled=spin)
+        # Nothing waits for these two pools at the end, because their disk may hang.
+        snapshot_threads = (
+            IoThreads(loop, "snapshots", 1, on_demand=True),
+            IoThreads(loop, "snapshot-reads", 4, on_demand=True),
+        )
+        threads = (self._commit_threads, self._disk_threads, self._zero_threads, *snapshot_threads)
+        self.spin = BusyPoll(loop, threads, enabled=spin, sources=self._sources)
         self._peers: dict[str, PeerConnection] = {}
         #: New connections that wait until the disk has ended the writes of earlier ones.
         self._arrived: dict[str, PeerConnection] = {}
@@ -163,11 +170,6 @@ class DataPath:
         self._verify_jobs = VerifyJobs(self.verify_host, backing, disk, verified, failed)
         self.grower = Grower(loop, volume, store, self.run_turn)
         self._prober = Prober(store, self._commit_threads, self._disk_threads, self._on_probed)
-        # Nothing waits for these two pools at the end, because their disk may hang.
-        snapshot_threads = (
-            IoThreads(loop, "snapshots", 1, on_demand=True),
-            IoThreads(loop, "snapshot-reads", 4, on_demand=True),
-        )
         self.snapshot_jobs = SnapshotJobs(
             volume.snapshots,
             DiskPlace(snapshot_dir, volume.name, volume.node, store.state_dir, backing),
@@ -183,12 +185,15 @@ class DataPath:
         self.undo_room_bytes = store.undo.room_bytes()
         #: The number of the sync that is waiting for earlier frames to be started, or 0.
         self._sync_waiting = 0
+        self._wall_s, self._wall_due_s = 0, 0.0
         self._space_check_at_s = 0.0
         self._watch_at_s = 0.0
         self._running = False
         self._timer: asyncio.TimerHandle | None = None
         self._shown: tuple[object, ...] = ()
         self.turns = self.slow_turns = 0
+        #: When the last turn that is counted as slow began. The first takes the time of a start.
+        self._slow_at_s = volume.now
         self.latency = ReplicaLatency()
         self.closed = False
 
@@ -319,7 +324,23 @@ class DataPath:
         self._commit_threads.close()
 
     def _now(self) -> None:
-        self.volume.turn(volume_now_s(), int(_wall_clock_s()))
+        now_s = volume_now_s()
+        if now_s >= self._wall_due_s:
+            wall_s = _wall_clock_s()
+            self._wall_s = int(wall_s)
+            self._wall_due_s = now_s + min(WALL_CLOCK_S, self._wall_s + 1 - wall_s)
+        self.volume.turn(now_s, self._wall_s)
+
+    def _sources(self) -> Sources:
+        """Return what a request waits for; nothing if a gateway's link is among that."""
+        if self.closed or self.volume.state.forwards:
+            return {}
+        found = self.disk.sources()
+        for peer in self._peers.values():
+            found.update(peer.sources())
+        for client in self.clients:
+            found.update(client.sources())
+        return found
 
     # Clients (nbdserver's Backend).
 
@@ -512,7 +533,7 @@ class DataPath:
         if self._running or self.closed:
             return
         self._running = True
-        volume, begun_s = self.volume, volume_now_s()
+        volume = self.volume
         try:
             self._after_outbox()  # a result of the disk may have ended either wait
             while (box := volume.take()) is not volume.state.outbox:
@@ -524,7 +545,8 @@ class DataPath:
         self.disk.submit()
         self._resync_reader.turn_ended()
         self.turns += 1
-        if volume_now_s() - begun_s > SLOW_TURN_S:
+        if volume_now_s() - volume.now > SLOW_TURN_S and volume.now != self._slow_at_s:
+            self._slow_at_s = volume.now
             self.slow_turns += 1
         if self._stalled and (not self._congested() or self.volume.is_changing_holder):
             self._loop.call_soon(self._resume_stalled)
@@ -601,8 +623,9 @@ class DataPath:
 
     def _run_for_disk(self, deliver: Callable[[], None]) -> None:
         """Run a turn for a batch of the disk's results."""
-        paused = volume_now_s() - self.volume.now > PAUSE_S
+        before_s = self.volume.now
         self._now()
+        paused = self.volume.now - before_s > PAUSE_S
         deliver()
         self._reader.send_ended(paused)
         self.run()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import cast
@@ -19,6 +20,7 @@ from repl.node.worker.datapath.busy_poll import (
     REST_FACTOR,
     REST_S_MAX,
     STREAK_TURNS,
+    VISIT_S,
     WINDOW_S,
     BusyPoll,
 )
@@ -38,8 +40,14 @@ class Scene:
         self.callbacks: list[Callable[[], None]] = []
         loop = cast(asyncio.AbstractEventLoop, self)
         self.threads = IoThreads(loop, "disk", 1)
+        self.sources = {}
         self.spin = BusyPoll(
-            loop, [self.threads], enabled=enabled, now_s=lambda: self.now_s, give_way=self._give_way
+            loop,
+            [self.threads],
+            enabled=enabled,
+            sources=lambda: self.sources,
+            now_s=lambda: self.now_s,
+            give_way=self._give_way,
         )
 
     def call_soon(self, callback: Callable[[], None]) -> None:
@@ -78,6 +86,25 @@ def test_after_a_streak_the_loop_is_awake_for_one_window(scene: Scene) -> None:
     awake_s = scene.awake_s()
     assert awake_s == pytest.approx(WINDOW_S, abs=1.5 * LOOK_S)
     assert scene.spin.spun_s == pytest.approx(awake_s)
+
+
+@pytest.mark.parametrize(("stays", "visit_s"), [(True, VISIT_S), (False, 2 * LOOK_S)])
+def test_a_source_gets_its_turns_until_the_event_loop_is_due(scene, stays, visit_s):
+    turns = []
+
+    def turn():
+        turns.append(scene.turns(1))
+        return stays
+
+    ready, silent = os.eventfd(1), os.eventfd(0)
+    scene.sources = {ready: turn, silent: pytest.fail}
+    scene.streak()
+    begun_s = scene.now_s
+    scene.callbacks.pop()()
+    os.close(ready), os.close(silent)
+    assert scene.now_s - begun_s == pytest.approx(visit_s, abs=2 * LOOK_S)
+    assert len(turns) == round((scene.now_s - begun_s) / (2 * LOOK_S))
+    assert len(scene.callbacks) == 1
 
 
 def test_one_wait_in_vain_ends_the_streak(scene: Scene) -> None:
