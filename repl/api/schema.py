@@ -506,7 +506,7 @@ class FailoverStatus(TypedDict):
     armed: Annotated[bool, "True while this node may claim the volume."]
     stranded: Annotated[bool, "True if no primary is known, and this node cannot take over."]
     score: Annotated[int | None, "Under Pacemaker: the promotion score; null if it has none."]
-    has_lease: Annotated[bool, "False while the read lease from a member has lapsed."]
+    has_lease: Annotated[bool, "False while the read lease has lapsed, except for a rest."]
     blockers: Annotated[list[ProblemStatus], "Empty if a failover would work now."]
 
 

@@ -62,7 +62,7 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         "is_forced": is_forced(stored),
         "move": parts.moves.status(),
         "serving": serving,
-        "frozen": serving and (parts.writes.frozen or volume.reads_wait or bool(volume.full)),
+        "frozen": serving and (parts.writes.frozen or volume.lacks_lease or bool(volume.full)),
         "repaired_sectors": volume.sectors.status(),
         "disk_full": volume.full,
         "resume_pending": volume.resume_pending,

@@ -96,7 +96,7 @@ class Timers:
         if peer.live.slowness_changed(now, outstanding):
             self._volume.outbox.changed = True
             events.slowness_changed(peer, outstanding)
-        if now - peer.live.pinged_s >= timeouts.ping_interval_s:
+        if now - peer.live.pinged_s >= timeouts.ping_interval_s and not self._volume.is_resting:
             peer.ping()
         if paused_on(peer):
             peer.progress.begin(now)

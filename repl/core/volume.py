@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, S
 from typing import Any, Final, TypeVar
 
 from repl.core import dispatch
-from repl.core.actions import Action
+from repl.core.actions import Action, SendNotice
 from repl.core.failover.automatic import AutomaticFailover
 from repl.core.failover.managed import ManagedFailover
 from repl.core.forwarding.view import View
@@ -44,6 +44,7 @@ from repl.core.model.timeouts import PAUSE_S, Timeouts
 from repl.core.model.undo import Room
 from repl.core.model.verdict import Verdict
 from repl.core.parts import Parts
+from repl.core.rest import Rest
 from repl.core.resync.source import Source
 from repl.core.state import invariants, undo
 from repl.core.state.volume_state import VolumeState
@@ -116,6 +117,7 @@ class Volume:
         )
         self.parts = Parts(self.state, provider or Manual(), policy, arming)
         self._timers = Timers(self.parts)
+        self.rest = Rest(self.parts, lambda: self.requests)
         self._writes = self.parts.writes
         self._sessions = self.parts.sessions
         self._failed_reads = FailedReads(self.state, self.parts.verification)
@@ -186,6 +188,8 @@ class Volume:
         pause_s = now_s - state.now
         self.now = state.now = now_s
         state.wall_clock_s = wall_clock_s
+        if state.is_resting:
+            pause_s = self.rest.on_turn(pause_s)
         if now_s > state.lease_ends_s:
             self.parts.lease.update()
         if pause_s > PAUSE_S:
@@ -241,6 +245,8 @@ class Volume:
         return box
 
     def _poll_before_peers(self) -> None:
+        if self.state.is_resting:
+            self.rest.poll()
         if self.verification.is_active:
             self.verification.poll()
         if self.parts.permits.question is not None:
@@ -256,7 +262,8 @@ class Volume:
     @property
     def _needs_poll(self) -> bool:
         is_asking = self.parts.permits.question is not None or self.state.has_holder_command
-        return is_asking or self.verification.is_active or self.snapshots.is_due
+        is_working = self.verification.is_active or self.snapshots.is_due
+        return is_asking or is_working or self.state.is_resting
 
     def give_back(self, box: Outbox) -> None:
         """Take an outbox that has been carried out, to use it again."""
@@ -269,12 +276,19 @@ class Volume:
         is_quiet: no client uses the volume, and its disk is idle. It may then tick less often.
         """
         assert self.state.has_rare_work or not self._needs_poll, "a feature is not polled"
+        self.rest.tick()
         self._timers.tick(is_quiet)
+
+    def light_tick(self) -> bool:
+        """Run the few timers of a resting volume. Return False if `tick` is needed instead."""
+        return self.state.is_resting and self.rest.light_tick()
 
     @property
     def tick_s(self) -> float:
-        """The time after which `tick` is due again."""
+        """The time until the next tick. When a rest ends, one is due at once."""
         state = self.state
+        if state.is_resting:
+            return self.rest.tick_s
         if self._timers.is_dozing:
             return DOZING_TICK_S
         if not state.lease_s:
@@ -635,6 +649,8 @@ class Volume:
     def command(self, number: int, action: Action) -> None:
         """Begin an action. Its verdict appears in `Outbox.answers` under `number`, unless 0."""
         self.snapshots.is_due = True
+        if not isinstance(action, SendNotice):
+            self.rest.wake()
         action.apply(self.parts, number)
 
     def query(self, read: Callable[..., T], *arguments: str) -> T:

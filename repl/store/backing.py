@@ -103,6 +103,8 @@ class Backing:
             os.lseek(fd, 0, os.SEEK_END) if self.kind is BackingKind.BLOCK else status.st_size
         )
         is_device = self.kind is BackingKind.BLOCK
+        #: The device number of a file's filesystem.
+        self.filesystem = None if is_device else status.st_dev
         # fallocate(2) takes any range of a file. A device needs whole sectors, and we round up to
         # whole pages: older kernels do not lock out a concurrent write to the rest of a page, and
         # that write would restore the data that was just zeroed.

@@ -36,8 +36,9 @@ def data_of(block, version=1):
     return ZERO_BLOCK if block % 5 == 4 else (block << 8 | version).to_bytes(8) * (BLOCK_BYTES // 8)
 
 
-def save(delta, blocks, version=1):
-    delta.append(delta.lacking([(block, data_of(block, version)) for block in blocks]))
+def save(delta, blocks, version=1, allocates=False):
+    pieces = [(block, data_of(block, version)) for block in blocks]
+    delta.append(delta.lacking(pieces), allocates=allocates)
 
 
 def content(delta):
@@ -126,10 +127,22 @@ def test_a_page_is_found_anywhere_in_a_large_volume(tmp_path, page_no):
     assert (tmp_path / "delta").stat().st_blocks * 512 < 1 << 20
 
 
-def test_a_power_cut_at_any_step_keeps_each_block_whose_save_has_ended():
+def test_small_saves_share_one_allocation_until_a_checkpoint_gives_its_rest_back():
+    stored, sizes = Stored(), set()
+    for block in range(20):
+        save(stored.delta, [block], allocates=True)
+        sizes.add(len(stored.file.data))
+    assert sizes == {LAYOUT.log_offset + deltas.AHEAD_BYTES}
+    stored.delta.checkpoint()
+    assert len(stored.file.data) == LAYOUT.log_offset + stored.delta.length
+    assert blocks_in(stored.after_power_cut(0)) == set(range(20))
+
+
+@pytest.mark.parametrize("allocates", [False, True])
+def test_a_power_cut_at_any_step_keeps_each_block_whose_save_has_ended(allocates):
     def work(stored, saved):
-        for blocks in ([0, 4], range(100, 140), [1, PAGE_BLOCKS], [2, LAST_BLOCK]):
-            save(stored.delta, blocks)
+        for blocks in ([5], [0, 4], [6], range(100, 140), [1, PAGE_BLOCKS], [2, LAST_BLOCK]):
+            save(stored.delta, blocks, allocates=allocates)
             saved.update(blocks)
             if len(blocks) == 2:
                 stored.delta.checkpoint()

@@ -11,7 +11,18 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 
-from tests.sim import actions, failover, growth, holders, moves, orders, splits, unfit, unmounted
+from tests.sim import (
+    actions,
+    failover,
+    growth,
+    holders,
+    moves,
+    orders,
+    resting,
+    splits,
+    unfit,
+    unmounted,
+)
 from tests.sim.forwarding.seeds import with_forwarding
 from tests.sim.healing.seeds import with_digests
 from tests.sim.plan import Plan, make_plan
@@ -39,6 +50,7 @@ FEATURES: dict[str, Callable[[Plan], Plan]] = {
     "moves": moves.with_moves,
     "holders": holders.with_holders,
     "pacing": lambda plan: replace(plan, is_paced=True),
+    "rest": resting.with_rest,
 }
 #: Each row is one draw: the chances of its alternatives. With the rest, a seed has none of them.
 _DRAWS: tuple[dict[str, float], ...] = (
@@ -54,6 +66,7 @@ _DRAWS: tuple[dict[str, float], ...] = (
     {"moves": 0.4},
     {"holders": 0.3},
     {"pacing": 0.5},
+    {"rest": 0.5},
 )
 #: With more features than this, one round has as many steps as several otherwise.
 _FEW = 2
@@ -82,6 +95,7 @@ def plan_of(seed: int, features: Iterable[str] | None = None) -> Plan:
     """Draw the plan of a seed, with exactly these features or else with its own."""
     drawn = features_of(seed) if features is None else frozenset(features)
     names = drawn | {"snapshots"} if "restores" in drawn else drawn
+    names = names if "etcd" in names else names - {"rest"}
     lies = actions.drawn(lie=True) if "lies" in names else []
     plan = make_plan(seed, actions.drawn(lie=False), lies, actions.drawn(lie=False, aimed=True))
     plan = replace(plan, features=tuple(sorted(drawn)))
@@ -97,4 +111,5 @@ def _shortened(plan: Plan, names: frozenset[str]) -> Plan:
     has_drill = sorted(names.intersection(_DRILLS)) + ["engine"] * plan.has_engine
     drills = random.Random(f"drills {plan.seed}").sample(has_drill, min(_FEW, len(has_drill)))
     drills += names & {"tampering"}  # it has no steps
+    drills += ["rest"] * plan.rests
     return replace(plan, rounds_wanted=1, drills=tuple(sorted(drills)))

@@ -145,6 +145,7 @@ class Node:
         #: The speed of this machine's monotonic clock.
         self.clock_rate = 1.0
         self.turns = 0
+        self._timer, self._was_resting = object(), False
         self.contact_lost_step = 0
         self._answers: dict[int, Callable[[Verdict], None]] = {}
         self._answer_number = 0
@@ -316,11 +317,20 @@ class Node:
     def _tick(self) -> None:
         if self.volume is None:
             return
-        self.later(self.volume.tick_s, self._tick)
+        self._was_resting = self.volume.state.is_resting
+        if self.volume.light_tick():
+            self._tick_after(self.volume.tick_s)
+            return
+        self._tick_after(self.volume.tick_s)
         self.health.tick()
         self._paced_clients.tick(self.volume)
         self.client_port.tick()
         self.work.look_for_room()
+
+    def _tick_after(self, delay_s: float) -> None:
+        """Replace the timer of the next tick."""
+        self._timer = timer = object()
+        self.later(delay_s, lambda: self._tick() if self._timer is timer else None)
 
     def disk_failed(self, reason: str) -> None:
         """The backing returned an error."""
@@ -589,6 +599,9 @@ class Node:
             self.world.mover.on_swap_created(self)
         if box.closed:
             self.later(0.0, self._on_closed)
+        if box.changed and self._was_resting != self.core.state.is_resting:
+            self._was_resting = not self._was_resting
+            self._tick_after(self.core.tick_s if self._was_resting else 0.0)
         for message in box.messages or ():
             self.effect()
             if isinstance(message, Arming):

@@ -43,6 +43,7 @@ CONDITIONS: dict[str, Callable[[Node], object]] = {
     "rollback": lambda node: node.core.state.is_rolling_back,
     "move": lambda node: node.core.state.guest,
     "holder": lambda node: node.core.record.hold.node,
+    "rest": lambda node: node.core.state.is_resting,
 }
 PAIRS = frozenset(itertools.combinations(CONDITIONS, 2))
 

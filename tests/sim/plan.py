@@ -93,6 +93,8 @@ class Plan:
     holders: bool = False
     #: Background work follows the node's budget, and an idle volume dozes.
     is_paced: bool = False
+    #: An idle volume may rest.
+    rests: bool = False
     #: The features whose drills end the run; None for all.
     drills: tuple[str, ...] | None = None
     #: The names from `features.py` that it was drawn with.

@@ -13,7 +13,7 @@ from repl.core.failover.register import READ_INTERVAL_S, REQUEST_TIMEOUT_S
 from repl.core.model.states import ChangeKind, Role, Task
 from repl.core.model.verdict import Verdict
 from repl.store.metadata import recovery
-from tests.sim import actions, failover, growth, holders, moves, pacing, sick_disks, unfit
+from tests.sim import actions, failover, growth, holders, moves, pacing, resting, sick_disks, unfit
 from tests.sim.bad_sectors import BadSectors
 from tests.sim.cells import Coverage, Row
 from tests.sim.client import Client
@@ -115,6 +115,8 @@ class Scenario:
             self.bad_sectors = BadSectors(self)
         if plan.snapshot_bytes:
             snapshots.enable(world, plan.snapshot_bytes, self.digests if plan.digests else None)
+        if plan.rests:
+            resting.Supervisors(world)
         self.clients = [Client(world, plan.load) for _ in range(plan.clients)]
         self.operators = Operators(self)
         self._cover = Cover(world, is_sparing=plan.drills is not None or bool(plan.digests))
@@ -179,6 +181,7 @@ class Scenario:
             "digests": plan.digests and partial(calmed, healing.drill),
             "growth": plan.geometry.first_bytes and partial(calmed, growth.drill),
             "engine": plan.drill and partial(self._drill, plan.drill, failover.DRILLS),
+            "rest": plan.rests and partial(self._drill, "rest", {"rest": resting.drill}),
             "fitness": plan.fitness_drill
             and partial(self._drill, plan.fitness_drill, unfit.DRILLS),
             "forwarding": plan.load.rides and partial(calmed, forwarding.drill),
@@ -490,6 +493,7 @@ def run_plan(plan: Plan, *, verbose: bool = False) -> Outcome:
         snapshots.small_steps(),
         moves.small_lag(plan),
         pacing.from_the_first_byte(plan),
+        resting.soon(plan),
     ):
         return Scenario(plan, verbose=verbose).execute()
 

@@ -23,6 +23,7 @@
     ask                         alone = "ask" for processes that start from now on
     watch 3s                    the disk timeout for processes that start from now on
     sick NODE slow|probes|service|supervisor | well NODE    an ailment begins | all end
+    rest NODE | hint NODE 2s    its supervisor allows a rest | says how long the peer may be dead
     eager BYTES                 a primary writes without receipts while at most so much is marked
     engine NODE… [lease=S] [prefer=NODE] [outage=S] | manual NODE…    from their next daemon on
     etcd PATH NODE…             what happens to their requests: a value of `arbiter.Path`
@@ -44,7 +45,7 @@
 What can be expected: `ack vN`, `granted`, `refused CODE`, `NODE role R`, `NODE disk STATE`,
 `NODE phase PHASE`, `NODE members a,b`, `NODE holds OFFSET LENGTH vN|zero`,
 `NODE hole OFFSET LENGTH`, `NODE dirty BYTES`, `NODE down`, `NODE ails CODE|no`,
-`NODE in-doubt yes|no`,
+`NODE in-doubt yes|no`, `NODE rests yes|no`,
 `handshake RULE`, `said TEXT`, `equal`, `resync bytes <= N`, `NODE intents N`,
 `NODE shows-differing BYTES` (in a split-brain), `NODE blocker CODE`, `claim NODE|none` (in the
 arbiter's record), `ready` (in sync, with a primary and without a failover blocker).
@@ -65,6 +66,7 @@ import re
 import sys
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from repl.core import queries
@@ -198,6 +200,11 @@ class Script:
             world.timeouts = replace(world.timeouts, disk_timeout_s=float(words[0].rstrip("s")))
         elif verb == "eager":
             eager.EAGER_BYTES_MAX = _size(words[0])  # `applied` puts the old value back
+        elif verb == "rest":
+            for node in nodes:
+                node.turn(partial(node.core.rest.allow, True))
+        elif verb == "hint":
+            nodes[0].turn(partial(nodes[0].core.rest.on_hint, float(words[1].rstrip("s"))))
         elif verb == "count":
             world.resync_bytes = 0
         elif verb == "cut":
@@ -498,6 +505,7 @@ _VALUES: dict[str, Callable[[Node], str]] = {
     "role": lambda node: node.core.state.role_text,
     "disk": lambda node: node.core.state.disk_state_text,
     "ails": lambda node: ",".join(each.code for each in node.core.state.fitness.ailments) or "no",
+    "rests": lambda node: "yes" if node.core.state.is_resting else "no",
     "in-doubt": lambda node: "yes" if node.core.status()["fitness"]["in_doubt"] else "no",
     "phase": lambda node: node.core.state.peers[node.peer].phase.value,
     "members": _members,

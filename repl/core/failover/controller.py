@@ -88,7 +88,7 @@ class Failover:
     def tick(self) -> None:
         """Run everything that is due."""
         volume = self._volume
-        if not volume.reads_wait:
+        if not volume.lacks_lease:
             self._lapsed_since_s = None
         elif self._lapsed_since_s is None:
             self._lapsed_since_s = volume.now
@@ -149,7 +149,7 @@ class Failover:
     def is_in_doubt(self) -> bool:
         """Whether this primary has been without its lease for so long that it may be replaced."""
         volume, since_s = self._volume, self._lapsed_since_s
-        if not (volume.is_primary and volume.reads_wait) or since_s is None:
+        if not (volume.is_primary and volume.lacks_lease) or since_s is None:
             return False
         return volume.now - since_s >= DOUBT_S
 
@@ -164,7 +164,7 @@ class Failover:
         ]
 
     def _has_lost_lease(self, peer: Peer) -> bool:
-        if not self._lease.has_lapsed(peer):
+        if not self._lease.has_lapsed(peer) or self._volume.is_lease_excused:
             return False
         # The lease also lapses when this node was too busy to ping. A peer that was heard lately
         # gets a moment to renew it, within this node's head start.

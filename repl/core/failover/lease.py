@@ -59,7 +59,7 @@ class Lease:
     def tick(self) -> None:
         """Send the pings that are due, and start the peer-loss rule for reads that wait."""
         volume = self._volume
-        for peer in volume.peers_and_guest():
+        for peer in () if volume.is_resting else volume.peers_and_guest():
             if volume.now - self._pinged_s[peer.name] >= self.length_s(peer) / PINGS_PER_LEASE:
                 self.ping(peer)
         self.update()
@@ -84,7 +84,7 @@ class Lease:
         ends_s = min((self._ends_s[peer.name] for peer in givers), default=math.inf)
         waited, volume.reads_wait = volume.reads_wait, volume.now > ends_s
         volume.lease_ends_s = math.inf if volume.reads_wait else ends_s
-        volume.outbox.changed |= waited != volume.reads_wait
+        volume.outbox.changed |= waited != volume.reads_wait and not volume.is_resting
         if waited and not volume.reads_wait:
             self._writes.on_lease_renewed()
 

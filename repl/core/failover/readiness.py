@@ -95,7 +95,7 @@ class Readiness:
             "armed": failover.arbiter.is_armed,
             "stranded": failover.is_stranded,
             "score": failover.score(),
-            "has_lease": not volume.reads_wait,
+            "has_lease": not volume.lacks_lease,
             "blockers": [{"node": node, **blocker.to_json()} for node, blocker in found],
         }
 

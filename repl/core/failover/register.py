@@ -164,6 +164,19 @@ class RegisterArbiter:
         if self._awaited is None and volume.now - self._read_at_s >= self._interval_s():
             self._read()
 
+    @property
+    def waited_s(self) -> float:
+        """The age of the request that has no result yet, or 0."""
+        return 0.0 if self._awaited is None else self._volume.now - self._awaited.began_s
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether this node is armed, and nothing is due but the regular reads and rewrites."""
+        record = self._record
+        if record is None or record.claimed_by or not self._is_current(record):
+            return False
+        return self.is_armed and not (self._error or self._pause or self._forced_wanted)
+
     def refresh(self) -> None:
         if self._awaited is not None and self._awaited.is_swap:
             self._read_at_s = -math.inf

@@ -71,6 +71,15 @@ class Examination:
         self._told, self._told_s = tuple(ailments), self._disk.clock_s
         self._update()
 
+    def on_supervisor_heard(self) -> None:
+        """Take another sign that the supervisor runs."""
+        if self._told_s is not None:
+            self._told_s = self._disk.clock_s
+
+    @property
+    def is_probing(self) -> bool:
+        return self._probing_since_s is not None
+
     def on_probe_done(self, error: str) -> None:
         """Take the end of the running probe."""
         assert self._probing_since_s is not None, "no probe runs"

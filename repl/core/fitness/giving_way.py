@@ -102,7 +102,7 @@ class GivingWay:
         if not volume.is_primary or volume.is_changing_generation or volume.unconfirmed_peers:
             return None
         for peer in volume.established_members():
-            is_alive = volume.now - peer.heard_s < 2 * volume.timeouts.ping_interval_s
+            is_alive = volume.now - peer.live.received_s < 2 * volume.timeouts.ping_interval_s
             if peer.confirmed and is_alive and not peer.is_leaving:
                 return peer
         return None

@@ -185,6 +185,8 @@ class Session:
         self.peer.their_throttle = throttle.settings_from(fields)
         self.peer.undo_room = undo.room_from(fields)
         self.token_renewal.on_status(fields)
+        if fields.has("rests"):
+            self.peer.offers_rest = fields.flag("rests")
         if fields.has("notice") and not self.peer.is_guest:
             text = fields.text("notice", NOTICE_CHARACTERS_MAX)
             self._volume.outbox.add_message(Notice(self.peer.name, text))

@@ -48,6 +48,8 @@ class Liveness:
 
     def __init__(self, now_s: float, wall_s: int = 0) -> None:
         self.received_s = now_s
+        #: The last moment of a rest, and until when the peer is presumed to have lived in it.
+        self.rested_s = self.presumed_s = now_s
         self.pinged_s = now_s
         #: Wall-clock send time of the last ping that the peer answered. Only a reply proves when
         #: the peer still relied on this connection; any other frame may have been sent long ago.
@@ -72,6 +74,16 @@ class Liveness:
     def on_received(self, now_s: float) -> None:
         """End the peer's silence."""
         self.received_s = now_s
+
+    @property
+    def heard_s(self) -> float:
+        """Since when the peer's silence counts towards a claim."""
+        return max(self.received_s, self.presumed_s)
+
+    @property
+    def is_ping_open(self) -> bool:
+        """Whether a ping has no answer yet."""
+        return bool(self._asked_s)
 
     def await_agreement(self, now_s: float) -> None:
         """Start the timeout for a question whose answer the peer must store first."""
@@ -112,6 +124,8 @@ class Liveness:
     def excuse(self, pause_s: float) -> None:
         """Exclude a pause of this process from the time that the peer has taken."""
         self.received_s += pause_s
+        self.rested_s += pause_s
+        self.presumed_s += pause_s
         if self.unapplied_since_s is not None:
             self.unapplied_since_s += pause_s
         if self.unsynced_since_s is not None:
@@ -135,7 +149,7 @@ class Liveness:
         """Return the outstanding request that has used the largest fraction of its timeout."""
         timeout_s = timeouts.peer_timeout_s
         sync_limit_s = SYNC_TIMEOUT_FACTOR * timeout_s
-        silent_s = now_s - self.received_s
+        silent_s = now_s - max(self.received_s, self.rested_s)
         silence_part = _silence_part(silent_s, timeouts)
         unapplied_s = _since(self.unapplied_since_s, now_s)
         unsynced_s = _since(self.unsynced_since_s, now_s)

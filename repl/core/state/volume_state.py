@@ -319,6 +319,11 @@ class VolumeState:
         #: The read lease has lapsed.
         self.reads_wait = False
 
+        # Owner: rest.py
+        self.is_resting = False
+        #: A lapse of the lease comes from a rest, and says nothing about the peer.
+        self.is_lease_excused = False
+
         # Owner: fitness/examination.py
         #: This node's ailments, as its peers are told them.
         self.fitness = Report()
@@ -408,6 +413,11 @@ class VolumeState:
     def clear_full(self) -> None:
         """Record that no write waits for free space."""
         self.full = ""
+
+    @property
+    def lacks_lease(self) -> bool:
+        """Whether the read lease has lapsed for another reason than a rest."""
+        return self.reads_wait and not self.is_lease_excused
 
     @property
     def is_watched(self) -> bool:
@@ -723,6 +733,7 @@ class Peer:
         self.their_throttle = ThrottleSettings()
         #: The room in the peer's undo area; None if the peer reports none.
         self.undo_room: Room | None = None
+        self.offers_rest = False
 
         # Owner: membership/identity.py
         #: This connection's handshake reached an agreement that both nodes recorded.
@@ -854,7 +865,7 @@ class Peer:
     def heard_s(self) -> float:
         """When a frame last arrived outside a handshake, or a later time."""
         is_past_handshake = self.phase not in (Phase.DOWN, Phase.HANDSHAKE)
-        return self.live.received_s if is_past_handshake else self._heard_before_s
+        return self.live.heard_s if is_past_handshake else self._heard_before_s
 
     @property
     def promise_ends_s(self) -> float:

@@ -222,6 +222,8 @@ class Supervisor:
             volume.backups.open()
         self._volumes.standbys.open()
         self._volumes.snapshots.open()
+        if isinstance(self._volumes.arbiter, EtcdArbiter):
+            self._volumes.sentinels.open()
         self._watchdog.open()
         self._stack.push_async_callback(self.reloader.close)
         self.reloader.open()

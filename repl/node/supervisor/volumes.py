@@ -23,6 +23,8 @@ from repl.node.supervisor.backups.standbys import Standbys
 from repl.node.supervisor.launcher import Launcher
 from repl.node.supervisor.lifecycle import Lifecycle, is_opening
 from repl.node.supervisor.pacemaker.link import PacemakerLink
+from repl.node.supervisor.sentinels import Sentinels
+from repl.node.supervisor.services.peer_calls import Handler
 from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.snapshots.snapshots import Snapshots
 from repl.node.supervisor.snapshots.taking import Subject
@@ -70,6 +72,7 @@ class Volumes:
         self.config_for_start: Callable[[str], Config] = lambda _name: config
         self._config = config
         self.snapshots = Snapshots(self._volumes, self._subject_of)
+        self.sentinels = Sentinels(self.workers, self._call_peer)
         self._backup_turns = asyncio.Semaphore(SCHEDULED_MAX)
         self.standbys = Standbys(Path(config.node.control), self.workers, self.emit)
         for name in config.volumes:
@@ -85,6 +88,14 @@ class Volumes:
         volume = self[name]
         settings = self._config.volumes.get(name, volume.settings)
         return Subject(settings, volume.worker, volume.lifecycle.services)
+
+    async def _call_peer(self, name: str, verb: str, args: Message) -> Message:
+        volume = self._volumes.get(name)
+        return {} if volume is None else await volume.lifecycle.services.call_peer(verb, args)
+
+    def _peer_handlers(self, name: str, backups: Backups) -> dict[str, Handler]:
+        handlers = self.snapshots.peer_handlers(name) | backups.peer_handlers()
+        return handlers | self.sentinels.peer_handlers()
 
     # With the daemon.
 
@@ -109,6 +120,7 @@ class Volumes:
 
         await asyncio.gather(*(volume.backups.close() for volume in self))
         await self.snapshots.close()
+        await self.sentinels.close()
         await self.standbys.close()
         await asyncio.gather(*(stop(volume.lifecycle.services) for volume in self))
 
@@ -177,7 +189,7 @@ class Volumes:
         backups = Backups(
             name, settings.entry_id, subject, lambda: self._config, self._backup_turns
         )
-        handlers = self.snapshots.peer_handlers(name) | backups.peer_handlers()
+        handlers = self._peer_handlers(name, backups)
         services = VolumeServices(config, settings, worker, emit, handlers)
         lifecycle = Lifecycle(config, worker, services, emit, partial(self._before_start, name))
         self.workers[name] = worker
@@ -194,7 +206,7 @@ class Volumes:
         volume.settings = settings = config.volumes[name]
         volume.worker.reconfigure(WorkerSettings.of(config, settings), self._times_of(config))
         emit = partial(self.emit, name)
-        handlers = self.snapshots.peer_handlers(name) | volume.backups.peer_handlers()
+        handlers = self._peer_handlers(name, volume.backups)
         services = VolumeServices(config, settings, volume.worker, emit, handlers)
         volume.lifecycle.services = services
         services.open()

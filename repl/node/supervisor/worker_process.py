@@ -42,6 +42,7 @@ from repl.core.model.failover import (
     RegisterResult,
 )
 from repl.core.model.fitness import DISK_STUCK, Ailment
+from repl.core.rest import REST_TICK_S
 from repl.node import arming_memory
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Channel, Message, channel_pair
@@ -70,10 +71,14 @@ CHANNEL_GRACE_S: Final = 2.0
 AILMENTS_INTERVAL_S: Final = 0.9
 #: How seldom an idle, healthy worker may send its status. It sends a change at once.
 QUIET_S: Final = 1.5
+#: A resting worker asks the arbiter at each tick. One that has sent nothing for longer may hang.
+RESTING_SILENT_S: Final = REST_TICK_S + 0.5
 START_S_MAX: Final = 600.0
 _NOT_REPORTED: Final = "the worker has not reported yet"
 _NO_RESPONSE: Final = "the volume's worker process does not respond; it is restarted automatically"
 
+#: The peer and the filesystem of a backing. Volumes that share both need only one sentinel.
+Group = tuple[str, int]
 #: Starts a request to the arbiter, and calls back with its result. The flag says that it may wait.
 ServeRegister = Callable[[RegisterRequest, Callable[[RegisterResult], object], bool], None]
 ServePacemaker = Callable[[PacemakerRequest, Callable[[PacemakerView], object]], None]
@@ -199,6 +204,10 @@ class WorkerProcess:
         self.watchers: list[Callable[[], None]] = []
         #: Whether a primary asks for its role again after a clean stop, even without clients.
         self.resumes_after_stop = False
+        #: As the worker last reported: its group, if its peer and its disks are sound.
+        self.group: Group | None = None
+        self.peer_silent_s = self.heard_s = 0.0
+        self.is_resting = self.may_rest = False
         self._log = logger("worker").bind(volume=self.name)
 
     # State that a restarted worker inherits.
@@ -261,6 +270,20 @@ class WorkerProcess:
         is_followed = self.serve_pacemaker is not None or self.is_followed()
         message = {"kind": "ailments", "ailments": listed, "quiet_s": 0 if is_followed else quiet_s}
         run.channel.send(message)
+
+    # Rest. Only a worker that has named its group takes these messages.
+
+    def allow_rest(self, is_allowed: bool) -> None:
+        """Tell the worker whether it may rest. One whose status is followed never may."""
+        is_allowed = is_allowed and not self.is_followed()
+        run, message = self._run, {"kind": "rest", "is_allowed": is_allowed}
+        if is_allowed != self.may_rest and run is not None and run.channel.send(message):
+            self.may_rest = is_allowed
+
+    def wake(self, silent_s: float) -> None:
+        """End the worker's rest, because its peer may have been dead for this long."""
+        if self.may_rest and self._run is not None:
+            self._run.channel.send({"kind": "rest", "silent_s": silent_s})
 
     # Starting and stopping.
 
@@ -437,6 +460,7 @@ class WorkerProcess:
         if run is not self._run:
             return
         run.heard_since_check = run.heard = True
+        self.heard_s = volume_now_s()
         if self.state is WorkerState.SILENT:
             self._mark_running(run)
         match message:
@@ -444,6 +468,9 @@ class WorkerProcess:
                 self._last_volume = _escaped_status(volume)
                 if "cut_by" in volume:
                     self.remember_disconnect(volume["cut_by"])
+                self.group = (group[0], group[1]) if (group := message.get("group")) else None
+                self.peer_silent_s = message.get("peer_silent_s", 0.0)
+                self.is_resting = message.get("is_resting", False)
                 run.takes_settings = message.get("takes_settings", False)
                 self._send_settings(run)
                 is_due = run.told_s is None or volume_now_s() - run.told_s >= AILMENTS_INTERVAL_S
@@ -564,7 +591,8 @@ class WorkerProcess:
             run.channel.send(self._settings.to_message(), *self._arming_fds)
             return await self._watch(run)
         finally:
-            self._run = None
+            self._run = self.group = None
+            self.is_resting = self.may_rest = False
             run.channel.close()
             process.kill()
             self._fail_requests()
@@ -594,7 +622,8 @@ class WorkerProcess:
             limit_s = self._times.silent_s if run.heard else self._start_limit_s
             run.heard_since_check = False
             await set_within(run.attention, step_s)
-            silent_steps = 0 if run.heard_since_check else silent_steps + 1
+            is_resting = self.is_resting and volume_now_s() - self.heard_s < RESTING_SILENT_S
+            silent_steps = 0 if run.heard_since_check or is_resting else silent_steps + 1
             if run.attention.is_set():
                 continue
             if silent_steps >= SHOWN_SILENT_STEPS and self.state is WorkerState.RUNNING:

@@ -32,6 +32,7 @@ from repl.api.commands import COMMANDS, caller_gone
 from repl.api.schema import VolumeStatus
 from repl.api.status import is_connected, is_in_sync
 from repl.core.model.fitness import Ailment
+from repl.core.rest import ROUND_S
 from repl.node import signals
 from repl.node.caller import Caller
 from repl.node.event_loop import new_event_loop
@@ -72,6 +73,8 @@ class Worker:
         self._is_quiet = False
         #: Quiet, and healthy too.
         self._is_at_rest = False
+        #: At rest, the requests for the arbiter show the supervisor that this process runs.
+        self._is_resting = False
         self._beat: asyncio.TimerHandle | None = None
         self.finished: asyncio.Future[int] = loop.create_future()
 
@@ -112,6 +115,8 @@ class Worker:
         elif kind == "ailments":
             self._quiet_s = max(HEARTBEAT_S, message.get("quiet_s", 0))
             volume.take_ailments([Ailment(*each) for each in message["ailments"]])
+        elif kind == "rest":
+            volume.take_rest(message)
         elif kind == "reconfigure":
             volume.reconfigure(WorkerSettings.from_message(message))
         elif kind == "stop":
@@ -186,8 +191,11 @@ class Worker:
             self._volume.poll()
         self._beat = None
         self._push()
-        interval_s = self._quiet_s if self._is_quiet else HEARTBEAT_S
-        self._beat = self._loop.call_later(interval_s, self._heartbeat)
+        self._beat = self._loop.call_later(self._beat_s, self._heartbeat)
+
+    @property
+    def _beat_s(self) -> float:
+        return ROUND_S if self._is_resting else self._quiet_s if self._is_quiet else HEARTBEAT_S
 
     def _send_for_failover(self, message: Message) -> None:
         def send_after_turn() -> None:
@@ -207,18 +215,21 @@ class Worker:
 
     def _push(self) -> None:
         self._push_scheduled = False
-        if self._volume is not None and self._channel.queued < 4:
+        if self._volume is None:
+            return
+        before_s, rest = self._beat_s, self._volume.rest_report()
+        self._is_resting = bool(rest.get("is_resting"))
+        if self._channel.queued < 4:
             status = self._volume.status()
-            was_quiet = self._is_quiet
             self._is_quiet = self._volume.unused_s >= QUIET_AFTER_S and _stands_still(status)
             self._is_at_rest = self._is_quiet and _is_healthy(status)
             if self._volume.is_open:
                 self._volume.require_open().is_at_rest = self._is_quiet
-            if was_quiet and not self._is_quiet and self._beat is not None:
-                self._beat.cancel()
-                self._beat = self._loop.call_later(HEARTBEAT_S, self._heartbeat)
             takes = {"takes_settings": True, "takes_ailments": True}
-            self._channel.send({"kind": "status", "volume": status} | takes)
+            self._channel.send({"kind": "status", "volume": status} | takes | rest)
+        if self._beat_s < before_s and self._beat is not None:
+            self._beat.cancel()
+            self._beat = self._loop.call_later(HEARTBEAT_S, self._heartbeat)
 
     def _event(self, note: Note) -> None:
         event = {"time_s": time.time(), **note._asdict()}

@@ -358,6 +358,24 @@ class ServedVolume:
         if self._engine is not None:
             self._engine.set_ailments(ailments)
 
+    def take_rest(self, message: dict[str, Any]) -> None:
+        """Take the supervisor's leave to rest, or its hint to wake."""
+        if (engine := self._engine) is None:
+            return
+        if "silent_s" in message:
+            engine.run_turn(partial(engine.volume.rest.on_hint, message["silent_s"]))
+        else:
+            engine.run_turn(partial(engine.volume.rest.allow, message["is_allowed"]))
+
+    def rest_report(self) -> dict[str, Any]:
+        """Return the fields of the message `status` from which the supervisor chooses sentinels."""
+        if self._engine is None:
+            return {}
+        core, disk = self._engine.volume, self._engine.store.backing.filesystem
+        group = [*core.peer_names, disk] if core.rest.is_sound and disk is not None else None
+        is_resting = core.state.is_resting
+        return {"group": group, "peer_silent_s": core.rest.silent_s, "is_resting": is_resting}
+
     def _cut_device_off(self) -> None:
         """Force-detach the local device in place of the supervisor. Its files may block."""
         # Imported here, so that a worker does not pay for it at its start.

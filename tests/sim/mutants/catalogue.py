@@ -1012,6 +1012,23 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LIVENESS,
         script="failover-restore-in-sync",
     ),
+    # Rest.
+    _mutant(
+        "claim-for-a-lease-that-lapsed-at-rest",
+        "Failover._has_lost_lease",
+        " or self._volume.is_lease_excused",
+        "",
+        Rule.LIVENESS,
+        script="failover-rest",
+    ),
+    _mutant(
+        "count-a-rest-as-silence",
+        "Liveness.heard_s",
+        "max(self.received_s, self.presumed_s)",
+        "self.received_s",
+        Rule.LIVENESS,
+        script="failover-rest",
+    ),
     # The lease.
     _mutant(
         "read-without-a-lease",

@@ -167,14 +167,15 @@ class Backups:
             await self._exchange_reports(at_once=self._is_due())
             if self._is_due() and not self.tracker.theirs["is_busy"]:
                 self._attempt.start(self._try(), f"back {self._volume} up")
-            self._tell_if_overdue()
+            self._tell_if_overdue(status := self.status())
             for run, order in list(self._orders.items()):
                 if volume_now_s() - order.asked_s > ORDER_S:
                     self._end_order(run)
-            await asyncio.sleep(LOOK_S)
+            is_unused = status is None and not self._orders and self._subject().worker.is_resting
+            await asyncio.sleep(REPORT_PAUSE_S if is_unused else LOOK_S)
 
-    def _tell_if_overdue(self) -> None:
-        overdue = status["overdue"] if (status := self.status()) else None
+    def _tell_if_overdue(self, status: BackupStatus | None) -> None:
+        overdue = status["overdue"] if status else None
         if overdue and not self._was_overdue:
             self._emit("BACKUP_OVERDUE", overdue["why"])
         self._was_overdue = overdue is not None

@@ -190,6 +190,7 @@ class DataPath:
         self._watch_at_s = 0.0
         self._running = False
         self._timer: asyncio.TimerHandle | None = None
+        self._was_resting = False
         self._shown: tuple[object, ...] = ()
         self.turns = self.slow_turns = 0
         #: When the last turn that is counted as slow began. The first takes the time of a start.
@@ -240,6 +241,18 @@ class DataPath:
 
     def _tick(self) -> None:
         self._now()
+        if not self.volume.light_tick():
+            self._full_tick()
+        self._tick_after(self.volume.tick_s)
+        self.run()
+
+    def _tick_after(self, delay_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._was_resting = self.volume.state.is_resting
+        self._timer = self._loop.call_later(delay_s, self._tick)
+
+    def _full_tick(self) -> None:
         self.volume.watch_disk(self.disk.running(), self.disk.ended)
         if self._applier.is_full:
             for name in self._peers:
@@ -248,14 +261,12 @@ class DataPath:
         self._watch_clients()
         is_unused = self.used_s < self.volume.now and not self.disk.pending
         self.volume.tick(self.is_at_rest and is_unused)
-        self._timer = self._loop.call_later(self.volume.tick_s, self._tick)
         for peer in self._peers.values():
             peer.tick(self.volume.now)
         self._reader.forget_holes()
         self._check_free_space()
         self._watch_backing()
         self._on_undo_changed(None, None)
-        self.run()
 
     def _watch_clients(self) -> None:
         """Tell the budget for background work how the clients have fared since the last tick."""
@@ -618,6 +629,8 @@ class DataPath:
             self._loop.call_later(box.wake_s + 0.001, self.run_turn, _nothing)
         if box.closed:
             self._on_closed()
+        if box.changed and self._was_resting and not self.volume.state.is_resting:
+            self._tick_after(0.0)
         if box.changed or box.answers or box.drop:
             self._on_change()
 

@@ -1,0 +1,89 @@
+"""Choosing the volumes that stay awake, and waking those that rest.
+
+Volumes with the same peer and the same disk form a group. One of them, its **sentinel**, keeps
+pinging and probing. When it finds trouble, the others are woken and look for themselves. That is
+only a hint: each volume keeps its own lease, and makes its own claim.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final
+
+from repl.node.clock import volume_now_s
+from repl.node.ipc import Message
+from repl.node.supervisor.services.peer_calls import Handler
+from repl.node.supervisor.worker_process import RESTING_SILENT_S, Group, WorkerProcess
+from repl.node.tasks import Tasks
+from repl.vocabulary.errors import ReplError
+
+LOOK_S: Final = 0.25
+WAKE: Final = "wake"
+
+#: Takes a volume, a verb and its arguments, and runs that verb on the volume's peer.
+CallPeer = Callable[[str, str, Message], Awaitable[Message]]
+
+
+class Sentinels:
+    """The sentinels of one node, from `open` to `close`."""
+
+    def __init__(self, workers: Mapping[str, WorkerProcess], call_peer: CallPeer) -> None:
+        self._workers = workers
+        self._call_peer = call_peer
+        self._sentinels: dict[Group, WorkerProcess] = {}
+        self._tasks = Tasks()
+
+    def open(self) -> None:
+        self._tasks.start(self._follow(), "choose the sentinels", essential=True)
+
+    async def close(self) -> None:
+        await self._tasks.close()
+
+    def peer_handlers(self) -> dict[str, Handler]:
+        """Return what the peer's supervisor may call."""
+        return {WAKE: self._on_wake}
+
+    async def _follow(self) -> None:
+        while True:
+            before_s = volume_now_s()
+            await asyncio.sleep(LOOK_S)
+            # After a pause of this process, the workers' messages have yet to be read.
+            if (now_s := volume_now_s()) - before_s < 2 * LOOK_S:
+                self.look(now_s)
+
+    def look(self, now_s: float) -> None:
+        """Wake the groups that have lost their sentinel, and give each group one."""
+        groups: dict[Group, list[WorkerProcess]] = defaultdict(list)
+        for worker in self._workers.values():
+            if worker.group is not None and now_s - worker.heard_s < RESTING_SILENT_S:
+                groups[worker.group].append(worker)
+            elif worker.may_rest:
+                worker.allow_rest(False)
+                self._report_hang(worker)
+        for group, sentinel in list(self._sentinels.items()):
+            if sentinel not in groups.get(group, ()):
+                del self._sentinels[group]
+                for worker in groups.get(group, ()):
+                    worker.wake(sentinel.peer_silent_s)
+        for group, members in groups.items():
+            sentinel = self._sentinels.setdefault(group, members[0])
+            for worker in members:
+                worker.allow_rest(worker is not sentinel)
+
+    def _report_hang(self, worker: WorkerProcess) -> None:
+        """Have the peer of a silent worker woken. The end of a dead one closes its connection."""
+        if worker.group is not None and (sentinel := self._sentinels.get(worker.group)):
+            self._tasks.start(self._wake_peer(sentinel.name, worker.name), "wake a peer")
+
+    async def _wake_peer(self, sentinel: str, volume: str) -> None:
+        # Without this call, the peer wakes when it misses the slow ping.
+        with contextlib.suppress(ReplError):
+            await self._call_peer(sentinel, WAKE, {"volume": volume})
+
+    async def _on_wake(self, fields: Message) -> Message:
+        if worker := self._workers.get(str(fields.get("volume"))):
+            worker.wake(RESTING_SILENT_S)
+        return {}

@@ -1,0 +1,54 @@
+"""When an idle volume rests, and what ends that."""
+
+import pytest
+
+from tests.core.failover.conftest import ready, script  # noqa: F401
+
+
+@pytest.fixture
+def resting(ready):  # noqa: F811
+    ready.play("rest alpha beta", "expect alpha rests yes", "expect beta rests yes", "run 9s")
+    return ready
+
+
+def test_a_rest_takes_few_turns_and_the_status_stays_healthy(resting):
+    alpha = resting.world.alpha
+    turns, said = alpha.turns, len(resting.world.log)
+    resting.play("run 120s", "expect ready")
+    status = alpha.core.status()
+    assert alpha.core.state.reads_wait
+    assert (status["failover"]["has_lease"], status["frozen"]) == (True, False)
+    assert alpha.turns - turns < 1.5 * 120
+    assert not [line for line in resting.world.log[said:] if "NODE_" in line or "PEER_" in line]
+
+
+def test_no_node_rests_beside_one_that_does_not_offer_it(ready):  # noqa: F811
+    ready.play("rest alpha", "run 60s", "expect not alpha rests yes")
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["alpha flush f1", "alpha write 0 4k v1", "beta pause", "hint beta 0s", "crash alpha"],
+)
+def test_whatever_one_node_meets_wakes_the_other(resting, line):
+    resting.play(line, "run 0.1s", "expect not beta rests yes")
+
+
+@pytest.mark.parametrize("line", ["etcd down beta", "etcd silent beta", "etcd wipe"])
+def test_trouble_with_the_arbiter_ends_a_rest(resting, line):
+    resting.play(line, "run 4.5s", "expect not beta rests yes")
+
+
+@pytest.mark.parametrize(
+    ("dead", "alive", "silent_s", "claim_s"),
+    [
+        ("alpha", "beta", 1, 2),
+        ("alpha", "beta", 60, 1),
+        ("beta", "alpha", 0, 2),
+        ("beta", "alpha", 60, 1),
+    ],
+)
+def test_a_woken_node_waits_for_an_answer_before_it_claims(resting, dead, alive, silent_s, claim_s):
+    resting.play(f"power {dead}", f"hint {alive} {silent_s}s", f"run {claim_s - 0.1}s")
+    resting.play(f"expect not claim {alive}", "run 0.6s")
+    assert any("CLAIM_GRANTED" in line for line in resting.world.log)
