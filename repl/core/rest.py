@@ -80,7 +80,7 @@ class Rest:
 
     @property
     def tick_s(self) -> float:
-        """The time until the next tick at rest. A node's volumes tick together, and share a read."""
+        """The time until the next tick at rest. All volumes tick together, and share a read."""
         return REST_TICK_S - (self._volume.now + EARLY_S) % REST_TICK_S + EARLY_S
 
     def on_turn(self, gap_s: float) -> float:

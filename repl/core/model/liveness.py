@@ -6,6 +6,7 @@ are in seconds on the volume's clock unless they are named as wall-clock times.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from typing import NamedTuple
 
@@ -49,7 +50,7 @@ class Liveness:
     def __init__(self, now_s: float, wall_s: int = 0) -> None:
         self.received_s = now_s
         #: The last moment of a rest, and until when the peer is presumed to have lived in it.
-        self.rested_s = self.presumed_s = now_s
+        self.rested_s = self.presumed_s = -math.inf
         self.pinged_s = now_s
         #: Wall-clock send time of the last ping that the peer answered. Only a reply proves when
         #: the peer still relied on this connection; any other frame may have been sent long ago.

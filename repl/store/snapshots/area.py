@@ -535,7 +535,8 @@ def _appends(delta: Delta, blocks: list[Saved], syncs: bool, allocates: bool) ->
     except OSError as error:
         if not _is_full(error):
             raise
-        return False
+        # A quota may have room for the blocks alone.
+        return allocates and _appends(delta, blocks, syncs, False)
     return True
 
 

@@ -49,7 +49,9 @@ def golden(request):
 
 
 def comparable(name, raw):
-    """Two versions of zlib may compress differently."""
+    """Two versions of zlib may compress differently, and zeroes may follow a log."""
+    if name.endswith(".delta"):
+        return raw.rstrip(b"\0")
     return (raw[:8], raw[12:32], zlib.decompress(raw[32:])) if name.endswith(".changes") else raw
 
 

@@ -13,15 +13,15 @@ from nbdserver.disk.ring import open_ring
 
 #: By row: system calls, clock readings and turns for each request.
 EXACT = {
-    "write, depth 1": (8, 25, 5),
-    "write, depth 32": (8 / 32, 25 / 32, 5 / 32),
-    "read, depth 1": (5, 14, 2),
-    "read, depth 32": (5 / 32, 14 / 32, 2 / 32),
-    "write and flush": (20, 52, 9),
+    "write, depth 1": (8, 13, 5),
+    "write, depth 32": (8 / 32, 13 / 32, 5 / 32),
+    "read, depth 1": (5, 9, 2),
+    "read, depth 32": (5 / 32, 9 / 32, 2 / 32),
+    "write and flush": (20, 28, 9),
 }
 #: Thousands of instructions, in the order of the rows, by Python, machine and REPL_OPT_LEVEL.
 INSTRUCTIONS = {
-    ((3, 11), "x86_64", "2"): (111, 52.4, 38.2, 11.9, 232),
+    ((3, 11), "x86_64", "2"): (96.4, 50.7, 34.3, 11.2, 195),
 }
 #: A rare commit adds to the exact counts. Another compiler changes the instructions.
 EXACT_MARGIN, INSTRUCTIONS_MARGIN = 1.015, 1.05
