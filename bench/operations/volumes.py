@@ -20,7 +20,8 @@ from tests.support.pair import Pair
 
 VOLUMES = 100
 LEASE_S = 2
-SETTLED_S = 8
+#: An idle volume rests after 10 s.
+SETTLED_S = 20
 IDLE_S = 10
 DEADLINE_S = 300
 #: A status of all volumes takes processor time from them, so only the last one is polled.
@@ -50,6 +51,7 @@ def measure(_directory: Path) -> list[Figure]:
             if volume["serving"]:
                 pair.beta.ctl_ok("switch", volume["name"], "--to", "alpha")
         _reached_s(pair.beta, _could_fail_over)
+        time.sleep(SETTLED_S)
         began_s = time.monotonic()
         pair.alpha.begin_kill()
         served_s = _reached_s(pair.beta, lambda volume: volume["serving"]) - began_s

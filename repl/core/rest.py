@@ -27,8 +27,8 @@ EARLY_S: Final = 0.05
 OVERDUE_S: Final = 1.5
 #: At rest, only one tick in this time runs all timers.
 ROUND_S: Final = 30.0
-#: The primary pings for each rewrite of the record. A longer silence ends the rest.
-SILENCE_MAX_S: Final = 15.0
+#: Each node pings this often. The answer dates its last contact, which an operator may be shown.
+SLOW_PING_S: Final = 12.0
 #: A woken node leaves its peer at least this long to answer, whatever the hint says.
 ANSWER_S: Final = 1.0
 LEASE_S_MIN: Final = 2.0
@@ -101,12 +101,13 @@ class Rest:
         """Tick at rest. Return False if all timers must run instead."""
         volume, live, failover = self._volume, self._peer.live, self._parts.failover
         assert isinstance(failover, AutomaticFailover)
-        is_open = live.is_ping_open and volume.now - live.pinged_s > OVERDUE_S
-        is_silent = is_open or volume.now - live.received_s > SILENCE_MAX_S
+        is_silent = live.is_ping_open and volume.now - live.pinged_s > OVERDUE_S
+        self._parts.examination.on_supervisor_heard(failover.arbiter.waited_s)
         if is_silent or failover.arbiter.waited_s > OVERDUE_S or not self._is_calm():
             self.wake()
             return False
-        self._parts.examination.on_supervisor_heard()  # it has answered the arbiter's last read
+        if volume.now - live.pinged_s >= SLOW_PING_S:
+            self._peer.ping()
         if not failover.arbiter.waited_s:
             failover.arbiter.refresh()
         if volume.now - self._round_s >= ROUND_S:
@@ -187,7 +188,10 @@ class Rest:
         assert isinstance(parts.failover, AutomaticFailover)
         is_changing = volume.is_changing_role or volume.is_changing_generation
         is_held = volume.is_withheld or volume.has_holder_command or volume.unconfirmed_peers
-        is_working = parts.verification.is_active or parts.snapshots.is_working
+        keeper, verification = parts.snapshots.keeper, parts.verification
+        is_verifying = verification.is_active or verification.findings.running is not None
+        is_tidying = keeper.is_busy or keeper.is_fetching or keeper.catalogue.doubted
+        is_working = is_verifying or is_tidying or parts.snapshots.is_working
         is_writing = volume.syncs.is_running or not volume.commits.idle or volume.full
         is_awaited = peer.acked_seq < peer.sent_seq or not peer.confirmed or parts.growth.status()
         is_served = volume.is_primary or peer.peer_status.get("role") == "primary"

@@ -1,5 +1,7 @@
 """When an idle volume rests, and what ends that."""
 
+from unittest import mock
+
 import pytest
 
 from tests.core.failover.conftest import ready, script  # noqa: F401
@@ -52,3 +54,16 @@ def test_a_woken_node_waits_for_an_answer_before_it_claims(resting, dead, alive,
     resting.play(f"power {dead}", f"hint {alive} {silent_s}s", f"run {claim_s - 0.1}s")
     resting.play(f"expect not claim {alive}", "run 0.6s")
     assert any("CLAIM_GRANTED" in line for line in resting.world.log)
+
+
+def test_the_time_of_the_last_contact_follows_a_long_rest(resting):
+    resting.play("run 300s", "crash alpha", "run 0.5s")
+    core = resting.world.beta.core
+    assert core.state.wall_clock_s - core.status()["peers"][0]["contact_lost_time_s"] <= 15
+
+
+def test_a_verify_that_has_no_sweep_left_keeps_the_volume_awake(resting):
+    rest, verification = resting.world.alpha.core.rest, resting.world.alpha.core.verification
+    with mock.patch.object(type(verification.findings), "running", object()):
+        assert not rest.light_tick()
+    resting.play("expect not alpha rests yes")

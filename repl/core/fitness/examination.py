@@ -71,10 +71,10 @@ class Examination:
         self._told, self._told_s = tuple(ailments), self._disk.clock_s
         self._update()
 
-    def on_supervisor_heard(self) -> None:
-        """Take another sign that the supervisor runs."""
+    def on_supervisor_heard(self, ago_s: float) -> None:
+        """Take another sign that the supervisor ran until so long ago."""
         if self._told_s is not None:
-            self._told_s = self._disk.clock_s
+            self._told_s = self._disk.clock_s - ago_s
 
     @property
     def is_probing(self) -> bool:

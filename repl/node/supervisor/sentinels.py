@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
+from repl.core.rest import REST_TICK_S
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.supervisor.services.peer_calls import Handler
@@ -21,6 +22,9 @@ from repl.node.tasks import Tasks
 from repl.vocabulary.errors import ReplError
 
 LOOK_S: Final = 0.25
+#: The first by name of the volumes that have been sound for this long is the sentinel. So both
+#: nodes choose the same one, and only that one stays awake.
+STEADY_S: Final = 5.0
 WAKE: Final = "wake"
 
 #: Takes a volume, a verb and its arguments, and runs that verb on the volume's peer.
@@ -69,7 +73,9 @@ class Sentinels:
                 for worker in groups.get(group, ()):
                     worker.wake(sentinel.peer_silent_s)
         for group, members in groups.items():
-            sentinel = self._sentinels.setdefault(group, members[0])
+            steady = (each for each in members if now_s - each.grouped_s >= STEADY_S)
+            present = self._sentinels.get(group, members[0])
+            sentinel = self._sentinels[group] = min(steady, key=_name_of, default=present)
             for worker in members:
                 worker.allow_rest(worker is not sentinel)
 
@@ -85,5 +91,9 @@ class Sentinels:
 
     async def _on_wake(self, fields: Message) -> Message:
         if worker := self._workers.get(str(fields.get("volume"))):
-            worker.wake(RESTING_SILENT_S)
+            worker.wake(RESTING_SILENT_S - REST_TICK_S)  # until its tick was due, it only slept
         return {}
+
+
+def _name_of(worker: WorkerProcess) -> str:
+    return worker.name

@@ -206,7 +206,9 @@ class WorkerProcess:
         self.resumes_after_stop = False
         #: As the worker last reported: its group, if its peer and its disks are sound.
         self.group: Group | None = None
-        self.peer_silent_s = self.heard_s = 0.0
+        self.peer_silent_s = 0.0
+        #: When it last sent a message, and when it joined that group.
+        self.heard_s = self.grouped_s = 0.0
         self.is_resting = self.may_rest = False
         self._log = logger("worker").bind(volume=self.name)
 
@@ -279,6 +281,13 @@ class WorkerProcess:
         run, message = self._run, {"kind": "rest", "is_allowed": is_allowed}
         if is_allowed != self.may_rest and run is not None and run.channel.send(message):
             self.may_rest = is_allowed
+
+    def _take_rest_report(self, status: Message) -> None:
+        group = (named[0], named[1]) if (named := status.get("group")) else None
+        if group != self.group:
+            self.group, self.grouped_s = group, self.heard_s
+        self.peer_silent_s = status.get("peer_silent_s", 0.0)
+        self.is_resting = status.get("is_resting", False)
 
     def wake(self, silent_s: float) -> None:
         """End the worker's rest, because its peer may have been dead for this long."""
@@ -468,9 +477,7 @@ class WorkerProcess:
                 self._last_volume = _escaped_status(volume)
                 if "cut_by" in volume:
                     self.remember_disconnect(volume["cut_by"])
-                self.group = (group[0], group[1]) if (group := message.get("group")) else None
-                self.peer_silent_s = message.get("peer_silent_s", 0.0)
-                self.is_resting = message.get("is_resting", False)
+                self._take_rest_report(message)
                 run.takes_settings = message.get("takes_settings", False)
                 self._send_settings(run)
                 is_due = run.told_s is None or volume_now_s() - run.told_s >= AILMENTS_INTERVAL_S
