@@ -25,7 +25,7 @@ from tests.sim.arbiter import Register
 from tests.sim.cells import Coverage, Event
 from tests.sim.clock import Clock
 from tests.sim.dice import Dice
-from tests.sim.disk import Loss
+from tests.sim.disk import Loss, Operation
 from tests.sim.exactness import Exactness
 from tests.sim.fencing import Fencing
 from tests.sim.forwarding.history import History
@@ -112,8 +112,8 @@ class World:
         self.on_start: list[Callable[[Node], None]] = []
         #: Called with a node, and the frames that it is about to apply.
         self.on_apply: list[Callable[[Node, list[ApplyJob]], None]] = [self.exactness.check]
-        #: Carries out a node's `Outbox.verify`. Only seeds that verify have such jobs.
-        self.on_verify_jobs: Callable[[Node, list[VerifyJob]], None]
+        #: Carries out a node's `Outbox.verify`. Seeds that verify replace it.
+        self.on_verify_jobs: Callable[[Node, list[VerifyJob]], None] = _fail_the_disk
         #: A node was frozen, and nothing comes between it and its peer until they have met again.
         self.sheltered = False
         #: Why a person may be needed; empty while the system must get well by itself.
@@ -645,3 +645,9 @@ def _only_continues(entries: lineage.Lineage) -> bool:
 #: What a source is in while its target is no whole copy.
 _MADE_EQUAL = (Phase.SOURCE_STARTING, Phase.SOURCE, Phase.JOINING)
 _ENDED = (Phase.IDLE, Phase.REFUSED, Phase.SPLIT_BRAIN)
+
+
+def _fail_the_disk(node: Node, _jobs: list[VerifyJob]) -> None:
+    """Without damage, a node checks a block only after its whole disk has failed a read."""
+    assert Operation.READ in node.data.failing, "a verify job in a seed that has no verify"
+    node.later(0.0, lambda: node.disk_failed("read for a verify: the disk said no"))
