@@ -111,7 +111,8 @@ class Holding:
     def _start(self, number: int, wanted: Hold) -> None:
         volume = self._volume
         self._number, self._until_s = number, volume.now + CHANGE_S_MAX
-        volume.has_holder_command = volume.has_rare_work = True
+        volume.has_holder_command = True
+        volume.ask_for_polls()
         self._procedure.start(self._change(wanted))
         if wanted != volume.record.hold:
             self._keep_clients_out(True)

@@ -136,7 +136,8 @@ class Rest:
             self._offered_on = peer.connection_number
             peer.send_status({"rests": True})
         elif self._is_agreed() and not volume.reads_wait:
-            volume.is_resting = volume.is_lease_excused = volume.has_rare_work = True
+            volume.is_resting = volume.is_lease_excused = True
+            volume.ask_for_polls()
             volume.outbox.changed, self._round_s = True, volume.now
 
     def wake(self) -> None:

@@ -257,7 +257,8 @@ class Volume:
             self.parts.holding.poll()
         if self.snapshots.is_due:
             self.snapshots.poll()
-        self.state.has_rare_work = self._needs_poll
+        if not self._needs_poll:
+            self.state.end_polls()
 
     @property
     def _needs_poll(self) -> bool:

@@ -118,7 +118,8 @@ class Permits:
         if not permit:
             if self.question is None:
                 self._begin(question)
-            self.question, self._volume.has_rare_work = question, True
+            self.question = question
+            self._volume.ask_for_polls()
         return permit
 
     def needs_claim(self, peer: Peer) -> bool:
@@ -141,7 +142,8 @@ class Permits:
 
     def _begin(self, question: PermitRequest) -> None:
         volume = self._volume
-        self.question, self._volume.has_rare_work = question, True
+        self.question = question
+        self._volume.ask_for_polls()
         self.since_s, self.since_wall_s = volume.now, volume.wall_clock_s
         self._writes.freeze(_FREEZE)
         volume.emit("FROZEN", peer=question.peer, generation=question.counter)

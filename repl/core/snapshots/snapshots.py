@@ -57,7 +57,8 @@ class Snapshots:
     @is_due.setter
     def is_due(self, is_due: bool) -> None:
         self._is_due = is_due
-        self._volume.has_rare_work |= is_due
+        if is_due:
+            self._volume.ask_for_polls()
 
     # For the data path.
 

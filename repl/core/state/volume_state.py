@@ -249,8 +249,8 @@ class VolumeState:
         #: Either of the two, or the holder changes. No client may use the backing.
         self.is_withheld = False
 
-        # Owner: none
-        #: A feature sets this when it needs a poll at the end of a turn. `Volume.take` clears it.
+        # Owner: state/volume_state.py
+        #: Whether a feature needs a poll at the end of each turn.
         self.has_rare_work = True
 
         # Owner: holding.py
@@ -413,6 +413,14 @@ class VolumeState:
     def clear_full(self) -> None:
         """Record that no write waits for free space."""
         self.full = ""
+
+    def ask_for_polls(self) -> None:
+        """Record that a feature has begun to need its poll."""
+        self.has_rare_work = True
+
+    def end_polls(self) -> None:
+        """Record that no feature needs its poll any more."""
+        self.has_rare_work = False
 
     @property
     def lacks_lease(self) -> bool:

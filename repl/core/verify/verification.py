@@ -92,7 +92,8 @@ class Verification:
     @is_active.setter
     def is_active(self, is_active: bool) -> None:
         self._is_active = is_active
-        self._volume.has_rare_work |= is_active
+        if is_active:
+            self._volume.ask_for_polls()
 
     def open(self, findings: Findings) -> None:
         """Offer comparisons to the peer, and continue with the findings of the last process."""
