@@ -84,8 +84,8 @@ def give_up_at_the_limit(node):
 
 
 def give_up_on_a_full_filesystem(node):
-    for delta in node.area.view.deltas.values():
-        delta.checkpoint()  # this gives back what was allocated ahead
+    for each in node.area.view.deltas.values():
+        each.checkpoint()  # this gives back what was allocated ahead
     node.place.size_bytes -= node.place.room_bytes() - BLOCK_BYTES
     node.place.hides_end = node.place.writes_partly = True
     return lambda: [node.fill(first, RUN_BLOCKS) for first in RUNS[:2]]
