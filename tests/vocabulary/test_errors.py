@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from repl.api.blockers import CODES
 from repl.vocabulary import errors, events
 
 REPL = Path(errors.__file__).parents[1]
@@ -93,5 +94,6 @@ def test_no_source_names_an_unregistered_code() -> None:
         for code in codes_in(ast.parse(file.read_text(encoding="utf-8")))
     }
     assert ("CONFIG_UNREADABLE", "config/files.py") in found
-    found -= {(code, "api/health.py") for code in events.EVENTS}  # a finding may name an event
+    # A finding may name an event or a blocker.
+    found -= {(code, "api/health.py") for code in (*events.EVENTS, *CODES)}
     assert sorted(pair for pair in found if pair[0] and pair[0] not in errors.CODES) == []
