@@ -21,6 +21,7 @@ EXACT = {
 }
 #: Thousands of instructions, in the order of the rows, by Python, machine and REPL_OPT_LEVEL.
 INSTRUCTIONS = {
+    ((3, 11), "x86_64", "0"): (271, 141.2, 79, 28.5, 508),
     ((3, 11), "x86_64", "2"): (96.4, 50.7, 34.3, 11.2, 195),
 }
 #: A rare commit adds to the exact counts. Another compiler changes the instructions.
