@@ -3,7 +3,7 @@
 # it (setup.py). Tests and benchmarks that shall meet the compiled modules run in that folder; the
 # tree itself is never compiled, so that what is edited is what runs.
 #
-# Costs about five minutes where a source file has changed, else a copy. With REPL_OPT_LEVEL=0 it
+# Costs five to eight minutes where a source file has changed, else a copy. With REPL_OPT_LEVEL=0 it
 # costs about half of that, and an optimized build of the same sources is kept.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -33,7 +33,7 @@ compile() {
     local wanted log
     wanted=$(wanted_stamp)
     grep -qsx "$wanted [$LEVEL-3]" "$TREE/compiled-stamp" && return 0
-    say "compiling the hot path (three to five minutes)"
+    say "compiling the hot path (up to eight minutes)"
     rm -f "$TREE/compiled-stamp" # first: it must not outlive the modules if this is interrupted
     find "$TREE" -name '*.so' -delete
     log=$(mktemp)
