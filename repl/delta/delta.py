@@ -340,7 +340,10 @@ class Delta:
             return
         layout = self._layout
         if self._allocated_length > self.length:
-            self._cut_off()  # the delta may be closed by now, and then never uses that space
+            # A closed delta never uses that space. Unlike `_cut_off`, this may fail for lack of
+            # room without harm, because only zeroes stay behind.
+            self._allocated_length = 0
+            self._file.truncate(layout.log_offset + self.length)
         # A reader takes these pages from memory meanwhile.
         for page_no in sorted(self._changed):
             page = formats.encode_page(self._salt, page_no, self._changed[page_no])

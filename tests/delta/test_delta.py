@@ -138,6 +138,22 @@ def test_small_saves_share_one_allocation_until_a_checkpoint_gives_its_rest_back
     assert blocks_in(stored.after_power_cut(0)) == set(range(20))
 
 
+def test_a_filesystem_too_full_to_take_the_rest_back_costs_no_block():
+    def refuse(_size_bytes):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    stored = Stored()
+    save(stored.delta, [0], allocates=True)
+    stored.file.truncate = refuse  # as on btrfs or ZFS
+    with pytest.raises(OSError, match="No space") as caught:
+        stored.delta.checkpoint()
+    assert not isinstance(caught.value, SyncFailed)
+    save(stored.delta, [1])
+    stored.delta.checkpoint()
+    del stored.file.truncate
+    assert blocks_in(stored.after_power_cut(0)) == {0, 1}
+
+
 @pytest.mark.parametrize("allocates", [False, True])
 def test_a_power_cut_at_any_step_keeps_each_block_whose_save_has_ended(allocates):
     def work(stored, saved):
