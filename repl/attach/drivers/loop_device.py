@@ -10,6 +10,7 @@ See loop(4) and linux/loop.h for LOOP_CTL_GET_FREE and LOOP_CONFIGURE (Linux 5.8
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import fcntl
 import os
@@ -18,13 +19,14 @@ from pathlib import Path
 from typing import Final
 
 from repl.system.boot import shared_boot_id
-from repl.system.files import opened
+from repl.system.files import opened, read_attribute
 
 CONTROL: Final = "/dev/loop-control"
 SYSFS: Final = Path("/sys/block")
 NO_DISKSEQ: Final = "it needs Linux 5.15 or later, to recognise its loop device by diskseq"
 _CTL_GET_FREE: Final = 0x4C82
 _CONFIGURE: Final = 0x4C0A
+_CLEAR: Final = 0x4C01
 _SET_STATUS64: Final = 0x4C04
 _GET_STATUS64: Final = 0x4C05
 _SET_CAPACITY: Final = 0x4C07
@@ -91,6 +93,17 @@ def _open(descriptor: int | None) -> int:
     if descriptor is None:
         raise OSError(errno.ENXIO, "the device is being detached")
     return descriptor
+
+
+def clear_orphans_on(device: str) -> None:
+    """Free the loop devices that have opened a device through a bind mount which is gone."""
+    number = os.stat(device).st_rdev
+    for block in SYSFS.glob("loop*"):
+        # The kernel shows the root of an unmounted mount as "/".
+        if read_attribute(block / "loop/backing_file") == "/":
+            with contextlib.suppress(OSError), opened(f"/dev/{block.name}") as loop:
+                if _INFO.unpack(fcntl.ioctl(loop, _GET_STATUS64, bytes(_INFO.size)))[2] == number:
+                    fcntl.ioctl(loop, _CLEAR)
 
 
 def lacks_diskseq() -> bool:

@@ -124,8 +124,8 @@ def _spawn(command: Sequence[str]) -> subprocess.Popen[bytes]:
 keep_hold_option = click.option(
     "--keep-hold",
     is_flag=True,
-    help="For a program that has acquired VOL for this node, and will release it. Give it to both "
-    "attach and detach.",
+    help="For a program that has acquired VOL for this node, and will release it. Give it to "
+    "attach or mount, and to detach.",
 )
 
 driver_option = click.option(

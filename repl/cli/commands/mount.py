@@ -25,6 +25,7 @@ from repl.cli.commands.attach import (
     confirm_take_over,
     dead_after_option,
     driver_option,
+    keep_hold_option,
     release_left_hold,
     take_over_options,
 )
@@ -59,6 +60,7 @@ POLL_PAUSE_S = 0.1
 @dead_after_option
 @driver_option
 @take_over_options
+@keep_hold_option
 @pass_session
 def mount(
     session: Session,
@@ -67,6 +69,7 @@ def mount(
     driver: str | None,
     take_over: bool,
     confirm: str | None,
+    keep_hold: bool,
     **fields: Any,
 ) -> None:
     """Mount the filesystem on VOL at DIR: promote, attach, check, mount.
@@ -88,7 +91,9 @@ def mount(
     if take_over:
         confirm_take_over(volume, confirm, request.command())
     _await_own_services(session, volume)
-    volumes = AnyVolumes(session.client, take_over=take_over, promote=request.promote)
+    volumes = AnyVolumes(
+        session.client, take_over=take_over, promote=request.promote, keep=keep_hold
+    )
     # Write to stderr even with --json: an interrupted command prints no JSON for a failed rollback.
     mounting = Mounting(attachments(session, volumes), volumes, Host(), _undisturbed, write_words)
     with _ended_by_signals():
