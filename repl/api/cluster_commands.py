@@ -62,6 +62,9 @@ class ClusterCreate(
     nodes: Annotated[str, "one or two nodes, joined by a comma, or empty for any"] = ""
     backings: Annotated[str, "lines of NODE=DEVICE"] = ""
     filesystem: Annotated[str, "`ext4` or `xfs` to make one"] = ""
+    allow_degraded: Annotated[bool, "true to start on one replica if no two nodes are ready"] = (
+        False
+    )
     settings: _Settings = ""
 
 

@@ -82,7 +82,12 @@ def of_settings(view: View, volume: VolumeEntry, counter: int) -> Iterator[Lag]:
 
 
 def of_creation(view: View, volume: VolumeEntry) -> Iterator[Lag]:
-    """Yield what is left until a new volume is served, and could fail over."""
+    """Yield what is left until a new volume is served, and could fail over.
+
+    One that starts on one replica does not wait for the second.
+    """
+    if volume.lacks_second:
+        volume = replace(volume, replicas=volume.replicas[:1], move=None)
     lags = list(of_settings(view, volume, volume.counter))
     yield from lags
     reports = [view.report_of(volume.name, each) for each in volume.replicas]

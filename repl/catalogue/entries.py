@@ -94,6 +94,8 @@ class Creation:
     source_id: str = ""
     #: Both nodes keep clients and services away until the creation ends. Release 0.3 does not.
     is_guarded: bool = False
+    #: If the first replica makes the data without the second: the `state_id` of its node.
+    maker_id: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,6 +210,8 @@ class VolumeEntry:
     relocation: Move | None = None
     #: The wall-clock time of its first write, but at least `next_s` of the horizon then.
     born_s: int = 0
+    #: It was created on one replica, and no second one has joined yet.
+    lacks_second: bool = False
     counter: int = 0
     nonce: int = 0
 
@@ -286,6 +290,7 @@ def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
     # Release 0.3 refills an empty etcd with copies that lack these fields.
     later = [entry.deletion, entry.origin, entry.revival, entry.trial, entry.rejection]
     inner = [entry.creation and entry.creation.is_guarded, entry.move and entry.move.is_ordered]
+    later += [entry.lacks_second]
     count = sum(map(bool, [*later, *inner, entry.setbacks, entry.relocation]))
     return entry.counter // COUNTER_LEAP, entry.is_deleted, entry.counter, entry.nonce, count
 

@@ -64,6 +64,8 @@ def decide(
         return None  # it is not known to be the volume's primary
     if volume.revival is not None:
         return replace(volume, revival=None)
+    if volume.lacks_second and not primary.is_solitary:
+        return replace(volume, lacks_second=False)
     if volume.trial is not None and isinstance(primary.trial, Trouble):
         former = keys.with_services(volume, volume.trial.former)
         return replace(former, trial=None, rejection=primary.trial)
@@ -76,6 +78,8 @@ def decide(
     other = next(each for each in volume.replicas if each.node != primary.node)
     if volume.relocation is not None:
         return _watch_relocation(view, volume, volume.relocation, primary)
+    if volume.lacks_second and not (view.is_up(other.node) or view.is_unwanted(other)):
+        return _find_second(view, volume, other, primary, random_id)
     if _is_lost(view, volume, other, primary):
         return _replace(view, volume, other, primary, random_id)
     if report.is_in_sync and any(each.is_replacement for each in volume.setbacks):
@@ -281,6 +285,19 @@ def _awaits_peer(
     cancel = f"replctl move {name} --cancel && " if volume.move or volume.relocation else ""
     advice = f"bring that back; or rebuild it:  {cancel}replctl move {name} --from {peer.node}"
     return Trouble("MOVE_BLOCKED", why, advice)
+
+
+def _find_second(
+    view: View, volume: VolumeEntry, blank: Replica, primary: Primary, random_id: RandomId
+) -> VolumeEntry | Trouble | None:
+    """Take any node in place of one that is down. That has no data which is worth a wait."""
+    waits = f"{volume.name} was created on one replica, and waits for {blank.node}"
+    if not placement.candidates(view, volume, primary.node):
+        advice = f"bring back {blank.node}, or add a node:  replctl cluster add NODE=IP --dir DIR"
+        return Trouble("HEALING_WAITS", waits, advice)
+    if primary.report.is_failover_paused:
+        return Trouble("HEALING_WAITS", f"{waits}: failover is paused", "replctl failover resume")
+    return _begin(view, volume, blank.node, random_id, is_replacement=True)
 
 
 def _replace(

@@ -10,7 +10,7 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from repl.catalogue import healing, keys, placement
+from repl.catalogue import degraded, healing, keys, placement
 from repl.catalogue.entries import (
     Creation,
     Deletion,
@@ -42,6 +42,7 @@ class NewVolume:
     devices: Mapping[str, str] = field(default_factory=dict)
     #: The nodes that have the snapshot to copy.
     source_nodes: Sequence[str] = ()
+    allows_degraded: bool = False
 
 
 def find(view: View, name: str, entry_id: int = 0) -> VolumeEntry:
@@ -81,11 +82,15 @@ def create(view: View, order: NewVolume, asked: str, random_id: RandomId) -> Vol
     volume = VolumeEntry(random_id(), name, order.size_bytes, (), settings, creation=creation)
     volume = replace(volume, filesystem=creation.filesystem, source=creation.source)
     if creation.source:
-        ranked = list(placement.choose_pair(view, volume, _with_source(view, order, volume), ()))
-    else:
+        wanted = _with_source(view, order, volume)
+    try:
         nodes = placement.choose_pair(view, volume, wanted, list(order.devices))
         # The first replica makes the data. A device's content counts, because it is not zeroed.
         ranked = sorted(nodes, key=lambda n: (n not in order.devices, not wanted and n != asked))
+    except Refused as refusal:
+        ranked = _degraded_pair(view, order, volume, wanted, refusal)
+        creation = replace(creation, maker_id=view.reports[ranked[0]].state_id)
+        volume = replace(volume, lacks_second=True)
     replicas = [
         _replica(view, name, node, order.devices.get(node, ""), random_id) for node in ranked
     ]
@@ -93,6 +98,24 @@ def create(view: View, order: NewVolume, asked: str, random_id: RandomId) -> Vol
     # With its own volume id, a blank replica refuses the data of an earlier volume of its name.
     volume = replace(volume, replicas=tuple(replicas), creation=creation, volume_id=random_id())
     return checked(view, volume)
+
+
+def _degraded_pair(
+    view: View, order: NewVolume, volume: VolumeEntry, wanted: list[str], refusal: Refused
+) -> list[str]:
+    """Return the node on which a volume starts, and one that is away. Otherwise raise `refusal`."""
+    for first, second in degraded.pairs(view, volume, wanted, order.devices):
+        if order.creation.source and first not in order.source_nodes:
+            continue
+        if order.allows_degraded:
+            degraded.require_upgraded(view, order.name)
+            return [first, second]
+        refusal.next_step = (
+            f"bring back {second}; or start on one replica, with --allow-degraded, or with "
+            f'allow_degraded: "true" in a StorageClass; or {refusal.next_step}'
+        )
+        break
+    raise refusal
 
 
 def _with_source(view: View, order: NewVolume, volume: VolumeEntry) -> list[str]:

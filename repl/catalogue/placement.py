@@ -32,13 +32,20 @@ def obstacle(
     view: View, volume: VolumeEntry, node: str, beside: str, *, is_device: bool = False
 ) -> str:
     """Return why a node cannot take a new replica whose peer is on `beside`; "" if it can."""
-    nodes = view.catalogue.nodes
     if node == beside or volume.replica_on(node) is not None:
         return "it has a replica already"
     if (state := view.state_of(node)) is not NodeState.ACTIVE:
         return "it is removed" if state is NodeState.REMOVED else "it is drained"
     if not view.is_up(node):
         return "it is down"
+    return misfit(view, volume, node, beside, is_device=is_device)
+
+
+def misfit(
+    view: View, volume: VolumeEntry, node: str, beside: str, *, is_device: bool = False
+) -> str:
+    """Return the obstacle that a node's last report shows, even if it were up and active."""
+    nodes = view.catalogue.nodes
     report, zone = view.reports[node], nodes[node].zone
     if zone and beside in nodes and nodes[beside].zone == zone:
         return f"it is in the zone {zone}, like {beside}"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Final
 
@@ -155,6 +155,9 @@ class NodeReport:
     disks: tuple[DiskReport, ...] = ()
     #: `forgetting.digest_of` the catalogue that it has stored. Empty from release 0.3.
     stored_digest: str = ""
+    #: Random, and stored with its catalogue, so a node that has lost that has another. It is 0
+    #: from a release that cannot create a volume on one replica.
+    state_id: int = 0
 
 
 def primaries_among(reports: Mapping[str, ReplicaReport | None]) -> list[str]:
@@ -175,6 +178,10 @@ class View:
     def is_up(self, node: str) -> bool:
         """Return whether the node's report is current."""
         return node in self.reports and self.silent_s.get(node, DOWN_AFTER_S) < DOWN_AFTER_S
+
+    def with_down(self, nodes: Iterable[str]) -> View:
+        """Return the view in which these nodes are down too."""
+        return replace(self, silent_s={**self.silent_s, **dict.fromkeys(nodes, DOWN_AFTER_S)})
 
     def state_of(self, node: str) -> NodeState:
         entry = self.catalogue.nodes.get(node)

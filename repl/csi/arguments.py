@@ -31,6 +31,8 @@ PARAMETERS: Final = (
     *("backup.store", "backup.every", "backup.rate_limit", "backup.keep.PERIOD"),
     "backup.read_back_percent",
 )
+#: The one parameter that is no setting: `replctl create --allow-degraded`.
+ALLOW_DEGRADED: Final = "allow_degraded"
 #: The sidecars add such parameters.
 _KUBERNETES_PREFIX: Final = "csi.storage.k8s.io/"
 _PARAMETER: Final = re.compile("|".join(map(re.escape, PARAMETERS)).replace("PERIOD", "[a-z]+"))
@@ -106,9 +108,12 @@ def filesystem_for(capabilities: Sequence[Message]) -> str:
 def settings_of(parameters: Mapping[str, str]) -> list[str]:
     """Return the parameters of a StorageClass as lines of `replctl set`."""
     own = without_kubernetes(parameters)
+    if own.pop(ALLOW_DEGRADED, "false") not in ("true", "false"):
+        raise invalid(f'The parameter {ALLOW_DEGRADED} is "true" or "false".')
     for key, value in own.items():
         if not _PARAMETER.fullmatch(key):
-            raise invalid(f"{key!r} is no parameter. They are: {', '.join(PARAMETERS)}.")
+            known = ", ".join([ALLOW_DEGRADED, *PARAMETERS])
+            raise invalid(f"{key!r} is no parameter. They are: {known}.")
         # A line break would begin another setting.
         if not value or not value.isprintable():
             raise invalid(f"The parameter {key} needs a value of one line.")

@@ -66,6 +66,11 @@ class Volumes:
             least_bytes = arguments.XFS_BYTES_MIN if filesystem == "xfs" else 0
             size_bytes = arguments.size_in(wanted, least_bytes, arguments.DEFAULT_BYTES)
 
+        # An older daemon refuses an argument that it does not know.
+        later: Fields = {}
+        if request.parameters.get(arguments.ALLOW_DEGRADED) == "true":
+            later["allow_degraded"] = True
+
         def on(node: str) -> Fields:
             order = ClusterCreate(
                 name=name,
@@ -75,6 +80,7 @@ class Volumes:
                 filesystem="" if source else filesystem,
                 settings=settings,
                 wait_s=WAIT_S,
+                **later,
             )
             return self._run(order)
 
@@ -164,16 +170,21 @@ class Volumes:
         return arguments.page_of({name: _entry(each) for name, each in volumes.items()}, request)
 
     def get_capacity(self, request: Message) -> Fields:
-        """Each byte needs room in two zones. The answer is the same for every node."""
-        arguments.settings_of(request.parameters)
+        """Each byte needs room in two zones. The answer is the same for every node.
+
+        The scheduler keeps new claims from the nodes without capacity, and says only that they lack
+        room. So a node that is away counts, and no parameter is checked: CreateVolume names those.
+        """
+        # Some releases of the provisioner send a capability without an access mode.
+        capabilities = [each for each in request.volume_capabilities if each.access_mode.mode]
         nodes, _volumes, _stale = self._cluster.read()
         node = request.accessible_topology.segments.get(NODE_KEY)
-        if arguments.why_unsupported(request.volume_capabilities) or (node and node not in nodes):
+        if arguments.why_unsupported(capabilities) or (node and node not in nodes):
             return {"maximum_volume_size": {}}
         totals: Counter[str] = Counter()
         largest: Counter[str] = Counter()
         for each in nodes.values():
-            if each["up"] and each["state"] == "active":
+            if each["state"] in ("active", "drained"):
                 zone = each["zone"] or f"@{each['name']}"
                 totals[zone] += each["room_bytes"]
                 largest[zone] = max(largest[zone], each["room_bytes"])

@@ -24,6 +24,8 @@ REMEDIES = {
     "MOVE_BLOCKED": "Remove the cause that the message names, or run `replctl move VOL --cancel`.",
     "REPLICA_KEPT": "Copy what you need from its backing, then run "
     "`replctl delete VOL --former-on NODE`, which deletes it for good.",
+    "CREATION_LOST": "Bring back the volume's other node, which may have data. If the volume was "
+    "never used, delete it and create it again.",
     "NOT_KEPT": "See `replctl list --deleted`. Bring its node or disk back, or restore a backup.",
     "KEPT_NOT_CURRENT": "Bring back the node with a current replica. Otherwise repeat the command "
     "with `--lose-data`, which gives up the missing writes.",

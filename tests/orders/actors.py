@@ -34,6 +34,7 @@ class Operator:
         kinds += [self._disk] * 2 * world.has_two_disks
         kinds += [self._stray, self._reuse] * world.forgets
         self._kinds = [self._create, *(each for each in kinds if self._dice.random() < 0.7)]
+        self._kinds += [self._create_degraded] * 2 * world.creates_degraded
 
     def act(self, kind=None):
         """Begin a command, beside those that still run."""
@@ -87,7 +88,7 @@ class Operator:
     async def _list(self):
         return await self._run(self._any_node(), orders.ClusterList())
 
-    async def _create(self, name):
+    async def _create(self, name, **options):
         has_services = name == NAMES[0] or self._world.seed % 2
         await self._order(
             orders.ClusterCreate,
@@ -95,7 +96,18 @@ class Operator:
             size_bytes=SIZE_BYTES,
             filesystem="ext4" if has_services else "",
             settings=f"start+=mount:{self._world.folder}/mnt/{name}" if has_services else "",
+            **options,
         )
+
+    async def _create_degraded(self, _name):
+        """Create a volume on a node that has just died, and sometimes forget the option."""
+        world, taken = self._world, {each["name"] for each in (await self._list())["volumes"]}
+        if free := [each for each in (*NAMES, "e", "f", "g") if each not in taken]:
+            first, second = self._dice.sample(sorted(world.nodes), 2)
+            world.faults.strike_creation(free[0], world.nodes[first], world.nodes[second])
+            await asyncio.sleep(self._dice.choice([0, 12]))
+            options = {"allow_degraded": self._dice.random() < 0.8, "nodes": f"{second},{first}"}
+            await self._create(free[0], **options)
 
     async def _delete(self, name, **options):
         purge, name = self._dice.random() < 0.2, NAMES[1] if self._spares_one else name
@@ -237,6 +249,27 @@ class Faults:
                 return
         if tries and not self._world.is_calm:
             self._later(lambda: self._strike_work(None, tries - 1), 0.5)
+
+    def strike_creation(self, name, first, second):
+        """Kill the second node. Perhaps let the order return later, to a first that is blank."""
+        self._crash(second, "dies before a creation", down_s=(2, 14, 25, 80))
+        if self._dice.random() < 0.3:
+            self._bring_order_back(name, first, None)
+
+    def _bring_order_back(self, name, node, backup, tries=100):
+        world, replica = self._world, node.workers.get(name)
+        if replica and replica.settings.is_creating:
+            backup = backup or world.etcd.backup()
+        elif backup and replica and replica.link and replica.file.writes:
+            for each in world.nodes.values():
+                self._crash(each, "loses power", down_s=[1 if each is node else 20])
+            self._reinstall(node, ["state", "disk"])
+            node.mark_disks()
+            world.etcd.restore(backup)
+            world.seen["order returns"] += 1
+            return
+        if tries and not world.is_calm:
+            self._later(lambda: self._bring_order_back(name, node, backup, tries - 1), 0.5)
 
     def _reinstall(self, node, losses=None):
         losses = losses or self._dice.choice([["state"], ["disk"], ["state", "disk"]])

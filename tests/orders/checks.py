@@ -1,16 +1,20 @@
 """The promises of the orders, judged from the real files and from each write to etcd."""
 
 import os
+import time
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from repl.api import cluster_commands as orders
-from repl.catalogue import encoding
+from repl.catalogue import encoding, placement
 from repl.catalogue.entries import Catalogue, Horizon, NodeState, VolumeEntry
 from repl.catalogue.wastebasket import file_suffix
+from repl.core.status import is_solitary
 from repl.node.supervisor.catalogue import stored
 from tests.orders.runtime import ORDER, PROCESS
+
+SECOND_S = 15
 
 
 class Violation(Exception):
@@ -62,6 +66,11 @@ class Checks:
         self.ancestors = {}
         self.entries = {}
         self._horizons = set()
+        #: The volumes that may start on one replica, and those with a client.
+        self._may_be_degraded, self._used = set(), set()
+        #: By replica: since when it has been its volume's only one, beside a free node.
+        self._alone_s = {}
+        self._makers = set()
         #: By replica: how often a switch has stopped its services in vain since an order.
         self._failed_switches = Counter()
 
@@ -91,6 +100,8 @@ class Checks:
             if order is not None:
                 order.written.append(entry)
                 self.check_refusal(order)
+                if getattr(order.command, "allow_degraded", False):
+                    self._may_be_degraded.add(entry.id)
             if entry.is_deleted:
                 self._on_tombstone(entry, order)
             elif entry.origin and entry.id not in self.ancestors:
@@ -119,6 +130,48 @@ class Checks:
         copies = [each for each in self.entries.values() if each.id == settings.entry_id]
         if copies and all(map(horizon.has_forgotten, copies)):
             self.fail("horizon", f"{node.name} starts {settings.name}, which is forgotten")
+
+    def _copies_of(self, replica):
+        return [each for each in self.entries.values() if each.id == replica.settings.entry_id]
+
+    def on_made_alone(self, replica):
+        """Check a blank replica that gets a first generation without its peer."""
+        self._world.seen["made alone"] += 1
+        self._makers.add(replica.record.node_id)
+        volume, first = replica.settings.entry_id, self._copies_of(replica)[0].nodes[0]
+        if volume not in self._may_be_degraded or replica.node.name != first:
+            self.fail("created-once", f"{replica} makes the data without an order for that")
+        if volume in self._used:
+            self.fail("created-once", f"{replica} begins blank, although a client has written")
+
+    def on_client(self, replica):
+        """Check that a creation on one replica has ended before the first write."""
+        volume = replica.settings.entry_id
+        if volume in self._may_be_degraded - self._used:
+            self._used.add(volume)
+            held = stored.load(replica.node.state_dir).held
+            if any(each.id == volume and each.creation for each in held):
+                self.fail("final", f"{replica} has a client, and has not stored its creation's end")
+
+    def check_second(self):
+        """Check that a volume that never had a second replica does not wait beside a free node."""
+        now_s, waiting = time.monotonic(), filter(self._waits_in_vain, self._world.replicas())
+        self._alone_s = {each: self._alone_s.get(each, now_s) for each in waiting}
+        for replica, since_s in self._alone_s.items():
+            if now_s - since_s > SECOND_S:
+                self.fail("second", f"{replica} waits for {replica.peer_name} beside a free node")
+
+    def _waits_in_vain(self, replica):
+        world, volume = self._world, replica.settings.entry_id
+        if volume not in self._used or not replica.is_primary or not is_solitary(replica.record):
+            return False
+        view = replica.node.member.copy.view()
+        entry = view.catalogue.volumes.get(volume)
+        if entry is None or entry.is_deleted or entry.setbacks or view.is_up(replica.peer_name):
+            return False
+        is_first = replica.record.node_id in self._makers
+        is_busy = world.etcd.loss_rate or any(each.move for each in view.catalogue.live)
+        return is_first and not is_busy and placement.candidates(view, entry, replica.node.name)
 
     def _volumes_found(self, revival):
         disks = self._world.nodes[revival.node].folder

@@ -6,7 +6,7 @@ Each mutant yields (owner, name, value), and names the rules of which one must b
 import contextlib
 from dataclasses import replace
 
-from repl.catalogue import answers, forgetting, healing, keys, orders
+from repl.catalogue import answers, degraded, forgetting, healing, keys, orders
 from repl.catalogue.entries import Catalogue, Trouble
 from repl.catalogue.wastebasket import Proof
 from repl.node.supervisor.catalogue import duties, removal, reporting
@@ -23,7 +23,11 @@ def undo_trusts_the_flag(_world):
 
     yield keys, "settings_on", with_services
     yield answers, "is_unwritten", lambda volume, _answers: volume.creation is not None
-    yield duties, "_is_ready", lambda status: status["serving"] and duties.is_in_sync(status)
+    yield (
+        duties,
+        "_is_ready",
+        lambda status, _entry: status["serving"] and duties.is_in_sync(status),
+    )
 
 
 def adoption_asks_no_node(_world):
@@ -117,6 +121,27 @@ def nothing_is_forgotten(_world):
     yield forgetting, "may_be_due", lambda _catalogue: False
 
 
+def maker_is_known_by_name(_world):
+    """A node that has lost its state makes a volume again, from an order that was restored."""
+    yield degraded, "is_maker", lambda volume, node, _state_id: node == volume.nodes[0]
+
+
+def one_replica_admits_at_once(_world):
+    """A volume that starts on one replica takes clients during its creation."""
+    settings_on = keys.settings_on
+
+    def opened(node, volume, **options):
+        found = settings_on(node, volume, **options)
+        return replace(found, is_creating=False) if volume.lacks_second else found
+
+    yield keys, "settings_on", opened
+
+
+def second_waits_for_its_node(_world):
+    """No other node takes the place of a second replica that never had data."""
+    yield healing, "_find_second", lambda *_arguments: None
+
+
 MUTANTS = {
     undo_trusts_the_flag: {"ordered"},
     adoption_asks_no_node: {"one-primary", "current", "kept"},
@@ -129,4 +154,7 @@ MUTANTS = {
     horizon_asks_no_node: {"horizon"},
     strays_are_volumes: {"horizon"},
     nothing_is_forgotten: {"bounded"},
+    maker_is_known_by_name: {"created-once"},
+    one_replica_admits_at_once: {"final"},
+    second_waits_for_its_node: {"second"},
 }

@@ -43,7 +43,7 @@ class Node:
         self.disks = [self.disk, self.folder / "other"][: 1 + world.has_two_disks]
         for disk in self.disks:
             disk.mkdir(parents=True)
-            (disk / disk_marks.MARK_NAME).write_bytes(disk_marks.new_mark(name))
+        self.mark_disks()
         voters = [f"http://127.0.0.1:{port}" for port in (1, 2, 3)]  # never dialled
         times = {"voters": voters, "replace_s": world.replace_after_s, "keep_s": world.keep_s}
         text = CONFIGURATION.format(
@@ -89,6 +89,10 @@ class Node:
     @property
     def marked_disks(self):
         return [str(each) for each in self.disks if (each / disk_marks.MARK_NAME).exists()]
+
+    def mark_disks(self):
+        for disk in self.disks:
+            (disk / disk_marks.MARK_NAME).write_bytes(disk_marks.new_mark(self.name))
 
     def lose_state(self):
         shutil.rmtree(self.state_dir, ignore_errors=True)

@@ -396,6 +396,8 @@ class Replica:
             if error := self.problem:
                 self._open(open_store)
                 raise error
+        if command.is_blank:
+            self.world.checks.on_made_alone(self)
         if not command.discard:
             self._new_generation(origin=Origin.ADOPTED)
         return {"warnings": []}

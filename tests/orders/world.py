@@ -38,6 +38,7 @@ class World:
         self.replace_after_s = dice.choice([0, 5, 5, 20])
         self.forgets = seed % 2 == 0
         self.has_two_disks = seed % 3 == 0
+        self.creates_degraded = seed % 7 == 5
         self.has_lacked_room = self.is_calm = False
         #: By generation id: the one member that may continue it.
         self.grants = {}
@@ -82,10 +83,12 @@ class World:
             replica.tick()
         self.checks.check_kept()
         self.checks.check_serving()
+        self.checks.check_second()
         for replica in self.replicas():
             is_open = not (replica.settings.is_creating or replica.is_closing)
             has_writer = replica.services.has_started or (is_open and not replica.settings.start)
             if replica.can_acknowledge and has_writer and self.dice.random() < 0.3:
+                self.checks.on_client(replica)
                 self._written += 1
                 replica.write(write := Write(self._written, replica.settings.entry_id))
                 self.checks.acknowledged.add(write)
@@ -95,7 +98,7 @@ class World:
         names = NODES[: self.dice.randint(4, 5)]
         self.nodes = {name: Node(self, name, 7000 + at) for at, name in enumerate(names)}
         operator = Operator(self)
-        faults = Faults(self, operator.react)
+        self.faults = faults = Faults(self, operator.react)
         order_rate, fault_rate = self.dice.choice([0.08, 0.2]), self.dice.choice([0.012, 0.03])
         for node in self.nodes.values():
             node.boot()

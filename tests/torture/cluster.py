@@ -34,6 +34,8 @@ LASTS_MAX_S = 4.0
 DEAD_S = 16.0
 #: The share of the rounds that end with a deletion by mistake.
 UNDELETED_SHARE = 0.3
+#: The share of those that end with a volume that is created on one replica.
+DEGRADED_SHARE = 0.4
 
 
 class Round:
@@ -55,6 +57,7 @@ class Round:
             ("node", "drain", node, "--replicas"),
             ("set", name, f"snapshots.daily={dice.randint(1, 9)}"),
             ("create", SPARE, "4MiB"),
+            ("create", SPARE, "4MiB", "--allow-degraded"),
             ("delete", SPARE, "--confirm", SPARE),
             ("undelete", SPARE),
             ("create", SPARE, "--from", f"{VOLUMES[0]}@first"),
@@ -114,6 +117,26 @@ class Round:
         wait_for(lambda: ctl(alpha, "undelete", name), deadline_s=120)
         self.tidy_up()
 
+    def create_degraded(self, name: str, ledger: Ledger) -> None:
+        """Make a volume anew while one of its nodes is dead, and write to it beside a fault."""
+        first, second = self._dice.sample(self._nodes.all, 2)
+        ctl(first, "delete", name, "--confirm", name)
+        second.kill()
+        words = ("create", name, "4MiB", f"--nodes={first.name},{second.name}", "--allow-degraded")
+        ctl(first, *words, "--background")
+        if self._dice.random() < 0.5:
+            time.sleep(self._dice.uniform(0, 2))
+            first.kill()
+            first.start()
+        with _client(self._nodes, name, ledger, self._dice.getrandbits(32)) as client:
+            client.wait_acknowledged(20, deadline_s=120)
+            time.sleep(self._dice.uniform(0, DEAD_S))
+            second.start()
+            self.strike(may_wipe=False)
+            self.tidy_up()
+            client.wait_acknowledged(20, deadline_s=120)
+        self.done["degraded creation"] += 1
+
     def tidy_up(self) -> None:
         """Take back what would keep the cluster from its rest. A command may meet an election."""
         alpha = self._nodes.all[0]
@@ -172,6 +195,10 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
             if dice.random() < UNDELETED_SHARE:
                 judge_cluster(nodes.all, ledgers)
                 this.delete_and_undelete(VOLUMES[1])
+            if dice.random() < DEGRADED_SHARE:
+                judge_cluster(nodes.all, ledgers)
+                ledgers[VOLUMES[1]] = Ledger(1024, seed=seed + number + 1, block_bytes=4096)
+                this.create_degraded(VOLUMES[1], ledgers[VOLUMES[1]])
             volumes = judge_cluster(nodes.all, ledgers)
             done, played = done + this.done, played + 1
     return f"{played} rounds; {', '.join(f'{n} × {what}' for what, n in sorted(done.items()))}"

@@ -172,6 +172,11 @@ def where(entry: Reply) -> str:
     multiple=True,
     help="Keep that node's replica on this blank device, not in a file.",
 )
+@click.option(
+    "--allow-degraded",
+    is_flag=True,
+    help="If the second node is down or drained, start on one replica.",
+)
 @waiting_options(None, f"{TIMEOUT_S:g} s, and no limit with --from")
 @pass_session
 def create(
@@ -185,6 +190,7 @@ def create(
     mkfs: str | None,
     nodes: str | None,
     backing: tuple[str, ...],
+    allow_degraded: bool,
     **waiting: Any,
 ) -> None:
     """Create VOL on two nodes of the cluster. It takes the settings of `replctl set`.
@@ -200,6 +206,7 @@ def create(
     size_bytes = _SIZE.convert(words[0], None, click.get_current_context()) if has_size else 0
     waiting["timeout"] = waiting["timeout"] or (None if source else TIMEOUT_S)
     mounts = [f"start+=mount:{mount}"] if mount else []
+    later = {"allow_degraded": True} if allow_degraded else {}  # an older daemon does not know it
     reply = order(
         session,
         commands.ClusterCreate,
@@ -212,6 +219,7 @@ def create(
         backings=_lines(backing),
         filesystem=mkfs or "",
         settings=_lines([*mounts, *words[has_size:]]),
+        **later,
     )
     entry = reply["entry"]
     sentence = f"{name} ({units.format_size(entry['size_bytes'])}) is {where(entry)}."

@@ -119,14 +119,19 @@ class Duties:
                     return self._begin(name, "adopt", lambda: self._adopt(entry, is_first), is_new)
             elif problem_code(status) == "BACKING_UNKNOWN" and reconciler.copy.is_fresh:
                 return self._begin(name, "rejoin", lambda: self._rejoin(entry))
+            is_alone = is_first and entry.lacks_second
+            if is_alone and status["problem"] is None and status.get("volume_id") == "":
+                return self._begin(name, "begin", lambda: self._begin_alone(name))
             # A volume that is served has its generation, so the order's age does not matter.
-            if entry.creation and reconciler.copy.is_fresh and _is_ready(status):
+            if entry.creation and reconciler.copy.is_fresh and _is_ready(status, entry):
                 if not entry.creation.source or entry.replicas[0] == replica:
                     return self._begin(name, "create", lambda: self._finish_creation(entry), True)
                 if is_in_sync(status):  # only the first replica's node has the snapshot to copy
                     return self._begin(name, "switch", lambda: self._switch(name))
             is_revived = entry.revival is not None and entry.revival.node == self._node
-            if (is_revived or (is_first and is_in_sync(status))) and _is_promotable(status):
+            if (is_revived or is_alone or (is_first and is_in_sync(status))) and _is_promotable(
+                status
+            ):
                 return self._begin(name, "promote", lambda: self._promote(name))
             if replica.is_imported and name in self._reloader.file_volumes:
                 return self._begin(name, "import", lambda: self._leave_files(name), True)
@@ -187,6 +192,10 @@ class Duties:
         await file_work.run(_require_blank, device, self._node)
         await self._wastebasket.release_device(device, entry.name)
         await self._run(commands.Adopt(discard=not is_first, is_blank=True, by=BY), entry.name)
+
+    async def _begin_alone(self, name: str) -> None:
+        """Give a blank replica its first generation. The worker refuses any other replica."""
+        await self._run(commands.Adopt(is_blank=True, by=BY), name)
 
     async def _rejoin(self, entry: VolumeEntry) -> None:
         """Have the primary compare and correct a file whose metadata is lost, if that is safe."""
@@ -266,10 +275,11 @@ class Duties:
         await self._reloader.forget_file_volume(name)
 
 
-def _is_ready(status: VolumeStatus) -> bool:
+def _is_ready(status: VolumeStatus, entry: VolumeEntry) -> bool:
     """Return whether it is served, and its peer is either in sync or has been left behind."""
     is_alone = not any(is_connected(peer) or peer.get("member", True) for peer in status["peers"])
-    return status["serving"] and (is_in_sync(status) or (is_alone and not status["is_solitary"]))
+    may_go_on = is_alone and (entry.lacks_second or not status.get("is_solitary"))
+    return status["serving"] and (is_in_sync(status) or may_go_on)
 
 
 def _is_promotable(status: VolumeStatus) -> bool:

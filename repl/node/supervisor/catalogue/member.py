@@ -18,7 +18,7 @@ from typing import Final
 
 from repl.api.schema import MemberStatus, VolumeStatus, VoterStatus
 from repl.catalogue import answers as live
-from repl.catalogue import forgetting, healing
+from repl.catalogue import degraded, forgetting, healing
 from repl.catalogue.entries import NodeEntry, Trouble, VolumeEntry
 from repl.catalogue.healing import Primary
 from repl.catalogue.reports import DiskReport, FileVolume, NodeReport, ReplicaReport, View
@@ -358,6 +358,7 @@ class Member:
             problem=self.own_problem(),
             wastebasket=self.wastebasket.reports(),
             stored_digest=reconciler.stored_digest,
+            state_id=reconciler.state_id,
         )
         self.copy.own_report = reporting.with_one_disk(view, self.node, own_report)
         if self.copy.own_report != self._published[0] and time.monotonic() < self._busy_until_s:
@@ -374,6 +375,9 @@ class Member:
             why = f"{self.node} keeps the replica no longer that was to become {name}"
             advice = f"delete {name}, and undelete another replica:  replctl list --deleted"
             report = replace(report, trouble=Trouble("NOT_KEPT", why, advice, is_final=True))
+        if entry is not None and status.get("volume_id") == "":
+            lost = degraded.lost_creation(entry, self.node, reconciler.state_id)
+            report = replace(report, trouble=lost or report.trouble)
         folder = entry.settings.get("snapshot_dir", "") if entry is not None else ""
         if problem := self._dir_problems.get(folder):
             why, advice = f"the snapshot_dir of {name} is missing", f"on {self.node}, {problem}"
@@ -511,6 +515,7 @@ class Member:
         return entry is not None and (
             not report.is_in_sync
             or bool(entry.move or entry.relocation or entry.trial or entry.revival)
+            or entry.lacks_second
             or any(each.is_replacement for each in entry.setbacks)
             or report.size_bytes > entry.size_bytes
             or any(view.is_unwanted(each) for each in entry.replicas)

@@ -11,11 +11,12 @@ import asyncio
 import contextlib
 import os
 import time
+import uuid
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Final
 
-from repl.catalogue import forgetting, keys
+from repl.catalogue import degraded, forgetting, keys
 from repl.catalogue.encoding import Unreadable
 from repl.catalogue.entries import Catalogue, Replica, Trouble, VolumeEntry
 from repl.config.addresses import parse_address
@@ -63,7 +64,9 @@ class Reconciler:
         self.troubles: dict[str, Trouble] = {}
         #: False on a blank machine, until etcd has told it what it should have.
         self.is_informed = False
-        self._stored = Stored()
+        #: See `NodeReport.state_id`. It is stored with the first entry.
+        self.state_id = uuid.uuid4().int >> 65
+        self._stored = Stored(state_id=self.state_id)
         #: `forgetting.digest_of` the catalogue that is stored.
         self.stored_digest = ""
         #: The catalogue that `held` follows, and the replicas that are put away.
@@ -87,6 +90,7 @@ class Reconciler:
             found = None
         if found is not None:
             self._stored, self.is_informed = found, True
+            self.state_id = found.state_id or self.state_id
             self.copy.catalogue = Catalogue().merged([found.horizon, *found.nodes, *found.volumes])
             self.held = {each.name: each for each in found.held}
         wanted = await self._wanted({})
@@ -180,7 +184,7 @@ class Reconciler:
     async def _store(self, catalogue: Catalogue, held: dict[str, VolumeEntry]) -> bool:
         volumes = *catalogue.volumes.values(), *catalogue.strays.values()
         nodes = tuple(catalogue.nodes.values())
-        new = Stored(nodes, volumes, tuple(held.values()), catalogue.horizon)
+        new = Stored(nodes, volumes, tuple(held.values()), catalogue.horizon, self.state_id)
         if new != self._stored:
             try:
                 # No time limit: a late write would replace a newer file.
@@ -206,6 +210,12 @@ class Reconciler:
     def may_create(self, entry: VolumeEntry) -> bool:
         """Return whether an operator's order to create this volume is known to be current."""
         creation, replica = entry.creation, self.replica_of(entry)
+        if (
+            creation
+            and creation.maker_id
+            and not degraded.is_maker(entry, self._node, self.state_id)
+        ):
+            return False
         is_current = creation is not None and abs(time.time() - creation.began_s) < CREATION_VALID_S
         return is_current and self.copy.is_fresh and not replica.is_imported
 
@@ -259,6 +269,7 @@ class Reconciler:
                 is_newcomer = entry.move is not None and entry.move.newcomer.node == self._node
                 is_successor = any(each.replica.node == self._node for each in entry.retired)
                 is_new = is_newcomer or is_successor or bool(entry.creation or entry.revival)
+                is_new = is_new or (entry.lacks_second and entry.nodes[1] == self._node)
                 await volumes.add(reloader.config, name, BY, is_new)
             self.counters[name] = entry.counter
             if name in reloader.file_volumes:

@@ -20,6 +20,8 @@ class Stored:
     #: For each replica that may have files here: the last entry that named it.
     held: tuple[VolumeEntry, ...] = ()
     horizon: Horizon = field(default_factory=Horizon)
+    #: See `NodeReport.state_id`.
+    state_id: int = 0
 
 
 def path_of(state_dir: str) -> Path:

@@ -71,11 +71,15 @@ async def read_cluster(member: Member) -> JsonObject:
 async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
     member = ordering.member_of(call, f"replctl volume create {command.name} --size SIZE")
     snapshot = await _snapshot(member, command) if command.source else None
-    entry, is_changed = await _ordered(
-        member,
-        command,
-        lambda view: orders.create(view, _new_volume(command, snapshot), member.node, random_id),
-    )
+
+    def decide(view: View) -> VolumeEntry:
+        return orders.create(view, _new_volume(command, snapshot), member.node, random_id)
+
+    silent: set[str] = set()
+    if command.allow_degraded and not command.only_wait:
+        ordering.require_name(command.name)
+        silent = await _silent_nodes(member, decide)
+    entry, is_changed = await _ordered(member, command, lambda it: decide(it.with_down(silent)))
 
     def lags_of(view: View) -> list[Lag]:
         current = view.catalogue.current(entry)
@@ -85,7 +89,26 @@ async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
     view, lags = await ordering.wait(member, command.wait_s, lags_of)
     if lags and ordering.is_stuck(lags[0]):
         await _undo_creation(member, view.catalogue.current(entry), lags[0])
-    return ordering.result(member.copy.view(), entry, lags, is_changed)
+    note = (
+        f"{entry.name} starts on one replica: if {entry.nodes[0]} loses its disk, it is lost. "
+        f"The second follows as soon as a node can take it:  replctl list {entry.name}"
+    )
+    return ordering.result(member.copy.view(), entry, lags, is_changed, [note] * entry.lacks_second)
+
+
+async def _silent_nodes(member: Member, decide: Callable[[View], VolumeEntry]) -> set[str]:
+    """Return the nodes that would get a replica, and do not answer. Raises ReplError.
+
+    A node that has just died still counts as up, and the creation would wait for its return.
+    """
+    view, silent = await member.copy.settled(), set[str]()
+    while not (planned := decide(view)).counter:
+        answers = await member.inquiry.answers(planned, filter(view.is_up, planned.nodes))
+        if None not in answers.values():
+            break
+        silent |= {node for node, each in answers.items() if each is None}
+        view = view.with_down(silent)
+    return silent
 
 
 async def _snapshot(member: Member, command: commands.ClusterCreate) -> SnapshotEntry | None:
@@ -132,6 +155,7 @@ def _new_volume(command: commands.ClusterCreate, source: SnapshotEntry | None) -
         list(filter(None, command.nodes.split(","))),
         {node: device for node, _, device in pairs},
         source["nodes"] if source else (),
+        command.allow_degraded,
     )
 
 

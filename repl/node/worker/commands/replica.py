@@ -51,6 +51,7 @@ async def resolve(call: Call, command: SplitBrainResolve) -> JsonObject:
 @handles(Adopt)
 async def adopt(call: Call, command: Adopt) -> JsonObject:
     served, discard, by = call.served, command.discard, command.by
+    is_new_file = command.is_blank and served.is_open
     if not served.is_open:
         # A freshly copied image may have many dirty pages. Write them out in a thread, because
         # the supervisor would kill a worker whose loop blocked on them.
@@ -69,7 +70,8 @@ async def adopt(call: Call, command: Adopt) -> JsonObject:
     if not discard:
         require_granted(f"Cannot adopt {call.here}", await call.ask(actions.Adopt()))
     code, did = ("COPY_DISCARDED", "discarded") if discard else ("COPY_ADOPTED", "adopted")
-    served.emit(code, f"{operator(by)} {did} the replica on {served.node}", by=by)
+    if not is_new_file:  # that overrules nothing, so it needs no warning
+        served.emit(code, f"{operator(by)} {did} the replica on {served.node}", by=by)
     return {"warnings": [text for _, text in served.require_open().store.warnings]}
 
 
