@@ -62,6 +62,7 @@ class ClusterCreate(
     nodes: Annotated[str, "one or two nodes, joined by a comma, or empty for any"] = ""
     backings: Annotated[str, "lines of NODE=DEVICE"] = ""
     filesystem: Annotated[str, "`ext4` or `xfs` to make one"] = ""
+    pvc: Annotated[str, "its claim in Kubernetes, as for `replctl set --claim`"] = ""
     allow_degraded: Annotated[bool, "true to start on one replica if no two nodes are ready"] = (
         False
     )
@@ -75,6 +76,7 @@ class ClusterSet(
 
     settings: _Settings = ""
     confirm: Annotated[bool, "true to go on although that drops snapshots"] = False
+    pvc: Annotated[str | None, "its new claim in Kubernetes, or empty for none"] = None
 
 
 class ClusterMove(

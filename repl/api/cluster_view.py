@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from repl.api import disk_view, health
@@ -154,6 +154,20 @@ def kept_row(kept: ListedKept) -> tuple[str, ...]:
         ago(kept["since_s"]),
         "stays" if until_s is None else units.describe_duration(max(0, until_s - time.time())),
     )
+
+
+def claim_of(subject: Mapping[str, Any]) -> str:
+    """Return NAMESPACE/NAME for a volume, a kept replica or a backup; "" if it has no claim."""
+    return f"{pvc['namespace']}/{pvc['name']}" if (pvc := subject.get("pvc")) else ""
+
+
+def with_claims(
+    heads: tuple[str, ...], rows: list[tuple[str, ...]], subjects: Sequence[Mapping[str, Any]]
+) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
+    """Add the column CLAIM to a table, if the subject of any row has one."""
+    if not any(claims := list(map(claim_of, subjects))):
+        return heads, rows
+    return (*heads, "CLAIM"), [(*row, c or "-") for row, c in zip(rows, claims, strict=True)]
 
 
 def explanations(cluster: ClusterStatus) -> list[tuple[str, str, str]]:

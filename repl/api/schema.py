@@ -888,6 +888,15 @@ class ListedMove(TypedDict):
     is_replacement: Annotated[bool, "True if the old replica is dead or has failed."]
 
 
+class ListedPvc(TypedDict):
+    """The PersistentVolumeClaim for which a volume was made."""
+
+    namespace: Annotated[str, "Its namespace."]
+    name: Annotated[str, "Its name."]
+    use: Annotated[Word, "`ext4`, `xfs` or `block`."]
+    access_mode: Annotated[Word, "`ReadWriteOnce` or `ReadWriteOncePod`."]
+
+
 class ListedVolume(TypedDict):
     """A volume of the cluster. It also has `settings`, the keys that `replctl set` has given it.
 
@@ -909,6 +918,7 @@ class ListedVolume(TypedDict):
     filesystem: Annotated[str, "The `--mkfs` with which it was created; may be empty."]
     source: Annotated[str, "The `--from` with which it was created; may be empty."]
     move: Annotated[ListedMove | None, "Null unless a replica moves."]
+    pvc: NotRequired[Annotated[ListedPvc | None, "Its claim in Kubernetes, if it has one."]]
 
 
 class ListedKept(TypedDict):
@@ -916,6 +926,7 @@ class ListedKept(TypedDict):
 
     name: Annotated[Word, "The name that its volume had."]
     id: Annotated[str, "The id of that volume."]
+    pvc: NotRequired[Annotated[ListedPvc | None, "Its claim in Kubernetes, if it has one."]]
     node: Annotated[Word, "The node that keeps it."]
     up: Annotated[bool, "False if that node is down, so that this is its last report."]
     cause: Annotated[Word, "`deleted`, `retired` by a move or a rebuild, or `found`."]

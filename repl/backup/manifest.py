@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from repl.backup import names
+from repl.vocabulary import pvc
 
 ID_PATTERN: Final = re.compile(r"\d{8}-\d{6}-[0-9a-f]{12}")
 
@@ -77,6 +78,8 @@ class Manifest:
     missed_chunks: int = 0
     #: The keys of the volume's table, without its placement and without secrets.
     settings: dict[str, Any] = dataclasses.field(default_factory=dict, repr=False)
+    #: The volume's PersistentVolumeClaim, or "".
+    pvc: str = ""
 
     def page(self, number: int) -> bytes:
         """Return the name of a page. Behind the image's end there are zeroes."""
@@ -88,7 +91,7 @@ class Manifest:
 
     def summary(self) -> dict[str, Any]:
         """Return the fields that the commands show."""
-        return {name: getattr(self, name) for name in _SHOWN}
+        return {name: getattr(self, name) for name in _SHOWN} | {"pvc": pvc.to_json(self.pvc)}
 
     def encode(self) -> bytes:
         fields = dataclasses.asdict(self) | {"pages": base64.b64encode(self.pages).decode()}

@@ -41,7 +41,7 @@ class SnapshotSource:
         self._new = Manifest(new_id(made_at_s), volume, made_at_s, size_bytes, *origin)
         self._order: int = entry.get("order", 0)
 
-    def label(self, line: LineStatus, generation: int, settings: dict[str, Any]) -> None:
+    def label(self, line: LineStatus, generation: int, carried: dict[str, Any]) -> None:
         """Add to the manifest what the snapshot does not tell."""
         self._new = dataclasses.replace(
             self._new,
@@ -49,7 +49,7 @@ class SnapshotSource:
             parent_line=line["parent"],
             root_line=line["root"],
             position=[generation, self._order],
-            settings=settings,
+            **carried,
         )
 
     def restored(self) -> list[str]:
@@ -136,10 +136,11 @@ def is_foreign(client: Client, volume: str, backup: Manifest) -> bool:
 
 @contextlib.contextmanager
 def snapshot_of(
-    client: Client, address: str, volume: str, settings: dict[str, Any], warn: Callable[[str], None]
+    client: Client, address: str, volume: str, carried: dict[str, Any], warn: Callable[[str], None]
 ) -> Iterator[SnapshotSource]:
     """Take a snapshot, and delete it afterwards. `address` is this node's NBD server.
 
+    `carried` has further fields of the manifest.
     First delete the snapshots of killed backups. Those of running ones are in use, and stay.
     """
     if client.volume(volume).get("standby"):
@@ -162,7 +163,7 @@ def snapshot_of(
                 with contextlib.closing(source):
                     # Otherwise it is not known in which line the snapshot was cut.
                     if line == line_of(client, volume):
-                        source.label(line, client.volume(volume)["generation"]["counter"], settings)
+                        source.label(line, client.volume(volume)["generation"]["counter"], carried)
                         yield source
                         return
         finally:

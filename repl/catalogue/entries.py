@@ -212,6 +212,10 @@ class VolumeEntry:
     born_s: int = 0
     #: It was created on one replica, and no second one has joined yet.
     lacks_second: bool = False
+    #: Its PersistentVolumeClaim, as `repl.vocabulary.pvc` writes it, or "".
+    pvc: str = ""
+    #: The entry's counter at the last change of `pvc`.
+    pvc_counter: int = 0
     counter: int = 0
     nonce: int = 0
 
@@ -282,6 +286,18 @@ def newer(one: _Entry, other: _Entry) -> _Entry:
     return max(one, other, key=_rank)
 
 
+def _united(one: VolumeEntry, other: VolumeEntry) -> VolumeEntry:
+    """Return the newer copy, with the fields that must outlast a write by release 0.3.
+
+    Without `born_s`, a live volume would lie behind the horizon.
+    """
+    best, born_s = newer(one, other), max(one.born_s, other.born_s)
+    pvc_counter, pvc = max((one.pvc_counter, one.pvc), (other.pvc_counter, other.pvc))
+    if (best.born_s, best.pvc_counter, best.pvc) == (born_s, pvc_counter, pvc):
+        return best
+    return replace(best, born_s=born_s, pvc_counter=pvc_counter, pvc=pvc)
+
+
 def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
     if isinstance(entry, Horizon):
         return 0, False, entry.counter, entry.nonce, 0
@@ -342,10 +358,7 @@ class Catalogue:
             elif isinstance(entry, NodeEntry):
                 nodes[entry.name] = newer(nodes.get(entry.name, entry), entry)
             else:
-                known = found.get(entry.id, entry)
-                best, born_s = newer(known, entry), max(known.born_s, entry.born_s)
-                # Release 0.3 drops `born_s`, which would put a live volume behind the horizon.
-                found[entry.id] = best if best.born_s == born_s else replace(best, born_s=born_s)
+                found[entry.id] = _united(found.get(entry.id, entry), entry)
         volumes = {key: each for key, each in found.items() if not horizon.has_forgotten(each)}
         strays = {key: e for key, e in found.items() if not (key in volumes or e.is_deleted)}
         new = Catalogue(nodes, volumes, strays, horizon)

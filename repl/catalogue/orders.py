@@ -25,7 +25,7 @@ from repl.catalogue.entries import (
 from repl.catalogue.placement import RandomId
 from repl.catalogue.reports import View
 from repl.catalogue.wastebasket import order_for
-from repl.vocabulary import units
+from repl.vocabulary import pvc, units
 from repl.vocabulary.errors import NoSuchThing, Refused, UsageError
 
 
@@ -43,6 +43,7 @@ class NewVolume:
     #: The nodes that have the snapshot to copy.
     source_nodes: Sequence[str] = ()
     allows_degraded: bool = False
+    pvc: str = ""
 
 
 def find(view: View, name: str, entry_id: int = 0) -> VolumeEntry:
@@ -81,6 +82,7 @@ def create(view: View, order: NewVolume, asked: str, random_id: RandomId) -> Vol
     creation = order.creation
     volume = VolumeEntry(random_id(), name, order.size_bytes, (), settings, creation=creation)
     volume = replace(volume, filesystem=creation.filesystem, source=creation.source)
+    volume = with_pvc(volume, order.pvc)
     if creation.source:
         wanted = _with_source(view, order, volume)
     try:
@@ -196,6 +198,12 @@ def change(view: View, volume: VolumeEntry, changes: Sequence[str]) -> VolumeEnt
     former = old if volume.trial is None else [e for e in new if e in volume.trial.former]
     is_tried = any(each not in former for each in new) and view.are_upgraded(volume.nodes)
     return replace(changed, trial=Trial(tuple(former)) if is_tried else None, rejection=None)
+
+
+def with_pvc(volume: VolumeEntry, text: str) -> VolumeEntry:
+    """Record the volume's PersistentVolumeClaim, or with "" that it has none."""
+    new = pvc.completed(text, volume.pvc, volume.filesystem)
+    return volume if new == volume.pvc else replace(volume, pvc=new, pvc_counter=volume.counter + 1)
 
 
 def to_delete(view: View, name: str, entry_id: int, *, must_be_unique: bool) -> VolumeEntry:

@@ -7,6 +7,7 @@ from typing import Any, Final
 from repl.catalogue import forgetting, healing
 from repl.catalogue.entries import NodeState, VolumeEntry
 from repl.catalogue.reports import LATE_AFTER_S, ReplicaReport, View, primaries_among
+from repl.vocabulary import pvc
 
 _LEVELS: Final = ("critical", "degraded", "ok")
 
@@ -43,6 +44,7 @@ def _of_wastebaskets(view: View) -> list[dict[str, Any]]:
         {
             "name": each.kept.name,
             "id": f"{each.kept.entry_id:016x}",
+            "pvc": pvc.to_json(each.kept.pvc),
             "node": node,
             "up": view.is_up(node),
             "cause": each.kept.cause.value,
@@ -149,6 +151,7 @@ def of_volume(view: View, entry: VolumeEntry) -> dict[str, Any]:
         "backings": {each.node: each.backing for each in entry.replicas},
         "filesystem": entry.filesystem,
         "source": entry.source,
+        "pvc": pvc.to_json(entry.pvc),
         "settings": dict(entry.settings),
     }
 
@@ -236,5 +239,6 @@ def _summary(
         "move": None,
         "filesystem": "",
         "source": "",
+        "pvc": None,
         "settings": {},
     }

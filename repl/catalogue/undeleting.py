@@ -138,9 +138,12 @@ def revive(
         {key: value for key, value in kept.settings.items() if key == "snapshot_dir"},
         volume_id=random_id(),
         filesystem=kept.filesystem,
+        pvc=kept.pvc,
         origin=kept.entry_id,
         revival=Revival(node, kept.id),
     )
+    if (old := view.catalogue.volumes.get(kept.entry_id)) is not None:
+        volume = replace(volume, pvc=old.pvc)  # it may have changed since a retirement
     second, room_notes = _second_replica(view, volume, kept, random_id)
     volume = replace(volume, replicas=(first, second))
     settings, notes = _usable_settings(view, volume, kept)

@@ -65,6 +65,7 @@ class Kept:
     counter: int = 0
     filesystem: str = ""
     settings: Mapping[str, Any] = field(default_factory=dict)
+    pvc: str = ""
 
 
 @dataclass(frozen=True, slots=True)

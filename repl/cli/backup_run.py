@@ -71,10 +71,10 @@ class Run:
         self, compared_percent: float = 0, before_publishing: Callable[[], None] = lambda: None
     ) -> Created:
         client, volume, began_s = self.client, self.volume, time.monotonic()
-        address, settings = DaemonVolumes(client).address(volume), carried.of_volume(client, volume)
+        address, fields = DaemonVolumes(client).address(volume), carried.of_volume(client, volume)
         with (
             self._telling() as progress,
-            snapshot_of(client, address, volume, settings, _warn) as source,
+            snapshot_of(client, address, volume, fields, _warn) as source,
         ):
             done = create(
                 self.store,

@@ -23,13 +23,14 @@ _ACTIVE: Final = (("start",), _PROGRAMS, ("backup",))
 
 
 def of_volume(client: Client, volume: str) -> dict[str, Any]:
-    """Return what a backup of the volume carries. A daemon of 0.3 tells nothing."""
+    """Return `settings` and `pvc` of the volume's manifest. A daemon of 0.3 tells nothing."""
     try:
-        return without_secrets(client.run(BackupTable(), volume)["settings"])
+        table = client.run(BackupTable(), volume)
     except ReplError as error:
         if error.code in ("USAGE", "DAEMON_TOO_OLD"):
             return {}
         raise
+    return {"settings": without_secrets(table["settings"]), "pvc": table.get("pvc", "")}
 
 
 def without_secrets(table: dict[str, Any]) -> dict[str, Any]:

@@ -19,6 +19,7 @@ VERBS = {
     "move": "catalogue:move",
     "delete": "delete:delete",
     "undelete": "delete:undelete",
+    "persistent-volumes": "persistent_volumes:persistent_volumes",
     "import": "catalogue:import_",
     "node": "catalogue:node",
     "disk": "catalogue:disk",

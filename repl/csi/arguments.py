@@ -16,6 +16,7 @@ from repl.config import kinds
 from repl.config.constants import NAME_PATTERN
 from repl.csi.calls import CallFailed, failure_of, invalid
 from repl.csi.protocol import Fields, Message, Mode
+from repl.vocabulary import pvc
 from repl.vocabulary.errors import ReplError
 
 DEFAULT_BYTES: Final = 1 << 30
@@ -118,6 +119,15 @@ def settings_of(parameters: Mapping[str, str]) -> list[str]:
         if not value or not value.isprintable():
             raise invalid(f"The parameter {key} needs a value of one line.")
     return [f"{key}={value}" for key, value in sorted(own.items())]
+
+
+def pvc_of(request: Message, filesystem: str) -> str:
+    """Return the claim that the provisioner names with `--extra-create-metadata`, or ""."""
+    keys = (f"{_KUBERNETES_PREFIX}pvc/{each}" for each in ("namespace", "name"))
+    text = "/".join(request.parameters.get(key, "") for key in keys)
+    modes = {each.access_mode.mode for each in request.volume_capabilities}
+    mode = pvc.ONE_POD if modes == {Mode.SINGLE_WRITER} else pvc.ONE_NODE
+    return str(pvc.parse(f"{text},{filesystem or pvc.BLOCK},{mode}") or "")
 
 
 def without_kubernetes(parameters: Mapping[str, str]) -> dict[str, str]:

@@ -13,10 +13,11 @@ from repl.api.schema import HolderStatus, SnapshotEntry
 from repl.api.status import read_volume
 from repl.csi.calls import CallFailed
 from repl.csi.protocol import Fields
+from repl.vocabulary import pvc
 
-DRIVER_NAME: Final = "csi.repl-nbd"
+DRIVER_NAME: Final = pvc.DRIVER_NAME
 #: Every node has this segment of the topology, and a volume needs no other.
-ANYWHERE: Final = {f"{DRIVER_NAME}/member": "true"}
+ANYWHERE: Final = {pvc.MEMBER_KEY: "true"}
 #: The segment by which a new volume learns the node of its first pod.
 NODE_KEY: Final = f"{DRIVER_NAME}/node"
 

@@ -82,6 +82,10 @@ class Volumes:
                 wait_s=WAIT_S,
                 **later,
             )
+            if claim := arguments.pvc_of(request, filesystem):
+                # An older daemon makes the volume without it. Any other mistake shows again below.
+                with unless("USAGE", "DAEMON_TOO_OLD"):
+                    return self._run(ClusterCreate(**vars(order), pvc=claim))
             return self._run(order)
 
         if node := _preferred_node(request.accessibility_requirements):

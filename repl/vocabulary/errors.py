@@ -115,6 +115,8 @@ CODES: dict[str, str] = {
     "MOVE_BLOCKED": "A move makes no progress. It goes on when the cause is removed.",
     "REPLICA_KEPT": "A former replica may hold data that the volume lacks, so it is not deleted.",
     "CREATION_LOST": "The node that was to create a volume on one replica has lost its state.",
+    "PVC_UNKNOWN": "No PersistentVolumeClaim is recorded for the volume.",
+    "PVC_AMBIGUOUS": "Several volumes have the same PersistentVolumeClaim.",
     "NOT_KEPT": "No node that is up has a usable replica of the volume in its wastebasket.",
     "KEPT_NOT_CURRENT": "The kept replica may lack writes from before the deletion.",
     "SNAPSHOTS_AT_STAKE": "The change would drop snapshots, and was not confirmed.",

@@ -26,6 +26,9 @@ REMEDIES = {
     "`replctl delete VOL --former-on NODE`, which deletes it for good.",
     "CREATION_LOST": "Bring back the volume's other node, which may have data. If the volume was "
     "never used, delete it and create it again.",
+    "PVC_UNKNOWN": "Record it with `replctl set VOL --claim NAMESPACE/NAME`.",
+    "PVC_AMBIGUOUS": "Name the volumes to print. `replctl backup list` shows which one was backed "
+    "up last.",
     "NOT_KEPT": "See `replctl list --deleted`. Bring its node or disk back, or restore a backup.",
     "KEPT_NOT_CURRENT": "Bring back the node with a current replica. Otherwise repeat the command "
     "with `--lose-data`, which gives up the missing writes.",

@@ -238,11 +238,15 @@ def run_for_daemon(
         )
 
 
+_TITLES = ("ID", "VOLUME", "NODE", "TAKEN", "SIZE", "ADDED", "LINE")
+
+
 @backup.command("list")
 @stores.options
 @pass_session
 def list_(session: Session, /, **where: Any) -> None:
     """List the backups, oldest first. ADDED is what a backup sent to the store."""
+    from repl.api.cluster_view import with_claims
     from repl.backup import lines, proof, schedule
 
     damaged: list[Damaged] = []
@@ -262,7 +266,8 @@ def list_(session: Session, /, **where: Any) -> None:
     warnings += [f"backup {each.id} is damaged" for each in backups if each.id in lacking]
     unreadable = [each.key.partition("/")[2] for each in damaged]
     session.object({"backups": found, "damaged": unreadable, "warnings": warnings})
-    rows = [("ID", "VOLUME", "NODE", "TAKEN", "SIZE", "ADDED", "LINE"), *map(_row, found)]
+    titles, cells = with_claims(_TITLES, list(map(_row, found)), found)
+    rows = [titles, *cells]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows if found else ():
         session.data("  ".join(map(str.ljust, row, widths)).rstrip())

@@ -241,12 +241,24 @@ def _copy(session: Session, name: str, source: str, snapshot_id: str) -> None:
 
 @click.command("set")
 @click.argument("name", metavar="VOL", type=parameters.VOLUME)
-@click.argument("settings", metavar="KEY=VALUE...", nargs=-1, required=True)
+@click.argument("settings", metavar="[KEY=VALUE]...", nargs=-1)
+@click.option(
+    "--claim",
+    metavar="NAMESPACE/NAME",
+    help="Record its claim in Kubernetes, or none with ''. You may append ,ext4 or ,xfs or ,block "
+    "and then ,ReadWriteOncePod.",
+)
 @click.option("--confirm", metavar="VOL", help="Go on although snapshots are dropped.")
 @waiting_options(TIMEOUT_S)
 @pass_session
 def set_(
-    session: Session, /, name: str, settings: tuple[str, ...], confirm: str | None, **waiting: Any
+    session: Session,
+    /,
+    name: str,
+    settings: tuple[str, ...],
+    claim: str | None,
+    confirm: str | None,
+    **waiting: Any,
 ) -> None:
     """Change the settings of VOL on all its nodes, while it runs.
 
@@ -256,6 +268,10 @@ def set_(
     A service that is added and does not start is taken out again.
     """
     arguments: dict[str, Any] = {"name": name, "settings": _lines(settings)}
+    if claim is not None:
+        arguments["pvc"] = claim
+    elif not settings:
+        raise click.UsageError("Missing argument 'KEY=VALUE...'.")
     if confirm is not None:
         command = f"replctl set {name} {shlex.join(settings)} --confirm {name}"
         confirm_by_name(name, confirm, command, lambda: f"Snapshots of {name} may be dropped.")

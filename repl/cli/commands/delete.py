@@ -154,4 +154,7 @@ def undelete(
     sentence = f"{subject} is back, {where(reply['entry'])}."
     if not reply["entry"]["in_sync"]:
         sentence += f" Its second replica is being built:  replctl list {subject}"
+    if reply["entry"].get("pvc"):
+        command = f"replctl persistent-volumes {subject} | kubectl create -f -"
+        reply["notes"].append(f"To bind it to its claim again:  {command}")
     finish(session, reply, sentence)

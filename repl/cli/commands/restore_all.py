@@ -47,6 +47,7 @@ class _Volume:
     backup: Manifest | None = None
     is_restored_now: bool = False
     is_salvaged: bool = False
+    has_pvc: bool = False
     lost: list[dict[str, int]] = field(default_factory=list)
     #: The settings that wait for consent, and the words KEY=VALUE of those that it has not got.
     offered: list[list[str]] = field(default_factory=list)
@@ -118,6 +119,8 @@ def _conclude(session: Session, volumes: list[_Volume], nameless: list[Damaged])
         if each.off:
             command = shlex.join(["replctl", "set", each.name, *each.off])
             session.say(f"{each.name} lacks settings. To add them:  {command}")
+    if any(each.has_pvc for each in volumes):
+        session.say("To bind the claims again:  replctl persistent-volumes | kubectl create -f -")
     sentence = f"Volumes with their data: {len(volumes) - len(failed)} of {len(volumes)}."
     if salvaged:
         sentence += f" Only salvaged: {', '.join(salvaged)}."
@@ -280,6 +283,7 @@ class _Run:
             return
         if not volume.backup.position:
             volume.notes.append("its backup is of release 0.3, and carries no settings.")
+        volume.has_pvc = bool(entry.get("pvc")) or self._give_pvc(volume, volume.backup)
         lacking = {k: v for k, v in volume.backup.settings.items() if k not in entry["settings"]}
         if "prefer" in lacking and lacking["prefer"] not in entry["nodes"]:
             volume.notes.append(
@@ -293,8 +297,15 @@ class _Run:
             volume.notes.append("a backup has no secrets, so fill in each [removed].")
         volume.offered, volume.off = found.active, volume.off + found.incomplete
 
-    def _refusal(self, name: str, words: list[str]) -> ReplError | None:
-        arguments = {"name": name, "settings": "\n".join(words)}
+    def _give_pvc(self, volume: _Volume, backup: Manifest) -> bool:
+        """Record the claim. It follows the data, so that no pod is given a blank volume."""
+        if backup.pvc and (error := self._refusal(volume.name, [], pvc=backup.pvc)):
+            volume.notes.append(f"its claim is not recorded: {error.what}  [{error.code}]")
+            return False
+        return bool(backup.pvc)
+
+    def _refusal(self, name: str, words: list[str], **more: str) -> ReplError | None:
+        arguments = {"name": name, "settings": "\n".join(words)} | more
         try:
             catalogue.order(self._session, commands.ClusterSet, name, None, False, **arguments)
         except DaemonUnreachable:

@@ -80,6 +80,9 @@ def view_of_cluster(cluster: ClusterStatus) -> JsonObject:
         _row(cluster_view.witness_row(each), "ok" if each["usable"] else "degraded", each["why"])
         for each in cluster_view.witnesses(cluster)
     ]
+    volumes = cluster["volumes"]
+    rows = [cluster_view.volume_row(cluster, each) for each in volumes]
+    heads, rows = cluster_view.with_claims(cluster_view.VOLUME_HEADS, rows, volumes)
     return {
         "verdict": {
             "level": cluster_view.level(cluster).name.lower(),
@@ -91,8 +94,8 @@ def view_of_cluster(cluster: ClusterStatus) -> JsonObject:
             "rows": [_node(cluster, each) for each in nodes] + witnesses,
         },
         "volumes": {
-            "heads": cluster_view.VOLUME_HEADS,
-            "rows": [_volume(cluster, each) for each in cluster["volumes"]],
+            "heads": heads,
+            "rows": [_volume(cluster, *each) for each in zip(volumes, rows, strict=True)],
         },
     }
 
@@ -105,8 +108,7 @@ def _node(cluster: ClusterStatus, node: ListedNode) -> JsonObject:
     return _row(cluster_view.node_row(cluster, node), "degraded" if why else level, why)
 
 
-def _volume(cluster: ClusterStatus, volume: ListedVolume) -> JsonObject:
-    cells = cluster_view.volume_row(cluster, volume)
+def _volume(cluster: ClusterStatus, volume: ListedVolume, cells: tuple[str, ...]) -> JsonObject:
     if cluster["stale"]:
         return _row(cells, "unknown", "")
     return _row(cells, volume["level"], volume["why"])

@@ -156,6 +156,7 @@ def _new_volume(command: commands.ClusterCreate, source: SnapshotEntry | None) -
         {node: device for node, _, device in pairs},
         source["nodes"] if source else (),
         command.allow_degraded,
+        command.pvc,
     )
 
 
@@ -204,9 +205,11 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
         changed = orders.change(view, volume, changes)
         if not command.confirm:
             consequences.require_harmless(volume, changed, listings)
-        return changed
+        return changed if command.pvc is None else orders.with_pvc(changed, command.pvc)
 
     entry, is_changed = await _changed(member, command, old, decide)
+    if command.pvc is not None and not changes:  # no node has anything to apply
+        return ordering.result(member.copy.view(), entry, [], is_changed)
     notes = [] if command.only_wait else keys.idle_removals(old, changes)
     return await _settle(member, command, entry, is_changed, notes, changes)
 

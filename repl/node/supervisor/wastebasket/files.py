@@ -164,6 +164,7 @@ def put_away(state_dir: str, node: str, held: VolumeEntry, entry: VolumeEntry) -
         counter,
         held.filesystem,
         held.settings,
+        entry.pvc,
     )
     _store(state_dir, kept)
     _move_files(state_dir, node, kept, name, alias_of(kept))
