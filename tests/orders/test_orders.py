@@ -19,6 +19,9 @@ FIRST_SEEDS = {
     "horizon_asks_no_node": 4,
     "strays_are_volumes": 8,
     "nothing_is_forgotten": 2,
+    "maker_is_known_by_name": 5,
+    "one_replica_admits_at_once": 5,
+    "second_waits_for_its_node": 26,
 }
 HUNTED_MAX = 150
 
