@@ -25,13 +25,16 @@ import ssl
 import sys
 import traceback
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
+from nbdserver.linux import calls
 from nbdserver.net.readiness import has_hung_up
 from nbdserver.tls import reason_of
 
-#: The size of one receive, in either direction. A TLS record holds up to 16 KiB of plaintext.
-RECEIVE_BYTES: Final = 256 << 10
+#: The size of one receive, in either direction. All its copies fit into the processor's cache.
+RECEIVE_BYTES: Final = 112 << 10
+#: The most plaintext in a TLS record.
+_RECORD_BYTES: Final = 16 << 10
 #: If more than this is waiting to be sent to a client, the relay stops reading from that client.
 #: The server's data accounts for at most one receive. So only a client that keeps requesting key
 #: updates reaches this limit.
@@ -43,8 +46,9 @@ STALL_S: Final = 5.0
 
 #: All relays of a process share these buffers, because no data stays in them between callbacks.
 _received: Final = memoryview(bytearray(RECEIVE_BYTES))
-_plaintext: Final = memoryview(bytearray(RECEIVE_BYTES))
+_plaintext: Final = memoryview(bytearray(RECEIVE_BYTES + _RECORD_BYTES))
 _NOTHING: Final = memoryview(b"")
+_receive_into: Final = calls.receive_into
 
 
 class Relay:
@@ -69,11 +73,18 @@ class Relay:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         has_dialled = context.protocol == ssl.PROTOCOL_TLS_CLIENT
         self.session = context.wrap_bio(self._incoming, self._outgoing, server_side=not has_dialled)
+        # A method costs more to look up than to call.
+        self._unseal: Callable[..., Any] = self.session.read
+        self._seal = self.session.write
+        self._feed, self._drain = self._incoming.write, self._outgoing.read
+        self._client_fd, self._server_fd = client.fileno(), -1
+        self._has_eof = False
         #: The error that has ended the relay, if there is one.
         self.failure = ""
         self._on_handshake: Callable[[Relay, str], None] | None = on_handshake
         self._ended = ended
-        self._to_server = self._to_client = _NOTHING
+        self._to_server = _NOTHING
+        self._to_client: bytes | memoryview = _NOTHING
         self._client_ended = self._server_ended = False
         self._closed = False
         #: The timer of `_check_stall`, which runs while the client has unsent data, and the total
@@ -93,7 +104,7 @@ class Relay:
     def join(self, server: socket.socket) -> None:
         """Start forwarding between the client and `server`. The relay takes over `server`."""
         server.setblocking(False)
-        self._server = server
+        self._server, self._server_fd = server, server.fileno()
 
     def close(self, reason: str = "") -> None:
         """Close both sides immediately, without a close_notify."""
@@ -125,16 +136,17 @@ class Relay:
 
     def _client_readable(self) -> None:
         try:
-            count = self._client.recv_into(_received)
+            count = _receive_into(self._client_fd, 0, RECEIVE_BYTES, _received)
         except (BlockingIOError, InterruptedError):
             return
         except OSError as error:
             self.close(reason_of(error))
             return
         if count:
-            self._incoming.write(_received[:count])
+            self._feed(_received[:count])
         else:
             self._incoming.write_eof()
+            self._has_eof = True
         if self._server is None:
             self._run_handshake()
         else:
@@ -174,11 +186,12 @@ class Relay:
         self._update_callbacks()
 
     def _take_plaintext(self) -> int:
-        count, session, incoming = 0, self.session, self._incoming
+        count, incoming = 0, self._incoming
         try:
-            # Asking first saves the exception of a read that finds nothing.
-            while count < RECEIVE_BYTES and (incoming.pending or session.pending() or incoming.eof):
-                part = int(session.read(RECEIVE_BYTES - count, _plaintext[count:]))
+            # Asking first saves the exception of a read that finds nothing. Each read has room for
+            # a whole record, so no plaintext stays in the session.
+            while count < RECEIVE_BYTES and (incoming.pending or self._has_eof):
+                part: int = self._unseal(_RECORD_BYTES, _plaintext[count:] if count else _plaintext)
                 if not part:
                     self._client_ended = True
                     break
@@ -212,16 +225,16 @@ class Relay:
     def _server_readable(self) -> None:
         assert self._server is not None
         try:
-            count = self._server.recv_into(_received)
+            count = _receive_into(self._server_fd, 0, RECEIVE_BYTES, _received)
         except (BlockingIOError, InterruptedError):
             return
         except OSError:
             count = 0
         try:
             if count:
-                data = _received[:count]
-                while data:
-                    data = data[self.session.write(data) :]
+                done = 0
+                while done < count:
+                    done += self._seal(_received[done:count])
             else:
                 self._send_close_notify()
         except ssl.SSLError as error:
@@ -238,10 +251,9 @@ class Relay:
 
     def _flush(self) -> None:
         """Send as much of the encrypted output as the client accepts."""
-        if self._outgoing.pending:
-            fresh = self._outgoing.read()
-            rest = self._to_client
-            self._to_client = memoryview(bytes(rest) + fresh if rest else fresh)
+        fresh, rest = self._drain(), self._to_client
+        if fresh:
+            self._to_client = bytes(rest) + fresh if rest else fresh
         while self._to_client and not self._closed:
             try:
                 sent = self._client.send(self._to_client)
@@ -250,7 +262,8 @@ class Relay:
             except OSError as error:
                 self.close(reason_of(error))
                 return
-            self._to_client = self._to_client[sent:]
+            rest = self._to_client
+            self._to_client = memoryview(rest)[sent:] if sent < len(rest) else _NOTHING
             self._sent_bytes += sent
         if self._to_client or self._writes:
             self._write(self._client, bool(self._to_client), self._client_writable)
@@ -326,7 +339,7 @@ class Relay:
 
     def _discard(self) -> None:
         try:
-            count = self._client.recv_into(_received)
+            count = _receive_into(self._client_fd, 0, RECEIVE_BYTES, _received)
         except (BlockingIOError, InterruptedError):
             return
         except OSError:
