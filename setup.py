@@ -33,11 +33,13 @@ COMPILED_FILES = (
     "nbdserver/disk/staging.py",
     "nbdserver/latency.py",
     "nbdserver/protocol.py",
+    "nbdserver/proxy/relay.py",
     "nbdserver/requests.py",
     "nbdserver/transmission.py",
     "nbdserver/wire/replies.py",
     "nbdserver/wire/validation.py",
     "repl/attach/client/fuse_file.py",
+    "repl/attach/client/read_polling.py",
     "repl/attach/client/relay_loop.py",
     "repl/attach/client/replay_buffer.py",
     "repl/core/membership/connect.py",
@@ -91,6 +93,7 @@ COMPILED_FILES = (
     "repl/node/worker/forwarding/frames.py",
     "repl/node/worker/forwarding/link.py",
     "repl/node/worker/forwarding/result.py",
+    "repl/tls/stream.py",
 )
 #: The mechanics that are written in C. Each has a Python version beside it.
 C_FILES = ("nbdserver/linux/_calls.c", "repl/core/_wire.c")

@@ -709,6 +709,7 @@ class VolumeStatus(TypedDict):
     undo: NotRequired[Annotated[UndoStatus, "Its discarded versions."]]
     disk_io: NotRequired[Annotated[DiskIoStatus, "How the worker reads and writes the backing."]]
     slow_turns: NotRequired[Annotated[int, "Turns of the worker that took unusually long."]]
+    spin: NotRequired[Annotated[bool, "Whether its worker and its devices may busy-poll."]]
     spun_s: NotRequired[Annotated[float, "The total time spent busy-polling."]]
     nbd: NotRequired[Annotated[VolumeNbdStatus, "The counters of its NBD clients."]]
     latency: NotRequired[Annotated[LatencyStatus, "Its histograms of latency."]]

@@ -46,6 +46,7 @@ def main() -> int:
         address=fields["address"],
         made_by=fields["made_by"],
         dead_after_s=float(fields["dead_after_s"]),
+        spin=fields.get("spin", False),
     )
     host = Host()
     try:

@@ -44,6 +44,8 @@ class AnyVolumes(DaemonVolumes):
         self._rival: HolderStatus | None = None
         #: What the monitor of a hold is told. Empty for a device on the local replica.
         self.settings: dict[str, Any] = {}
+        #: The volume's setting, which its device follows.
+        self.spin = False
 
     def _folder(self, volume: str) -> Folder:
         return Folder(Path(self._client.socket_path).absolute().parent, volume)
@@ -51,7 +53,7 @@ class AnyVolumes(DaemonVolumes):
     def role(self, volume: str) -> str:
         """Return "primary" if the volume can be attached as it is."""
         status = read_volume(self._client.volume(volume))
-        holder = status.get("holder")
+        holder, self.spin = status.get("holder"), status.get("spin", False)
         node = read_node(self._client.status())
         me, has_replica = node["node"], any(each["name"] == volume for each in node["volumes"])
         # A service of the volume must not outlast the primary role.

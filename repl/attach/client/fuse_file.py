@@ -17,6 +17,7 @@ from __future__ import annotations
 import errno
 import stat
 import struct
+from collections.abc import Callable
 from typing import Final
 
 from nbdserver.protocol import (
@@ -27,9 +28,9 @@ from nbdserver.protocol import (
     NBD_CMD_WRITE_ZEROES,
     NBD_REQUEST_MAGIC,
     REQUEST,
-    SIMPLE_REPLY,
-    SIMPLE_REPLY_BYTES,
+    REQUEST_BYTES,
 )
+from repl.attach.client.replay_buffer import Kept
 
 WRITE_BYTES_MAX: Final = 1 << 20
 #: The kernel refuses to read a request into a buffer that could not hold the largest one.
@@ -92,7 +93,15 @@ _STATFS_OUT: Final = struct.Struct("=40x3I28x")
 #: fuse_notify_store_out: inode, offset, length.
 _STORE_OUT: Final = struct.Struct("=QQI4x")
 _NOTIFY_STORE: Final = 4
-_COOKIE: Final = struct.Struct("=Q")
+#: The number of a request is its cookie, so these leave it as bytes. The first one takes a
+#: fuse_in_header together with a fuse_read_in or fuse_write_in: opcode, number, offset, length.
+_unpack_transfer: Final[Callable[[memoryview], tuple[int, bytes, int, int]]] = struct.Struct(
+    "=4xI8s32xQI"
+).unpack_from
+_pack_out: Final[Callable[..., bytes]] = struct.Struct("=Ii8s").pack
+_pack_request: Final[Callable[..., bytes]] = REQUEST.pack
+_OUT_BYTES: Final = 16
+_DATA_AT: Final = 80
 
 #: The buffers of one write to /dev/fuse.
 Reply = list[bytes | memoryview]
@@ -103,44 +112,38 @@ class FuseFile:
 
     def __init__(self, size_bytes: int) -> None:
         self._size_bytes = size_bytes
-        #: The length of each outstanding write, by cookie. FUSE wants it back in the reply.
-        self._written: dict[bytes, int] = {}
 
-    def request_in(self, message: memoryview) -> tuple[bytes, Reply]:
-        """Return the NBD request for one message of the kernel, or the reply to it, or neither."""
-        opcode: int
-        _, opcode, number = IN_HEADER.unpack_from(message)
-        cookie = _COOKIE.pack(number)
+    def request_in(self, message: memoryview, end: int) -> Kept | Reply:
+        """Return the NBD request for the kernel's message, or the reply to it, which may be empty.
+
+        The message is the first `end` bytes of a buffer of `REQUEST_BYTES_MAX`.
+        """
+        opcode, cookie, offset, length = _unpack_transfer(message)
+        if opcode == READ:
+            return Kept(cookie, _request(0, NBD_CMD_READ, cookie, offset, length), length)
+        if opcode == WRITE:
+            header = _request(0, NBD_CMD_WRITE, cookie, offset, length)
+            return Kept(cookie, header + message[_DATA_AT:end], 0)
         if opcode == FSYNC:
-            return REQUEST.pack(NBD_REQUEST_MAGIC, 0, NBD_CMD_FLUSH, cookie, 0, 0), []
-        if opcode in (WRITE, READ):
-            offset, length = TRANSFER_IN.unpack_from(message, IN_HEADER.size)
-            if opcode == READ:
-                return REQUEST.pack(NBD_REQUEST_MAGIC, 0, NBD_CMD_READ, cookie, offset, length), []
-            self._written[cookie] = length
-            header = REQUEST.pack(NBD_REQUEST_MAGIC, 0, NBD_CMD_WRITE, cookie, offset, length)
-            return header + message[IN_HEADER.size + TRANSFER_IN.size :], []
+            return Kept(cookie, _request(0, NBD_CMD_FLUSH, cookie, 0, 0), 0)
         if opcode == FALLOCATE:
-            offset, length, mode = FALLOCATE_IN.unpack_from(message, IN_HEADER.size)
+            offset, length, mode = FALLOCATE_IN.unpack_from(message[:end], IN_HEADER.size)
             if mode not in _ZEROING_FLAGS or length >> 32:
-                return b"", _reply(number, errno.EOPNOTSUPP)
-            fields = (_ZEROING_FLAGS[mode], NBD_CMD_WRITE_ZEROES, cookie, offset, length)
-            return REQUEST.pack(NBD_REQUEST_MAGIC, *fields), []
+                return _reply(cookie, errno.EOPNOTSUPP)
+            flags = _ZEROING_FLAGS[mode]
+            return Kept(cookie, _request(flags, NBD_CMD_WRITE_ZEROES, cookie, offset, length), 0)
         if opcode in (FORGET, BATCH_FORGET):
-            return b"", []
-        body = self._describe(opcode, message)
-        return b"", _reply(number, errno.ENOSYS) if body is None else _reply(number, 0, body)
+            return []
+        body = self._describe(opcode, message[:end])
+        return _reply(cookie, errno.ENOSYS) if body is None else _reply(cookie, 0, body)
 
-    def reply_in(self, message: memoryview) -> Reply:
-        """Return the reply to the kernel for a complete NBD reply."""
-        _, error, cookie = SIMPLE_REPLY.unpack_from(message)
-        (number,) = _COOKIE.unpack(cookie)
-        written = self._written.pop(cookie, None)
-        if error:
-            return _reply(number, error if error in _ERRORS else errno.EIO)
-        if written is not None:
-            return _reply(number, 0, _WRITE_OUT.pack(written))
-        return _reply(number, 0, message[SIMPLE_REPLY_BYTES:])
+    def reply_to(self, kept: Kept) -> Reply:
+        """Return the reply to the kernel for a request that the server has answered."""
+        if kept.error:
+            return _reply(kept.cookie, kept.error if kept.error in _ERRORS else errno.EIO)
+        if written_bytes := len(kept.request) - REQUEST_BYTES:
+            return _reply(kept.cookie, 0, _WRITE_OUT.pack(written_bytes))
+        return _reply(kept.cookie, 0, kept.data)
 
     def enlarge(self, size_bytes: int) -> Reply:
         """Take a larger size, and return the notification that gives it to the kernel.
@@ -150,7 +153,8 @@ class FuseFile:
         kernel ignores the new ones whenever a write ends while it asks for them.
         """
         self._size_bytes = size_bytes
-        return _reply(0, -_NOTIFY_STORE, _STORE_OUT.pack(FILE_NODE, size_bytes - 1, 1) + b"\0")
+        last_byte = _STORE_OUT.pack(FILE_NODE, size_bytes - 1, 1) + b"\0"
+        return _reply(bytes(8), -_NOTIFY_STORE, last_byte)
 
     def _describe(self, opcode: int, message: memoryview) -> bytes | None:
         """Return the body of the reply to a request that needs no server; None if unsupported."""
@@ -173,5 +177,9 @@ class FuseFile:
         return _ATTR.pack(node, size_bytes, size_bytes // 512, mode, 1, _BLOCK_BYTES)
 
 
-def _reply(number: int, error: int, body: bytes | memoryview = b"") -> Reply:
-    return [OUT_HEADER.pack(OUT_HEADER.size + len(body), -error, number), body]
+def _request(flags: int, command: int, cookie: bytes, offset: int, length: int) -> bytes:
+    return _pack_request(NBD_REQUEST_MAGIC, flags, command, cookie, offset, length)
+
+
+def _reply(number: bytes, error: int, body: bytes | memoryview = b"") -> Reply:
+    return [_pack_out(_OUT_BYTES + len(body), -error, number), body]

@@ -20,7 +20,7 @@ import signal
 import socket
 import sys
 
-from repl.attach.client.relay_loop import LOST, SIZE, Relay
+from repl.attach.client.relay_loop import LOST, SERVE, SIZE, SPIN, Relay
 
 _log = logging.getLogger("repl.attach")
 
@@ -28,7 +28,8 @@ _log = logging.getLogger("repl.attach")
 class RelayLink:
     """The monitor's end of the link to a relay. It stands in for a `ReplayProxy`."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, spin: bool = False) -> None:
+        self._serve = SPIN if spin else SERVE
         self._link, self.relay_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._link.setblocking(False)
         #: Set when the relay has ended, or was told to.
@@ -43,6 +44,11 @@ class RelayLink:
         self._link.send(b"%s%d" % (SIZE, size_bytes))
         await self._enlarged.wait()
 
+    def secure(self, order: bytes, wire: socket.socket, near: socket.socket) -> None:
+        """Have the relay begin a `TlsOpening`, in place of any former one. Raises OSError."""
+        assert self.server_gone.is_set(), "one connection to the server at a time"
+        socket.send_fds(self._link, [order], [wire.fileno(), near.fileno()])
+
     async def take_server(self, sock: socket.socket) -> None:
         """Pass a negotiated connection to the relay, which need not have started yet."""
         assert self.server_gone.is_set(), "one connection to the server at a time"
@@ -52,7 +58,7 @@ class RelayLink:
                 return
             asyncio.get_running_loop().add_reader(self._link.fileno(), self._on_message)
             with contextlib.suppress(ConnectionError):  # `_on_message` notices the relay's end
-                socket.send_fds(self._link, [b"s"], [sock.fileno()])
+                socket.send_fds(self._link, [self._serve], [sock.fileno()])
 
     def _on_message(self) -> None:
         try:

@@ -19,12 +19,11 @@ from nbdserver.protocol import (
     NBD_CMD_WRITE,
     NBD_EIO,
     NBD_ENOTSUP,
-    NBD_SIMPLE_REPLY_MAGIC,
     REQUEST,
-    SIMPLE_REPLY,
 )
 from repl.attach.client.fuse_file import REQUEST_BYTES_MAX, FuseFile
 from repl.attach.client.relay_loop import Ended, end_unless_passing
+from repl.attach.client.replay_buffer import Kept
 
 BLOCK_BYTES: Final = 4096
 TICK_S: Final = 0.5
@@ -102,26 +101,24 @@ def serve(fuse: int, overlay: Overlay) -> None:
             if not select.select([fuse], [], [], TICK_S)[0]:
                 continue
             try:
-                request, reply = file.request_in(message[: os.readv(fuse, [message])])
-                if request:
-                    reply = file.reply_in(memoryview(_answer(overlay, request)))
+                found = file.request_in(message, os.readv(fuse, [message]))
+                reply = file.reply_to(_answer(overlay, found)) if isinstance(found, Kept) else found
                 if reply:
                     os.writev(fuse, reply)
             except OSError as error:
                 end_unless_passing(error)
 
 
-def _answer(overlay: Overlay, request: bytes) -> bytes:
-    """Carry out an NBD request, and return its reply."""
-    _, _, command, cookie, offset, length = REQUEST.unpack_from(request)
-    error, data = 0, bytearray()
+def _answer(overlay: Overlay, kept: Kept) -> Kept:
+    """Carry out an NBD request, and return it with its answer."""
+    _, _, command, _, offset, length = REQUEST.unpack_from(kept.request)
     try:
         if command == NBD_CMD_READ:
-            data = overlay.read(offset, length)
+            kept.data = memoryview(overlay.read(offset, length))
         elif command == NBD_CMD_WRITE:
-            overlay.write(offset, request[REQUEST.size :])
+            overlay.write(offset, kept.request[REQUEST.size :])
         elif command != NBD_CMD_FLUSH:
-            error = NBD_ENOTSUP  # the kernel then writes the zeroes itself
+            kept.error = NBD_ENOTSUP  # the kernel then writes the zeroes itself
     except OSError:
-        error = NBD_EIO
-    return SIMPLE_REPLY.pack(NBD_SIMPLE_REPLY_MAGIC, error, cookie) + data
+        kept.error = NBD_EIO
+    return kept

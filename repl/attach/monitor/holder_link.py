@@ -16,12 +16,15 @@ from typing import Any, Final
 
 from nbdserver.net.listeners import SEND_BUFFER_BYTES, grow_send_buffer
 from nbdserver.proxy.relay import Relay
-from repl.tls.files import Contexts, fingerprint_of
+from repl.attach.client.fuse_relay import RelayLink
+from repl.attach.client.tls_opening import check_identity, secure_order
+from repl.tls.files import Contexts, TlsFiles
 from repl.vocabulary.errors import from_json
 
 #: A machine that acknowledges nothing for this long loses its connection.
 SILENCE_S: Final = 15
 REPLY_BYTES_MAX: Final = 64 << 10
+_NUMERIC: Final = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,10 +46,17 @@ class Link:
         self.replica = replica
         self.sock = sock
         self._relay: Relay | None = None
+        #: The TCP socket, if the relay of the `fuse` driver encrypts.
+        self._wire: socket.socket | None = None
+        #: The address that was dialled, if the connection has TLS.
+        self.tls_address: tuple[str, int] | None = None
 
-    async def ask_admission(self, ticket: str, contexts: Contexts | None) -> tuple[str, int]:
+    async def ask_admission(
+        self, ticket: str, contexts: Contexts | None, relay: RelayLink | None = None
+    ) -> tuple[str, int]:
         """Show the ticket, and return a fresh one and the volume's size. NBD's handshake follows.
 
+        With `relay`, that process runs TLS, and no other can take `sock` over.
         Raises the node's ReplError, OSError, or for a bad reply ValueError, KeyError or TypeError.
         """
         loop = asyncio.get_running_loop()
@@ -54,7 +64,12 @@ class Link:
         if await loop.sock_recv(self.sock, 1) != b"\n":
             raise ConnectionError("it takes no device of this node; its log says why")
         if contexts is not None and self.sock.family != socket.AF_UNIX:
-            await self._secure(await asyncio.to_thread(contexts.get, server=False))
+            host, port = socket.getnameinfo(self.sock.getpeername(), _NUMERIC)
+            self.tls_address = host, int(port)
+            if relay is None:
+                await self._secure(await asyncio.to_thread(contexts.get, server=False))
+            else:
+                await self._secure_in(relay, contexts.files)
         try:
             await loop.sock_sendall(self.sock, f"{ticket}\n".encode())
             reply = json.loads(await _read_line(self.sock))
@@ -85,17 +100,29 @@ class Link:
         self._relay = Relay(loop, wire, context, on_handshake, lambda _relay: None)
         if failure := await outcome:
             raise ConnectionError(f"the TLS handshake failed: {failure}")
-        _check_identity(self._relay.session, self.replica)
+        check_identity(self._relay.session, self.replica.node, self.replica.fingerprint)
         far.setblocking(False)
         for end in (near, far):
             grow_send_buffer(end, SEND_BUFFER_BYTES)
+
+    async def _secure_in(self, relay: RelayLink, files: TlsFiles) -> None:
+        """Do as `_secure`, in the relay of the `fuse` driver."""
+        near, far = socket.socketpair()
+        self._wire, self.sock = self.sock, far
+        far.setblocking(False)
+        with near:
+            order = secure_order(files, self.replica.node, self.replica.fingerprint, far)
+            relay.secure(order, self._wire, near)
+        if failure := (await _read_line(far)).strip():
+            raise ConnectionError(failure.decode(errors="replace"))
 
     def cut(self) -> None:
         """End the connection. Idempotent."""
         if self._relay is not None:
             self._relay.close()
-        with self.sock, contextlib.suppress(OSError):
-            self.sock.shutdown(socket.SHUT_RDWR)
+        for sock in filter(None, (self._wire, self.sock)):
+            with sock, contextlib.suppress(OSError):
+                sock.shutdown(socket.SHUT_RDWR)
 
 
 def dial_locally(replica: Replica) -> Link | None:
@@ -154,11 +181,3 @@ async def _read_line(sock: socket.socket) -> bytes:
                 ahead = sock.recv(REPLY_BYTES_MAX, socket.MSG_PEEK)
                 line += sock.recv(ahead.find(b"\n") + 1 or len(ahead))
     return line
-
-
-def _check_identity(session: ssl.SSLObject, replica: Replica) -> None:
-    """Raise ValueError unless the verified certificate is that node's."""
-    is_named = ("DNS", replica.node) in (session.getpeercert() or {}).get("subjectAltName", ())
-    shown = fingerprint_of(session.getpeercert(binary_form=True) or b"")
-    if not is_named or (replica.fingerprint and shown not in replica.fingerprint.split(",")):
-        raise ValueError(f"its certificate is not that of {replica.node}")

@@ -62,6 +62,8 @@ class MonitorSettings:
     address: str
     made_by: str
     dead_after_s: float
+    #: The volume's setting of that name.
+    spin: bool = False
 
 
 class Monitor:
@@ -86,7 +88,9 @@ class Monitor:
         self._announce = announce
         self._proxy: ReplayProxy | RelayLink = ReplayProxy()
         if isinstance(driver, FuseDriver):
-            self._proxy = driver.link = RelayLink()
+            self._proxy = driver.link = RelayLink(spin=settings.spin)
+        #: The relay, from the time that it is about to start.
+        self._relay: RelayLink | None = None
         self._liveness = DaemonLiveness(settings.dead_after_s)
         self._connection = DaemonConnection(
             settings.address,
@@ -96,7 +100,7 @@ class Monitor:
             self._liveness,
             self._on_connection_change,
             daemon_process,
-            None if tunnel is None else partial(tunnel.connect, "monitor"),
+            None if tunnel is None else lambda: tunnel.connect("monitor", self._relay),
         )
         me = ProcessId.of(os.getpid())
         self._record = Record(settings.volume, driver.name, me, settings.made_by, Phase.ATTACHING)
@@ -256,12 +260,17 @@ class Monitor:
         )
 
     async def _open_connection(self) -> Offer:
-        volume = self._settings.volume
+        volume, tunnel = self._settings.volume, self._tunnel
+        relay = self._proxy if isinstance(self._proxy, RelayLink) else None
         try:
-            if self._tunnel is not None:
-                await self._tunnel.open()
-                self._record = replace(self._record, holder=self._tunnel.number)
-            offer = await self._connection.open()
+            if tunnel is not None:
+                await tunnel.open()
+                self._record = replace(self._record, holder=tunnel.number)
+            # A relay encrypts by itself, but cannot start before the size is known.
+            offer = await self._connection.open(
+                lambda: bool(relay and tunnel and tunnel.has_tls("monitor"))
+            )
+            self._relay = relay
         except HandshakeFailed as refusal:
             unknown = refusal.cause is Cause.UNKNOWN
             raise Refused(

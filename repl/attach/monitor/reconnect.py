@@ -79,9 +79,13 @@ class DaemonConnection:
         self._ask_again_s = 0.0
         self._generation = 0
         self._offer: Offer | None = None
+        self._owes_connection = False
 
-    async def open(self) -> Offer:
-        """Make the first connection. Raises OSError, HandshakeFailed, ReplError."""
+    async def open(self, is_provisional: Callable[[], bool] = bool) -> Offer:
+        """Make the first connection. Raises OSError, HandshakeFailed, ReplError.
+
+        If it `is_provisional`, it only supplies the offer, and `keep` makes the proxy's at once.
+        """
         sock, offer = await self._connect()
         try:
             lineage = await asyncio.to_thread(self._daemon.lineage, self._volume)
@@ -90,7 +94,11 @@ class DaemonConnection:
         except BaseException:
             sock.close()
             raise
-        await self._proxy.take_server(sock)
+        self._owes_connection = is_provisional()
+        if self._owes_connection:
+            sock.close()
+        else:
+            await self._proxy.take_server(sock)
         self.liveness.on_connected()
         return offer
 
@@ -101,6 +109,9 @@ class DaemonConnection:
 
     async def keep(self) -> None:
         """Connect again whenever the connection is lost; return when the attachment is dead."""
+        if self._owes_connection and await self._reconnected():
+            self.liveness.on_connected()
+            self._on_change()
         pause_s = RETRY_PAUSE_S
         while True:
             made_s = time.monotonic()

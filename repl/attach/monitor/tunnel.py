@@ -17,6 +17,7 @@ from collections.abc import Coroutine, Iterator
 from pathlib import Path
 from typing import Any, Final, Protocol
 
+from repl.attach.client.fuse_relay import RelayLink
 from repl.attach.client.handshake import Cause, HandshakeFailed, refusal_of_go
 from repl.attach.host import stack
 from repl.attach.monitor.holder_link import Link, Replica, dial, dial_locally
@@ -127,16 +128,41 @@ class Tunnel:
 
     # The connections.
 
-    async def connect(self, user: object) -> socket.socket:
+    async def connect(self, user: object, relay: RelayLink | None = None) -> socket.socket:
         """Cut the user's former connection, and return a new one before its NBD handshake.
 
         The caller owns the socket, which is non-blocking. Raises HandshakeFailed or OSError.
+        `relay` is the running relay that will get the socket.
         """
         self._cut(user)
         if (link := await self._search(SEARCH_S)) is None:
             raise HandshakeFailed(Cause.REFUSED, self._why_unserved())
         self._links[user] = link
+        if relay is not None and (direct := await self._dial_again(link, relay)):
+            link.cut()
+            self._links[user] = link = direct
         return link.sock.dup()
+
+    async def _dial_again(self, found: Link, relay: RelayLink) -> Link | None:
+        """Return a connection whose TLS runs in the relay, so that no request passes the monitor.
+
+        Return None if `found` must do, as when only the monitor still has usable TLS files.
+        """
+        if found.tls_address is None:
+            return None
+        replica = found.replica
+        try:
+            async with asyncio.timeout(SEARCH_S):
+                return await self._admitted(await dial(replica, found.tls_address), relay)
+        except (ReplError, TimeoutError):
+            raise HandshakeFailed(Cause.REFUSED, f"{replica.node} does not serve it yet") from None
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            _log.warning("The monitor encrypts for %s, which is slower: %s.", self._volume, error)
+        return None
+
+    def has_tls(self, user: object) -> bool:
+        """Return whether the user's last connection is encrypted."""
+        return user in self._links and self._links[user].tls_address is not None
 
     def connect_from_thread(
         self, loop: asyncio.AbstractEventLoop, user: object, timeout_s: float
@@ -274,9 +300,9 @@ class Tunnel:
         except (OSError, ValueError, KeyError, TypeError) as error:
             self._failures[replica.node] = str(error) or "no answer"
 
-    async def _admitted(self, link: Link) -> Link:
+    async def _admitted(self, link: Link, relay: RelayLink | None = None) -> Link:
         try:
-            self._ticket, size_bytes = await link.ask_admission(self._ticket, self._contexts)
+            self._ticket, size_bytes = await link.ask_admission(self._ticket, self._contexts, relay)
         except BaseException:
             link.cut()
             raise

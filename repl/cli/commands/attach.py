@@ -68,7 +68,8 @@ def attachments(session: Session, volumes: AnyVolumes | None = None) -> Attachme
     control = Path(parameters.absolute(session.client.socket_path))
 
     def start(settings: dict[str, Any]) -> subprocess.Popen[bytes]:
-        return _start_monitor(control, settings | (volumes.settings if volumes else {}))
+        chosen = {**volumes.settings, "spin": volumes.spin} if volumes else {}
+        return _start_monitor(control, settings | chosen)
 
     return Attachments(control.parent, Host(), start)
 

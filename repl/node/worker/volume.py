@@ -572,6 +572,7 @@ class ServedVolume:
                 "fallback": self._engine.fallback,
             },
             "slow_turns": self._engine.slow_turns,
+            "spin": self.settings.volume.spin,
             "spun_s": self._engine.spin.spun_s,
             "nbd": self._clients.totals(self._connections()),
             "latency": self._clients.latency(self._engine.latency),

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import errno
+import os
 import random
 import socket
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -14,8 +16,11 @@ from nbdserver import protocol as nbd
 from nbdserver.net.listeners import grow_send_buffer
 from repl.attach.client import fuse_file
 from repl.attach.client.fuse_file import FALLOCATE_IN, IN_HEADER, OUT_HEADER, TRANSFER_IN
-from repl.attach.client.relay_loop import Relay
+from repl.attach.client.relay_loop import SERVE, SPIN, Relay
 from repl.attach.client.replay_buffer import PENDING_BYTES_MAX, RECEIVE_BYTES
+from repl.attach.client.tls_opening import secure_order
+from repl.tls.files import TlsFiles, make_context
+from tests.support.certificates import make_certificates
 from tests.support.patience import PATIENCE
 
 DEADLINE_S = 20.0 * PATIENCE
@@ -28,7 +33,8 @@ def pair(kind: socket.SocketKind) -> tuple[socket.socket, socket.socket]:
 
 
 class Rig:
-    def __init__(self) -> None:
+    def __init__(self, tls: TlsFiles | None) -> None:
+        self._tls = tls
         self.kernel, self._fuse = pair(socket.SOCK_SEQPACKET)
         grow_send_buffer(self._fuse, 8 << 20)
         self.link, self._link = pair(socket.SOCK_SEQPACKET)
@@ -38,11 +44,23 @@ class Rig:
         self.server: socket.socket
         self.connect()
 
-    def connect(self) -> None:
+    def dial(self) -> socket.socket:
+        """Make a new `server`, and return the socket that a monitor would validate."""
         self.server, theirs = pair(socket.SOCK_STREAM)
+        if self._tls is not None:
+            far, near = pair(socket.SOCK_STREAM)
+            with theirs, near:
+                order = secure_order(self._tls, "alpha", "", far)
+                socket.send_fds(self.link, [order], [theirs.fileno(), near.fileno()])
+            context = make_context(self._tls, server=True)
+            self.server, theirs = context.wrap_socket(self.server, server_side=True), far
+            assert far.recv(99) == b"\n"
         self._stream = self.server.makefile("rb")
-        with theirs:
-            socket.send_fds(self.link, [b"s"], [theirs.fileno()])
+        return theirs
+
+    def connect(self) -> None:
+        with self.dial() as theirs:
+            socket.send_fds(self.link, [SPIN], [theirs.fileno()])
 
     def hang_up(self) -> None:
         self._stream.close()
@@ -77,9 +95,15 @@ class Rig:
         self.server.sendall(nbd.SIMPLE_REPLY.pack(nbd.NBD_SIMPLE_REPLY_MAGIC, error, cookie) + data)
 
 
-@pytest.fixture
-def rig() -> Iterator[Rig]:
-    made = Rig()
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return make_certificates(tmp_path_factory.mktemp("tls"), "alpha")
+
+
+@pytest.fixture(params=["plain", "tls"])
+def rig(request: pytest.FixtureRequest, folder: Path) -> Iterator[Rig]:
+    files = TlsFiles(*(str(folder / name) for name in ("alpha.crt", "alpha.key", "ca.crt")))
+    made = Rig(files if request.param == "tls" else None)
     yield made
     made.close()
 
@@ -139,11 +163,52 @@ def test_server_that_is_gone_before_the_first_replay_is_only_lost(rig: Rig) -> N
     ours, theirs = pair(socket.SOCK_STREAM)
     ours.close()
     with theirs:
-        socket.send_fds(rig.link, [b"s"], [theirs.fileno()])
+        socket.send_fds(rig.link, [SERVE], [theirs.fileno()])
     assert rig.link.recv(64)
     rig.connect()
     rig.reply(rig.request()[0])
     assert rig.answer() == (2, 0, b"")
+
+
+def test_relay_ends_quietly_if_the_monitor_leaves_a_message_unread(rig: Rig) -> None:
+    rig.hang_up()
+    assert rig.link.recv(999, socket.MSG_PEEK).startswith(b"lost")
+
+
+def test_writes_arrive_whole_at_a_server_that_reads_late(rig: Rig) -> None:
+    data = [random.Random(size).randbytes(size) for size in (512, 150_000, 20_000, 190_000)] * 30
+    for number, each in enumerate(data):
+        rig.ask(fuse_file.WRITE, number, TRANSFER_IN.pack(0, len(each)) + each)
+    assert [rig.request()[1][4] for _ in data] == data
+
+
+@pytest.mark.parametrize("rig", ["tls"], indirect=True)
+def test_altered_record_drops_the_connection_and_the_read_is_sent_again(rig: Rig) -> None:
+    rig.ask(fuse_file.READ, 2, TRANSFER_IN.pack(0, 4))
+    read = rig.request()
+    os.write(rig.server.fileno(), b"\x17\x03\x03\x00\x25" + bytes(0x25))
+    assert rig.link.recv(999).startswith(b"lost")
+    rig.hang_up()
+    rig.connect()
+    assert rig.request() == read
+
+
+@pytest.mark.parametrize("rig", ["tls"], indirect=True)
+@pytest.mark.parametrize("end", ["rejected", "another is validated"])
+def test_no_request_takes_a_connection_that_is_not_validated(rig: Rig, end: str) -> None:
+    rig.hang_up()
+    assert rig.link.recv(999).startswith(b"lost")
+    rig.ask(fuse_file.FSYNC, 2, bytes(16))
+    ours, theirs = pair(socket.SOCK_STREAM)
+    with rig.dial() as far, ours, theirs:
+        far.sendall(b"ticket")
+        assert rig.server.recv(99) == b"ticket"
+        if end == "rejected":
+            far.close()
+        else:
+            socket.send_fds(rig.link, [SERVE], [theirs.fileno()])
+            assert len(ours.recv(99)) == nbd.REQUEST_BYTES
+        assert rig.server.recv(99) == b""
 
 
 def test_relay_takes_no_request_while_too_much_is_outstanding(rig: Rig) -> None:

@@ -3,9 +3,12 @@
 import asyncio
 import contextlib
 import socket
+import threading
 
 import pytest
 
+from repl.attach.client.fuse_relay import RelayLink
+from repl.attach.client.relay_loop import Relay
 from repl.attach.monitor.holder_link import Replica, dial
 from repl.tls.files import Contexts, TlsFiles, make_context
 from tests.support.certificates import make_certificates
@@ -20,6 +23,26 @@ def folder(tmp_path_factory):
     for name in ("ours", "foreign"):
         make_certificates(made / name, "alpha", "beta")
     return made
+
+
+@pytest.fixture(params=["in the monitor", "in the relay"])
+def relay(request):
+    """Yield the link to the relay that runs TLS, if one does."""
+    if request.param == "in the monitor":
+        yield None
+        return
+
+    async def drop():
+        link.drop_client()
+
+    link, (kernel, fuse) = RelayLink(), socket.socketpair()
+    running = Relay(fuse.fileno(), link.relay_end, 512)
+    with kernel, fuse, link.relay_end, contextlib.closing(running):
+        thread = threading.Thread(target=running.run, daemon=True)
+        thread.start()
+        yield link
+        asyncio.run(drop())
+        thread.join(DEADLINE_S)
 
 
 def files(folder, name):
@@ -39,23 +62,26 @@ def serve(listener, context, tickets):
                 assert not secured.recv(1)
 
 
-async def admission(folder, shown, fingerprint, tickets):
+async def admission(folder, relay, shown, fingerprint, tickets):
     context = make_context(files(folder, shown), server=True)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         serving = asyncio.create_task(asyncio.to_thread(serve, listener, context, tickets))
         link = await dial(Replica("alpha", [], fingerprint, b"P"), listener.getsockname())
         async with asyncio.timeout(DEADLINE_S):
             try:
-                answer = await link.ask_admission("old", Contexts(files(folder, "ours/beta")))
+                answer = await link.ask_admission(
+                    "old", Contexts(files(folder, "ours/beta")), relay
+                )
                 return answer, await asyncio.get_running_loop().sock_recv(link.sock, 99)
             finally:
                 link.cut()
                 await serving
 
 
-def test_admission_leaves_the_start_of_nbd_to_the_driver(folder):
+def test_admission_leaves_the_start_of_nbd_to_the_driver(folder, relay):
     tickets = []
-    assert asyncio.run(admission(folder, "ours/alpha", "", tickets)) == (("new", 512), b"NBDMAGIC")
+    found = asyncio.run(admission(folder, relay, "ours/alpha", "", tickets))
+    assert found == (("new", 512), b"NBDMAGIC")
     assert tickets == [b"old\n"]
 
 
@@ -67,8 +93,10 @@ def test_admission_leaves_the_start_of_nbd_to_the_driver(folder):
         ("foreign/alpha", "", "certificate not accepted"),
     ],
 )
-def test_a_node_with_the_wrong_certificate_never_sees_the_ticket(folder, shown, fingerprint, why):
+def test_a_node_with_the_wrong_certificate_never_sees_the_ticket(
+    folder, relay, shown, fingerprint, why
+):
     tickets = []
     with pytest.raises((OSError, ValueError), match=why):
-        asyncio.run(admission(folder, shown, fingerprint, tickets))
+        asyncio.run(admission(folder, relay, shown, fingerprint, tickets))
     assert not tickets

@@ -1,4 +1,4 @@
-"""A holder on the primary's node, whose driver has a connection to the worker itself."""
+"""A holder whose requests do not pass its monitor."""
 
 import asyncio
 import contextlib
@@ -25,7 +25,7 @@ from repl.cli.holding import Hold
 from repl.link import preamble
 from tests.attach.fake_kernel import OwnedKernel
 from tests.e2e.holder.scene import BLOCKS, DEADLINE_S, DeviceWriter, attaching_nodes, wait_ready
-from tests.support.attached import BY_FUSE, traces_of
+from tests.support.attached import BY_FUSE, monitor_log, traces_of
 from tests.support.daemon import ROOT, wait_for
 from tests.support.released import RELEASE_0_3, is_running, released_tree
 
@@ -80,8 +80,7 @@ def test_a_device_leaves_its_own_node_and_returns_to_a_direct_connection(nodes):
             wait_for(lambda: stack.progress_while_busy(device), DEADLINE_S, "a waiting request")
             other.wait_volume(lambda v: v["serving"], "a takeover", deadline_s=DEADLINE_S)
             writer.wait_acknowledged(2 * BLOCKS)
-            if other is here:
-                assert_direct(here, writer)
+            assert_direct(here, writer)
             hanging.thaw()
         wait_ready(*nodes)
         here.ctl_ok("switch", "r0")
@@ -92,6 +91,22 @@ def test_a_device_leaves_its_own_node_and_returns_to_a_direct_connection(nodes):
         here.start()
     assert stack.progress_while_busy(device) is None
     assert there.volume()["holder"] == {"node": here.name, "number": 2}
+    writer.ledger.judge_file(Path(device))
+
+
+def test_a_remote_device_needs_its_monitor_only_while_its_tls_files_are_unusable(nodes):
+    nodes.start()
+    _, here = wait_ready(*nodes)
+    device = attach_as_holder(here)
+    with DeviceWriter(device, 1) as writer:
+        writer.wait_acknowledged(BLOCKS)
+        assert_direct(here, writer)
+        here.ctl_ok("switch", "r0")
+        wait_ready(*nodes)
+        (here.tls_folder / f"{here.name}.key").write_text("")
+        here.ctl_ok("switch", "r0")
+        writer.wait_acknowledged()
+        assert "The monitor encrypts" in monitor_log(here)
     writer.ledger.judge_file(Path(device))
 
 
