@@ -87,7 +87,7 @@ def _carry_out(volume: Volume) -> list[object]:
     box: Outbox
     while not (box := volume.take()).empty:
         for job in box.disk:
-            volume.disk_done(job[0])
+            volume.disk_done(job.op)
         if box.commit is not None:
             volume.metadata_done(box.commit.number)
         if box.sync:
@@ -134,9 +134,9 @@ def _take_all(volume: Volume) -> list[Outbox]:
         if box.sync:
             volume.sync_done(box.sync)
         for job in box.disk:
-            volume.disk_done(job[0])
-        for peer, _kind, seq, *_ in box.apply:
-            volume.applied(peer, seq)
+            volume.disk_done(job.op)
+        for frame in box.apply:
+            volume.applied(frame.peer, frame.seq)
     return boxes
 
 

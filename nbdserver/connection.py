@@ -32,6 +32,7 @@ from nbdserver.errors import ClientError, ClientStalled, LocalError
 from nbdserver.export import Backend, ExportInfo
 from nbdserver.latency import RequestLatency
 from nbdserver.limits import Limits
+from nbdserver.linux import calls
 from nbdserver.logs import client_log, log
 from nbdserver.net.readiness import has_hung_up, is_ready
 from nbdserver.net.sendfile import FILE_DATA_TURN_BYTES_MAX, FileData, FileFailed
@@ -43,6 +44,7 @@ from nbdserver.terms import ReplyStyle, Terms
 from nbdserver.transmission import ExtendedRequestReader, RequestReader
 from nbdserver.wire.replies import ExtendedReplies, ReplyQueue, StructuredReplies
 
+_receive_into: Final = calls.receive_into
 _WRITING: Final = frozenset((NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES, NBD_CMD_TRIM))
 _READERS: Final[Mapping[ReplyStyle, type[RequestReader]]] = {
     ReplyStyle.SIMPLE: RequestReader,
@@ -91,6 +93,7 @@ class Connection(Responder):
     __slots__ = (
         "_backend",
         "_backend_failed",
+        "_bare_fd",
         "_budget",
         "_charged_bytes",
         "_closed",
@@ -153,6 +156,8 @@ class Connection(Responder):
         #: The client's own socket. Without TLS it is `_sock`.
         self._wire = sock if wire is None else wire
         self._descriptor = sock.fileno()
+        #: The descriptor while it may be used past the socket's methods, which cost more; else -1.
+        self._bare_fd = self._descriptor if type(sock) is socket.socket else -1
         self._leftover = leftover
         self._replies = _QUEUES[terms.style]()
         self._reading = self._writing = self._closed = False
@@ -489,12 +494,15 @@ class Connection(Responder):
         self.fail(bug)
 
     def _receive(self) -> None:
-        buffer = self._reader.room()
+        buffer, start, end = self._reader.room_in_chunk()
         if buffer is None:
             self._wait_for_buffer()
             return
         try:
-            count = self._receive_into(buffer)
+            if self._bare_fd >= 0 and not self._leftover:
+                count = _receive_into(self._bare_fd, start, end, buffer)
+            else:
+                count = self._receive_into(buffer[start:end])
         except (BlockingIOError, InterruptedError):
             return
         except OSError as error:
@@ -754,7 +762,7 @@ class Connection(Responder):
         that callback.
         """
         replies = self._replies
-        replies.send_to(self._sock)
+        replies.send_to(self._sock, self._bare_fd)
         if replies.pieces:
             if not self._writing:
                 self._writing = True
@@ -875,6 +883,7 @@ class Connection(Responder):
         if self._writing:
             self._loop.remove_writer(self._descriptor)
             self._writing = False
+        self._bare_fd = -1
         self._sock.close()
         self._wire.close()
         self._leftover = b""

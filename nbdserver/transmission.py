@@ -109,11 +109,16 @@ class ReceiveWindow:
 
         If a limit has left complete requests unparsed, take those before calling this.
         """
+        view, start, end = self.room_in_chunk()
+        return None if view is None else view[start:end]
+
+    def room_in_chunk(self) -> tuple[memoryview | None, int, int]:
+        """Return `room` as a whole chunk and a range in it, which saves the slice."""
         chunk, wanted = self._chunk, self._wanted_bytes
         if chunk is None or not self._fits(chunk, wanted):
             chunk = self._make_space(chunk, wanted)
             if chunk is None:
-                return None
+                return None, 0, 0
         start, end = self._start, self._end
         # Cap the receive so that the unparsed bytes either fit into an ordinary chunk, or are a
         # single request that fits into this one. `_release_unused` relies on that to move them when
@@ -122,7 +127,7 @@ class ReceiveWindow:
         if wanted >= LARGE_REQUEST_BYTES and start + 2 * wanted > chunk.capacity:
             # A second request of this size would straddle the end of the chunk and need copying.
             limit = min(limit, start + wanted)
-        return chunk.view[end:limit]
+        return chunk.view, end, min(limit, chunk.capacity)
 
     def received(self, count_bytes: int) -> None:
         """Record that `count_bytes` were received into the start of the last `room()`."""

@@ -18,17 +18,20 @@ import os
 import select
 import struct
 import time
-from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
+from nbdserver.disk.fifo import Fifo
 from nbdserver.disk.order import Claim, Order
 from nbdserver.disk.ring import DEPTH, READ, SYNC, WRITE, WRITE_VECTOR, Ring, address_of
 from nbdserver.disk.staging import SLOT_BYTES_MAX, Slot, Staging
 from nbdserver.disk.threads import IoThreads
 from nbdserver.linux import calls
 from nbdserver.linux.transfers import Buffer
+
+if TYPE_CHECKING:
+    from mypy_extensions import i64
 
 #: The limits for adjacent writes that are queued as one.
 RUN_BYTES_MAX: Final = SLOT_BYTES_MAX
@@ -117,10 +120,10 @@ class Io(Claim):
 
     def __init__(
         self,
-        kind: int,
-        offset: int,
-        length: int,
-        sector_bytes: int,
+        kind: i64,
+        offset: i64,
+        length: i64,
+        sector_bytes: i64,
         done: Callable[[Io], None],
         context: object,
     ) -> None:
@@ -141,11 +144,11 @@ class Io(Claim):
         self.blocking: Callable[[], None] | None = None
         self.slot: Slot | None = None
         #: The bytes that earlier steps have moved, and those of the step in the ring.
-        self.moved_bytes = 0
-        self.step_bytes = 0
+        self.moved_bytes: i64 = 0
+        self.step_bytes: i64 = 0
         #: The entries of the ring that this step still has, and the result of the others.
-        self.entries = 0
-        self.step_result = 0
+        self.entries: i64 = 0
+        self.step_result: i64 = 0
 
 
 class DiskQueue:
@@ -173,7 +176,7 @@ class DiskQueue:
         self.order = Order()
         self._staging = None if ring is None else Staging()
         #: The operations that wait for `submit`, a tag or a slot, oldest first.
-        self._ready: deque[Io] = deque()
+        self._ready: Fifo[Io] = Fifo()
         #: The operations in the ring, by tag.
         self._running: list[Io | None] = [None] * DEPTH
         self._free_tags = list(range(DEPTH))
@@ -297,7 +300,7 @@ class DiskQueue:
         ring, ready = self._ring, self._ready
         if ring is None or self._closed:
             return
-        while ready and self._free_tags and self._push(ring, ready[0]):
+        while ready.count and self._free_tags and self._push(ring, ready.first()):
             ready.popleft()
             self._unsubmitted = True
         if self._unsubmitted:

@@ -16,20 +16,23 @@ import errno
 import mmap
 import os
 import threading
+from collections.abc import Callable
+from typing import Final
 
-from nbdserver.linux.calls import sync_range
+from nbdserver.linux import calls
 
-_WAIT_BEFORE = 0x01
+_sync_range: Final = calls.sync_range
+_WAIT_BEFORE: Final = 0x01
 _WRITE_AND_WAIT = 0x01 | 0x02 | 0x04
 #: An offset beyond the end of any file, so that `sync_file_range` has nothing to wait for.
-_PAST_END_OFFSET = 1 << 62
+_PAST_END_OFFSET: Final = 1 << 62
 #: Errors which mean that the call is unavailable or did not run, rather than that a write failed.
 UNAVAILABLE_ERRORS = frozenset({errno.ENOSYS, errno.EINVAL, errno.ESPIPE, errno.EPERM, errno.EINTR})
 
 
 def write_range_out(descriptor: int, offset: int, length: int) -> None:
     """Write a range back and wait until the disk or its cache has it. Raises OSError."""
-    if error := sync_range(descriptor, offset, length, _WRITE_AND_WAIT):
+    if error := _sync_range(descriptor, offset, length, _WRITE_AND_WAIT):
         raise OSError(error, os.strerror(error))
 
 
@@ -43,7 +46,10 @@ class LostWrites:
         """
         self._fd = fd
         self.block_bytes = max(mmap.PAGESIZE, os.fstat(self._fd).st_blksize)
-        self._lock = threading.Lock()
+        # Compiled, these two cost a fraction of a `with`.
+        lock = threading.Lock()
+        self._acquire: Callable[[], object] = lock.acquire
+        self._release: Callable[[], None] = lock.release
         self.found = False
 
     @classmethod
@@ -58,12 +64,15 @@ class LostWrites:
         """
         # The kernel reports the error to only one caller. Without the lock, another thread could
         # return False before that caller has set `found`.
-        with self._lock:
+        self._acquire()
+        try:
             if not self.found and (
-                error := sync_range(self._fd, _PAST_END_OFFSET, 1, _WAIT_BEFORE)
+                error := _sync_range(self._fd, _PAST_END_OFFSET, 1, _WAIT_BEFORE)
             ):
                 self.found = error not in UNAVAILABLE_ERRORS
-            return self.found
+        finally:
+            self._release()
+        return self.found
 
     def look_before_write(self, offset: int, length: int) -> bool:
         """Run `look` if the range covers part of a block. Otherwise return False.

@@ -26,6 +26,7 @@ from typing import Final, cast
 from nbdserver.buffers import Chunk
 from nbdserver.errors import LocalError
 from nbdserver.files.allocation import cut
+from nbdserver.linux import calls
 from nbdserver.net.sendfile import FileData, FileFailed
 from nbdserver.protocol import (
     ERROR,
@@ -68,6 +69,7 @@ from nbdserver.requests import Data, Extents, Part, Request
 Piece = Data | FileData
 
 IOVECS_MAX: Final = 1024
+_send_pieces: Final = calls.send_pieces
 
 #: The sendfile errors that come from the socket. Any other error is attributed to the file.
 _SOCKET_ERRORS: Final = frozenset(
@@ -161,7 +163,8 @@ class ReplyQueue:
         """
         length = request.length
         if isinstance(data, (bytes, bytearray, memoryview)) and len(data) == length:
-            self.pieces += (_SUCCESS + request.cookie, data)
+            self.pieces.append(_SUCCESS + request.cookie)
+            self.pieces.append(data)
             self._has_data = True
             self._queued_bytes += SIMPLE_REPLY_BYTES + length
         else:
@@ -221,11 +224,12 @@ class ReplyQueue:
         self._early_bytes += 1
         return True
 
-    def send_to(self, sock: socket.socket) -> None:
+    def send_to(self, sock: socket.socket, bare_fd: int = -1) -> None:
         """Send as much as the non-blocking `sock` accepts.
 
         Buffers go out in a single system call if the socket accepts them all. Raises OSError for a
-        socket error, and FileFailed if a file's data cannot be read.
+        socket error, and FileFailed if a file's data cannot be read. `bare_fd` is the socket's
+        descriptor, if it may be used past the socket's methods, which cost more.
         """
         pieces = self.pieces
         if self._early_bytes and pieces:
@@ -234,7 +238,7 @@ class ReplyQueue:
             self._early_bytes = 0
         while pieces:
             try:
-                sent = self._send_files(sock) if self._has_files else self._send_some(sock)
+                sent = self._send_files(sock) if self._has_files else self._send_some(sock, bare_fd)
             except (BlockingIOError, InterruptedError):
                 break
             self.sent_bytes += sent
@@ -255,11 +259,13 @@ class ReplyQueue:
         while holds and holds[0][0] <= self.sent_bytes:
             holds.popleft()[1].release()
 
-    def _send_some(self, sock: socket.socket) -> int:
+    def _send_some(self, sock: socket.socket, bare_fd: int) -> int:
         pieces = cast("list[Data]", self.pieces)
+        if not self._has_data and len(pieces) > 1:
+            pieces[:] = [b"".join(pieces)]
+        if bare_fd >= 0:
+            return _send_pieces(bare_fd, pieces)
         if not self._has_data:
-            if len(pieces) > 1:
-                pieces[:] = [b"".join(pieces)]
             return sock.send(pieces[0])
         return sock.sendmsg(pieces if len(pieces) <= IOVECS_MAX else pieces[:IOVECS_MAX])
 
@@ -338,7 +344,7 @@ def _drop_sent(pieces: list[Piece], sent_bytes: int) -> None:
 #: The most descriptors in one chunk (proto.md: "SHOULD NOT send more than 2^20").
 DESCRIPTORS_MAX: Final = 1 << 20
 _OFFSET_BYTES: Final = U64.size
-_DATA_CHUNK: Final = Struct(STRUCTURED_CHUNK.format + "Q")
+_pack_data_chunk: Final = Struct(STRUCTURED_CHUNK.format + "Q").pack
 
 
 class StructuredReplies(ReplyQueue):
@@ -375,7 +381,8 @@ class StructuredReplies(ReplyQueue):
         length = request.length
         header = self._data_header(request, request.offset, length, NBD_REPLY_FLAG_DONE)
         if isinstance(data, (bytes, bytearray, memoryview)) and len(data) == length:
-            self.pieces += (header, data)
+            self.pieces.append(header)
+            self.pieces.append(data)
             self._has_data = True
             self._queued_bytes += len(header) + length
         else:
@@ -436,7 +443,7 @@ class StructuredReplies(ReplyQueue):
 
     def _data_header(self, request: Request, offset: int, length: int, flags: int) -> bytes:
         """Return the header of an OFFSET_DATA chunk, plus the offset that starts its payload."""
-        return _DATA_CHUNK.pack(
+        return _pack_data_chunk(
             NBD_STRUCTURED_REPLY_MAGIC,
             flags,
             NBD_REPLY_TYPE_OFFSET_DATA,

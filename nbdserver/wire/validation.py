@@ -100,7 +100,7 @@ class RequestValidator:
         otherwise the `Fault` to reply with.
         """
         allowed = self._allowed.get(command)
-        name = COMMAND_NAMES.get(command, f"command {command}")
+        name = COMMAND_NAMES.get(command) or f"command {command}"
         if allowed is None:
             return Fault(NBD_EINVAL, f"{name} is not supported by this server")
         if flags & ~allowed:

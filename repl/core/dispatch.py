@@ -13,7 +13,7 @@ from repl.core.model.states import Phase
 from repl.core.parts import Parts
 from repl.core.wire import Fields, Frame, PeerError, Type, decode_body
 
-_STREAM = frozenset(
+_STREAM: Final = frozenset(
     {
         Type.WRITE,
         Type.ZERO,
@@ -32,7 +32,9 @@ _STREAM = frozenset(
     }
 )
 #: The stream frames whose payload is a JSON object.
-_STREAM_OBJECTS = frozenset({Type.START, Type.GENERATION, Type.PROMOTE_ASK, Type.LEAVE, Type.CUT})
+_STREAM_OBJECTS: Final = frozenset(
+    {Type.START, Type.GENERATION, Type.PROMOTE_ASK, Type.LEAVE, Type.CUT}
+)
 
 
 def route(parts: Parts, peer_name: str, frames: list[Frame]) -> None:

@@ -58,6 +58,8 @@ class Parts:
         self.growth = Growth(state, self.writes)
         #: Those of the peer and of the guest, by name.
         self.sessions: dict[str, Session] = {}
+        #: The same, for each turn. Compiled code walks a list much faster.
+        self.session_list: list[Session] = []
         self.on_guest_changed()
         self.verification.digests.in_flight = self._changes_in_flight
         self.pinning = Pinning(state, self.writes, self._receiver_of)
@@ -124,6 +126,7 @@ class Parts:
                 self.sessions[name] = Session(
                     peer, self.writes, self.process_pause, self.generations, self.roles, self.growth
                 )
+        self.session_list = list(self.sessions.values())
 
     def on_peer_changed(self, peer: Peer) -> None:
         self.verification.on_peer_changed(peer)

@@ -207,7 +207,7 @@ class Volume:
             self._poll_before_peers()
         if state.guest is not None:
             self.parts.moves.poll()
-        for session in self._sessions.values():
+        for session in self.parts.session_list:
             if session.source is not None:
                 session.source.advance()
                 if session.source is not None:
@@ -229,14 +229,14 @@ class Volume:
         box.commit = state.commits.take(state.record)
         if state.failed:
             # After a disk failure, cancel all queued I/O to the replica and all client replies.
-            self._writes.never_done([op for op, *_ in box.disk])
+            self._writes.never_done([job.op for job in box.disk])
             box.forget += [*box.replies, *box.reads]
             box.apply, box.disk, box.copies, box.replies, box.reads = [], [], [], [], []
         else:
             box.sync = state.syncs.take()
             if box.sync:
                 self.parts.pinning.on_sync_begins()
-            if box.replies and state.commits.stored is not self._judged_record:
+            if state.commits.stored is not self._judged_record and box.replies:
                 self._judged_record = state.commits.stored
                 invariants.replies_may_leave(box, state.commits.stored)
         if not box.empty:

@@ -20,24 +20,21 @@ import mmap
 import os
 import stat
 import time
-from collections import deque
 from collections.abc import Sequence
 from functools import partial
-from typing import NoReturn, Protocol
 
 from nbdserver.disk.direct import DirectIo, device_sector_bytes
 from nbdserver.linux import fallocate
-from nbdserver.linux.calls import known_size_bytes
 from nbdserver.linux.holes import FindData, next_data, next_data_now
 from nbdserver.linux.transfers import Buffer, write_all
 from nbdserver.linux.writeback import LostWrites
 from nbdserver.linux.zeroing import Zeroer, punching_zeroes
 from repl.store import other_users
 from repl.store.block_identity import block_identity, takes_space_back
-from repl.store.errors import in_use, not_a_backing, open_failure
+from repl.store.checks import Checks, Saver
+from repl.store.errors import DataGone, in_use, not_a_backing, open_failure
 from repl.store.spare_room import SpareRoom
 from repl.store.stamp import BackingKind, Stamp
-from repl.store.truncation import TruncationMarker
 from repl.system.backing_layers import layers_of
 from repl.vocabulary.errors import ReplError
 
@@ -58,15 +55,6 @@ LOCK_WAIT_S = 5.0
 #: How long `open` waits for any other user, such as a program that udev runs on the device.
 USER_WAIT_S = 0.5
 RETRY_PAUSE_S = 0.02
-#: How many recent write offsets are kept for `Sampler`.
-WRITTEN_OFFSETS_MAX = 32
-
-
-class DataGone(OSError):
-    """Data that was written to the backing is lost, and the extent of the loss is unknown.
-
-    Unlike an unreadable sector, this cannot be repaired by rewriting the affected range.
-    """
 
 
 def is_no_space(error: Exception) -> bool:
@@ -81,16 +69,6 @@ def is_bad_sector(error: Exception) -> bool:
     return isinstance(error, OSError) and error.errno in BAD_SECTOR
 
 
-class Saver(Protocol):
-    """A keeper of the backing's old content, which must see every change before it happens."""
-
-    def expect(self, offset: int, length: int) -> bool:
-        """Return whether a write needs `save` first. Does not block."""
-
-    def save(self, offset: int, length: int, zeroing: bool) -> None:
-        """Return when the range may change."""
-
-
 class Backing:
     """An open and locked backing. Use `open` or `create` to get one."""
 
@@ -98,11 +76,8 @@ class Backing:
         status = os.fstat(fd)
         self.path = path
         self.kind = BackingKind.BLOCK if stat.S_ISBLK(status.st_mode) else BackingKind.FILE
-        #: The number of bytes that belong to the volume: the whole backing until `limit_to`.
-        self.size_bytes = (
-            os.lseek(fd, 0, os.SEEK_END) if self.kind is BackingKind.BLOCK else status.st_size
-        )
         is_device = self.kind is BackingKind.BLOCK
+        size_bytes = os.lseek(fd, 0, os.SEEK_END) if is_device else status.st_size
         #: The device number of a file's filesystem.
         self.filesystem = None if is_device else status.st_dev
         # fallocate(2) takes any range of a file. A device needs whole sectors, and we round up to
@@ -125,18 +100,29 @@ class Backing:
         #: What the node's wastebasket would yield to this volume.
         self.spare = SpareRoom()
         self._has_punched = False
-        self._sync_failed = False
         self._no_wait_flag: int = getattr(os, "RWF_NOWAIT", 0)
-        #: The start offsets of recent writes, oldest first. `Sampler` consumes them.
-        self.written_offsets: deque[int] = deque(maxlen=WRITTEN_OFFSETS_MAX)
         self._layers = layers_of(path)
-        self._marker: TruncationMarker | None = None
-        #: The markers of earlier sizes. Another thread may still be looking at one.
-        self._old_markers: list[TruncationMarker] = []
-        #: Set while a discarded version is kept whole (docs/internals/undo.md).
-        self.saver: Saver | None = None
-        #: The ranges, as (offset, length), that the next sync reads back from the disk.
-        self._to_read_back: deque[tuple[int, int]] = deque()
+        checks = self._checks = Checks(path, fd, is_device, size_bytes, self.lost)
+        self.written_offsets = checks.written_offsets
+        # A method in between would put an interpreted call into each request.
+        self.begin_write, self.end_reads = checks.begin_write, checks.end_reads
+        self.begin_sync, self.end_sync = checks.begin_sync, checks.end_sync
+        self.was_truncated = checks.was_truncated
+        self.refuse_if_cut_short = checks.refuse_if_cut_short
+
+    @property
+    def size_bytes(self) -> int:
+        """The number of bytes that belong to the volume: the whole backing until `limit_to`."""
+        return self._checks.size_bytes
+
+    @property
+    def saver(self) -> Saver | None:
+        """Set while a discarded version is kept whole (docs/internals/undo.md)."""
+        return self._checks.saver
+
+    @saver.setter
+    def saver(self, saver: Saver | None) -> None:
+        self._checks.saver = saver
 
     @classmethod
     def open(cls, path: str, name: str, *, wait: bool = True) -> Backing:
@@ -188,18 +174,11 @@ class Backing:
 
     def limit_to(self, size_bytes: int) -> None:
         """Use only the first `size_bytes`, and start to watch for truncation below that size."""
-        assert 0 < size_bytes <= self.size_bytes and self._marker is None
-        self.size_bytes = size_bytes
-        if self.kind is BackingKind.FILE:
-            self._marker = TruncationMarker.place(self._fd, size_bytes)
+        self._checks.limit_to(size_bytes)
 
     def resize(self, size_bytes: int) -> None:
         """Use the first `size_bytes` from now on. The backing must have them."""
-        self.size_bytes = size_bytes
-        # A marker that is gone stays in place, as the evidence of a truncation.
-        if self._marker is not None and self._marker.is_intact():
-            self._old_markers.append(self._marker)
-            self._marker = TruncationMarker.place(self._fd, size_bytes)
+        self._checks.resize(size_bytes)
 
     def use_direct_io(self) -> None:
         """Bypass the page cache from now on, or raise DirectRefused. No call may be running.
@@ -207,6 +186,7 @@ class Backing:
         A change to a part of a sector then rewrites all of it, so no two may share a sector.
         """
         self.direct = DirectIo(self._fd, self.size_bytes)
+        self._checks.is_direct = True
         # A file system zeroes a part of a block through the page cache.
         self._zeroer.unit_bytes = max(self._zeroer.unit_bytes, mmap.PAGESIZE)
 
@@ -217,8 +197,7 @@ class Backing:
     def close(self) -> None:
         """Close the descriptor and release the lock. No thread may be inside another method."""
         self.saver = None
-        for marker in filter(None, [*self._old_markers, self._marker]):
-            marker.close()
+        self._checks.close()
         self.lost.close()
         os.close(self._fd)
 
@@ -228,11 +207,11 @@ class Backing:
         assert offset >= 0 and offset + length <= self.size_bytes, (offset, length)
         # Check before reading too: other threads can see the pages that this read and its
         # read-ahead bring into the cache before the call returns.
-        self._refuse_old_data()
+        self._checks.refuse_old_data()
         at_once = self.direct is None and len(buffers) <= BUFFERS_MAX
         if not at_once or os.preadv(self._fd, buffers, offset) != length:
             self._read_in_pieces(buffers, offset)
-        self._refuse_old_data()
+        self._checks.refuse_old_data()
 
     def _read_in_pieces(self, buffers: Sequence[bytearray | memoryview], offset: int) -> None:
         direct = self.direct
@@ -244,50 +223,6 @@ class Backing:
                     raise DataGone(errno.EIO, f"{self.path} ends at {offset}: it was cut short")
                 rest = rest[got:]
                 offset += got
-
-    def end_reads(self) -> None:
-        """Raise DataGone if data that was just read may be stale, or zeroes after a truncation."""
-        if self.was_truncated():
-            raise DataGone(errno.EIO, f"{self.path} was cut short by another program")
-        self._refuse_old_data()
-
-    def _refuse_old_data(self) -> None:
-        """Raise DataGone if a writeback error has occurred.
-
-        Call it before anything that may read the disk, and after any result that may have come from
-        the disk rather than from the page cache.
-        """
-        if self.lost.look():
-            self._refuse()
-
-    def _refuse_to_fill_up(self, offset: int, length: int) -> None:
-        """Raise DataGone if the range covers part of a block and a writeback error has occurred.
-
-        Call it before changing the range. The kernel may read the rest of a partial block from the
-        disk, and that stale data would then be served from the page cache.
-        """
-        if self.lost.look_before_write(offset, length):
-            self._refuse()
-
-    def refuse_if_cut_short(self, *, blocking: bool = True) -> None:
-        """Raise DataGone if the backing is, or was, shorter than the volume.
-
-        Call it after a sync and after reading for a peer. Also call it before the last byte is
-        written: without a marker, that write would remove the only evidence. Without `blocking`, a
-        network file system is not asked for the current size.
-        """
-        if self.kind is BackingKind.BLOCK:
-            end = os.lseek(self._fd, 0, os.SEEK_END)
-        else:
-            end = os.fstat(self._fd).st_size if blocking else known_size_bytes(self._fd)
-        if end < self.size_bytes:
-            raise DataGone(errno.EIO, f"{self.path} ends at {end}: it was cut short")
-        if self.was_truncated():
-            raise DataGone(errno.EIO, f"{self.path} was cut short by another program")
-
-    def was_truncated(self) -> bool:
-        """Return whether a truncation has removed the marker. Cheap enough for each read batch."""
-        return self._marker is not None and not self._marker.is_intact()
 
     def refuse_if_disturbed(self) -> None:
         """Raise DataGone if the backing was truncated, deleted or replaced, or has a new writer."""
@@ -308,9 +243,6 @@ class Backing:
         except OSError:
             return False
 
-    def _refuse(self) -> NoReturn:
-        raise DataGone(errno.EIO, f"something could not be written to {self.path}")
-
     def preadv_cached(self, buffer: bytearray | memoryview, offset: int) -> bool:
         """Fill the buffer from the page cache without blocking; return whether that succeeded.
 
@@ -318,7 +250,7 @@ class Backing:
         support RWF_NOWAIT. Not for direct mode.
         """
         length = len(buffer)
-        assert offset >= 0 and offset + length <= self.size_bytes, (offset, length)
+        assert offset >= 0 and offset + length <= self._checks.size_bytes, (offset, length)
         try:
             flag = self._no_wait_flag
             cached = flag != 0 and os.preadv(self._fd, [buffer], offset, flag) == length
@@ -329,21 +261,13 @@ class Backing:
         if not cached or self.lost.found:
             # A cache miss starts read-ahead. Check now, before another read finds those possibly
             # stale pages in the cache.
-            self._refuse_old_data()
+            self._checks.refuse_old_data()
         return cached
 
     def pwrite(self, buffer: Buffer, offset: int) -> None:
         """Write one buffer at `offset`; raise OSError. Not for direct mode."""
         length = len(buffer)
-        assert offset >= 0 and offset + length <= self.size_bytes, (offset, length)
-        if offset % self.lost.block_bytes or length % self.lost.block_bytes:
-            self._refuse_old_data()  # `_refuse_to_fill_up`, inlined to save two calls per write
-        if offset + length == self.size_bytes:
-            self.refuse_if_cut_short()
-        if (saver := self.saver) is not None:
-            saver.save(offset, length, False)
-        self.written_offsets.append(offset)
-        if os.pwrite(self._fd, buffer, offset) != length:
+        if not self.begin_write(offset, length) or os.pwrite(self._fd, buffer, offset) != length:
             self.pwritev([buffer], offset)
 
     def pwritev(self, buffers: Sequence[Buffer], offset: int) -> None:
@@ -369,7 +293,7 @@ class Backing:
 
     def _write(self, buffers: Sequence[Buffer], offset: int, length: int) -> None:
         assert offset >= 0 and offset + length <= self.size_bytes, (offset, length)
-        self._refuse_to_fill_up(offset, length)
+        self._checks.refuse_to_fill_up(offset, length)
         if offset + length == self.size_bytes:
             self.refuse_if_cut_short()
         self.written_offsets.append(offset)
@@ -389,56 +313,29 @@ class Backing:
                 rest = rest[done:]
                 offset += done
 
-    def begin_write(self, offset: int, length: int) -> bool:
-        """Return whether a ring may do this write. `pwritev` must do one that needs a check."""
-        assert offset >= 0 and offset + length <= self.size_bytes, (offset, length)
-        if offset + length == self.size_bytes:
-            return False
-        if self.direct is None and self.lost.look_before_write(offset, length):
-            return False
-        if (saver := self.saver) is not None and saver.expect(offset, length):
-            return False
-        self.written_offsets.append(offset)
-        return True
-
-    def begin_sync(self) -> bool:
-        """Return whether a ring may do the next sync, with `end_sync` after it."""
-        return not (self._sync_failed or self._to_read_back)
-
-    def end_sync(self, error: OSError | None) -> None:
-        """Make the checks of `sync` after a ring's fdatasync, which ended with `error`."""
-        try:
-            if error is not None:
-                raise error
-            self._refuse_old_data()
-            self.refuse_if_cut_short(blocking=False)
-        except OSError:
-            self._sync_failed = True
-            raise
-
     def sync(self) -> None:
         """Make all completed writes durable. After one failure, every later call fails too."""
-        if self._sync_failed:
+        if self._checks.sync_failed:
             raise OSError(errno.EIO, f"an earlier sync of {self.path} failed")
         ranges = []
         with contextlib.suppress(IndexError):  # two threads may sync at once
             while True:
-                ranges.append(self._to_read_back.popleft())
+                ranges.append(self._checks.to_read_back.popleft())
         try:
             os.fdatasync(self._fd)
             # The kernel reports a writeback error once per open file, and another call on this
             # descriptor may have consumed it.
-            self._refuse_old_data()
+            self._checks.refuse_old_data()
             self.refuse_if_cut_short()
             for offset, length in ranges:
                 self._read_from_disk(offset, length)
         except OSError:
-            self._sync_failed = True
+            self._checks.sync_failed = True
             raise
 
     def read_back_at_sync(self, offset: int, length: int) -> None:
         """Make the next sync fail unless the disk can read this range, which was just written."""
-        self._to_read_back.append((offset, length))
+        self._checks.to_read_back.append((offset, length))
 
     def _read_from_disk(self, offset: int, length: int) -> None:
         """Read a synced range directly from the disk. The page cache would hide a bad sector."""
@@ -484,7 +381,7 @@ class Backing:
         assert offset >= 0 and length >= 0 and offset + length <= self.size_bytes
         if (saver := self.saver) is not None:
             saver.save(offset, length, True)
-        self._refuse_to_fill_up(offset, length)
+        self._checks.refuse_to_fill_up(offset, length)
         if length:
             self.written_offsets.append(offset)
             self._zeroer.zero(offset, length, may_punch=may_punch)
@@ -524,7 +421,7 @@ class Backing:
 
     def prefetch(self, offset: int, length: int) -> None:
         """Ask the kernel to read ahead, which it may decline. Raises OSError like `preadv`."""
-        self._refuse_old_data()
+        self._checks.refuse_old_data()
         if self.direct is None:
             with contextlib.suppress(OSError):
                 os.posix_fadvise(self._fd, offset, length, os.POSIX_FADV_WILLNEED)
@@ -554,7 +451,7 @@ class Backing:
             return None
         found = look(self._fd, self.size_bytes, offset)
         if found is None or found[0] > offset:
-            self._refuse_old_data()
+            self._checks.refuse_old_data()
         if found is None or found[0] >= self.size_bytes:
             return None  # a larger backing may hold data past the end of the volume
         return found[0], min(found[1], self.size_bytes)
@@ -563,7 +460,7 @@ class Backing:
         """Set the size of a newly created file and sync it. The whole file is a hole."""
         os.ftruncate(self._fd, size_bytes)
         os.fsync(self._fd)
-        self.size_bytes = size_bytes
+        self._checks.size_bytes = size_bytes
 
     def write_tag(self, tag: str) -> None:
         """Store the id durably in the file's extended attribute, if the backing supports one."""

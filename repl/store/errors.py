@@ -16,6 +16,13 @@ from repl.store.stamp import BackingKind
 from repl.vocabulary.errors import PermissionRefused, Refused, ReplError
 
 
+class DataGone(OSError):
+    """Data that was written to the backing is lost, and the extent of the loss is unknown.
+
+    Unlike an unreadable sector, this cannot be repaired by rewriting the affected range.
+    """
+
+
 def in_use(path: str, name: str, user: str = "") -> Refused:
     """Build the error for a file or device that is in use. `user` names the user, if known."""
     user = user or "another process holds it, perhaps an earlier repld that has not ended yet"

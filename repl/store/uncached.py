@@ -16,7 +16,8 @@ from functools import lru_cache
 from xxhash import xxh3_128_digest
 
 from nbdserver.disk.direct import SECTOR_BYTES_MAX, DirectIo, DirectRefused
-from repl.store.backing import Backing, DataGone
+from repl.store.backing import Backing
+from repl.store.errors import DataGone
 
 #: The longest read.
 READ_BYTES_MAX = 1 << 20

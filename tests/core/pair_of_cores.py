@@ -37,6 +37,7 @@ from repl.core.volume import Volume
 from repl.core.wire import DIGEST_BYTES, HEADER_BYTES, Header, PeerError, Type
 from repl.vocabulary.events import Note
 from repl.wording.reasons import Reason
+from tests.support.jobs import apply_fields, disk_fields, send_fields
 
 BLOCK = 4096
 EXTENT = 1 << 20
@@ -263,7 +264,7 @@ class Node:
             self.commit = box.commit
             self.events.append(("commit", box.commit.number))
         for jobs in box.send.values():
-            for kind, seq, offset, length, generation, flags, source in jobs:
+            for kind, seq, offset, length, generation, flags, source in map(send_fields, jobs):
                 payload = self._payload(Type(kind), offset, length, source)
                 self._send(kind, payload, seq, offset, length, generation, flags)
         if self.hold_disk:
@@ -353,7 +354,7 @@ class Node:
     # The disk.
 
     def _write(self, jobs: list[DiskJob]) -> None:
-        for op, kind, offset, length in jobs:
+        for op, kind, offset, length in map(disk_fields, jobs):
             if kind is WriteKind.SURVEY:
                 self.begin_turn().disk_surveyed(op, self._data_in(offset, offset + length))
                 continue
@@ -370,7 +371,7 @@ class Node:
         return [(at, size) for at, size in pieces if not self.disk.startswith(bytes(size), at)]
 
     def _apply(self, jobs: list[ApplyJob]) -> None:
-        for peer, kind, seq, offset, length, _flags, payload in jobs:
+        for peer, kind, seq, offset, length, _flags, payload in map(apply_fields, jobs):
             volume = self.begin_turn()
             self.events.append((f"apply {Type(kind).name}", seq))
             if kind == Type.DIGEST:

@@ -20,6 +20,7 @@ from tests.core.every_phase import STAGES, at, behind_pair
 from tests.core.lacking_copies import cache_lost, half_copied, outdated
 from tests.core.pair_of_cores import EXTENT, SIZE, Node, Pair, data, established_pair
 from tests.meta.test_advice import faults_of
+from tests.support.jobs import apply_fields, disk_fields, send_fields
 
 EXPECTED = {
     "down": ("disconnected", "off"),
@@ -105,7 +106,12 @@ _OUTBOX_FIELDS = [n for n in dir(Outbox) if n[0] != "_" and not callable(getattr
 
 def effects_of(outbox: Outbox) -> dict[str, object]:
     """What it asks for."""
-    return {name: getattr(outbox, name) for name in _OUTBOX_FIELDS}
+    jobs = {
+        "send": {peer: [*map(send_fields, each)] for peer, each in outbox.send.items()},
+        "disk": [*map(disk_fields, outbox.disk)],
+        "apply": [*map(apply_fields, outbox.apply)],
+    }
+    return {name: getattr(outbox, name) for name in _OUTBOX_FIELDS} | jobs
 
 
 @pytest.mark.parametrize("stage", STAGES)

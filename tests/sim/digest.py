@@ -24,6 +24,7 @@ from repl.core.model.outbox import Outbox
 from repl.vocabulary.events import Note
 from tests.sim.node import Node
 from tests.sim.scenario import run_seed
+from tests.support.jobs import apply_fields, disk_fields, send_fields
 
 #: Fields of records, results, events and control frames that hold a sentence.
 WORDING = frozenset({"permit", "reason", "sentence", "next", "next_step", "text", "fields"})
@@ -53,7 +54,9 @@ def plain(value: object, wording: bool) -> object:
 
 def effects(box: Outbox, wording: bool) -> list[object]:
     """Return everything that the outbox asks for."""
-    io = [box.commit, box.send, box.disk, box.apply, box.copies, box.sync]
+    send = {peer: [*map(send_fields, jobs)] for peer, jobs in box.send.items()}
+    disk, apply = [*map(disk_fields, box.disk)], [*map(apply_fields, box.apply)]
+    io = [box.commit, send, disk, apply, box.copies, box.sync]
     clients = [len(box.replies), len(box.reads), len(box.forget), box.abandon_clients]
     dropped = box.drop if wording else [peer for peer, *_ in box.drop]
     rare = [box.keep, box.growth, box.probe, box.resized, box.cut_device_off, box.closed]

@@ -14,6 +14,7 @@ from repl.core.model.outbox import ApplyJob
 from repl.core.model.pins import Trust
 from repl.core.wire import Type
 from tests.sim.violation import Rule, Violation
+from tests.support.jobs import apply_fields
 
 if TYPE_CHECKING:
     from tests.sim.node import Node
@@ -100,7 +101,7 @@ class Exactness:
             return
         if not source.running or source.core.state.peers[target.name].source is None:
             return  # no resync runs, or these frames have outlived their sender
-        if source.is_tampered and any(job[1] in _RESYNC for job in jobs):
+        if source.is_tampered and any(job.kind in _RESYNC for job in jobs):
             raise Violation(Rule.IDENTITY, f"the backing of {target.peer} is a source")
         decision = target.core.state.peers[target.peer].decision
         if self._excuse or len(self._crashed) > 1 or decision is None:
@@ -109,7 +110,7 @@ class Exactness:
             self._excuse = "a full resync"
             return
         shift = target.core.maps.remaining.block_shift
-        for _peer, kind, _seq, offset, length, _flags, _payload in jobs:
+        for _peer, kind, _seq, offset, length, _flags, _payload in map(apply_fields, jobs):
             if kind not in _RESYNC:
                 continue
             self.checked += 1

@@ -14,6 +14,7 @@ from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.wire import Type
 from tests.sim.ledger import WRITES, Op
 from tests.sim.violation import Rule, Violation
+from tests.support.jobs import send_fields
 
 if TYPE_CHECKING:
     from repl.core.volume import Volume
@@ -185,7 +186,7 @@ class Laws:
     # covers: drbd/uuid_send_receive_race
     def sent(self, job: SendJob) -> None:
         """A frame leaves: what it says is stored."""
-        kind, seq, offset, _length, generation, _flags, source = job
+        kind, seq, offset, _length, generation, _flags, source = send_fields(job)
         record = self.record
         if generation and generation not in self._known:
             raise self._broken(f"{Type(kind).name} under a generation not stored")

@@ -16,6 +16,7 @@ from repl.core.model.states import Phase
 from repl.core.model.verdict import granted
 from repl.core.volume import Volume
 from repl.core.wire import Type
+from tests.support.jobs import send_fields
 
 #: Connections that two nodes need at most: a fork is given up, a primary steps down, they copy.
 CONNECTIONS_MAX = 4
@@ -97,7 +98,7 @@ class Meeting:
         return moving
 
     def _deliver(self, volume: Volume, job: SendJob) -> None:
-        kind, seq, offset, length, generation, flags, payload = job
+        kind, seq, offset, length, generation, flags, payload = send_fields(job)
         frame = (Type(kind), seq, offset, length, generation, flags, payload or b"")
         volume.peer_frames(_peer(volume), [frame])
 

@@ -632,7 +632,7 @@ class Node:
             self.client_port.read(cast(Op, op))
         if box.disk:
             self.client_port.before_writes(
-                [cast(Op, job[0]) for job in box.disk if not self._is_own(job[0])]
+                [cast(Op, job.op) for job in box.disk if not self._is_own(job.op)]
             )
             self.work.write(box.disk)
         if box.apply:

@@ -17,6 +17,7 @@ from tests.sim.cells import Event
 from tests.sim.ledger import Op
 from tests.sim.network import Loop, Socket
 from tests.sim.violation import Rule, Violation
+from tests.support.jobs import send_fields
 
 if TYPE_CHECKING:
     import asyncio
@@ -148,10 +149,10 @@ class PeerPort:
             job = node.digests.on_sending(job, self._peer)
         node.laws.sent(job)
         if self._peer == node.peer:
-            node.world.fencing.on_sent(node, job[0])
-        if job[0] == Type.GOODBYE and b'"grants"' in cast(bytes, job[6]):
+            node.world.fencing.on_sent(node, job.kind)
+        if job.kind == Type.GOODBYE and b'"grants"' in cast(bytes, job.source):
             node.world.fencing.on_withdrawn(node)
-        kind, seq, offset, length, generation, flags, source = job
+        kind, seq, offset, length, generation, flags, source = send_fields(job)
         payload = b""
         if kind == Type.WRITE:
             assert isinstance(source, Op)

@@ -141,7 +141,7 @@ class Session:
         if returns:
             peer.down_since_s = volume.now
         # Discard the frames that the data path has not been given yet. They were not acknowledged.
-        volume.outbox.apply = [job for job in volume.outbox.apply if job[0] != peer.name]
+        volume.outbox.apply = [job for job in volume.outbox.apply if job.peer != peer.name]
         peer.keep_outstanding()
         identity.on_disconnected(peer)
         self.receiver.ended()

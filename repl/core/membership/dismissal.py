@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from repl.core.membership import identity
 from repl.core.model.fitness import DISK_FULL, DISK_STUCK
+from repl.core.model.outbox import SendJob
 from repl.core.model.states import Ending
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, Type, encode_body
@@ -40,7 +41,7 @@ def dismiss(peer: Peer, *, may_grant: bool = True) -> None:
         peer.drop(reason)
     else:
         volume.outbox.drop.append((peer.name, reason, Ending.CHOSEN))
-    goodbye = (Type.GOODBYE, 0, 0, 0, 0, 0, encode_body(body))
+    goodbye = SendJob(Type.GOODBYE, 0, 0, 0, 0, 0, encode_body(body))
     volume.outbox.send.setdefault(peer.name, []).append(goodbye)
 
 

@@ -120,7 +120,7 @@ class Intents:
         first = offset >> self.shift
         last = (offset + length - 1) >> self.shift
         hot = self.hot
-        if first == last and first in hot and first not in self.coming:
+        if first == last and first in hot and not (self.coming and first in self.coming):
             hot[first] = number
             return ready
         is_cold = False

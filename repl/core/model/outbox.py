@@ -78,19 +78,10 @@ class Commit:
     pins: PinTable | None = None
 
 
-#: (op, kind, offset, length): a client's write or zeroing for the local disk. The engine reports
-#: completion with `disk_done(op)`.
-DiskJob = tuple[Op, "WriteKind", int, int]
-#: (peer, type, seq, offset, length, flags, payload): a received frame, to be applied in list order.
-#: The engine reports `applied(peer, seq)`, or `compared(...)` for a DIGEST frame.
-ApplyJob = tuple[str, Type, int, int, int, int, object]
 #: (chunk, offset, length, digest, peer): blocks to read for a resync. The engine reports
 #: `chunk_read(...)`. A process never reuses a chunk number, so a late result cannot be mistaken for
 #: that of another chunk.
 CopyJob = tuple[int, int, int, bool, str]
-#: (type, seq, offset, length, generation, flags, source): a frame for a peer. `source` is the
-#: payload's bytes, None, or the `Op` (or chunk number) whose bytes at `offset` are the payload.
-SendJob = tuple[Type, int, int, int, int, int, object]
 
 
 class WriteKind(enum.IntEnum):
@@ -101,6 +92,69 @@ class WriteKind(enum.IntEnum):
     TRIM = 2
     #: Only in a `DiskJob`: change nothing, and tell `disk_surveyed` where the range has data.
     SURVEY = 3
+
+
+# Each write makes these jobs. Compiled, a class holds its numbers unboxed, and a tuple does not.
+
+
+class DiskJob:
+    """A client's write or zeroing for the local disk. The engine reports `disk_done(op)`."""
+
+    __slots__ = ("kind", "length", "offset", "op")
+
+    def __init__(self, op: Op, kind: WriteKind, offset: int, length: int) -> None:
+        self.op = op
+        self.kind = kind
+        self.offset = offset
+        self.length = length
+
+
+class ApplyJob:
+    """A received frame, to be applied in list order.
+
+    The engine reports `applied(peer, seq)`, or `compared(...)` for a DIGEST frame.
+    """
+
+    __slots__ = ("flags", "kind", "length", "offset", "payload", "peer", "seq")
+
+    def __init__(
+        self, peer: str, kind: Type, seq: int, offset: int, length: int, flags: int, payload: object
+    ) -> None:
+        self.peer = peer
+        self.kind = kind
+        self.seq = seq
+        self.offset = offset
+        self.length = length
+        self.flags = flags
+        self.payload = payload
+
+
+class SendJob:
+    """A frame for a peer.
+
+    `source` is the payload's bytes, None, or the `Op` (or chunk number) whose bytes at `offset` are
+    the payload.
+    """
+
+    __slots__ = ("flags", "generation", "kind", "length", "offset", "seq", "source")
+
+    def __init__(
+        self,
+        kind: Type,
+        seq: int,
+        offset: int,
+        length: int,
+        generation: int,
+        flags: int,
+        source: object,
+    ) -> None:
+        self.kind = kind
+        self.seq = seq
+        self.offset = offset
+        self.length = length
+        self.generation = generation
+        self.flags = flags
+        self.source = source
 
 
 class Outbox:
@@ -228,30 +282,13 @@ class Outbox:
     @property
     def empty(self) -> bool:
         """Whether the outbox requests nothing."""
-        return not (
-            self.send
-            or self.disk
-            or self.apply
-            or self.reads
-            or self.copies
-            or self.replies
-            or self.commit
-            or self.sync
-            or self.forget
-            or self.rejected
-            or self.abandon_clients
-            or self.drop
-            or self.answers
-            or self.notes
-            or self.changed
-            or self.messages
-            or self.verify
-            or self.snapshots
-            or self.keep is not None
-            or self.growth
-            or self.probe is not None
-            or self.wake_s
-            or self.resized
-            or self.cut_device_off
-            or self.closed
-        )
+        # Compiled, a condition tests each field natively, where a returned `or` would box it.
+        if self.send or self.disk or self.apply or self.reads or self.copies or self.replies:
+            return False
+        if self.sync or self.forget or self.abandon_clients or self.drop or self.answers:
+            return False
+        if self.notes or self.changed or self.wake_s or self.resized or self.cut_device_off:
+            return False
+        if self.rejected or self.messages or self.verify or self.snapshots or self.growth:
+            return False
+        return self.commit is None and self.keep is None and self.probe is None and not self.closed

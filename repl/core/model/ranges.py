@@ -1,15 +1,21 @@
 """The byte ranges of the writes in flight, which never overlap each other.
 
 A write that overlaps one in flight waits, so that all nodes apply overlapping writes in the same
-order. Starts and ends are kept in two sorted lists, so each lookup is one binary search.
+order. The ranges are kept in a sorted list, so each lookup is one binary search.
 """
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from mypy_extensions import i64
+
 
 def count_up_to(ascending: list[int], limit: int) -> int:
     """Return how many numbers are at most `limit`. Compiled, it costs a third of `bisect`."""
-    low, high = 0, len(ascending)
+    low: i64 = 0
+    high: i64 = len(ascending)
     while low < high:
         middle = (low + high) >> 1
         if ascending[middle] <= limit:
@@ -19,35 +25,51 @@ def count_up_to(ascending: list[int], limit: int) -> int:
     return low
 
 
+class _Range:
+    __slots__ = ("end", "start")
+
+    def __init__(self, start: i64, end: i64) -> None:
+        self.start = start
+        self.end = end
+
+
 class Ranges:
     """A set of disjoint half-open ranges."""
 
-    __slots__ = ("_ends", "_starts")
+    __slots__ = ("_sorted",)
 
     def __init__(self) -> None:
-        self._starts: list[int] = []
-        self._ends: list[int] = []
+        self._sorted: list[_Range] = []
 
     def __len__(self) -> int:
-        return len(self._starts)
+        return len(self._sorted)
 
-    def claim(self, start: int, end: int) -> bool:
-        """Add a range unless it overlaps an existing one. Return whether it was added.
-
-        The ranges are disjoint and sorted, so only the two neighbours need checking.
-        """
-        starts, ends = self._starts, self._ends
-        index = count_up_to(starts, start)
-        if (index and ends[index - 1] > start) or (index < len(starts) and starts[index] < end):
+    def claim(self, start: i64, end: i64) -> bool:
+        """Add a range unless it overlaps an existing one. Return whether it was added."""
+        ranges, index = self._sorted, self._count_begun(start)
+        is_last = index == len(ranges)
+        if (index and ranges[index - 1].end > start) or (not is_last and ranges[index].start < end):
             return False
-        starts.insert(index, start)
-        ends.insert(index, end)
+        if is_last:
+            ranges.append(_Range(start, end))
+        else:
+            ranges.insert(index, _Range(start, end))
         return True
 
-    def remove(self, start: int) -> None:
+    def remove(self, start: i64) -> None:
         """Remove the range that begins at `start`."""
-        starts = self._starts
-        index = count_up_to(starts, start) - 1
-        assert starts[index] == start
-        starts.pop(index)
-        self._ends.pop(index)
+        removed = self._sorted.pop(self._count_begun(start) - 1)
+        assert removed.start == start
+
+    def _count_begun(self, offset: i64) -> i64:
+        """Return how many ranges begin at or before `offset`."""
+        ranges = self._sorted
+        low: i64 = 0
+        high: i64 = len(ranges)
+        while low < high:
+            middle = (low + high) >> 1
+            if ranges[middle].start <= offset:
+                low = middle + 1
+            else:
+                high = middle
+        return low

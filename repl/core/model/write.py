@@ -63,3 +63,56 @@ class Write:
         self.changes = None if parts == [(self.offset, self.length)] else parts
         self.intent_offset = parts[0][0] if parts else self.offset
         self.intent_bytes = parts[-1][0] + parts[-1][1] - self.intent_offset if parts else 0
+
+
+class _Waiting:
+    __slots__ = ("later", "seq", "write")
+
+    def __init__(self, seq: int, write: Write) -> None:
+        self.seq = seq
+        self.write = write
+        self.later: _Waiting | None = None
+
+
+class WriteQueue:
+    """Writes that each wait for a peer's word on one frame, in the order of those frames.
+
+    Compiled code handles a linked list natively, but not a deque.
+    """
+
+    __slots__ = ("_newest", "_oldest")
+
+    def __init__(self) -> None:
+        self._oldest: _Waiting | None = None
+        self._newest: _Waiting | None = None
+
+    def append(self, seq: int, write: Write) -> None:
+        """Let a write wait for frame `seq`, which is not below that of an earlier write."""
+        entry = _Waiting(seq, write)
+        if self._newest is None:
+            self._oldest = entry
+        else:
+            self._newest.later = entry
+        self._newest = entry
+
+    def pop(self, seq: int) -> Write | None:
+        """Remove and return the oldest write, if it waits for a frame up to `seq`."""
+        entry = self._oldest
+        if entry is None or entry.seq > seq:
+            return None
+        self._oldest = entry.later
+        if entry.later is None:
+            self._newest = None
+        return entry.write
+
+    def writes(self) -> list[Write]:
+        """Return the writes, oldest first."""
+        found, entry = [], self._oldest
+        while entry is not None:
+            found.append(entry.write)
+            entry = entry.later
+        return found
+
+    def clear(self) -> None:
+        """Remove all writes."""
+        self._oldest = self._newest = None

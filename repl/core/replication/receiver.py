@@ -42,9 +42,9 @@ BACKGROUND_SYNC_FRAMES = 1 << 17
 #: bytes. Each time costs a commit, and the extents that clients write to need new intents.
 CLEAR_INTENTS_BYTES = 512 << 20
 
-_RESYNC = frozenset({Type.RESYNC_WRITE, Type.RESYNC_ZERO, Type.DIGEST})
-_WITH_PAYLOAD = frozenset({Type.WRITE, Type.RESYNC_WRITE})
-_ZEROING = frozenset({Type.ZERO, Type.RESYNC_ZERO})
+_RESYNC: Final = frozenset({Type.RESYNC_WRITE, Type.RESYNC_ZERO, Type.DIGEST})
+_WITH_PAYLOAD: Final = frozenset({Type.WRITE, Type.RESYNC_WRITE})
+_ZEROING: Final = frozenset({Type.ZERO, Type.RESYNC_ZERO})
 _WRITE: Final = Type.WRITE
 _TARGET: Final = Phase.TARGET
 
@@ -141,7 +141,7 @@ class Receiver:
             log.append((seq, offset, length))
             if flags & FLAG_RECEIPT:
                 self._received_seq = seq
-            job = (name, _WRITE, seq, offset, length, flags, payload)
+            job = ApplyJob(name, _WRITE, seq, offset, length, flags, payload)
             if not intents.touch(offset, length, seq):
                 self._hold_for_intents(job)
                 break
@@ -274,15 +274,16 @@ class Receiver:
         self._durable_seq = seq
         volume, remaining = self._volume, self._volume.maps.remaining
         before_bytes = remaining.set_bytes
-        if self._peer.phase is Phase.TARGET:
+        if self._peer.phase is _TARGET:
             # The source sends no data until it has stored this handshake's contact token.
             self._peer.trust_newest_only()
         while self._resynced and self._resynced[0][0] <= seq:
             _, offset, length = self._resynced.popleft()
             remaining.clear(offset, length)
             self._uncleared_bytes += length
-        self._peer.progress.done(before_bytes - remaining.set_bytes, volume.now)
-        if self._peer.phase is Phase.TARGET and volume.record.inconsistent:
+        if done_bytes := before_bytes - remaining.set_bytes:
+            self._peer.progress.done(done_bytes, volume.now)
+        if self._peer.phase is _TARGET and volume.record.inconsistent:
             self._clear_durable_intents(seq)
 
     def _clear_durable_intents(self, seq: int) -> None:
@@ -319,7 +320,7 @@ class Receiver:
         peer = self._peer
         if not peer.receiving:
             raise PeerError(f"{kind.name}: this node is not a receiver ({peer.phase.value})")
-        if kind in _RESYNC and peer.phase is not Phase.TARGET:
+        if kind in _RESYNC and peer.phase is not _TARGET:
             raise PeerError(f"{kind.name}: no resync is running")
         if seq != self._last_seq + 1:
             raise PeerError(f"{kind.name}: number {seq} does not follow {self._last_seq}")
@@ -327,7 +328,7 @@ class Receiver:
             raise PeerError(f"{kind.name}: it belongs to another generation")
         self._check_range(frame)
         self._last_seq = seq
-        job = (peer.name, kind, seq, offset, length, flags, payload)
+        job = ApplyJob(peer.name, kind, seq, offset, length, flags, payload)
         if flags & FLAG_RECEIPT:
             self._received_seq = seq
         if kind in _RESYNC and not self._volume.record.inconsistent:
@@ -365,15 +366,17 @@ class Receiver:
 
     def _passes_gate(self, job: ApplyJob) -> bool:
         """Return whether a frame may change the backing. If not, hold it and all later ones."""
-        gate, seq = self._volume.gate, job[2]
-        ticket = self._tickets.pop(seq, 0) or self._announce(job[1], job[3], job[4], job[5])
+        gate, seq = self._volume.gate, job.seq
+        ticket = self._tickets.pop(seq, 0) or self._announce(
+            job.kind, job.offset, job.length, job.flags
+        )
         if ticket <= gate.passed:
             return True
         self._hold_for_ticket(job, ticket)
         return False
 
     def _hold_for_ticket(self, job: ApplyJob, ticket: int) -> None:
-        self._tickets[job[2]] = ticket
+        self._tickets[job.seq] = ticket
         self.hold()
         self._volume.gate.after(ticket, lambda: self._proceed(job))
 
@@ -387,8 +390,10 @@ class Receiver:
 
         A frame behind a CUT or a START changes another delta.
         """
-        if (cold := self._cold) is not None and cold[2] not in self._tickets:
-            self._tickets[cold[2]] = self._announce(cold[1], cold[3], cold[4], cold[5])
+        if (cold := self._cold) is not None and cold.seq not in self._tickets:
+            self._tickets[cold.seq] = self._announce(
+                cold.kind, cold.offset, cold.length, cold.flags
+            )
         ahead_bytes = 0
         for kind, seq, offset, length, _generation, flags, _payload in self._inbox:
             is_change = kind in _WITH_PAYLOAD or kind in _ZEROING
@@ -457,7 +462,7 @@ class Receiver:
 
     def _queue(self, job: ApplyJob) -> bool:
         """Give a frame to the data path, and return True. Hold it if the gate or a pin must."""
-        _name, kind, seq, offset, length, _flags, payload = job
+        kind, seq, offset, length, payload = job.kind, job.seq, job.offset, job.length, job.payload
         if kind is not Type.DIGEST:
             if self._volume.gate.is_on and not self._passes_gate(job):
                 return False

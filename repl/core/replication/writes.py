@@ -27,7 +27,7 @@ from typing import Final
 
 from repl.core.model.differences import overlapping
 from repl.core.model.intents import Intents
-from repl.core.model.outbox import Op, WriteKind
+from repl.core.model.outbox import DiskJob, Op, WriteKind
 from repl.core.model.ranges import Ranges
 from repl.core.model.record import VolumeRecord
 from repl.core.model.write import Write
@@ -476,16 +476,16 @@ class ClientWrites:
         if received > peer.sent_seq:
             raise PeerError(f"ACK: frame {received} was not sent")
         unreceived, known_seq = peer.unreceived, max(received, applied)
-        while unreceived and unreceived[0][0] <= known_seq:
-            self._on_known(unreceived.popleft()[1])
+        while (write := unreceived.pop(known_seq)) is not None:
+            self._on_known(write)
         if applied > peer.acked_seq:
             peer.on_applied(applied)
             recovering = self._recovering_members
             if recovering and applied > recovering.get(peer.name, applied):
                 del recovering[peer.name]
             awaiting = peer.awaiting
-            while awaiting and awaiting[0][0] <= applied:
-                self.one_done(awaiting.popleft()[1])
+            while (write := awaiting.pop(applied)) is not None:
+                self.one_done(write)
         if durable > peer.durable_seq:
             peer.on_durable(durable)
         if peer.source is not None:
@@ -518,7 +518,7 @@ class ClientWrites:
         it. Writes without a receipt wait for their dirty bits, which the caller sets in this turn.
         """
         self._recovering_members.pop(peer.name, 0)
-        for _seq, write in peer.unreceived:
+        for write in peer.unreceived.writes():
             self._await_dirty_bits(write)
         for write in self._applying.values():
             write.needs_local_sync = True
@@ -570,7 +570,7 @@ class ClientWrites:
         elif write.kind is _TRIM:
             self._surveyed[write.op] = write
             self._volume.outbox.disk.append(
-                (write.op, WriteKind.SURVEY, write.offset, write.length)
+                DiskJob(write.op, WriteKind.SURVEY, write.offset, write.length)
             )
         else:
             self._begin_zeroing(write)
@@ -685,7 +685,7 @@ class ClientWrites:
                 self._await_dirty_bits(write)
             elif must_know and peer.keeps_log:
                 write.holds += 1
-                peer.unreceived.append((peer.sent_seq, write))
+                peer.unreceived.append(peer.sent_seq, write)
         if volume.guest is not None:
             _replicate_to_guest(volume.guest, write)
         assert write.waiting >= len(volume.record.lineage[0].members), (
@@ -736,7 +736,7 @@ class ClientWrites:
             write.offset, write.length, write.op if write.kind is _WRITE else None
         ):
             write.is_issued = True
-            volume.outbox.disk.append((write.op, write.kind, write.offset, write.length))
+            volume.outbox.disk.append(DiskJob(write.op, write.kind, write.offset, write.length))
         else:
             self._issue_once_unpinned(write)
 
@@ -906,7 +906,7 @@ def replicate(peer: Peer, write: Write, flags: int) -> None:
     peer.note_sent(seq, offset, length)
     if peer.is_member:
         write.waiting += 1
-        peer.awaiting.append((seq, write))
+        peer.awaiting.append(seq, write)
         if write.syncs_early:
             peer.ask_sync()
 
@@ -955,7 +955,7 @@ def _replicate_changes(
         position = offset + length
     if peer.is_member:
         write.waiting += 1
-        peer.awaiting.append((peer.sent_seq, write))
+        peer.awaiting.append(peer.sent_seq, write)
 
 
 def _send_pieces(peer: Peer, write: Write, flags: int) -> int:

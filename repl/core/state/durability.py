@@ -326,8 +326,9 @@ class Unsynced:
         return self._reaches(RESYNC_SYNC_BYTES)
 
     def _reaches(self, limit_bytes: int) -> bool:
-        written_bytes, extents = self.written_bytes, len(self._extents)
-        return written_bytes >= limit_bytes and extents << _EXTENT_SHIFT >= limit_bytes
+        if self.written_bytes < limit_bytes:
+            return False
+        return len(self._extents) << _EXTENT_SHIFT >= limit_bytes
 
 
 class Waiter(enum.Enum):

@@ -15,7 +15,7 @@ import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from repl.core import wire
 from repl.core.handshake.decision import Action, Decision
@@ -51,13 +51,16 @@ from repl.core.model.throttle import Throttle, ThrottleSettings
 from repl.core.model.timeouts import SHORT_PAUSE_S, Timeouts
 from repl.core.model.undo import Room, room_to_json
 from repl.core.model.verdict import Verdict
-from repl.core.model.write import Write
+from repl.core.model.write import Write, WriteQueue
 from repl.core.model.write_log import WriteLog
 from repl.core.state.durability import Barrier, Commits, Syncs, Waiter
 from repl.core.state.sectors import Sectors
 from repl.core.wire import Frame, PeerError, Type
 from repl.vocabulary.events import Note, event
 from repl.wording.reasons import Reason
+
+#: Each flush asks for it, and looking up a member of an uncompiled enum is slow.
+_ESTABLISHED: Final = Phase.ESTABLISHED
 
 
 class Hooks(Protocol):
@@ -723,9 +726,9 @@ class Peer:
 
         # Owner: replication/writes.py
         #: The writes whose local part waits for the peer's receipt of the given frame.
-        self.unreceived: deque[tuple[int, Write]] = deque()
+        self.unreceived = WriteQueue()
         #: The writes that wait for this member's ACK of the given frame.
-        self.awaiting: deque[tuple[int, Write]] = deque()
+        self.awaiting = WriteQueue()
 
         # Owner: membership/connect.py
         self.my_hello: Hello | None = None
@@ -857,7 +860,7 @@ class Peer:
     @property
     def is_established(self) -> bool:
         """Whether the peer is established, so that its durable watermark covers all our data."""
-        return self.phase is Phase.ESTABLISHED
+        return self.phase is _ESTABLISHED
 
     @property
     def knows_holders(self) -> bool:
@@ -933,7 +936,7 @@ class Peer:
             self.mark_dirty(offset, length)
         if not self.is_leaving:  # a clean stop leaves evidence of its own
             self.unpinned.mark_in(self.volume.maps.dirty[self.name])
-        self.waiting_writes += [write for _seq, write in self.awaiting]
+        self.waiting_writes += self.awaiting.writes()
         for _seq, barrier in self._barriers:
             self._keep_waiting(barrier)
         if self.waiting_writes or self._waiting_barriers:
@@ -968,7 +971,7 @@ class Peer:
         volume = self.volume
         # The sync-first rule: a frame carries only a generation that is already stored.
         generation = volume.commits.generation_id
-        job: SendJob = (kind, seq, offset, length, generation, flags, source)
+        job = SendJob(kind, seq, offset, length, generation, flags, source)
         jobs = volume.outbox.send.get(self.name)
         if jobs is None:
             volume.outbox.send[self.name] = [job]

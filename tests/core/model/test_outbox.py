@@ -17,7 +17,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 def method(path: str, name: str) -> ast.FunctionDef:
     nodes = ast.walk(ast.parse((ROOT / path).read_text()))
-    return next(node for node in nodes if isinstance(node, ast.FunctionDef) and node.name == name)
+    return [node for node in nodes if isinstance(node, ast.FunctionDef) and node.name == name][-1]
 
 
 def attributes_of(holder: str, tree: ast.AST) -> list[str]:

@@ -178,7 +178,7 @@ def test_what_comes_before_a_wrong_frame_in_a_wake_up_counts() -> None:
     run_alone(node)
     with pytest.raises(PeerError, match="number 9 does not follow 3"):
         feed_writes(node, (2, 0), (3, BLOCK), (9, 0), (4, 0))
-    assert [job[2] for job in node.volume.state.outbox.apply] == [2, 3]
+    assert [job.seq for job in node.volume.state.outbox.apply] == [2, 3]
 
 
 # Frames that do not belong.

@@ -447,7 +447,7 @@ def test_every_request_in_flight_at_a_forced_step_down_is_let_go_of_exactly_once
     unreceived = pair.alpha.write(BLOCK, data(2))
     flush = pair.alpha.flush()
     pair.run()
-    assert [job[0] for job in pair.alpha.disk_jobs] == [launched]
+    assert [job.op for job in pair.alpha.disk_jobs] == [launched]
     pair.alpha.begin_turn().parts.roles.step_down("test")
     pair.run()
     assert not pair.alpha.replies

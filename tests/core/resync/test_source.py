@@ -282,7 +282,7 @@ def test_a_hole_does_not_reach_over_a_write_launched_after_it_was_asked_for() ->
     node.hold_disk = True
     op = node.write(2 * CHUNK_BYTES, data(7))
     pair.run()
-    assert [job[0] for job in node.disk_jobs] == [op]
+    assert [job.op for job in node.disk_jobs] == [op]
     node.hold_copies = False
     pair.run()
     node.hold_disk = False

@@ -23,6 +23,7 @@ from tests.sim.disk import SECTOR_BYTES
 from tests.sim.healing.disk import FlawedDisk
 from tests.sim.ledger import Op
 from tests.sim.snapshots.memory_folder import MemoryFolder, MemoryPlace
+from tests.support.jobs import send_fields
 
 if TYPE_CHECKING:
     from tests.sim.healing.checker import Checker
@@ -223,14 +224,14 @@ class DigestWork:
 
     def on_sending(self, job: SendJob, peer: str) -> SendJob:
         """Return the frame as `PeerPort` is to send it."""
-        node, (kind, seq, offset, length, generation, flags, source) = self._node, job
+        node, (kind, seq, offset, length, generation, flags, source) = self._node, send_fields(job)
         self.checker.reached["findings sent"] += kind == Type.VERIFY_STATE
         if kind != Type.RESYNC_WRITE:
             return job
         data = source if isinstance(source, bytes) else self._reader.take(source, [])
         target = node.world.every[peer]
         node.work.ready[0] = self.checker.on_sent(node, target, offset, bytes(data))
-        return kind, seq, offset, length, generation, flags, 0
+        return SendJob(kind, seq, offset, length, generation, flags, 0)
 
     # A client's read, as `Reader` serves it.
 

@@ -377,8 +377,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "acknowledge-before-the-peer",
         "replicate",
-        "        write.waiting += 1\n        peer.awaiting.append((seq, write))",
-        "        peer.awaiting.append((seq, write))",
+        "        write.waiting += 1\n        peer.awaiting.append(seq, write)",
+        "        peer.awaiting.append(seq, write)",
         Rule.LEDGER,
         quick=True,
     ),
@@ -489,8 +489,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "let-overlapping-writes-pass-each-other",
         "Ranges.claim",
-        "if (index and ends[index - 1] > start) or (index < len(starts) and starts[index] < end):",
-        "if False:",
+        "(index and ranges[index - 1].end > start) or (not is_last and ranges[index].start < end)",
+        "False",
         *_DATA,
     ),
     _mutant(
@@ -511,7 +511,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "sync-before-earlier-frames-have-begun",
         "Applier.sync_asked",
-        "self._before_sync = len(self._waiting)",
+        "self._before_sync = self._waiting.count",
         "self._before_sync = 0",
         *_DATA,
         Rule.PROTOCOL,
@@ -519,8 +519,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "acknowledge-a-frame-in-flight-behind-one-that-has-ended",
         "Applier._on_ended",
-        "and self._started[0].ended:",
-        "and (self._started[0].ended or self._started[0].changes):",
+        "and self._started.first().ended:",
+        "and (self._started.first().ended or self._started.first().changes):",
         *_DATA,
     ),
     _mutant(

@@ -26,6 +26,7 @@ from repl.node.worker.datapath.verify_jobs import VerifyJobs
 from repl.store.backing import Backing
 from tests.sim.disk import SECTOR_BYTES
 from tests.sim.violation import Rule, Violation
+from tests.support.jobs import apply_fields
 
 if TYPE_CHECKING:
     from tests.sim.node import Node
@@ -106,7 +107,7 @@ class Damage:
         may_overwrite = is_whole or (target.keeps_version and not self.must_spare)
         if may_overwrite:
             return
-        for _peer, kind, _seq, offset, length, _flags, _payload in jobs:
+        for _peer, kind, _seq, offset, length, _flags, _payload in map(apply_fields, jobs):
             for start, end, _ in () if kind in (Type.WRITE, Type.ZERO) else ranges:
                 if start < offset + length and offset < end:
                     text = f"{kind.name} covers the listed byte {max(start, offset)}"

@@ -53,6 +53,7 @@ class Reader:
     ) -> None:
         self._volume = volume
         self._backing = backing
+        self._is_direct = backing.direct is not None
         self._disk = disk
         self._threads = threads
         self._failed = failed
@@ -81,7 +82,7 @@ class Reader:
         """Forget the cached data ranges, because they may contain holes by now."""
         self._allocation.forget()
 
-    def answer(self, request: Request, answered: set[Responder]) -> None:
+    def answer(self, request: Request, answered: list[Responder]) -> None:
         """Serve a request, either immediately or in a later turn.
 
         If the reply is queued immediately, its connection is added to `answered`. The caller must
@@ -90,7 +91,7 @@ class Reader:
         if request.command == NBD_CMD_READ:
             if self._volume.state.damaged and self._reads_around_damage(request):
                 return
-            if self._backing.direct is None:
+            if not self._is_direct:
                 self._read(request, answered)
             else:
                 self._read_later(request)
@@ -100,7 +101,7 @@ class Reader:
                 connection = request.connection
                 assert connection is not None
                 connection.reply_status(request, statuses)
-                answered.add(connection)
+                add_once(answered, connection)
         elif request.command == NBD_CMD_TRIM:
             # If the backing cannot free space, treat TRIM as a hint and do nothing. Writing zeroes
             # could outlast the client's timeout, and a client that reconnects and retries would
@@ -108,7 +109,7 @@ class Reader:
             connection = request.connection
             assert connection is not None
             connection.reply(request)
-            answered.add(connection)
+            add_once(answered, connection)
         else:
             assert request.command == NBD_CMD_CACHE, request
             self._prefetch(request)
@@ -180,7 +181,7 @@ class Reader:
             failure = error
             self.run_turn(lambda: self._could_not(request, failure))
 
-    def _read(self, request: Request, answered: set[Responder]) -> None:
+    def _read(self, request: Request, answered: list[Responder]) -> None:
         connection, length = request.connection, request.length
         assert connection is not None
         if not self._disk.order.is_clear(request.offset, request.offset + length, False):
@@ -192,7 +193,7 @@ class Reader:
             holes = self._allocation.holes_now(request.offset, length, self._page_cache.hidden)
             if holes is not None and len(holes) == 1:
                 connection.reply_sparse(request, [length])
-                answered.add(connection)
+                add_once(answered, connection)
                 return
         if (
             holes is None
@@ -204,7 +205,7 @@ class Reader:
             backing = self._backing
             data = FileData(backing.fileno(), request.offset, length, backing.lost.look)
             connection.reply_file(request, data)
-            answered.add(connection)
+            add_once(answered, connection)
             return
         hold: Chunk | None = None
         buffer: bytearray | memoryview
@@ -220,7 +221,7 @@ class Reader:
             return
         if cached:
             reply_read(request, buffer, holes, hold)
-            answered.add(connection)
+            add_once(answered, connection)
             return
         self._disk.read(request.offset, length, buffer, self._on_ended, (request, holes, hold))
 
@@ -242,7 +243,6 @@ class Reader:
         self._ended.clear()
         volume = self._volume
         paused = paused or volume.is_revalidating or volume_now_s() - volume.now > PAUSE_S
-        is_direct = self._backing.direct is not None
         answered: list[Responder] = []
         for io in ended:
             request, holes, hold = cast("tuple[Request, _Holes | None, Chunk | None]", io.context)
@@ -257,7 +257,7 @@ class Reader:
                 volume.client_read(request)
             else:
                 data = cast(Buffer, io.result)
-                if is_direct and connection.tells_holes:
+                if self._is_direct and connection.tells_holes:
                     # Asking the file system for holes could make the loop wait for the disk.
                     holes = zeroes_in(data)
                 reply_read(request, data, holes, hold)

@@ -8,7 +8,6 @@ decisions.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol, cast
@@ -62,7 +61,7 @@ class Writer:
         self._failed = failed
         self._merger = WriteMerger()
         #: Writes that are waiting for free space, oldest first.
-        self._starved: deque[DiskJob] = deque()
+        self._starved: list[DiskJob] = []
         #: The job from `_starved` that is being tried again.
         self._retried: DiskJob | None = None
         self._written: Callable[[Io], None] = self._on_written
@@ -71,17 +70,17 @@ class Writer:
         """Start a turn's jobs. They must not overlap each other or any job in flight."""
         index, count, cached, merger = 0, len(jobs), self._cached, self._merger
         while index < count:
-            first = index
-            _, kind, start, length = jobs[first]
+            first, job = index, jobs[index]
+            start, length = job.offset, job.length
             index += 1
-            if kind is not _WRITE:
-                self._start(jobs[first])
+            if job.kind is not _WRITE:
+                self._start(job)
                 continue
             if index < count:
                 merger.begin(start, length)
                 while index < count:
-                    _, kind, next_start, next_length = jobs[index]
-                    if kind is not _WRITE or not merger.takes(next_start, next_length):
+                    job = jobs[index]
+                    if job.kind is not _WRITE or not merger.takes(job.offset, job.length):
                         break
                     index += 1
                 length = merger.length
@@ -101,7 +100,7 @@ class Writer:
         if self._retried is not None or self._volume.failed:
             return
         if self._starved:
-            self._retried = self._starved.popleft()
+            self._retried = self._starved.pop(0)
             self._start(self._retried)
         else:
             self._volume.space_back()
@@ -113,9 +112,9 @@ class Writer:
 
     def let_go(self) -> None:
         """Drop the writes that are waiting for free space, after the volume has abandoned them."""
-        starved, self._starved = self._starved, deque()
-        for op, *_ in starved:
-            self._volume.disk_done(op)
+        starved, self._starved = self._starved, []
+        for job in starved:
+            self._volume.disk_done(job.op)
         self._volume.space_back()
 
     def _write_now(self, jobs: list[DiskJob], first: int, stop: int, start: int) -> None:
@@ -124,16 +123,16 @@ class Writer:
         else:
             self._backing.pwritev([_payload(job) for job in jobs[first:stop]], start)
         for index in range(first, stop):
-            self._volume.disk_done(jobs[index][0])
+            self._volume.disk_done(jobs[index].op)
 
     def _start(self, job: DiskJob) -> None:
-        if job[1] is _WRITE:
-            self._queue([job], job[2], job[3])
-        elif job[1] is WriteKind.SURVEY:
-            work = partial(self._survey, job[2], job[2] + job[3])
-            self._disk.call(job[2], job[3], work, self._on_surveyed, job, changes=False)
+        if job.kind is _WRITE:
+            self._queue([job], job.offset, job.length)
+        elif job.kind is WriteKind.SURVEY:
+            work = partial(self._survey, job.offset, job.offset + job.length)
+            self._disk.call(job.offset, job.length, work, self._on_surveyed, job, changes=False)
         else:
-            self._zero(job, job[2])
+            self._zero(job, job.offset)
 
     def _queue(self, run: list[DiskJob], start: int, length: int) -> None:
         self._disk.write(start, length, [_payload(job) for job in run], self._written, run)
@@ -151,16 +150,16 @@ class Writer:
         return parts
 
     def _on_surveyed(self, io: Io) -> None:
-        op, _kind, start, length = cast(DiskJob, io.context)
+        job = cast(DiskJob, io.context)
         if io.error is None:
-            self._volume.disk_surveyed(op, cast("list[tuple[int, int]]", io.result))
+            self._volume.disk_surveyed(job.op, cast("list[tuple[int, int]]", io.result))
         else:
             self._failed(f"search for holes: {io.error}")
-            self._volume.disk_surveyed(op, [(start, length)])
+            self._volume.disk_surveyed(job.op, [(job.offset, job.length)])
 
     def _zero(self, job: DiskJob, position: int) -> None:
         """Start the step of a zeroing that begins at `position`."""
-        _op, kind, start, length = job
+        kind, start, length = job.kind, job.offset, job.length
         count = start + length - position
         if count > ZERO_STEP_BYTES:
             # A step that ended inside a block would leave that block allocated.
@@ -176,7 +175,7 @@ class Writer:
     def _on_zeroed(self, io: Io) -> None:
         (job,) = cast("list[DiskJob]", io.context)
         position = io.offset + io.length
-        if io.error is not None or position == job[2] + job[3] or self._volume.failed:
+        if io.error is not None or position == job.offset + job.length or self._volume.failed:
             self._on_written(io)
         else:
             self._zero(job, position)
@@ -187,13 +186,13 @@ class Writer:
             self._on_error(run, io.error)
             return
         for job in run:
-            self._volume.disk_done(job[0])
+            self._volume.disk_done(job.op)
         if self._retried is not None and self._is_retried(run[0]):
             self._retried = None
             self.retry()
 
     def _is_retried(self, job: DiskJob) -> bool:
-        return self._retried is not None and self._retried[0] is job[0]
+        return self._retried is not None and self._retried.op is job.op
 
     def _on_error(self, run: list[DiskJob], error: Exception) -> None:
         if not is_no_space(error):
@@ -203,17 +202,16 @@ class Writer:
             for job in run:
                 self._start(job)
         else:
-            _op, _kind, start, length = run[0]
-            self._volume.no_space(describe_no_space(error, start, length))
+            self._volume.no_space(describe_no_space(error, run[0].offset, run[0].length))
             if self._is_retried(run[0]):
                 self._retried = None
-                self._starved.appendleft(run[0])
+                self._starved.insert(0, run[0])
             else:
                 self._starved.append(run[0])
 
 
 def _payload(job: DiskJob) -> Buffer:
-    return job[0].payload  # type: ignore[attr-defined, no-any-return]
+    return job.op.payload  # type: ignore[attr-defined, no-any-return]
 
 
 def describe_no_space(error: Exception, start: int, length: int) -> str:

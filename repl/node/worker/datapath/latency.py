@@ -41,7 +41,8 @@ class ReplicaLatency:
         #: natively, but not a deque.
         self._oldest: _Batch | None = None
         self._newest: _Batch | None = None
-        self._syncs_begun_s: dict[int, float] = {}
+        #: The core runs one sync at a time.
+        self._sync_number, self._sync_begun_s = 0, 0.0
 
     def on_connected(self) -> None:
         """Forget the writes of the previous connection, because sequence numbers start again."""
@@ -55,9 +56,9 @@ class ReplicaLatency:
             return
         count = seq = 0
         for job in jobs:
-            if job[0] is _WRITE:
+            if job.kind is _WRITE:
                 count += 1
-                seq = job[1]
+                seq = job.seq
         if count:
             batch = _Batch(seq, count, now_s)
             if self._newest is None:
@@ -82,8 +83,8 @@ class ReplicaLatency:
 
     def on_sync_started(self, number: int, now_s: float) -> None:
         if IS_MEASURED:
-            self._syncs_begun_s[number] = now_s
+            self._sync_number, self._sync_begun_s = number, now_s
 
     def on_sync_ended(self, number: int, now_s: float) -> None:
-        if (begun_s := self._syncs_begun_s.pop(number, None)) is not None:
-            self.sync.add(now_s - begun_s, 1)
+        if number == self._sync_number:
+            self.sync.add(now_s - self._sync_begun_s, 1)

@@ -140,6 +140,7 @@ class DataPath:
         threads = (self._commit_threads, self._disk_threads, self._zero_threads, *snapshot_threads)
         self.spin = BusyPoll(loop, threads, enabled=spin, sources=self._sources)
         self._peers: dict[str, PeerConnection] = {}
+        self._has_paused_peer = False
         #: New connections that wait until the disk has ended the writes of earlier ones.
         self._arrived: dict[str, PeerConnection] = {}
         #: The connected NBD clients.
@@ -486,10 +487,10 @@ class DataPath:
         except PeerError as error:
             volume.peer_broke_protocol(name, error)
         self.run()
-        backlog = volume.backlog(name) or self._applier.busy
-        if backlog and not peer.closed:
+        if (self._applier.busy or volume.backlog(name)) and not peer.closed:
             peer.keep_received()
             if self._applier.is_full:
+                self._has_paused_peer = True
                 peer.pause_receiving()
         size_bytes = 0
         for frame in frames:
@@ -585,12 +586,8 @@ class DataPath:
             self._commit_threads.run(begin, box.keep.value, done=self._on_undo_changed)
         if box.commit is not None:
             self._commit(box.commit)
-        for name, jobs in box.send.items():
-            if (peer := self._peers.get(name)) is not None:
-                is_guest = name == self.volume.guest_name
-                send_frames(peer, jobs, self._resync_reader, is_guest)
-                if not is_guest:
-                    self.latency.on_sent(jobs, self.volume.now)
+        if box.send:
+            self._send(box.send)
         if box.replies or box.reads:
             self._reply_to_clients(box)  # first, so that disk I/O cannot delay or fail the replies
         if box.disk:
@@ -634,6 +631,14 @@ class DataPath:
         if box.changed or box.answers or box.drop:
             self._on_change()
 
+    def _send(self, jobs_by_peer: dict[str, list[SendJob]]) -> None:
+        for name, jobs in jobs_by_peer.items():
+            if (peer := self._peers.get(name)) is not None:
+                is_guest = name == self.volume.guest_name
+                send_frames(peer, jobs, self._resync_reader, is_guest)
+                if not is_guest:
+                    self.latency.on_sent(jobs, self.volume.now)
+
     def _run_for_disk(self, deliver: Callable[[], None]) -> None:
         """Run a turn for a batch of the disk's results."""
         before_s = self.volume.now
@@ -644,7 +649,8 @@ class DataPath:
         self.run()
         if self._arrived:
             self._start_arrived()
-        if not self._applier.is_full:
+        if self._has_paused_peer and not self._applier.is_full:
+            self._has_paused_peer = False
             for peer in self._peers.values():
                 peer.resume_receiving()
         self.spin.after_disk(self.volume.now)
@@ -706,7 +712,7 @@ class DataPath:
             index = connection.reply_done(replies, index)
             add_once(answered, connection)
         if box.reads:
-            cached: set[Responder] = set()
+            cached: list[Responder] = []
             for request in box.reads:
                 self._reader.answer(request, cached)  # type: ignore[arg-type]
             if cached and self._reader.met_old_data():
@@ -776,7 +782,8 @@ def send_frames(
     """
     pieces: list[Piece] = []
     owners: list[Owner] = []
-    for kind, seq, offset, length, generation, flags, source in jobs:
+    for job in jobs:
+        kind, offset, length, source = job.kind, job.offset, job.length, job.source
         payload: Any = b""
         if kind is _WRITE_FRAME:
             assert isinstance(source, Request) and source.payload is not None
@@ -788,11 +795,13 @@ def send_frames(
                 payload = bytes(payload)
             elif source.chunk is not None:
                 owners.append(source.chunk)
-        elif kind == Type.RESYNC_WRITE and not isinstance(source, bytes):
+        elif kind is Type.RESYNC_WRITE and not isinstance(source, bytes):
             payload = resync_reader.take(source, owners)
         elif source is not None:
             payload = source
-        pieces.append(wire.encode_header(kind, payload, seq, offset, length, generation, flags))
+        pieces.append(
+            wire.encode_header(kind, payload, job.seq, offset, length, job.generation, job.flags)
+        )
         if payload:
             pieces.append(payload)
     peer.send(pieces, owners)

@@ -8,13 +8,13 @@ space, no further frame is started or reported. The core makes all replication d
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from functools import cache, partial
 from hashlib import blake2b
 from typing import Final, Protocol, cast
 
 from nbdserver.disk.cached_writes import CachedWrites
+from nbdserver.disk.fifo import Fifo
 from nbdserver.disk.queue import DiskQueue, Io, WriteMerger
 from nbdserver.linux.transfers import Buffer
 from repl.core.model.bitmap import Bitmap
@@ -71,11 +71,11 @@ class Applier:
         self._cached = cached
         self._failed = failed
         self._merger = WriteMerger()
-        self._waiting: deque[ApplyJob] = deque()
+        self._waiting: Fifo[ApplyJob] = Fifo()
         self._waiting_bytes = 0
         #: The operations that are started and not reported, in the order of their frames. The
         #: context of each is the list of its jobs.
-        self._started: deque[Io] = deque()
+        self._started: Fifo[Io] = Fifo()
         self._started_bytes = 0
         #: The number of operations in flight whose connection has ended. Their context is None.
         self.orphans = 0
@@ -93,14 +93,14 @@ class Applier:
     @property
     def busy(self) -> bool:
         """Whether frames are not reported yet. If so, their payloads are still needed."""
-        return bool(self._waiting) or bool(self._started)
+        return self._waiting.count > 0 or self._started.count > 0
 
     @property
     def is_full(self) -> bool:
         """Whether so much waits for the disk that no more frames should be received."""
-        if not self._waiting:
+        if not self._waiting.count:
             return False
-        return self._waiting_bytes > WAITING_BYTES_MAX or len(self._waiting) > WAITING_MAX
+        return self._waiting_bytes > WAITING_BYTES_MAX or self._waiting.count > WAITING_MAX
 
     @property
     def sync_waits(self) -> bool:
@@ -124,17 +124,19 @@ class Applier:
 
         The sync does not wait for later jobs, because under load the queue is never empty.
         """
-        self._before_sync = len(self._waiting)
+        self._before_sync = self._waiting.count
 
     def discard(self, peer: str) -> None:
         """Drop the jobs of a peer whose connection has ended. Those in flight become orphans."""
-        jobs = list(self._waiting)
-        self._before_sync = sum(job[0] != peer for job in jobs[: self._before_sync])
-        self._waiting = deque(job for job in jobs if job[0] != peer)
-        self._waiting_bytes = sum(_payload_bytes(job) for job in self._waiting)
-        started, self._started = self._started, deque()
-        for io in started:
-            if _jobs_of(io)[0][0] == peer:
+        jobs = self._waiting.take_all()
+        self._before_sync = sum(job.peer != peer for job in jobs[: self._before_sync])
+        for job in jobs:
+            if job.peer == peer:
+                self._waiting_bytes -= _payload_bytes(job)
+            else:
+                self._waiting.append(job)
+        for io in self._started.take_all():
+            if _jobs_of(io)[0].peer == peer:
                 self._orphan(io)
             else:
                 self._started.append(io)
@@ -161,18 +163,18 @@ class Applier:
     # Starting.
 
     def _start_waiting(self) -> None:
-        while self._waiting and len(self._started) < STARTED_MAX:
+        while self._waiting.count and self._started.count < STARTED_MAX:
             if self._started_bytes >= STARTED_BYTES_MAX:
                 return
             job = self._next()
-            _peer, kind, _seq, offset, length, flags, _payload = job
+            kind, offset, length = job.kind, job.offset, job.length
             if kind is _WRITE or kind is _RESYNC_WRITE:
                 self._start_writes(job)
             elif kind is _DIGEST:
                 into = bytearray(length)
                 self._note(self._disk.read(offset, length, into, self._ended, [job], True))
             else:
-                zero = self._backing.punch if flags & FLAG_PUNCH else self._backing.zero
+                zero = self._backing.punch if job.flags & FLAG_PUNCH else self._backing.zero
                 work = partial(zero, offset, length)
                 self._note(self._disk.call(offset, length, work, self._ended, [job], changes=True))
 
@@ -185,21 +187,23 @@ class Applier:
 
     def _start_writes(self, first: ApplyJob) -> None:
         """Start a write together with the adjacent ones behind it."""
-        run, offset, length = [first], first[3], first[4]
-        buffers = [cast(Buffer, first[6])]
-        if self._waiting:
+        run, offset, length = [first], first.offset, first.length
+        buffers = [cast(Buffer, first.payload)]
+        if self._waiting.count:
             merger = self._merger
             merger.begin(offset, length)
-            while self._waiting:
-                peer, kind, _, next_offset, next_length, _, payload = self._waiting[0]
-                is_write = kind is _WRITE or kind is _RESYNC_WRITE
-                if not (is_write and peer == first[0] and merger.takes(next_offset, next_length)):
+            while self._waiting.count:
+                job = self._waiting.first()
+                is_write = job.kind is _WRITE or job.kind is _RESYNC_WRITE
+                if not (
+                    is_write and job.peer == first.peer and merger.takes(job.offset, job.length)
+                ):
                     break
                 run.append(self._next())
-                buffers.append(cast(Buffer, payload))
+                buffers.append(cast(Buffer, job.payload))
             length = merger.length
         cached = self._cached
-        if cached is None or self._started or not cached.begin(offset, length):
+        if cached is None or self._started.count or not cached.begin(offset, length):
             self._note(self._disk.write(offset, length, buffers, self._ended, run))
             return
         try:
@@ -229,22 +233,22 @@ class Applier:
         if error is not None and (io.changes or not self._is_mendable(io, error)):
             self._on_error(_jobs_of(io)[0], io.length, error)
             return
-        while self._started and self._started[0].ended:
+        while self._started.count and self._started.first().ended:
             oldest = self._started.popleft()
             self._started_bytes -= oldest.length
             if oldest.changes:
                 self._report_applied(_jobs_of(oldest))
             else:
                 self._report_compared(oldest)
-        if self._waiting:
+        if self._waiting.count:
             self._start_waiting()
 
     def _on_error(self, job: ApplyJob, length: int, error: Exception) -> None:
-        self._waiting.clear()
+        self._waiting.take_all()
         self._waiting_bytes = self._before_sync = 0
-        while self._started:
+        while self._started.count:
             self._orphan(self._started.popleft())
-        peer, kind, _seq, offset, *_ = job
+        peer, kind, offset = job.peer, job.kind, job.offset
         if is_no_space(error):
             self._wanted = (offset, length)
             self._volume.no_space(describe_no_space(error, offset, length))
@@ -260,7 +264,8 @@ class Applier:
 
     def _report_applied(self, run: list[ApplyJob]) -> None:
         unreadable = self._unreadable
-        for peer, _kind, seq, offset, length, _flags, _payload in run:
+        for job in run:
+            peer, seq, offset, length = job.peer, job.seq, job.offset, job.length
             if unreadable is not None and unreadable.any_in(offset, length):
                 # The next sync verifies that the repaired blocks are readable.
                 self._backing.read_back_at_sync(offset, length)
@@ -269,11 +274,12 @@ class Applier:
             self._volume.applied(peer, seq)
 
     def _report_compared(self, io: Io) -> None:
-        peer, _kind, seq, offset, length, _flags, digests = _jobs_of(io)[0]
+        job = _jobs_of(io)[0]
+        peer, seq, offset, length = job.peer, job.seq, job.offset, job.length
         if io.error is not None:
             self._mark_unreadable(offset, length, io.error)
         data = None if io.error is not None else cast(bytearray, io.result)
-        self._volume.compared(peer, seq, offset, length, self._compare(data, digests))
+        self._volume.compared(peer, seq, offset, length, self._compare(data, job.payload))
 
     def _compare(self, data: bytearray | None, digests: object) -> bytes:
         """Return one bit per block, set where the local digest differs from the source's."""
@@ -316,7 +322,7 @@ def _jobs_of(io: Io) -> list[ApplyJob]:
 
 
 def _payload_bytes(job: ApplyJob) -> int:
-    return job[4] if job[1] is _WRITE or job[1] is _RESYNC_WRITE else 0
+    return job.length if job.kind is _WRITE or job.kind is _RESYNC_WRITE else 0
 
 
 def digests_of(data: bytearray, block_bytes: int) -> bytes:

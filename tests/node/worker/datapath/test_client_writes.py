@@ -101,31 +101,31 @@ def bench(request: pytest.FixtureRequest) -> Bench:
 
 
 def write(offset: int, length: int = 4096) -> DiskJob:
-    return (Op(bytes(length)), WriteKind.WRITE, offset, length)
+    return DiskJob(Op(bytes(length)), WriteKind.WRITE, offset, length)
 
 
 def zero(offset: int, length: int) -> DiskJob:
-    return (Op(), WriteKind.ZERO, offset, length)
+    return DiskJob(Op(), WriteKind.ZERO, offset, length)
 
 
 def test_adjacent_writes_go_down_in_one_call(bench: Bench) -> None:
     jobs = [write(0), write(4096), write(16384)]
     bench.write(jobs)
     assert bench.disk.written == [(0, 8192), (16384, 20480)]
-    assert bench.core.done == [job[0] for job in jobs]
+    assert bench.core.done == [job.op for job in jobs]
 
 
 def test_write_without_space_waits_and_its_neighbours_do_not(bench: Bench) -> None:
     bench.disk.room_until = 8192
     jobs = [write(0), write(4096), write(8192)]
     bench.write(jobs)
-    assert bench.core.done == [job[0] for job in jobs[:2]]
+    assert bench.core.done == [job.op for job in jobs[:2]]
     assert bench.writer.starved and bench.core.full
     bench.retry()
-    assert bench.core.done == [job[0] for job in jobs[:2]], "there is still no room"
+    assert bench.core.done == [job.op for job in jobs[:2]], "there is still no room"
     bench.disk.room_until = 1 << 20
     bench.retry()
-    assert bench.core.done == [job[0] for job in jobs]
+    assert bench.core.done == [job.op for job in jobs]
     assert not bench.writer.starved and not bench.core.full and not bench.failures
 
 
@@ -137,7 +137,7 @@ def test_write_that_was_let_go_is_never_carried_out(bench: Bench) -> None:
     bench.disk.room_until = 1 << 20
     bench.retry()
     assert bench.disk.written == []
-    assert bench.core.done == [job[0]], "its buffer is given back"
+    assert bench.core.done == [job.op], "its buffer is given back"
 
 
 def test_other_errors_fail_the_replica(bench: Bench) -> None:
@@ -154,7 +154,7 @@ def test_long_zeroing_leaves_the_turn_and_is_done_at_its_end(bench: Bench, start
     bench.threads.work()
     ends = [offset + length for offset, length in bench.disk.zeroed]
     assert ends == [ZERO_STEP_BYTES, 2 * ZERO_STEP_BYTES, 3 * ZERO_STEP_BYTES, ends[2] + 512]
-    assert bench.core.done == [job[0]]
+    assert bench.core.done == [job.op]
 
 
 def test_long_zeroing_without_space_is_tried_again_in_a_thread(bench: Bench) -> None:
@@ -166,7 +166,7 @@ def test_long_zeroing_without_space_is_tried_again_in_a_thread(bench: Bench) -> 
     bench.disk.room_until = 1 << 40
     bench.writer.retry()
     bench.threads.work()
-    assert bench.core.done == [job[0]] and not bench.core.full
+    assert bench.core.done == [job.op] and not bench.core.full
 
 
 def test_writes_are_reported_as_they_end_and_not_before() -> None:
@@ -174,7 +174,7 @@ def test_writes_are_reported_as_they_end_and_not_before() -> None:
     bench.writer.write(jobs)
     assert not bench.core.done
     bench.threads.end(1)
-    assert bench.core.done == [jobs[1][0]]
+    assert bench.core.done == [jobs[1].op]
 
 
 @pytest.mark.parametrize(
@@ -196,4 +196,4 @@ def test_a_write_is_not_tried_again_while_its_last_attempt_runs(bench: Bench) ->
     bench.writer.retry()
     assert len(bench.threads.calls) == 1 and bench.core.full
     bench.threads.work()
-    assert bench.core.done == [job[0] for job in jobs] and not bench.core.full
+    assert bench.core.done == [job.op for job in jobs] and not bench.core.full

@@ -102,7 +102,7 @@ class Disk:
 
 
 def write_frame(seq: int, offset: int, length: int = 4096) -> ApplyJob:
-    return ("beta", Type.WRITE, seq, offset, length, 0, bytes(length))
+    return ApplyJob("beta", Type.WRITE, seq, offset, length, 0, bytes(length))
 
 
 def scattered(count: int) -> list[ApplyJob]:
@@ -215,7 +215,7 @@ def test_a_slow_disk_makes_the_applier_full(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def digest_frame(seq: int, blocks: int) -> ApplyJob:
-    return ("beta", Type.DIGEST, seq, 0, blocks * 4096, 0, bytes(blocks * DIGEST_BYTES))
+    return ApplyJob("beta", Type.DIGEST, seq, 0, blocks * 4096, 0, bytes(blocks * DIGEST_BYTES))
 
 
 def test_inconsistent_replica_asks_for_what_it_cannot_read_and_reports_it_once() -> None:
