@@ -13,11 +13,11 @@ There is no locking: use these classes only on the event loop thread.
 
 from __future__ import annotations
 
-import mmap
 from collections.abc import Callable
 from typing import Final
 
 from nbdserver.errors import LocalError
+from nbdserver.linux.memory import HUGE_PAGE_BYTES, new_memory
 from nbdserver.protocol import PAYLOAD_BYTES_MAX, REQUEST_BYTES
 
 # Fits a 1 MiB payload and the headers around it. Kernels and copy tools send streams of such
@@ -27,20 +27,27 @@ CHUNK_BYTES_MAX = PAYLOAD_BYTES_MAX + REQUEST_BYTES + 4096
 #: While other clients wait for the budget, a client must transfer this much to count as
 #: progressing.
 CONTENDED_STEP_BYTES = 1 << 20
+#: A new chunk of `CHUNK_BYTES` for a request of at least this size lies in a huge page. Half of
+#: that page is wasted, so all pools of a budget together have only a few.
+HUGE_FROM_BYTES: Final = 256 << 10
+HUGE_CHUNKS_MAX: Final = 8
 
 
 class Chunk:
     """A buffer with a reference count, `holders`. `view` is writable and spans `capacity` bytes."""
 
-    __slots__ = ("_pool", "capacity", "charged_bytes", "holders", "view")
+    __slots__ = ("_pool", "capacity", "charged_bytes", "holders", "is_huge", "view")
 
-    def __init__(self, pool: ChunkPool, capacity: int, charged_bytes: int) -> None:
+    def __init__(
+        self, pool: ChunkPool, capacity: int, charged_bytes: int, is_huge: bool = False
+    ) -> None:
         self._pool = pool
         self.capacity = capacity
         self.charged_bytes = charged_bytes
         self.holders = 1
-        mapping = mmap.mmap(-1, capacity, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-        self.view = memoryview(mapping)
+        self.is_huge = is_huge
+        mapping = new_memory(HUGE_PAGE_BYTES if is_huge else capacity, is_huge=is_huge)
+        self.view = memoryview(mapping)[:capacity]
 
     def retain(self) -> None:
         """Add a reference, which keeps the contents intact until the matching `release()`."""
@@ -68,11 +75,12 @@ class ByteBudget:
     reserve bytes. Otherwise a few busy clients could starve one large request forever.
     """
 
-    __slots__ = ("_pools", "_waiting", "limit_bytes", "used_bytes")
+    __slots__ = ("_pools", "_waiting", "huge_chunks", "limit_bytes", "used_bytes")
 
     def __init__(self, limit_bytes: int = 512 << 20) -> None:
         self.limit_bytes = limit_bytes
         self.used_bytes = 0
+        self.huge_chunks = 0
         #: The retry callback of each waiting client, oldest first.
         self._waiting: dict[ChunkPool, Callable[[], None]] = {}
         self._pools: set[ChunkPool] = set()
@@ -201,6 +209,7 @@ class ChunkPool:
         """
         if capacity > CHUNK_BYTES_MAX:
             raise LocalError(f"a chunk of {capacity} bytes exceeds the maximum size")
+        is_large = HUGE_FROM_BYTES <= capacity <= CHUNK_BYTES
         capacity = max(capacity, CHUNK_BYTES)
         # Try the most recently returned spare first: it is the most likely to be in the CPU cache.
         for index in range(len(self._spares) - 1, -1, -1):
@@ -226,12 +235,14 @@ class ChunkPool:
                 return None
             # `budget.take` freed a chunk of this pool that held the allowance. Retry, because the
             # charge is smaller with the allowance.
+        is_huge = is_large and self.budget.huge_chunks < HUGE_CHUNKS_MAX
         try:
-            chunk = Chunk(self, capacity, charged)
+            chunk = Chunk(self, capacity, charged, is_huge)
         except OSError:
             self._allowance_bytes += allowance
             self.budget.give(charged)
             raise
+        self.budget.huge_chunks += is_huge
         self.out_bytes += capacity
         return chunk
 
@@ -251,6 +262,7 @@ class ChunkPool:
             # client's connection.
             return None
         self._allowance_bytes = 0
+        self.budget.huge_chunks -= chunk.is_huge
         self.out_bytes += CHUNK_BYTES - chunk.capacity
         self.budget.give(chunk.charged_bytes)
         return fresh
@@ -295,6 +307,7 @@ class ChunkPool:
         self.budget.leave(self)
 
     def _uncharge(self, chunk: Chunk) -> None:
+        self.budget.huge_chunks -= chunk.is_huge
         self._allowance_bytes += chunk.capacity - chunk.charged_bytes
         if chunk.charged_bytes:
             self.budget.give(chunk.charged_bytes)

@@ -10,11 +10,11 @@ import mmap
 from typing import Final
 
 from nbdserver.disk.ring import DEPTH, address_of
+from nbdserver.linux.memory import HUGE_PAGE_BYTES, new_memory
 
 SLOT_BYTES_MAX: Final = 1 << 20
 #: (size, count) of the buffers, smallest first: 18 MiB in all.
 _CLASSES: Final = ((16 << 10, DEPTH), (256 << 10, 32), (SLOT_BYTES_MAX, 8))
-_HUGE_PAGE_BYTES: Final = 2 << 20
 
 
 class Slot:
@@ -36,14 +36,13 @@ class Staging:
 
     def __init__(self) -> None:
         total_bytes = sum(size * count for size, count in _CLASSES)
-        flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
-        mapping = mmap.mmap(-1, total_bytes + _HUGE_PAGE_BYTES, flags=flags)
+        mapping = new_memory(total_bytes + HUGE_PAGE_BYTES)
         view = memoryview(mapping)
-        position = -address_of(mapping) % _HUGE_PAGE_BYTES
+        position = -address_of(mapping) % HUGE_PAGE_BYTES
         self._free: list[list[Slot]] = []
         for size, count in _CLASSES:
             if self._free:
-                # In a huge page, a large transfer is one segment for the device instead of 256.
+                # Only the larger buffers, so that a volume with little traffic stays small.
                 with contextlib.suppress(OSError):
                     mapping.madvise(mmap.MADV_HUGEPAGE, position, size * count)
             free: list[Slot] = []

@@ -19,6 +19,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, cast
 
+from nbdserver.linux.memory import new_memory
 from repl.core import wire
 from repl.core.model.states import Ending
 from repl.core.wire import HEADER_BYTES, PAYLOAD_BYTES_MAX, Frame, PeerError
@@ -47,7 +48,7 @@ class PeerConnection(FramedSocket):
         on_lost: Callable[[PeerConnection, str], None],
         peer_timeout_s: float,
     ) -> None:
-        memory = _new_memory()
+        memory = new_memory(RECEIVE_BUFFER_BYTES)
         super().__init__(loop, sock, memoryview(memory), peer_timeout_s)
         self._on_frames = on_frames
         self._on_lost = on_lost
@@ -133,7 +134,7 @@ class PeerConnection(FramedSocket):
         retired = self._retired
         memory = next((each for each in retired if _is_unused(each)), None)
         if memory is None:
-            memory = _new_memory()
+            memory = new_memory(RECEIVE_BUFFER_BYTES, is_huge=self._large_bytes > 0)
         else:
             retired.remove(memory)
         retired.append(self._memory)
@@ -147,10 +148,6 @@ def _last_large_bytes(frames: list[Frame]) -> int:
         if size_bytes >= ALIGNED_PAYLOAD_BYTES_MIN:
             return size_bytes
     return 0
-
-
-def _new_memory() -> mmap.mmap:
-    return mmap.mmap(-1, RECEIVE_BUFFER_BYTES, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
 
 
 def _is_unused(memory: mmap.mmap) -> bool:

@@ -8,7 +8,14 @@ import random
 
 import pytest
 
-from nbdserver.buffers import CHUNK_BYTES, CHUNK_BYTES_MAX, ByteBudget, Chunk, ChunkPool
+from nbdserver.buffers import (
+    CHUNK_BYTES,
+    CHUNK_BYTES_MAX,
+    HUGE_CHUNKS_MAX,
+    ByteBudget,
+    Chunk,
+    ChunkPool,
+)
 from nbdserver.errors import LocalError
 from nbdserver.limits import Limits
 from nbdserver.protocol import REQUEST_BYTES
@@ -235,3 +242,15 @@ def test_charges_add_up_over_any_order_of_holds() -> None:
     for pool in pools:
         pool.close()
     assert budget.used_bytes == 0
+
+
+def test_only_a_few_chunks_for_large_requests_take_a_huge_page():
+    budget = ByteBudget()
+    for _ in range(2):  # the second pool finds all given back
+        pool = ChunkPool(budget, 64 << 20, 4 << 20)
+        chunks = [pool.take(size) for size in (4096, 8 << 20, *[1 << 20] * (HUGE_CHUNKS_MAX + 1))]
+        assert [each.is_huge for each in chunks] == [False, False, *[True] * HUGE_CHUNKS_MAX, False]
+        for chunk in chunks:
+            assert len(chunk.view) == chunk.capacity
+            chunk.release()
+        pool.close()
