@@ -265,13 +265,18 @@ class Delta:
             self._index(batch)
         if syncs and end - self._uncached_length >= CACHED_BYTES:
             # The kernel keeps a large folio that a range's end divides, so the ranges overlap.
-            start, self._uncached_length = max(0, self._uncached_length - CACHED_BYTES), end
-            self._file.forget_cached(self._layout.log_offset + start, end - start)
+            # The last page stays, or the next append would have to read it from the disk.
+            start = max(0, self._uncached_length - CACHED_BYTES)
+            self._uncached_length = end - end % PAGE_BYTES
+            self._file.forget_cached(self._layout.log_offset + start, self._uncached_length - start)
+
+    def has_allocated(self, count: int) -> bool:
+        """Return whether an append of so many blocks fits into the zeroes behind the log."""
+        return self.length + _batch_bytes(count) <= self._allocated_length
 
     def _allocate(self, count: int) -> None:
         """Put zeroes behind the log for an append of so many blocks, and for those that follow."""
-        size_bytes = formats.header_bytes(count) + count * BLOCK_BYTES
-        if size_bytes <= AHEAD_BYTES // 8 and self.length + size_bytes > self._allocated_length:
+        if _batch_bytes(count) <= AHEAD_BYTES // 8 and not self.has_allocated(count):
             self._allocated_length = self.length + AHEAD_BYTES
             self._file.write([bytes(AHEAD_BYTES)], self._layout.log_offset + self.length)
 
@@ -507,6 +512,10 @@ class _Wanted:
             return False
         self._taken.add(block)
         return True
+
+
+def _batch_bytes(count: int) -> int:
+    return formats.header_bytes(count) + count * BLOCK_BYTES
 
 
 def spoiled(saved: Saved) -> Saved:

@@ -138,6 +138,15 @@ def test_small_saves_share_one_allocation_until_a_checkpoint_gives_its_rest_back
     assert blocks_in(stored.after_power_cut(0)) == set(range(20))
 
 
+def test_the_page_in_which_the_log_ends_stays_in_the_cache():
+    stored, ends = Stored(), []
+    stored.file.forget_cached = lambda offset, length: ends.append(offset + length)
+    count = deltas.CACHED_BYTES // BLOCK_BYTES
+    stored.delta.append(stored.delta.lacking([(0, b"x" * count * BLOCK_BYTES)]))
+    size_bytes = len(stored.file.data)
+    assert ends == [size_bytes - size_bytes % PAGE_BYTES] != [size_bytes]
+
+
 def test_a_filesystem_too_full_to_take_the_rest_back_costs_no_block():
     def refuse(_size_bytes):
         raise OSError(errno.ENOSPC, "No space left on device")

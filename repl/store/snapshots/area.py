@@ -112,6 +112,8 @@ class Area:
         #: Whether saves need no sync, and how much the live delta has taken without one.
         self._is_fleeting = False
         self._unsynced_bytes = 0
+        #: The filesystem's room at the last look, less what has been saved since.
+        self._free_bytes = 0
 
     @property
     def folder(self) -> Folder:
@@ -120,9 +122,12 @@ class Area:
 
     # Results.
 
-    def holdings(self) -> Holdings:
+    def holdings(self, *, looks: bool = True) -> Holdings:
+        """Without `looks`, the free space is that which the last save has reckoned with."""
+        if looks:
+            self._free_bytes = self._place.free_bytes()
         length = 0 if self._live is None else self._live.length
-        free_bytes = max(0, self._place.free_bytes())
+        free_bytes = max(0, self._free_bytes)
         return Holdings(self.view.catalogue, self._used_bytes, free_bytes, length, self._has_work)
 
     def take_given_up(self) -> tuple[tuple[Snapshot, str], ...]:
@@ -324,8 +329,12 @@ class Area:
             size_bytes = bytes_for(blocks)
             # A cut may have to sync what is left, while clients wait.
             syncs = not self._is_fleeting or self._unsynced_bytes + size_bytes > STEP_BYTES
+            # A save into allocated space takes no room. A look takes seven system calls.
+            if not (live.has_allocated(len(blocks)) and self._has_room(size_bytes + ROOMY_BYTES)):
+                self._free_bytes = self._place.free_bytes()
             is_roomy = self._has_room(size_bytes + ROOMY_BYTES)
             if (is_roomy or self._has_room(size_bytes)) and _appends(live, blocks, syncs, is_roomy):
+                self._free_bytes -= size_bytes
                 self._unsynced_bytes = 0 if syncs else self._unsynced_bytes + size_bytes
                 if bad:
                     self._note_spoiled(live, sorted(bad))
@@ -371,7 +380,7 @@ class Area:
     def _has_room(self, needed_bytes: int) -> bool:
         used_bytes = self._used_bytes + (self._fetch.delta.used_bytes if self._fetch else 0)
         is_within = bool(self.pinned_id) or used_bytes + needed_bytes <= self.bytes_max
-        return is_within and needed_bytes <= self._place.free_bytes()
+        return is_within and needed_bytes <= self._free_bytes
 
     def _make_room(self) -> None:
         """Discard an unfinished fetch, or else the oldest snapshot. The pinned one goes last."""

@@ -2,6 +2,7 @@
 
 import errno
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
@@ -90,6 +91,19 @@ def test_deleting_costs_no_other_snapshot(run_short, deleted):
     node.settle()
     assert len(node.catalogue.links) == 3
     check_after_a_power_cut(node)
+
+
+def test_only_a_save_that_takes_new_space_looks_at_the_filesystem():
+    node = stocked()
+    node.fill(4 * BLOCKS)
+    reach_the_reserve(node)
+    with mock.patch.object(node.place, "free_bytes", side_effect=AssertionError):
+        node.area.save([(4 * BLOCKS + 1, node.area._read_block(4 * BLOCKS + 1))])
+        node.area.holdings(looks=False)
+    for block in range(4 * BLOCKS + 2, 6 * BLOCKS):
+        node.area.save([(block, node.area._read_block(block))])
+        assert node.place.free_bytes() >= 0
+    assert node.held == [2, 3, 4]
 
 
 def test_a_merge_leaves_the_reserve_free():

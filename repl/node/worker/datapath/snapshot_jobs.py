@@ -161,7 +161,8 @@ class SnapshotJobs:
             except Declined as refusal:
                 error = str(refusal.strerror)
             given_up, damaged = area.take_given_up(), area.take_damaged()
-            return Result(area.holdings(), error, given_up=given_up, damaged=damaged)
+            holdings = area.holdings(looks=bool(given_up) or not saves)
+            return Result(holdings, error, given_up=given_up, damaged=damaged)
         except OSError as failure:
             if area is not None:
                 area.is_void = True
