@@ -14,22 +14,28 @@ import json
 import os
 import signal
 import socket
+import sys
 from pathlib import Path
 from typing import Final
 
+from repl.config.addresses import parse_address
+from repl.core.model.record import VolumeRecord
 from repl.node.ipc import MESSAGE_BYTES_MAX, Message, encode
+from repl.store.metadata import record_json
 
 #: What a worker imports only on use. After an upgrade, the files are of another release.
-_IMPORTED_LATE: Final = ("uvloop", "repl.node.worker.forwarding.service")
+_IMPORTED_LATE: Final = (
+    "uvloop",
+    "repl.node.worker.forwarding.service",
+    "encodings.ascii",
+    "encodings.idna",
+)
 _NAME_FILE: Final = Path("/proc/self/comm")
 
 
 def serve(requests_fd: int, lifeline_fd: int) -> int:
     """Answer the supervisor until it has gone. Return only in a new worker, with its channel."""
-    for module in _IMPORTED_LATE:
-        with contextlib.suppress(ImportError):
-            importlib.import_module(module)
-    gc.freeze()  # a collection would write to every object, and so unshare its page
+    _prepare()
     name = _NAME_FILE.read_bytes().rstrip()
     _NAME_FILE.write_bytes(b"repl-forker")
     with socket.socket(fileno=requests_fd) as sock:
@@ -47,6 +53,22 @@ def serve(requests_fd: int, lifeline_fd: int) -> int:
                     os.set_inheritable(fds[0], False)
                     return fds[0]
     os._exit(0)
+
+
+def _prepare() -> None:
+    """Do once what each worker would do on first use.
+
+    Python counts references, so a worker copies each page with an object that it uses. The code
+    that imports a module, compiles a pattern or evaluates an annotation lies in many pages.
+    """
+    for module in _IMPORTED_LATE:
+        with contextlib.suppress(ImportError):
+            importlib.import_module(module)
+    parse_address("127.0.0.1:1")
+    record_json.prepare(VolumeRecord)
+    # Replacing an entry of this cache writes to the old entry's name. Python 3.13 renames the call.
+    (getattr(sys, "_clear_internal_caches", None) or sys._clear_type_cache)()
+    gc.freeze()  # a collection would write to every object
 
 
 def _fork(sock: socket.socket, reply: Message, channel_fd: int) -> bool:

@@ -90,6 +90,13 @@ def _decode_record(kind: Any, value: Any, where: str) -> Any:
     return kind(**fields)
 
 
+def prepare(kind: Any) -> None:
+    """Evaluate the annotations of a record and of its parts, as their first use would."""
+    is_record: bool = dataclasses.is_dataclass(kind)
+    for part in _hints(kind).values() if is_record else typing.get_args(kind):
+        prepare(part)
+
+
 @functools.cache
 def _hints(kind: Any) -> dict[str, Any]:
     hints = typing.get_type_hints(kind)
