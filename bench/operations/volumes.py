@@ -14,6 +14,7 @@ from bench import accounting
 from bench.contenders.ours import product_root
 from bench.operations.figure import Figure
 from repl.api.client import Client
+from repl.core.rest import ROUND_S
 from tests.support.daemon import MIB, Node, VolumeSpec, wait_for
 from tests.support.etcd import Voters
 from tests.support.pair import Pair
@@ -22,7 +23,8 @@ VOLUMES = 100
 LEASE_S = 2
 #: An idle volume rests after 10 s.
 SETTLED_S = 20
-IDLE_S = 10
+#: A shorter time would catch or miss the tick in which the resting volumes run all their timers.
+IDLE_S = ROUND_S
 DEADLINE_S = 300
 #: A status of all volumes takes processor time from them, so only the last one is polled.
 PAUSE_S = 0.1
