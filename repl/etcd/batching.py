@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+from collections.abc import Callable, Sequence
+from typing import Final, Generic, TypeVar
 
-from repl.etcd.causes import EtcdError
 from repl.etcd.client import EtcdClient
 
 #: A read waits this long for others. With few volumes there are none to wait for.
@@ -14,36 +14,46 @@ WAIT_S_MAX: Final = 0.5
 #: etcd's default limit on the operations of a transaction is 128.
 KEYS_MAX: Final = 100
 
+Read = TypeVar("Read")
 
-class SharedReads:
-    """Each read is linearizable, because its request is sent after it has begun."""
 
-    def __init__(self, client: EtcdClient) -> None:
-        self._client = client
-        #: The keys of the request that is not sent yet, and its task.
-        self._keys: list[str] = []
-        self._request: asyncio.Task[dict[str, str] | EtcdError] | None = None
+class SharedReads(Generic[Read]):
+    """The reads that wait for others. `start` gets each batch, and the loop's time of its first.
 
-    async def read(self, key: str, volumes: int) -> str | None:
-        """Return the key's value, or None. The node has so many `volumes`. Raises EtcdError."""
-        if self._request is None or len(self._keys) >= KEYS_MAX:
-            self._keys, wait_s = [], min(volumes * WAIT_S_PER_VOLUME, WAIT_S_MAX)
-            self._request = asyncio.create_task(self._ask(self._keys, wait_s))
-        self._keys.append(key)
-        if isinstance(values := await self._request, EtcdError):
-            raise EtcdError(str(values), values.remedy)
-        return values.get(key)
+    Each read is linearizable, because its request is sent after it has begun.
+    """
 
-    async def _ask(self, keys: list[str], wait_s: float) -> dict[str, str] | EtcdError:
-        try:
-            await asyncio.sleep(wait_s)
-        finally:
-            if keys is self._keys:
-                self._request = None
-        try:
-            if len(keys) > 1:
-                return await self._client.read_keys(keys)
-            value = await self._client.read(keys[0])
-        except EtcdError as error:
-            return error
-        return {} if value is None else {keys[0]: value}
+    def __init__(self, start: Callable[[list[Read], float], None]) -> None:
+        self._start = start
+        self._reads: list[Read] = []
+        self._began_s = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def add(self, read: Read, volumes: int) -> None:
+        """Take a read. The node has so many `volumes`."""
+        if not self._reads:
+            loop = asyncio.get_running_loop()
+            self._began_s = loop.time()
+            self._timer = loop.call_later(min(volumes * WAIT_S_PER_VOLUME, WAIT_S_MAX), self._end)
+        self._reads.append(read)
+        if len(self._reads) == KEYS_MAX:
+            self._end()
+
+    def _end(self) -> None:
+        reads = self._reads
+        self.close()
+        self._start(reads, self._began_s)
+
+    def close(self) -> None:
+        """Drop the reads that wait."""
+        self._reads = []
+        if self._timer is not None:
+            self._timer.cancel()
+
+
+async def read_all(client: EtcdClient, keys: Sequence[str]) -> dict[str, str]:
+    """Return the values of those keys that exist, from one request. Raises EtcdError."""
+    if len(keys) > 1:
+        return await client.read_keys(keys)
+    value = await client.read(keys[0])
+    return {} if value is None else {keys[0]: value}

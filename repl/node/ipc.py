@@ -42,6 +42,10 @@ _FDS_PER_MESSAGE_MAX: Final = 4
 _FD_BYTES: Final = array.array("i").itemsize
 #: Errors which mean that too many descriptors are in flight, or that the kernel is out of memory.
 _FD_REFUSED: Final = frozenset({errno.ETOOMANYREFS, errno.ENOBUFS, errno.ENOMEM})
+#: Plain numbers, because an operation on the socket module's flags runs Python code.
+_DATA_CUT: Final = int(socket.MSG_TRUNC)
+_FDS_CUT: Final = int(socket.MSG_CTRUNC)
+_to_json: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).encode
 
 Message = dict[str, Any]
 OnMessage = Callable[[Message, list[int]], None]
@@ -63,7 +67,7 @@ def channel_pair() -> tuple[socket.socket, socket.socket]:
 
 def encode(message: Message) -> bytes:
     """Return the datagram of `message`; raise `MessageTooBig` beyond the limit."""
-    text = json.dumps(message, separators=(",", ":"), ensure_ascii=False)
+    text = _to_json(message)
     # A file name that is not UTF-8 holds surrogates; `json.loads` decodes them the same way.
     data = text.encode(errors="surrogatepass")
     if len(data) > MESSAGE_BYTES_MAX:
@@ -203,8 +207,8 @@ class Channel:
         except OSError as error:
             self._break(f"receiving failed: {error.strerror}")
             return False
-        fds = _unpacked(ancillary)
-        if flags & socket.MSG_CTRUNC:
+        fds = _unpacked(ancillary) if ancillary else []
+        if flags & _FDS_CUT:
             # This process is out of descriptors, so some were not delivered. Drop the rest too: one
             # socket of a pair would be misread, for example a TLS client as a plaintext one.
             _close_all(fds)
@@ -245,7 +249,7 @@ def _unpacked(ancillary: list[tuple[int, int, bytes]]) -> list[int]:
 
 
 def _decoded(data: bytes, flags: int) -> Message | None:
-    if flags & socket.MSG_TRUNC:
+    if flags & _DATA_CUT:
         return None
     with contextlib.suppress(ValueError, zlib.error):
         message = json.loads(zlib.decompress(data[1:]) if data.startswith(_COMPRESSED) else data)

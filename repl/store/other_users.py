@@ -38,8 +38,8 @@ _EXACT_LEASES = frozenset({EXT4_MAGIC, ZFS_MAGIC, 0x58465342, 0x9123683E, 0x0102
 def kernel_user(layers: list[Layer], *, writers_only: bool = False) -> str:
     """Find a loop device or a swap file that overlaps the backing with these layers."""
     own = {layer.path for layer in layers}
-    for attribute in sorted(glob.glob("/sys/block/loop*/loop/backing_file")):
-        folder = attribute.removesuffix("/loop/backing_file")
+    for folder in _loop_folders():
+        attribute = f"{folder}/loop/backing_file"
         device = device_node(folder)
         if device in own or (writers_only and read_attribute(f"{folder}/ro") == "1"):
             continue
@@ -49,6 +49,16 @@ def kernel_user(layers: list[Layer], *, writers_only: bool = False) -> str:
         if _may_be_one_of(path, own) and overlap(layers, layers_of(path)):
             return f"{path} is active as swap"
     return ""
+
+
+def _loop_folders() -> list[str]:
+    """Return the sysfs folders of the loop devices in use. `glob` costs several times as much."""
+    try:
+        names = sorted(os.listdir("/sys/block"))
+    except OSError:
+        return []
+    folders = [f"/sys/block/{name}" for name in names if name.startswith("loop")]
+    return [folder for folder in folders if os.access(f"{folder}/loop/backing_file", os.F_OK)]
 
 
 def _may_be_one_of(path: str, own: set[str]) -> bool:

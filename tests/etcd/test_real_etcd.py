@@ -14,11 +14,13 @@ import uvloop
 from repl.config.addresses import parse_address
 from repl.config.failover import Endpoint, FailoverSettings, Login
 from repl.core.failover.register import sign_of_restore
-from repl.etcd.batching import KEYS_MAX, SharedReads
+from repl.core.model.failover import RegisterRequest
+from repl.etcd.batching import KEYS_MAX
 from repl.etcd.causes import EtcdError
 from repl.etcd.client import EtcdClient, client_context
 from repl.etcd.position import PositionMeter
 from repl.etcd.voters import VoterWatch
+from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.tls.files import TlsFiles
 from tests.support.certificates import make_certificates
 from tests.support.daemon import PORTS, STATE_DEADLINE_S
@@ -291,24 +293,34 @@ def test_each_step_to_a_working_login_is_advised(tmp_path):
         uvloop.run(scenario())
 
 
-def test_reads_of_many_volumes_share_requests_that_add_nothing_to_the_log():
+def test_reads_of_many_volumes_share_requests_that_add_nothing_to_the_log(monkeypatch):
+    monkeypatch.setattr(VoterWatch, "run", lambda _: asyncio.sleep(0))
+
+    async def read(arbiter, keys):
+        results = [asyncio.Future() for _ in keys]
+        for number, key in enumerate(keys):
+            arbiter.serve(RegisterRequest(number, key), results[number].set_result, may_wait=True)
+        return await asyncio.gather(*results)
+
     async def scenario(voters):
-        client = EtcdClient(voters.endpoints, None)
+        addresses = [parse_address(each.partition("//")[2]) for each in voters.endpoints]
+        settings = FailoverSettings("etcd", tuple(Endpoint(each, False) for each in addresses))
+        arbiter = EtcdArbiter(settings, "alpha", lambda *_, **__: None)
+        client = arbiter.client
         await eventually(lambda: client.read("k"))
         stored = {f"k{number}": f"\xff{number}" * 60 for number in range(0, KEYS_MAX + 1, 2)}
-        await client.put(stored)
+        await client.put({f"{settings.prefix}/{key}": value for key, value in stored.items()})
         meter, keys = PositionMeter(client), [f"k{number}" for number in range(KEYS_MAX + 1)]
-        before, shared = await meter.position("k", is_fresh=True), SharedReads(client)
+        before = await meter.position("k", is_fresh=True)
         with mock.patch.object(client, "_read", wraps=client._read) as requests:
-            found = await asyncio.gather(*(shared.read(key, 2) for key in keys))
-        assert (found, requests.call_count) == ([stored.get(key) for key in keys], 2)
+            found = await read(arbiter, keys)
+        wanted = [(number, stored.get(key), before) for number, key in enumerate(keys)]
+        assert [(each.number, each.value, each.position) for each in found] == wanted
+        assert requests.call_count <= 6  # two batches, and two reads for the position of each
         assert await meter.position("k", is_fresh=True) == before
         voters.send_signal(signal.SIGKILL)
-        errors = await asyncio.gather(
-            *(shared.read(key, 2) for key in "ab"), return_exceptions=True
-        )
-        assert [type(each) for each in errors] == [EtcdError] * 2
-        await client.close()
+        assert all(each.error for each in await read(arbiter, "ab"))
+        await arbiter.close()
 
     with Voters.make() as voters:
         asyncio.run(scenario(voters))

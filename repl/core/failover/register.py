@@ -264,7 +264,8 @@ class RegisterArbiter:
         """Take in the register's value and position, and disarm if the register has lost data."""
         remembered = self._serial, self._position
         self._observed_s = self._volume.now
-        before, record = self._record, decode(value)
+        before = self._record
+        record = before if value == self._value else decode(value)
         self._value, self._record, self._has_read = value, record, True
         if record is None:
             self.disarm(f"{self._name} has lost the volume's record")

@@ -16,9 +16,9 @@ from weakref import WeakSet
 from repl.api.schema import VoterStatus
 from repl.config.failover import FailoverSettings, Login
 from repl.config.settings import Config
-from repl.core.model.failover import Blocker, RegisterRequest, RegisterResult
+from repl.core.model.failover import Blocker, LogPosition, RegisterRequest, RegisterResult
 from repl.etcd import moved_votes
-from repl.etcd.batching import SharedReads
+from repl.etcd.batching import SharedReads, read_all
 from repl.etcd.causes import EtcdError
 from repl.etcd.client import EtcdClient, client_context
 from repl.etcd.position import PositionMeter
@@ -34,6 +34,9 @@ from repl.vocabulary.errors import ConfigMistake
 PATIENCE_MAX_S: Final = 4.0
 #: So long after a request began, its result goes to the core without etcd's position.
 POSITION_DEADLINE_S: Final = 4.5
+
+#: A request, and the function that takes its result.
+_Asked = tuple[RegisterRequest, Callable[[RegisterResult], object]]
 
 
 def _read_credentials(
@@ -68,7 +71,7 @@ class EtcdArbiter:
         self.client = EtcdClient([str(each) for each in settings.endpoints], context, patience_s)
         self.client.use_login(login)
         self._meter = PositionMeter(self.client)
-        self._shared = SharedReads(self.client)
+        self._shared = SharedReads[_Asked](self._start_reads)
         self._volumes: WeakSet[WorkerProcess] = WeakSet()
         self._tasks = Tasks()
         self._watch = VoterWatch(self.client, settings, emit, voters, self._on_new_voters)
@@ -77,6 +80,7 @@ class EtcdArbiter:
             emit("VOTERS_ON_LOOPBACK", f"For trying it out only: {settings.warning}.")
 
     async def close(self) -> None:
+        self._shared.close()
         await self._tasks.close()
         await self.client.close()
 
@@ -117,18 +121,34 @@ class EtcdArbiter:
 
         may_wait: a read is the routine poll of an idle volume, which can go with others.
         """
-        self._tasks.start(self._serve(request, reply, may_wait), "ask etcd")
+        if may_wait and request.value is None:
+            self._shared.add((request, reply), len(self._volumes))
+        else:
+            self._tasks.start(self._serve(request, reply), "ask etcd")
+
+    def _start_reads(self, reads: list[_Asked], began_s: float) -> None:
+        self._tasks.start(self._serve_reads(reads, began_s), "ask etcd")
+
+    async def _serve_reads(self, reads: list[_Asked], began_s: float) -> None:
+        keys = [f"{self._prefix}/{request.key}" for request, _reply in reads]
+        try:
+            values = await read_all(self.client, keys)
+        except EtcdError as error:
+            for request, reply in reads:
+                reply(RegisterResult(request.number, error=str(error), remedy=error.remedy))
+            return
+        is_fresh = any(request.needs_fresh_position for request, _reply in reads)
+        position = await self._position(keys[0], began_s, is_fresh=is_fresh)
+        for key, (request, reply) in zip(keys, reads, strict=True):
+            reply(RegisterResult(request.number, value=values.get(key), position=position))
 
     async def _serve(
-        self, request: RegisterRequest, reply: Callable[[RegisterResult], object], may_wait: bool
+        self, request: RegisterRequest, reply: Callable[[RegisterResult], object]
     ) -> None:
         number, key = request.number, f"{self._prefix}/{request.key}"
-        deadline_s = asyncio.get_running_loop().time() + POSITION_DEADLINE_S
+        began_s = asyncio.get_running_loop().time()
         try:
-            if request.value is None and may_wait:
-                value = await self._shared.read(key, len(self._volumes))
-                result = RegisterResult(number, value=value)
-            elif request.value is None:
+            if request.value is None:
                 result = RegisterResult(number, value=await self.client.read(key))
             else:
                 swapped = await self.client.swap(key, request.expected, request.value)
@@ -137,11 +157,14 @@ class EtcdArbiter:
             result = RegisterResult(number, error=str(error), remedy=error.remedy)
         is_fresh = request.needs_fresh_position
         if not result.error and (request.value is None or (result.swapped and is_fresh)):
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(deadline_s):
-                    position = await self._meter.position(key, is_fresh=is_fresh)
-                    result = result._replace(position=position)
+            result = result._replace(position=await self._position(key, began_s, is_fresh=is_fresh))
         reply(result)
+
+    async def _position(self, key: str, began_s: float, *, is_fresh: bool) -> LogPosition | None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(began_s + POSITION_DEADLINE_S):
+                return await self._meter.position(key, is_fresh=is_fresh)
+        return None
 
     def voters(self) -> list[VoterStatus]:
         """Return `voters` of the node's status."""

@@ -172,7 +172,9 @@ class Backups:
                 if volume_now_s() - order.asked_s > ORDER_S:
                     self._end_order(run)
             is_unused = status is None and not self._orders and self._subject().worker.is_resting
-            await asyncio.sleep(REPORT_PAUSE_S if is_unused else LOOK_S)
+            # All resting volumes look at the same moment, so the process wakes once for them.
+            next_s = LOOK_S + -(volume_now_s() + LOOK_S) % REPORT_PAUSE_S
+            await asyncio.sleep(next_s if is_unused else LOOK_S)
 
     def _tell_if_overdue(self, status: BackupStatus | None) -> None:
         overdue = status["overdue"] if status else None
