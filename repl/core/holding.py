@@ -51,9 +51,14 @@ class Holding:
             return self._held() if hold.node else granted()
         if not volume.is_primary or volume.failed:
             return refused("NOT_PRIMARY", volume.reason("holder-on-primary"))
-        if volume.is_changing_holder or volume.is_changing_role or not self._is_sure():
+        if volume.is_changing_holder or volume.is_changing_role:
             return refused("VOLUME_BUSY", reason("changing"))
         is_older = record.generation.counter < ticket.counter or hold.number < ticket.hold.number
+        # The lease lapses at rest. The holder may connect then, and its first read waits for one.
+        is_current = hold == ticket.hold and record.volume_id == ticket.volume_id and not is_older
+        is_rested = not (volume.lacks_lease or volume.unconfirmed_peers)
+        if not (self._is_sure() or (is_current and is_rested)):
+            return refused("VOLUME_BUSY", reason("changing"))
         if is_older or record.volume_id != ticket.volume_id:
             return refused("HOLD_LOST", volume.reason("hold-older"))
         if hold == ticket.hold and hold.node:

@@ -1,9 +1,12 @@
 """When an idle volume rests, and what ends that."""
 
+from dataclasses import replace
 from unittest import mock
 
 import pytest
 
+from repl.core.actions import Acquire
+from repl.core.model.holder import Hold, Ticket
 from tests.core.failover.conftest import ready, script  # noqa: F401
 
 
@@ -67,3 +70,16 @@ def test_a_verify_that_has_no_sweep_left_keeps_the_volume_awake(resting):
     with mock.patch.object(type(verification.findings), "running", object()):
         assert not rest.light_tick()
     resting.play("expect not alpha rests yes")
+
+
+def test_a_resting_primary_admits_its_holder_and_gives_no_other_a_final_answer(ready):  # noqa: F811
+    alpha = ready.world.alpha
+    alpha.command(Acquire("gamma"), lambda _verdict: None)
+    ready.play("run 1s", "rest alpha beta", "expect alpha rests yes", "run 9s")
+    record = alpha.core.record
+    ticket = Ticket(record.hold, record.volume_id, record.generation.counter)
+    assert alpha.core.state.reads_wait and alpha.core.judge_client(ticket).ok
+    for other in (replace(ticket, hold=Hold("delta", 1)), replace(ticket, counter=99)):
+        assert alpha.core.judge_client(other).code == "VOLUME_BUSY"
+    ready.play("etcd silent alpha", "power beta", "hint alpha 60s", "run 1.5s")
+    assert alpha.core.judge_client(ticket).code == "VOLUME_BUSY"
