@@ -103,6 +103,7 @@ class Replica:
 
     has_old_settings = False
     why_stopped = None
+    promoted_by = ""
 
     def __init__(self, node, settings):
         self.node, self.world, self.settings = node, node.world, settings

@@ -25,7 +25,7 @@ from functools import partial
 from itertools import count
 from typing import Any, Final, cast
 
-from repl.api.commands import MetadataDump, Status
+from repl.api.commands import MetadataDump, Promote, Status
 from repl.api.declaration import Command
 from repl.api.placeholders import (
     error_status,
@@ -200,6 +200,8 @@ class WorkerProcess:
         self.on_status: Callable[[], None] = lambda: None
         #: Returns whether something needs a status every 0.5 s, even from an idle worker.
         self.is_followed: Callable[[], bool] = lambda: False
+        #: Who gave the last `Promote` that was granted. Its reader clears it.
+        self.promoted_by = ""
         #: Further functions that are called like `on_status`.
         self.watchers: list[Callable[[], None]] = []
         #: Whether a primary asks for its role again after a clean stop, even without clients.
@@ -397,7 +399,10 @@ class WorkerProcess:
 
     async def run(self, command: Command, caller_fd: int | None = None) -> Message:
         """Have the worker run a command within its declared time; see `request`."""
-        return await self.request(command.verb, vars(command), command.timeout_s, caller_fd)
+        result = await self.request(command.verb, vars(command), command.timeout_s, caller_fd)
+        if isinstance(command, Promote):
+            self.promoted_by = command.operator
+        return result
 
     async def request(
         self, verb: str, args: Message, timeout_s: float, caller_fd: int | None = None

@@ -19,9 +19,17 @@ from repl.api.commands import JsonObject
 from repl.api.declaration import Command
 from repl.api.schema import VolumeStatus
 from repl.api.standby import COPY_SNAPSHOT
-from repl.api.status import is_connected, is_in_charge, is_in_sync, problem_code
+from repl.api.status import (
+    failover_blockers,
+    is_connected,
+    is_in_charge,
+    is_in_sync,
+    problem_code,
+    unfinished_verify,
+)
 from repl.catalogue import answers as live
 from repl.catalogue.entries import Trouble, VolumeEntry
+from repl.catalogue.homing import Homing, Sight, may_take
 from repl.catalogue.reports import View
 from repl.node.supervisor import file_work
 from repl.node.supervisor.catalogue.inquiry import Inquiry
@@ -36,6 +44,7 @@ from repl.vocabulary.errors import Refused, ReplError
 
 #: A node hands over at most so many volumes at a time.
 SWITCHES_MAX: Final = 4
+SWITCHES: Final = ("hand over", "return")
 RETRY_PAUSE_S: Final = 5.0
 END_PAUSE_S: Final = 0.05
 #: A device counts as blank if it begins with so many zeroes. Every signature lies within them.
@@ -136,11 +145,42 @@ class Duties:
             if replica.is_imported and name in self._reloader.file_volumes:
                 return self._begin(name, "import", lambda: self._leave_files(name), True)
         if gives_way and is_in_charge(status) and is_in_sync(status):
-            if list(self.running.values()).count("hand over") < SWITCHES_MAX:
+            if self._may_switch():
                 self._begin(name, "hand over", lambda: self._switch(name))
         elif name not in self.running:
             self.troubles.pop(name, None)
         return None
+
+    def _may_switch(self) -> bool:
+        return sum(verb in SWITCHES for verb in self.running.values()) < SWITCHES_MAX
+
+    def return_if_due(
+        self, view: View, entry: VolumeEntry, status: VolumeStatus, homing: Homing
+    ) -> None:
+        """Begin to switch a held volume to its holder's node, if `homing` says so."""
+        name, now_s, sight = entry.name, time.monotonic(), None
+        worker, is_primary = self._volumes.workers[name], status["role"] == "primary"
+        if status["problem"] is not None:
+            return  # a worker that is away tells neither the holder nor the role
+        by = ""
+        if is_primary:  # the status may follow the promotion's reply
+            by, worker.promoted_by = worker.promoted_by, ""
+        if (holder := status.get("holder")) and holder["node"] != self._node:
+            is_chosen = bool(by) and not by.startswith(BY)
+            is_ready = _is_sound(status) and may_take(view, entry, holder["node"])
+            generation = status["generation"]["counter"]
+            sight = Sight(holder["node"], generation, is_primary, is_chosen, is_ready)
+        if not homing.observe(now_s, sight) or name in self.running:
+            return
+        verify = unfinished_verify(status)
+        is_busy = self._volumes.snapshots.is_taking or (verify and verify["state"] == "running")
+        if self._reconciler.copy.is_fresh and self._may_switch() and not is_busy:
+            homing.on_attempt(now_s)
+            self._begin(name, "return", lambda: self._return(name))
+
+    async def _return(self, name: str) -> None:
+        with contextlib.suppress(ReplError):  # the volume works where it is, so this is no trouble
+            await self._switch(name)
 
     def relocate_if_due(self, entry: VolumeEntry) -> bool:
         """Begin to give up this node's replica for a new one, if the entry says so."""
@@ -280,6 +320,12 @@ def _is_ready(status: VolumeStatus, entry: VolumeEntry) -> bool:
     is_alone = not any(is_connected(peer) or peer.get("member", True) for peer in status["peers"])
     may_go_on = is_alone and (entry.lacks_second or not status.get("is_solitary"))
     return status["serving"] and (is_in_sync(status) or may_go_on)
+
+
+def _is_sound(status: VolumeStatus) -> bool:
+    """Return whether both nodes are in sync and fit, and failover is neither blocked nor paused."""
+    is_ailing = "fitness" in status and bool(status["fitness"]["ailments"])
+    return is_in_sync(status) and not (is_ailing or failover_blockers(status))
 
 
 def _is_promotable(status: VolumeStatus) -> bool:

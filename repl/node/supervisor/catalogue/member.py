@@ -32,7 +32,7 @@ from repl.node.supervisor.attachment_status import holds_on
 from repl.node.supervisor.catalogue import reporting
 from repl.node.supervisor.catalogue.copy import Copy, random_id
 from repl.node.supervisor.catalogue.disks import Disks
-from repl.node.supervisor.catalogue.duties import Duties, Run
+from repl.node.supervisor.catalogue.duties import SWITCHES, Duties, Run
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.reconciler import Reconciler
 from repl.node.supervisor.catalogue.watch import Watch
@@ -321,6 +321,7 @@ class Member:
             self._duties.look_after(entry, status, gives_way and bool(report.peer))
             if entry is not None:
                 self._watches[name].observe(view, entry, status, report)
+                self._duties.return_if_due(view, entry, status, self._watches[name].homing)
             if entry is not None and report.is_serving:
                 self._primaries[name] = self._as_primary(status, report)
         for name in reconciler.held.keys() - replicas.keys():
@@ -385,7 +386,7 @@ class Member:
         is_checked = entry is not None and (not folder or problem is not None)
         found = (self._duties.troubles, reconciler.troubles, self._unhealed)
         trouble = next((each[name] for each in found if name in each), None)
-        is_switching = self._duties.running.get(name) == "hand over"
+        is_switching = self._duties.running.get(name) in SWITCHES
         is_unserved = not (report.is_serving or report.is_peer_primary or is_switching)
         hindrances = {"trouble": trouble, "unserved": is_unserved, "unarmed": report.unarmed_why}
         hindrance = next((key for key, each in hindrances.items() if each), "")

@@ -8,6 +8,7 @@ from typing import Final
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.api.status import is_connected, is_in_sync
 from repl.catalogue.entries import Replica, VolumeEntry
+from repl.catalogue.homing import Homing
 from repl.catalogue.reports import ReplicaReport, View
 from repl.catalogue.stalls import Stall
 
@@ -23,6 +24,7 @@ class Watch:
 
     def __init__(self) -> None:
         self.peer, self.move = Stall(), Stall()
+        self.homing = Homing()
         self._replicas: tuple[Replica, ...] = ()
         self._newcomer_id = 0
         #: The sum of the move's figures, and when that has last changed.
