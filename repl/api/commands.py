@@ -295,9 +295,17 @@ SnapshotName = Annotated[str, "the snapshot's name"]
 
 
 class SnapshotCreate(
-    Command, verb="snapshot-create", result="name volumes reason", runs_in=SUPERVISOR, timeout_s=360
+    Command,
+    verb="snapshot-create",
+    result="name volumes frozen doubt reason",
+    runs_in=SUPERVISOR,
+    timeout_s=360,
 ):
-    """Take a snapshot on both nodes. If the peer is primary, it does the work."""
+    """Take a snapshot on both nodes. If the peer is primary, it does the work.
+
+    `frozen` is true if each volume has a filesystem that is known to have been frozen at the cut.
+    `doubt` is the part of `reason` that tells why a freeze may have failed.
+    """
 
     name: SnapshotName = ""
     together: Annotated[str, "further volumes to take at the same instant, joined by commas"] = ""
@@ -350,6 +358,26 @@ class SnapshotRelease(Command, verb="snapshot-release", route="", result="reason
 
     name: str
     cancels: bool = False
+
+
+class HolderFreeze(
+    Command, verb="holder-freeze", route="", result="done", runs_in=SUPERVISOR, timeout_s=2
+):
+    """Freeze the filesystems on this node's device for a few seconds. The primary repeats it."""
+
+    volume: Annotated[str, "the volume's name"] = ""
+    cut: Annotated[str, "a random name that tells this freeze from others"] = ""
+    number: Annotated[int, "the number of the hold"] = 0
+    again: Annotated[bool, "true for a repeat, which begins no freeze"] = False
+
+
+class HolderThaw(
+    Command, verb="holder-thaw", route="", result="has_filesystem doubts", runs_in=SUPERVISOR
+):
+    """End a `HolderFreeze`, and tell whether it has lasted."""
+
+    volume: Annotated[str, "the volume's name"] = ""
+    cut: Annotated[str, "the name of the freeze"] = ""
 
 
 class SnapshotExport(Command, verb="snapshot-export", route="", result="id size_bytes older"):

@@ -11,6 +11,7 @@ from typing import Any, Final
 from repl.api.client import Client
 from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, VerifyShow
 from repl.api.schema import DifferenceStatus, LineStatus, VerifyStatus, conform
+from repl.api.snapshots import doubt_of
 from repl.api.standby import RESTORED_STEM, snapshot_name
 from repl.attach.client.connect import NoConnection
 from repl.attach.client.export_image import ExportImage
@@ -158,7 +159,9 @@ def snapshot_of(
         name = f"backup-{new_id(int(time.time()))}"
         try:
             line = line_of(client, volume)
-            client.run(SnapshotCreate(name=name, for_backup=True), volume)
+            taken = client.run(SnapshotCreate(name=name, for_backup=True), volume)
+            if doubt := doubt_of(client, volume, taken):
+                warn(doubt)
             if source := connect(client, address, volume, name):
                 with contextlib.closing(source):
                     # Otherwise it is not known in which line the snapshot was cut.

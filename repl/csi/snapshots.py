@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
@@ -9,6 +10,7 @@ from grpc import StatusCode
 
 from repl.api.commands import SnapshotCreate, SnapshotDelete
 from repl.api.schema import SnapshotEntry
+from repl.api.snapshots import doubt_of
 from repl.csi import arguments
 from repl.csi.calls import CallFailed, Turns, invalid, unless
 from repl.csi.cluster import Cluster
@@ -44,7 +46,9 @@ class Snapshots:
                 if twins := [each for each in self._of_all() if each.endswith(f"@{name}")]:
                     raise CallFailed(StatusCode.ALREADY_EXISTS, f"{twins[0]} has that name.")
                 with unless("SNAPSHOT_EXISTS"):
-                    self._cluster.client.run(SnapshotCreate(name=name), volume)
+                    reply = self._cluster.client.run(SnapshotCreate(name=name), volume)
+                    if doubt := doubt_of(self._cluster.client, volume, reply):
+                        logging.getLogger("repl.csi").warning("Not frozen: %r", doubt)
             if (taken := self._of(volume).get(f"{volume}@{name}")) is None:
                 raise CallFailed(StatusCode.UNAVAILABLE, f"{volume} does not list {name} yet.")
         return taken

@@ -4,7 +4,7 @@
 
 It freezes them in this order, and then writes one line: a `1` for each that is frozen, and else a
 `0`. It thaws them when the daemon closes the socket or dies, or `FROZEN_S` after that line. At last
-it removes the file MARKER.
+it removes the file MARKER. Its exit status is 0 only if each `1` was true until the input ended.
 """
 
 from __future__ import annotations
@@ -26,19 +26,21 @@ _FREEZE: Final = 0xC0045877
 _THAW: Final = 0xC0045878
 
 
-def main(marker: str, *mounts: str) -> None:
+def main(marker: str, *mounts: str) -> int:
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
+    is_asked, have_lasted = False, list[bool]()
     with contextlib.ExitStack() as thaws:
-        frozen = [_freeze(mount, thaws) for mount in mounts]
+        frozen = [_freeze(mount, thaws, have_lasted) for mount in mounts]
         with contextlib.suppress(OSError):
             os.write(1, bytes(ord("0") + each for each in frozen) + b"\n")
-            select.select([0], [], [], FROZEN_S)
+            is_asked = bool(select.select([0], [], [], FROZEN_S)[0])
     with contextlib.suppress(FileNotFoundError):
         os.unlink(marker)
+    return 0 if is_asked and all(have_lasted) else 1
 
 
-def _freeze(mount: str, thaws: contextlib.ExitStack) -> bool:
+def _freeze(mount: str, thaws: contextlib.ExitStack, have_lasted: list[bool]) -> bool:
     device, _, point = mount.partition("=")
     try:
         fd = os.open(point, os.O_RDONLY | os.O_DIRECTORY)
@@ -47,15 +49,21 @@ def _freeze(mount: str, thaws: contextlib.ExitStack) -> bool:
     # After an unmount the path leads to the filesystem below, which may hold the backing.
     if _device_of(fd) != device:
         return False
-    try:
-        fcntl.ioctl(fd, _FREEZE)
-    except OSError as error:
-        # If an operator has frozen it, it is the operator's to thaw.
-        if error.errno != errno.EBUSY:
-            ctypes.CDLL(None).syncfs(fd)
-        return error.errno == errno.EBUSY
-    thaws.callback(_thaw, fd)
-    return True
+    error = _error_of(fd, _FREEZE)
+    if error == errno.EBUSY:  # an operator has frozen it, so it is the operator's to thaw
+        thaws.callback(lambda: have_lasted.append(_is_frozen(fd)))
+    elif error:
+        ctypes.CDLL(None).syncfs(fd)
+    else:  # the thaw fails if another process was faster
+        thaws.callback(lambda: have_lasted.append(not _error_of(fd, _THAW)))
+    return error in (0, errno.EBUSY)
+
+
+def _is_frozen(fd: int) -> bool:
+    """The kernel has no query for this state, but refuses a second freeze."""
+    if not (error := _error_of(fd, _FREEZE)):
+        _error_of(fd, _THAW)
+    return error == errno.EBUSY
 
 
 def _device_of(fd: int) -> str:
@@ -65,10 +73,13 @@ def _device_of(fd: int) -> str:
     return next((row[2] for row in rows if row[:1] == mount_id), "")
 
 
-def _thaw(fd: int) -> None:
-    with contextlib.suppress(OSError):
-        fcntl.ioctl(fd, _THAW)
+def _error_of(fd: int, request: int) -> int | None:
+    try:
+        fcntl.ioctl(fd, request)
+    except OSError as error:
+        return error.errno
+    return 0
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    sys.exit(main(*sys.argv[1:]))

@@ -193,6 +193,7 @@ EVENTS: dict[str, tuple[str, str]] = {
     "SNAPSHOT_GONE": (ERROR, "The only copy of a snapshot was on a replica that was replaced."),
     "SNAPSHOTS_LOST": (ERROR, "This node has given up all snapshots and bookmarks of a volume."),
     "SNAPSHOT_PROGRAM_FAILED": (WARNING, "The program `snapshot_after` has failed."),
+    "SNAPSHOT_NOT_FROZEN": (WARNING, "A snapshot may lack a filesystem's unsynced writes."),
     "SCHEDULE_FAILED": (WARNING, "The schedule could not take or delete a snapshot."),
     "RESYNC_IMAGE_LOST": (INFO, "A resync target cannot keep its last whole image."),
     "ROLLBACK_STARTED": (WARNING, "The volume is being rolled back to a snapshot."),

@@ -135,6 +135,8 @@ REMEDIES = {
     "SNAPSHOTS_LOST": "Repair the disk that the message names. " + _FETCHED,
     "SNAPSHOT_PROGRAM_FAILED": "Check that the application has left the state that "
     "`snapshot_before` put it in.",
+    "SNAPSHOT_NOT_FROZEN": "The snapshot has every synced write. If you need the others too, "
+    "remove the cause that the message names, and take another.",
     "SCHEDULE_FAILED": "Remove the cause that the message names. The schedule tries again "
     "by itself.",
     "NO_FILESYSTEM": "Choose another snapshot. For LUKS, LVM or raw data, copy the export "

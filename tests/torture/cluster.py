@@ -179,7 +179,7 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                     for name in VOLUMES
                 ]
                 if not os.geteuid():
-                    stack.enter_context(running_pod(dice.choice(nodes.all), ledgers[POD], dice))
+                    stack.enter_context(running_pod(nodes, ledgers[POD], dice))
                     this.done["pod"] += 1
                 with ThreadPoolExecutor() as pool:
                     given = [pool.submit(this.give, *each) for each in orders]

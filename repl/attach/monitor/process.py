@@ -34,7 +34,7 @@ from repl.attach.drivers.driver import Driver
 from repl.attach.drivers.force_detach import force_detach
 from repl.attach.drivers.fuse import FuseDriver
 from repl.attach.growth_request import grow_attachment
-from repl.attach.host import stack, systemd
+from repl.attach.host import stack, systemd, thawing
 from repl.attach.host.host import Host
 from repl.attach.host.processes import ProcessId
 from repl.attach.host.release import Release
@@ -43,10 +43,12 @@ from repl.attach.monitor.growth import DeviceGrowth
 from repl.attach.monitor.reconnect import Daemon, DaemonConnection
 from repl.attach.monitor.tunnel import PATIENCE_S, Tunnel
 from repl.attach.registry import FORCE_SIGNAL, Folder, Phase, Record
+from repl.system.background import in_thread
 from repl.vocabulary.errors import Refused, ReplError
 
 #: How often a monitor that was asked to detach checks whether the device is still in use.
 IN_USE_POLL_S: Final = 0.1
+THAW_POLL_S: Final = 2.0
 #: The exit status after a force-detach.
 FORCE_DETACH_EXIT_STATUS: Final = 1
 OOM_SCORE_ADJUST: Final = "-900"
@@ -141,6 +143,7 @@ class Monitor:
                     tasks.append(asyncio.create_task(self._release_on_request(device)))
                     if self._tunnel is not None:
                         tasks.append(asyncio.create_task(self._follow_hold(self._tunnel, device)))
+                        tasks.append(asyncio.create_task(self._thaw_leftovers(device)))
                     return await self._watch(device, reconnecting)
             except BaseException:
                 # A bug, or the process is exiting. Do not leave a device without a monitor.
@@ -175,6 +178,16 @@ class Monitor:
             growing.cancel()
         self._force_reason = tunnel.why_lost
         self._force_requested.set()
+
+    async def _thaw_leftovers(self, device: Path) -> None:
+        """A holder's device works without its daemon, which may have died amid a snapshot."""
+        marker = thawing.marker_of(self._folder.run, self._folder.volume)
+        thaw = partial(thawing.thaw_leftovers, self._host, marker, str(device))
+        while True:
+            await asyncio.sleep(THAW_POLL_S)
+            with contextlib.suppress(OSError, ReplError):
+                for point in await in_thread(thaw, "thaw") if marker.exists() else ():
+                    _log.warning("%r is thawed: the process that froze it has died.", point)
 
     def _on_thread_failure(
         self, loop: asyncio.AbstractEventLoop, failure: threading.ExceptHookArgs

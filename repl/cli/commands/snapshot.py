@@ -9,6 +9,7 @@ import click
 
 from repl.api import summaries
 from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, SnapshotRollback
+from repl.api.snapshots import doubt_of
 from repl.attach.client.connect import NoConnection
 from repl.attach.client.export_image import ExportImage
 from repl.attach.host import shell
@@ -41,6 +42,8 @@ def create(session: Session, volumes: str, name: str) -> None:
     """Take the snapshot NAME. Several volumes are taken at one instant. Run it on any node."""
     first, *others = (parameters.VOLUME.convert(each, None, None) for each in volumes.split(","))
     reply = session.client.run(SnapshotCreate(name=name, together=",".join(others)), first)
+    if not reply.get("doubt") and (doubt := doubt_of(session.client, first, reply)):
+        reply |= {"doubt": doubt, "reason": "; ".join(filter(None, (reply["reason"], doubt)))}
     session.object(reply)
     session.say(f"Snapshot {name} of {', '.join(reply['volumes'])} is taken.")
     if reply["reason"]:

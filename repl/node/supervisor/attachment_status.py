@@ -49,10 +49,16 @@ def holds_on(run: Path) -> list[HoldStatus]:
 
 
 def current_record(run: Path, volume: str) -> Record | None:
+    """Return the record of the device on this node's replica; see `device_record`."""
+    record = device_record(run, volume)
+    # A holder's device does not depend on the replica that a move may have brought to its node.
+    return None if record is None or record.holder else record
+
+
+def device_record(run: Path, volume: str) -> Record | None:
     """Return the record of the volume's device, if that is attached and still exists."""
     record = _folder(run, volume).load()
-    # A holder's device does not depend on the replica that a move may have brought to its node.
-    if record is None or record.phase is Phase.ATTACHING or record.holder:
+    if record is None or record.phase is Phase.ATTACHING:
         return None
     is_of_this_boot = record.guardian.boot_id == shared_boot_id()
     return record if is_of_this_boot and (record.guardian.alive or _device_exists(record)) else None

@@ -87,7 +87,7 @@ class Supervisor:
         worker_command: Sequence[str] = WORKER_COMMAND,
         worker_times: WorkerTimes | None = None,
     ) -> None:
-        self._volumes = Volumes(config, self._record, worker_command, worker_times)
+        self._volumes = Volumes(config, self._record, worker_command, worker_times, self._run_on)
         self.workers = self._volumes.workers
         self._listeners = Listeners(self._emit)
         self.reloader = Reloader(config, self._volumes, self._listeners, self._emit)
@@ -222,6 +222,7 @@ class Supervisor:
             volume.backups.open()
         self._volumes.standbys.open()
         self._volumes.snapshots.open()
+        self._volumes.holder_freezes.open()
         if isinstance(self._volumes.arbiter, EtcdArbiter):
             self._volumes.sentinels.open()
         self._watchdog.open()
@@ -378,6 +379,11 @@ class Supervisor:
             member=self._member,
         )
         return await commands.run(call, command)
+
+    async def _run_on(self, node: str, command: Command) -> Message:
+        if node == self._config.node.name:
+            return await self.run_here(command, "", None)
+        return await self.remote_nodes.run(node, command)
 
     def _node_status(self, volumes: Iterable[VolumeStatus]) -> NodeStatus:
         status = self._own_status()

@@ -26,6 +26,7 @@ from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.sentinels import Sentinels
 from repl.node.supervisor.services.peer_calls import Handler
 from repl.node.supervisor.services.volume_services import VolumeServices
+from repl.node.supervisor.snapshots.holder_freezes import HolderFreezes, RunOn
 from repl.node.supervisor.snapshots.snapshots import Snapshots
 from repl.node.supervisor.snapshots.taking import Subject
 from repl.node.supervisor.worker_process import WorkerProcess, WorkerTimes
@@ -57,6 +58,7 @@ class Volumes:
         record: Callable[[str, Message], None],
         worker_command: Sequence[str],
         worker_times: WorkerTimes | None,
+        run_on: RunOn,
     ) -> None:
         self._node = config.node.name
         self._state_dir = config.node.state_dir
@@ -71,7 +73,8 @@ class Volumes:
         #: Returns the configuration with which the named volume starts now.
         self.config_for_start: Callable[[str], Config] = lambda _name: config
         self._config = config
-        self.snapshots = Snapshots(self._volumes, self._subject_of)
+        self.snapshots = Snapshots(self._volumes, self._subject_of, run_on)
+        self.holder_freezes = HolderFreezes(self._run, self.emit)
         self.sentinels = Sentinels(self.workers, self._call_peer)
         self._backup_turns = asyncio.Semaphore(SCHEDULED_MAX)
         self.standbys = Standbys(Path(config.node.control), self.workers, self.emit)
@@ -120,6 +123,7 @@ class Volumes:
 
         await asyncio.gather(*(volume.backups.close() for volume in self))
         await self.snapshots.close()
+        await self.holder_freezes.close()
         await self.sentinels.close()
         await self.standbys.close()
         await asyncio.gather(*(stop(volume.lifecycle.services) for volume in self))

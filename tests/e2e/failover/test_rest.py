@@ -21,9 +21,9 @@ def wake_ups(pid):
     return int(Path(f"/proc/{pid}/schedstat").read_text().split()[2])
 
 
-def resting_on(node, count):
+def resting_on(node, count, among=NAMES):
     """Wait until so many workers sleep, and return their volumes."""
-    pids, before = {name: node.worker_pid(name) for name in NAMES}, {}
+    pids, before = {name: node.worker_pid(name) for name in among}, {}
 
     def found():
         time.sleep(SAMPLE_S)

@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
-from repl.api.commands import JsonObject, RestoreBegin, SnapshotCreate, SnapshotRollback
+from repl.api.commands import (
+    HolderFreeze,
+    HolderThaw,
+    JsonObject,
+    RestoreBegin,
+    SnapshotCreate,
+    SnapshotRollback,
+)
 from repl.node.supervisor.commands.call import Call, handles
 
 
@@ -10,6 +17,17 @@ from repl.node.supervisor.commands.call import Call, handles
 async def create(call: Call, command: SnapshotCreate) -> JsonObject:
     call.require_up(command)
     return await call.volumes.snapshots.create(call.name, command)
+
+
+@handles(HolderFreeze)
+async def freeze(call: Call, command: HolderFreeze) -> JsonObject:
+    call.require_up(command)
+    return await call.volumes.holder_freezes.freeze(command)
+
+
+@handles(HolderThaw)
+async def thaw(call: Call, command: HolderThaw) -> JsonObject:
+    return await call.volumes.holder_freezes.thaw(command)
 
 
 @handles(SnapshotRollback)

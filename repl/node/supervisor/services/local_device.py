@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+from pathlib import Path
 from typing import Any, Final
 
 from repl.api.schema import AttachmentStatus, VolumeStatus
 from repl.api.usage import dropping
 from repl.attach.attachments import FORCE_TIMEOUT_S, SYNC_TIMEOUT_S
-from repl.attach.host import mounts, shell, stack
+from repl.attach.host import shell, stack, thawing
 from repl.attach.host.host import Host
 from repl.attach.host.usage import listed, usage_of
 from repl.node.supervisor import file_work
@@ -62,8 +63,8 @@ async def force_off(site: Site) -> None:
                 await replctl(site, "detach", site.volume, "--force")
 
 
-async def thaw(site: Site, why: str = "its services stop") -> bool:
-    """End an `fsfreeze` of the device's filesystems. Return false if the time for that ran out.
+async def thaw(site: Site) -> None:
+    """End an `fsfreeze` of the device's filesystems, in bounded time.
 
     A service that writes would hang in its stop. And a frozen filesystem keeps its device when it
     is unmounted, with no directory left through which to thaw it.
@@ -74,25 +75,16 @@ async def thaw(site: Site, why: str = "its services stop") -> bool:
                 # The kernel has no query for this state. The call fails unless it was frozen.
                 command = ["fsfreeze", "--unfreeze", "--", point]
                 if not (await programs.run(command)).status:
-                    text = f"{point} was frozen, and is thawed because {why}"
+                    text = f"{point} was frozen, and is thawed because its services stop"
                     site.emit("MOUNT_THAWED", text)
-        return True
-    return False
 
 
 async def mount_points(site: Site) -> list[str]:
     """Return one mount point of each filesystem on the volume's local device."""
-    return [each.point for each in await filesystems(site)]
-
-
-async def filesystems(site: Site) -> list[mounts.Mount]:
-    """Return one mount of each filesystem on the device, oldest first, unless another hides it."""
     if (attachment := attachment_of(site.run, site.volume)) is None:
         return []
-    table = Host().mounts()
-    mounted = await file_work.run(stack.mounts_of, table, attachment["device"])
-    shown = [each for each in mounted if mounts.at(table, each.point) == each]
-    return list({each.device: each for each in shown}.values())
+    found = await file_work.run(thawing.filesystems_on, Host(), attachment["device"])
+    return [each.point for each in found]
 
 
 async def naming_device(site: Site, refusal: Refused, verb: str, *, is_service: bool) -> Refused:
@@ -137,20 +129,20 @@ async def try_sync(site: Site) -> str:
         return ""
     try:
         async with asyncio.timeout(SYNC_TIMEOUT_S):
-            return await _sync(site, attachment["device"])
+            return await sync(site.run, attachment["device"])
     except TimeoutError:
         return f"the sync did not end within {SYNC_TIMEOUT_S:g} s"
     except OSError as error:
         return error.strerror or str(error)
 
 
-async def _sync(site: Site, device: str) -> str:
+async def sync(run: Path, device: str) -> str:
     """Sync the filesystems, then the devices' own caches. Return the first failure, or ""."""
     points, devices = await file_work.run(_paths_to_sync, device)
     failure = ""
     for options, paths in ((["--file-system"], points), ([], devices)):
         if paths:
-            ran = await programs.run_on_host([*_SYNC, *options, "--", *paths], {}, site.run)
+            ran = await programs.run_on_host([*_SYNC, *options, "--", *paths], {}, run)
             failure = failure or (ran.last_line if ran.status else "")
     return failure
 

@@ -1,10 +1,7 @@
-"""Freezing a volume's filesystems for a cut, so that they are thawed whatever dies.
+"""Freezing the filesystems on a device of this node, so that they are thawed whatever dies.
 
 A child process freezes them, and thaws them when this one dies. If the child dies, this one thaws
-them. If both do, a marker file in the run directory tells the next daemon.
-
-The child holds a lock on the marker until it has ended. A killed child still completes a freeze
-that waits for the volume, so a thaw before its end would come too early.
+them. If both do, a marker file tells the next daemon, and the monitor of a holder's device.
 """
 
 from __future__ import annotations
@@ -14,60 +11,90 @@ import contextlib
 import fcntl
 import os
 import socket
-from collections.abc import AsyncIterator, Sequence
-from functools import partial
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Final
 
+from repl.attach.host import thawing
+from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
-from repl.node.supervisor.services import local_device
-from repl.node.supervisor.services.site import Site
+from repl.node.supervisor import file_work
+from repl.node.supervisor.attachment_status import device_record
+from repl.node.supervisor.services.local_device import THAW_TIMEOUT_S
 from repl.system.background import in_thread
 from repl.system.files import opened
 from repl.system.spawn import own_environment, own_program
+from repl.vocabulary.errors import ReplError
 
 POLL_PAUSE_S: Final = 0.1
+#: How long a filesystem's sync may take.
+FREEZE_S: Final = 120.0
+
+#: The schedule looks for the marker of each volume, and making its path would cost the most.
+_marker_of = lru_cache(maxsize=1024)(thawing.marker_of)
 
 
-def _marker(site: Site) -> Path:
-    return site.run / f".frozen-{site.volume}"
+@dataclass(slots=True)
+class Outcome:
+    """What is known of a freeze. It is complete after the thaw."""
+
+    has_filesystem: bool = False
+    #: Each reason why a filesystem may not have been frozen throughout.
+    doubts: list[str] = field(default_factory=list)
+
+    @property
+    def is_proven(self) -> bool:
+        return self.has_filesystem and not self.doubts
 
 
 @contextlib.asynccontextmanager
-async def frozen(site: Site) -> AsyncIterator[list[str]]:
-    """Keep the filesystems frozen. Yields the mount points that could only be synced.
-
-    The caller limits the time. Raises OSError.
-    """
-    # A new freezer would take an earlier one's freeze for an operator's, and leave it.
-    while not await thaw_leftovers(site):
-        await asyncio.sleep(POLL_PAUSE_S)
+async def frozen(run: Path, volume: str, emit: Callable[..., None]) -> AsyncIterator[Outcome]:
+    """Keep the volume's filesystems frozen. The caller limits the time. Raises OSError."""
+    device = _device_of(run, volume)
     # A filesystem in a file of another one goes first, because its freeze writes to that one.
-    if not (mounts := (await local_device.filesystems(site))[::-1]):
-        yield []
+    mounts = (await file_work.run(thawing.filesystems_on, Host(), device))[::-1] if device else []
+    # A new freezer would take an earlier one's freeze for an operator's, and leave it. Nothing is
+    # awaited between this loop and the new marker, so a volume has one freezer at a time.
+    while not await thaw_leftovers(run, volume, emit):
+        await asyncio.sleep(POLL_PAUSE_S)
+    outcome = Outcome(has_filesystem=bool(mounts))
+    if not mounts:
+        yield outcome
         return
     ours, theirs = socket.socketpair()
     with ours:
         with theirs:
-            pid = _start_freezer(_marker(site), mounts, theirs)
+            pid = _start_freezer(thawing.marker_of(run, volume), mounts, theirs)
         ended = in_thread(partial(os.waitpid, pid, 0), "wait for the freezer")
         try:
             ours.setblocking(False)
             line = await asyncio.get_running_loop().sock_recv(ours, len(mounts) + 1)
-            yield [each.point for at, each in enumerate(mounts) if line[at : at + 1] != b"1"]
+            synced = (each.point for at, each in enumerate(mounts) if line[at : at + 1] != b"1")
+            outcome.doubts += [f"{point} cannot be frozen" for point in synced]
+            yield outcome
         finally:
             ours.close()
             # A freeze that still waits for the volume ends, and is undone, without this process.
-            await asyncio.wait([ended], timeout=local_device.THAW_TIMEOUT_S)
-            await thaw_leftovers(site)
+            await asyncio.wait([ended], timeout=THAW_TIMEOUT_S)
+            if not outcome.doubts and (not ended.done() or ended.result()[1]):
+                outcome.doubts.append(f"{mounts[-1].point} is not known to have stayed frozen")
+            await thaw_leftovers(run, volume, emit)
+
+
+def _device_of(run: Path, volume: str) -> str:
+    return record.device if (record := device_record(run, volume)) else ""
 
 
 def _start_freezer(marker: Path, mounts: Sequence[Mount], link: socket.socket) -> int:
     command = [*own_program("repl.system.freezer"), str(marker.absolute())]
     command += [f"{each.device}={each.point}" for each in mounts]
-    marker.touch(0o600)
-    with opened(marker) as lock:
+    # A marker without its lock would pass for a leftover.
+    (new := marker.with_name(".freezing")).touch(0o600)
+    with opened(new) as lock:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        new.rename(marker)
         passed = ((link.fileno(), 0), (link.fileno(), 1), (lock, 3))
         actions = [(os.POSIX_SPAWN_DUP2, source, number) for source, number in passed]
         return os.posix_spawn(
@@ -75,18 +102,14 @@ def _start_freezer(marker: Path, mounts: Sequence[Mount], link: socket.socket) -
         )
 
 
-async def thaw_leftovers(site: Site) -> bool:
+async def thaw_leftovers(run: Path, volume: str, emit: Callable[..., None]) -> bool:
     """Thaw what a dead freezer may have left frozen. Return false if that must be tried again."""
-    try:
-        with opened(_marker(site)) as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if not os.fstat(lock).st_nlink:  # the freezer has ended in order just now
-                return True
-    except BlockingIOError:
-        return False
-    except OSError:
-        return not _marker(site).exists()
-    if not await local_device.thaw(site, "the process that froze it for a snapshot has died"):
-        return False
-    _marker(site).unlink(missing_ok=True)
-    return True
+    if not os.access(marker := _marker_of(run, volume), os.F_OK):
+        return True
+    thaw = partial(thawing.thaw_leftovers, Host(), marker, _device_of(run, volume))
+    with contextlib.suppress(OSError, ReplError):
+        async with asyncio.timeout(THAW_TIMEOUT_S):
+            for point in await in_thread(thaw, "thaw"):
+                why = "the process that froze it for a snapshot has died"
+                emit("MOUNT_THAWED", f"{point} was frozen, and is thawed because {why}")
+    return not marker.exists()

@@ -27,7 +27,8 @@ from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.services import local_device
 from repl.node.supervisor.services.peer_calls import Handler, shortened
 from repl.node.supervisor.snapshots import freezing, schedule, taking
-from repl.node.supervisor.snapshots.taking import Subject
+from repl.node.supervisor.snapshots.holder_freezes import RunOn
+from repl.node.supervisor.snapshots.taking import Subject, Taken
 from repl.node.tasks import Tasks
 from repl.vocabulary.errors import NoSuchThing, Refused, ReplError, UsageError
 from repl.wording.reasons import reason
@@ -54,7 +55,10 @@ class _Failure:
 class Snapshots:
     """`names` are this node's volumes at any time, and `subject_of` describes one of them."""
 
-    def __init__(self, names: Collection[str], subject_of: Callable[[str], Subject]) -> None:
+    def __init__(
+        self, names: Collection[str], subject_of: Callable[[str], Subject], run_on: RunOn
+    ) -> None:
+        self._run_on = run_on
         self._names = names
         self._subject_of = subject_of
         #: One snapshot is taken at a time, because two would thaw each other's filesystems.
@@ -71,6 +75,10 @@ class Snapshots:
 
     async def close(self) -> None:
         await self._tasks.close()
+
+    @property
+    def is_taking(self) -> bool:
+        return self._taking.locked()
 
     def failure_of(self, volume: str) -> ProblemStatus | None:
         """Return why the schedule keeps failing, or else why `snapshot_after` last has."""
@@ -118,6 +126,8 @@ class Snapshots:
         return {
             "name": command.name,
             "volumes": _names(subjects),
+            "frozen": result.get("frozen"),  # release 0.3 does not tell
+            "doubt": str(result.get("doubt", "")),
             "reason": str(result.get("reason", "")),
         }
 
@@ -125,7 +135,7 @@ class Snapshots:
         command = SnapshotCreate(name=str(args.get("name")), together=str(args.get("together")))
         kind = _kind(args.get("backup") is True)
         result = await self._take(self._subjects(volume, command), command.name, kind)
-        return shortened({"reason": result["reason"]})
+        return shortened({key: result[key] for key in ("frozen", "doubt", "reason")})
 
     def _subjects(self, volume: str, command: SnapshotCreate) -> list[Subject]:
         what = f"Cannot take a snapshot of {volume}."
@@ -142,22 +152,29 @@ class Snapshots:
 
     async def _take(self, subjects: list[Subject], name: str, kind: str) -> Message:
         """Run to the end even if the caller leaves, so that the programs afterwards run."""
-        outcome: asyncio.Future[list[str] | ReplError] = asyncio.get_running_loop().create_future()
+        outcome: asyncio.Future[Taken | ReplError] = asyncio.get_running_loop().create_future()
 
         async def work() -> None:
             async with self._taking:
                 try:
-                    outcome.set_result(await taking.take(subjects, name, kind, self._on_after))
+                    taken = await taking.take(subjects, name, kind, self._on_after, self._run_on)
+                    outcome.set_result(taken)
                 except ReplError as error:
                     outcome.set_result(error)
 
         self._tasks.start(work(), "take a snapshot")
-        if isinstance(remarks := await asyncio.shield(outcome), ReplError):
-            raise remarks
+        if isinstance(taken := await asyncio.shield(outcome), ReplError):
+            raise taken
         for each in _names(subjects) if kind == OPERATOR else ():
             if failure := self._failures.get(each):
                 failure.retry_at_s = 0.0
-        return {"name": name, "volumes": _names(subjects), "reason": "; ".join(remarks)}
+        return {
+            "name": name,
+            "volumes": _names(subjects),
+            "frozen": taken.is_frozen,
+            "doubt": "; ".join(taken.doubts),
+            "reason": "; ".join(taken.remarks),
+        }
 
     def _on_after(self, settings: VolumeSettings, failure: str) -> None:
         self._failed_after.pop(settings.name, None)
@@ -209,9 +226,7 @@ class Snapshots:
             self._failed_after.pop(volume, None)
         if not status["serving"]:
             return
-        if not self._taking.locked():
-            async with self._taking:
-                await freezing.thaw_leftovers(subject.services.site)
+        await freezing.thaw_leftovers(subject.services.site.run, volume, subject.services.site.emit)
         names = schedule.names_at(wanted, time.time())
         state = (wanted, *names.values())
         last = self._failures.get(volume)

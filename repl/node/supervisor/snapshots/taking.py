@@ -19,12 +19,13 @@ from repl.node.ipc import Message
 from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.snapshots import freezing
+from repl.node.supervisor.snapshots.freezing import FREEZE_S, Outcome
+from repl.node.supervisor.snapshots.holder_freezes import RunOn, frozen_on
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.vocabulary.errors import Refused, ReplError
 
-#: How long each of the two programs may run, and how long a filesystem's sync may take.
+#: How long each of the two programs may run.
 PROGRAM_S: Final = 60.0
-FREEZE_S: Final = 120.0
 
 #: Is told after each run of a volume's `snapshot_after` why it has failed, or "".
 OnAfter = Callable[[VolumeSettings, str], None]
@@ -39,8 +40,21 @@ class Subject:
     services: VolumeServices
 
 
-async def take(subjects: Sequence[Subject], name: str, kind: str, on_after: OnAfter) -> list[str]:
-    """Take the snapshot of all volumes, or of none. Return remarks, or raise ReplError."""
+@dataclass(frozen=True, slots=True)
+class Taken:
+    """A snapshot that exists."""
+
+    #: Each volume has a filesystem, and all are known to have been frozen at the cut.
+    is_frozen: bool
+    #: Why a volume may lack unsynced writes. These are among the remarks too.
+    doubts: list[str]
+    remarks: list[str]
+
+
+async def take(
+    subjects: Sequence[Subject], name: str, kind: str, on_after: OnAfter, run_on: RunOn
+) -> Taken:
+    """Take the snapshot of all volumes, or of none. Raises ReplError."""
     remarks: list[str] = []
     await _all(
         each.worker.run(SnapshotHold(name=name, kind=kind, dry_run=True)) for each in subjects
@@ -51,8 +65,7 @@ async def take(subjects: Sequence[Subject], name: str, kind: str, on_after: OnAf
             if error := await _run(each, each.settings.snapshot_before, name):
                 raise _failure(each, f"its program snapshot_before has failed: {error}")
         async with contextlib.AsyncExitStack() as thaws:
-            for each in subjects:
-                remarks += await _freeze(each, thaws)
+            outcomes = [await _freeze(each, thaws, run_on) for each in subjects]
             await _hold(subjects, name, kind)
             # The filesystems thaw meanwhile. Their new writes wait behind the cut.
             releases = (each.worker.run(SnapshotRelease(name=name)) for each in subjects)
@@ -63,22 +76,36 @@ async def take(subjects: Sequence[Subject], name: str, kind: str, on_after: OnAf
             deletions = (each.worker.run(SnapshotDelete(name=name)) for each in taken)
             await asyncio.gather(*deletions, return_exceptions=True)
             raise failures[0]
-    return [
-        *(each["reason"] for each in results if isinstance(each, dict) and each["reason"]),
-        *remarks,
-    ]
+    doubts = []
+    for each, outcome in zip(subjects, outcomes, strict=True):
+        if why := "; ".join(outcome.doubts):
+            doubts.append(f"{each.settings.name}@{name} may be as after a crash: {why}")
+            each.services.site.emit("SNAPSHOT_NOT_FROZEN", doubts[-1], name=name)
+    reasons = [each["reason"] for each in results if isinstance(each, dict) and each["reason"]]
+    return Taken(all(each.is_proven for each in outcomes), doubts, reasons + doubts + remarks)
 
 
-async def _freeze(subject: Subject, thaws: contextlib.AsyncExitStack) -> list[str]:
-    try:
-        async with asyncio.timeout(FREEZE_S):
-            synced = await thaws.enter_async_context(freezing.frozen(subject.services.site))
-    except OSError as error:
-        why = error.strerror or f"its sync has taken more than {FREEZE_S:g} s"
-        raise _failure(subject, f"its filesystem cannot be frozen: {why}") from error
-    return [
-        f"{point} cannot be frozen, so the snapshot has it as after a crash" for point in synced
-    ]
+async def _freeze(subject: Subject, thaws: contextlib.AsyncExitStack, run_on: RunOn) -> Outcome:
+    site, holder = subject.services.site, (await subject.worker.await_volume()).get("holder")
+    if holder is not None:
+        outcome = await thaws.enter_async_context(frozen_on(holder, site.volume, run_on))
+    elif site.attachment() is None:
+        outcome = Outcome()
+    else:
+        try:
+            async with asyncio.timeout(FREEZE_S):
+                here = freezing.frozen(site.run, site.volume, site.emit)
+                outcome = await thaws.enter_async_context(here)
+        except OSError as error:
+            why = error.strerror or f"its sync has taken more than {FREEZE_S:g} s"
+            raise _failure(subject, f"its filesystem cannot be frozen: {why}") from error
+
+    def check_holder() -> None:
+        if subject.worker.last_volume().get("holder") != holder:
+            outcome.doubts.append("its holder has changed meanwhile")
+
+    thaws.callback(check_holder)
+    return outcome
 
 
 async def _hold(subjects: Sequence[Subject], name: str, kind: str) -> None:
