@@ -16,10 +16,10 @@ from typing import Final
 from grpc import StatusCode
 
 from repl.api.commands import SnapshotCreate, SnapshotDelete
-from repl.attach.attachments import frozen_refusal
-from repl.attach.growth_request import GROW_UNMOUNTED, grow_attachment
+from repl.attach.growth_request import grow_attachment
 from repl.attach.host import immutable, mounts, stack
 from repl.attach.host.mounts import Mount
+from repl.attach.mount.filesystems import EXT
 from repl.attach.registry import Folder, Phase, Record, folders
 from repl.config.constants import NAME_PATTERN
 from repl.csi import arguments
@@ -77,7 +77,7 @@ class NodeService:
             with arguments.hiding(capability.mount.mount_flags):
                 is_new = self._mount(name, staging, filesystem, capability.mount)
                 is_unused = is_new or not self._targets(staging)
-                if is_unused and not self._is_ro(staging) and not self._grow_mounted(name):
+                if is_unused and not self._is_ro(staging) and not self._grow_mounted(name, staging):
                     self._grow_unmounted(name, staging)
                     self._mount(name, staging, filesystem, capability.mount)
 
@@ -107,16 +107,15 @@ class NodeService:
         """Return the filesystem's kind. If the device has just died, the command attaches anew."""
         try:
             return str(self._programs.replctl("mount", *words, "--keep-hold")["filesystem"])
-        except UsageError as error:
-            if "--keep-hold" not in error.what:
-                raise
-        return str(self._programs.replctl("mount", *words)["filesystem"])  # the host runs 0.3
+        except UsageError:  # release 0.3 lacks that option, and any other mistake recurs
+            return str(self._programs.replctl("mount", *words)["filesystem"])
 
     def _unmount(self, name: str, staging: str) -> None:
         """Unmount the volume from the staging directory, in every mount namespace."""
         if self._is_at(name, staging):
             if (record := self._attached(name)) and record.frozen:
-                raise frozen_refusal(name, record.frozen, f"replctl detach {name} --force")
+                text = f"The requests of {name} wait: {record.frozen}. See:  replctl status {name}"
+                raise CallFailed(StatusCode.FAILED_PRECONDITION, text)
             self._unbind(staging)
         # A pod that sees kubelet's directory may have a copy of the mount. An rmdir drops it.
         if self._mount_at(staging) is None:
@@ -137,16 +136,21 @@ class NodeService:
         with unless("WRITES_LOST", "NOT_ATTACHED", "NO_SUCH_VOLUME"):
             self._programs.replctl("detach", name, "--keep-hold")
 
-    def _grow_mounted(self, name: str) -> bool:
+    def _grow_mounted(self, name: str, staging: str) -> bool:
         """Let the filesystem fill the volume. Return false if it must be unmounted for that."""
         try:
             self._grow(name)
             self._delete_way_back(name)  # a driver that was killed may have left it
         except ReplError as error:
-            if error.next_step.startswith(GROW_UNMOUNTED):
+            if self._may_grow_unmounted(staging, error):
                 return False
             _log.warning("The filesystem of %s may keep its size: %r", name, error.lines())
         return True
+
+    def _may_grow_unmounted(self, path: str, error: ReplError) -> bool:
+        """A mounted ext4 grows only with CAP_SYS_RESOURCE, and an XFS only while it is mounted."""
+        there = self._mount_at(path)
+        return error.code == "GROW_INCOMPLETE" and there is not None and there.kind in EXT
 
     def _grow_unmounted(self, name: str, staging: str) -> None:
         """Grow an ext4. That has no journal, so a snapshot is the way back after a crash."""
@@ -297,8 +301,8 @@ class NodeService:
             try:
                 size_bytes = self._grow(name)
             except ReplError as error:
-                if error.next_step.startswith(GROW_UNMOUNTED):
-                    error.next_step = "delete the pod: the filesystem grows before the next starts"
+                if self._may_grow_unmounted(os.path.realpath(request.volume_path), error):
+                    error.next_step = "if this lasts, delete the pod: it grows before the next one"
                 raise
         if size_bytes < request.capacity_range.required_bytes:
             raise CallFailed(StatusCode.OUT_OF_RANGE, f"{name} has only {size_bytes} bytes.")
