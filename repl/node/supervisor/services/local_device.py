@@ -129,14 +129,14 @@ async def try_sync(site: Site) -> str:
         return ""
     try:
         async with asyncio.timeout(SYNC_TIMEOUT_S):
-            return await sync(site.run, attachment["device"])
+            return await write_out(site.run, attachment["device"])
     except TimeoutError:
         return f"the sync did not end within {SYNC_TIMEOUT_S:g} s"
     except OSError as error:
         return error.strerror or str(error)
 
 
-async def sync(run: Path, device: str) -> str:
+async def write_out(run: Path, device: str) -> str:
     """Sync the filesystems, then the devices' own caches. Return the first failure, or ""."""
     points, devices = await file_work.run(_paths_to_sync, device)
     failure = ""

@@ -141,7 +141,7 @@ class HolderFreezes:
                 emit = partial(self._emit, volume)
                 async with freezing.frozen(self._run, volume, emit) as freeze.outcome:
                     is_raw = not freeze.outcome.has_filesystem
-                    if is_raw and (why := await local_device.sync(self._run, record.device)):
+                    if is_raw and (why := await local_device.write_out(self._run, record.device)):
                         freeze.outcome.doubts.append(f"{record.device} cannot be synced ({why})")
                     freeze.is_ready.set()
                     await freeze.may_end.wait()
