@@ -83,15 +83,20 @@ def give_up_at_the_limit(node):
     return lambda: node.fill(2, 4)
 
 
-def give_up_on_a_full_filesystem(node):
+def give_back_allocated_space(node):
     for each in node.area.view.deltas.values():
-        each.checkpoint()  # this gives back what was allocated ahead
+        each.checkpoint()
+
+
+def give_up_on_a_full_filesystem(node):
+    give_back_allocated_space(node)
     node.place.size_bytes -= node.place.room_bytes() - BLOCK_BYTES
     node.place.hides_end = node.place.writes_partly = True
     return lambda: [node.fill(first, RUN_BLOCKS) for first in RUNS[:2]]
 
 
 def give_up_without_room_for_the_catalogue(node):
+    give_back_allocated_space(node)
     node.place.size_bytes -= node.place.room_bytes()
     return lambda: node.fill(2, 4)
 
