@@ -274,6 +274,27 @@ class Release(
     number: Annotated[int, "the number of the hold to end, or 0 for any"] = 0
 
 
+class Fence(Command, verb="fence", result="volume", runs_in=BOTH, timeout_s=40, needs_caller=True):
+    """Give a node's hold to `fenced:NODE`, or confirm that the node has none."""
+
+    volume_id: Annotated[str, "the `volume_id` in the volume's status"] = ""
+    node: Annotated[str, "the node to shut out"] = ""
+    number: Annotated[int, "the number of its hold, or 0 if it has none"] = 0
+
+
+class FailedDevices(
+    Command,
+    verb="failed-devices",
+    route="POST /v1/failed-devices",
+    result="failed",
+    runs_in=SUPERVISOR,
+    timeout_s=3,
+):
+    """Tell, by volume, why a device on a node has failed for good, unless it has one again."""
+
+    node: Annotated[str, "the node to ask, or empty for this one"] = ""
+
+
 class Route(
     Command, verb="route", route="POST /v1/route", result="node tls replicas", runs_in=SUPERVISOR
 ):

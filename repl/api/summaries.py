@@ -24,6 +24,7 @@ from repl.api.status import (
     worker_transition,
 )
 from repl.vocabulary import units
+from repl.vocabulary.fences import FENCED
 
 Line = tuple[str, str]
 
@@ -114,6 +115,8 @@ def holder(volume: VolumeStatus) -> str:
     """Return the node that holds the volume; "" if none does."""
     if (found := volume.get("holder")) is None:
         return ""
+    if found["node"].startswith(FENCED):
+        return f"none; {found['node'].removeprefix(FENCED)} is fenced until it is detached"
     is_away = volume["serving"] and not any(map(is_holder_client, volume["client_names"]))
     return f"attached on {found['node']}" + (", which is not connected" if is_away else "")
 

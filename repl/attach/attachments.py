@@ -206,7 +206,7 @@ class Attachments:
                 force_detach(driver, self._host, device)
             else:
                 driver.force_detach(None)
-        folder.remove()
+        folder.remove(lost=bool(record and record.holder))
 
     def attach(
         self,

@@ -358,3 +358,15 @@ def folders(run: Path) -> list[Folder]:
     except OSError:
         return []
     return [Folder(run, name) for name in names if not name.startswith(".")]
+
+
+def failed_devices(run: Path) -> dict[str, str]:
+    """Return by volume why a device has failed for good. A newer device hides that."""
+    lost = filter(None, map(_record_in, (run / FOLDER_NAME / ".lost").glob("*")))
+    found = {each.volume: each.frozen or "it was force-detached" for each in lost}
+    for record in filter(None, (folder.load() for folder in folders(run))):
+        if record.guardian.alive:
+            found.pop(record.volume, None)
+        else:
+            found[record.volume] = "its monitor has died"
+    return found

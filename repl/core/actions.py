@@ -14,6 +14,7 @@ from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.catalogue import OPERATOR
 from repl.core.model.failover import NOTICE_CHARACTERS_MAX
 from repl.core.model.growth import GrowOrder
+from repl.core.model.holder import Hold
 from repl.core.model.placement import Placement
 from repl.core.model.states import AGREED
 from repl.core.model.throttle import ThrottleSettings
@@ -347,6 +348,15 @@ class Release:
 
     def apply(self, parts: Parts, number: int) -> None:
         parts.holding.release(number, self.node, self.only)
+
+
+@dataclass
+class Fence:
+    volume_id: int
+    hold: Hold
+
+    def apply(self, parts: Parts, number: int) -> None:
+        parts.holding.fence(number, self.volume_id, self.hold)
 
 
 # Forwarding.

@@ -77,6 +77,9 @@ class Holding:
             verdict = refused("IS_STANDBY", volume.reason("is-standby"))
         if verdict.ok and hold.node not in ("", node) and not force:
             verdict = self._held()
+        if verdict.ok and stale and not (hold.node or force):
+            # A request that was delayed past a release must not undo that.
+            verdict = refused("HOLD_LOST", volume.reason("hold-ended"))
         if verdict.ok and clients and not (hold.node or force):
             verdict = refused("VOLUME_HELD", volume.reason("used-by-clients", names=list(clients)))
         if not verdict.ok:
@@ -94,6 +97,20 @@ class Holding:
         hold = self._volume.record.hold
         is_meant = hold.node == node and only in (0, hold.number)
         self._start(number, Hold("", hold.number) if is_meant else hold)
+
+    def fence(self, number: int, volume_id: int, meant: Hold) -> None:
+        """Put a fence in the place of a hold. A grant confirms that its node holds nothing."""
+        volume, verdict = self._volume, self._judge()
+        wanted = volume.record.hold.after_fence(meant)
+        if not verdict.ok:
+            volume.answer(number, verdict)
+        elif wanted is None or volume_id != volume.record.volume_id:
+            why = volume.reason("fence-outdated", holder=meant.node)
+            volume.answer(number, refused("FENCE_OUTDATED", why))
+        else:
+            above = max(wanted.number, volume.record.voided_holder + 1)
+            is_new = wanted != volume.record.hold
+            self._start(number, Hold(wanted.node, above) if is_new else wanted)
 
     def _judge(self) -> Verdict:
         volume = self._volume

@@ -15,6 +15,7 @@ from repl.csi.calls import CallFailed, Turns
 from repl.csi.cluster import Cluster, Listed
 from repl.csi.protocol import Fields, Message
 from repl.vocabulary.errors import ReplError
+from repl.vocabulary.fences import fence_of
 
 _log = logging.getLogger("repl.csi")
 
@@ -37,6 +38,12 @@ class Publishing:
             if node not in nodes:
                 raise CallFailed(StatusCode.NOT_FOUND, f"The cluster has no node {node!r}.")
             holder = self._cluster.holder(name)
+            # The attacher repeats this call for an old attachment whose hold has ended.
+            if holder is not None and holder["node"] == fence_of(node):
+                text = f"{node} is fenced off {name}, until its attachment is deleted."
+                raise CallFailed(StatusCode.FAILED_PRECONDITION, text)
+            if not (stale or nodes[node]["up"]):
+                raise CallFailed(StatusCode.UNAVAILABLE, f"{node} is down. See replctl list.")
             if holder is not None and holder["node"] != node:
                 if stale or nodes.get(holder["node"], {}).get("up"):
                     text = (
@@ -45,7 +52,7 @@ class Publishing:
                     raise CallFailed(StatusCode.FAILED_PRECONDITION, text)
                 # With its number, this ends no hold that another controller has granted since.
                 self._run(Release(node=holder["node"], number=holder["number"]), name)
-                _log.warning("%s is down, and is fenced off %s.", holder["node"], name)
+                _log.warning("%s is not up, and holds %s no longer.", holder["node"], name)
             self._run(Acquire(node=node), name)
             if nodes[node]["state"] == "active":
                 self._bring_primary(volume, node)
@@ -69,5 +76,8 @@ class Publishing:
             if not node and (holder := self._cluster.holder(name)) is not None:
                 node = holder["node"]
             if node:
-                self._run(Release(node=node), name)
+                # In this order, because a fence can take the place of the hold until that ends.
+                left = self._run(Release(node=node), name)["volume"].get("holder")
+                if left and left["node"] == fence_of(node):
+                    self._run(Release(node=left["node"], number=left["number"]), name)
         return {}

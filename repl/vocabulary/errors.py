@@ -181,6 +181,7 @@ CODES: dict[str, str] = {
     "UNDO_FILE": "An undo command cannot read or write a file, or listen on a socket.",
     "MOUNT_DIRECTORY": "The directory cannot be used as a mount point.",
     "VOLUME_HELD": "Another node has the volume attached.",
+    "FENCE_OUTDATED": "A fence names another volume id or hold number than the primary has.",
     "HOLD_LOST": "A device on a node without a replica may no longer use its volume.",
     "MOUNT_CLIENTS": "Other NBD clients use the volume that is to be mounted.",
     "ALREADY_MOUNTED": "The volume is mounted on this node.",

@@ -13,6 +13,8 @@ TEMPLATES = {
     "→ repeat the command; if it fails again: " + STATUS,
     "keeps-no-holders": "{peer} runs a version of repld that would forget the holder "
     "→ upgrade {peer}, then repeat the command",
+    "fence-outdated": "{volume} has another id, or {holder} holds it with another number "
+    "→ decide anew whether {holder} must be fenced: " + STATUS,
     # Why a device fails.
     "hold-taken": "{holder} has taken {volume} over",
     "hold-ended": "the hold on {volume} has ended: it was released, or a power loss, a forced "

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from repl.core.actions import Acquire, Release
+from repl.core.actions import Acquire, Fence, Release
 from repl.core.handshake import hello
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.holder import Hold, Ticket
@@ -70,6 +70,26 @@ def test_one_node_holds_at_a_time_and_only_a_new_holder_raises_the_number(pair):
     assert pair.tell(alpha, Release("delta")) == pair.judge(alpha, None) == ""
     assert pair.judge(alpha, taken) == "HOLD_LOST"
     assert pair.acquire().hold.number == 4
+
+
+def test_a_fence_ends_only_the_hold_that_it_names_and_keeps_its_node_out(pair):
+    alpha, ticket = pair.alpha, pair.acquire()
+    fence = Fence(ticket.volume_id, ticket.hold)
+    for other, code in (
+        (Fence(ticket.volume_id ^ 1, ticket.hold), "FENCE_OUTDATED"),
+        (Fence(ticket.volume_id, Hold("gamma", 0)), "FENCE_OUTDATED"),
+        (Fence(ticket.volume_id, Hold("delta", 1)), ""),
+    ):
+        assert (pair.tell(alpha, other), pair.judge(alpha, ticket)) == (code, "")
+    assert pair.tell(pair.beta, fence) == "NOT_PRIMARY"
+    for action in (fence, fence, Release("gamma")):
+        assert (pair.tell(alpha, action), pair.judge(alpha, ticket)) == ("", "HOLD_LOST")
+        assert pair.beta.stored_facts().hold == Hold("fenced:gamma", 2)
+        assert pair.tell(alpha, Acquire("gamma")) == "VOLUME_HELD"
+    assert pair.tell(alpha, Release("fenced:gamma")) == ""
+    assert pair.tell(alpha, Acquire("gamma", stale=1)) == "HOLD_LOST"
+    again = pair.acquire()
+    assert (pair.tell(alpha, fence), pair.judge(alpha, again)) == ("FENCE_OUTDATED", "")
 
 
 def test_a_device_refuses_an_older_lineage_and_another_volume(pair):

@@ -95,13 +95,18 @@ class Holders:
         self.devices: list[Device] = []
         self._round = 0
 
-    def command(self, node: Node, action: actions.Acquire | actions.Release) -> list[Verdict]:
+    def command(
+        self, node: Node, action: actions.Acquire | actions.Release | actions.Fence
+    ) -> list[Verdict]:
         """Give a command. Its verdict is added to the result."""
         verdicts: list[Verdict] = []
 
         def answered(verdict: Verdict) -> None:
             verdicts.append(verdict)
             if verdict.ok:
+                hold = node.core.record.hold
+                if isinstance(action, actions.Fence) and hold.node == action.hold.node:
+                    raise Violation(Rule.HOLDER, f"a fence is confirmed beside {hold}")
                 self._on_granted(node)
 
         node.say(f"is told: {action}")
@@ -127,7 +132,9 @@ class Holders:
         if any(each.number >= hold.number for each in earlier):
             raise Violation(Rule.HOLDER, f"{hold} is granted after {earlier[-1]}")
         self._grants.append((node.ledger, hold))
-        if not any(each.ticket.hold.node == hold.node and each.active for each in self.devices):
+        if hold.node in NAMES and not any(
+            each.ticket.hold.node == hold.node and each.active for each in self.devices
+        ):
             self._attach(node)
 
     def _attach(self, node: Node) -> None:
@@ -145,11 +152,13 @@ class Holders:
         if not nodes:
             return
         node, name = choice.choice(nodes), choice.choice(NAMES)
-        if choice.random() < 0.15:
-            self.command(node, actions.Release(name))
+        record = node.core.record
+        if (dice := choice.random()) < 0.15:
+            fence = actions.Fence(record.volume_id, Hold(name, record.hold.number))
+            self.command(node, fence if dice < 0.06 else actions.Release(name))
             return
         has_device = any(each.ticket.hold.node == name and each.active for each in self.devices)
-        stale = 0 if has_device else node.core.record.hold.number
+        stale = 0 if has_device or record.hold.node != name else record.hold.number
         self.command(node, actions.Acquire(name, choice.random() < 0.4, stale))
 
     def dismiss_clients(self) -> list[Client]:

@@ -6,7 +6,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 from repl.api.client import Client
-from repl.api.commands import SnapshotCreate
+from repl.api.commands import Fence, SnapshotCreate
 from repl.attach.host.host import Host
 from repl.vocabulary.errors import ReplError
 from tests.e2e.holder.scene import DEADLINE_S, DeviceWriter
@@ -21,6 +21,14 @@ POD = "pod"
 #: The volume with the filesystem. It exists for one round.
 FILES = "files"
 SNAPSHOTS_MAX = 12
+
+
+def _fence(node):
+    client = Client(str(node.control))
+    with contextlib.suppress(ReplError):
+        status = client.volume(POD)
+        number = status["holder"]["number"] if status.get("holder") else 0
+        return client.run(Fence(volume_id=status["volume_id"], node=node.name, number=number), POD)
 
 
 @contextlib.contextmanager
@@ -43,8 +51,9 @@ def running_pod(nodes, ledger, dice):
                 writer.wait_acknowledged()
                 driver.start()
                 if is_fenced:
-                    driver.until_done("ControllerUnpublishVolume", **use.node)
+                    wait_for(lambda: _fence(node), DEADLINE_S, "a primary confirms the fence")
                     wait_for(lambda: writer.error, DEADLINE_S, "the fenced device fails")
+                    assert driver.status("ControllerPublishVolume", **use.node, **use.how) != "OK"
             use.end()
             files.end()
             wait_for(lambda: ctl(node, "delete", FILES, "--confirm", FILES), DEADLINE_S)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from repl.vocabulary.fences import fence_of
+
 HOLDER_CHARACTERS_MAX: Final = 64
 
 
@@ -14,6 +16,12 @@ class Hold:
 
     node: str = ""
     number: int = 0
+
+    def after_fence(self, meant: Hold) -> Hold | None:
+        """Return the hold that shuts the node of `meant` out. None if that has another hold now."""
+        if self.node != meant.node:
+            return self
+        return Hold(fence_of(self.node), self.number + 1) if self == meant else None
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import dataclasses
 from pathlib import Path
 
-from repl.api.commands import Acquire, JsonObject, Release, Route
+from repl.api.commands import Acquire, FailedDevices, Fence, JsonObject, Release, Route
 from repl.api.status import is_connected
+from repl.attach.registry import failed_devices
 from repl.catalogue.entries import NodeState
 from repl.config.addresses import Address
 from repl.config.settings import Config, PeerSettings
 from repl.link import preamble
+from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import current_record
 from repl.node.supervisor.commands.call import Call, handles
 from repl.vocabulary.errors import NoSuchThing, Refused
@@ -52,6 +54,15 @@ async def acquire(call: Call, command: Acquire) -> JsonObject:
 
 @handles(Release)
 async def release(call: Call, command: Release) -> JsonObject:
+    return await _at_the_primary(call, command)
+
+
+@handles(Fence)
+async def fence(call: Call, command: Fence) -> JsonObject:
+    return await _at_the_primary(call, command)
+
+
+async def _at_the_primary(call: Call, command: Release | Fence) -> JsonObject:
     if primary := await _primary_elsewhere(call):
         return await call.remote_nodes.run(primary, command, call.name, caller_fd=call.caller_fd)
     return await call.forward(command)
@@ -64,6 +75,13 @@ async def _primary_elsewhere(call: Call) -> str:
         return ""
     primaries = (p["name"] for p in volume["peers"] if is_connected(p) and p["role"] == "primary")
     return next(primaries, "")
+
+
+@handles(FailedDevices)
+async def failed(call: Call, command: FailedDevices) -> JsonObject:
+    if command.node not in ("", call.config.node.name):
+        return await call.remote_nodes.run(command.node, command, timeout_s=command.timeout_s)
+    return {"failed": await file_work.run(failed_devices, Path(call.config.node.control).parent)}
 
 
 @handles(Route)

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from repl.api.commands import Acquire, Admit, JsonObject, Release
+import re
+
+from repl.api.commands import Acquire, Admit, Fence, JsonObject, Release
 from repl.api.status import is_holder_client
 from repl.core import actions
+from repl.core.model.holder import Hold
 from repl.core.model.verdict import Verdict, refused
 from repl.node.worker import tickets
 from repl.node.worker.commands.call import Call, handles, require_granted, retry
+from repl.vocabulary.errors import UsageError
 from repl.wording.reasons import reason
 
 
@@ -40,6 +44,18 @@ async def release(call: Call, command: Release) -> JsonObject:
     action = actions.Release(command.node, command.number)
     verdict = await retry(lambda: call.ask(action), call.is_wanted)
     require_granted(f"Cannot release {call.served.name} from {command.node}", verdict)
+    return {}
+
+
+@handles(Fence)
+async def fence(call: Call, command: Fence) -> JsonObject:
+    name = call.served.name
+    if not (command.node and re.fullmatch("[0-9a-f]{16}", command.volume_id)):
+        why = "a fence needs a node, and the 16 digits of the volume's id"
+        raise UsageError(f"Cannot fence {name}.", why, f"replctl --json status {name}")
+    action = actions.Fence(int(command.volume_id, 16), Hold(command.node, command.number))
+    verdict = await retry(lambda: call.ask(action), call.is_wanted)
+    require_granted(f"Cannot fence {command.node} off {name}", verdict)
     return {}
 
 
