@@ -6,6 +6,10 @@ provisioner: csi.repl-nbd
 # The first replica then goes to the node of the first pod.
 volumeBindingMode: WaitForFirstConsumer
 allowVolumeExpansion: true
+# The scheduler then gives no new claim's pod to a node without repld.
+allowedTopologies:
+  - matchLabelExpressions:
+      - {key: csi.repl-nbd/member, values: ["true"]}
 parameters:
   csi.storage.k8s.io/fstype: ext4
 ---

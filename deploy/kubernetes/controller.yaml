@@ -42,7 +42,10 @@ spec:
         - name: provisioner
           image: csi-provisioner
           args: [--csi-address=/csi/csi.sock, --leader-election, --timeout=90s, --worker-threads=10,
-                 --immediate-topology=false]
+                 --immediate-topology=false, --extra-create-metadata, --enable-capacity,
+                 --capacity-ownerref-level=-1, --capacity-poll-interval=30s]
+          env:
+            - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
           securityContext: *confined
           volumeMounts: [*csi]
         - name: attacher
@@ -64,5 +67,6 @@ spec:
           securityContext: *confined
           volumeMounts: [*csi]
       volumes:
-        - {name: csi, emptyDir: {}}
+        # With an emptyDir, each drain would need --delete-emptydir-data.
+        - {name: csi, hostPath: {path: /run/repl-csi, type: DirectoryOrCreate}}
         - {name: run, hostPath: {path: /run/repl, type: Directory}}

@@ -13,5 +13,7 @@ metadata:
 spec:
   attachRequired: true
   podInfoOnMount: false
+  # The scheduler then keeps new claims off nodes without repld, whatever their class says.
+  storageCapacity: true
   fsGroupPolicy: File
   volumeLifecycleModes: [Persistent]

@@ -6,6 +6,8 @@ resources:
   - rbac.yaml
   - controller.yaml
   - node.yaml
+  - warden.yaml
+  - guards.yaml
   - classes.yaml
 images:
   # Build it with the Containerfile. Put the name under which your nodes find it here.
@@ -14,6 +16,3 @@ images:
   - {name: csi-attacher, newName: registry.k8s.io/sig-storage/csi-attacher, newTag: v4.9.0}
   - {name: csi-resizer, newName: registry.k8s.io/sig-storage/csi-resizer, newTag: v1.14.0}
   - {name: csi-snapshotter, newName: registry.k8s.io/sig-storage/csi-snapshotter, newTag: v8.3.0}
-  - name: csi-node-driver-registrar
-    newName: registry.k8s.io/sig-storage/csi-node-driver-registrar
-    newTag: v2.14.0

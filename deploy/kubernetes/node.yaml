@@ -17,27 +17,17 @@ spec:
       containers:
         - name: driver
           image: repl-csi
-          args: [--endpoint=unix:///csi/csi.sock, --socket=/run/repl/repld.sock, --enter-host]
+          # Without repld it waits, and is ready. So such a node does not hold up an upgrade.
+          args: [--endpoint=unix:///var/lib/kubelet/plugins_registry/csi.repl-nbd.sock, --register,
+                 --socket=/run/repl/repld.sock, --enter-host]
           securityContext: {privileged: true, readOnlyRootFilesystem: true}
+          # The default would leave a file in the host's /dev.
+          terminationMessagePath: /termination-log
           volumeMounts:
-            - {name: csi, mountPath: /csi}
             - {name: run, mountPath: /run/repl, mountPropagation: HostToContainer}
             - {name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: HostToContainer}
             - {name: dev, mountPath: /dev}
-        - name: registrar
-          image: csi-node-driver-registrar
-          args: [--csi-address=/csi/csi.sock,
-                 --kubelet-registration-path=/var/lib/kubelet/plugins/csi.repl-nbd/csi.sock]
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-          volumeMounts:
-            - {name: csi, mountPath: /csi}
-            - {name: registration, mountPath: /registration}
       volumes:
-        - {name: csi, hostPath: {path: /var/lib/kubelet/plugins/csi.repl-nbd, type: DirectoryOrCreate}}
-        - {name: registration, hostPath: {path: /var/lib/kubelet/plugins_registry, type: Directory}}
         - {name: kubelet, hostPath: {path: /var/lib/kubelet, type: Directory}}
-        - {name: run, hostPath: {path: /run/repl, type: Directory}}
+        - {name: run, hostPath: {path: /run/repl, type: DirectoryOrCreate}}
         - {name: dev, hostPath: {path: /dev, type: Directory}}

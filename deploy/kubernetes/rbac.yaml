@@ -1,4 +1,4 @@
-# Only the controller's sidecars call the API server. They read no Secret.
+# For the controller's sidecars. They read no Secret, and the driver calls no API server.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: repl-csi-controller, namespace: repl}
@@ -38,6 +38,9 @@ kind: Role
 metadata: {name: repl-csi-leader, namespace: repl}
 rules:
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}
+  - apiGroups: [storage.k8s.io]
+    resources: [csistoragecapacities]
+    verbs: [get, list, watch, create, update, patch, delete]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

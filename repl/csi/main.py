@@ -36,22 +36,31 @@ def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
         action="store_true",
         help="in a container: attach and mount with the host's replctl, through process 1",
     )
+    parser.add_argument(
+        "--register",
+        action="store_true",
+        help="for an endpoint in kubelet's plugins_registry: wait for repld, then register there",
+    )
     parser.add_argument("--version", action="version", version=f"repl-csi {repl.__version__}")
     return parser.parse_args(argv)
 
 
-def _serve(endpoint: str, socket_path: str, *, enters_host: bool) -> None:
+def _serve(endpoint: str, socket_path: str, *, enters_host: bool, registers: bool) -> None:
     """Serve until SIGTERM or SIGINT. Raises ReplError."""
     what, path = f"Cannot listen on {endpoint!r}.", endpoint.removeprefix(_SCHEME)
     if path == endpoint or not os.path.isabs(path):
         why = "the calls carry no credentials, so it must be a Unix socket with an absolute path"
         raise UsageError(what, why, "repl-csi --endpoint unix:///run/repl-csi.sock")
     try:
+        from repl.csi import registration
         from repl.csi.server import make_server
     except ModuleNotFoundError as error:
         why, advice = f"it needs the package {error.name}", "pip install 'repl-nbd[csi]'"
         raise ReplError("The driver cannot start.", why, advice, code="TOOL_MISSING") from None
     server, stop_asked = make_server(socket_path, enters_host=enters_host), threading.Event()
+    if registers:
+        server.add_generic_rpc_handlers([registration.service()])
+        registration.await_daemon(socket_path)
     umask = os.umask(0o077)
     try:
         server.add_insecure_port(f"unix:{path}")
@@ -76,7 +85,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     # Children run another program at once, so gRPC need not pause for a fork.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     try:
-        _serve(found.endpoint, os.path.abspath(found.socket), enters_host=found.enter_host)
+        path = os.path.abspath(found.socket)
+        _serve(found.endpoint, path, enters_host=found.enter_host, registers=found.register)
     except ReplError as error:
         print(error.lines(), file=sys.stderr)
         return error.exit_status

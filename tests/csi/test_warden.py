@@ -1,0 +1,123 @@
+"""The warden's rules: in a simulation, and on single objects."""
+
+import inspect
+import random
+import textwrap
+
+import pytest
+
+from repl.core.model.holder import HOLDER_CHARACTERS_MAX, Hold
+from repl.csi.publishing import Publishing
+from repl.csi.warden import main, objects, rules
+from repl.vocabulary.fences import fence_of
+from tests.csi.warden_world import Violation, World
+
+
+@pytest.mark.parametrize("count", [15, pytest.param(2000, marks=pytest.mark.slow)])
+def test_pods_move_and_no_rule_breaks_under_random_faults(count):
+    assert sum(World(seed).play().removed for seed in range(count)) > count
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize(
+    ("owner", "name", "old", "new", "rule"),
+    [
+        (rules, "removals", "<= confirmed", "& confirmed", "unfenced pod"),
+        (rules, "removals", " - _needed(scene, pods)", "", "attachment in use"),
+        (rules, "plan", "pod.why_kept or ", "", "kept pod"),
+        (rules, "plan", "each.volumes & needed", "False", "kept pod"),
+        (rules, "plan", " or scene.is_fenced(n)", "", "convergence"),
+        (rules, "why_halted", "max(1,", "max(2,", "many"),
+        (rules, "why_halted", "max(1,", "max(0,", "convergence"),
+        (rules.Scene, "is_lost", "not node.is_up", "True", "living node"),
+        (rules.Scene, "is_lost", "not node.is_ready", "True", "living node"),
+        (rules.Scene, "why_waiting", "self.volumes[name].is_paused", "False", "paused"),
+        (Hold, "after_fence", "self == meant", "True", "newer hold"),
+        (Hold, "after_fence", "fence_of(self.node)", "''", "old attachment"),
+        (Publishing, "controller_publish_volume", "fence_of(node)", "''", "old attachment"),
+        (Publishing, "controller_unpublish_volume", "fence_of(node)", "''", "convergence"),
+    ],
+)
+def test_the_checker_finds_a_deliberate_bug(monkeypatch, owner, name, old, new, rule):
+    function, made = getattr(owner, name), {}
+    source = "from __future__ import annotations\n" + textwrap.dedent(inspect.getsource(function))
+    exec(source.replace(old, new), function.__globals__, made)
+    monkeypatch.setattr(owner, name, made[name])
+    with pytest.raises(Violation, match=rule):
+        list(map(World.play, map(World, range(500))))
+
+
+def test_no_order_of_drains_lets_the_last_current_replica_go():
+    dice, nodes, leaving = random.Random(1), "abcd", set()
+    for _ in range(2000):
+        current = {name: set(dice.sample(nodes, dice.choice((1, 2, 2, 2)))) for name in "xyz"}
+        cordoned = set(dice.sample(nodes, dice.randrange(5)))
+        before, (leaving, waiting) = leaving, rules.drains(current, cordoned, leaving)
+        assert before & cordoned <= leaving <= cordoned
+        for node in cordoned:
+            is_needed = any(node in each and each <= leaving | {node} for each in current.values())
+            assert (node in waiting) == is_needed
+            assert node in waiting or node in leaving
+
+
+@pytest.mark.parametrize(
+    ("volume", "is_beta_up", "waiting"),
+    [
+        ({}, True, ""),
+        ({}, False, "a"),
+        ({"in_sync": False}, True, "a"),
+        ({"in_sync": False, "primary": None}, True, "ab"),
+        ({"in_sync": False, "is_creating": True}, True, ""),
+        ({"id": None, "nodes": ["a"]}, True, ""),
+    ],
+)
+def test_which_drains_a_volume_holds_up(volume, is_beta_up, waiting):
+    sound = {"name": "r0", "id": "1", "nodes": ["a", "b"], "primary": "a", "in_sync": True}
+    nodes = [{"name": "a", "up": True}, {"name": "b", "up": is_beta_up}]
+    listing = {"nodes": nodes, "volumes": [sound | {"is_creating": False} | volume]}
+    current = objects.current_replicas(listing)
+    assert "".join(each for each in "abc" if rules.drains(current, {each}, set())[1]) == waiting
+
+
+@pytest.mark.parametrize(
+    ("owner", "wish", "other", "may_move"),
+    [
+        ("apps/v1 StatefulSet", None, {"emptyDir": {}}, True),
+        ("apps/v1 ReplicaSet", None, {"ephemeral": {}}, True),
+        ("apps/v1 StatefulSet", "false", {}, False),
+        ("apps/v1 StatefulSet", "No", {}, False),
+        ("apps/v1 StatefulSet", "true", {"nfs": {}}, False),
+        ("apps/v1 StatefulSet", None, {"persistentVolumeClaim": {"claimName": "foreign"}}, False),
+        ("apps/v1 StatefulSet", None, {"persistentVolumeClaim": {"claimName": "former"}}, False),
+        ("apps/v1 DaemonSet", "true", {}, False),
+        ("batch/v1 Job", None, {}, False),
+        ("batch/v1 Job", "true", {}, True),
+        ("", "true", {}, False),
+    ],
+)
+def test_which_pods_may_move(owner, wish, other, may_move):
+    def persistent(claim, driver="csi.repl-nbd", phase="Bound"):
+        spec = {"csi": {"driver": driver, "volumeHandle": f"{claim}-handle"}}
+        spec["claimRef"] = {"namespace": "n", "name": claim}
+        return {"metadata": {"name": f"pv-{claim}"}, "spec": spec, "status": {"phase": phase}}
+
+    others = [persistent("foreign", "another"), persistent("former", phase="Released")]
+    handles = objects.handles_of([persistent("db"), persistent("p-other"), *others])
+    version, _, kind = owner.partition(" ")
+    about = {"namespace": "n", "name": "p", "uid": "1", "annotations": {objects.REPLACE_KEY: wish}}
+    about["ownerReferences"] = [{"apiVersion": version, "kind": kind, "controller": bool(kind)}]
+    volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": "db"}}]
+    pod = {"metadata": about, "spec": {"volumes": [*volumes, {"name": "other", **other}]}}
+    found = objects.pod_of(pod | {"status": {}}, handles)
+    assert "db-handle" in found.volumes and (not found.why_kept) == may_move
+    assert objects.pod_of(pod | {"status": {"phase": "Failed"}}, handles) is None
+
+
+def test_each_node_has_its_own_fence_that_fits_into_a_hold():
+    fences = {fence_of("n" * length) for length in range(1, 64)}
+    assert len(fences) == 63 and max(map(len, fences)) <= HOLDER_CHARACTERS_MAX
+
+
+def test_the_warden_refuses_to_start_outside_a_pod(monkeypatch, tmp_path):
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+    assert main.main(["--socket", str(tmp_path / "repld.sock")]) == 2
