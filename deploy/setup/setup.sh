@@ -4,7 +4,7 @@
 #   setup.sh demo    the project (editable, in .venv), the Debian packages of the demo, etcd in .cache
 #   setup.sh         also the tests' packages; in .cache a kernel, NBD clients, Pacemaker and the recipes' servers
 #   setup.sh slow    also promtool, MinIO and SeaweedFS in .cache
-#   setup.sh release also those, Chromium, and in .cache Kubernetes and conda-forge's Python and etcd
+#   setup.sh release also those, Chromium, buildah, and in .cache Kubernetes and conda-forge's Python and etcd
 #   setup.sh bench   also the servers that the benchmarks compare with, and their plotting tools
 #   setup.sh deb     only the tools that build the Debian package
 #   setup.sh fuzz    also the coverage-guided fuzzer
@@ -64,6 +64,9 @@ python3-dev     /usr/include/python3*/Python.h
 
 # What only `make test-release` uses. The font is that of the README's picture.
 readonly RELEASE_PACKAGES="
+buildah      buildah
+mmdebstrap   mmdebstrap
+containernetworking-plugins /usr/lib/cni/ptp
 chromium     chromium
 lintian      lintian
 restic       restic

@@ -55,6 +55,7 @@ GUARDS = (
 )
 #: Their slow tests keep both cores busy, and beside other tests their commands time out.
 ALONE = (
+    "e2e/csi/test_pods.py",
     "e2e/systemd/test_init_system.py",
     "e2e/systemd/test_cluster_systemd.py",
     "e2e/systemd/test_debian_package.py",
@@ -67,13 +68,13 @@ FOR_RELEASE = (
     "e2e/growth/test_grow_kernel_nbd.py",
     "e2e/manual/test_from_drbd.py",
     "e2e/recipes/test_virtual_machine.py",
-    "e2e/csi/test_pods.py",
     "e2e/web/test_browser.py",
     "e2e/web/test_cluster_page.py",
     "deploy/test_pip.py",
 )
 #: The tests of each share an emulated machine or a package, which every part would build again.
 UNDIVIDED = (
+    "e2e/csi/test_pods.py",
     "e2e/systemd/test_debian_package.py",
     "e2e/systemd/test_init_system.py",
     "e2e/mounts/test_kernel_nbd.py",

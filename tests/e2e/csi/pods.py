@@ -1,234 +1,116 @@
-"""The program that `test_pods.py` runs in its namespaces. It plays the standard sidecars."""
+"""Workloads for a `KubernetesLab`, and the judge of what they have written."""
 
-import hashlib
 import itertools
-import os
-import sys
-import threading
-from pathlib import Path
 
-from repl.csi.cluster import DRIVER_NAME
-from tests.e2e.csi import kubernetes
-from tests.e2e.csi.kubernetes import DEADLINE_S, HOME, NODE, create, get, kubectl, patch
-from tests.support.attached import force_detach
-from tests.support.cluster import install_programs
-from tests.support.csi import BLOCK, XFS, Driver, running
-from tests.support.daemon import MIB, ROOT, wait_for
-from tests.support.etcd import Voters
-from tests.support.ledger import Ledger
-from tests.support.listing import listed, wait_all_up
-from tests.support.nodes import Nodes
+from repl.csi.warden.objects import is_ready
+from tests.e2e.csi.kubernetes import BUSYBOX, until
+from tests.support.listing import is_healthy, listed
 
-BLOCKS = 32
-TALK = HOME / "talk"
-CONTROLLER = "--as=system:serviceaccount:repl:repl-csi-controller"
-#: Writes the block that it is told to, and says when that is durable. Any error ends it.
-WRITER = """set -e
-while read -r block; do
-    dd if=/talk/payload of=/data/ledger bs=4096 seek=$block conv=notrunc,fsync 2>/dev/null
-    echo done
-done </talk/orders >/talk/answers"""
+DEFAULT = "/api/v1/namespaces/default"
+#: It copies what it finds, and then appends numbered lines. No error stops it from trying.
+WRITER = """
+trap exit TERM
+touch /data/log && sync /data && cp /data/log /talk/$POD.found
+while :; do
+    line="$POD $((count += 1))"
+    if echo "$line" >>/data/log && sync /data/log; then to=synced; else to=failed; fi
+    echo "$line" >>/talk/$POD.$to
+    [ $count != 1 ] || touch /talk/$POD.first
+    sleep 0.2
+done"""
 
 
-class PodWriter(threading.Thread):
-    """Has the pod write without a pause, and keeps the ledger."""
-
-    def __init__(self):
-        super().__init__(daemon=True)
-        self.ledger, self.acknowledged, self.is_stopped = Ledger(BLOCKS, seed=1), 0, False
-        TALK.mkdir()
-        for name in ("orders", "answers"):
-            os.mkfifo(TALK / name)
-
-    def run(self):
-        with (TALK / "orders").open("w") as orders, (TALK / "answers").open() as answers:
-            for block in itertools.cycle(range(BLOCKS)):
-                if self.is_stopped:
-                    return
-                version = self.ledger.begin(block)
-                (TALK / "payload").write_bytes(self.ledger.payload(version))
-                print(block, file=orders, flush=True)
-                assert answers.readline() == "done\n", "the pod has failed"
-                self.ledger.acknowledge(version)
-                self.acknowledged += 1
-
-    def goes_on(self, more=5):
-        goal = self.acknowledged + more
-        wait_for(lambda: self.acknowledged >= goal or not self.is_alive(), DEADLINE_S)
-        assert self.is_alive()
+def claim(lab, name, size="32Mi", its_class="repl", mode="Filesystem", notes=None):
+    spec = {"accessModes": ["ReadWriteOnce"], "storageClassName": its_class, "volumeMode": mode}
+    spec["resources"] = {"requests": {"storage": size}}
+    about = {"name": name, "annotations": notes or {}}
+    lab.api.create(f"{DEFAULT}/persistentvolumeclaims", name, metadata=about, spec=spec)
 
 
-def install():
-    """Apply the manifests, so that the API server checks them."""
-    strings = {name: {"type": "string"} for name in ("driver", "deletionPolicy")}
-    schema = {"openAPIV3Schema": {"type": "object", "properties": strings, "required": [*strings]}}
-    group, plural = "snapshot.storage.k8s.io", "volumesnapshotclasses"
-    create(
-        "CustomResourceDefinition",
-        "",
-        "apiextensions.k8s.io/v1",
-        metadata={
-            "name": f"{plural}.{group}",
-            "annotations": {"api-approved.kubernetes.io": "unapproved, a stand-in"},
-        },
-        spec={
-            "group": group,
-            "scope": "Cluster",
-            "names": {"plural": plural, "kind": "VolumeSnapshotClass"},
-            "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
-        },
+def events_of(lab, seen):
+    found = lab.api.items(
+        f"{DEFAULT}/events", fieldSelector=f"involvedObject.uid={seen['metadata']['uid']}"
     )
-    kubectl("wait", "--for=condition=Established", f"crd/{plural}.{group}")
-    # Their pods wait for /run/repl, which is not there. So no image is pulled.
-    kubectl("apply", "--validate=strict", "--warnings-as-errors", "-k", ROOT / "deploy/kubernetes")
-    wait_for(lambda: len(get("pods", "-n", "repl")["items"]) == 3, DEADLINE_S, "admitted pods")
-    for kind in ("volumeattachments", "persistentvolumeclaims"):
-        kubectl("auth", "can-i", "patch", kind, "--subresource=status", CONTROLLER)
-    for forbidden in ("secrets", "configmaps", "pods"):
-        assert f"\n{forbidden} " not in kubectl("auth", "can-i", "--list", CONTROLLER)
+    return {each["reason"] for each in found}
 
 
-def start_pod(driver, name, capability, script, **order):
-    """Take a pod with a new claim to its start."""
-    is_block = capability is BLOCK
-    claim = {"accessModes": ["ReadWriteOnce"], "storageClassName": "repl"}
-    claim["volumeMode"] = "Block" if is_block else "Filesystem"
-    create(
-        "PersistentVolumeClaim", name, spec=claim | {"resources": {"requests": {"storage": "1Mi"}}}
-    )
-    container = {"name": "main", "image": kubernetes.IMAGE}
-    container["command"] = ["/busybox", "sh", "-c", script]
-    container["volumeMounts"] = [{"name": "talk", "mountPath": "/talk"}]
-    if is_block:
-        container["volumeDevices"] = [{"name": "data", "devicePath": "/data"}]
-    else:
-        container["volumeMounts"].append({"name": "data", "mountPath": "/data"})
-    volumes = [{"name": "talk", "hostPath": {"path": str(TALK)}}]
-    volumes.append({"name": "data", "persistentVolumeClaim": {"claimName": name}})
-    spec = {"hostNetwork": True, "restartPolicy": "Never", "automountServiceAccountToken": False}
-    spec |= {"containers": [container], "volumes": volumes, "terminationGracePeriodSeconds": 1}
-    create("Pod", name, spec=spec)
+def wait_settled(lab):
+    """Wait until all pods of the manifests run, and each volume would fail over."""
 
-    key = "volume.kubernetes.io/selected-node"
-    wait_for(lambda: get("pvc", name)["metadata"].get("annotations", {}).get(key), DEADLINE_S)
-    (plugin,) = get("csinode", NODE)["spec"]["drivers"]
-    labels = get("node", NODE)["metadata"]["labels"]
-    order["accessibility_requirements"] = {
-        "preferred": [{"segments": {each: labels[each] for each in plugin["topologyKeys"]}}]
-    }
-    volume = driver.until_done("CreateVolume", name=name, volume_capabilities=[capability], **order)
-    (topology,) = volume.volume.accessible_topology
-    terms = [{"key": k, "operator": "In", "values": [v]} for k, v in topology.segments.items()]
-    spec = claim | {"capacity": {"storage": str(volume.volume.capacity_bytes)}}
-    spec["csi"] = {"driver": DRIVER_NAME, "volumeHandle": name, "fsType": "" if is_block else "xfs"}
-    spec["nodeAffinity"] = {"required": {"nodeSelectorTerms": [{"matchExpressions": terms}]}}
-    spec["claimRef"] = {"namespace": "default", "name": name}
-    create("PersistentVolume", name, spec=spec)
+    def is_settled():
+        assert all(map(is_ready, lab.api.items("/api/v1/nodes")))
+        pods = lab.api.items("/api/v1/pods", fieldSelector="metadata.namespace!=default")
+        ready = [p for p in pods if is_ready(p) and "deletionTimestamp" not in p["metadata"]]
+        assert len(ready) == 9, [each["metadata"]["name"] for each in ready]
+        volumes = [each for node in lab.nodes for each in listed(node).values()]
+        assert all(is_healthy(each) and each["level"] == "ok" for each in volumes), volumes
+        return not volumes or all(node.ctl_ok("failover", "status") for node in lab.nodes)
 
-    attachment = wait_for(lambda: attachment_of(name), DEADLINE_S)
-    fields = {"volume_id": name, "node_id": plugin["nodeID"], "volume_capability": capability}
-    driver.until_done("ControllerPublishVolume", **fields)
-    patch(
-        "volumeattachment",
-        attachment,
-        "--subresource=status",
-        status={"attached": True},
-    )
+    until(is_settled)
 
 
-def attachment_of(name):
-    found = get("volumeattachments")["items"]
-    names = {v["spec"]["source"]["persistentVolumeName"]: v["metadata"]["name"] for v in found}
-    return names.get(name)
+class Workload:
+    """A StatefulSet, a Deployment or a bare pod with the claim `name`. It prefers `host`."""
 
+    def __init__(self, lab, kind, name, host="alpha", script=WRITER, notes=None, **source):
+        self._lab, self.name, self.talk = lab, name, lab.folder / f"talk-{name}"
+        self.talk.mkdir()
+        container = {"name": "main", "image": BUSYBOX, "command": ["/busybox", "sh", "-c", script]}
+        own_id = {"fieldRef": {"fieldPath": "metadata.uid"}}
+        container["env"] = [{"name": "POD", "valueFrom": own_id}]
+        container["volumeMounts"] = [{"name": "talk", "mountPath": "/talk"}]
+        its_claim = lab.api.call("GET", f"{DEFAULT}/persistentvolumeclaims/{name}")
+        if its_claim["spec"]["volumeMode"] == "Block":
+            container["volumeDevices"] = [{"name": "data", "devicePath": "/data"}]
+        else:
+            container["volumeMounts"].append({"name": "data", "mountPath": "/data"})
+        volumes = [{"name": "talk", "hostPath": {"path": str(self.talk)}}]
+        volumes.append({"name": "data", "persistentVolumeClaim": {"claimName": name, **source}})
+        term = {"matchFields": [{"key": "metadata.name", "operator": "In", "values": [host]}]}
+        wish = [{"weight": 100, "preference": term}]
+        spec = {"containers": [container], "volumes": volumes, "terminationGracePeriodSeconds": 2}
+        spec["affinity"] = {
+            "nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": wish}
+        }
+        about = {"name": name, "labels": {"app": name}, "annotations": notes or {}}
+        pod = {"metadata": about, "spec": spec}
+        if kind == "pods":
+            lab.api.create(f"{DEFAULT}/pods", name, **pod)
+        else:
+            spec = {"selector": {"matchLabels": about["labels"]}, "template": pod}
+            lab.api.create(f"/apis/apps/v1/namespaces/default/{kind}", name, spec=spec)
 
-def end_pod(driver, name):
-    """Wait until the pod has succeeded, and take it away."""
-    wait_for(lambda: get("pod", name)["status"]["phase"] not in ("Pending", "Running"), DEADLINE_S)
-    assert get("pod", name)["status"]["phase"] == "Succeeded"
-    kubectl("delete", "pod", name)
-    wait_for(lambda: not attachment_of(name), DEADLINE_S, "kubelet unstages the volume")
-    driver.ControllerUnpublishVolume(volume_id=name, node_id="alpha")
+    def pods(self):
+        return self._lab.api.items(f"{DEFAULT}/pods", labelSelector=f"app={self.name}")
 
+    def file(self, pod, kind):
+        return self.talk / f"{pod['metadata']['uid']}.{kind}"
 
-def play(nodes, driver):
-    alpha = nodes["alpha"]
-    writer = PodWriter()
-    writer.start()
-    start_pod(driver, "first", XFS, WRITER, capacity_range={"required_bytes": 320 * MIB})
-    writer.goes_on(BLOCKS)
-    driver.kill()
-    writer.goes_on()
-    driver.start()
+    def lines(self, pod, kind):
+        path = self.file(pod, kind)
+        return path.read_text().splitlines() if path.exists() else []
 
-    # The primary dies: first that on the pod's own node, then one elsewhere.
-    assert listed(alpha, "first")["primary"] == "alpha"
-    for _ in range(2):
-        volume = wait_for(lambda: (v := listed(alpha, "first"))["level"] == "ok" and v, DEADLINE_S)
-        primary, (other,) = nodes[volume["primary"]], set(volume["nodes"]) - {volume["primary"]}
-        nodes[other].ctl_ok("failover", "status")
-        primary.kill()
-        nodes[other].wait_volume(lambda v: v["serving"], "a takeover", "first", DEADLINE_S)
-        writer.goes_on()
-        primary.start()
-        wait_for(lambda other=other: nodes[other].ctl_ok("failover", "status"), DEADLINE_S)
+    def writing(self, after=None):
+        """Wait until a pod writes, other than `after`, and return it."""
 
-    patch("pvc", "first", spec={"resources": {"requests": {"storage": "640Mi"}}})
-    size = {"required_bytes": 640 * MIB}
-    driver.until_done("ControllerExpandVolume", volume_id="first", capacity_range=size)
-    patch("pv", "first", CONTROLLER, spec={"capacity": {"storage": "640Mi"}})
-    status = {"allocatedResourceStatuses": {"storage": "NodeResizePending"}}
-    status["allocatedResources"] = {"storage": "640Mi"}
-    patch("pvc", "first", "--subresource=status", status=status)
-    wait_for(lambda: get("pvc", "first")["status"]["capacity"] == {"storage": "640Mi"}, DEADLINE_S)
-    (mount,) = Path("/var/lib/kubelet/pods").glob("*/volumes/kubernetes.io~csi/first/mount")
-    assert os.statvfs(mount).f_blocks * os.statvfs(mount).f_frsize > 500 * MIB
-    writer.goes_on()
-    writer.is_stopped = True
-    writer.join(DEADLINE_S)
-    end_pod(driver, "first")
+        def found():
+            old = after and after["metadata"]["uid"]
+            pods = (each for each in self.pods() if each["metadata"]["uid"] != old)
+            return next((each for each in pods if self.lines(each, "synced")), None)
 
-    snapshot = driver.until_done("CreateSnapshot", source_volume_id="first", name="kept").snapshot
-    source = {"snapshot": {"snapshot_id": snapshot.snapshot_id}}
-    start_pod(driver, "second", XFS, "cp /data/ledger /talk/restored", volume_content_source=source)
-    end_pod(driver, "second")
-    writer.ledger.judge_file(TALK / "restored")
+        return self.goes_on(until(found, f"a pod of {self.name} writes"))
 
-    script = (
-        "dd if=/talk/restored of=/data conv=fsync && head -c 131072 /data | sha256sum >/talk/sum"
-    )
-    start_pod(driver, "raw", BLOCK, script, capacity_range={"required_bytes": MIB})
-    end_pod(driver, "raw")
-    assert (
-        hashlib.sha256((TALK / "restored").read_bytes()).hexdigest() in (TALK / "sum").read_text()
-    )
-    driver.DeleteSnapshot(snapshot_id=snapshot.snapshot_id)
-    for name in ("first", "second", "raw"):
-        driver.until_done("DeleteVolume", volume_id=name)
-    assert not listed(alpha)
+    def goes_on(self, pod):
+        goal = len(self.lines(pod, "synced")) + 3
+        until(lambda: len(self.lines(pod, "synced")) >= goal, f"{self.name} writes on")
+        assert not self.lines(pod, "failed")
+        return pod
 
-
-def main():
-    Path("/usr/local/bin/replctl").symlink_to(install_programs(HOME / "bin") / "replctl")
-    os.environ["PATH"] = f"/usr/local/bin:{kubernetes.PROGRAMS}:{os.environ['PATH']}"
-    with Nodes.make(3, tls=True, lease_s=4.0) as nodes, Voters.make() as voters:
-        # As in its container, the driver has a mount table of its own that follows the host's.
-        prefix = ("unshare", "--mount", "--propagation=slave")
-        driver = Driver(nodes["alpha"].control, HOME / "csi.sock", "--enter-host", prefix=prefix)
-        try:
-            kubernetes.start(voters.endpoints[0])
-            nodes.start()
-            wait_all_up(nodes.all)
-            install()
-            with running(driver), kubernetes.registered(driver.endpoint):
-                play(nodes, driver)
-        except BaseException:
-            kubernetes.print_state()
-            raise
-        finally:
-            left = force_detach(nodes["alpha"])
-        assert not left, left
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    def judge(self, *pods):
+        """Check what each of these successive pods has found on the volume at its start."""
+        for old, new in itertools.pairwise(pods):
+            before, after = self.lines(old, "found"), self.lines(new, "found")
+            synced, uid = self.lines(old, "synced"), old["metadata"]["uid"]
+            assert after[: len(before) + len(synced)] == before + synced, "a synced write is lost"
+            writers = {line.split()[0] for line in after[len(before) :] if "\0" not in line}
+            assert writers == {uid}, "another pod has written meanwhile"
