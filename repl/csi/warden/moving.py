@@ -12,7 +12,7 @@ from typing import Final
 
 from repl.api.client import Client
 from repl.api.commands import FailedDevices, Fence
-from repl.api.status import read_volume
+from repl.api.status import is_in_sync, read_volume
 from repl.csi.cluster import DRIVER_NAME, Listed
 from repl.csi.warden import objects, rules
 from repl.csi.warden.api import ATTACHMENTS, Api, ApiFailed, Object
@@ -101,7 +101,8 @@ class Moving:
     def _volumes(self, listed: Iterable[Listed]) -> dict[str, rules.Volume]:
         """Read the volumes that have a primary. The list lacks their holds' numbers."""
 
-        def read(name: str) -> tuple[str, rules.Volume] | None:
+        def read(row: Listed) -> tuple[str, rules.Volume] | None:
+            name = row["name"]
             try:
                 status = read_volume(self._client.volume(name))
             except ReplError:
@@ -110,10 +111,11 @@ class Moving:
             if not (failover and (volume_id := status.get("volume_id"))):
                 return None
             hold = (holder["node"], holder["number"]) if holder else ("", 0)
+            if not (status["serving"] or is_in_sync(status) or hold[0] == (row["holder"] or "")):
+                return None  # an outdated replica may show a fence that has ended
             return name, rules.Volume(volume_id, *hold, failover["paused"])
 
-        names = [each["name"] for each in listed if each["primary"]]
-        return dict(filter(None, self._map(read, names)))
+        return dict(filter(None, self._map(read, [each for each in listed if each["primary"]])))
 
     def _fence(self, node: str, plan: rules.Plan, pods: Mapping[rules.Pod, Object]) -> set[str]:
         """Return the volumes whose primaries have confirmed the fence."""

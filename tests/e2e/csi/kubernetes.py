@@ -180,7 +180,8 @@ class KubernetesLab(ClusterLab):
     def _start(self, machine, program, *words):
         command = ["env", "-i", "PATH=/usr/local/bin:/usr/sbin:/usr/bin", "unshare", "--cgroup"]
         with (machine.folder / f"{Path(program).name}.log").open("ab") as log:
-            return machine.popen([*command, PROGRAMS / program, *words], stdout=log, stderr=log)
+            command += [PROGRAMS / program, *words]
+            return machine.popen(command, stdout=log, stderr=log, start_new_session=True)
 
     def _start_control_plane(self):
         home, control, key = self.folder, self.control, self.folder / "key.pem"
@@ -206,8 +207,10 @@ class KubernetesLab(ClusterLab):
         until((home / "apiserver.key").exists)
         self.api = LabApi(self, "admin")
         until(lambda: self.api.call("GET", "/api/v1/namespaces/default/services/kubernetes"))
-        for program in ("kube-controller-manager", "kube-scheduler"):
-            self._start(control, program, self._kubeconfig, "--leader-elect=false")
+        alone = (self._kubeconfig, "--leader-elect=false")
+        self._start(control, "kube-scheduler", *alone)
+        authority = f"--root-ca-file={home}/apiserver.crt"
+        self._start(control, "kube-controller-manager", *alone, authority)
 
     def _start_hosts(self, nodes, image):
         for node in nodes:
@@ -217,12 +220,14 @@ class KubernetesLab(ClusterLab):
         places = (f"{node.name}={node.machine.address}" for node in nodes)
         self.alpha.ctl_ok("cluster", "init", str(self.directory), *places, "--lease=4s")
         _write_busybox(self.folder / "busybox.tar")
-        load = (PROGRAMS / "ctr", "-n", "k8s.io", "images", "import")
+        loads = []
         for node in nodes:
             node.ctl_ok("cluster", "join", "--no-start", str(self.directory / f"{node.name}.tgz"))
             self._on_booted(node.machine)
             for archive in (self.folder / "busybox.tar", image):
-                until(lambda node=node, archive=archive: self.run(node, *load, archive))
+                words = ("ctr", "-n", "k8s.io", "images", "import", archive)
+                loads.append(self._start(node.machine, *words))
+        assert not any(each.wait(DEADLINE_S) for each in loads)
         for node in self.nodes:
             node.start(wait=False)
         until(lambda: self.wait_listed() is None)

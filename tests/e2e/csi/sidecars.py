@@ -77,7 +77,10 @@ class Sidecars(threading.Thread):
 
     def _offer(self, name, host):
         segments = self._segments(host)
-        room = self.driver.GetCapacity(accessible_topology={"segments": segments})
+        room = self.driver.GetCapacity(
+            accessible_topology={"segments": segments},
+            volume_capabilities=[{"mount": {}, "access_mode": {}}],
+        )
         assert room.available_capacity
         fields = {"storageClassName": name, "nodeTopology": {"matchLabels": segments}}
         fields["capacity"] = str(room.available_capacity)
