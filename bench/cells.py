@@ -273,7 +273,7 @@ def _only(rows: tuple[Row, ...], keys: str) -> tuple[Row, ...]:
     return tuple(by_key[key] for key in keys.split())
 
 
-QUICK = Suite("quick", tuple(headline_rows()), repetitions=1, runtime_s=0.25, rounds=9)
+QUICK = Suite("quick", tuple(headline_rows()), repetitions=1, runtime_s=0.4, rounds=9)
 STANDARD = Suite(
     "standard",
     (

@@ -150,13 +150,8 @@ def verify_arguments(uri: str, size_bytes: int) -> list[str]:
 
 def parse(text: str) -> Measured:
     """Read fio's JSON of one group of jobs. Raises ValueError for what is no such thing."""
-    (only,) = parse_each(text)
+    (only,) = _of_jobs(text, _of_job)
     return only
-
-
-def parse_each(text: str) -> list[Measured]:
-    """Read fio's JSON of groups that ran in turn. Raises ValueError for what is no such thing."""
-    return _of_jobs(text, _of_job)
 
 
 def parse_fill(text: str) -> float:

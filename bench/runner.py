@@ -210,10 +210,14 @@ class Runner:
         os.sync()
         for served in present.values():
             accounting.reset_peaks(served.groups)
-        before_s = {key: accounting.cpu_s(served.groups) for key, served in present.items()}
+        before_s: dict[str, float] = {}
+
+        def on_warm() -> None:
+            before_s.update({key: accounting.cpu_s(each.groups) for key, each in present.items()})
+
         ticks, taken = machine.processor_ticks(), {}
         with self._noting("everybody", row.key, repetition):
-            taken = self._rounds(row, present, runtime_s) if present else {}
+            taken = self._rounds(row, present, runtime_s, on_warm) if present else {}
         stolen_share = machine.processor_ticks().since(ticks).stolen_share
         for key, served in present.items():
             if not alive(served):
@@ -231,15 +235,16 @@ class Runner:
                 self._say(progress_line(row, key, middle))
 
     def _rounds(
-        self, row: Row, present: Mapping[str, Served], runtime_s: float
+        self, row: Row, present: Mapping[str, Served], runtime_s: float, on_warm: Callable[[], None]
     ) -> dict[str, list[fio.Measured]]:
         count = self._suite.rounds
         if row.stage is Stage.DATABASE:
+            on_warm()
             keys = rounds.order(present, count)
             samples = [database.measure(present[key], runtime_s) for key in keys]
             return rounds.by_contender(keys, samples)
         uris = {key: served.device or served.uri for key, served in present.items()}
-        return rounds.take(row.workload, uris, self._sizes[row.stage], count, runtime_s)
+        return rounds.take(row.workload, uris, self._sizes[row.stage], count, runtime_s, on_warm)
 
     def _least_disturbed(self, row: Row, served: Served, repetition: int) -> Sample:
         """Take a sample again where the host kept processor time back, whoever is measured.
@@ -429,11 +434,11 @@ def estimate_s(suite: Suite) -> float:
     )
     if suite.rounds:
         round_s = sum(
-            len(row.contenders) * (max(suite.runtime_s, row.runtime_s_min) + rounds.GAP_S)
-            for row in suite.rows
+            len(row.contenders) * max(suite.runtime_s, row.runtime_s_min) for row in suite.rows
         )
+        warm_up_s = len(suite.rows) * rounds.WARM_UP_SAMPLES * suite.runtime_s
         # A start includes a fill and a comparison.
-        return suite.rounds * round_s + starts * 12
+        return suite.rounds * round_s + warm_up_s + starts * 12
     sample_s = suite.runtime_s + fio.RAMP_MS / 1000 + 0.8
     counted = sum(len(row.contenders) for row in suite.rows if row.workload.count)
     return suite.repetitions * (suite.cells * sample_s + counted * 3 + starts * 2.5)

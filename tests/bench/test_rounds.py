@@ -21,6 +21,12 @@ def test_samples_go_to_their_contenders_in_order():
     assert rounds.by_contender(list("abbaab"), list(range(6))) == {"a": [0, 3, 4], "b": [1, 2, 5]}
 
 
+def test_a_request_counts_only_if_it_began_and_ended_in_one_turn():
+    ended_and_took_ms = [(90, 1), (101, 20), (110, 2), (150, 3), (201, 52), (210, 4), (300, 1)]
+    log = [f"{ended}, {took * 1_000_000}, 1, 4096, 0\n" for ended, took in ended_and_took_ms]
+    assert rounds.latencies_by_turn(log, [(100, 150), (200, 250)]) == [[2000, 3000], [4000]]
+
+
 @needs_loop
 @pytest.mark.slow
 @pytest.mark.skipif(bool(fio.missing()), reason="needs fio")
