@@ -5,6 +5,7 @@ They are the keys of a `[volumes.NAME]` table, and are read by the same code.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import os
 import re
@@ -19,6 +20,7 @@ from repl.config.files import FileContents
 from repl.config.schema import Place, Table
 from repl.config.services import check_services
 from repl.config.settings import VolumeSettings
+from repl.vocabulary import units
 from repl.vocabulary.errors import UsageError
 
 Keys = Mapping[str, Any]
@@ -31,6 +33,8 @@ PLACED_KEYS: Final = {
 }
 _LISTS: Final = ("start", "clients", "snapshot_before", "snapshot_after")
 _TABLE: Final = Table.of(VolumeSettings)
+#: The keys whose value is a duration.
+_DURATION: Final = re.compile(r"every|\w+_s")
 _CHANGE: Final = re.compile(r"([a-z_]+(?:\.[a-z_]+){0,2})([+-]?=)(.*)", re.DOTALL)
 
 
@@ -47,7 +51,20 @@ def edited(name: str, keys: Keys, changes: Iterable[str]) -> dict[str, Any]:
         if sign != "=" and (match[1] not in _LISTS or not text):
             raise _usage(name, f"{sign} needs a value, and one of the lists {', '.join(_LISTS)}")
         _change(result, path, sign, _value(text, is_list=path[0] in _LISTS))
+    _respell_durations(result)
     return result
+
+
+def _respell_durations(table: dict[str, Any] | list[Any]) -> None:
+    """Write "1w" or "5min" in the units that a node of release 0.3 reads too."""
+    for key, value in table.items() if isinstance(table, dict) else enumerate(table):
+        if isinstance(value, dict | list):
+            _respell_durations(value)
+        elif isinstance(table, dict) and isinstance(value, str) and _DURATION.fullmatch(str(key)):
+            text = "".join(value.split())
+            if not set(re.findall("[A-Za-z]+", text)) <= units.DURATION_UNITS_MS.keys():
+                with contextlib.suppress(units.UnitInvalid):  # `check` reports it
+                    table[str(key)] = units.format_duration(units.parse_duration(text))
 
 
 def idle_removals(volume: VolumeEntry, changes: Iterable[str]) -> list[str]:

@@ -18,10 +18,10 @@ import click
 from repl import __version__
 from repl.api.client import Client
 from repl.cli.output import ReaderGone, Session, report, write_data
-from repl.cli.verbs import LazyCommands
+from repl.cli.verbs import LazyCommands, Verbs
 from repl.cli.witness import explain_absence
 from repl.config.constants import CONTROL_DEFAULT, UNIX_PATH_BYTES_MAX
-from repl.system.spawn import open_closed_streams
+from repl.system.spawn import open_closed_streams, tolerate_narrow_locale
 from repl.vocabulary.errors import ReplError, UsageError
 
 INTERRUPTED_EXIT_STATUS = 130
@@ -78,6 +78,7 @@ def _accept_global_options(command: click.Command) -> None:
 
 
 @click.group(
+    cls=Verbs,
     commands=LazyCommands(_accept_global_options),
     no_args_is_help=False,
     context_settings={"help_option_names": _HELP_OPTIONS, "max_content_width": 100},
@@ -104,7 +105,7 @@ def _accept_global_options(command: click.Command) -> None:
 )
 @click.pass_context
 def cli(context: click.Context, socket: str, as_json: bool) -> None:
-    """Operate the replicated volumes of this node.
+    """Operate a cluster of replicated volumes, from any of its nodes.
 
     These options may stand before or after the verb.
     """
@@ -174,6 +175,7 @@ def _nested_verbs(group: click.Group, word: str) -> list[str]:
 def entry() -> None:
     """Run as the console script `replctl`."""
     open_closed_streams()
+    tolerate_narrow_locale()
     exit_status = main()
     gc.freeze()  # so that the interpreter's exit does not search every object for cycles
     for stream in (sys.stdout, sys.stderr):

@@ -58,6 +58,75 @@ VERBS = {
     "version": "version:version",
 }
 
+#: The overview of `replctl --help`, by task. It has each verb once, and fits 50 lines.
+TASKS = {
+    "Look": {
+        "list": "Show the cluster's nodes and volumes.",
+        "status": "Show the volumes, and what to do next.",
+        "events, wait": "Show what has happened, or wait for a state.",
+        "explain, version": "Say what a code means, or which release runs.",
+    },
+    "Volumes": {
+        "create, set, delete": "Make a volume, change its settings, or delete it.",
+        "mount, umount": "Use its filesystem on this node.",
+        "attach, detach": "Use it as a block device on this node.",
+        "switch, services": "Change its primary, or stop and start its services.",
+        "move": "Move a replica to another node.",
+        "volume, import": "Grow or stop it, or take it into the catalogue.",
+    },
+    "Data": {
+        "snapshot, backup": "Keep earlier states on the nodes, or in a store.",
+        "verify": "Compare the replicas, and name the damaged one.",
+    },
+    "Cluster": {
+        "cluster": "Set it up, add or replace a machine, or renew keys.",
+        "node, disk": "Drain or resume a node or a disk.",
+        "failover": "Check, pause or resume automatic failover.",
+        "config, tls": "Check or reload the files, or manage certificates.",
+        "detach-all": "Let go of every volume before this node stops.",
+    },
+    "Recovery": {
+        "undelete, undo": "Get back a deleted volume, or overwritten data.",
+        "persistent-volumes": "Bind restored volumes to their claims in Kubernetes.",
+        "resync, splitbrain": "Steer a resync, or keep one of two diverged replicas.",
+        "report, metadata": "Collect facts for a bug report.",
+    },
+    "Without etcd": {
+        "promote, demote": "Make this node the primary, or a secondary.",
+        "connect, disconnect": "Allow or end the connection to the peer.",
+        "continue": "Let a frozen volume continue degraded.",
+    },
+}
+#: Spellings that people try, and the command that each means. The help shows only the latter.
+SPELLINGS = {
+    ("grow",): ("volume", "grow"),
+    ("volume", "list"): ("list",),
+    ("volume", "delete"): ("delete",),
+    ("node", "list"): ("list",),
+    ("cluster", "status"): ("list",),
+    ("backup", "umount"): ("snapshot", "umount"),
+}
+
+
+class Verbs(click.Group):
+    """The top-level group, with `TASKS` as its help and with `SPELLINGS`."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        for tried, meant in SPELLINGS.items():
+            if tuple(args[: len(tried)]) == tried:
+                return super().resolve_command(ctx, [*meant, *args[len(tried) :]])
+        return super().resolve_command(ctx, args)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(len(verbs) for rows in TASKS.values() for verbs in rows)
+        formatter.write_paragraph()
+        for task, rows in TASKS.items():
+            formatter.write_heading(task)
+            with formatter.indentation():
+                formatter.write_dl([(verbs.ljust(width), text) for verbs, text in rows.items()])
+
 
 class LazyCommands(UserDict[str, Any]):
     """The commands of the top-level group. `prepare` is applied to each one as it is loaded."""

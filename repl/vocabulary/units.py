@@ -48,7 +48,19 @@ _FACTORS = {
 _QUANTITY = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*([A-Za-z]*)\s*")
 _BITS = re.compile(r"[KMGTk]i?b|(?i:[kmgt]?i?(?:bits?|bps))")
 _PLAIN_SECONDS = re.compile(r"[0-9]+(?:\.[0-9]+)?", re.ASCII)
-_DURATION_PART = re.compile(r"([0-9]+(?:\.[0-9]+)?)(ms|d|h|m|s)", re.ASCII)
+_DURATION_PART = re.compile(r" *([0-9]+(?:\.[0-9]+)?) *([A-Za-z]+) *", re.ASCII)
+_DURATION_WORDS_MS = {
+    word: unit_ms
+    for words, unit_ms in {
+        "w week weeks": 7 * DURATION_UNITS_MS["d"],
+        "d day days": DURATION_UNITS_MS["d"],
+        "h hr hrs hour hours": DURATION_UNITS_MS["h"],
+        "m min mins minute minutes": DURATION_UNITS_MS["m"],
+        "s sec secs second seconds": DURATION_UNITS_MS["s"],
+        "ms msec": 1,
+    }.items()
+    for word in words.split()
+}
 
 
 class UnitInvalid(ValueError):
@@ -98,7 +110,7 @@ def _bytes(text: str, number: Fraction, unit: str, form: str) -> int:
 
 
 def parse_duration(text: str) -> float:
-    """Parse a duration into seconds: "1.5s", "3m12s", "500ms", "1d2h", "30".
+    """Parse a duration into seconds: "1.5s", "3m12s", "500ms", "5min", "1H", "2 weeks", "30".
 
     Units go from large to small, each at most once; only the last may have a fraction.
     """
@@ -110,9 +122,11 @@ def parse_duration(text: str) -> float:
     position, largest_ms, total_ms, fraction_seen = 0, math.inf, Fraction(0), False
     while position < len(text):
         match = _DURATION_PART.match(text, position)
-        if match is None or fraction_seen:
+        if match is None or fraction_seen or match[2].lower() not in _DURATION_WORDS_MS:
             raise UnitInvalid(refusal)
-        unit_ms = DURATION_UNITS_MS[match[2]]
+        if match[2] == "M" and largest_ms > DURATION_UNITS_MS["h"]:
+            raise UnitInvalid(f'{_shown(text)} may mean months; write it like "5min" or "30d"')
+        unit_ms = _DURATION_WORDS_MS[match[2].lower()]
         if unit_ms >= largest_ms:
             raise UnitInvalid(f"{_shown(text)} must name its units from large to small, once each")
         total_ms += Fraction(match[1]) * unit_ms

@@ -85,7 +85,7 @@ def test_usage_errors_have_our_three_lines(
     assert error["why"] and error["next"]
 
 
-@pytest.mark.parametrize("group", [[], ["volume"]])
+@pytest.mark.parametrize("group", [["backup"], ["volume"]])
 def test_help_cuts_no_summary_off(capsys: pytest.CaptureFixture[str], group: list[str]) -> None:
     assert main([*group, "--help"]) == 0
     assert "..." not in capsys.readouterr().out.partition("Commands:")[2]

@@ -108,6 +108,10 @@ def test_unclear_rates_are_refused(text: str) -> None:
         ("3m12.5s", 192.5),
         ("1d2h3m4s5ms", 93784.005),
         ("2h", 7200.0),
+        ("5min", 300.0),
+        ("1H30M", 5400.0),
+        ("1w", 604800.0),
+        ("4 min 10 s", 250.0),
     ],
 )
 def test_duration_texts_mean_seconds(text: str, duration_s: float) -> None:
@@ -116,7 +120,7 @@ def test_duration_texts_mean_seconds(text: str, duration_s: float) -> None:
 
 @pytest.mark.parametrize(
     "text",
-    ["", "s", "1.5m3s", "3s1m", "1s1s", "-1s", "1 s", "1x", "1s ", "s1", "inf", "nan", "9" * 65],
+    ["", "s", "1.5m3s", "3s1m", "1s1s", "-1s", "1M", "1x", "1month", "s1", "inf", "nan", "9" * 65],
 )
 def test_unclear_durations_are_refused(text: str) -> None:
     with pytest.raises(UnitInvalid):

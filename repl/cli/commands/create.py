@@ -58,7 +58,10 @@ def create(
     no_peer: bool,
     directory: str | None,
 ) -> None:
-    """Add VOL on this node while the daemon runs. Then run it on the peer too."""
+    """Add VOL on this node while the daemon runs. Then run it on the peer too.
+
+    A lost replica of such a volume is never rebuilt. In a cluster, use `replctl create`.
+    """
     if peer and no_peer:
         raise _usage(name, "--peer and --no-peer contradict each other", f"--peer {peer}")
     if size_bytes is None and not (backing and os.path.exists(backing)):
@@ -91,6 +94,7 @@ def create(
         notes.append(
             f"{name} is a volume in files, so a lost replica is never rebuilt. {step}".strip()
         )
+        notes.append("For a new volume in a cluster, use:  replctl create VOL SIZE")
     size_bytes = volume["size_bytes"] or size_bytes
     command = f"replctl volume create {name}"
     command += f" --size {_size_text(size_bytes)}" if size_bytes else ""

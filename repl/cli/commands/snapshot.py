@@ -29,12 +29,25 @@ _NAME = click.argument("name", metavar="NAME")
 _DIRECTORY = click.argument("directory", metavar="DIR", type=parameters.DIRECTORY)
 
 
+class _WithName(click.Command):
+    """A command that also takes its first two arguments as one: VOL@NAME."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        options = [each for each in self.params if isinstance(each, click.Option)]
+        with_value = {form for each in options if not each.is_flag for form in each.opts}
+        at = 0
+        while at < len(args) and args[at].startswith("-"):
+            at += 2 if args[at] in with_value else 1
+        first = args[at].split("@", 1) if at < len(args) else []
+        return super().parse_args(ctx, [*args[:at], *first, *args[at + 1 :]])
+
+
 @click.group()
 def snapshot() -> None:
     """Keep a volume as it is now, on both nodes, and get that data back later."""
 
 
-@snapshot.command()
+@snapshot.command(cls=_WithName)
 @click.argument("volumes", metavar="VOL[,VOL]…")
 @_NAME
 @pass_session
@@ -80,7 +93,7 @@ def _row(each: dict[str, Any]) -> tuple[str, ...]:
     return each["name"], format_time(each["made_at_s"]), nodes, *shown
 
 
-@snapshot.command()
+@snapshot.command(cls=_WithName)
 @parameters.volume
 @_NAME
 @_DIRECTORY
@@ -146,6 +159,7 @@ def umount(session: Session, directory: str) -> None:
     attachments(session).check_allowed()
     done = image.umount(Host(), directory)
     volume, _, name = done.image.partition("@")
+    what = f"Snapshot {name} of {volume}" if name else f"Backup {volume.removeprefix('backup-')}"
     kept = f"another mount, a container or a program still uses {done.device}, and so the snapshot"
     session.done(
         {
@@ -154,11 +168,11 @@ def umount(session: Session, directory: str) -> None:
             "directory": done.directory,
             "warnings": [] if done.released else [kept],
         },
-        f"Snapshot {name} of {volume} is unmounted from {done.directory}.",
+        f"{what} is unmounted from {done.directory}.",
     )
 
 
-@snapshot.command()
+@snapshot.command(cls=_WithName)
 @parameters.volume
 @_NAME
 @pass_session
@@ -169,7 +183,7 @@ def delete(session: Session, volume: str, name: str) -> None:
     session.say(f"Snapshot {name} of {volume} is deleted. {reply['reason']}".rstrip())
 
 
-@snapshot.command()
+@snapshot.command(cls=_WithName)
 @parameters.volume
 @click.argument("name", metavar="NAME", required=False)
 @click.option("--confirm", metavar="VOL", help="The volume's name, repeated.")

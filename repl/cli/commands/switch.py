@@ -21,7 +21,7 @@ from repl.vocabulary.sanitize import one_line
 @parameters.drop_clients
 @pass_session
 def switch(session: Session, volume: str, to: str | None, drop_clients: bool) -> None:
-    """Move VOL and its services to the other node.
+    """Make the other node the primary of VOL, and run its services there.
 
     Run it on any node. Without --to, the secondary becomes primary; if neither node is primary,
     this one does. If the new primary cannot be promoted or its services fail, VOL moves back.

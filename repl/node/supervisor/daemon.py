@@ -26,7 +26,7 @@ from repl.node.supervisor.reload.hangups import Hangups
 from repl.node.supervisor.supervisor import Supervisor
 from repl.system import log_stream
 from repl.system.background import spawn
-from repl.system.spawn import open_closed_streams
+from repl.system.spawn import open_closed_streams, tolerate_narrow_locale
 from repl.vocabulary.errors import ReplError, UsageError
 
 #: With it, the supervisor weighs as much as nine workers.
@@ -127,6 +127,7 @@ async def _ping_systemd() -> None:
 def main(argv: Sequence[str] | None, worker_command: Sequence[str] | None) -> int:
     """Run the daemon and return its exit status. `signals.IGNORED` must be blocked."""
     open_closed_streams()
+    tolerate_narrow_locale()
     log_stream.install()
     # A module that is imported later would be cached on a filesystem that may be frozen by then.
     sys.dont_write_bytecode = True
