@@ -17,8 +17,9 @@ from repl.config.resolver import Endpoint, Resolver
 from repl.link import causes, preamble
 from repl.link.causes import Cause, LinkFailure
 from repl.link.preamble import Preamble
-from repl.link.tls import TlsSocket, refusal_in
+from repl.link.tls import refusal_in
 from repl.system.background import spawn
+from repl.tls.stream import TlsSocket
 
 #: Runs the TLS handshake after the preamble has been sent. Raises LinkFailure or OSError.
 Encrypt = Callable[[socket.socket], Awaitable[TlsSocket]]

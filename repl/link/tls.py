@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import socket
 import ssl
 from collections.abc import Sequence
@@ -18,17 +17,8 @@ from repl.core import wire
 from repl.link import causes, preamble
 from repl.link.causes import LinkFailure
 from repl.tls.files import fingerprint_of
+from repl.tls.stream import RECEIVE_BYTES, TlsSocket
 
-#: The most ciphertext that one receive reads from the socket.
-RECEIVE_BYTES = 256 << 10
-#: One `sendmsg` stops encrypting after this much plaintext. The peer then decrypts one part while
-#: the next is encrypted, and each copy of a part finds it in the processor's cache.
-ENCRYPT_BYTES_MAX = 112 << 10
-#: Smaller buffers are joined first. That copy costs less than a record for each.
-RECORD_BYTES = 16 << 10
-#: The limit on queued records that TLS generates itself: replies to the peer's key update requests.
-#: They are only sent with the next batch, so the peer could otherwise make them pile up.
-OWN_BYTES_MAX = 1 << 20
 #: The longest list of certificate names that an error message quotes.
 MESSAGE_CHARACTERS_MAX = 200
 #: How long a node that has rejected a certificate waits for the other side to read why.
@@ -61,133 +51,6 @@ def _told(names: Sequence[str]) -> str:
     """Format untrusted certificate names for a message: escaped, on one line and truncated."""
     told = ", ".join(ascii(name)[1:-1] for name in names) or "an unnamed node"
     return told if len(told) <= MESSAGE_CHARACTERS_MAX else f"{told[:MESSAGE_CHARACTERS_MAX]}…"
-
-
-class TlsSocket:
-    """A non-blocking TLS socket, created by `secure`.
-
-    It implements the part of `socket.socket` that `PeerConnection` uses. Each call receives or
-    sends many TLS records at a time, instead of making one system call per record.
-    """
-
-    def __init__(
-        self,
-        sock: socket.socket,
-        session: ssl.SSLObject,
-        received: ssl.MemoryBIO,
-        to_send: ssl.MemoryBIO,
-    ) -> None:
-        self._sock = sock
-        self._session = session
-        self._received = received
-        self._to_send = to_send
-        self._room = memoryview(bytearray(RECEIVE_BYTES))
-        self._unsent: memoryview = memoryview(b"")
-
-    @property
-    def pending(self) -> bool:
-        """Whether received bytes remain that the last `recv_into` did not return."""
-        return self._received.pending > 0 or self._session.pending() > 0
-
-    @property
-    def backlog(self) -> bool:
-        """Whether encrypted bytes wait for the kernel; `flush` sends them."""
-        return len(self._unsent) > 0
-
-    @property
-    def raw(self) -> socket.socket:
-        """The TCP socket, for queries."""
-        return self._sock
-
-    def fileno(self) -> int:
-        return self._sock.fileno()
-
-    def setblocking(self, flag: bool) -> None:
-        assert not flag, "a TlsSocket never blocks"
-
-    def setsockopt(self, level: int, option: int, value: int) -> None:
-        self._sock.setsockopt(level, option, value)
-
-    def recv_into(self, room: memoryview) -> int:
-        """Decrypt into `room`; return the byte count, 0 at EOF. Raises BlockingIOError, OSError."""
-        if self._to_send.pending > OWN_BYTES_MAX:
-            raise OSError(errno.EPROTO, "the peer asks for new keys without end")
-        count = self._decrypt(room)
-        if count or self._received.eof:
-            return count
-        taken = self._sock.recv_into(self._room)
-        if taken:
-            self._received.write(self._room[:taken])
-        else:
-            self._received.write_eof()
-        count = self._decrypt(room)
-        if not count and taken:
-            raise BlockingIOError
-        return count
-
-    def _decrypt(self, room: memoryview) -> int:
-        count, length = 0, len(room)
-        session, received = self._session, self._received
-        try:
-            # Asking first saves the exception of a read that finds nothing.
-            while count < length and (received.pending or session.pending() or received.eof):
-                part = session.read(length - count, room[count:])
-                if not part:
-                    break
-                count += int(part)
-        except ssl.SSLWantReadError:
-            pass
-        except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
-            self._received.write_eof()
-        return count
-
-    def sendmsg(self, buffers: Sequence[bytes | bytearray | memoryview]) -> int:
-        """Encrypt and send buffers, stopping once `ENCRYPT_BYTES_MAX` is reached.
-
-        Returns the number of plaintext bytes consumed. Raises BlockingIOError while ciphertext from
-        an earlier call is still unsent.
-        """
-        self.flush()
-        if self._unsent:
-            raise BlockingIOError
-        count = 0
-        small: list[bytes | bytearray | memoryview] = []
-        for buffer in buffers:
-            length = len(buffer)
-            if length < RECORD_BYTES:
-                small.append(buffer)
-                count += length
-            else:
-                if small:
-                    self._session.write(b"".join(small))
-                    small.clear()
-                count += self._session.write(memoryview(buffer)[:ENCRYPT_BYTES_MAX])
-            if count >= ENCRYPT_BYTES_MAX:
-                break
-        if small:
-            self._session.write(b"".join(small))
-        self._unsent = memoryview(self._to_send.read())
-        self.flush()
-        return count
-
-    def flush(self) -> None:
-        """Send as much of the queued ciphertext as the kernel accepts. Raises OSError."""
-        while self._unsent:
-            try:
-                sent = self._sock.send(self._unsent)
-            except (BlockingIOError, InterruptedError):
-                return
-            self._unsent = self._unsent[sent:]
-
-    def close(self) -> None:
-        """Send close_notify if that is possible without blocking, then close the socket."""
-        # Do not wait for the peer's close_notify. A broken session cannot send ours.
-        with contextlib.suppress(OSError, ValueError):
-            self._session.unwrap()
-        self._unsent = memoryview(bytes(self._unsent) + self._to_send.read())
-        with contextlib.suppress(OSError):
-            self.flush()
-        self._sock.close()
 
 
 async def secure(

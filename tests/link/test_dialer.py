@@ -14,7 +14,7 @@ import pytest
 from repl.link.causes import Cause
 from repl.link.dialer import BACKOFF_S_MIN, Dialer
 from repl.link.preamble import PREAMBLE_BYTES, Preamble, decode
-from repl.link.tls import TlsSocket
+from repl.tls.stream import TlsSocket
 from tests.support.patience import PATIENCE
 
 DEADLINE_S = 15.0 * PATIENCE

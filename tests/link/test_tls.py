@@ -20,8 +20,9 @@ from repl.core.wire import Frame, Type, encode_header
 from repl.link.causes import LinkFailure
 from repl.link.connection import PeerConnection
 from repl.link.preamble import encode_refusal
-from repl.link.tls import TlsSocket, secure
+from repl.link.tls import secure
 from repl.tls.files import TlsFiles, fingerprint_of, make_context
+from repl.tls.stream import TlsSocket
 from tests.support.certificates import make_certificates, make_client, rename, rename_to_bytes
 from tests.support.key_updates import KeyUpdates
 from tests.support.patience import PATIENCE
@@ -306,10 +307,11 @@ def test_a_server_that_gets_anything_but_tls_says_so(folder: Path) -> None:
     play(script)
 
 
+@pytest.mark.interpreted
 def test_peer_that_asks_for_new_keys_without_end_is_dropped(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("repl.link.tls.OWN_BYTES_MAX", 2000)
+    monkeypatch.setattr("repl.tls.stream.OWN_BYTES_MAX", 2000)
     plain_context = make_context
 
     def logging_context(of: TlsFiles, *, server: bool) -> ssl.SSLContext:

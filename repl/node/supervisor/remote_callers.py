@@ -20,12 +20,13 @@ from repl.config.settings import Config, PeerSettings
 from repl.link import preamble
 from repl.link.calls import CallConnection
 from repl.link.causes import LinkFailure
-from repl.link.tls import TlsSocket, secure
+from repl.link.tls import secure
 from repl.node.clock import volume_now_s
 from repl.node.logs import logger
 from repl.node.supervisor import file_work
 from repl.node.tasks import Tasks
 from repl.tls.files import Contexts
+from repl.tls.stream import TlsSocket
 from repl.vocabulary.errors import Refused, ReplError, UsageError
 from repl.vocabulary.sanitize import escaped
 

@@ -19,9 +19,9 @@ from repl.link.causes import Cause
 from repl.link.diagnosis import INCOMING
 from repl.link.dialer import Dialer
 from repl.link.preamble import Preamble
-from repl.link.tls import TlsSocket
 from repl.node.worker.peer_tls import PeerTls
 from repl.node.worker_settings import WorkerSettings
+from repl.tls.stream import TlsSocket
 
 
 class Connector:

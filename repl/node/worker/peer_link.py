@@ -16,11 +16,11 @@ from repl.link import causes, tcp_state
 from repl.link.causes import Cause
 from repl.link.connection import PeerConnection
 from repl.link.diagnosis import INCOMING, Diagnosis
-from repl.link.tls import TlsSocket
 from repl.node.worker.connector import Connector
 from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.live_timeouts import timeouts_of
 from repl.node.worker_settings import WorkerSettings
+from repl.tls.stream import TlsSocket
 from repl.vocabulary.events import Note, event
 from repl.wording.link import KINDS
 

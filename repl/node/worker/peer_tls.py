@@ -16,11 +16,12 @@ from nbdserver.net.handshake_slots import HandshakeSlots
 from nbdserver.net.listeners import client_origin
 from repl.link import causes
 from repl.link.causes import Cause, LinkFailure
-from repl.link.tls import TlsSocket, secure
+from repl.link.tls import secure
 from repl.node.tasks import Tasks
 from repl.node.worker_settings import WorkerSettings
 from repl.system.background import in_thread
 from repl.tls.files import Contexts
+from repl.tls.stream import TlsSocket
 
 #: The most concurrent handshakes on accepted, still unauthenticated connections.
 HANDSHAKES_MAX = 8

@@ -10,11 +10,11 @@ import pytest
 from repl.config.addresses import Address
 from repl.config.settings import TimeoutSettings
 from repl.link import dialer, preamble
-from repl.link.tls import TlsSocket
 from repl.node.event_loop import new_event_loop
 from repl.node.worker.connector import Connector
 from repl.node.worker_settings import WorkerPeer, WorkerSettings, WorkerVolume
 from repl.tls.files import TlsFiles
+from repl.tls.stream import TlsSocket
 from tests.support.certificates import make_certificates
 from tests.support.daemon import PORTS
 from tests.support.patience import PATIENCE

@@ -23,7 +23,6 @@ from repl.core.forwarding.gateway import Gateway
 from repl.core.forwarding.messages import Forward, Message, Reply
 from repl.core.model.timeouts import Timeouts
 from repl.core.wire import PeerError
-from repl.link.tls import TlsSocket
 from repl.node.clock import volume_now_s
 from repl.node.contexts import OUT_OF_SYNC_PREFIX
 from repl.node.worker.datapath.loop import DataPath
@@ -32,6 +31,7 @@ from repl.node.worker.forwarding.attempts import Attempts, Finished
 from repl.node.worker.forwarding.frames import changes_data
 from repl.node.worker.forwarding.link import Link
 from repl.node.worker.forwarding.result import Result
+from repl.tls.stream import TlsSocket
 
 #: A batch of forwarded reads moves on in slices of this many, unless only a few would be left. A
 #: whole batch would go round from the client to the guest to the host, and keep one busy at a time.

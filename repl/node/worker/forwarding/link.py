@@ -17,8 +17,9 @@ from nbdserver.requests import Data
 from repl.core import wire
 from repl.core.forwarding.messages import Message
 from repl.link.framed_socket import FramedSocket
-from repl.link.tls import TlsSocket, refusal_in
+from repl.link.tls import refusal_in
 from repl.node.worker.forwarding import frames
+from repl.tls.stream import TlsSocket
 
 #: The size of a receive buffer, unless one frame needs more.
 BUFFER_BYTES: Final = 512 << 10
