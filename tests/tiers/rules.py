@@ -55,6 +55,7 @@ GUARDS = (
 )
 #: Their slow tests keep both cores busy, and beside other tests their commands time out.
 ALONE = (
+    "e2e/csi/test_binding.py",
     "e2e/csi/test_pods.py",
     "e2e/systemd/test_init_system.py",
     "e2e/systemd/test_cluster_systemd.py",
