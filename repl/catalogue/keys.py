@@ -55,6 +55,13 @@ def edited(name: str, keys: Keys, changes: Iterable[str]) -> dict[str, Any]:
     return result
 
 
+def of_table(table: Keys) -> dict[str, Any]:
+    """Return the keys that an import takes from a volume's table in the files."""
+    result = {key: copy.deepcopy(value) for key, value in table.items() if key not in PLACED_KEYS}
+    _respell_durations(result)
+    return result
+
+
 def _respell_durations(table: dict[str, Any] | list[Any]) -> None:
     """Write "1w" or "5min" in the units that a node of release 0.3 reads too."""
     for key, value in table.items() if isinstance(table, dict) else enumerate(table):

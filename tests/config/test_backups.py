@@ -9,6 +9,7 @@ from repl.cli.report.redaction import Redactor
 from repl.config import text
 from repl.config.backups import BackupSettings
 from repl.config.settings import load_config
+from repl.node.supervisor.catalogue.reporting import file_volumes
 from repl.vocabulary.errors import ConfigInvalid
 
 HEAD = """
@@ -39,6 +40,12 @@ def file(tmp_path):
 def test_a_schedule_is_read(file):
     config = load_config(file(HOURLY + 'keep = { daily = 7, last = 0 }\nrate_limit = "1MB/s"'))
     assert config.volumes["r0"].backup == BackupSettings("far", 3600, (("daily", 7),), 10**6)
+
+
+def test_an_import_gets_a_period_that_an_older_node_can_read(file):
+    config = load_config(file(SCHEDULE + 'every = "1w"'))
+    assert file_volumes(config)["r0"].settings == {"backup": {"store": "far", "every": "7d"}}
+    assert config.volume_tables["r0"]["backup"]["every"] == "1w"
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ from repl.api.status import (
 )
 from repl.catalogue.answers import Answer
 from repl.catalogue.entries import Trouble, VolumeEntry
-from repl.catalogue.keys import PLACED_KEYS
+from repl.catalogue.keys import of_table
 from repl.catalogue.reports import FileVolume, NodeReport, ReplicaReport, View
 from repl.config import backing_checks
 from repl.config.settings import Config
@@ -61,8 +61,7 @@ def file_volumes(config: Config) -> dict[str, FileVolume]:
             is_device = False
             with contextlib.suppress(OSError):
                 is_device = stat.S_ISBLK(os.stat(volume.backing).st_mode)
-            table = config.volume_tables.get(name, {})
-            keys = {key: value for key, value in table.items() if key not in PLACED_KEYS}
+            keys = of_table(config.volume_tables.get(name, {}))
             keys |= {"snapshot_dir": volume.snapshot_dir} if volume.snapshot_dir else {}
             found[name] = FileVolume(volume.backing, is_device, keys)
     return found
