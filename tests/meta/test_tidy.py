@@ -34,6 +34,7 @@ CORE_MAY_IMPORT = {
     "itertools",
     "json",
     "math",
+    "mypy_extensions",
     "re",
     "struct",
     "typing",

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
 from repl.core.model.bitmap import Bitmap
+from repl.core.model.outbox import SendJob
 from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.volume import Volume
 from repl.core.wire import Type
@@ -374,7 +375,7 @@ class Judge:
 
     def _frame_sent(self, event: FrameSent) -> None:
         laws = self._disks[event.node].laws
-        laws.sent((event.kind, event.seq, 0, 0, event.generation, 0, event.payload))
+        laws.sent(SendJob(event.kind, event.seq, 0, 0, event.generation, 0, event.payload))
 
     def _request(self, event: Asked) -> None:
         self._asked[event.cookie] = event
