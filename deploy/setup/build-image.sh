@@ -34,6 +34,8 @@ if ! buildah inspect --type image localhost/base >/dev/null 2>&1; then
     buildah commit --quiet --rm "$base" localhost/base
     rm "$folder/base.tar"
 fi
+# Each change of the sources leaves layers of 1 GB.
+(($(buildah images --all --quiet | wc -l) < 30)) || buildah rmi --prune
 name=$(sed -n 's/.*name: repl-csi, newName: \(.*\), newTag: \(.*\)}/\1:\2/p' deploy/kubernetes/kustomization.yaml)
 buildah build --layers --isolation chroot --pull-never --build-arg BASE=localhost/base \
     --file deploy/kubernetes/Containerfile --tag "$name" .

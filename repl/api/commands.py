@@ -286,11 +286,11 @@ class FailedDevices(
     Command,
     verb="failed-devices",
     route="POST /v1/failed-devices",
-    result="failed",
+    result="failed targets",
     runs_in=SUPERVISOR,
     timeout_s=3,
 ):
-    """Tell, by volume, why a device on a node has failed for good, unless it has one again."""
+    """Tell why a node's devices have failed for good, and which pods' paths have lost theirs."""
 
     node: Annotated[str, "the node to ask, or empty for this one"] = ""
 

@@ -10,6 +10,7 @@
                                     held by a command that mounts on that directory
     RUN/attached/.logs/VOL          the monitor's log, kept after it exits
     RUN/attached/.lost/VOL          the record of the last force-detached device, with the reason
+    RUN/attached/.uses/DIGEST       a path that a pod has got, and the monitor of its first device
     RUN/devices/VOL                 a symbolic link to the device, while it is attached
 
 These files outlive an upgrade, so their names and keys are fixed. In them, "guardian" means the
@@ -24,6 +25,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import fcntl
+import hashlib
 import json
 import os
 import shlex
@@ -364,9 +366,37 @@ def failed_devices(run: Path) -> dict[str, str]:
     """Return by volume why a device has failed for good. A newer device hides that."""
     lost = filter(None, map(_record_in, (run / FOLDER_NAME / ".lost").glob("*")))
     found = {each.volume: each.frozen or "it was force-detached" for each in lost}
-    for record in filter(None, (folder.load() for folder in folders(run))):
-        if record.guardian.alive:
-            found.pop(record.volume, None)
+    for folder in folders(run):
+        if (record := folder.load()) is None or record.guardian.alive:
+            found.pop(folder.volume, None)
         else:
-            found[record.volume] = "its monitor has died"
+            found[folder.volume] = "its monitor has died"
     return found
+
+
+def note_use(run: Path, target: str, record: Record) -> None:
+    """Remember the first device at a path. A container keeps that one, whatever is bound later."""
+    if not (path := _use_path(run, target)).exists():
+        path.parent.mkdir(FOLDER_MODE, exist_ok=True)
+        new = path.with_suffix(".new")
+        new.write_text(json.dumps([target, record.volume, asdict(record.guardian)]))
+        new.rename(path)
+
+
+def forget_use(run: Path, target: str) -> None:
+    _use_path(run, target).unlink(missing_ok=True)
+
+
+def failed_uses(run: Path) -> dict[str, str]:
+    """Return the paths whose first device is gone, with their volumes."""
+    found = {}
+    for path in (run / FOLDER_NAME / ".uses").glob("*"):
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+            target, volume, monitor = json.loads(path.read_bytes())
+            if not (path.suffix or ProcessId.from_json(monitor).alive):
+                found[target] = volume
+    return found
+
+
+def _use_path(run: Path, target: str) -> Path:
+    return run / FOLDER_NAME / ".uses" / hashlib.sha256(os.fsencode(target)).hexdigest()[:32]

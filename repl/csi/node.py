@@ -20,7 +20,7 @@ from repl.attach.growth_request import grow_attachment
 from repl.attach.host import immutable, mounts, stack
 from repl.attach.host.mounts import Mount
 from repl.attach.mount.filesystems import EXT
-from repl.attach.registry import Folder, Phase, Record, folders
+from repl.attach.registry import Folder, Phase, Record, folders, forget_use, note_use
 from repl.config.constants import NAME_PATTERN
 from repl.csi import arguments
 from repl.csi.calls import CallFailed, Turns, invalid, unless
@@ -212,6 +212,7 @@ class NodeService:
             else:
                 # After a force-detach, a container that restarts must not write to the host's disk.
                 immutable.protect_if_bare(target)
+            note_use(self._run, target, record)
             self._programs.run("mount", "--bind", *["-r"] * is_read_only, "--", source, target)
         return {}
 
@@ -261,6 +262,7 @@ class NodeService:
                     raise CallFailed(StatusCode.NOT_FOUND, f"{target} has the volume {other}.")
             while self._mount_at(target) is not None:
                 self._unbind(target)
+            forget_use(self._run, target)
             # Neither call removes data: only the empty file or directory that was mounted over.
             with contextlib.suppress(FileNotFoundError):
                 found = os.lstat(target)

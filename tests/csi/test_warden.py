@@ -1,11 +1,16 @@
 """The warden's rules: in a simulation, and on single objects."""
 
 import inspect
+import os
 import random
 import textwrap
+from dataclasses import replace
 
 import pytest
 
+from repl.attach import registry
+from repl.attach.host.processes import ProcessId
+from repl.attach.registry import Phase, Record
 from repl.core.model.holder import HOLDER_CHARACTERS_MAX, Hold
 from repl.csi.publishing import Publishing
 from repl.csi.warden import main, objects, rules
@@ -111,6 +116,30 @@ def test_which_pods_may_move(owner, wish, other, may_move):
     found = objects.pod_of(pod | {"status": {}}, handles)
     assert "db-handle" in found.volumes and (not found.why_kept) == may_move
     assert objects.pod_of(pod | {"status": {"phase": "Failed"}}, handles) is None
+
+
+def test_a_new_device_does_not_hide_that_a_pod_has_lost_its_own(tmp_path):
+    alive = Record("r0", "fuse", ProcessId.of(os.getpid()), "attach", Phase.ATTACHED, holder=1)
+    dead = replace(alive, guardian=replace(alive.guardian, boot_id="another"))
+    pods = [rules.Pod(uid, frozenset({"r0"})) for uid in ("old", "new")]
+    pods.append(rules.Pod("pending", frozenset({"r0"}), has_started=False))
+
+    def replaced():
+        failed, targets = registry.failed_devices(tmp_path), registry.failed_uses(tmp_path)
+        node, volumes = rules.Node("a", True, True), {"r0": rules.Volume("1", "a", 1)}
+        scene = rules.Scene(node, pods, frozenset(), volumes, failed, "", targets)
+        return [each.uid for each in rules.plan(scene).replaced]
+
+    (folder := registry.Folder(tmp_path, "r0")).path.mkdir(parents=True)
+    folder.save(dead)
+    registry.note_use(tmp_path, "/pods/old/mount", dead)
+    assert replaced() == ["old", "new"]
+    folder.save(alive)
+    for uid in ("old", "new"):
+        registry.note_use(tmp_path, f"/pods/{uid}/mount", alive)
+    assert replaced() == ["old"]
+    registry.forget_use(tmp_path, "/pods/old/mount")
+    assert replaced() == []
 
 
 def test_each_node_has_its_own_fence_that_fits_into_a_hold():

@@ -5,6 +5,7 @@ It keeps no state. Each step names what it has seen, so any number of wardens ca
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -44,9 +45,11 @@ class Moving:
         why_halted = rules.why_halted([nodes[name] for name in up])
         holders = {each["name"]: each["holder"] for each in listing["volumes"]}
         failures = self._map(self._failed_on, [nodes[name] for name in names])
-        for name, member, failed in zip(names, members, failures, strict=True):
+        for name, member, (failed, targets) in zip(names, members, failures, strict=True):
             node = nodes[name]
-            is_suspect = fence_of(name) in holders.values() or bool(failed.keys() & holders.keys())
+            # The note of a failure outlasts its pod, and the volume may be elsewhere by now.
+            has_failed = targets or any(holders.get(each) == name for each in failed)
+            is_suspect = has_failed or fence_of(name) in holders.values()
             # With two Node objects for one node, the pods of either may own a hold.
             if names.count(name) == 1 and (is_suspect or not (node.is_ready or node.is_up)):
                 try:
@@ -67,8 +70,10 @@ class Moving:
         }
         used = set(attachments).union(*(each.volumes for each in pods))
         volumes = self._volumes(each for each in listing["volumes"] if each["name"] in used)
-        failed = self._failed_on(node)
-        scene = rules.Scene(node, [*pods], frozenset(attachments), volumes, failed, why_halted)
+        failed, targets = self._failed_on(node)
+        scene = rules.Scene(
+            node, [*pods], frozenset(attachments), volumes, failed, why_halted, targets
+        )
         plan = rules.plan(scene)
 
         for pod, why in plan.staying.items():
@@ -90,13 +95,13 @@ class Moving:
             for seen in (pods[each] for each in pods if name in each.volumes):
                 api.tell("Pod", seen, "Detached", f"Deleted the attachment of {name} to {host}.")
 
-    def _failed_on(self, node: rules.Node) -> dict[str, str]:
-        if not (node.is_up and node.is_ready):
-            return {}
-        try:
-            return dict(self._client.run(FailedDevices(node=node.name), "", FENCE_S)["failed"])
-        except ReplError:
-            return {}  # silence proves no failure
+    def _failed_on(self, node: rules.Node) -> tuple[dict[str, str], dict[str, str]]:
+        """Return the node's failed devices and targets. Silence proves no failure."""
+        if node.is_up and node.is_ready:
+            with contextlib.suppress(ReplError):
+                found = self._client.run(FailedDevices(node=node.name), "", FENCE_S)
+                return found["failed"], found.get("targets", {})
+        return {}, {}
 
     def _volumes(self, listed: Iterable[Listed]) -> dict[str, rules.Volume]:
         """Read the volumes that have a primary. The list lacks their holds' numbers."""

@@ -56,6 +56,8 @@ class Scene:
     #: By volume: why its device there has failed for good.
     failed: Mapping[str, str]
     why_halted: str = ""
+    #: The paths whose device is gone, with their volumes. kubelet names a pod's by its UID.
+    failed_targets: Mapping[str, str] = field(default_factory=dict)
 
     def is_fenced(self, name: str) -> bool:
         return name in self.volumes and self.volumes[name].holder == fence_of(self.node.name)
@@ -79,7 +81,10 @@ class Scene:
             if self.is_fenced(name):
                 return f"{self.node.name} is fenced off {name}"
             if name in self.failed:
-                return f"its device of {name} has failed: {self.failed[name]}"
+                return f"its device of {name} has failed ({self.failed[name]})"
+            for path, volume in self.failed_targets.items():
+                if volume == name and pod.uid in path.split("/"):
+                    return f"its device of {name} is gone"
         return ""
 
 

@@ -11,7 +11,7 @@ import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool, timestamp_pb2, wrappers_pb2
 
 from repl.api.client import Client
-from repl.api.commands import Fence
+from repl.api.commands import Fence, Release
 from repl.csi import protocol
 from repl.csi.warden.api import ATTACHMENTS
 from repl.csi.warden.objects import REPLACE_KEY
@@ -86,14 +86,17 @@ def await_move(lab, work, old, capsys):
 
 def test_the_pods_of_a_killed_node_move_unless_they_have_opted_out(lab, capsys):
     works = [start(lab, kind, f"killed-{kind}") for kind in ("statefulsets", "deployments")]
-    kept = start(lab, "statefulsets", "kept", notes={REPLACE_KEY: "false"})
-    *pods, staying = (each.writing() for each in (*works, kept))
+    notes = {REPLACE_KEY: "false"}
+    kept, forced = (start(lab, "statefulsets", name, notes=notes) for name in ("kept", "forced"))
+    *pods, staying, waiting = (each.writing() for each in (*works, kept, forced))
     wait_settled(lab)
     lab.sidecars.leader = "beta"
     lab.power_off("alpha")
     for work, old in zip(works, pods, strict=True):
         work.judge(old, await_move(lab, work, old, capsys))
     assert "NotReplaced" in events_of(lab, staying)
+    lab.kubectl("delete", "pod", "forced-0", "--force")
+    forced.judge(waiting, forced.writing(after=waiting))
     assert listed(lab.beta, "kept")["holder"] == "alpha"
     lab.boot("alpha")
     kept.goes_on(staying)
@@ -130,12 +133,19 @@ def test_a_pod_whose_device_has_failed_is_replaced_unless_failover_is_paused(lab
     lab.alpha.ctl_ok("failover", "pause", "failing")
     lab.alpha.ctl_ok("detach", "failing", "--force", "--keep-hold")
     until(lambda: "NotReplaced" in events_of(lab, pods[0]))
+    # kubelet then stages the volume again, but the container keeps its dead device.
+    lab.restart_kubelet("alpha")
+    until(lab.path_on("alpha", "/run/repl/devices/failing").is_symlink, "a new device")
     assert "DeviceFailed" not in events_of(lab, pods[0])
     lab.alpha.ctl_ok("failover", "resume", "failing")
     pods.append(work.writing(after=pods[-1]))
 
     monitor = lab.path_on("alpha", "/run/repl/attached/failing/guardian.pid").read_text()
     os.kill(lab.alpha.machine.outside_pid(int(monitor)), signal.SIGKILL)
+    pods.append(work.writing(after=pods[-1]))
+
+    # The hold ends, as when a degraded primary loses its power.
+    Client(str(lab.beta.control)).run(Release(node="alpha"), "failing")
     pods.append(work.writing(after=pods[-1]))
 
     # As if the node had returned between a fence and the removal of its pod.
@@ -173,8 +183,9 @@ def test_a_drain_waits_while_its_node_has_the_only_current_replica(lab):
     lab.kubectl("uncordon", "alpha")
     until(lambda: lab.sidecars.driver_on("alpha").status("Probe") == "OK")
     assert_waits("beta")
-    lab.beta.ctl_ok("resync", "drained", "resume")
     lab.sidecars.leader = "alpha"
+    drain("beta", "--pod-selector=app!=repl-guard", PATIENTLY)
+    lab.beta.ctl_ok("resync", "drained", "resume")
     drain("beta", PATIENTLY)
     assert listed(lab.beta, "drained")["in_sync"]
     work.judge(*pods, work.writing(after=pods[-1]))

@@ -1656,6 +1656,12 @@ MUTANTS: tuple[Mutant, ...] = (
                 "yield self._is_final",
             ),
             (
+                "confirm-a-fence-that-leaves-the-hold",
+                "Holding.fence",
+                "volume.record.hold.after_fence(meant)",
+                "volume.record.hold",
+            ),
+            (
                 "admit-any-holder",
                 "Holding.judge_client",
                 "if hold == ticket.hold and hold.node:",

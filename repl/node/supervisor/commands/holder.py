@@ -7,7 +7,7 @@ from pathlib import Path
 
 from repl.api.commands import Acquire, FailedDevices, Fence, JsonObject, Release, Route
 from repl.api.status import is_connected
-from repl.attach.registry import failed_devices
+from repl.attach.registry import failed_devices, failed_uses
 from repl.catalogue.entries import NodeState
 from repl.config.addresses import Address
 from repl.config.settings import Config, PeerSettings
@@ -81,7 +81,8 @@ async def _primary_elsewhere(call: Call) -> str:
 async def failed(call: Call, command: FailedDevices) -> JsonObject:
     if command.node not in ("", call.config.node.name):
         return await call.remote_nodes.run(command.node, command, timeout_s=command.timeout_s)
-    return {"failed": await file_work.run(failed_devices, Path(call.config.node.control).parent)}
+    run = Path(call.config.node.control).parent
+    return await file_work.run(lambda: {"failed": failed_devices(run), "targets": failed_uses(run)})
 
 
 @handles(Route)
