@@ -910,6 +910,7 @@ class ListedVolume(TypedDict):
     nodes: Annotated[list[str], "The nodes of its replicas."]
     primary: Annotated[str | None, "The node that serves it."]
     holder: Annotated[str | None, "The node that has it attached."]
+    is_redundant: NotRequired[Annotated[bool, "Both nodes report it in sync and undamaged."]]
     in_sync: Annotated[bool, "True while both replicas have every write."]
     level: Annotated[Word, "`ok`, `degraded` or `critical`."]
     why: Annotated[str, "Why it needs attention; empty if it does not."]

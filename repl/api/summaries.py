@@ -116,7 +116,7 @@ def holder(volume: VolumeStatus) -> str:
     if (found := volume.get("holder")) is None:
         return ""
     if found["node"].startswith(FENCED):
-        return f"none; {found['node'].removeprefix(FENCED)} is fenced until it is detached"
+        return f"none; {found['node'].removeprefix(FENCED)} is fenced off it"
     is_away = volume["serving"] and not any(map(is_holder_client, volume["client_names"]))
     return f"attached on {found['node']}" + (", which is not connected" if is_away else "")
 

@@ -231,6 +231,11 @@ def _summary(
         "primary": primary,
         "holder": (best and best.holder) or None,
         "in_sync": bool(known) and all(each.is_in_sync for each in known.values()),
+        "is_redundant": len(known) == len(reports) > 1
+        and all(
+            each.is_in_sync and not each.has_damage and view.silent_s[node] < LATE_AFTER_S
+            for node, each in known.items()
+        ),
         "level": level,
         "why": trouble.why if trouble else why,
         "next": trouble.next if trouble else step,

@@ -21,6 +21,7 @@ from repl.attach.registry import Folder
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.tls.files import TlsFiles
 from repl.vocabulary.errors import Refused, ReplError, UsageError
+from repl.vocabulary.fences import FENCED
 from repl.wording.reasons import reason
 
 #: How long a release may take. A forced detach waits for it.
@@ -69,6 +70,8 @@ class AnyVolumes(DaemonVolumes):
         if has_replica and not is_mine and (self._promote or is_service or not is_remote):
             if holder is not None and not self._take_over:
                 held = reason("held", holder=holder["node"], volume=volume)
+                if (fenced := holder["node"].removeprefix(FENCED)) != holder["node"]:
+                    held = reason("held-fenced", holder=fenced, volume=volume)
                 raise Refused(f"Cannot attach {volume} on {me}.", *held.words, code="VOLUME_HELD")
             self._rival = holder
             return super().role(volume)

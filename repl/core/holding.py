@@ -16,6 +16,7 @@ from repl.core.replication.writes import ClientWrites
 from repl.core.snapshots.procedure import Awaited, Procedure, Steps
 from repl.core.snapshots.rollback import Rollback
 from repl.core.state.volume_state import VolumeState
+from repl.vocabulary.fences import FENCED
 from repl.wording.reasons import reason
 
 #: A change gives up after this long, as on a primary that may not continue without its peer.
@@ -123,8 +124,12 @@ class Holding:
         return granted()
 
     def _held(self) -> Verdict:
-        volume = self._volume
-        return refused("VOLUME_HELD", volume.reason("held", holder=volume.record.hold.node))
+        volume, holder = self._volume, self._volume.record.hold.node
+        if holder.startswith(FENCED):
+            return refused(
+                "VOLUME_HELD", volume.reason("held-fenced", holder=holder[len(FENCED) :])
+            )
+        return refused("VOLUME_HELD", volume.reason("held", holder=holder))
 
     def _is_sure(self) -> bool:
         """Return whether no other node can have become primary unnoticed."""

@@ -6,6 +6,8 @@ TEMPLATES = {
     "held": "{holder} holds {volume}, and a volume is attached on one node at a time "
     "→ unmount and detach it on {holder}; if {holder} is dead, repeat the command with "
     "--take-over, which loses the writes that {holder} has not synced",
+    "held-fenced": "{holder} is fenced off {volume}, and the fence holds the volume "
+    "→ wait until Kubernetes has deleted that attachment; or repeat the command with --take-over",
     "used-by-clients": "{node} serves it to other clients: {names:, } → stop them; or close them "
     "with --take-over, which loses the writes that they have not synced",
     "holder-on-primary": "{node} is not the primary of {volume} → " + STATUS,

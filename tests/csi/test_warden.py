@@ -57,7 +57,7 @@ def test_no_order_of_drains_lets_the_last_current_replica_go():
     for _ in range(2000):
         current = {name: set(dice.sample(nodes, dice.choice((1, 2, 2, 2)))) for name in "xyz"}
         cordoned = set(dice.sample(nodes, dice.randrange(5)))
-        before, (leaving, waiting) = leaving, rules.drains(current, cordoned, leaving)
+        before, (leaving, waiting) = leaving, rules.drains([*current.items()], cordoned, leaving)
         assert before & cordoned <= leaving <= cordoned
         for node in cordoned:
             is_needed = any(node in each and each <= leaving | {node} for each in current.values())
@@ -66,20 +66,20 @@ def test_no_order_of_drains_lets_the_last_current_replica_go():
 
 
 @pytest.mark.parametrize(
-    ("volume", "is_beta_up", "waiting"),
+    ("volume", "waiting"),
     [
-        ({}, True, ""),
-        ({}, False, "a"),
-        ({"in_sync": False}, True, "a"),
-        ({"in_sync": False, "primary": None}, True, "ab"),
-        ({"in_sync": False, "is_creating": True}, True, ""),
-        ({"id": None, "nodes": ["a"]}, True, ""),
+        ({"in_sync": True, "is_redundant": True}, ""),
+        ({"in_sync": True, "is_redundant": False}, "ab"),
+        ({"in_sync": True, "level": "ok"}, ""),
+        ({}, "a"),
+        ({"primary": None}, "ab"),
+        ({"is_creating": True}, ""),
+        ({"id": None, "nodes": ["a"]}, ""),
     ],
 )
-def test_which_drains_a_volume_holds_up(volume, is_beta_up, waiting):
-    sound = {"name": "r0", "id": "1", "nodes": ["a", "b"], "primary": "a", "in_sync": True}
-    nodes = [{"name": "a", "up": True}, {"name": "b", "up": is_beta_up}]
-    listing = {"nodes": nodes, "volumes": [sound | {"is_creating": False} | volume]}
+def test_which_drains_a_volume_holds_up(volume, waiting):
+    degraded = {"name": "r0", "id": "1", "nodes": ["a", "b"], "primary": "a", "in_sync": False}
+    listing = {"volumes": [degraded | {"is_creating": False, "level": "degraded"} | volume]}
     current = objects.current_replicas(listing)
     assert "".join(each for each in "abc" if rules.drains(current, {each}, set())[1]) == waiting
 
@@ -94,6 +94,8 @@ def test_which_drains_a_volume_holds_up(volume, is_beta_up, waiting):
         ("apps/v1 StatefulSet", "true", {"nfs": {}}, False),
         ("apps/v1 StatefulSet", None, {"persistentVolumeClaim": {"claimName": "foreign"}}, False),
         ("apps/v1 StatefulSet", None, {"persistentVolumeClaim": {"claimName": "former"}}, False),
+        ("apps/v1 StatefulSet", None, {"csi": {"readOnly": True}}, True),
+        ("apps/v1 StatefulSet", None, {"csi": {}}, False),
         ("apps/v1 DaemonSet", "true", {}, False),
         ("batch/v1 Job", None, {}, False),
         ("batch/v1 Job", "true", {}, True),

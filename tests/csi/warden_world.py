@@ -17,6 +17,7 @@ from repl.csi.calls import CallFailed, Turns
 from repl.csi.publishing import Publishing
 from repl.csi.warden import rules
 from repl.vocabulary.errors import Refused
+from repl.vocabulary.fences import fence_of
 from tests.support.csi import EXT4
 
 NODES = ("alpha", "beta", "gamma")
@@ -144,8 +145,6 @@ class World:
             yield from self.round(self.dice.choice(NODES))
 
     def round(self, node):
-        nodes = {n: rules.Node(n, n not in self.unready, n not in self.down) for n in NODES}
-        is_lost, are_many = node in self.unready & self.down, len(self.unready | self.down) > 1
         yield
         pods = {
             rules.Pod(
@@ -166,6 +165,11 @@ class World:
             for name, hold in seen.items()
             if name not in self.unserved
         }
+        yield
+        nodes = {n: rules.Node(n, n not in self.unready, n not in self.down) for n in NODES}
+        is_lost, are_many = node in self.unready & self.down, len(self.unready | self.down) > 1
+        # A move that has begun goes on while the kubelet stays away.
+        is_lost |= node in self.unready and any(h.node == fence_of(node) for h in seen.values())
         failed = {name: "dead" for pod in pods.values() if pod.has_failed for name in pod.volumes}
         halted = rules.why_halted(nodes.values())
         scene = rules.Scene(nodes[node], [*pods], frozenset(attached), volumes, failed, halted)

@@ -17,6 +17,7 @@ from kubernetes.config.config_exception import ConfigException
 from kubernetes.config.incluster_config import load_incluster_config
 from urllib3.exceptions import HTTPError
 
+from repl.csi.cluster import NODE_KEY
 from repl.vocabulary.errors import UsageError
 
 TIMEOUT_S: Final = 10.0
@@ -79,6 +80,10 @@ class Api:
 
     def items(self, path: str, **query: str) -> list[Object]:
         return list(self.call("GET", path, None, **query)["items"])
+
+    def members(self) -> list[Object]:
+        """Return the nodes on which the driver has found a `repld`."""
+        return self.items("/api/v1/nodes", labelSelector=NODE_KEY)
 
     def delete(self, collection: str, seen: Object, **options: int) -> None:
         """Delete this very object, if it is still there, and never a successor with its name."""

@@ -26,7 +26,8 @@ def run_round(api: Api, budget: Object, listing: Listed, members: list[Object]) 
     by_name = {objects.member_name(each): each for each in sorted(members, key=objects.is_ready)}
     cordoned = {name for name, each in by_name.items() if each["spec"].get("unschedulable")}
     before = set(budget["metadata"].get("annotations", {}).get(LEAVING_KEY, "").split())
-    leaving, waiting = rules.drains(objects.current_replicas(listing), cordoned, before)
+    current = objects.current_replicas(listing)
+    leaving, waiting = rules.drains(current, cordoned, before)
     guarded = {
         each["metadata"]["name"]: each
         for name, each in by_name.items()
@@ -45,19 +46,21 @@ def run_round(api: Api, budget: Object, listing: Listed, members: list[Object]) 
         }
         api.call("PATCH", BUDGET, {"metadata": about, "spec": {"minAvailable": count}})
 
+    # A new guard holds no drain until it runs.
+    may_renew = not cordoned and all(len(nodes) > 1 for _, nodes in current)
     template = api.call("GET", TEMPLATE)
     for host, guard in list(guards.items()):
         is_old = guard["metadata"]["labels"][_VERSION_KEY] != _version_of(template)
-        if host not in guarded or objects.has_ended(guard) or (is_old and not cordoned):
+        if host not in guarded or objects.has_ended(guard) or (is_old and may_renew):
             api.delete(GUARDS, guards.pop(host))
     for host in guarded.keys() - guards.keys():
         if objects.is_ready(guarded[host]):
             with contextlib.suppress(Overtaken):
                 api.call("POST", GUARDS, _guard_for(host, template))
     for name, volume in waiting.items():
-        text = f"No other node that stays has a current replica of {volume}. See replctl list."
+        text = f"It may have the only current replica of {volume}. See replctl list."
         if others := sorted(leaving - {name}):
-            text += f" Until they are uncordoned, these do not count: {', '.join(others)}."
+            text += f" Until they are uncordoned, these nodes do not count: {', '.join(others)}."
         api.tell("Node", by_name[name], "DrainWaits", text)
 
 

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from repl.api.client import Client
+from repl.api.cluster_commands import ClusterList
 from repl.api.commands import FailedDevices, Fence
 from repl.api.status import is_in_sync, read_volume
 from repl.csi.cluster import DRIVER_NAME, Listed
@@ -37,27 +38,21 @@ class Moving:
 
     def run_round(self, listing: Listed, members: list[Object]) -> None:
         """Look after each node that may be in trouble."""
-        up = {each["name"]: each["up"] for each in listing["nodes"] if each["state"] != "removed"}
-        nodes = {name: rules.Node(name, True, is_up) for name, is_up in up.items()}
-        names = [objects.member_name(each) for each in members]
-        for name, member in zip(names, members, strict=True):
-            nodes[name] = rules.Node(name, objects.is_ready(member), up.get(name, False))
-        why_halted = rules.why_halted([nodes[name] for name in up])
+        nodes, _ = objects.nodes_of(listing, members)
         holders = {each["name"]: each["holder"] for each in listing["volumes"]}
-        failures = self._map(self._failed_on, [nodes[name] for name in names])
-        for name, member, (failed, targets) in zip(names, members, failures, strict=True):
-            node = nodes[name]
+        failures = self._map(self._failed_on, nodes.values())
+        for (host, node), (failed, targets) in zip(nodes.items(), failures, strict=True):
+            name = node.name
             # The note of a failure outlasts its pod, and the volume may be elsewhere by now.
             has_failed = targets or any(holders.get(each) == name for each in failed)
             is_suspect = has_failed or fence_of(name) in holders.values()
-            # With two Node objects for one node, the pods of either may own a hold.
-            if names.count(name) == 1 and (is_suspect or not (node.is_ready or node.is_up)):
+            if is_suspect or not (node.is_ready or node.is_up):
                 try:
-                    self._look_after(member["metadata"]["name"], node, listing, why_halted)
+                    self._look_after(host, listing)
                 except ApiFailed as error:
                     _log.warning("%s waits for the next round: %r", name, str(error))
 
-    def _look_after(self, host: str, node: rules.Node, listing: Listed, why_halted: str) -> None:
+    def _look_after(self, host: str, listing: Listed) -> None:
         api = self._api
         on_host = api.items("/api/v1/pods", fieldSelector=f"spec.nodeName={host}")
         handles = objects.handles_of(api.items("/api/v1/persistentvolumes"))
@@ -70,6 +65,13 @@ class Moving:
         }
         used = set(attachments).union(*(each.volumes for each in pods))
         volumes = self._volumes(each for each in listing["volumes"] if each["name"] in used)
+        if not used:
+            return
+        # Read last: a node that has returned meanwhile may own the pods and the holds above.
+        members, listing = api.members(), self._client.run(ClusterList())
+        nodes, why_halted = objects.nodes_of(listing, members)
+        if listing["stale"] or (node := nodes.get(host)) is None:
+            return
         failed, targets = self._failed_on(node)
         scene = rules.Scene(
             node, [*pods], frozenset(attachments), volumes, failed, why_halted, targets

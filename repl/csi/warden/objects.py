@@ -7,7 +7,7 @@ from typing import Final
 
 from repl.csi.cluster import DRIVER_NAME, NODE_KEY, Listed
 from repl.csi.warden.api import Object
-from repl.csi.warden.rules import Pod
+from repl.csi.warden.rules import Node, Pod, why_halted
 
 #: On a pod. "true" vouches for an unknown controller, and any other value opts out.
 REPLACE_KEY: Final = f"{DRIVER_NAME}/replace"
@@ -20,7 +20,7 @@ _REMAKERS: Final = {
 #: The keys of a pod's volume that no successor on another node shares with it.
 _UNSHARED: Final = {
     *("name", "configMap", "secret", "projected", "downwardAPI"),
-    *("emptyDir", "hostPath", "image", "csi"),
+    *("emptyDir", "hostPath", "image"),
 }
 
 
@@ -32,6 +32,20 @@ def member_name(node: Object) -> str:
 def is_ready(node: Object) -> bool:
     conditions = node["status"].get("conditions", ())
     return any(each["type"] == "Ready" and each["status"] == "True" for each in conditions)
+
+
+def nodes_of(listing: Listed, members: list[Object]) -> tuple[dict[str, Node], str]:
+    """Return the nodes by Kubernetes' names, and why no pod may be touched."""
+    up = {each["name"]: each["up"] for each in listing["nodes"] if each["state"] != "removed"}
+    names = [member_name(each) for each in members]
+    # With two Node objects for one node, the pods of either may own a hold.
+    nodes = {
+        each["metadata"]["name"]: Node(name, is_ready(each), up.get(name, False))
+        for name, each in zip(names, members, strict=True)
+        if names.count(name) == 1
+    }
+    unready = {each.name for each in nodes.values() if not each.is_ready}
+    return nodes, why_halted([Node(name, name not in unready, up[name]) for name in up])
 
 
 def has_ended(pod: Object) -> bool:
@@ -62,7 +76,7 @@ def pod_of(pod: Object, handles: Mapping[str, str]) -> Pod | None:
         claim = f"{about['name']}-{volume['name']}" if "ephemeral" in volume else claim
         if handle := handles.get(f"{about['namespace']}/{claim}"):
             ours.add(handle)
-        elif volume.keys() - _UNSHARED:
+        elif volume.keys() - _UNSHARED and not volume.get("csi", {}).get("readOnly"):
             why_foreign = f"{DRIVER_NAME} cannot fence its volume {volume['name']}"
     if has_ended(pod) or not ours:
         return None
@@ -89,18 +103,18 @@ def _why_kept(about: Object) -> str:
     return ""
 
 
-def current_replicas(listing: Listed) -> dict[str, set[str]]:
-    """Return by volume the running nodes of which one must stay."""
-    up, found = {each["name"] for each in listing["nodes"] if each["up"]}, {}
+def current_replicas(listing: Listed) -> list[tuple[str, set[str]]]:
+    """Return volumes, each with nodes of which one must stay."""
+    found = []
     for volume in listing["volumes"]:
-        name, nodes = volume["name"], up.intersection(volume["nodes"])
-        if volume["is_creating"] or not (volume["id"] or len(volume["nodes"]) > 1):
+        name, nodes = volume["name"], set(volume["nodes"])
+        if volume["is_creating"] or not (volume["id"] or len(nodes) > 1):
             continue
-        if volume["in_sync"]:
-            found[name] = nodes
-        elif volume["primary"]:
-            found[name] = {volume["primary"]}
+        if volume.get("is_redundant", volume["level"] == "ok"):  # release 0.3 lacks the field
+            found.append((name, nodes))
+        elif volume["primary"] and not volume["in_sync"]:
+            found.append((name, {volume["primary"]}))
         else:
-            # Either replica may be the only current one.
-            found |= {f"{name}, which {node} does not serve": {node} for node in nodes}
+            # Either replica may be the only good one, also that of a node whose repld is down.
+            found += [(name, {node}) for node in nodes]
     return found

@@ -8,7 +8,6 @@ from typing import Final, NoReturn
 
 from repl.api.client import Client
 from repl.api.cluster_commands import ClusterList
-from repl.csi.cluster import NODE_KEY
 from repl.csi.warden import guarding
 from repl.csi.warden.api import Api, ApiFailed, Overtaken
 from repl.csi.warden.moving import Moving
@@ -45,7 +44,7 @@ def run_round(api: Api, client: Client, moving: Moving) -> str:
         budget = api.call("GET", guarding.BUDGET)
     except ApiFailed as error:
         trouble = str(error)
-    members = api.items("/api/v1/nodes", labelSelector=NODE_KEY)
+    members = api.members()
     listing = client.run(ClusterList())
     if listing["stale"]:
         return f"the catalogue cannot be read: {listing['stale']}"

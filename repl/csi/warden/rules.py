@@ -46,7 +46,7 @@ class Pod:
 
 @dataclass(frozen=True)
 class Scene:
-    """One node, and what uses volumes on it. The pods were read before the volumes and devices."""
+    """One node, and what uses volumes on it. The pods were read first, and the node last."""
 
     node: Node
     pods: Sequence[Pod]
@@ -65,7 +65,7 @@ class Scene:
     def is_lost(self, names: Collection[str]) -> bool:
         """Return whether the node is lost to these volumes. A `repld` may return after a fence."""
         node = self.node
-        return not node.is_ready and (not node.is_up or all(map(self.is_fenced, names)))
+        return not node.is_ready and (not node.is_up or any(map(self.is_fenced, names)))
 
     def why_waiting(self, names: Collection[str]) -> str:
         for name in sorted(names):
@@ -157,17 +157,17 @@ def _needed(scene: Scene, leaving: Collection[Pod]) -> set[str]:
 
 
 def drains(
-    current: Mapping[str, set[str]], cordoned: set[str], leaving: set[str]
+    current: Sequence[tuple[str, set[str]]], cordoned: set[str], leaving: set[str]
 ) -> tuple[set[str], dict[str, str]]:
     """Return the nodes that are leaving now, and for each drain that waits, a volume as its cause.
 
-    current: by volume, the running nodes of which one must stay.
+    current: volumes, each with nodes of which one must stay.
     leaving: the nodes that were let go. Until it is uncordoned, each may stop at any moment.
     """
     leaving, waiting = leaving & cordoned, {}
     for node in sorted(cordoned):
         gone = leaving | {node}
-        if needs := [name for name, nodes in current.items() if node in nodes and nodes <= gone]:
+        if needs := [name for name, nodes in current if node in nodes and nodes <= gone]:
             waiting[node] = min(needs)
         else:
             leaving = gone
