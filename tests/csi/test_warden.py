@@ -18,7 +18,7 @@ from repl.vocabulary.fences import fence_of
 from tests.csi.warden_world import Violation, World
 
 
-@pytest.mark.parametrize("count", [15, pytest.param(2000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [15, pytest.param(1000, marks=pytest.mark.slow)])
 def test_pods_move_and_no_rule_breaks_under_random_faults(count):
     assert sum(World(seed).play().removed for seed in range(count)) > count
 

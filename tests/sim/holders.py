@@ -154,8 +154,9 @@ class Holders:
         node, name = choice.choice(nodes), choice.choice(NAMES)
         record = node.core.record
         if (dice := choice.random()) < 0.15:
-            fence = actions.Fence(record.volume_id, Hold(name, record.hold.number))
-            self.command(node, fence if dice < 0.06 else actions.Release(name))
+            meant = record.hold.node if record.hold.node in NAMES else name
+            fence = actions.Fence(record.volume_id, Hold(meant, record.hold.number))
+            self.command(node, fence if dice < 0.1 else actions.Release(name))
             return
         has_device = any(each.ticket.hold.node == name and each.active for each in self.devices)
         stale = 0 if has_device or record.hold.node != name else record.hold.number
