@@ -17,7 +17,7 @@ from grpc import StatusCode
 
 from repl.api.commands import SnapshotCreate, SnapshotDelete
 from repl.attach.growth_request import grow_attachment
-from repl.attach.host import immutable, mounts, stack
+from repl.attach.host import immutable, mounts, stack, thawing
 from repl.attach.host.mounts import Mount
 from repl.attach.mount.filesystems import EXT
 from repl.attach.registry import Folder, Phase, Record, folders, forget_use, note_use
@@ -116,6 +116,10 @@ class NodeService:
             if (record := self._attached(name)) and record.frozen:
                 text = f"The requests of {name} wait: {record.frozen}. See:  replctl status {name}"
                 raise CallFailed(StatusCode.FAILED_PRECONDITION, text)
+            if record and thawing.marker_of(self._run, name).exists():
+                raise CallFailed(StatusCode.ABORTED, f"{name} is frozen for a snapshot.")
+            # Unmounted while frozen, as by a pod's backup hook, it would keep its device for good.
+            self._programs.run("fsfreeze", "--unfreeze", "--", staging, good=(0, 1))
             self._unbind(staging)
         # A pod that sees kubelet's directory may have a copy of the mount. An rmdir drops it.
         if self._mount_at(staging) is None:
@@ -214,7 +218,15 @@ class NodeService:
                 immutable.protect_if_bare(target)
             note_use(self._run, target, record)
             self._programs.run("mount", "--bind", *["-r"] * is_read_only, "--", source, target)
+            self._confirm_bind(name, target, record)
         return {}
+
+    def _confirm_bind(self, name: str, target: str, record: Record) -> None:
+        """After a force-detach, the source was a directory of the host or a free device number."""
+        now = self._attached(name) if self._is_at(name, target) else None
+        if now is None or now.guardian != record.guardian:
+            self._unbind(target)
+            raise CallFailed(StatusCode.ABORTED, f"The device of {name} has failed meanwhile.")
 
     def _staged(self, request: Message, *, is_block: bool) -> tuple[str, Record]:
         """Return the device or the directory to bind. An empty directory must never be bound."""

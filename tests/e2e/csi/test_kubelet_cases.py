@@ -226,3 +226,33 @@ def test_repeated_calls_finish_after_a_kill_at_each_step(gamma, victim, kind):
             repeat("NodeUnstageVolume", **use.staged)
             wait_for(lambda traces=traces: not traces.left(), what="nothing is left")
         assert len(list(struck.iterdir())) >= 8
+
+
+@pytest.mark.parametrize("kind", ["ext4", "block"])
+def test_a_device_that_goes_amid_a_publish_leaves_the_pod_nothing_of_the_host(gamma, kind):
+    name = f"bind-{kind}"
+    (gamma.folder / f"{name}.struck").mkdir()
+    faulty = (sys.executable, "-m", "tests.e2e.csi.faulty_driver", "bind", str(gamma.folder), name)
+    with claim(gamma, kind, prefix=faulty, name=name) as use:
+        use.driver.until_done("ControllerPublishVolume", **use.node, **use.how)
+        use.driver.until_done("NodeStageVolume", **use.staged, **use.how)
+        request = use.staged | use.published | use.how
+        assert use.driver.status("NodePublishVolume", **request) == "ABORTED"
+        write(use.begin())
+        use.end()
+        assert is_kept(use.begin())
+        use.end()
+
+
+def test_a_filesystem_that_was_left_frozen_is_unstaged(gamma):
+    with claim(gamma, "ext4") as use:
+        write(use.begin())
+        traces = traces_of(gamma, use.name)
+        sh("fsfreeze", "--freeze", use.target)
+        use.driver.NodeUnpublishVolume(**use.published)
+        if (status := use.driver.status("NodeUnstageVolume", **use.staged)) != "OK":
+            # Only a new mount reaches the frozen filesystem, which would keep its device for good.
+            staging = use.staged["staging_target_path"]
+            Host().run("mount", traces.record.device, staging)
+            Host().run("fsfreeze", "--unfreeze", staging)
+        assert status == "OK" and not traces.left()
