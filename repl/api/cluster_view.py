@@ -21,6 +21,7 @@ from repl.api.schema import (
 )
 from repl.api.status import voter_name
 from repl.vocabulary import units
+from repl.vocabulary.fences import describe_hold
 
 NODE_HEADS: Final = (
     "NODE",
@@ -135,7 +136,7 @@ def volume_row(cluster: ClusterStatus, volume: ListedVolume) -> tuple[str, ...]:
         verb = "rebuilding" if move["is_replacement"] else "moving"
         states.append(f"{verb} from {move['leaving']} to {move['to']}")
     states += [f"{volume['percent']} %"] if volume["percent"] is not None else []
-    states += [f"attached on {volume['holder']}"] if volume["holder"] else []
+    states += [describe_hold(volume["holder"])] if volume["holder"] else []
     states += ["in the files"] if volume["id"] is None else []
     return volume["name"], volume["level"], size, volume["primary"] or "-", nodes, ", ".join(states)
 

@@ -14,6 +14,7 @@ from repl.catalogue.entries import NodeState, Trouble, VolumeEntry
 from repl.catalogue.reports import ReplicaReport, View
 from repl.catalogue.wastebasket import Proof, file_suffix
 from repl.vocabulary.errors import Refused
+from repl.vocabulary.fences import advice_for_fence
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +129,8 @@ def require_unused(volume: VolumeEntry, reports: Mapping[str, ReplicaReport]) ->
     for node, report in reports.items():
         if report.user:
             what, why = f"Cannot delete {volume.name}: it is in use.", f"{node}: {report.user}"
-            raise Refused(what, why, "unmount or detach it first", code="VOLUME_IN_USE")
+            advice = advice_for_fence(report.holder, volume.name) or "unmount or detach it first"
+            raise Refused(what, why, advice, code="VOLUME_IN_USE")
 
 
 def require_adoptable(

@@ -27,6 +27,7 @@ from repl.catalogue.reports import View
 from repl.catalogue.wastebasket import order_for
 from repl.vocabulary import pvc, units
 from repl.vocabulary.errors import NoSuchThing, Refused, UsageError
+from repl.vocabulary.fences import advice_for_fence, describe_hold
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,8 +191,9 @@ def change(view: View, volume: VolumeEntry, changes: Sequence[str]) -> VolumeEnt
     reports = filter(None, (view.report_of(name, each) for each in volume.replicas))
     holder = next((each.holder for each in reports if each.is_serving), "")
     if holder and keys.needs_device(changed):
-        what, why = f"The primary of {name} cannot mount it.", f"it is attached on {holder}"
-        raise Refused(what, why, f"on {holder}:  replctl detach {name}", code="VOLUME_IN_USE")
+        what, why = f"The primary of {name} cannot mount it.", f"it is {describe_hold(holder)}"
+        advice = advice_for_fence(holder, name) or f"on {holder}:  replctl detach {name}"
+        raise Refused(what, why, advice, code="VOLUME_IN_USE")
     old, new = keys.services_of(volume), keys.services_of(changed)
     if new == old:
         return changed

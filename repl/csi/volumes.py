@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections import Counter
 from typing import Final
@@ -17,6 +18,7 @@ from repl.csi.cluster import ANYWHERE, NODE_KEY, Cluster, Listed, condition_of
 from repl.csi.protocol import Fields, Message
 from repl.csi.snapshots import CLONE_PREFIX, is_ordered
 from repl.vocabulary.errors import ReplError
+from repl.vocabulary.fences import fenced_node
 
 #: A call waits this long for a copy or a grow. The orchestrator then repeats it.
 WAIT_S: Final = 45
@@ -50,10 +52,17 @@ class Volumes:
                     self._end_cloning(name, source)
                 raise
             if result["entry"]["is_creating"]:
+                self._renew(result["entry"], settings)
                 why = "; ".join(f"{each['node']}: {each['why']}" for each in result["waiting"])
                 raise CallFailed(StatusCode.ABORTED, f"{name} is still being created: {why}.")
             self._end_cloning(name, source)
         return {"volume": _described(result["entry"])}
+
+    def _renew(self, volume: Listed, settings: str) -> None:
+        """Repeat an unfinished order. A node that returns does not act on an old one."""
+        same = {key: volume[key] for key in ("name", "size_bytes", "source", "filesystem")}
+        with contextlib.suppress(ReplError):  # the orchestrator calls again
+            self._run(ClusterCreate(**same, settings=settings, wait_s=0))
 
     def _order(
         self, request: Message, name: str, filesystem: str, source: str, settings: str
@@ -257,6 +266,6 @@ def _described(volume: Listed) -> Fields:
 
 def _entry(volume: Listed) -> Fields:
     # The attacher publishes again where a hold has ended, as after the loss of both nodes' power.
-    holders = [volume["holder"]] if volume["holder"] else []
+    holders = [volume["holder"]] if volume["holder"] and not fenced_node(volume["holder"]) else []
     status = {"published_node_ids": holders, "volume_condition": condition_of(volume)}
     return {"volume": _described(volume), "status": status}

@@ -12,3 +12,21 @@ FENCED: Final = "fenced:"
 def fence_of(node: str) -> str:
     """Return the holder that takes a fenced node's place. It has at most 64 characters."""
     return FENCED + (node if len(node) <= 56 else f"{node[:48]}:{zlib.crc32(node.encode()):08x}")
+
+
+def fenced_node(holder: str) -> str:
+    """Return the node that this holder keeps out, for a message. "" if it is no fence."""
+    return holder.removeprefix(FENCED) if holder.startswith(FENCED) else ""
+
+
+def describe_hold(holder: str) -> str:
+    """Return what a held volume is, such as "attached on alpha"."""
+    return f"fenced against {node}" if (node := fenced_node(holder)) else f"attached on {holder}"
+
+
+def advice_for_fence(holder: str, volume: str) -> str:
+    """Return how a fence ends. "" if the holder is no fence."""
+    return fenced_node(holder) and (
+        "wait until Kubernetes has deleted that attachment; or:  "
+        f"replctl attach {volume} --take-over && replctl detach {volume}"
+    )

@@ -52,6 +52,7 @@ from repl.node.logs import logger
 from repl.node.supervisor.waiting_clients import Refusals
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.vocabulary.errors import ReplError
+from repl.vocabulary.fences import describe_hold
 
 #: How long a client is held for a restarting or hung worker before it is disconnected.
 WORKER_WAIT_S: Final = 10.0
@@ -244,7 +245,7 @@ class NbdListener:
         """Return the reply that the worker's last status calls for, or None to hold the client."""
         volume = worker.last_volume()
         if begins and (holder := volume.get("holder")) and not volume.get("resume_pending"):
-            return Refusal(Reply.ERR_POLICY, f"{worker.name} is attached on {holder['node']}")
+            return Refusal(Reply.ERR_POLICY, f"{worker.name} is {describe_hold(holder['node'])}")
         export = volume["export"]
         forwarding = volume.get("forwarding")
         may_forward = forwarding is not None and forwarding["refusal"] is None and not is_device

@@ -4,7 +4,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from repl.api.client import Client
+from repl.api.cluster_commands import ClusterCreate
 from repl.csi.cluster import ANYWHERE, NODE_KEY
+from repl.node.supervisor.catalogue import stored
 from tests.support.csi import BLOCK, EXT4, driver_on
 from tests.support.daemon import MIB, wait_for
 from tests.support.listing import listed, wait_all_up
@@ -150,3 +153,28 @@ def test_one_node_has_a_volume_and_the_primary_follows_it(nodes, driver):
     driver.ControllerPublishVolume(**fields, node_id=first)
     driver.ControllerUnpublishVolume(volume_id="e")
     driver.DeleteVolume(volume_id="e")
+
+
+@pytest.mark.slow
+def test_a_repeated_call_keeps_a_creation_from_expiring_while_a_node_is_down(nodes, driver):
+    alpha, beta, _gamma = nodes
+
+    def ordered_s():
+        (path,) = alpha.folder.rglob("catalogue.json")
+        entries = stored.load(str(path.parent)).volumes
+        return next((each.creation.began_s for each in entries if each.name == "late"), 0)
+
+    wait_all_up([alpha, beta])
+    beta.kill()  # it still counts as up
+    first = ClusterCreate(name="late", size_bytes=8 * MIB, nodes="alpha,beta", wait_s=0)
+    Client(str(alpha.control)).run(first)
+    first_s = wait_for(ordered_s)
+    wait_for(
+        lambda: (
+            driver.status("CreateVolume", **order("late")) == "ABORTED" and ordered_s() > first_s
+        ),
+        what="the order is renewed",
+    )
+    beta.start()
+    driver.until_done("CreateVolume", **order("late"))
+    driver.DeleteVolume(volume_id="late")

@@ -8,6 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from repl.api.client import Client
+from repl.api.commands import Fence
 from repl.attach.host.host import Host
 from repl.attach.host.processes import ProcessId
 from repl.system.files import read_attribute
@@ -162,3 +164,18 @@ def test_a_node_of_release_0_3_prevents_only_the_freeze():
         put(gamma, "upgraded")
         assert take(beta, "upgraded")["frozen"]
         assert has_file(image_of(alpha, "r0@upgraded"), "upgraded")
+
+
+@pytest.mark.slow
+def test_a_fence_passes_for_no_node_and_the_advice_ends_it():
+    with mounted_on_gamma() as (primary, _secondary, _gamma):
+        status = primary.volume("r0")
+        fence = Fence(volume_id=status["volume_id"], **status["holder"])
+        Client(str(primary.control)).run(fence, "r0")
+        wait_for(lambda: "fenced" in primary.ctl_ok("list"))
+        taken, refusal = take(primary, "s"), primary.ctl("delete", "r0", "--confirm", "r0").stderr
+        assert taken["doubt"] and not taken["frozen"] and "--take-over" in refusal
+        assert "fenced:" not in taken["doubt"] + refusal + primary.ctl_ok("list")
+        primary.ctl_ok("attach", "r0", "--take-over", "--confirm", "r0", *BY_FUSE)
+        primary.ctl_ok("detach", "r0")
+        primary.ctl_ok("delete", "r0", "--confirm", "r0")

@@ -27,6 +27,7 @@ from repl.catalogue.reports import FileVolume, NodeReport, ReplicaReport, View
 from repl.config import backing_checks
 from repl.config.settings import Config
 from repl.node.supervisor.lifecycle import is_opening
+from repl.vocabulary.fences import describe_hold
 
 STEP_CHARACTERS_MAX: Final = 300
 
@@ -216,7 +217,7 @@ def _user_of(status: VolumeStatus) -> str:
     if is_service:
         return ""
     if holder := _holder_of(status):
-        return f"it is attached on {holder}"
+        return f"it is {describe_hold(holder)}"
     return "it is attached" if status.get("attachment") else ""
 
 

@@ -23,6 +23,7 @@ from repl.node.supervisor.snapshots.freezing import FREEZE_S, Outcome
 from repl.node.supervisor.snapshots.holder_freezes import RunOn, frozen_on
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.vocabulary.errors import Refused, ReplError
+from repl.vocabulary.fences import fenced_node
 
 #: How long each of the two programs may run.
 PROGRAM_S: Final = 60.0
@@ -87,7 +88,9 @@ async def take(
 
 async def _freeze(subject: Subject, thaws: contextlib.AsyncExitStack, run_on: RunOn) -> Outcome:
     site, holder = subject.services.site, (await subject.worker.await_volume()).get("holder")
-    if holder is not None:
+    if holder is not None and (fenced := fenced_node(holder["node"])):
+        outcome = Outcome(doubts=[f"{fenced} was fenced off it"])
+    elif holder is not None:
         outcome = await thaws.enter_async_context(frozen_on(holder, site.volume, run_on))
     elif site.attachment() is None:
         outcome = Outcome()
