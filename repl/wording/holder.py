@@ -30,6 +30,8 @@ TEMPLATES = {
 REMEDIES = {
     "VOLUME_HELD": "Unmount and detach the volume on the node that the message names. If that node "
     "is dead, add `--take-over` to `replctl mount` or `replctl attach`.",
+    "FENCE_OUTDATED": "Read the status of the volume again. If the node must still be fenced, "
+    "repeat the command with the volume id and the hold number from there.",
     "HOLD_LOST": "Treat it as a crash: mount the volume again, and let the filesystem and the "
     "applications recover.",
 }

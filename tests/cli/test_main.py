@@ -158,7 +158,7 @@ def test_help_names_every_verb(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--help"]) == 0
     shown = " ".join(capsys.readouterr().out.split())
     for verb in cli.commands:
-        assert f" {verb} " in shown
+        assert f" {verb} " in shown.replace(",", " ")
         assert main([verb, "--help"]) == 0
 
 

@@ -163,6 +163,7 @@ def test_the_reported_status_is_that_of_the_schema(tmp_path):
 def test_a_volume_that_is_not_open_answers_commands_with_its_problem(tmp_path: Path) -> None:
     (tmp_path / "r0.img").write_bytes(bytes(SIZE_BYTES))
     given = {"peer": "beta", "source": "beta", "text": "hello", "name": "s", "kind": "operator"}
+    given |= {"node": "beta", "volume_id": "1" * 16}
 
     async def ask_all() -> None:
         volume = served(tmp_path)
