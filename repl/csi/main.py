@@ -59,7 +59,8 @@ def _serve(endpoint: str, socket_path: str, *, enters_host: bool, registers: boo
         raise ReplError("The driver cannot start.", why, advice, code="TOOL_MISSING") from None
     server, stop_asked = make_server(socket_path, enters_host=enters_host), threading.Event()
     if registers:
-        server.add_generic_rpc_handlers([registration.service()])
+        # kubelet may try again only for a new socket. So exit, and let it restart the container.
+        server.add_generic_rpc_handlers([registration.service(stop_asked.set)])
         registration.await_daemon(socket_path)
     umask = os.umask(0o077)
     try:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Callable
 from typing import Final
 
 import grpc
@@ -35,7 +36,7 @@ def await_daemon(socket_path: str) -> None:
         time.sleep(RETRY_PAUSE_S)
 
 
-def service() -> grpc.GenericRpcHandler:
+def service(on_refused: Callable[[], None]) -> grpc.GenericRpcHandler:
     """Return the service. It names no endpoint, so kubelet uses the same socket for all calls."""
     classes = protocol.make_classes(
         {"Info": "1:type 2:name 4:versions:string*", "Outcome": "2:error"}
@@ -44,7 +45,8 @@ def service() -> grpc.GenericRpcHandler:
 
     def on_outcome(request: bytes, _context: grpc.ServicerContext) -> bytes:
         if error := classes["Outcome"].FromString(request).error:
-            _log.warning("kubelet has not registered the driver: %r", error)
+            _log.warning("kubelet has not registered the driver, which exits: %r", error)
+            on_refused()
         else:
             _log.info("kubelet has registered the driver.")
         return b""

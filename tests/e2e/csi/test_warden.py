@@ -1,5 +1,6 @@
-"""The warden's rounds against real daemons, and an API server that only records its calls."""
+"""The warden and the driver's registration against real daemons, without Kubernetes."""
 
+import grpc
 import pytest
 
 from repl.api.client import Client
@@ -8,6 +9,7 @@ from repl.csi.cluster import DRIVER_NAME, NODE_KEY
 from repl.csi.warden.api import Api
 from repl.csi.warden.moving import Moving
 from repl.vocabulary.errors import TimedOut, UsageError
+from tests.support.csi import Driver, running
 from tests.support.daemon import wait_for
 from tests.support.listing import DEADLINE_S, cluster_of, wait_all_up, wait_healthy
 from tests.support.nodes import Nodes
@@ -93,3 +95,16 @@ def test_a_pod_goes_only_after_a_confirmed_fence_of_a_node_that_is_still_lost():
         wait_for(lambda: cluster_of(beta)["volumes"][0]["is_redundant"])
         alpha.kill()
         wait_for(lambda: not cluster_of(beta)["volumes"][0]["is_redundant"])
+
+
+@pytest.mark.slow
+def test_the_driver_exits_when_kubelet_has_refused_its_registration():
+    with Nodes.make(1) as nodes:
+        nodes.start()
+        driver = Driver(nodes["alpha"].control, nodes.folder / "csi.sock", "--register")
+        with running(driver), grpc.insecure_channel(f"unix:{driver.endpoint}") as channel:
+            tell = channel.unary_unary("/pluginregistration.Registration/NotifyRegistrationStatus")
+            tell(b"\x08\x01")  # registered
+            assert driver.Probe().ready.value
+            tell(b"\x12\x02no")  # an error
+            driver.process.wait(DEADLINE_S)
