@@ -5,8 +5,8 @@ wake-ups per write. After a series of small turns, the worker therefore keeps po
 instead of sleeping. It polls the volume's sockets and ring itself, and runs their turns. Everything
 else is left to the event loop, to which it returns after `VISIT_S`.
 
-Between two polls it calls sched_yield. The kernel may not yield to processes of another scheduling
-group (sched(7)). Those share the CPU with the worker as with any busy process.
+After an empty poll it calls sched_yield. The kernel may not yield to processes of another
+scheduling group (sched(7)). Those share the CPU with the worker as with any busy process.
 
 Spinning must not happen while the volume is idle or waits for an I/O thread, or after a turn with
 large or many requests.
@@ -32,6 +32,11 @@ REQUESTS_MAX: Final = 4
 BYTES_MAX: Final = 32 << 10
 #: Spinning starts after this many consecutive small turns, each within `WINDOW_S` of the last.
 STREAK_TURNS: Final = 8
+#: A later turn takes this many off the count, which goes up to twice `STREAK_TURNS`. So the wait
+#: for one sync does not end a series of commits.
+LATE_TURNS: Final = 2
+#: The descriptors are collected again after this time. The event loop serves a new one meanwhile.
+SOURCES_S: Final = 0.02
 #: If a yield takes longer than this, unrelated work is competing for the CPU. Spinning then adds
 #: latency: a sleeping worker would preempt that work when data arrives, but one that yielded has to
 #: wait for its next time slice.
@@ -71,9 +76,15 @@ class BusyPoll:
         self._now_s = now_s
         self._give_way = give_way
         self._streak = 0
+        #: Whether the last turn for requests was a small one.
+        self._is_small = False
         self._until_s = 0.0
         self._rest_s = self._rest_until_s = 0.0
         self._looking = False
+        #: The last result of `sources`, the poll for it, and until when both are used.
+        self._known: Sources = {}
+        self._ready: Callable[[int], list[tuple[int, int]]] = select.poll().poll
+        self._known_until_s = 0.0
         #: The total time spent spinning between turns, including time yielded to other processes.
         self.spun_s = 0.0
         self._counted_s = 0.0
@@ -86,21 +97,28 @@ class BusyPoll:
         if not self._enabled or requests > REQUESTS_MAX or size_bytes > BYTES_MAX:
             self.stop()
             return
-        self._streak = self._streak + 1 if begun_s <= self._until_s else 0
+        self._is_small = True
+        if begun_s <= self._until_s:
+            self._streak = min(self._streak + 1, 2 * STREAK_TURNS)
+        else:
+            self._streak = max(self._streak - LATE_TURNS, 0)
+        self._open_window()
+
+    def after_disk(self) -> None:
+        """Record a turn for the disk's results. It prolongs a series, but does not start one."""
+        if self._is_small:
+            self._open_window()
+
+    def _open_window(self) -> None:
         self._counted_s = now_s = self._now_s()
         self._until_s = now_s + WINDOW_S
         if not self._looking and self._wanted(now_s):
             self._looking = True
             self._loop.call_soon(self._look)
 
-    def after_disk(self, begun_s: float) -> None:
-        """Record a turn for the disk's results. It prolongs a series, but does not start one."""
-        if self._streak and begun_s <= self._until_s:
-            self._until_s = self._now_s() + WINDOW_S
-
     def stop(self) -> None:
         """Stop spinning until the next series of small turns. Call it when there is other work."""
-        self._streak = 0
+        self._streak, self._is_small = 0, False
 
     def _wanted(self, now_s: float) -> bool:
         if self._streak < STREAK_TURNS or not self._rest_until_s <= now_s < self._until_s:
@@ -113,21 +131,30 @@ class BusyPoll:
     def _look(self) -> None:
         """Poll for a while, and reschedule: with a callback ready, the loop does not sleep."""
         now_s = self._now_s()
-        back_s, sources, poll = now_s + VISIT_S, self._sources(), select.poll()
-        for descriptor in sources:
-            poll.register(descriptor, select.POLLIN)
-        ready: Callable[[int], list[tuple[int, int]]] = poll.poll
+        if now_s >= self._known_until_s:
+            self._collect_sources(now_s)
+        back_s, sources, ready = now_s + VISIT_S, self._known, self._ready
         while self._wanted(now_s):
-            now_s = self._yield(now_s)
             stays = bool(sources)
             if stays and (events := ready(0)):
                 for descriptor, _events in events:
                     stays = sources[descriptor]() and stays
                 self._counted_s = now_s = self._now_s()
+            else:
+                now_s = self._yield(now_s)
+            if not stays:
+                self._known_until_s = 0.0  # the source may have been closed
             if not stays or now_s >= back_s:
                 self._loop.call_soon(self._look)
                 return
-        self._looking = False
+        # A closed connection's buffers must not stay alive here.
+        self._looking, self._known, self._known_until_s = False, {}, 0.0
+
+    def _collect_sources(self, now_s: float) -> None:
+        self._known, poll = self._sources(), select.poll()
+        for descriptor in self._known:
+            poll.register(descriptor, select.POLLIN)
+        self._ready, self._known_until_s = poll.poll, now_s + SOURCES_S
 
     def _yield(self, before_s: float) -> float:
         """Let others have the CPU, and return the time."""

@@ -594,7 +594,6 @@ class DataPath:
             self._writer.write(box.disk)
         if box.apply:
             self._applier.apply(box.apply)
-            self.disk.submit()  # so that the disk works while the receipt is sent
         if box.copies:
             self._resync_reader.read(box.copies)
             self.spin.stop()
@@ -653,7 +652,7 @@ class DataPath:
             self._has_paused_peer = False
             for peer in self._peers.values():
                 peer.resume_receiving()
-        self.spin.after_disk(self.volume.now)
+        self.spin.after_disk()
 
     def run_turn(self, feed: Callable[[], None]) -> None:
         """Run a turn that starts with `feed`: a thread's result, or deferred work."""

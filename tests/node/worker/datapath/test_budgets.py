@@ -21,8 +21,8 @@ EXACT = {
 }
 #: Thousands of instructions, in the order of the rows, by Python, machine and REPL_OPT_LEVEL.
 INSTRUCTIONS = {
-    ((3, 11), "x86_64", "0"): (271, 141.2, 79, 28.5, 508),
-    ((3, 11), "x86_64", "2"): (96.4, 50.7, 34.3, 11.2, 195),
+    ((3, 11), "x86_64", "0"): (228, 108.3, 66.6, 25.1, 420),
+    ((3, 11), "x86_64", "2"): (82, 41.2, 25.4, 9, 152),
 }
 #: A rare commit adds to the exact counts. Another compiler changes the instructions.
 EXACT_MARGIN, INSTRUCTIONS_MARGIN = 1.015, 1.05

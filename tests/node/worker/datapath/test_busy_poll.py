@@ -88,7 +88,7 @@ def test_after_a_streak_the_loop_is_awake_for_one_window(scene: Scene) -> None:
     assert scene.spin.spun_s == pytest.approx(awake_s)
 
 
-@pytest.mark.parametrize(("stays", "visit_s"), [(True, VISIT_S), (False, 2 * LOOK_S)])
+@pytest.mark.parametrize(("stays", "visit_s"), [(True, VISIT_S), (False, LOOK_S)])
 def test_a_source_gets_its_turns_until_the_event_loop_is_due(scene, stays, visit_s):
     turns = []
 
@@ -103,15 +103,24 @@ def test_a_source_gets_its_turns_until_the_event_loop_is_due(scene, stays, visit
     scene.callbacks.pop()()
     os.close(ready), os.close(silent)
     assert scene.now_s - begun_s == pytest.approx(visit_s, abs=2 * LOOK_S)
-    assert len(turns) == round((scene.now_s - begun_s) / (2 * LOOK_S))
+    assert len(turns) == round((scene.now_s - begun_s) / LOOK_S)
     assert len(scene.callbacks) == 1
 
 
-def test_one_wait_in_vain_ends_the_streak(scene: Scene) -> None:
-    scene.streak()
+@pytest.mark.parametrize(("late_turns", "is_awake"), [(1, True), (STREAK_TURNS, False)])
+def test_only_several_waits_in_vain_end_a_long_streak(scene, late_turns, is_awake):
+    scene.turns(10 * STREAK_TURNS)
+    scene.turns(late_turns, gap_s=2 * WINDOW_S)
+    assert bool(scene.awake_s()) is is_awake
+
+
+def test_a_slow_sync_is_slept_for_and_the_next_commit_is_not(scene):
+    for _ in range(2 * STREAK_TURNS):
+        scene.turns(1)
+        scene.awake_s()
+        scene.now_s += 10 * WINDOW_S
+        scene.spin.after_disk()
     assert scene.awake_s()
-    scene.turns(STREAK_TURNS)
-    assert not scene.awake_s()
 
 
 def test_requests_that_take_their_time_are_slept_for(scene: Scene) -> None:
