@@ -22,7 +22,7 @@ EXACT = {
 #: Thousands of instructions, in the order of the rows, by Python, machine and REPL_OPT_LEVEL.
 INSTRUCTIONS = {
     ((3, 11), "x86_64", "0"): (228, 108.3, 66.6, 25.1, 420),
-    ((3, 11), "x86_64", "2"): (82, 41.2, 25.4, 9, 152),
+    ((3, 11), "x86_64", "2"): (80.3, 41.8, 24.4, 8.9, 148.3),
 }
 #: A rare commit adds to the exact counts. Another compiler changes the instructions.
 EXACT_MARGIN, INSTRUCTIONS_MARGIN = 1.015, 1.05
