@@ -45,6 +45,7 @@ CORE_MAY_IMPORT_OF_REPL = (
     "repl.core",
     "repl.vocabulary.errors",
     "repl.vocabulary.events",
+    "repl.vocabulary.fences",
     "repl.vocabulary.units",
     "repl.wording.reasons",
 )
