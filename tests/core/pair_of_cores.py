@@ -37,7 +37,7 @@ from repl.core.volume import Volume
 from repl.core.wire import DIGEST_BYTES, HEADER_BYTES, Header, PeerError, Type
 from repl.vocabulary.events import Note
 from repl.wording.reasons import Reason
-from tests.support.jobs import apply_fields, disk_fields, send_fields
+from tests.sim.jobs import apply_fields, disk_fields, send_fields
 
 BLOCK = 4096
 EXTENT = 1 << 20

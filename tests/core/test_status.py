@@ -20,7 +20,7 @@ from tests.core.every_phase import STAGES, at, behind_pair
 from tests.core.lacking_copies import cache_lost, half_copied, outdated
 from tests.core.pair_of_cores import EXTENT, SIZE, Node, Pair, data, established_pair
 from tests.meta.test_advice import faults_of
-from tests.support.jobs import apply_fields, disk_fields, send_fields
+from tests.sim.jobs import apply_fields, disk_fields, send_fields
 
 EXPECTED = {
     "down": ("disconnected", "off"),

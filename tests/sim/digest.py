@@ -22,9 +22,9 @@ from unittest import mock
 
 from repl.core.model.outbox import Outbox
 from repl.vocabulary.events import Note
+from tests.sim.jobs import apply_fields, disk_fields, send_fields
 from tests.sim.node import Node
 from tests.sim.scenario import run_seed
-from tests.support.jobs import apply_fields, disk_fields, send_fields
 
 #: Fields of records, results, events and control frames that hold a sentence.
 WORDING = frozenset({"permit", "reason", "sentence", "next", "next_step", "text", "fields"})

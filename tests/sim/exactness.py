@@ -13,8 +13,8 @@ from repl.core.model.lineage import Origin
 from repl.core.model.outbox import ApplyJob
 from repl.core.model.pins import Trust
 from repl.core.wire import Type
+from tests.sim.jobs import apply_fields
 from tests.sim.violation import Rule, Violation
-from tests.support.jobs import apply_fields
 
 if TYPE_CHECKING:
     from tests.sim.node import Node

@@ -12,9 +12,9 @@ from repl.core.model.lineage import Origin, answered_since
 from repl.core.model.outbox import Commit, MapName, SendJob
 from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.wire import Type
+from tests.sim.jobs import send_fields
 from tests.sim.ledger import WRITES, Op
 from tests.sim.violation import Rule, Violation
-from tests.support.jobs import send_fields
 
 if TYPE_CHECKING:
     from repl.core.volume import Volume

@@ -16,7 +16,7 @@ from repl.core.model.states import Phase
 from repl.core.model.verdict import granted
 from repl.core.volume import Volume
 from repl.core.wire import Type
-from tests.support.jobs import send_fields
+from tests.sim.jobs import send_fields
 
 #: Connections that two nodes need at most: a fork is given up, a primary steps down, they copy.
 CONNECTIONS_MAX = 4

@@ -14,10 +14,10 @@ from repl.core.model.outbox import SendJob
 from repl.core.wire import Frame, PeerError, Type
 from repl.link.connection import PeerConnection
 from tests.sim.cells import Event
+from tests.sim.jobs import send_fields
 from tests.sim.ledger import Op
 from tests.sim.network import Loop, Socket
 from tests.sim.violation import Rule, Violation
-from tests.support.jobs import send_fields
 
 if TYPE_CHECKING:
     import asyncio

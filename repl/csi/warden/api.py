@@ -93,7 +93,7 @@ class Api:
         except Overtaken:
             return
 
-    def tell(self, kind: str, seen: Object, reason: str, text: str) -> None:
+    def post_event(self, kind: str, seen: Object, reason: str, text: str) -> None:
         """Put an event on a pod or a node. It has the same name from each warden."""
         about = {key: seen["metadata"].get(key, "") for key in ("namespace", "name", "uid")}
         if (period := int(time.time() // REPEAT_S)) != self._told[0]:

@@ -61,7 +61,7 @@ def run_round(api: Api, budget: Object, listing: Listed, members: list[Object]) 
         text = f"It may have the only current replica of {volume}. See replctl list."
         if others := sorted(leaving - {name}):
             text += f" Until they are uncordoned, these nodes do not count: {', '.join(others)}."
-        api.tell("Node", by_name[name], "DrainWaits", text)
+        api.post_event("Node", by_name[name], "DrainWaits", text)
 
 
 def _version_of(template: Object) -> str:

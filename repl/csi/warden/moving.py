@@ -80,14 +80,18 @@ class Moving:
 
         for pod, why in plan.staying.items():
             trouble = scene.why_broken(pod) or f"{host} is lost"
-            api.tell("Pod", pods[pod], "NotReplaced", f"The pod stays, although {trouble}: {why}.")
+            api.post_event(
+                "Pod", pods[pod], "NotReplaced", f"The pod stays, although {trouble}: {why}."
+            )
         for pod, why in plan.replaced.items():
-            api.tell("Pod", pods[pod], "DeviceFailed", f"Deleting the pod, because {why}.")
+            api.post_event("Pod", pods[pod], "DeviceFailed", f"Deleting the pod, because {why}.")
             self._delete(pods[pod])
         removed, detached = rules.removals(scene, plan, self._fence(node.name, plan, pods))
         for pod in removed:
             if self._delete(pods[pod], gracePeriodSeconds=0):
-                api.tell("Pod", pods[pod], "Removed", "Its controller can now make the pod again.")
+                api.post_event(
+                    "Pod", pods[pod], "Removed", "Its controller can now make the pod again."
+                )
             else:
                 detached -= pod.volumes
         if detached:
@@ -95,7 +99,9 @@ class Moving:
         for name in sorted(detached):
             api.delete(ATTACHMENTS, attachments[name])
             for seen in (pods[each] for each in pods if name in each.volumes):
-                api.tell("Pod", seen, "Detached", f"Deleted the attachment of {name} to {host}.")
+                api.post_event(
+                    "Pod", seen, "Detached", f"Deleted the attachment of {name} to {host}."
+                )
 
     def _failed_on(self, node: rules.Node) -> tuple[dict[str, str], dict[str, str]]:
         """Return the node's failed devices and targets. Silence proves no failure."""
@@ -127,22 +133,24 @@ class Moving:
     def _fence(self, node: str, plan: rules.Plan, pods: Mapping[rules.Pod, Object]) -> set[str]:
         """Return the volumes whose primaries have confirmed the fence."""
 
-        def tell(name: str, reason: str, text: str) -> None:
+        def post_event(name: str, reason: str, text: str) -> None:
             for pod in plan.moving:
                 if name in pod.volumes:
-                    self._api.tell("Pod", pods[pod], reason, text)
+                    self._api.post_event("Pod", pods[pod], reason, text)
 
         def fence(name: str) -> str | None:
             volume_id, number = plan.fences[name]
-            tell(name, "NodeLost", f"Kubernetes and the storage cluster have both lost {node}.")
+            post_event(
+                name, "NodeLost", f"Kubernetes and the storage cluster have both lost {node}."
+            )
             try:
                 command = Fence(volume_id=volume_id, node=node, number=number)
                 self._client.run(command, name, FENCE_S)
             except ReplError as error:
                 _log.warning("%s is not fenced off %s: %r", node, name, error.lines())
-                tell(name, "FenceFailed", "; ".join(error.lines().splitlines()))
+                post_event(name, "FenceFailed", "; ".join(error.lines().splitlines()))
                 return None
-            tell(name, "Fenced", f"The primary of {name} takes no more writes from {node}.")
+            post_event(name, "Fenced", f"The primary of {name} takes no more writes from {node}.")
             return name
 
         return set(filter(None, self._map(fence, plan.fences)))
@@ -153,7 +161,7 @@ class Moving:
         try:
             self._api.delete(collection, pod, **options)
         except ApiFailed as error:
-            self._api.tell("Pod", pod, "NotReplaced", str(error))
+            self._api.post_event("Pod", pod, "NotReplaced", str(error))
             return False
         return True
 

@@ -52,7 +52,7 @@ class Recorder(Api):
         kind = path.rpartition("/")[2]
         return self._node if kind == "status" else {"items": [kinds.get(kind, self._node)]}
 
-    def tell(self, _kind, _seen, reason, _text):
+    def post_event(self, _kind, _seen, reason, _text):
         self.steps.append(reason)
 
 
@@ -104,7 +104,7 @@ def test_the_driver_exits_when_kubelet_has_refused_its_registration():
         driver = Driver(nodes["alpha"].control, nodes.folder / "csi.sock", "--register")
         with running(driver), grpc.insecure_channel(f"unix:{driver.endpoint}") as channel:
             tell = channel.unary_unary("/pluginregistration.Registration/NotifyRegistrationStatus")
-            tell(b"\x08\x01")  # registered
+            post_event(b"\x08\x01")  # registered
             assert driver.Probe().ready.value
-            tell(b"\x12\x02no")  # an error
+            post_event(b"\x12\x02no")  # an error
             driver.process.wait(DEADLINE_S)

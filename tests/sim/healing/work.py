@@ -21,9 +21,9 @@ from repl.store.digests import DigestFile
 from tests.sim.cells import Event
 from tests.sim.disk import SECTOR_BYTES
 from tests.sim.healing.disk import FlawedDisk
+from tests.sim.jobs import send_fields
 from tests.sim.ledger import Op
 from tests.sim.snapshots.memory_folder import MemoryFolder, MemoryPlace
-from tests.support.jobs import send_fields
 
 if TYPE_CHECKING:
     from tests.sim.healing.checker import Checker

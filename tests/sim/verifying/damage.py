@@ -25,8 +25,8 @@ from repl.core.wire import Type
 from repl.node.worker.datapath.verify_jobs import VerifyJobs
 from repl.store.backing import Backing
 from tests.sim.disk import SECTOR_BYTES
+from tests.sim.jobs import apply_fields
 from tests.sim.violation import Rule, Violation
-from tests.support.jobs import apply_fields
 
 if TYPE_CHECKING:
     from tests.sim.node import Node
