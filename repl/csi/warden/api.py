@@ -39,7 +39,7 @@ class Overtaken(ApiFailed):
 
 
 class Api:
-    """One API server. Each method but `tell` raises ApiFailed."""
+    """One API server. Each method but `post_event` raises ApiFailed."""
 
     def __init__(self, settings: Configuration) -> None:
         settings.retries = 1

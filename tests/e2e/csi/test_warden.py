@@ -104,7 +104,7 @@ def test_the_driver_exits_when_kubelet_has_refused_its_registration():
         driver = Driver(nodes["alpha"].control, nodes.folder / "csi.sock", "--register")
         with running(driver), grpc.insecure_channel(f"unix:{driver.endpoint}") as channel:
             tell = channel.unary_unary("/pluginregistration.Registration/NotifyRegistrationStatus")
-            post_event(b"\x08\x01")  # registered
+            tell(b"\x08\x01")  # registered
             assert driver.Probe().ready.value
-            post_event(b"\x12\x02no")  # an error
+            tell(b"\x12\x02no")  # an error
             driver.process.wait(DEADLINE_S)
