@@ -219,7 +219,7 @@ def test_an_interrupted_restore_is_undone_before_a_client_is_served(victim, tmp_
             disk.heal()
             assert process.wait(60) != 0
         if victim == "store":
-            assert alpha.volume()["nbd"]["bytes_written"] > 2 * SIZE_BYTES  # it had begun
+            alpha.wait_volume(lambda v: v["nbd"]["bytes_written"] > 2 * SIZE_BYTES, "had begun")
         if victim == "primary":
             beta.wait_alone()
             beta.promote("r0", "--peer-dead", "alpha")
