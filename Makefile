@@ -27,9 +27,9 @@ IN_COMPILED := cd build/compiled && test -e compiled-stamp && ../../
 # Collecting only these files takes a fraction of the time.
 FILES_WITH_INTERPRETED_MARK = $(shell grep -rlw --include='test_*.py' interpreted tests | sort)
 # These meet little of the hot path, so CI runs them only on the sources, beside the compiler.
-COLD_TESTS := tests/api tests/attach tests/backup tests/bench tests/catalogue tests/cli tests/cluster \
-  tests/config tests/control tests/csi tests/deploy tests/etcd tests/meta tests/pacemaker \
-  tests/sim/test_mutants.py tests/store tests/tiers tests/undo tests/wording
+COLD_TESTS := tests/api tests/attach tests/backup tests/bench tests/cli tests/cluster tests/config \
+  tests/csi tests/deploy tests/disk/replica tests/disk/undo tests/messages tests/meta tests/node/http \
+  tests/node/supervisor/pacemaker tests/sim/test_mutants.py tests/tiers
 # These run on both builds.
 HOT_TESTS := tests/link tests/node/worker/datapath/test_peer_writes.py \
   tests/node/worker/datapath/test_client_writes.py \

@@ -80,7 +80,7 @@ COMPILED_FILES = (
     "repl/core/timers.py",
     "repl/core/volume.py",
     "repl/core/wire.py",
-    "repl/delta/delta.py",
+    "repl/disk/delta/delta.py",
     "repl/link/connection.py",
     "repl/link/framed_socket.py",
     "repl/link/send_window.py",
@@ -98,9 +98,9 @@ COMPILED_FILES = (
     "repl/node/worker/forwarding/frames.py",
     "repl/node/worker/forwarding/link.py",
     "repl/node/worker/forwarding/result.py",
-    "repl/tls/stream.py",
-    "repl/store/checks.py",
-    "repl/store/truncation.py",
+    "repl/system/tls/stream.py",
+    "repl/disk/replica/checks.py",
+    "repl/disk/replica/truncation.py",
 )
 #: The mechanics that are written in C. Each has a Python version beside it.
 C_FILES = ("nbdserver/linux/_calls.c", "repl/core/_wire.c")

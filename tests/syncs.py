@@ -15,8 +15,8 @@ from types import CodeType, FrameType
 
 ROOT = Path(__file__).resolve().parents[1]
 SOURCES = (
-    "repl/store/**/*.py",
-    "repl/delta/*.py",
+    "repl/disk/replica/**/*.py",
+    "repl/disk/delta/*.py",
     "repl/node/**/*.py",
     "nbdserver/linux/zeroing.py",
 )
@@ -25,23 +25,25 @@ NAMES = frozenset(
     {"fsync", "fdatasync", "sync", "syncfs", "sync_dir", "sync_or_fail", "write_range_out"}
 )
 #: Fields of that name: the number of a sync that the core asks for, and a histogram.
-NO_SYNC = frozenset({"box.sync", "replicas.sync"})
+NO_SYNC = frozenset({"box.sync", "found.sync", "replicas.sync"})
 #: A file that only measures syncs.
 MEASURES = "repl/node/worker/datapath/latency.py"
 
-_MADE = "store/test_open_power_loss.py::"
-_METADATA = "store/metadata/test_commit_power_loss.py::"
+_MADE = "disk/replica/test_open_power_loss.py::"
+_METADATA = "disk/replica/metadata/test_commit_power_loss.py::"
 _OPENS = f"{_MADE}test_a_volume_opens_by_itself_after_power_was_lost_while_it_was_made"
-_GROWS = "store/test_growth.py::test_a_power_cut_leaves_the_old_or_the_new_size"
-_UNDO = "undo/test_power_loss.py::"
+_GROWS = "disk/replica/test_growth.py::test_a_power_cut_leaves_the_old_or_the_new_size"
+_UNDO = "disk/undo/test_power_loss.py::"
 _SAVED_FIRST = f"{_UNDO}test_no_block_is_overwritten_before_it_is_saved"
 _UNDO_RESUMED = f"{_UNDO}test_successor_of_a_killed_worker_trusts_only_what_is_durable"
-_DELTA = "delta/test_delta.py::"
+_DELTA = "disk/delta/test_delta.py::"
 _SAVES = f"{_DELTA}test_a_power_cut_at_any_step_keeps_each_block_whose_save_has_ended"
-_AREA = "store/snapshots/test_power_cuts.py::"
+_AREA = "disk/replica/snapshots/test_power_cuts.py::"
 _FLEETING = f"{_AREA}test_the_snapshot_of_a_backup_is_dropped_or_whole_after_a_power_cut"
 _CUTS = f"{_AREA}test_the_files_of_a_cut_are_durable_before_the_catalogue_names_them"
-_AREA_MADE = "store/snapshots/test_place.py::test_a_new_area_and_its_catalogue_outlive_a_power_loss"
+_AREA_MADE = (
+    "disk/replica/snapshots/test_place.py::test_a_new_area_and_its_catalogue_outlive_a_power_loss"
+)
 #: The recorded run of two engines, cut at every step.
 RECORDED = (
     "node/worker/datapath/test_power_cuts.py::test_a_power_cut_at_any_step_loses_nothing_promised"
@@ -57,120 +59,126 @@ _STAND_INS = {
 }
 #: Place → the test that fails without it, relative to `tests/`.
 PROOFS = {
-    "repl/store/open.py::Store.probe_metadata": "store/test_probe.py::test_probe_of_the_metadata",
-    "repl/store/probe.py::probe_backing": "store/test_probe.py::test_probe_of_the_backing",
-    "repl/store/uncached.py::UncachedReader.sync": "store/test_probe.py::test_probe_of_the_backing",
+    "repl/disk/replica/open.py::ReplicaFiles.probe_metadata": (
+        "disk/replica/test_probe.py::test_probe_of_the_metadata"
+    ),
+    "repl/disk/replica/probe.py::probe_backing": (
+        "disk/replica/test_probe.py::test_probe_of_the_backing"
+    ),
+    "repl/disk/replica/uncached.py::UncachedReader.sync": (
+        "disk/replica/test_probe.py::test_probe_of_the_backing"
+    ),
     "repl/node/worker/datapath/loop.py::DataPath._sync": RECORDED,
     "repl/node/supervisor/state_dir.py::_make_durably": (
         "node/supervisor/test_sockets.py::test_state_dir_and_what_is_made_above_it_outlive_a_loss_of_power"
     ),
-    "repl/store/backing.py::Backing.sync": RECORDED,
+    "repl/disk/replica/backing.py::Backing.sync": RECORDED,
     "nbdserver/linux/zeroing.py::Zeroer._fallocate": (
-        "store/test_backing.py::test_what_was_written_is_on_the_disk_before_it_is_zeroed"
+        "disk/replica/test_backing.py::test_what_was_written_is_on_the_disk_before_it_is_zeroed"
     ),
-    "repl/store/backing.py::Backing.set_size": _OPENS,
-    "repl/store/backing.py::Backing.write_tag": _OPENS,
-    "repl/store/metadata/commit.py::Metadata.create": (
+    "repl/disk/replica/backing.py::Backing.set_size": _OPENS,
+    "repl/disk/replica/backing.py::Backing.write_tag": _OPENS,
+    "repl/disk/replica/metadata/commit.py::Metadata.create": (
         f"{_METADATA}test_a_new_file_is_on_the_disk_when_it_is_made"
     ),
-    "repl/store/metadata/commit.py::Metadata.load": (
+    "repl/disk/replica/metadata/commit.py::Metadata.load": (
         f"{_METADATA}test_what_a_killed_process_wrote_is_on_the_disk_before_it_is_believed"
     ),
-    "repl/store/metadata/commit.py::Metadata.carry_out": RECORDED,
-    "repl/store/metadata/commit.py::Metadata.carry_out 2": RECORDED,
-    "repl/store/metadata/commit.py::Metadata.carry_out 3": (
+    "repl/disk/replica/metadata/commit.py::Metadata.carry_out": RECORDED,
+    "repl/disk/replica/metadata/commit.py::Metadata.carry_out 2": RECORDED,
+    "repl/disk/replica/metadata/commit.py::Metadata.carry_out 3": (
         f"{_METADATA}test_damage_after_a_clean_close_is_noticed_even_if_power_was_lost"
     ),
-    "repl/store/metadata/commit.py::Metadata.carry_out_in": _GROWS,
-    "repl/store/metadata/file.py::DiskMetadataFile.hand_over": _GROWS,
-    "repl/store/growth.py::prepare": _GROWS,
-    "repl/store/metadata/commit.py::Metadata._repair": (
-        "store/metadata/test_commit.py::test_a_torn_record_cannot_be_completed_by_a_later_torn_one"
+    "repl/disk/replica/metadata/commit.py::Metadata.carry_out_in": _GROWS,
+    "repl/disk/replica/metadata/file.py::DiskMetadataFile.hand_over": _GROWS,
+    "repl/disk/replica/growth.py::prepare": _GROWS,
+    "repl/disk/replica/metadata/commit.py::Metadata._repair": (
+        "disk/replica/metadata/test_commit.py::test_a_torn_record_cannot_be_completed_by_a_later_torn_one"
     ),
-    "repl/store/metadata/commit.py::Metadata._write_record": RECORDED,
-    "repl/store/metadata/file.py::DiskMetadataFile.sync": RECORDED,
-    "repl/store/metadata/file.py::DiskMetadataFile.retire": (
+    "repl/disk/replica/metadata/commit.py::Metadata._write_record": RECORDED,
+    "repl/disk/replica/metadata/file.py::DiskMetadataFile.sync": RECORDED,
+    "repl/disk/replica/metadata/file.py::DiskMetadataFile.retire": (
         f"{_MADE}test_metadata_that_is_discarded_is_kept_whenever_power_is_lost"
     ),
-    "repl/store/metadata/file.py::open_locked": (
+    "repl/disk/replica/metadata/file.py::open_locked": (
         f"{_MADE}test_what_is_cached_of_metadata_is_written_before_it_is_forgotten"
     ),
-    "repl/store/metadata/file.py::open_locked 2": (
+    "repl/disk/replica/metadata/file.py::open_locked 2": (
         f"{_MADE}test_a_volume_whose_making_was_killed_outlives_a_loss_of_power_once_it_is_open"
     ),
-    "repl/store/metadata/file.py::create_locked": (
+    "repl/disk/replica/metadata/file.py::create_locked": (
         f"{_MADE}test_a_metadata_file_has_its_name_only_when_all_of_it_is_on_the_disk"
     ),
-    "repl/store/metadata/file.py::create_locked 2": _OPENS,
-    "repl/store/metadata/file.py::make_volumes_dir": _OPENS,
-    "repl/store/metadata/file.py::sync_dir": _OPENS,
-    "repl/store/open.py::_finish_creation": _OPENS,
+    "repl/disk/replica/metadata/file.py::create_locked 2": _OPENS,
+    "repl/disk/replica/metadata/file.py::make_volumes_dir": _OPENS,
+    "repl/disk/replica/metadata/file.py::sync_dir": _OPENS,
+    "repl/disk/replica/open.py::_finish_creation": _OPENS,
     **dict.fromkeys(
-        (f"repl/store/findings_file.py::FindingsFile.store{n}" for n in ("", " 2", " 3")),
-        "store/test_findings_file.py::"
+        (f"repl/disk/replica/findings_file.py::FindingsFile.store{n}" for n in ("", " 2", " 3")),
+        "disk/replica/test_findings_file.py::"
         "test_content_is_durable_before_its_name_and_the_name_before_the_end",
     ),
-    "repl/store/renaming.py::_rename": (
-        "store/test_renaming.py::test_undo_versions_keep_the_new_name_in_a_power_loss"
+    "repl/disk/replica/renaming.py::_rename": (
+        "disk/replica/test_renaming.py::test_undo_versions_keep_the_new_name_in_a_power_loss"
     ),
     **dict.fromkeys(
         (f"repl/node/supervisor/wastebasket/files.py::{scope}" for scope in ("rename", "_store")),
         "node/supervisor/wastebasket/test_files.py::"
         "test_each_new_name_is_durable_before_the_next_step",
     ),
-    "repl/delta/files.py::Tail.sync": _SAVED_FIRST,
-    "repl/store/undo.py::UndoArea.__init__": _UNDO_RESUMED,
-    "repl/store/undo.py::UndoArea.begin": f"{_UNDO}test_version_has_the_unsynced_writes",
-    "repl/store/undo.py::UndoArea._stop_saving": _SAVED_FIRST,
-    "repl/store/undo.py::_create_file": _SAVED_FIRST,
-    "repl/store/undo.py::_create_file 2": _SAVED_FIRST,
-    "repl/store/undo.py::_create_file 3": _SAVED_FIRST,
-    "repl/store/undo.py::_WholeVersion.__init__": (
+    "repl/disk/delta/files.py::Tail.sync": _SAVED_FIRST,
+    "repl/disk/replica/undo.py::UndoArea.__init__": _UNDO_RESUMED,
+    "repl/disk/replica/undo.py::UndoArea.begin": f"{_UNDO}test_version_has_the_unsynced_writes",
+    "repl/disk/replica/undo.py::UndoArea._stop_saving": _SAVED_FIRST,
+    "repl/disk/replica/undo.py::_create_file": _SAVED_FIRST,
+    "repl/disk/replica/undo.py::_create_file 2": _SAVED_FIRST,
+    "repl/disk/replica/undo.py::_create_file 3": _SAVED_FIRST,
+    "repl/disk/replica/undo.py::_WholeVersion.__init__": (
         f"{_UNDO}test_successor_of_a_killed_worker_of_format_1_trusts_only_what_is_durable"
     ),
-    "repl/store/samples.py::Sampler._flush": (
-        "store/test_samples.py::test_an_image_that_was_just_copied_is_synced_before_it_is_sampled"
+    "repl/disk/replica/samples.py::Sampler._flush": (
+        "disk/replica/test_samples.py::test_an_image_that_was_just_copied_is_synced_before_it_is_sampled"
     ),
-    "repl/store/metadata/file.py::DiskMetadataFile.extend": (
-        "store/test_old_formats.py::test_the_file_is_long_enough_before_a_record_needs_a_map"
+    "repl/disk/replica/metadata/file.py::DiskMetadataFile.extend": (
+        "disk/replica/test_old_formats.py::test_the_file_is_long_enough_before_a_record_needs_a_map"
     ),
     **dict.fromkeys(
         (
-            f"repl/store/digests.py::{scope}"
+            f"repl/disk/replica/digests.py::{scope}"
             for scope in ("DigestFile.store", "DigestFile.store 2", "in_state_dir.has_room")
         ),
-        "store/test_digests.py::test_stored_digests_outlive_a_power_loss",
+        "disk/replica/test_digests.py::test_stored_digests_outlive_a_power_loss",
     ),
-    "repl/delta/delta.py::Delta.create": _CUTS,
-    "repl/delta/delta.py::Delta.open": (
+    "repl/disk/delta/delta.py::Delta.create": _CUTS,
+    "repl/disk/delta/delta.py::Delta.open": (
         f"{_DELTA}test_what_a_killed_process_appended_is_durable_before_it_is_believed"
     ),
-    "repl/delta/delta.py::Delta.append": _SAVES,
-    "repl/delta/delta.py::Delta._give_notice": (
+    "repl/disk/delta/delta.py::Delta.append": _SAVES,
+    "repl/disk/delta/delta.py::Delta._give_notice": (
         f"{_DELTA}test_a_power_cut_in_a_save_beyond_the_notices_costs_no_earlier_block"
     ),
-    "repl/delta/delta.py::Delta._confirm": (
-        "store/snapshots/test_damage.py::"
+    "repl/disk/delta/delta.py::Delta._confirm": (
+        "disk/replica/snapshots/test_damage.py::"
         "test_the_loss_of_a_save_that_a_crash_has_kept_without_its_notice_is_noticed"
     ),
-    "repl/delta/delta.py::Delta.sync": _FLEETING,
-    "repl/store/snapshots/area.py::Area._store": _FLEETING,
-    "repl/delta/delta.py::Delta._cut_off": (
+    "repl/disk/delta/delta.py::Delta.sync": _FLEETING,
+    "repl/disk/replica/snapshots/area.py::Area._store": _FLEETING,
+    "repl/disk/delta/delta.py::Delta._cut_off": (
         f"{_DELTA}test_an_abandoned_batch_never_mixes_with_a_torn_one_in_its_place"
     ),
-    "repl/delta/delta.py::Delta.checkpoint": _SAVES,
-    "repl/delta/files.py::sync_or_fail": _SAVES,
-    "repl/delta/files.py::DiskFile.sync": _AREA_MADE,
-    "repl/delta/files.py::DiskFolder.sync": _AREA_MADE,
-    "repl/store/snapshots/place.py::DiskPlace.create": _AREA_MADE,
-    "repl/store/snapshots/place.py::DiskPlace.create 2": _AREA_MADE,
-    "repl/store/snapshots/records.py::write_catalogue": _CUTS,
-    "repl/store/snapshots/records.py::write_catalogue 2": _AREA_MADE,
-    "repl/store/snapshots/records.py::_write_new": _AREA_MADE,
-    "repl/store/snapshots/area.py::Area.load": (
+    "repl/disk/delta/delta.py::Delta.checkpoint": _SAVES,
+    "repl/disk/delta/files.py::sync_or_fail": _SAVES,
+    "repl/disk/delta/files.py::DiskFile.sync": _AREA_MADE,
+    "repl/disk/delta/files.py::DiskFolder.sync": _AREA_MADE,
+    "repl/disk/replica/snapshots/place.py::DiskPlace.create": _AREA_MADE,
+    "repl/disk/replica/snapshots/place.py::DiskPlace.create 2": _AREA_MADE,
+    "repl/disk/replica/snapshots/records.py::write_catalogue": _CUTS,
+    "repl/disk/replica/snapshots/records.py::write_catalogue 2": _AREA_MADE,
+    "repl/disk/replica/snapshots/records.py::_write_new": _AREA_MADE,
+    "repl/disk/replica/snapshots/area.py::Area.load": (
         f"{_AREA}test_no_file_goes_for_a_catalogue_that_a_killed_process_left_unsynced"
     ),
-    "repl/store/snapshots/area.py::Area._store_in_any_case": (
+    "repl/disk/replica/snapshots/area.py::Area._store_in_any_case": (
         f"{_AREA}test_a_delta_that_makes_room_for_the_catalogue_never_returns_shorter"
     ),
 }

@@ -30,10 +30,10 @@ from nbdserver.protocol import NBD_CMD_READ, NBD_CMD_WRITE, NBD_REQUEST_MAGIC, R
 from repl.core import actions
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.volume import Volume
+from repl.disk.replica.open import open_replica
 from repl.link.connection import PeerConnection
 from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.loop import DataPath
-from repl.store.open import open_store
 
 NODES = ("alpha", "beta")
 SIZE_BYTES = 64 << 20
@@ -78,7 +78,7 @@ class Driver:
     def _engine(self, folder: str, name: str) -> DataPath:
         os.mkdir(state_dir := f"{folder}/{name}")
         new_id, peers = partial(next, self._ids), tuple({*NODES} - {name})
-        store = open_store(state_dir, "r0", SIZE_BYTES, f"{state_dir}.img", peers, new_id)
+        store = open_replica(state_dir, "r0", SIZE_BYTES, f"{state_dir}.img", peers, new_id)
         volume = Volume(
             "r0",
             name,

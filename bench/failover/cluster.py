@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 
 from bench.contenders.ours import product_root
 from bench.processes import ContenderBroke, missing_command
-from repl.cluster.voter import HEARTBEATS_PER_ELECTION, election_timeout_ms
+from repl.cluster.setup.voter import HEARTBEATS_PER_ELECTION, election_timeout_ms
 from tests.support.daemon import VolumeSpec
 from tests.support.etcd import ETCD
 from tests.support.lab import Lab

@@ -7,7 +7,7 @@ from functools import partial
 from bench.failover import clients, crashes, lease_cost, outages, pacemaker, saturation, sickness
 from bench.scale.measuring import Planned, Sampling
 from repl.core.model.failover import LEASE_DEFAULT_S
-from repl.vocabulary.units import format_size
+from repl.messages.units import format_size
 from tests.support.lab_pacemaker import TOKEN_S
 from tests.support.ledger_client import RECONNECT_PAUSE_S
 

@@ -30,7 +30,7 @@ from bench.operations.figure import Figure
 from bench.processes import ContenderBroke, missing_command
 from bench.scale import pairs
 from repl.api.commands import SnapshotCreate
-from repl.vocabulary.units import format_size
+from repl.messages.units import format_size
 from tests.e2e.snapshots import steps
 from tests.support.daemon import ROOT, Node, VolumeSpec, wait_for
 from tests.support.own_filesystem import OwnFilesystem

@@ -24,7 +24,7 @@ from bench.operations.verify import verify_rate
 from bench.processes import ContenderBroke
 from bench.runner import DISK_DEADLINE_S, Runner, rotated
 from bench.scale import pairs
-from repl.vocabulary.units import format_size
+from repl.messages.units import format_size
 from tests.support.daemon import VolumeSpec
 
 SPEED_MIN, MEMORY_GROWTH_MAX = 0.97, 1.05

@@ -26,7 +26,7 @@ from bench.processes import ContenderBroke
 from bench.scale import pairs
 from repl.api.client import Client
 from repl.api.commands import SnapshotCreate, SnapshotDelete
-from repl.vocabulary.units import format_size
+from repl.messages.units import format_size
 from tests.support import libnbd
 from tests.support.daemon import VolumeSpec, wait_for
 from tests.support.own_filesystem import OwnFilesystem

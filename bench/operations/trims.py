@@ -19,7 +19,7 @@ from bench.operations.snapshots import GIB, _create, _serving
 from bench.processes import ContenderBroke
 from repl.api.client import Client
 from repl.api.commands import SnapshotDelete
-from repl.vocabulary.units import format_size
+from repl.messages.units import format_size
 from tests.support import libnbd
 from tests.support.daemon import wait_for
 from tests.support.pair import Pair

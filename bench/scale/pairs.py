@@ -16,7 +16,7 @@ from bench.contenders.ours import product_root
 from bench.processes import ContenderBroke
 from bench.scale.gate import run_together
 from repl.api.client import Client
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.support.daemon import DeadlineMissed, Node, VolumeSpec
 from tests.support.pair import Pair, is_in_sync
 

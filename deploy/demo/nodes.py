@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from repl.api.client import Client
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 VOLUME = "r0"

@@ -19,7 +19,7 @@ from urllib.parse import quote, urlencode
 from repl import __version__
 from repl.api.commands import no_replica_here
 from repl.api.declaration import Command
-from repl.vocabulary import errors
+from repl.messages import errors
 
 READ_TIMEOUT_S = 10.0
 """How long the daemon may take to respond to a query before it counts as unreachable."""

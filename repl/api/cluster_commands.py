@@ -4,29 +4,29 @@ from __future__ import annotations
 
 from typing import Annotated, Final
 
-from repl.api.declaration import Command, Place
+from repl.api.declaration import Command, Process
 
-_SUPERVISOR: Final = Place.SUPERVISOR
+_SUPERVISOR: Final = Process.SUPERVISOR
 _OF_VOLUME: Final = "done waiting changed entry notes"
 _Node = Annotated[str, "the node's name"]
 _Settings = Annotated[str, "lines of KEY=VALUE, KEY+=VALUE or KEY-=VALUE"]
 
 
-class Order(Command):
+class OrderCommand(Command):
     """The arguments that all changes of the catalogue share."""
 
     wait_s: Annotated[int, "whole seconds to wait for the effect"] = 30
     only_wait: Annotated[bool, "true to wait for an earlier request, and change nothing"] = False
 
 
-class VolumeOrder(Order):
+class VolumeOrder(OrderCommand):
     """A change of one volume's entry."""
 
     name: Annotated[str, "the volume's name"] = ""
     id: Annotated[str, "its `id` in the listing, so that no other volume of that name will do"] = ""
 
 
-class NodeOrder(Order):
+class NodeOrder(OrderCommand):
     """A change of one node's entry."""
 
     node: _Node = ""

@@ -20,8 +20,8 @@ from repl.api.schema import (
     VoterStatus,
 )
 from repl.api.status import voter_name
-from repl.vocabulary import units
-from repl.vocabulary.fences import describe_hold
+from repl.messages import units
+from repl.messages.fences import describe_hold
 
 NODE_HEADS: Final = (
     "NODE",

@@ -8,10 +8,9 @@ import pkgutil
 import re
 from dataclasses import dataclass
 
-from repl import wording
 from repl.api import blockers
-from repl.vocabulary import errors, events
-from repl.wording.reasons import Reason, fill
+from repl.messages import errors, events, wording
+from repl.messages.wording.reasons import Reason, fill
 
 _COMMAND = re.compile(r"(?:^|(?<=: ))(?:replctl|dmesg|iostat|systemctl|ping|ip|getent) [^;,()]*\w")
 

@@ -11,14 +11,14 @@ from collections.abc import Sequence
 from typing import Annotated, Any, Final
 
 from repl.api import cluster_commands as cluster_commands  # it declares more commands
-from repl.api.declaration import DECLARED, Command, Names, Place
-from repl.vocabulary.errors import Refused
+from repl.api.declaration import DECLARED, Command, Names, Process
+from repl.messages.errors import Refused
 
 JsonObject = dict[str, Any]
 
 COMMANDS: Final = DECLARED
-SUPERVISOR: Final = Place.SUPERVISOR
-BOTH: Final = Place.SUPERVISOR | Place.WORKER
+SUPERVISOR: Final = Process.SUPERVISOR
+BOTH: Final = Process.SUPERVISOR | Process.WORKER
 
 Flag = Annotated[bool, "true or false"]
 Kept = Annotated[str, "the node whose replica is kept", Names.NODE]

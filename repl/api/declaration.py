@@ -6,7 +6,7 @@ import enum
 import json
 from typing import Any, ClassVar, Final, NamedTuple, dataclass_transform, get_args, get_type_hints
 
-from repl.vocabulary.errors import UsageError
+from repl.messages.errors import UsageError
 
 #: The route of a command that names no other. NAME is the volume.
 VERB_ROUTE: Final = "POST /v1/volumes/NAME/VERB"
@@ -14,7 +14,7 @@ VERB_ROUTE: Final = "POST /v1/volumes/NAME/VERB"
 DECLARED: Final[dict[str, type[Command]]] = {}
 
 
-class Place(enum.Flag):
+class Process(enum.Flag):
     """The processes that have a handler for a command. The supervisor's runs first."""
 
     SUPERVISOR = enum.auto()
@@ -52,7 +52,7 @@ class Command(_Fields):
     verb: ClassVar[str]
     route: ClassVar[str]
     result: ClassVar[list[str]]
-    runs_in: ClassVar[Place]
+    runs_in: ClassVar[Process]
     timeout_s: ClassVar[float]
     needs_caller: ClassVar[bool]
     is_local: ClassVar[bool]
@@ -65,7 +65,7 @@ class Command(_Fields):
         verb: str = "",
         route: str = VERB_ROUTE,
         result: str = "reason volume",
-        runs_in: Place = Place.WORKER,
+        runs_in: Process = Process.WORKER,
         timeout_s: float = 10,
         needs_caller: bool = False,
         is_local: bool = False,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from repl.api.schema import ClusterStatus, ListedDisk
-from repl.vocabulary import units
+from repl.messages import units
 
 HEADS: Final = ("NODE", "DISK", "STATE", "ROOM", "REPLICAS")
 

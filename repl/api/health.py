@@ -29,7 +29,7 @@ from repl.api.status import (
     voter_name,
     worker_transition,
 )
-from repl.vocabulary import units
+from repl.messages import units
 
 #: The disk states of a replica whose data cannot be used.
 UNUSABLE = frozenset({"failed", "inconsistent", "diskless"})

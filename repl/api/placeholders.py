@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import cast
 
 from repl.api.schema import ErrorStatus, PeerStatus, ProblemStatus, PromotableStatus, VolumeStatus
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 
 def unknown_volume(name: str, size_bytes: int, peer_names: Iterable[str]) -> VolumeStatus:

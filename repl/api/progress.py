@@ -6,7 +6,7 @@ While the status shows a resync, it is unfinished, whatever its numbers say.
 from __future__ import annotations
 
 from repl.api.schema import PeerStatus, ProgressStatus, ResyncStatus, VerifyRunStatus
-from repl.vocabulary import units
+from repl.messages import units
 
 PERCENT_MAX = 99.9
 """The highest percentage of an unfinished resync, at the printed precision."""

@@ -15,7 +15,7 @@ from repl.api.finding import Finding
 from repl.api.health import describe_slow
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.api.status import is_connected, is_resuming
-from repl.vocabulary import units
+from repl.messages import units
 
 _KINDS = {
     "alone": "running without the peer",

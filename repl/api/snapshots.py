@@ -6,7 +6,7 @@ import contextlib
 
 from repl.api.client import Client
 from repl.api.commands import JsonObject
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 
 def doubt_of(client: Client, volume: str, taken: JsonObject) -> str:

@@ -23,8 +23,8 @@ from repl.api.status import (
     is_worker_silent,
     worker_transition,
 )
-from repl.vocabulary import units
-from repl.vocabulary.fences import FENCED
+from repl.messages import units
+from repl.messages.fences import FENCED
 
 Line = tuple[str, str]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from shlex import quote
 
 from repl.api.schema import VolumeStatus
-from repl.vocabulary.errors import Refused
+from repl.messages.errors import Refused
 
 
 def local_use(volume: VolumeStatus) -> Refused | None:

@@ -35,7 +35,7 @@ from repl.attach.registry import (
     locked_directory,
     still_unmounting,
 )
-from repl.vocabulary.errors import PermissionRefused, Refused, ReplError, TimedOut, from_json
+from repl.messages.errors import PermissionRefused, Refused, ReplError, TimedOut, from_json
 
 #: How long a monitor may take to report its device. The daemon may hold a new client that long.
 ATTACH_TIMEOUT_S: Final = 60.0

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from repl.attach.registry import Folder, Phase
-from repl.vocabulary.errors import ReplError, from_json
+from repl.messages.errors import ReplError, from_json
 
 #: Begins the advice for an ext4 that cannot grow while it is mounted.
 GROW_UNMOUNTED: Final = "grow it unmounted:  "

@@ -33,12 +33,12 @@ from repl.attach.client.handshake import Offer
 from repl.attach.drivers.kernel_reconnect import (
     DEAD_CONN_TIMEOUT_S,
     REQUEST_TIMEOUT_S,
-    Plan,
+    AttachPlan,
     Reconnector,
 )
 from repl.attach.drivers.nbd_control import NbdControl, device_index, open_control
 from repl.attach.host.processes import ignore_habitual_signals
-from repl.vocabulary.errors import NoSuchThing, Refused, ReplError
+from repl.messages.errors import NoSuchThing, Refused, ReplError
 
 RUNTIME_DIR: Final = Path("/run/repl/kernel-nbd")
 
@@ -154,7 +154,7 @@ def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
 def _begin(kernel: NbdControl, arguments: argparse.Namespace) -> tuple[Reconnector, Record]:
     if arguments.resume is not None:
         return _resumed(kernel, arguments.resume)
-    plan = Plan(
+    plan = AttachPlan(
         tuple(arguments.address),
         arguments.export,
         arguments.connections,
@@ -196,7 +196,7 @@ def _resumed(kernel: NbdControl, device: Path) -> tuple[Reconnector, Record]:
         raise Refused(f"{device} already has a reconnector.", code="ALREADY")
     try:
         fields = record.read()
-        plan = Plan(
+        plan = AttachPlan(
             tuple(fields["addresses"]),
             fields["export"],
             fields["connections"],

@@ -28,9 +28,9 @@ from repl.attach.drivers.nbd_control import (
 from repl.attach.host import partitions
 from repl.attach.host.bounded import wait_until
 from repl.attach.keeper import CONNECTIONS, RUNTIME_DIR, Record
+from repl.messages import errors
+from repl.messages.errors import NoSuchThing, Refused, ReplError
 from repl.system.spawn import own_environment, own_program
-from repl.vocabulary import errors
-from repl.vocabulary.errors import NoSuchThing, Refused, ReplError
 
 #: How long a reconnector may take to try each address once and create the device.
 ATTACH_DEADLINE_S: Final = 60.0

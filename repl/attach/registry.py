@@ -38,7 +38,7 @@ from typing import Any
 
 from repl.attach.host.processes import ProcessId
 from repl.config.constants import UNIX_PATH_BYTES_MAX
-from repl.vocabulary.errors import DaemonUnreachable, Refused, ReplError
+from repl.messages.errors import DaemonUnreachable, Refused, ReplError
 
 FOLDER_NAME = "attached"
 LINKS_NAME = "devices"

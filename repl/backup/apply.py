@@ -36,7 +36,7 @@ from repl.backup.names import DIGEST_BYTES, ZEROES
 from repl.backup.restore import Salvaging, filled
 from repl.backup.snapshot import connect, listed_damage
 from repl.backup.store import Damaged, Progress, Store, no_progress
-from repl.vocabulary.errors import Refused, ReplError
+from repl.messages.errors import Refused, ReplError
 
 #: The most bytes that are sent and not yet acknowledged.
 WINDOW_BYTES: Final = 8 << 20
@@ -93,7 +93,7 @@ def apply(
             if (old := connect(client, target.address, volume, undo)) is None:
                 raise NoConnection(f"the snapshot {undo} is gone")
             with contextlib.closing(old):
-                plan = Plan(store, manifest, old, _held(store, before), damage, comparing)
+                plan = RestorePlan(store, manifest, old, _held(store, before), damage, comparing)
             replaced_bytes = plan.needs.count(_OTHER) * store.chunk_bytes
             if only_blank and replaced_bytes:
                 raise has_data(store, volume)
@@ -161,7 +161,7 @@ class Sink(Protocol):
     def drain(self) -> None: ...
 
 
-class Plan:
+class RestorePlan:
     """What each chunk of the volume needs in order to equal the backup.
 
     `damage` is written in any case, because one replica may read well while the other does not.

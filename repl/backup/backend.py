@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Protocol
 
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 
 class Backend(Protocol):

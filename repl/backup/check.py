@@ -22,7 +22,7 @@ from repl.backup.store import (
     Store,
     no_progress,
 )
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 #: The most damaged objects that a result names.
 EXAMPLES_MAX: Final = 20

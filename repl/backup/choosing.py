@@ -8,7 +8,7 @@ from typing import Final
 from repl.backup import lines
 from repl.backup.manifest import Manifest
 from repl.backup.store import Damaged, Store
-from repl.vocabulary.errors import NoSuchThing, Refused, UsageError
+from repl.messages.errors import NoSuchThing, Refused, UsageError
 
 LATEST: Final = "latest"
 

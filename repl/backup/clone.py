@@ -18,7 +18,7 @@ from repl.attach.client.export_image import ExportImage
 from repl.attach.client.extents import data_extents
 from repl.backup.apply import Target, Writer
 from repl.backup.restore import filled
-from repl.vocabulary.errors import Refused
+from repl.messages.errors import Refused
 
 CHUNK_BYTES: Final = 1 << 20
 

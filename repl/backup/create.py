@@ -28,7 +28,7 @@ from repl.backup.store import (
     Store,
     no_progress,
 )
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 DRAFTS_MAX: Final = 8
 #: A backup remembers so many names, so that a repeated chunk costs no request.

@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 
 from repl.backup import filesystem
 from repl.backup.backend import failed, full
-from repl.vocabulary.errors import PermissionRefused
+from repl.messages.errors import PermissionRefused
 
 #: The folder of files that are being written.
 UNFINISHED: Final = "tmp"

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from repl.backup import names
-from repl.vocabulary import pvc
+from repl.messages import pvc
 
 ID_PATTERN: Final = re.compile(r"\d{8}-\d{6}-[0-9a-f]{12}")
 

@@ -25,7 +25,7 @@ PROOFS: Final = "proofs"
 
 
 @dataclass(frozen=True, slots=True)
-class Proof:
+class BackupProof:
     """The field names are the stored format. A time of 0 means never."""
 
     #: When the store was last found to have all that the backups need, but for `damaged`.
@@ -45,7 +45,7 @@ class Proof:
         count = math.ceil(SLICES * percent / 100) * max(days, 0)
         return sorted(range(SLICES), key=self.read_at_s.__getitem__)[:count]
 
-    def after_reading(self, slices: Iterable[int], now_s: int) -> Proof:
+    def after_reading(self, slices: Iterable[int], now_s: int) -> BackupProof:
         read = set(slices)
         times_s = [now_s if at in read else old_s for at, old_s in enumerate(self.read_at_s)]
         return dataclasses.replace(self, read_at_s=times_s, shared_at_s=now_s)
@@ -80,12 +80,12 @@ def _key(store: Store, volume: str) -> str:
     return f"{PROOFS}/{store.tag(volume)}"
 
 
-def load(store: Store, volume: str, now_s: int) -> Proof:
+def load(store: Store, volume: str, now_s: int) -> BackupProof:
     """Return the stored proof. One that is missing or damaged proves nothing."""
     found = store.note(_key(store, volume))
     with contextlib.suppress(KeyError, TypeError, ValueError):
         if len(times_s := [credible(each, now_s) for each in found["read_at_s"]]) == SLICES:
-            return Proof(
+            return BackupProof(
                 credible(found["checked_at_s"], now_s),
                 credible(found["shared_at_s"], now_s),
                 times_s,
@@ -93,10 +93,10 @@ def load(store: Store, volume: str, now_s: int) -> Proof:
                 [bytes.fromhex(each).hex() for each in found["suspects"]],
                 str(found["through"]),
             )
-    return Proof()
+    return BackupProof()
 
 
-def save(store: Store, volume: str, proof: Proof) -> None:
+def save(store: Store, volume: str, proof: BackupProof) -> None:
     store.write_note(_key(store, volume), dataclasses.asdict(proof))
 
 

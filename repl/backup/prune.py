@@ -18,7 +18,7 @@ from repl.backup.directory import UNFINISHED
 from repl.backup.manifest import new_id
 from repl.backup.names import NameSet
 from repl.backup.store import BACKUPS, CHUNKS, CONDEMNED, DAMAGED, DRAFTS, Damaged, Store
-from repl.vocabulary.errors import Refused, ReplError
+from repl.messages.errors import Refused, ReplError
 
 #: The names on one list. A prune that is killed leaves one list behind.
 LIST_NAMES: Final = 4096

@@ -15,8 +15,8 @@ from repl.backup.directory import name_new_file
 from repl.backup.manifest import Manifest
 from repl.backup.names import DIGEST_BYTES, ZEROES
 from repl.backup.store import Damaged, Progress, Store, no_progress
+from repl.messages.errors import Refused, ReplError
 from repl.system.files import opened_folder
-from repl.vocabulary.errors import Refused, ReplError
 
 CACHED_CHUNKS: Final = 32
 CACHED_PAGES: Final = 16

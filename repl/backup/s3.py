@@ -21,7 +21,7 @@ from obstore.store import S3Store
 from repl.backup.backend import failed
 from repl.backup.s3_errors import Failure
 from repl.config.backups import S3_URL
-from repl.vocabulary.errors import UsageError
+from repl.messages.errors import UsageError
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, S3Config

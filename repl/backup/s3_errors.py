@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from repl.backup.backend import failed, full
-from repl.vocabulary.errors import PermissionRefused, ReplError
-from repl.vocabulary.sanitize import one_line
+from repl.messages.errors import PermissionRefused, ReplError
+from repl.messages.sanitize import one_line
 
 _PASSING_STATUSES: Final = (408, 409, 429)
 _PASSING_CODES: Final = ("RequestTimeout", "IncompleteBody", "BadDigest")

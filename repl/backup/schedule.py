@@ -16,11 +16,11 @@ from repl.backup import activations, choosing, lines, proof
 from repl.backup.activations import Activation
 from repl.backup.check import Checked, check, check_some
 from repl.backup.manifest import Manifest
-from repl.backup.proof import DAY_S, SKEW_S, SLICES, Proof, credible
+from repl.backup.proof import DAY_S, SKEW_S, SLICES, BackupProof, credible
 from repl.backup.prune import prune
 from repl.backup.store import Store
 from repl.config.backups import READ_BACK_PERCENT
-from repl.vocabulary.errors import Refused, ReplError
+from repl.messages.errors import Refused, ReplError
 
 #: The objects that tell when the store was last surveyed, and its chunks collected.
 SURVEY: Final = "upkeep/survey"
@@ -51,7 +51,7 @@ class Standing:
     is_waiting: bool
 
 
-class Volume(Protocol):
+class ScheduledVolume(Protocol):
     """The volume whose turn it is."""
 
     @property
@@ -75,7 +75,9 @@ def is_of_period(made_at_s: int, now_s: int, every_s: int, passed_s: int = 0) ->
     return now_s - now_s % every_s <= made_at_s <= now_s + passed_s + min(SKEW_S, every_s)
 
 
-def take_turn(store: Store, volume: Volume, rules: Rules, clock: Callable[[], int]) -> None:
+def take_turn(
+    store: Store, volume: ScheduledVolume, rules: Rules, clock: Callable[[], int]
+) -> None:
     """Do what is due. Raises ReplError."""
     _Turn(store, volume, rules, clock).run()
 
@@ -126,7 +128,7 @@ class _PeriodHasBackup(Exception):
 
 class _Turn:
     def __init__(
-        self, store: Store, volume: Volume, rules: Rules, clock: Callable[[], int]
+        self, store: Store, volume: ScheduledVolume, rules: Rules, clock: Callable[[], int]
     ) -> None:
         self._store = store
         self._volume = volume
@@ -233,7 +235,7 @@ class _Turn:
         if slices or old.damaged or surveyed_s > old.checked_at_s or store.damaged():
             ids = {each.id for each in store.index(name)} | self._known
             found = check_some(store, sorted(ids), set(slices), map(bytes.fromhex, old.suspects))
-            new = Proof(max(surveyed_s, old.checked_at_s), old.shared_at_s, old.read_at_s)
+            new = BackupProof(max(surveyed_s, old.checked_at_s), old.shared_at_s, old.read_at_s)
             if slices:  # those behind the image's end have no chunk
                 read = [*slices, *range(found.chunks_max, SLICES)]
                 newest_id = self._newest.id if self._newest else ""

@@ -18,7 +18,7 @@ from repl.attach.client.export_image import ExportImage
 from repl.attach.client.extents import changed_extents, data_extents
 from repl.backup.create import Ranges
 from repl.backup.manifest import ID_PATTERN, Manifest, new_id
-from repl.vocabulary.errors import Refused, ReplError
+from repl.messages.errors import Refused, ReplError
 
 #: How long the daemon may take to serve a new snapshot, or to notice that its client has left.
 SETTLE_S: Final = 10.0

@@ -15,7 +15,7 @@ from repl.backup.apply import Target
 from repl.backup.manifest import Manifest
 from repl.backup.snapshot import POLL_PAUSE_S, listed_damage
 from repl.backup.store import Store
-from repl.vocabulary.errors import Refused, ReplError
+from repl.messages.errors import Refused, ReplError
 
 #: The kinds and names of the snapshots that an update of a standby leaves.
 _LEFTOVERS = (("restored", "restored-"), ("rollback", "before-update-"))

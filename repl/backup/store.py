@@ -18,7 +18,7 @@ from repl.backup.directory import UNFINISHED, Directory
 from repl.backup.keys import Keys
 from repl.backup.manifest import ID_PATTERN, Manifest
 from repl.backup.names import NameSet
-from repl.vocabulary.errors import NoSuchThing, Refused, ReplError, UsageError
+from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
 
 #: The formats have the same objects. Release 0.3, which ignores lines, refuses format 2.
 FORMAT: Final = 2

@@ -24,7 +24,7 @@ from repl.cli import carried
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.cli.output import write_words
 from repl.cli.stores import StoreAccess
-from repl.vocabulary.errors import Refused, ReplError, TimedOut
+from repl.messages.errors import Refused, ReplError, TimedOut
 
 PROGRESS_PAUSE_S: Final = 1.0
 POLL_PAUSE_S: Final = 0.25

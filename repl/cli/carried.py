@@ -14,7 +14,7 @@ from typing import Any, Final
 from repl.api.client import Client
 from repl.api.commands import BackupTable
 from repl.cli.report.redaction import REMOVED, Redactor
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 _PROGRAMS: Final = ("snapshot_before", "snapshot_after")
 _MOUNT_SECRET: Final = re.compile(r"((?:pass|key|secret)\w*=)[^,]*", re.IGNORECASE)

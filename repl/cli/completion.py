@@ -10,7 +10,7 @@ from click.shell_completion import CompletionItem
 
 from repl.api.client import Client
 from repl.config.constants import CONTROL_DEFAULT, NAME_PATTERN
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 #: The shell is blocked meanwhile, so a daemon that hangs gets no more than this.
 WAIT_S = 2.0

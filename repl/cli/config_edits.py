@@ -21,14 +21,14 @@ from repl.api.schema import ReloadResult
 from repl.config.editing import edited
 from repl.config.files import files_of
 from repl.config.text import decode, parse
-from repl.system.files import opened_folder, replace_file
-from repl.vocabulary.errors import (
+from repl.messages.errors import (
     DaemonUnreachable,
     PermissionRefused,
     Refused,
     ReplError,
     UsageError,
 )
+from repl.system.files import opened_folder, replace_file
 
 #: The new content of each file; None deletes it.
 Edits = Mapping[Path, bytes | None]

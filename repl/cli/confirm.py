@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 
 from repl.cli.output import write
-from repl.vocabulary.errors import NotConfirmed
+from repl.messages.errors import NotConfirmed
 
 
 def confirm_by_name(

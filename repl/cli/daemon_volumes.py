@@ -10,7 +10,7 @@ from repl.api.schema import VolumeStatus
 from repl.api.status import clients_that_hold, read_node, read_volume
 from repl.attach.monitor.history import Generation, Lineage
 from repl.config.addresses import Address, parse_address
-from repl.vocabulary.errors import Refused, ReplError, from_json
+from repl.messages.errors import Refused, ReplError, from_json
 
 #: How long the daemon may take to notice that a detached device has disconnected.
 CLIENT_LEAVES_S = 5.0

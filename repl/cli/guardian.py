@@ -27,8 +27,8 @@ from repl.attach.monitor.tunnel import Tunnel
 from repl.attach.registry import Folder
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.cli.holding import Hold
+from repl.messages.errors import ReplError
 from repl.system import log_stream
-from repl.vocabulary.errors import ReplError
 
 
 def main() -> int:

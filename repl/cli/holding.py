@@ -19,10 +19,10 @@ from repl.attach.monitor.history import Generation, Lineage
 from repl.attach.monitor.holder_link import Replica
 from repl.attach.registry import Folder
 from repl.cli.daemon_volumes import DaemonVolumes
-from repl.tls.files import TlsFiles
-from repl.vocabulary.errors import Refused, ReplError, UsageError
-from repl.vocabulary.fences import FENCED
-from repl.wording.reasons import reason
+from repl.messages.errors import Refused, ReplError, UsageError
+from repl.messages.fences import FENCED
+from repl.messages.wording.reasons import reason
+from repl.system.tls.files import TlsFiles
 
 #: How long a release may take. A forced detach waits for it.
 RELEASE_S: Final = 8.0

@@ -20,8 +20,8 @@ from repl.api.commands import LostShow, StoreList
 from repl.api.status import read_volume
 from repl.cli import stores
 from repl.cli.output import write_words
-from repl.vocabulary.errors import ReplError
-from repl.vocabulary.sanitize import one_line
+from repl.messages.errors import ReplError
+from repl.messages.sanitize import one_line
 
 if TYPE_CHECKING:
     from repl.backup.store import Store

@@ -21,8 +21,8 @@ from repl.cli.output import ReaderGone, Session, report, write_data
 from repl.cli.verbs import LazyCommands, Verbs
 from repl.cli.witness import explain_absence
 from repl.config.constants import CONTROL_DEFAULT, UNIX_PATH_BYTES_MAX
+from repl.messages.errors import ReplError, UsageError
 from repl.system.spawn import open_closed_streams, tolerate_narrow_locale
-from repl.vocabulary.errors import ReplError, UsageError
 
 INTERRUPTED_EXIT_STATUS = 130
 """What a shell expects of a program that was ended by Ctrl-C."""

@@ -17,8 +17,8 @@ from typing import Any, TextIO
 import click
 
 from repl.api.client import Client
-from repl.vocabulary.errors import ReplError
-from repl.vocabulary.sanitize import one_line, printable
+from repl.messages.errors import ReplError
+from repl.messages.sanitize import one_line, printable
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ import click
 
 from repl.cli.output import write_words
 from repl.config.constants import NAME_PATTERN, NAME_RULE
-from repl.vocabulary.errors import UsageError
+from repl.messages.errors import UsageError
 
 T = TypeVar("T")
 

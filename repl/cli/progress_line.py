@@ -9,7 +9,7 @@ import time
 from repl.cli.output import write
 from repl.cli.render.page import is_unicode
 from repl.cli.render.progress import bar
-from repl.vocabulary.sanitize import one_line
+from repl.messages.sanitize import one_line
 
 #: The time between two lines, where a line cannot be redrawn.
 PLAIN_INTERVAL_S = 3.0

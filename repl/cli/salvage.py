@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from repl.cli.output import Session
-from repl.vocabulary.units import format_size
+from repl.messages.units import format_size
 
 if TYPE_CHECKING:
     from repl.backup.manifest import Manifest

@@ -21,8 +21,8 @@ from repl.api.commands import StoreList
 from repl.cli import parameters
 from repl.cli.progress_line import ProgressLine
 from repl.config.constants import CONFIG_DEFAULT, NAME_PATTERN
-from repl.vocabulary.errors import NoSuchThing, ReplError
-from repl.vocabulary.units import format_size
+from repl.messages.errors import NoSuchThing, ReplError
+from repl.messages.units import format_size
 
 if TYPE_CHECKING:
     from repl.backup.backend import Backend

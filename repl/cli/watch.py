@@ -24,8 +24,8 @@ from repl.api.summaries import Line
 from repl.cli.output import check_reader, write_data
 from repl.cli.render.page import RED, Page, is_terminal
 from repl.cli.render.status import render_status
-from repl.vocabulary import units
-from repl.vocabulary.errors import DaemonUnreachable, NoSuchThing, PermissionRefused, ReplError
+from repl.messages import units
+from repl.messages.errors import DaemonUnreachable, NoSuchThing, PermissionRefused, ReplError
 
 Status = dict[str, Any]
 

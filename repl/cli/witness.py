@@ -5,17 +5,17 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
-from repl.vocabulary.errors import DaemonUnreachable
+from repl.messages.errors import DaemonUnreachable
 
 if TYPE_CHECKING:
-    from repl.cluster.witness import Witness
+    from repl.cluster.setup.witness import Witness
 
 
 def witness_at(socket_path: str) -> Witness | None:
     """Return the witness that is installed in place of a daemon with this control socket."""
     if os.path.lexists(socket_path):
         return None
-    from repl.cluster.witness import find_witness
+    from repl.cluster.setup.witness import find_witness
 
     return find_witness(socket_path)
 

@@ -1,1 +1,1 @@
-"""Setting up a cluster: its description, a bundle for each machine, and their installation."""
+"""A cluster of nodes: setting it up, its catalogue of volumes, and the client for its etcd."""

@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from repl.config import kinds
 from repl.config.constants import NAME_PATTERN
-from repl.config.schema import Kind, Place, did_you_mean, expect, setting
-from repl.vocabulary import units
+from repl.config.schema import KeyPosition, Kind, did_you_mean, expect, setting
+from repl.messages import units
 
 S3_URL: Final = re.compile(r"s3://([a-z0-9][a-z0-9.-]*)((?:/\w[\w.+=-]*)*)/?", re.ASCII)
 KEEP_RULES: Final = ("last", "hourly", "daily", "weekly", "monthly", "yearly")
@@ -19,7 +19,7 @@ EVERY_S_MAX: Final = 366 * 86400
 READ_BACK_PERCENT: Final = 4
 
 
-def _url(value: Any, place: Place) -> str:
+def _url(value: Any, place: KeyPosition) -> str:
     """Return an S3 address or an absolute path. No problem quotes it: it may have a password."""
     if not isinstance(value, str):
         raise ValueError("must be text in quotes")
@@ -59,7 +59,7 @@ class StoreSettings:
     )
 
 
-def _every(value: Any, _place: Place) -> int:
+def _every(value: Any, _place: KeyPosition) -> int:
     expect(value, str, 'text with a unit, such as "1h" or "1d"')
     every_s = units.parse_duration("".join(value.split()))
     if not value.strip()[-1].isalpha() or every_s % 1 or not 1 <= every_s <= EVERY_S_MAX:
@@ -67,7 +67,7 @@ def _every(value: Any, _place: Place) -> int:
     return int(every_s)
 
 
-def _keep(value: Any, place: Place) -> tuple[tuple[str, int], ...]:
+def _keep(value: Any, place: KeyPosition) -> tuple[tuple[str, int], ...]:
     expect(value, dict, "a table such as { daily = 7, weekly = 4 }")
     for rule, count in value.items():
         if rule not in KEEP_RULES:
@@ -78,13 +78,13 @@ def _keep(value: Any, place: Place) -> tuple[tuple[str, int], ...]:
     return tuple((rule, value[rule]) for rule in KEEP_RULES if value.get(rule))
 
 
-def _percent(value: Any, _place: Place) -> float:
+def _percent(value: Any, _place: KeyPosition) -> float:
     if type(value) not in (int, float) or not 0 <= value <= 100:
         raise ValueError("must be a number from 0 to 100")
     return float(value)
 
 
-def _store_name(value: Any, _place: Place) -> str:
+def _store_name(value: Any, _place: KeyPosition) -> str:
     """Do not quote a wrong value, which may be an address with a password."""
     if not isinstance(value, str) or not NAME_PATTERN.fullmatch(value):
         raise ValueError("must be the NAME of a [stores.NAME] table")

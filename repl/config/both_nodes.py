@@ -13,8 +13,8 @@ from typing import Any, NoReturn
 from repl.config import kinds
 from repl.config.addresses import parse_address
 from repl.config.files import FileContents, KeyPath
-from repl.vocabulary.errors import ConfigInvalid
-from repl.vocabulary.sanitize import escaped
+from repl.messages.errors import ConfigInvalid
+from repl.messages.sanitize import escaped
 
 
 def narrow_to_node(contents: FileContents, chosen: str | None) -> None:

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from nbdserver.admission import TlsMode
 from repl.config.settings import Config
-from repl.tls.inspection import UNUSABLE, Certificate, inspect
+from repl.system.tls.inspection import UNUSABLE, Certificate, inspect
 
 CLIENT: Final = "nbd-client"
 _WHAT: Final = {

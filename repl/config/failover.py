@@ -12,8 +12,8 @@ from typing import Any
 from repl.config import kinds
 from repl.config.addresses import Address, parse_address
 from repl.config.files import FileContents
-from repl.config.schema import Kind, Place, expect, setting
-from repl.tls.files import TlsFiles, problem_of
+from repl.config.schema import KeyPosition, Kind, expect, setting
+from repl.system.tls.files import TlsFiles, problem_of
 
 VOTERS_MIN, VOTERS_MAX = 3, 7
 _PREFIX = re.compile(r"[A-Za-z0-9/._-]{1,100}", re.ASCII)
@@ -43,14 +43,14 @@ class Login:
     password: str = field(repr=False)
 
 
-def _user(value: Any, _place: Place) -> str:
+def _user(value: Any, _place: KeyPosition) -> str:
     expect(value, str, "text in quotes")
     if not (value and value.isprintable()):
         raise ValueError("must be the name of a user of etcd")
     return str(value)
 
 
-def _endpoints(value: Any, place: Place) -> tuple[Endpoint, ...]:
+def _endpoints(value: Any, place: KeyPosition) -> tuple[Endpoint, ...]:
     found = []
     for text in kinds.NAMES.parse(value, place):
         scheme, _, rest = text.removesuffix("/").partition("://")
@@ -63,7 +63,7 @@ def _endpoints(value: Any, place: Place) -> tuple[Endpoint, ...]:
     return tuple(found)
 
 
-def _prefix(value: Any, _place: Place) -> str:
+def _prefix(value: Any, _place: KeyPosition) -> str:
     expect(value, str, "text in quotes")
     if not _PREFIX.fullmatch(value):
         raise ValueError("must be 1 to 100 letters, digits, '/', '.', '_' or '-'")

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from repl.config import text
-from repl.vocabulary.errors import ConfigInvalid, ConfigMistake
+from repl.messages.errors import ConfigInvalid, ConfigMistake
 
 FILE_BYTES_MAX = 4 << 20
 """The size limit of a configuration file. A larger file is probably a disk image or a device."""

@@ -10,8 +10,8 @@ from typing import Any
 from nbdserver import limits as nbd_limits
 from repl.config.addresses import Address, parse_address
 from repl.config.constants import NAME_PATTERN, NAME_RULE, UNIX_PATH_BYTES_MAX
-from repl.config.schema import Kind, Place, expect, shown
-from repl.vocabulary import units
+from repl.config.schema import KeyPosition, Kind, expect, shown
+from repl.messages import units
 
 ADDRESSES_PER_PEER_MAX = 4
 SIZE_BYTES_MIN = 1 << 20
@@ -29,7 +29,7 @@ def choice(*words: str, convert: Callable[[str], Any] = str) -> Kind:
     def listed(quoted: list[str]) -> str:
         return f"{', '.join(quoted[:-1])} or {quoted[-1]}"
 
-    def parse(value: Any, _place: Place) -> Any:
+    def parse(value: Any, _place: KeyPosition) -> Any:
         word = value.strip().lower() if isinstance(value, str) else value
         if word not in words:
             raise ValueError(f"must be {listed([repr(w) for w in words])}, not {shown(value)}")
@@ -42,7 +42,7 @@ def seconds(low_s: float, high_s: float, *, or_off: bool = False) -> Kind:
     """Return the kind whose value is a time from `low_s` to `high_s`, or with `or_off` also 0."""
     form = f"{low_s:g} to {high_s:g} seconds{', or 0' if or_off else ''}"
 
-    def parse(value: Any, _place: Place) -> float:
+    def parse(value: Any, _place: KeyPosition) -> float:
         if isinstance(value, str):
             value = units.parse_duration("".join(value.split()))
         expect(value, (int, float), "a number")
@@ -56,7 +56,7 @@ def seconds(low_s: float, high_s: float, *, or_off: bool = False) -> Kind:
 def nbd_limit(name: str) -> Kind:
     """Return the kind of the limit `name`. `nbdserver.limits` defines its form and its range."""
 
-    def parse(value: Any, _place: Place) -> float:
+    def parse(value: Any, _place: KeyPosition) -> float:
         if type(value) not in (int, float, str):
             raise ValueError('must be a number, or text like "64MiB"')
         if isinstance(value, str) and name.endswith("_bytes"):
@@ -70,7 +70,7 @@ def nbd_limit(name: str) -> Kind:
     return Kind("a whole number" if nbd_limits.is_count(name) else "seconds", parse)
 
 
-def _flag(value: Any, _place: Place) -> bool:
+def _flag(value: Any, _place: KeyPosition) -> bool:
     if isinstance(value, str):
         value = _FLAG_WORDS.get(value.strip().lower(), value)
     expect(value, bool, "true or false")
@@ -82,7 +82,7 @@ def _text(value: Any) -> str:
     return str(value)
 
 
-def _texts(value: Any, _place: Place) -> tuple[str, ...]:
+def _texts(value: Any, _place: KeyPosition) -> tuple[str, ...]:
     if isinstance(value, str):
         return (value,)
     expect(value, list, "a list")
@@ -91,14 +91,14 @@ def _texts(value: Any, _place: Place) -> tuple[str, ...]:
     return tuple(value)
 
 
-def _name(value: Any, place: Place) -> str:
+def _name(value: Any, place: KeyPosition) -> str:
     name = _text(value)
     if not NAME_PATTERN.fullmatch(name):
         place.report(f"the name {name!r} is not usable; a name is {NAME_RULE}")
     return name
 
 
-def _path(value: Any, place: Place) -> str:
+def _path(value: Any, place: KeyPosition) -> str:
     """Return an absolute path. A relative one is resolved against the main file's directory."""
     text = _text(value)
     if not text or "\0" in text:
@@ -109,14 +109,14 @@ def _path(value: Any, place: Place) -> str:
     return path
 
 
-def _paths(value: Any, place: Place) -> tuple[str, ...]:
+def _paths(value: Any, place: KeyPosition) -> tuple[str, ...]:
     paths = tuple(os.path.normpath(_path(text, place)) for text in _texts(value, place))
     if not paths or len(set(paths)) < len(paths):
         raise ValueError("must be a path, or a list of different paths")
     return paths
 
 
-def _socket_path(value: Any, place: Place) -> str:
+def _socket_path(value: Any, place: KeyPosition) -> str:
     path = _path(value, place)
     if (length := len(os.fsencode(path))) > UNIX_PATH_BYTES_MAX:
         place.report(
@@ -129,7 +129,7 @@ def _socket_path(value: Any, place: Place) -> str:
 def address(default_port: int | None) -> Kind:
     """Return the kind whose value is a TCP address."""
 
-    def parse(value: Any, _place: Place) -> Address:
+    def parse(value: Any, _place: KeyPosition) -> Address:
         if type(value) is int:
             raise ValueError(f'needs a host too, as in "127.0.0.1:{value}"')
         return parse_address(_text(value).strip(), default_port)
@@ -137,7 +137,7 @@ def address(default_port: int | None) -> Kind:
     return Kind(f"an address{f'; port {default_port} by default' if default_port else ''}", parse)
 
 
-def _addresses(value: Any, place: Place) -> tuple[Address, ...]:
+def _addresses(value: Any, place: KeyPosition) -> tuple[Address, ...]:
     texts = _texts(value, place)
     if not 1 <= len(texts) <= ADDRESSES_PER_PEER_MAX:
         place.report(f"must hold 1 to {ADDRESSES_PER_PEER_MAX} addresses, not {len(texts)}")
@@ -150,7 +150,7 @@ def _addresses(value: Any, place: Place) -> tuple[Address, ...]:
     return tuple(found)
 
 
-def _fingerprints(value: Any, place: Place) -> str:
+def _fingerprints(value: Any, place: KeyPosition) -> str:
     """Return the fingerprints in lower case without colons, joined by commas."""
     plain = [text.strip().replace(":", "").lower() for text in _texts(value, place)]
     if plain != [""] and not (plain and all(re.fullmatch(r"[0-9a-f]{64}", p) for p in plain)):
@@ -158,7 +158,7 @@ def _fingerprints(value: Any, place: Place) -> str:
     return ",".join(plain)
 
 
-def _group(value: Any, _place: Place) -> str:
+def _group(value: Any, _place: KeyPosition) -> str:
     group = str(value) if type(value) is int else _text(value).strip()
     if not group or not group.isprintable():
         raise ValueError("must be the name or the number of a group")
@@ -185,7 +185,7 @@ def volume_size(value: Any) -> tuple[int, str]:
     )
 
 
-def _size(value: Any, place: Place) -> int:
+def _size(value: Any, place: KeyPosition) -> int:
     size_bytes, note = volume_size(value)
     if note:
         place.note(note)

@@ -10,14 +10,14 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from repl.config import kinds
-from repl.config.schema import Kind, Place, setting
-from repl.vocabulary.events import EVENTS, SEVERITIES, WARNING
+from repl.config.schema import KeyPosition, Kind, setting
+from repl.messages.events import EVENTS, SEVERITIES, WARNING
 
 #: The page does not limit attempts, so a token must be too long to guess.
 _TOKEN: Final = re.compile(rb"[!-~]{16,256}")
 
 
-def _command(value: Any, place: Place) -> tuple[str, ...]:
+def _command(value: Any, place: KeyPosition) -> tuple[str, ...]:
     if isinstance(value, str) and len(value.split()) != 1:
         # No shell splits it, so it would be taken for one path.
         raise ValueError('must be a list like ["/usr/local/bin/notify", "--to", "ops"]')
@@ -30,7 +30,7 @@ def _command(value: Any, place: Place) -> tuple[str, ...]:
 COMMAND = Kind("a list of texts", _command, placeholder=())
 
 
-def _event_codes(value: Any, place: Place) -> tuple[str, ...]:
+def _event_codes(value: Any, place: KeyPosition) -> tuple[str, ...]:
     codes: tuple[str, ...] = kinds.NAMES.parse(value, place)
     for code in codes:
         if code not in EVENTS:

@@ -16,11 +16,11 @@ from dataclasses import MISSING, dataclass, replace
 from typing import Any
 
 from repl.config.files import FileContents, KeyPath, dotted
-from repl.vocabulary.sanitize import without_password
+from repl.messages.sanitize import without_password
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class KeyPosition:
     """The position of a value in the configuration."""
 
     contents: FileContents
@@ -28,9 +28,9 @@ class Place:
     #: What was read in another way than it was written. All places of one reading share the list.
     notes: list[str] = dataclasses.field(default_factory=list)
 
-    def below(self, key: str) -> Place:
+    def below(self, key: str) -> KeyPosition:
         """Return the position of `key` in the table at this position."""
-        return Place(self.contents, (*self.path, key), self.notes)
+        return KeyPosition(self.contents, (*self.path, key), self.notes)
 
     def report(self, problem: str) -> None:
         """Record a problem with the value at this position."""
@@ -47,8 +47,8 @@ class Kind:
 
     #: The accepted values, as the reference describes them.
     form: str
-    #: Converts a TOML value. It reports a problem at the `Place`, or raises ValueError with it.
-    parse: Callable[[Any, Place], Any]
+    #: Converts a TOML value. It reports a problem at the position, or raises ValueError with it.
+    parse: Callable[[Any, KeyPosition], Any]
     #: Replaces a required value that is missing or invalid, so that the other checks can run.
     placeholder: Any = ""
 
@@ -93,7 +93,7 @@ class Table:
     def placeholder(self) -> Any:
         return self.settings(**self._placeholders())
 
-    def parse(self, table: Any, place: Place, **other_fields: Any) -> Any:
+    def parse(self, table: Any, place: KeyPosition, **other_fields: Any) -> Any:
         """Return the settings in `table`. `other_fields` are the fields that have no key."""
         expect(table, dict, "a table")
         values = self._placeholders()
@@ -129,7 +129,7 @@ class NamedTables:
     def placeholder(self) -> Mapping[str, Any]:
         return {}
 
-    def parse(self, tables: Any, place: Place) -> dict[str, Any]:
+    def parse(self, tables: Any, place: KeyPosition) -> dict[str, Any]:
         """Return the settings of each table by its name."""
         expect(tables, dict, "a table")
         found = {}

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from repl.config.files import FileContents
-from repl.config.schema import Kind, Place, expect, shown
+from repl.config.schema import KeyPosition, Kind, expect, shown
 
 SERVICES_MAX: Final = 32
 START_TIMEOUT_S: Final = 90.0
@@ -152,7 +152,7 @@ _TARGETS: Final[Mapping[str, Callable[[str], tuple[str, ...]]]] = {
 }
 
 
-def _services(value: Any, place: Place) -> tuple[ServiceSettings, ...]:
+def _services(value: Any, place: KeyPosition) -> tuple[ServiceSettings, ...]:
     value = [value] if isinstance(value, str) else value
     expect(value, list, "a list")
     if len(value) > SERVICES_MAX:

@@ -29,13 +29,13 @@ from repl.config.constants import CONTROL_DEFAULT
 from repl.config.failover import FailoverSettings, check_failover, check_pacemaker_volume
 from repl.config.files import FileContents, KeyPath, misnamed_files, read_files
 from repl.config.monitoring import COMMAND, HookSettings, read_token, web_context
-from repl.config.schema import Key, NamedTables, Place, Table, did_you_mean, setting
+from repl.config.schema import Key, KeyPosition, NamedTables, Table, did_you_mean, setting
 from repl.config.services import SERVICES, ServiceSettings, check_services
 from repl.config.snapshots import SCHEDULE, Schedule
 from repl.config.watchdog import WatchdogSettings
-from repl.tls.files import TlsFiles, problem_of
-from repl.vocabulary.errors import ConfigMistake
-from repl.vocabulary.sanitize import escaped
+from repl.messages.errors import ConfigMistake
+from repl.messages.sanitize import escaped
+from repl.system.tls.files import TlsFiles, problem_of
 
 PEERS_PER_VOLUME_MAX = 1
 
@@ -494,7 +494,7 @@ def load_config(path: str | os.PathLike[str], node: str | None = None) -> Config
     file = os.fspath(path)
     contents = read_files(file)
     narrow_to_node(contents, node)
-    top = Place(contents)
+    top = KeyPosition(contents)
     top.notes.extend(
         f"{path} is not read, because its name does not end with .toml"
         for path in misnamed_files(file)

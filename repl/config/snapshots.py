@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from repl.config.schema import Kind, Place, did_you_mean, expect
+from repl.config.schema import KeyPosition, Kind, did_you_mean, expect
 
 #: Each period, and how its snapshot's name tells the time in UTC.
 PERIODS: Final = {
@@ -22,7 +22,7 @@ KEPT_MAX: Final = 400
 Schedule = tuple[tuple[str, int], ...]
 
 
-def _schedule(value: Any, place: Place) -> Schedule:
+def _schedule(value: Any, place: KeyPosition) -> Schedule:
     expect(value, dict, "a table such as { hourly = 24, daily = 7 }")
     counts = {}
     for period, count in value.items():

@@ -14,7 +14,7 @@ import tomllib
 import unicodedata
 from typing import Any
 
-from repl.vocabulary.sanitize import escaped, without_password
+from repl.messages.sanitize import escaped, without_password
 
 #: UTF-32 comes first, because its little-endian mark begins with that of UTF-16.
 _WIDE_ENCODINGS = ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be")

@@ -11,20 +11,20 @@ from typing import Final, Protocol
 
 from repl.core.membership import adopt, full_resync, placement, splitbrain
 from repl.core.membership.promotion import PromoteRequest
-from repl.core.model.catalogue import OPERATOR
 from repl.core.model.failover import NOTICE_CHARACTERS_MAX
 from repl.core.model.growth import GrowOrder
 from repl.core.model.holder import Hold
 from repl.core.model.placement import Placement
+from repl.core.model.snapshot_index import OPERATOR
 from repl.core.model.states import AGREED
 from repl.core.model.throttle import ThrottleSettings
-from repl.core.model.undo import Cause
+from repl.core.model.undo import UndoCause
 from repl.core.model.verdict import granted, refused
 from repl.core.parts import Parts
 from repl.core.resync import throttling
 from repl.core.snapshots import cuts
 from repl.core.state import undo
-from repl.core.verify.orders import Order
+from repl.core.verify.orders import VerifyOrder
 
 #: The first version of the peer protocol that carries notices.
 _NOTICES_SINCE: Final = 3
@@ -151,7 +151,7 @@ class Resolve:
 class KeepVersion:
     """Keep the replica's content as an undo version. There is no answer."""
 
-    cause: Cause
+    cause: UndoCause
 
     def apply(self, parts: Parts, number: int) -> None:
         undo.keep_version(parts.state, self.cause)
@@ -169,7 +169,7 @@ class StartFullResync:
 
 
 @dataclass
-class Place:
+class TakePlacement:
     """Take what the catalogue says. `peer` is the configured peer, if there is one."""
 
     placement: Placement
@@ -192,7 +192,7 @@ class SetThrottle:
 
 @dataclass
 class StartVerify:
-    order: Order
+    order: VerifyOrder
 
     def apply(self, parts: Parts, number: int) -> None:
         parts.verification.start(number, self.order)
@@ -237,7 +237,7 @@ class TakeSnapshot:
         if self.dry_run:
             then(parts.snapshots.cuts.judge(self.name, self.kind))
         else:
-            parts.snapshots.cuts.take(cuts.Order(self.name, self.kind, then, self.waits))
+            parts.snapshots.cuts.take(cuts.CutOrder(self.name, self.kind, then, self.waits))
 
 
 @dataclass

@@ -16,8 +16,8 @@ from repl.core.replication.writes import ClientWrites
 from repl.core.snapshots.procedure import Awaited, Procedure, Steps
 from repl.core.snapshots.rollback import Rollback
 from repl.core.state.volume_state import VolumeState
-from repl.vocabulary.fences import FENCED
-from repl.wording.reasons import reason
+from repl.messages.fences import FENCED
+from repl.messages.wording.reasons import reason
 
 #: A change gives up after this long, as on a primary that may not continue without its peer.
 CHANGE_S_MAX: Final = 20.0

@@ -24,7 +24,7 @@ from repl.core.snapshots.snapshots import Snapshots
 from repl.core.state.durability import Waiter
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import PeerError, Type
-from repl.wording.reasons import Reason, quoted, reason
+from repl.messages.wording.reasons import Reason, quoted, reason
 
 #: Clients wait this much longer for the newcomer than for the pair, or as long again.
 NEWCOMER_GRACE_S: Final = 0.15

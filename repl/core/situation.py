@@ -17,7 +17,7 @@ from repl.core.model.states import Phase
 from repl.core.parts import Parts
 from repl.core.stalls import pause_reason, paused_on
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.wording.reasons import Reason, reason
+from repl.messages.wording.reasons import Reason, reason
 
 #: Phases in which the peer counts as unreachable. HANDSHAKE is one of them, because the kernel of a
 #: hung node still accepts connections.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from repl.core.membership import identity, promotion
 from repl.core.model.states import Phase
 from repl.core.state.volume_state import Peer
-from repl.wording.reasons import Reason, reason
+from repl.messages.wording.reasons import Reason, reason
 
 
 def why_stalled(peer: Peer) -> Reason | None:

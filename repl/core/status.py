@@ -28,7 +28,7 @@ from repl.core.situation import (
 from repl.core.stalls import pause_reason, paused_on, why_stalled
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify.report import STATUS_RANGES
-from repl.wording.reasons import several
+from repl.messages.wording.reasons import several
 
 _CONNECTION: dict[Phase, ConnectionState] = {
     Phase.HANDSHAKE: ConnectionState.CONNECTING,

@@ -16,8 +16,8 @@ from repl.config import kinds
 from repl.config.constants import NAME_PATTERN
 from repl.csi.calls import CallFailed, failure_of, invalid
 from repl.csi.protocol import Fields, Message, Mode
-from repl.vocabulary import pvc
-from repl.vocabulary.errors import ReplError
+from repl.messages import pvc
+from repl.messages.errors import ReplError
 
 DEFAULT_BYTES: Final = 1 << 30
 DEFAULT_FILESYSTEM: Final = "ext4"

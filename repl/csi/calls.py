@@ -9,7 +9,7 @@ from typing import Final
 
 from grpc import StatusCode
 
-from repl.vocabulary import errors
+from repl.messages import errors
 
 #: A call waits this long for an earlier one on the same volume.
 TURN_WAIT_S: Final = 10.0

@@ -13,7 +13,7 @@ from repl.api.schema import HolderStatus, SnapshotEntry
 from repl.api.status import read_volume
 from repl.csi.calls import CallFailed
 from repl.csi.protocol import Fields
-from repl.vocabulary import pvc
+from repl.messages import pvc
 
 DRIVER_NAME: Final = pvc.DRIVER_NAME
 #: Every node has this segment of the topology, and a volume needs no other.

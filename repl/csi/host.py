@@ -16,10 +16,10 @@ from grpc import StatusCode
 from repl.attach.host.host import SEARCH_PATH
 from repl.attach.host.mounts import Mount, parse_mounts
 from repl.csi.calls import CallFailed
+from repl.messages.errors import from_json
 from repl.system import memory_files
 from repl.system.files import read_attribute
 from repl.system.spawn import own_environment, own_program
-from repl.vocabulary.errors import from_json
 
 _ENTER: Final = ("nsenter", "--target", "1", "--mount", "--net", "--cgroup", "--")
 _SCOPE: Final = ("systemd-run", "--scope", "--quiet", "--collect", "--")

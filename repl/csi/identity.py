@@ -6,7 +6,7 @@ import repl
 from repl.csi import protocol
 from repl.csi.cluster import DRIVER_NAME, Cluster
 from repl.csi.protocol import Fields, Message
-from repl.vocabulary.errors import DaemonUnreachable
+from repl.messages.errors import DaemonUnreachable
 
 
 class Identity:

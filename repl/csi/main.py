@@ -13,7 +13,7 @@ from typing import Final
 
 import repl
 from repl.config.constants import CONTROL_DEFAULT
-from repl.vocabulary.errors import ReplError, UsageError
+from repl.messages.errors import ReplError, UsageError
 
 #: After SIGTERM, running calls get this long. An interrupted one is safe to repeat.
 GRACE_S: Final = 20.0

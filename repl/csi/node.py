@@ -28,7 +28,7 @@ from repl.csi.cluster import ANYWHERE, NODE_KEY, Cluster, condition_of
 from repl.csi.host import Programs
 from repl.csi.protocol import Fields, Message, Mode, Unit
 from repl.csi.raw_devices import RawDevices
-from repl.vocabulary.errors import ReplError, UsageError
+from repl.messages.errors import ReplError, UsageError
 
 #: The snapshot that exists while an unmounted filesystem grows.
 BEFORE_RESIZE: Final = "csi-before-resize"

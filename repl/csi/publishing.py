@@ -14,8 +14,8 @@ from repl.csi import arguments
 from repl.csi.calls import CallFailed, Turns
 from repl.csi.cluster import Cluster, Listed
 from repl.csi.protocol import Fields, Message
-from repl.vocabulary.errors import ReplError
-from repl.vocabulary.fences import fence_of
+from repl.messages.errors import ReplError
+from repl.messages.fences import fence_of
 
 _log = logging.getLogger("repl.csi")
 

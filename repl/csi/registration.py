@@ -15,7 +15,7 @@ import grpc
 from repl.api.client import Client
 from repl.csi import protocol
 from repl.csi.cluster import DRIVER_NAME, Cluster
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 RETRY_PAUSE_S: Final = 1.0
 

@@ -21,7 +21,7 @@ from repl.csi.protocol import Fields, Message
 from repl.csi.publishing import Publishing
 from repl.csi.snapshots import Snapshots
 from repl.csi.volumes import Volumes
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 #: More than the workers of all sidecars together, so that a probe never waits behind them.
 THREADS: Final = 160

@@ -15,7 +15,7 @@ from repl.csi import arguments
 from repl.csi.calls import CallFailed, Turns, invalid, unless
 from repl.csi.cluster import Cluster
 from repl.csi.protocol import Fields, Message
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 #: With the name of a new volume: the snapshot that exists while that volume is cloned.
 CLONE_PREFIX: Final = "clone-for:"

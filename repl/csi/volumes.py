@@ -11,14 +11,14 @@ from grpc import StatusCode
 
 from repl.api.cluster_commands import ClusterCreate, ClusterDelete
 from repl.api.commands import Grow, SnapshotCreate, SnapshotDelete
-from repl.catalogue import keys
+from repl.cluster.catalogue import keys
 from repl.csi import arguments
 from repl.csi.calls import CallFailed, Turns, invalid, unless
 from repl.csi.cluster import ANYWHERE, NODE_KEY, Cluster, Listed, condition_of
 from repl.csi.protocol import Fields, Message
 from repl.csi.snapshots import CLONE_PREFIX, is_ordered
-from repl.vocabulary.errors import ReplError
-from repl.vocabulary.fences import fenced_node
+from repl.messages.errors import ReplError
+from repl.messages.fences import fenced_node
 
 #: A call waits this long for a copy or a grow. The orchestrator then repeats it.
 WAIT_S: Final = 45

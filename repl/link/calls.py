@@ -12,7 +12,7 @@ import struct
 from collections.abc import Callable
 from typing import Any, Final
 
-from repl.tls.stream import TlsSocket
+from repl.system.tls.stream import TlsSocket
 
 _LENGTH: Final = struct.Struct(">I")
 #: A machine that acknowledges nothing for this long is taken for dead, however long the call takes.

@@ -1,4 +1,4 @@
-"""Why a peer is not connected, as a code of `repl.wording.link` and a clause.
+"""Why a peer is not connected, as a code of `repl.messages.wording.link` and a clause.
 
 The functions classify what the dialer, the listener, TLS and the core report. They do no I/O.
 """
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from repl.core.model.states import Ending
-from repl.wording.link import KINDS
+from repl.messages.wording.link import KINDS
 
 _RANKS: Final = {code: rank for rank, code in enumerate(KINDS)}
 
@@ -58,7 +58,7 @@ _ALERTS: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Cause:
+class LinkCause:
     """A code of `KINDS`, and a clause that says what happened."""
 
     code: str
@@ -71,9 +71,9 @@ class Cause:
         """The lower, the more the cause tells."""
         return _RANKS[self.code]
 
-    def after(self, context: str) -> Cause:
+    def after(self, context: str) -> LinkCause:
         """Return the same cause, with `context` before its clause."""
-        return Cause(self.code, f"{context}: {self.why}", self.refusal)
+        return LinkCause(self.code, f"{context}: {self.why}", self.refusal)
 
     def check(self, volume: str, peer: str, host: str = "ADDRESS", ping_bytes: int = 1472) -> str:
         """Return the next step. `ping_bytes` is the payload that fills a packet to the peer."""
@@ -82,7 +82,7 @@ class Cause:
 
 
 #: The peer's supervisor has accepted the connection, but no worker has taken it.
-UNANSWERED: Final = Cause(
+UNANSWERED: Final = LinkCause(
     "LINK_CLOSED", "it closed the connection without an answer, as when its volume is not open"
 )
 
@@ -92,7 +92,7 @@ class LinkFailure(Exception):
 
     def __init__(self, code: str, why: str, refusal: tuple[str, str] | None = None) -> None:
         super().__init__(why)
-        self.cause = Cause(code, why, refusal)
+        self.cause = LinkCause(code, why, refusal)
 
 
 def code_of_refusal(code: str) -> str:
@@ -100,30 +100,30 @@ def code_of_refusal(code: str) -> str:
     return _REFUSALS.get(code, "LINK_REFUSED")
 
 
-def of_error(error: OSError) -> Cause:
+def of_error(error: OSError) -> LinkCause:
     """Classify the error of a name lookup, of a socket or of TLS."""
     if isinstance(error, ssl.SSLError):
         return _of_tls_error(error)
     # The errors of getaddrinfo(3) are negative.
     is_lookup = isinstance(error, socket.gaierror) or (error.errno or -1) < 0
     code = "LINK_ADDRESS" if is_lookup else _ERRORS.get(error.errno, "LINK_LOCAL")
-    return Cause(code, error.strerror or str(error))
+    return LinkCause(code, error.strerror or str(error))
 
 
-def _of_tls_error(error: ssl.SSLError) -> Cause:
+def _of_tls_error(error: ssl.SSLError) -> LinkCause:
     if isinstance(error, ssl.SSLCertVerificationError):
         # X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED
         code = "LINK_TLS_EXPIRED" if error.verify_code in (9, 10) else "LINK_TLS_UNTRUSTED"
-        return Cause(code, f"its certificate is not accepted: {error.verify_message}")
+        return LinkCause(code, f"its certificate is not accepted: {error.verify_message}")
     reason = str(getattr(error, "reason", None) or error)
     if meaning := _ALERTS.get(reason.partition("_ALERT_")[2]):
-        return Cause("LINK_TLS_REJECTED", f"it rejects this node's certificate: {meaning}")
+        return LinkCause("LINK_TLS_REJECTED", f"it rejects this node's certificate: {meaning}")
     if reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
-        return Cause("LINK_NOT_A_PEER", "it does not speak TLS")
-    return Cause("LINK_TLS_FAILED", f"TLS failed: {reason}")
+        return LinkCause("LINK_NOT_A_PEER", "it does not speak TLS")
+    return LinkCause("LINK_TLS_FAILED", f"TLS failed: {reason}")
 
 
-def of_end(ending: Ending, reason: str, error: OSError | None, *, is_stalled: bool) -> Cause:
+def of_end(ending: Ending, reason: str, error: OSError | None, *, is_stalled: bool) -> LinkCause:
     """Classify the end of a connection.
 
     `reason` is the connection's or the core's sentence, and `error` the socket's error. A stalled
@@ -132,12 +132,12 @@ def of_end(ending: Ending, reason: str, error: OSError | None, *, is_stalled: bo
     if error is not None and (cause := of_error(error)).code == "LINK_TLS_REJECTED":
         return cause
     if ending is Ending.BROKEN:
-        return Cause("LINK_CORRUPT", reason)
+        return LinkCause("LINK_CORRUPT", reason)
     if ending in (Ending.SILENT, Ending.SLOW):
         is_silent = is_stalled or ending is Ending.SILENT
-        return Cause("LINK_SILENT" if is_silent else "LINK_PEER_SLOW", reason)
+        return LinkCause("LINK_SILENT" if is_silent else "LINK_PEER_SLOW", reason)
     if is_stalled or (error is not None and error.errno == errno.ETIMEDOUT):
-        return Cause("LINK_SILENT", f"no packets got through; {reason}")
+        return LinkCause("LINK_SILENT", f"no packets got through; {reason}")
     if error is not None or ending is Ending.CLOSED:
-        return Cause("LINK_CLOSED", reason)
-    return Cause("LINK_RESTARTED", reason)
+        return LinkCause("LINK_CLOSED", reason)
+    return LinkCause("LINK_RESTARTED", reason)

@@ -25,7 +25,7 @@ from repl.core.model.states import Ending
 from repl.core.wire import HEADER_BYTES, PAYLOAD_BYTES_MAX, Frame, PeerError
 from repl.link.framed_socket import FramedSocket
 from repl.link.send_window import SendWindow
-from repl.tls.stream import TlsSocket
+from repl.system.tls.stream import TlsSocket
 
 RECEIVE_BUFFER_BYTES = 2 << 20
 #: How many replaced receive buffers are kept, to be used again when no slice of them is left.

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from repl.link.causes import Cause
-from repl.wording.link import KINDS
+from repl.link.causes import LinkCause
+from repl.messages.wording.link import KINDS
 
 #: The sources of failures, besides the addresses that are dialled.
 INCOMING: Final = "incoming"
@@ -37,11 +37,11 @@ class Diagnosis:
         self.peer_timeout_s = peer_timeout_s
         self.meeting_s = meeting_s
         #: By source: the last failure since the peer last answered, and its time.
-        self._last: dict[str, tuple[Cause, float]] = {}
+        self._last: dict[str, tuple[LinkCause, float]] = {}
         #: The ends of connections on which the peer had answered.
-        self._ends: deque[tuple[Cause, float]] = deque(maxlen=_ENDS_KEPT)
+        self._ends: deque[tuple[LinkCause, float]] = deque(maxlen=_ENDS_KEPT)
 
-    def on_failed(self, source: str, cause: Cause, now_s: float) -> None:
+    def on_failed(self, source: str, cause: LinkCause, now_s: float) -> None:
         """Record a failed attempt. `source` is the address that was dialled, or `INCOMING`."""
         self._last[source] = cause, now_s
         self.on_refused(cause.code)
@@ -61,7 +61,7 @@ class Diagnosis:
         """Forget all failed attempts, because the peer has sent its HELLO."""
         self._last.clear()
 
-    def on_ended(self, cause: Cause, now_s: float, *, was_answered: bool) -> None:
+    def on_ended(self, cause: LinkCause, now_s: float, *, was_answered: bool) -> None:
         """Record the end of a connection."""
         before = self._last.get(ENDED, (cause, now_s))[0]
         is_own = cause.code == "LINK_RESTARTED"
@@ -71,7 +71,7 @@ class Diagnosis:
         if was_answered and not is_own:
             self._ends.append((cause, now_s))
 
-    def while_connected(self, now_s: float) -> Cause | None:
+    def while_connected(self, now_s: float) -> LinkCause | None:
         """Return the cause of a series of lost connections that may still go on."""
         if not self._ends or now_s - self._ends[-1][1] > self._repeat_s:
             return None
@@ -84,9 +84,9 @@ class Diagnosis:
         if len(times) < needed:
             return None
         counted = f"{len(times)} connections ended within {max(1, last_s - times[0]):.0f} s"
-        return Cause(code, f"the link {does}: {counted}; the last time, {last.why}")
+        return LinkCause(code, f"the link {does}: {counted}; the last time, {last.why}")
 
-    def while_apart(self, now_s: float) -> Cause | None:
+    def while_apart(self, now_s: float) -> LinkCause | None:
         """Return the most telling recent cause, with the failed dials in its clause."""
         recent = {
             source: cause
@@ -102,7 +102,7 @@ class Diagnosis:
             return None
         best = min(recent.values(), key=lambda cause: cause.rank)
         others = [each.why for each in dials if each != best and KINDS[each.code].may_be_down]
-        return Cause(best.code, "; ".join([best.why, *others]))
+        return LinkCause(best.code, "; ".join([best.why, *others]))
 
     @property
     def _repeat_s(self) -> float:

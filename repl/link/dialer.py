@@ -15,11 +15,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from repl.config.addresses import Address
 from repl.config.resolver import Endpoint, Resolver
 from repl.link import causes, preamble
-from repl.link.causes import Cause, LinkFailure
+from repl.link.causes import LinkCause, LinkFailure
 from repl.link.preamble import Preamble
 from repl.link.tls import refusal_in
 from repl.system.background import spawn
-from repl.tls.stream import TlsSocket
+from repl.system.tls.stream import TlsSocket
 
 #: Runs the TLS handshake after the preamble has been sent. Raises LinkFailure or OSError.
 Encrypt = Callable[[socket.socket], Awaitable[TlsSocket]]
@@ -45,7 +45,7 @@ class Dialer:
         hello: Preamble,
         addresses: list[tuple[str, int]],
         connected: Callable[[socket.socket | TlsSocket], None],
-        failed: Callable[[str, Cause], None],
+        failed: Callable[[str, LinkCause], None],
         *,
         connect_timeout_s: float,
         backoff_max_s: float,
@@ -127,17 +127,17 @@ class Dialer:
             self._connected(sock)
             return
 
-    def _cause(self, error: OSError | LinkFailure, resolver: Resolver) -> Cause:
+    def _cause(self, error: OSError | LinkFailure, resolver: Resolver) -> LinkCause:
         if isinstance(error, LinkFailure):
             return error.cause
         if not isinstance(error, TimeoutError) or error.errno:
             return causes.of_error(error)
         within = f"within {self._connect_timeout_s:g} s"
         if self.is_engaged:
-            return Cause("LINK_SILENT", f"it did not finish the TLS handshake {within}")
+            return LinkCause("LINK_SILENT", f"it did not finish the TLS handshake {within}")
         if resolver.is_waiting:
-            return Cause("LINK_ADDRESS", f"no answer from the name service {within}")
-        return Cause("LINK_TIMEOUT", f"no answer {within}")
+            return LinkCause("LINK_ADDRESS", f"no answer from the name service {within}")
+        return LinkCause("LINK_TIMEOUT", f"no answer {within}")
 
     async def _connect(self, resolver: Resolver, turn: int) -> socket.socket | TlsSocket:
         with contextlib.ExitStack() as undo:
@@ -234,6 +234,6 @@ def _all_failed(errors: Sequence[BaseException | None]) -> BaseException:
         if not isinstance(error, OSError):
             return error
         why = os.strerror(error.errno) if error.errno else str(error)
-        found.add(Cause(causes.of_error(error).code, why))
+        found.add(LinkCause(causes.of_error(error).code, why))
     code = min(found, key=lambda cause: cause.rank).code
     return LinkFailure(code, ", ".join(sorted(cause.why for cause in found)))

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from nbdserver.linux import calls
-from repl.tls.stream import TlsSocket
+from repl.system.tls.stream import TlsSocket
 
 SOCKET_BUFFER_BYTES = 4 << 20
 # Linux socket options that the socket module does not export.

@@ -6,7 +6,7 @@ import socket
 import struct
 from typing import Final, NamedTuple
 
-from repl.tls.stream import TlsSocket
+from repl.system.tls.stream import TlsSocket
 
 #: tcpi_retransmits, tcpi_last_data_recv and tcpi_pmtu.
 _INFO: Final = struct.Struct("=2xB5x44xI4xI")

@@ -16,8 +16,8 @@ from collections.abc import Sequence
 from repl.core import wire
 from repl.link import causes, preamble
 from repl.link.causes import LinkFailure
-from repl.tls.files import fingerprint_of
-from repl.tls.stream import RECEIVE_BYTES, TlsSocket
+from repl.system.tls.files import fingerprint_of
+from repl.system.tls.stream import RECEIVE_BYTES, TlsSocket
 
 #: The longest list of certificate names that an error message quotes.
 MESSAGE_CHARACTERS_MAX = 200

@@ -10,7 +10,7 @@ import asyncio
 import os
 
 from nbdserver.net.event_loop import new_event_loop as preferred_event_loop
-from repl.vocabulary.errors import UsageError
+from repl.messages.errors import UsageError
 
 VARIABLE = "REPL_EVENT_LOOP"
 

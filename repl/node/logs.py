@@ -19,8 +19,8 @@ from typing import Any, Final, Literal, cast
 
 import structlog
 
+from repl.messages.sanitize import escaped_strings
 from repl.system import log_stream
-from repl.vocabulary.sanitize import escaped_strings
 
 LogFormat = Literal["text", "json"]
 

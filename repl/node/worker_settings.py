@@ -20,7 +20,7 @@ from repl.config.settings import Config, TimeoutSettings, VolumeSettings
 from repl.core.model.failover import FailoverPolicy
 from repl.core.model.placement import Move, Placement
 from repl.node.ipc import Message
-from repl.tls.files import TlsFiles
+from repl.system.tls.files import TlsFiles
 
 Settings = TypeVar("Settings")
 

@@ -28,9 +28,9 @@ from repl.api.schema import ClusterStatus, NodeStatus, ReloadResult, SnapshotEnt
 from repl.cli.main import cli
 from repl.config.schema import Key, Kind, NamedTables, Table
 from repl.config.settings import SCHEMA
-from repl.control import server
-from repl.control.metrics import METRICS
-from repl.vocabulary import errors, units
+from repl.messages import errors, units
+from repl.node.http import server
+from repl.node.http.metrics import METRICS
 
 PAGES = Path(__file__).resolve().parents[2] / "docs" / "reference"
 _GENERATED = re.compile(r"(<!-- generated: ([a-z-]+) -->\n).*?(<!-- end -->)", re.DOTALL)

@@ -14,7 +14,7 @@ from repl import __version__
 from repl.api import client as client_module
 from repl.api.client import Client
 from repl.api.commands import Demote, Grow, Promote, UndoList
-from repl.vocabulary import errors
+from repl.messages import errors
 from tests.cli import recorded
 from tests.cli.conftest import Operator
 from tests.cli.fake_daemon import FakeDaemon

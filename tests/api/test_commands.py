@@ -8,9 +8,8 @@ import pytest
 
 from repl.api.commands import COMMANDS, Promote
 from repl.api.declaration import arguments_of, parse_body
-from repl.control.server import http_status
-from repl.vocabulary import errors
-from repl.vocabulary.errors import (
+from repl.messages import errors
+from repl.messages.errors import (
     ConfigInvalid,
     NoSuchThing,
     NotConfirmed,
@@ -20,6 +19,7 @@ from repl.vocabulary.errors import (
     TimedOut,
     UsageError,
 )
+from repl.node.http.server import http_status
 
 
 @pytest.mark.parametrize("body", [b"", b"  \n", b"{}"])

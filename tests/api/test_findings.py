@@ -6,9 +6,9 @@ from repl.api import cluster_view, health
 from repl.api.finding import Level
 from repl.api.schema import ClusterStatus, conform
 from repl.api.status import read_node, read_volume
-from repl.catalogue import overview
-from repl.catalogue.entries import Catalogue, NodeEntry, Replica, Trouble, VolumeEntry
-from repl.catalogue.reports import NodeReport, ReplicaReport, View
+from repl.cluster.catalogue import overview
+from repl.cluster.catalogue.entries import Catalogue, NodeEntry, Replica, Trouble, VolumeEntry
+from repl.cluster.catalogue.reports import NodeReport, ReplicaReport, View
 from tests.cli import recorded
 
 PROBLEM = {"code": "ANY", "why": "W", "next": "N"}

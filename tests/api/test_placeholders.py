@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from repl.api.placeholders import unanswered_volume, unknown_volume
-from repl.vocabulary.errors import TimedOut
+from repl.messages.errors import TimedOut
 
 PROBLEM = TimedOut("r0: its worker does not answer", "why", "next", code="WORKER_SILENT")
 

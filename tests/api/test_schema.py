@@ -51,7 +51,7 @@ def test_every_counter_of_nbdserver_is_in_the_schema(schema, counters):
     [
         (
             "repl.api.client, repl.api.commands, repl.api.health, repl.api.placeholders",
-            ("repl.node.", "repl.cli.", "repl.core.", "repl.control.", "pydantic.", "asyncio."),
+            ("repl.node.", "repl.cli.", "repl.core.", "repl.node.http.", "pydantic.", "asyncio."),
         ),
         ("repl.node.supervisor.daemon", ("repl.node.worker.",)),
     ],

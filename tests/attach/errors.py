@@ -4,7 +4,7 @@ import contextlib
 
 import pytest
 
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 
 @contextlib.contextmanager

@@ -15,7 +15,7 @@ from nbdserver.export import ExportInfo, Refusal
 from nbdserver.handshake import Agreed, ExportAsked, Handshake
 from nbdserver.terms import ReplyStyle
 from repl.attach.monitor.history import Generation, Lineage
-from repl.vocabulary.errors import DaemonUnreachable
+from repl.messages.errors import DaemonUnreachable
 
 ME, OTHER = 11, 22
 SIZE_BYTES = 1 << 16

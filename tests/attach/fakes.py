@@ -14,7 +14,7 @@ from repl.attach.host.host import Host, RunResult, tool_missing
 from repl.attach.host.kernel_log import Message
 from repl.attach.host.mounts import Mount
 from repl.attach.host.zeroes import Extents, Progress
-from repl.vocabulary.errors import Refused, ReplError
+from repl.messages.errors import Refused, ReplError
 
 DEVICE = "/dev/fake0"
 NOTHING_FOUND = RunResult(2, "")

@@ -13,7 +13,7 @@ from repl.attach.host.mounts import Mount
 from repl.attach.mount.mount import Mounting
 from repl.attach.mount.request import MountRequest
 from repl.attach.mount.unmount import Unmounting
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.attach.fakes import (
     DEVICE,
     Diary,

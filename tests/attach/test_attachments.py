@@ -22,7 +22,7 @@ from repl.attach.attachments import Attachments, Leftover
 from repl.attach.host.mounts import Mount
 from repl.attach.host.processes import ProcessId
 from repl.attach.registry import Folder, Phase, Record
-from repl.vocabulary.errors import PermissionRefused, Refused, ReplError, TimedOut
+from repl.messages.errors import PermissionRefused, Refused, ReplError, TimedOut
 from tests.attach.errors import raises_code
 from tests.attach.fakes import DEVICE, FakeDriver, FakeHost, refusal
 from tests.support.daemon import ROOT, wait_for

@@ -10,7 +10,7 @@ import pytest
 
 from repl.attach import keeper
 from repl.attach.keeper import Record
-from repl.vocabulary.errors import NoSuchThing, Refused
+from repl.messages.errors import NoSuchThing, Refused
 from tests.attach.errors import raises_code
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from repl.attach import kernel_nbd
 from repl.attach.drivers import nbd_control
-from repl.vocabulary.errors import NoSuchThing, Refused
+from repl.messages.errors import NoSuchThing, Refused
 from tests.attach.errors import raises_code
 
 

@@ -10,7 +10,7 @@ import pytest
 from repl.attach import kernel_nbd
 from repl.attach.registry import Folder
 from repl.cli.commands.attach import _start_monitor
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 SHADOWED = ("uvloop.py", "json.py", "repl/__init__.py", "nbdserver/__init__.py", "argparse.py")
 

@@ -10,7 +10,7 @@ import pytest
 
 from repl.attach.host.processes import ProcessId
 from repl.attach.registry import Folder, Phase, Record, folders
-from repl.vocabulary.errors import DaemonUnreachable, Refused
+from repl.messages.errors import DaemonUnreachable, Refused
 from tests.attach.errors import raises_code
 
 

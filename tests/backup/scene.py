@@ -12,7 +12,7 @@ from repl.backup.manifest import Manifest, new_id
 from repl.backup.restore import BackupImage
 from repl.backup.schedule import Rules, take_turn
 from repl.backup.store import CHUNKS, Store
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 CHUNK_BYTES = 4096
 KEY = bytes(range(32))

@@ -14,7 +14,7 @@ import pytest
 
 from repl.backup import directory, filesystem
 from repl.backup.directory import Directory
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.backup.scene import back_up, code_of, new_store, published, watched
 from tests.support.failing_disk import FailingDisk
 from tests.support.probes import not_root

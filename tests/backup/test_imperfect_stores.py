@@ -18,7 +18,7 @@ from repl.backup.proof import DAY_S, SLICES
 from repl.backup.prune import prune
 from repl.backup.restore import Salvaging, restore
 from repl.backup.store import Store
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.backup.scene import (
     CHUNK_BYTES,
     KEY,

@@ -13,7 +13,7 @@ from repl.backup import s3
 from repl.backup.check import check
 from repl.backup.prune import prune
 from repl.backup.store import Store, backend_at
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.backup.scene import KEY, back_up, code_of, new_store, published
 from tests.support import minio, mock_s3, seaweedfs
 from tests.support.certificates import make_certificates

@@ -11,9 +11,9 @@ from repl.api.commands import BackupFound, BackupProgress
 from repl.api.status import read_volume
 from repl.backup.schedule import is_of_period
 from repl.config.backups import BackupSettings
+from repl.messages.errors import ReplError
 from repl.node.supervisor.backups import child, tracker
 from repl.node.supervisor.backups.backups import leads
-from repl.vocabulary.errors import ReplError
 from tests.cli import recorded
 
 HOUR_S = 3600

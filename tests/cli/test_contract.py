@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from repl.api.declaration import Command
-from repl.control.event_ring import EventRing
-from repl.control.events import EventStreams
-from repl.control.server import ControlServer
-from repl.vocabulary.errors import NoSuchThing, Refused
+from repl.messages.errors import NoSuchThing, Refused
+from repl.node.http.event_ring import EventRing
+from repl.node.http.events import EventStreams
+from repl.node.http.server import ControlServer
 from tests.cli import recorded
 from tests.cli.conftest import Operator
 

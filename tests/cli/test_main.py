@@ -13,7 +13,7 @@ import pytest
 
 from repl import __version__
 from repl.cli.main import cli, main
-from repl.vocabulary import errors
+from repl.messages import errors
 from tests.cli import recorded
 from tests.cli.commands.test_role import QUESTION
 from tests.cli.conftest import Operator

@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from repl.catalogue import keys
 from repl.cli.main import cli, main
 from repl.cli.verbs import SPELLINGS, TASKS
+from repl.cluster.catalogue import keys
 
 
 def test_the_overview_has_each_verb_once_and_fits_a_screen(capsys, monkeypatch):

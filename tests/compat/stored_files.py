@@ -16,7 +16,7 @@ import struct
 from dataclasses import dataclass
 from pathlib import Path
 
-from repl.store.backing import TAG_ATTRIBUTE
+from repl.disk.replica.backing import TAG_ATTRIBUTE
 from tests.support.sparse import BLOCK_BYTES, ZEROES, write_blocks
 
 STORED = Path(__file__).parent / "stored"

@@ -9,9 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from repl.cluster import bundle, directory, files, join, pki
+from repl.cluster.setup import bundle, directory, files, join, pki
 from repl.config.settings import load_config
-from repl.tls.ca import check_issued, names_of_pem, validity_of_pem
+from repl.system.tls.ca import check_issued, names_of_pem, validity_of_pem
 from tests.compat.make_stored import CLUSTERS, cluster_archive
 from tests.support.cluster import contents, done, refusal
 from tests.support.released import RELEASE_0_2, RELEASE_0_3

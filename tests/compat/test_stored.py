@@ -8,14 +8,14 @@ from dataclasses import replace
 import pytest
 
 from repl.core.model.outbox import Commit
-from repl.store.metadata.commit import Metadata
-from repl.store.metadata.dump import dump_json
-from repl.store.metadata.format import FORMAT_VERSION, Sample, Samples
-from repl.store.metadata.record_json import to_json
-from repl.store.open import open_store
+from repl.disk.replica.metadata.commit import Metadata
+from repl.disk.replica.metadata.dump import dump_json
+from repl.disk.replica.metadata.format import FORMAT_VERSION, Sample, Samples
+from repl.disk.replica.metadata.record_json import to_json
+from repl.disk.replica.open import open_replica
 from tests.compat.make_stored import IN_FLIGHT, write
 from tests.compat.stored_files import Stored, metadata_of
-from tests.store.power_loss_disk import PowerLossDisk
+from tests.disk.replica.power_loss_disk import PowerLossDisk
 from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.pair import Pair
 from tests.support.rebooting import give_own_boot_ids
@@ -81,7 +81,7 @@ def test_record_and_bitmaps_are_read_as_the_release_read_them(stored):
             found = dump_json(state_dir, "r0")
             assert contains(found, expected), (found, expected)
             peer, backing = pair.other(node).name, str(node.backing())
-            store = open_store(state_dir, "r0", stored.size_bytes, backing, (peer,), lambda: 1)
+            store = open_replica(state_dir, "r0", stored.size_bytes, backing, (peer,), lambda: 1)
             store.close()
             assert store.reports == []
             assert contains(to_json(store.record), expected["facts"])

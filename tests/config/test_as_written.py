@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from repl.cli.main import main
 from repl.config import text
 from repl.config.settings import load_config
-from repl.vocabulary.errors import ConfigInvalid
+from repl.messages.errors import ConfigInvalid
 from tests.config.test_settings import load, problems, write
 
 CLEAN = """# Grüße

@@ -13,8 +13,8 @@ from functools import partial
 import pytest
 
 from repl.cli.main import main
-from repl.store.open import adopt_store
-from repl.vocabulary.errors import Refused
+from repl.disk.replica.open import adopt_replica
+from repl.messages.errors import Refused
 from tests.support.attached import partition_table
 
 MIB = 1 << 20
@@ -76,7 +76,7 @@ def adopt(backing, size_bytes, *, discard=False):
     state_dir, ids = backing.with_name("state"), itertools.count(1)
     arguments = (str(state_dir), "r0", size_bytes, str(backing), (), lambda: next(ids))
     try:
-        store = adopt_store(*arguments, discard=discard)
+        store = adopt_replica(*arguments, discard=discard)
     except Refused as refusal:
         assert not list(state_dir.rglob("*.meta")), "the next adoption would not be checked"
         return refusal.code

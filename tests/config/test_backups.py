@@ -9,8 +9,8 @@ from repl.cli.report.redaction import Redactor
 from repl.config import text
 from repl.config.backups import BackupSettings
 from repl.config.settings import load_config
+from repl.messages.errors import ConfigInvalid
 from repl.node.supervisor.catalogue.reporting import file_volumes
-from repl.vocabulary.errors import ConfigInvalid
 
 HEAD = """
 [node]

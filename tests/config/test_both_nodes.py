@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from repl.config.settings import Config, load_config
-from repl.vocabulary.errors import ConfigInvalid
+from repl.messages.errors import ConfigInvalid
 from tests.config.test_settings import NBD, load, write
 from tests.support.daemon import ROOT
 

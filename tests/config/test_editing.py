@@ -167,6 +167,6 @@ def test_new_file_reads_back_the_same(table):
 
 
 def test_only_an_edit_loads_tomlkit():
-    modules = "repl.cli.commands.create, repl.cli.commands.remove, repl.cluster.join"
+    modules = "repl.cli.commands.create, repl.cli.commands.remove, repl.cluster.setup.join"
     code = f"import sys, {modules}; sys.exit('tomlkit' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code]).returncode == 0

@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from repl.config.settings import load_config
-from repl.vocabulary.errors import ConfigInvalid
+from repl.messages.errors import ConfigInvalid
 from tests.config.test_settings import NBD, NODE, PEER, VOLUME, load, write
 
 

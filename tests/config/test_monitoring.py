@@ -3,7 +3,7 @@
 import pytest
 
 from repl.config.settings import load_config
-from repl.vocabulary.errors import ConfigInvalid
+from repl.messages.errors import ConfigInvalid
 from tests.support.certificates import make_certificates
 
 FAR = 'web = "0.0.0.0:9791"\n'

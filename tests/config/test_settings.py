@@ -12,8 +12,8 @@ import pytest
 from repl.cli.main import main
 from repl.config.addresses import Address, parse_address
 from repl.config.settings import Config, TimeoutSettings, load_config
+from repl.messages.errors import ConfigInvalid
 from repl.node.worker_settings import WorkerSettings
-from repl.vocabulary.errors import ConfigInvalid
 
 NODE = """
 [node]

@@ -35,8 +35,8 @@ from repl.core.situation import situation
 from repl.core.state.volume_state import Peer
 from repl.core.volume import Volume
 from repl.core.wire import DIGEST_BYTES, HEADER_BYTES, Header, PeerError, Type
-from repl.vocabulary.events import Note
-from repl.wording.reasons import Reason
+from repl.messages.events import Note
+from repl.messages.wording.reasons import Reason
 from tests.sim.jobs import apply_fields, disk_fields, send_fields
 
 BLOCK = 4096

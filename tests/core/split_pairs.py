@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from repl.core import actions
 from repl.core.model.states import Phase
-from repl.vocabulary.errors import CODES
+from repl.messages.errors import CODES
 from tests.core.asking import contact_until_rest
 from tests.core.every_phase import split_pair
 from tests.core.pair_of_cores import BLOCK, Node, Pair, data

@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from repl.core.model.catalogue import BACKUP, OPERATOR, Catalogue, Snapshot
 from repl.core.model.coverage import Coverage, spans_of
 from repl.core.model.differences import Difference
 from repl.core.model.record import Bitmaps
+from repl.core.model.snapshot_index import BACKUP, OPERATOR, Snapshot, SnapshotIndex
 from repl.core.model.snapshot_jobs import Save
 from repl.core.snapshots.guard import CHECKS_MAX, Guard
 
@@ -23,7 +23,7 @@ def volume():
 
 
 def checked(guard, spans, kind=OPERATOR):
-    catalogue = Catalogue(snapshots=(Snapshot(1, 1, "s", kind, 0, SIZE_BYTES),))
+    catalogue = SnapshotIndex(snapshots=(Snapshot(1, 1, "s", kind, 0, SIZE_BYTES),))
     covers = guard.with_covers(Save(spans, []), catalogue).covers
     return [span for each in covers for span in spans_of(each.offset, each.length, each.covered)]
 

@@ -14,7 +14,7 @@ from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.liveness import LinkAdvice
 from repl.core.model.outbox import Outbox
 from repl.core.model.states import ConnectionState, DiskState, ReplicationState, Role
-from repl.vocabulary.errors import CODES
+from repl.messages.errors import CODES
 from tests.core.asking import left, promote
 from tests.core.every_phase import STAGES, at, behind_pair
 from tests.core.lacking_copies import cache_lost, half_copied, outdated

@@ -14,7 +14,7 @@ from repl.attach.registry import Phase, Record
 from repl.core.model.holder import HOLDER_CHARACTERS_MAX, Hold
 from repl.csi.publishing import Publishing
 from repl.csi.warden import main, objects, rules
-from repl.vocabulary.fences import fence_of
+from repl.messages.fences import fence_of
 from tests.csi.warden_world import Violation, World
 
 
@@ -128,7 +128,7 @@ def test_a_new_device_does_not_hide_that_a_pod_has_lost_its_own(tmp_path):
 
     def replaced():
         failed, targets = registry.failed_devices(tmp_path), registry.failed_uses(tmp_path)
-        node, volumes = rules.Node("a", True, True), {"r0": rules.Volume("1", "a", 1)}
+        node, volumes = rules.Node("a", True, True), {"r0": rules.ServedVolume("1", "a", 1)}
         scene = rules.Scene(node, pods, frozenset(), volumes, failed, "", targets)
         return [each.uid for each in rules.plan(scene).replaced]
 

@@ -16,8 +16,8 @@ from repl.csi import protocol
 from repl.csi.calls import CallFailed, Turns
 from repl.csi.publishing import Publishing
 from repl.csi.warden import rules
-from repl.vocabulary.errors import Refused
-from repl.vocabulary.fences import fence_of
+from repl.messages.errors import Refused
+from repl.messages.fences import fence_of
 from tests.support.csi import EXT4
 
 NODES = ("alpha", "beta", "gamma")
@@ -161,7 +161,7 @@ class World:
         yield
         seen, paused = dict(self.holds), set(self.paused)
         volumes = {
-            name: rules.Volume(name, hold.node, hold.number, name in paused)
+            name: rules.ServedVolume(name, hold.node, hold.number, name in paused)
             for name, hold in seen.items()
             if name not in self.unserved
         }

@@ -12,9 +12,9 @@ from prometheus_client import generate_latest
 
 from repl.api.finding import CAUSES
 from repl.cli.main import cli
-from repl.control.metrics import VolumeCollector
-from tests.control import healthy
-from tests.control.healthy import DAY_S
+from repl.node.http.metrics import VolumeCollector
+from tests.node.http import healthy
+from tests.node.http.healthy import DAY_S
 from tests.support.daemon import ROOT
 from tests.support.web import fences_of
 

@@ -106,7 +106,7 @@ def test_installation_serves_a_volume_without_the_checkout(
     data = [
         path for path in (SOURCE / "repl").rglob("*") if path.suffix in (".js", ".css", ".html")
     ]
-    data += (SOURCE / "repl/cluster/units").glob("repl*")
+    data += (SOURCE / "repl/cluster/setup/units").glob("repl*")
     assert not [path for path in data if not (site / path.relative_to(SOURCE)).is_file()]
 
     node = InstalledNode("alpha", tmp_path / "n", (VolumeSpec("r0", MIB),), root=tmp_path)

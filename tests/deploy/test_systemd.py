@@ -14,8 +14,8 @@ import pytest
 from repl.attach.registry import Folder
 from repl.cli.main import cli
 from repl.config.constants import CONTROL_DEFAULT
+from repl.messages import errors
 from repl.node.supervisor.daemon import parse_arguments
-from repl.vocabulary import errors
 from tests.support.daemon import ROOT
 
 UNITS = ROOT / "deploy/systemd"

@@ -3,7 +3,7 @@
 from xml.etree import ElementTree
 
 from repl.node.supervisor.pacemaker.notes import ATTRIBUTE
-from repl.pacemaker.output import parse_attribute
+from repl.node.supervisor.pacemaker.output import parse_attribute
 from tests.e2e.failover_checks import assert_stays_secondary
 from tests.support.daemon import wait_for
 from tests.support.lab import blockers

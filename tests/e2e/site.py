@@ -15,7 +15,7 @@ import pytest
 
 from repl.api.client import Client
 from repl.config.constants import CONTROL_DEFAULT
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.e2e import stand_ins
 from tests.e2e.readme_blocks import MACHINES, NODES, steps_in
 from tests.support.attached import dead_devices, loop_devices

@@ -11,9 +11,9 @@ from typing import Final, get_args
 
 from repl.api.commands import COMMANDS
 from repl.api.declaration import arguments_of, parse_body
-from repl.control.server import BODY_BYTES_MAX
+from repl.messages.errors import UsageError
+from repl.node.http.server import BODY_BYTES_MAX
 from repl.node.ipc import encode
-from repl.vocabulary.errors import UsageError
 from tests.fuzz.grammar import Grammar
 from tests.fuzz.inputs import claim, parted
 

@@ -1,4 +1,4 @@
-"""Fuzz target: bytes of a peer into a `Link`, and its messages into a gateway in a session.
+"""Fuzz target: bytes of a peer into a link, and its messages into a gateway in a session.
 
 Claims: the pieces make no difference; a bad frame or message ends the link once, with a reason;
 no assertion of the gateway fails; every request that reaches the volume lies inside it; whatever is
@@ -15,7 +15,7 @@ from nbdserver.requests import Request, StatusRequest
 from repl.core.forwarding import messages
 from repl.core.forwarding.messages import Account, Doubts, Forward, Heard, Reply
 from repl.node.worker.forwarding import frames
-from repl.node.worker.forwarding.link import Link
+from repl.node.worker.forwarding.link import ForwardingLink
 from repl.node.worker.forwarding.result import Result, block_status, failure
 from tests.core.forwarding.two_gateways import FIRST, SIZE_BYTES, Gateways
 from tests.fuzz.fake_loop import FakeLoop, FakeSocket
@@ -51,7 +51,7 @@ def received(parts, chance, as_host):
                 side.finish()
 
     loop, sock = FakeLoop(chance), FakeSocket(parts, ends=False, chance=chance)
-    Link(loop, sock, SIZE_BYTES, 5.0, take, lost.append)
+    ForwardingLink(loop, sock, SIZE_BYTES, 5.0, take, lost.append)
     loop.run(sock)
     claim(len(lost) == sock.closed and (lost or sock.taken), "it stands still, or ends twice")
     for reason in lost:

@@ -18,14 +18,20 @@ from crc32c import crc32c
 
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
-from repl.store.metadata.commit import Loaded, Metadata
-from repl.store.metadata.format import DIRTY_ID, MAP_COUNT, REMAINING_ID, SECTOR_BYTES, Layout
-from repl.store.metadata.record_json import to_json
-from repl.store.stamp import BackingKind, Stamp
-from repl.vocabulary.errors import Refused
+from repl.disk.replica.metadata.commit import Loaded, Metadata
+from repl.disk.replica.metadata.format import (
+    DIRTY_ID,
+    MAP_COUNT,
+    REMAINING_ID,
+    SECTOR_BYTES,
+    Layout,
+)
+from repl.disk.replica.metadata.record_json import to_json
+from repl.disk.replica.stamp import BackingKind, Stamp
+from repl.messages.errors import Refused
+from tests.disk.replica.metadata_model import assert_covers, generation, snapshot
 from tests.fuzz.grammar import Grammar
 from tests.fuzz.inputs import claim, parted
-from tests.store.metadata_model import assert_covers, generation, snapshot
 
 NAME: Final = "r0"
 #: Three pages of a dirty map, the last one cut short.

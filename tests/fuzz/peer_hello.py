@@ -19,7 +19,7 @@ from repl.core.wire import HEADER_BYTES, PeerError, Type, decode_body, encode_co
 from repl.link import preamble
 from repl.link.preamble import PREAMBLE_BYTES, Preamble, PreambleError
 from repl.link.tls import refusal_in
-from repl.wording.link import KINDS
+from repl.messages.wording.link import KINDS
 from tests.core.every_phase import STAGES, at
 from tests.fuzz import frames
 from tests.fuzz.grammar import Grammar

@@ -82,7 +82,7 @@ TARGETS: Final = {
             "forwarding_link",
             ("repl.node.worker.forwarding", "repl.core.forwarding"),
         ),
-        Target("metadata-file", "metadata_file", ("repl.store", "repl.core.model.bitmap")),
+        Target("metadata-file", "metadata_file", ("repl.disk.replica", "repl.core.model.bitmap")),
         Target("control-request", "control", ("repl.api.declaration",)),
     )
 }

@@ -6,7 +6,7 @@ import shlex
 import pytest
 
 from nbdserver.protocol import NBD_CMD_FLAG_FUA, NBD_CMD_WRITE_ZEROES
-from repl.store.backing import Backing
+from repl.disk.replica.backing import Backing
 from tests.interop.test_tools import fuse_mounted
 from tests.nbdserver.raw_client import RawClient, request
 from tests.nbdserver.serving import ServerProcess

@@ -5,9 +5,9 @@ import errno
 import pytest
 
 from repl.link import causes
-from repl.link.causes import Cause
+from repl.link.causes import LinkCause
 from repl.link.diagnosis import ENDED, INCOMING, Diagnosis
-from repl.wording.link import KINDS
+from repl.messages.wording.link import KINDS
 from tests.support.daemon import ROOT
 
 SILENT, CLOSED, PORT = "LINK_SILENT", "LINK_CLOSED", "LINK_PORT_CLOSED"
@@ -23,9 +23,9 @@ def after(history):
         if source == ENDED:
             if was_answered := at_s == 0 or history[0][2] != SLOW:
                 diagnosis.on_answered()
-            diagnosis.on_ended(Cause(code, code), at_s, was_answered=was_answered)
+            diagnosis.on_ended(LinkCause(code, code), at_s, was_answered=was_answered)
         else:
-            diagnosis.on_failed(source, Cause(code, f"{code} at {source}"), at_s)
+            diagnosis.on_failed(source, LinkCause(code, f"{code} at {source}"), at_s)
     return diagnosis
 
 
@@ -60,7 +60,7 @@ def test_most_telling_recent_cause_is_reported(history, now_s, apart, connected)
 
 def test_every_address_that_fails_is_named():
     cause = after([(0, "a", "LINK_TIMEOUT"), (1, "b", PORT)]).while_apart(2)
-    assert cause == Cause(PORT, f"{PORT} at b; LINK_TIMEOUT at a")
+    assert cause == LinkCause(PORT, f"{PORT} at b; LINK_TIMEOUT at a")
 
 
 @pytest.mark.parametrize(
@@ -81,4 +81,4 @@ def test_manual_lists_every_code_with_its_meaning():
     page = (ROOT / "docs/operations/link-problems.md").read_text()
     for code, kind in KINDS.items():
         assert f"| `{code}` | {kind.meaning.rstrip('.')} |" in page
-        assert "{" not in Cause(code, "").check("r0", "beta")
+        assert "{" not in LinkCause(code, "").check("r0", "beta")

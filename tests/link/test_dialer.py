@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from repl.link.causes import Cause
+from repl.link.causes import LinkCause
 from repl.link.dialer import BACKOFF_S_MIN, Dialer
 from repl.link.preamble import PREAMBLE_BYTES, Preamble, decode
-from repl.tls.stream import TlsSocket
+from repl.system.tls.stream import TlsSocket
 from tests.support.patience import PATIENCE
 
 DEADLINE_S = 15.0 * PATIENCE
@@ -39,7 +39,7 @@ class Caller:
             backoff_max_s=4 * BACKOFF_S_MIN,
         )
 
-    def _failed(self, _address: str, cause: Cause) -> None:
+    def _failed(self, _address: str, cause: LinkCause) -> None:
         self.failures.append(cause.why)
         self.codes.append(cause.code)
         self.failed_at_s.append(asyncio.get_running_loop().time())

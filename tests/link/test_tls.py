@@ -21,8 +21,8 @@ from repl.link.causes import LinkFailure
 from repl.link.connection import PeerConnection
 from repl.link.preamble import encode_refusal
 from repl.link.tls import secure
-from repl.tls.files import TlsFiles, fingerprint_of, make_context
-from repl.tls.stream import TlsSocket
+from repl.system.tls.files import TlsFiles, fingerprint_of, make_context
+from repl.system.tls.stream import TlsSocket
 from tests.support.certificates import make_certificates, make_client, rename, rename_to_bytes
 from tests.support.key_updates import KeyUpdates
 from tests.support.patience import PATIENCE
@@ -311,7 +311,7 @@ def test_a_server_that_gets_anything_but_tls_says_so(folder: Path) -> None:
 def test_peer_that_asks_for_new_keys_without_end_is_dropped(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("repl.tls.stream.OWN_BYTES_MAX", 2000)
+    monkeypatch.setattr("repl.system.tls.stream.OWN_BYTES_MAX", 2000)
     plain_context = make_context
 
     def logging_context(of: TlsFiles, *, server: bool) -> ssl.SSLContext:

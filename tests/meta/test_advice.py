@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from repl.api.codes import all_uses
-from repl.wording.reasons import TEMPLATES
+from repl.messages.wording.reasons import TEMPLATES
 
 ROOT = Path(__file__).parents[2]
 AGENTS = ("deploy/pacemaker/repl", "deploy/pacemaker/mount")
@@ -65,9 +65,9 @@ BUILDERS = {
     "adopt-anew",
     "lose-data",
     "lose-data-half-copied",
-    "repl/catalogue/answers.py:_discard",
-    "repl/store/errors.py:_discard",
-    "repl/store/errors.py:_replace_small",
+    "repl/cluster/catalogue/answers.py:_discard",
+    "repl/disk/replica/errors.py:_discard",
+    "repl/disk/replica/errors.py:_replace_small",
 }
 #: Other places with such a command → why it needs no warning there.
 EXCUSED = {
@@ -97,8 +97,10 @@ EXCUSED = {
         "The bare command goes into a message that has the loss and the harmless way.",
     ),
     "repl/attach/mount/mount.py:_undo_mkfs": "The volume was blank before this mkfs.",
-    "repl/cluster/voter.py:": "It is a script, and removes its own marker.",
-    "repl/store/growth.py:__init__": "This dd is the harmless way: it only reads the backing.",
+    "repl/cluster/setup/voter.py:": "It is a script, and removes its own marker.",
+    "repl/disk/replica/growth.py:__init__": (
+        "This dd is the harmless way: it only reads the backing."
+    ),
 }
 
 
@@ -156,7 +158,7 @@ def faults() -> list[tuple[str, str, str]]:
     texts = [(use.code, use.remedy) for use in all_uses()]
     texts += [(name, half) for name, text in TEMPLATES.items() for half in text.split("→")]
     for path in (*(ROOT / "repl").rglob("*.py"), *(ROOT / agent for agent in AGENTS)):
-        if path.parent != ROOT / "repl/wording":
+        if path.parent != ROOT / "repl/messages/wording":
             tree, name = ast.parse(path.read_text()), path.relative_to(ROOT)
             texts += [(f"{name}:{function}", text) for function, text in _strings(tree)]
     return [(place, fault, text) for place, text in texts for fault in faults_of(text)]

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from repl.api.codes import all_uses
-from repl.vocabulary import errors
+from repl.messages import errors
 from tests.conftest import allowed_skips
 from tests.support.probes import PROBES
 
@@ -43,11 +43,11 @@ CORE_MAY_IMPORT = {
 #: What of `repl` itself the core may import.
 CORE_MAY_IMPORT_OF_REPL = (
     "repl.core",
-    "repl.vocabulary.errors",
-    "repl.vocabulary.events",
-    "repl.vocabulary.fences",
-    "repl.vocabulary.units",
-    "repl.wording.reasons",
+    "repl.messages.errors",
+    "repl.messages.events",
+    "repl.messages.fences",
+    "repl.messages.units",
+    "repl.messages.wording.reasons",
 )
 
 
@@ -186,7 +186,7 @@ def test_every_registered_error_code_is_used() -> None:
     text = "\n".join(
         path.read_text()
         for path in python_files("repl")
-        if path != ROOT / "repl/vocabulary/errors.py"
+        if path != ROOT / "repl/messages/errors.py"
     )
     defaults = {family.default_code for family in FAMILIES}
     unused = [

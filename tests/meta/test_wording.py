@@ -1,4 +1,4 @@
-"""The core gives reasons with fields, `repl/wording/` words them, and no code reads a sentence."""
+"""The core gives reasons with fields, `repl.messages` words them, and no code reads a sentence."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from repl.wording import reasons
-from repl.wording.reasons import TEMPLATES
+from repl.messages.wording import reasons
+from repl.messages.wording.reasons import TEMPLATES
 
 ROOT = Path(__file__).parents[2]
 #: What each way to make a reason adds to the fields of the call.
@@ -54,7 +54,7 @@ def fields_of(template: str) -> set[str]:
 def uses(trees) -> list[tuple[str, str, set[str]]]:
     """Each use of a reason as its place, its name and the fields that it gets."""
     found = []
-    for place, function, call in calls(trees, "repl/core/", "repl/wording/"):
+    for place, function, call in calls(trees, "repl/core/", "repl/messages/wording/"):
         names = names_of(call.args[0]) if function in IMPLIED else []
         if function == "emit" and len(call.args) > 1:  # the cause of these two may be None
             names = [name for name in names if name in ("SET_CHANGED", "VERIFY_STARTED")]
@@ -103,7 +103,7 @@ EXCUSED = {
     "repl/cli/commands/grow.py:_beside_owner": "The advice may come from the peer, in a frame.",
     "repl/cli/commands/role.py:_held_by_device": "It adds a path that an older daemon leaves out.",
     "repl/link/causes.py:_of_tls_error": "The reason is a constant of OpenSSL.",
-    "repl/tls/files.py:problem_of": "The reason is a constant of OpenSSL.",
+    "repl/system/tls/files.py:problem_of": "The reason is a constant of OpenSSL.",
     "repl/node/supervisor/services/reports.py:_own_blockers": "It looks for an option in the "
     "error of a `replctl mount`, whose JSON has no finer code.",
 }

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from nbdserver.linux.process import die_with_parent
+from repl.messages.errors import Refused
 from repl.node.ipc import Channel, Message
-from repl.vocabulary.errors import Refused
 
 HEARTBEAT_S = 0.1
 

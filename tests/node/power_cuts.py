@@ -21,13 +21,13 @@ from repl.core.model.outbox import SendJob
 from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.volume import Volume
 from repl.core.wire import Type
-from repl.store.metadata.commit import Metadata
-from repl.vocabulary.errors import Refused
+from repl.disk.replica.metadata.commit import Metadata
+from repl.messages.errors import Refused
+from tests.disk.replica.metadata_model import copy_maps
+from tests.disk.replica.power_loss_disk import PowerLossDisk, Write
 from tests.sim.laws import Laws
 from tests.sim.meeting import Meeting
 from tests.sim.violation import Rule, Violation
-from tests.store.metadata_model import copy_maps
-from tests.store.power_loss_disk import PowerLossDisk, Write
 
 BLOCK_BYTES = 4096
 #: Draws of what a power cut leaves of unsynced metadata, beside "nothing of it".

@@ -34,10 +34,10 @@ from repl.core import actions, wire
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
+from repl.disk.replica.metadata.file import metadata_path
+from repl.disk.replica.open import ReplicaFiles, open_replica
 from repl.link.connection import PeerConnection
 from repl.node.worker.datapath.loop import DataPath
-from repl.store.metadata.file import metadata_path
-from repl.store.open import Store, open_store
 from tests.node.power_cuts import (
     BLOCK_BYTES,
     Asked,
@@ -316,7 +316,7 @@ class RecordedPair:
         self._direct, self._shuffled = direct, shuffled
         self.rings: dict[str, ShuffledRing] = {}
         self.tape = tape
-        self.stores: dict[str, Store] = {}
+        self.stores: dict[str, ReplicaFiles] = {}
         self.engines: dict[str, DataPath] = {}
         self.versions: dict[int, int] = {}
         self._cookies = itertools.count(1)
@@ -344,11 +344,11 @@ class RecordedPair:
         """Open a node's store, which the first time makes it, and give it an engine."""
         random_id = partial(next, self._numbers)
         state_dir, backing = str(self._folder / name), str(self._folder / f"{name}.img")
-        store = open_store(state_dir, VOLUME, SIZE_BYTES, backing, (_OTHER[name],), random_id)
+        store = open_replica(state_dir, VOLUME, SIZE_BYTES, backing, (_OTHER[name],), random_id)
         self.stores[name] = store
         self.engines[name] = self._engine(name, store, random_id)
 
-    def _engine(self, name: str, store: Store, random_id: Callable[[], int]) -> DataPath:
+    def _engine(self, name: str, store: ReplicaFiles, random_id: Callable[[], int]) -> DataPath:
         volume = Volume(
             VOLUME,
             name,

@@ -17,9 +17,9 @@ from repl.core import actions
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
+from repl.disk.replica.open import adopt_replica, open_replica
 from repl.node.contexts import contexts_of
 from repl.node.worker.datapath.loop import DataPath
-from repl.store.open import adopt_store, open_store
 from tests.nbdserver.raw_client import LoopClient, eventually
 
 SIZE_BYTES = 16 << 20
@@ -34,8 +34,8 @@ class ServedEngine:
         self.loop = asyncio.get_running_loop()
         numbers = itertools.count(1)
         arguments = (str(folder), "r0", SIZE_BYTES, str(folder / "r0.img"), ("beta",))
-        open_store(*arguments, lambda: next(numbers)).close()
-        self.store = adopt_store(*arguments, lambda: next(numbers), discard=False)
+        open_replica(*arguments, lambda: next(numbers)).close()
+        self.store = adopt_replica(*arguments, lambda: next(numbers), discard=False)
         volume = Volume(
             "r0",
             "alpha",

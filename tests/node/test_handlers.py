@@ -7,13 +7,13 @@ from typing import get_args
 import pytest
 
 from repl.api.commands import COMMANDS
-from repl.api.declaration import Place, arguments_of
+from repl.api.declaration import Process, arguments_of
 from repl.node.supervisor.commands import handles as in_supervisor
 from repl.node.worker.commands import handles as in_worker
 
 
 @pytest.mark.parametrize(
-    ("place", "handlers"), [(Place.SUPERVISOR, in_supervisor), (Place.WORKER, in_worker)]
+    ("place", "handlers"), [(Process.SUPERVISOR, in_supervisor), (Process.WORKER, in_worker)]
 )
 def test_a_process_has_a_handler_for_exactly_the_commands_that_run_in_it(place, handlers):
     declared = {command for command in COMMANDS.values() if place in command.runs_in}
@@ -37,7 +37,7 @@ def test_a_declaration_can_be_served(command):
     assert command.__doc__, "the reference shows the docstring"
     assert not (command.route.startswith("GET") and arguments), "a GET has no body"
     if command.route and "/NAME/" not in command.route:
-        assert command.runs_in == Place.SUPERVISOR, "without a volume, there is no worker"
+        assert command.runs_in == Process.SUPERVISOR, "without a volume, there is no worker"
         assert not any(argument.names for argument in arguments), "and there are no peers"
     for argument in arguments:
         kinds = get_args(argument.kind) or [argument.kind]

@@ -8,7 +8,7 @@ import time
 
 from repl.api import cluster_commands as orders
 from repl.api.commands import Adopt, Promote
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.orders.checks import Order
 from tests.orders.replica import TYPO
 from tests.orders.runtime import ORDER

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from repl.api import cluster_commands as orders
-from repl.catalogue import encoding, placement
-from repl.catalogue.entries import Catalogue, Horizon, NodeState, VolumeEntry
-from repl.catalogue.wastebasket import file_suffix
+from repl.cluster.catalogue import encoding, placement
+from repl.cluster.catalogue.entries import Catalogue, Horizon, NodeState, VolumeEntry
+from repl.cluster.catalogue.wastebasket import file_suffix
 from repl.core.status import is_solitary
 from repl.node.supervisor.catalogue import stored
 from tests.orders.runtime import ORDER, PROCESS

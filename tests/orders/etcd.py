@@ -2,7 +2,7 @@
 
 import asyncio
 
-from repl.etcd.causes import EtcdError
+from repl.cluster.etcd.causes import EtcdError
 from tests.orders.runtime import PROCESS, require_alive, step_done
 
 

@@ -6,9 +6,9 @@ Each mutant yields (owner, name, value), and names the rules of which one must b
 import contextlib
 from dataclasses import replace
 
-from repl.catalogue import answers, degraded, forgetting, healing, keys, orders
-from repl.catalogue.entries import Catalogue, Trouble
-from repl.catalogue.wastebasket import Proof
+from repl.cluster.catalogue import answers, degraded, forgetting, keys, orders, rebuilding
+from repl.cluster.catalogue.entries import Catalogue, Trouble
+from repl.cluster.catalogue.wastebasket import HealthProof
 from repl.node.supervisor.catalogue import duties, removal, reporting
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.catalogue.watch import Watch
@@ -34,8 +34,8 @@ def adoption_asks_no_node(_world):
     """A newcomer advises and takes an adoption, and then ends the move."""
     yield reporting, "with_advice", lambda status, **_options: status
     yield answers, "require_discardable", lambda *_arguments: None
-    yield healing, "_has_not_joined", lambda *_arguments: False
-    yield healing, "_has_rival", lambda *_arguments: False
+    yield rebuilding, "_has_not_joined", lambda *_arguments: False
+    yield rebuilding, "_has_rival", lambda *_arguments: False
     require_adoptable = answers.require_adoptable
 
     def only_outside_moves(view, volume, node, others, **options):
@@ -68,19 +68,19 @@ def proof_is_from_the_retirement(world):
         entries = (each for each in world.checks.entries.values() if each.id == volume.id)
         known = {id_ for each in entries for retired in each.retired for id_ in retired.generations}
         unknown = Trouble("REPLICA_KEPT", "its volume had damage")
-        return Proof(volume.volume_id, tuple(known), frozenset()) if known else unknown
+        return HealthProof(volume.volume_id, tuple(known), frozenset()) if known else unknown
 
     yield Member, "_prove", prove
 
 
 def only_a_failed_disk_is_lost(_world):
     """A replica whose node is up is never rebuilt, although it cannot be opened."""
-    is_lost = healing._is_lost
+    is_lost = rebuilding._is_lost
 
     def if_down(view, volume, replica, primary):
         return not view.is_up(replica.node) and is_lost(view, volume, replica, primary)
 
-    yield healing, "_is_lost", if_down
+    yield rebuilding, "_is_lost", if_down
 
 
 def switch_is_repeated_on_a_timer(_world):
@@ -139,7 +139,7 @@ def one_replica_admits_at_once(_world):
 
 def second_waits_for_its_node(_world):
     """No other node takes the place of a second replica that never had data."""
-    yield healing, "_find_second", lambda *_arguments: None
+    yield rebuilding, "_find_second", lambda *_arguments: None
 
 
 MUTANTS = {

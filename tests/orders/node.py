@@ -10,12 +10,12 @@ from repl.api.declaration import parse_body
 from repl.api.status import is_in_sync
 from repl.config import disk_marks
 from repl.config.settings import load_config
+from repl.messages.errors import NoSuchThing, Refused, TimedOut
 from repl.node.supervisor import commands, removed_volumes
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.commands.call import Call
 from repl.node.supervisor.reload.reloader import Reloader
-from repl.vocabulary.errors import NoSuchThing, Refused, TimedOut
 from tests.orders.replica import Replica
 from tests.orders.runtime import ORDER, Process, require_alive, step_done
 

@@ -22,8 +22,8 @@ from repl.core.model.outbox import Commit
 from repl.core.model.placement import Placement
 from repl.core.model.record import PeerRecord
 from repl.core.status import is_forced, is_solitary
-from repl.store.open import adopt_store, open_store
-from repl.vocabulary.errors import Refused, ReplError
+from repl.disk.replica.open import adopt_replica, open_replica
+from repl.messages.errors import Refused, ReplError
 from tests.orders.runtime import require_alive
 
 TAKEOVER_S = 3.0
@@ -117,7 +117,7 @@ class Replica:
         #: The replica with which it is in sync, and the resync to it as (source, end).
         self.link = self.resync = None
         self._alone_s = time.monotonic()
-        self._open(open_store)
+        self._open(open_replica)
 
     def __repr__(self):
         return f"{self.name} on {self.node.name}"
@@ -156,7 +156,7 @@ class Replica:
     async def start(self, *_arguments):
         require_alive()
         self.why_stopped = None
-        self._open(open_store)
+        self._open(open_replica)
 
     # Replication.
 
@@ -393,9 +393,9 @@ class Replica:
         if record and not command.discard and (has_data or record.lineage or record.inconsistent):
             raise Refused("It needs no adoption.", code="ADOPT_NOT_NEEDED")
         if record is None or command.discard:
-            self._open(adopt_store, discard=command.discard)
+            self._open(adopt_replica, discard=command.discard)
             if error := self.problem:
-                self._open(open_store)
+                self._open(open_replica)
                 raise error
         if command.is_blank:
             self.world.checks.on_made_alone(self)

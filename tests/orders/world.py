@@ -9,12 +9,12 @@ from collections import Counter
 from pathlib import Path
 from unittest import mock
 
-from repl.catalogue import forgetting
+from repl.cluster.catalogue import forgetting
+from repl.disk.replica import other_users, spare_room
 from repl.node.supervisor import file_work
 from repl.node.supervisor.catalogue import disks
 from repl.node.supervisor.services import local_device
 from repl.node.supervisor.wastebasket import door, files, keeper
-from repl.store import other_users, spare_room
 from tests.orders import rest, runtime
 from tests.orders.actors import Faults, Operator
 from tests.orders.checks import Checks, File, Write

@@ -21,8 +21,8 @@ from repl.core.model.lineage import Origin
 from repl.core.model.states import Phase
 from repl.core.volume import Volume
 from repl.core.wire import PeerError
-from repl.store.metadata.commit import Metadata
-from repl.vocabulary.errors import ReplError
+from repl.disk.replica.metadata.commit import Metadata
+from repl.messages.errors import ReplError
 from tests.sim.disk import SECTOR_BYTES, Loss
 from tests.sim.disk_work import judge_backing
 from tests.sim.meeting import Meeting

@@ -21,7 +21,7 @@ import json
 from unittest import mock
 
 from repl.core.model.outbox import Outbox
-from repl.vocabulary.events import Note
+from repl.messages.events import Note
 from tests.sim.jobs import apply_fields, disk_fields, send_fields
 from tests.sim.node import Node
 from tests.sim.scenario import run_seed

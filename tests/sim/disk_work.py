@@ -17,12 +17,12 @@ from repl.core.model.pins import PIN_BYTES, Trust
 from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Phase
 from repl.core.volume import Volume
+from repl.disk.replica.backing import Backing
+from repl.disk.replica.metadata.commit import Loaded, Metadata
+from repl.disk.replica.metadata.format import Layout, Samples
+from repl.disk.replica.pins import PinnedBlocks
 from repl.node.worker.datapath.client_writes import Writer
 from repl.node.worker.datapath.peer_writes import Applier, digests_of
-from repl.store.backing import Backing
-from repl.store.metadata.commit import Loaded, Metadata
-from repl.store.metadata.format import Layout, Samples
-from repl.store.pins import PinnedBlocks
 from tests.sim import growth_work
 from tests.sim.cells import Event
 from tests.sim.disk import SECTOR_BYTES, Operation, SectorDisk, SyncMark

@@ -18,9 +18,9 @@ from repl.core.model import intents, record, write_log
 from repl.core.replication import checkpoint, eager, pinning, receiver, writes
 from repl.core.resync import recovery, source
 from repl.core.state import durability
+from repl.disk.replica.metadata import format as metadata_format
 from repl.link import connection
 from repl.node.worker.datapath import client_writes, peer_writes
-from repl.store.metadata import format as metadata_format
 
 MIB = 1 << 20
 

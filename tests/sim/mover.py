@@ -150,7 +150,7 @@ class Mover:
         assert node is not None
         node.placement = Placement(move=move)
         if node.running:
-            order = actions.Place(node.placement, node.configured_peer)
+            order = actions.TakePlacement(node.placement, node.configured_peer)
             node.backlog.unless_frozen(lambda: node.turn(lambda: node.core.command(0, order)))
 
     def _reconcile(self) -> None:

@@ -21,9 +21,9 @@ from repl.core.model.record import PEERS_MAX, PeerRecord, VolumeRecord
 from repl.core.model.states import ChangeKind, Phase, Role, Task
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
-from repl.store.metadata.commit import Loaded, Metadata
-from repl.store.stamp import BackingKind, Stamp
-from repl.vocabulary.errors import ReplError
+from repl.disk.replica.metadata.commit import Loaded, Metadata
+from repl.disk.replica.stamp import BackingKind, Stamp
+from repl.messages.errors import ReplError
 from tests.sim import arbiter, growth_work, pacing
 from tests.sim.backlog import Backlog
 from tests.sim.cells import Column, Event

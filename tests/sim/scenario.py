@@ -12,7 +12,7 @@ from unittest import mock
 from repl.core.failover.register import READ_INTERVAL_S, REQUEST_TIMEOUT_S
 from repl.core.model.states import ChangeKind, Role, Task
 from repl.core.model.verdict import Verdict
-from repl.store.metadata import recovery
+from repl.disk.replica.metadata import recovery
 from tests.sim import actions, failover, growth, holders, moves, pacing, resting, sick_disks, unfit
 from tests.sim.bad_sectors import BadSectors
 from tests.sim.cells import Coverage, Row

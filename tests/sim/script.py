@@ -75,7 +75,7 @@ from repl.core.model.failover import FailoverPolicy
 from repl.core.model.growth import GrowOrder
 from repl.core.model.verdict import Verdict
 from repl.core.replication import eager
-from repl.wording.reasons import reason
+from repl.messages.wording.reasons import reason
 from tests.sim import arbiter, failover, growth_work
 from tests.sim.arbiter_log import Restore
 from tests.sim.client import Client, Load

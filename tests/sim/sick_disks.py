@@ -12,7 +12,7 @@ import random
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from repl.core.verify.orders import Order
+from repl.core.verify.orders import VerifyOrder
 from tests.sim.client import Client
 from tests.sim.disk import BLOCK_BYTES, Loss
 from tests.sim.ledger import Op, OpKind
@@ -100,7 +100,7 @@ class Drill:
             verifying.stop_verify(scenario, node, ())
         scenario.damage.preparation_s = (0.002,)
         scenario.run(2.0)
-        verifying.run_order(scenario, [victim], Order())
+        verifying.run_order(scenario, [victim], VerifyOrder())
         scenario.run(0.1)
         self._plant(victim, Mark.BAD)
         self._scatter()

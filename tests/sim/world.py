@@ -20,7 +20,7 @@ from repl.core.model.states import Phase
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict
 from repl.core.model.verify_jobs import VerifyJob
-from repl.wording import reasons
+from repl.messages.wording import reasons
 from tests.sim.arbiter import Register
 from tests.sim.cells import Coverage, Event
 from tests.sim.clock import Clock

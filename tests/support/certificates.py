@@ -14,7 +14,7 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from repl.cli.main import main
-from repl.tls.ca import Authority
+from repl.system.tls.ca import Authority
 from tests.support.released import released_tree
 
 

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from repl.api.client import Client
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.support import preloaded
 from tests.support.patience import PATIENCE
 

@@ -4,10 +4,10 @@ import asyncio
 import secrets
 from dataclasses import replace
 
-from repl.catalogue import encoding
-from repl.catalogue.entries import Deletion, Replica, VolumeEntry
-from repl.etcd.catalogue import WRITES_MAX
-from repl.etcd.client import EtcdClient
+from repl.cluster.catalogue import encoding
+from repl.cluster.catalogue.entries import Deletion, Replica, VolumeEntry
+from repl.cluster.etcd.catalogue import WRITES_MAX
+from repl.cluster.etcd.client import EtcdClient
 
 ENTRIES = "/repl/cluster/entries/"
 

@@ -23,7 +23,7 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from repl.tls.ca import Authority
+from repl.system.tls.ca import Authority
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.support.daemon import COMMAND_DEADLINE_S, MIB, Node, Place, VolumeSpec, wait_for
 from tests.support.etcd import ETCD

@@ -23,8 +23,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from repl.cluster import files
-from repl.cluster.description import REPLICATION_PORT
+from repl.cluster.setup import files
+from repl.cluster.setup.description import REPLICATION_PORT
 from tests.support.cluster import install_programs
 from tests.support.lab import BLOCK_BYTES, VOLUME, BaseLab, LabNode
 from tests.support.ledger import Ledger

@@ -6,7 +6,7 @@ import os
 from repl.api.client import Client
 from repl.api.cluster_commands import ClusterList
 from repl.api.status import is_in_charge
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.support.daemon import wait_for
 from tests.support.ledger_client import judge_over_nbd
 from tests.support.patience import PATIENCE

@@ -38,7 +38,7 @@ def _count(folder, name):
 
 
 def _install(folder):
-    from repl.etcd.catalogue import EtcdCatalogue
+    from repl.cluster.etcd.catalogue import EtcdCatalogue
     from repl.node.supervisor.catalogue import stored
     from repl.node.supervisor.catalogue.duties import Duties
     from repl.node.supervisor.reload.reloader import Reloader

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from repl.api.client import Client
 from repl.api.commands import Fence, SnapshotCreate
 from repl.attach.host.host import Host
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.e2e.holder.scene import DEADLINE_S, DeviceWriter
 from tests.e2e.holder.test_freezing import has_file, image_of
 from tests.e2e.snapshots.test_mount import assert_thawed

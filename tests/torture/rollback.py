@@ -12,7 +12,7 @@ import time
 from concurrent.futures import Future
 
 from repl.api.commands import SnapshotRollback
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.e2e.snapshots import steps
 from tests.support import libnbd
 from tests.support.daemon import Node, wait_for

@@ -18,7 +18,7 @@ from fnmatch import fnmatch
 from typing import TypeVar
 
 from repl.api.commands import SnapshotList
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.e2e.snapshots import steps
 from tests.support.daemon import Node, wait_for
 from tests.support.pair import Pair

@@ -52,7 +52,7 @@ OPTIONS_MAX: Final = 100
 PREFERRED_BLOCK_BYTES: Final = 4096
 
 
-class Cause(enum.Enum):
+class HandshakeCause(enum.Enum):
     """Why a handshake failed, in the categories that decide what the caller does next."""
 
     REFUSED = "refused"  # the server has the export but does not serve it now
@@ -63,7 +63,7 @@ class Cause(enum.Enum):
 class HandshakeFailed(Exception):
     """The handshake ended without an export. The message says why."""
 
-    def __init__(self, cause: Cause, sentence: str) -> None:
+    def __init__(self, cause: HandshakeCause, sentence: str) -> None:
         super().__init__(sentence)
         self.cause = cause
         self.sentence = sentence
@@ -131,7 +131,7 @@ def ask_for_context(name: str, context: str) -> Generator[Send | Need, bytes, tu
     yield Send(_option(Option.SET_META_CONTEXT, _text(name) + U32.pack(1) + _text(context)))
     selected = yield from _acknowledged(Option.SET_META_CONTEXT)
     if len(selected) != 1 or selected[0][U32.size :] != context.encode():
-        raise HandshakeFailed(Cause.REFUSED, f"the NBD server does not offer {context}")
+        raise HandshakeFailed(HandshakeCause.REFUSED, f"the NBD server does not offer {context}")
     yield Send(_go(name))
     offer, _ = yield from _offered()
     return offer, U32.unpack_from(selected[0])[0]
@@ -141,9 +141,11 @@ def _greeted() -> Generator[Send | Need, bytes, bytes]:
     """Read the greeting; return the client's flags, to be sent before the first option."""
     magic, option_magic, flags = GREETING.unpack((yield Need(GREETING.size)))
     if (magic, option_magic) != (NBD_MAGIC, NBD_OPTION_MAGIC):
-        raise HandshakeFailed(Cause.NOT_NBD, "the other side is not an NBD server")
+        raise HandshakeFailed(HandshakeCause.NOT_NBD, "the other side is not an NBD server")
     if not flags & NBD_FLAG_FIXED_NEWSTYLE:
-        raise HandshakeFailed(Cause.NOT_NBD, "the NBD server does not support fixed newstyle")
+        raise HandshakeFailed(
+            HandshakeCause.NOT_NBD, "the NBD server does not support fixed newstyle"
+        )
     client_flags = NBD_FLAG_C_FIXED_NEWSTYLE
     if flags & NBD_FLAG_NO_ZEROES:
         client_flags |= NBD_FLAG_C_NO_ZEROES
@@ -168,7 +170,7 @@ def _answer_to(option: Option) -> Generator[Send | Need, bytes, tuple[int, bytes
     header = yield Need(OPTION_REPLY.size)
     magic, replied, kind, length = OPTION_REPLY.unpack(header)
     if magic != NBD_REP_MAGIC or replied != option or length > REPLY_BYTES_MAX:
-        raise HandshakeFailed(Cause.NOT_NBD, "the NBD server sent an invalid option reply")
+        raise HandshakeFailed(HandshakeCause.NOT_NBD, "the NBD server sent an invalid option reply")
     return kind, (yield Need(length)) if length else b""
 
 
@@ -182,7 +184,7 @@ def _acknowledged(option: Option) -> Generator[Send | Need, bytes, list[bytes]]:
         if kind != Reply.META_CONTEXT or len(answer) < U32.size:
             raise _refusal(kind, answer)
         contexts.append(answer)
-    raise HandshakeFailed(Cause.NOT_NBD, "the NBD server sent too many option replies")
+    raise HandshakeFailed(HandshakeCause.NOT_NBD, "the NBD server sent too many option replies")
 
 
 def _offered() -> Generator[Send | Need, bytes, tuple[Offer, str]]:
@@ -204,11 +206,11 @@ def _offered() -> Generator[Send | Need, bytes, tuple[Offer, str]]:
             _, minimum_block_bytes, _, _ = INFO_BLOCK_SIZE.unpack(answer)
         elif number == Info.DESCRIPTION:
             description = answer[U16.size :].decode(errors="replace")
-    raise HandshakeFailed(Cause.NOT_NBD, "the NBD server did not report the export's size")
+    raise HandshakeFailed(HandshakeCause.NOT_NBD, "the NBD server did not report the export's size")
 
 
 def _refusal(kind: int, data: bytes) -> HandshakeFailed:
-    cause = Cause.UNKNOWN if kind == Reply.ERR_UNKNOWN else Cause.REFUSED
+    cause = HandshakeCause.UNKNOWN if kind == Reply.ERR_UNKNOWN else HandshakeCause.REFUSED
     text = data.decode(errors="replace").strip()
     return HandshakeFailed(cause, text or f"the NBD server refused with 0x{kind:08x}")
 
@@ -228,7 +230,9 @@ def serve(offer: Offer) -> Steps:
     for _ in range(OPTIONS_MAX):
         magic, option, length = OPTION_HEADER.unpack((yield Need(OPTION_HEADER.size)))
         if magic != NBD_OPTION_MAGIC or length > OPTION_BYTES_MAX:
-            raise HandshakeFailed(Cause.NOT_NBD, "the proxy's client sent an invalid option")
+            raise HandshakeFailed(
+                HandshakeCause.NOT_NBD, "the proxy's client sent an invalid option"
+            )
         if length:
             yield Need(length)
         if option in (Option.GO, Option.INFO):
@@ -241,10 +245,14 @@ def serve(offer: Offer) -> Steps:
             return offered
         elif option == Option.ABORT:
             yield Send(_reply(option, Reply.ACK))
-            raise HandshakeFailed(Cause.REFUSED, "the proxy's client aborted the handshake")
+            raise HandshakeFailed(
+                HandshakeCause.REFUSED, "the proxy's client aborted the handshake"
+            )
         else:
             yield Send(_reply(option, Reply.ERR_UNSUP))
-    raise HandshakeFailed(Cause.NOT_NBD, f"the proxy's client sent over {OPTIONS_MAX} options")
+    raise HandshakeFailed(
+        HandshakeCause.NOT_NBD, f"the proxy's client sent over {OPTIONS_MAX} options"
+    )
 
 
 def _infos(offer: Offer, option: int) -> bytes:

@@ -20,7 +20,7 @@ from repl.attach.client.fuse_file import REQUEST_BYTES_MAX, FuseFile, Reply
 from repl.attach.client.read_polling import READ_BYTES_MAX, Events, ReadPolling
 from repl.attach.client.replay_buffer import Kept, ReplayBuffer, ServerViolation
 from repl.attach.client.tls_opening import SECURE, TlsOpening
-from repl.tls.stream import TlsSocket
+from repl.system.tls.stream import TlsSocket
 
 #: A turn takes no further request after this much, so that the daemon starts on a large write.
 _TURN_BYTES: Final = 256 << 10

@@ -16,8 +16,8 @@ from dataclasses import asdict
 from typing import Final
 
 from nbdserver.tls import reason_of
-from repl.tls.files import Contexts, TlsFiles, fingerprint_of
-from repl.tls.stream import RECORD_BYTES, TlsSocket
+from repl.system.tls.files import Contexts, TlsFiles, fingerprint_of
+from repl.system.tls.stream import RECORD_BYTES, TlsSocket
 
 #: Starts the monitor's order. The TCP socket and the relay's end of the pair come with it.
 SECURE: Final = b"secure "

@@ -14,7 +14,7 @@ from pathlib import Path
 from repl.attach.client.connect import Connect
 from repl.attach.host.bounded import wait_until
 from repl.attach.host.processes import ProcessId
-from repl.vocabulary.errors import Refused, ReplError
+from repl.messages.errors import Refused, ReplError
 
 #: The names of all drivers, best first.
 NAMES = ("kernel-nbd", "fuse", "nbdfuse")

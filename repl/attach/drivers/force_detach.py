@@ -15,7 +15,7 @@ from repl.attach.drivers.driver import Driver
 from repl.attach.host import partitions, stack
 from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
-from repl.vocabulary.sanitize import one_line
+from repl.messages.sanitize import one_line
 
 TOOL_TIMEOUT_S: Final = 5.0
 

@@ -25,9 +25,9 @@ from repl.attach.drivers.driver import await_detach
 from repl.attach.drivers.loop_device import open_loop, take_file_size
 from repl.attach.drivers.loop_driver import FUSE_DEVICE, LEAVE_S, LoopDriver
 from repl.attach.host.processes import ProcessId
+from repl.messages.errors import ReplError
 from repl.system import log_stream
 from repl.system.spawn import own_environment, own_program
-from repl.vocabulary.errors import ReplError
 
 #: `mount` and `losetup` show the file's name, and mkfs.btrfs tells loop devices apart by it.
 FILE_PREFIX: Final = "repl-volume-"

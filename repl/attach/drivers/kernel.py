@@ -26,15 +26,15 @@ from repl.attach.drivers.driver import POLL_PAUSE_S, Driver, await_detach
 from repl.attach.drivers.kernel_reconnect import (
     DEAD_CONN_TIMEOUT_S,
     REQUEST_TIMEOUT_S,
-    Plan,
+    AttachPlan,
     Reconnector,
 )
 from repl.attach.drivers.nbd_control import NbdControl, device_index, open_control
 from repl.attach.host import partitions
 from repl.attach.host.bounded import wait_until
+from repl.messages.errors import ReplError
 from repl.system.boot import shared_boot_id
 from repl.system.files import opened, read_attribute
-from repl.vocabulary.errors import ReplError
 
 #: How long the kernel may take to remove a closed device. It usually takes milliseconds.
 GOING_S: Final = 1.0
@@ -66,7 +66,7 @@ class KernelDriver(Driver):
 
     def attach(self, address: str, export: str) -> Path:
         kernel = self._control()
-        plan = Plan((address,), export, 1, REQUEST_TIMEOUT_S, DEAD_CONN_TIMEOUT_S)
+        plan = AttachPlan((address,), export, 1, REQUEST_TIMEOUT_S, DEAD_CONN_TIMEOUT_S)
         reconnector = Reconnector(plan, kernel, self._dial)
         try:
             index = reconnector.attach()

@@ -146,7 +146,7 @@ class KernelSocket:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class AttachPlan:
     """What to attach, and how. One of `addresses` serves the export. Timeouts are in seconds."""
 
     addresses: tuple[str, ...]
@@ -168,7 +168,7 @@ class DeviceGone(Exception):
 class Reconnector:
     """One device and its connections. Call `attach` or `resume`, then `keep`."""
 
-    def __init__(self, plan: Plan, kernel: NbdControl, dial: Dial) -> None:
+    def __init__(self, plan: AttachPlan, kernel: NbdControl, dial: Dial) -> None:
         self.plan = plan
         self.index = -1
         self.offer = Offer(0, 0)

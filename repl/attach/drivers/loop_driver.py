@@ -12,7 +12,7 @@ from typing import Final
 from repl.attach.drivers.driver import Driver
 from repl.attach.drivers.loop_device import CONTROL, NO_DISKSEQ, binding_of, lacks_diskseq
 from repl.attach.host.processes import ProcessId
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 FUSE_DEVICE: Final = "/dev/fuse"
 #: How long the program may take to exit once the loop device is gone.

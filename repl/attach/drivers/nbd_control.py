@@ -31,7 +31,7 @@ from typing import Final
 
 from repl.attach.drivers import netlink
 from repl.attach.host.processes import has_capability
-from repl.vocabulary.errors import NoSuchThing, PermissionRefused, Refused
+from repl.messages.errors import NoSuchThing, PermissionRefused, Refused
 
 NETLINK_GENERIC: Final = 16
 SOL_NETLINK: Final = 270

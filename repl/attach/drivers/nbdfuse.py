@@ -31,7 +31,7 @@ from repl.attach.host import mounts
 from repl.attach.host.host import SEARCH_PATH, Host
 from repl.attach.host.processes import ProcessId
 from repl.config.kinds import SIZE_BYTES_MAX
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 START_TIMEOUT_S = 20.0
 TOOL_TIMEOUT_S = 5.0

@@ -21,9 +21,9 @@ from repl.attach.host import kernel_log, stack, zeroes
 from repl.attach.host.bounded import bounded
 from repl.attach.host.mounts import Mount, parse_mounts, parse_swaps
 from repl.attach.host.zeroes import Extents, Progress
+from repl.messages.errors import Refused, ReplError
+from repl.messages.sanitize import one_line
 from repl.system.files import opened_folder
-from repl.vocabulary.errors import Refused, ReplError
-from repl.vocabulary.sanitize import one_line
 
 SEARCH_PATH = f"{os.environ.get('PATH', '/usr/bin:/bin')}:/usr/local/sbin:/usr/sbin:/sbin"
 #: How much of a program's output is kept, counted from the end.

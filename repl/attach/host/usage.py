@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from repl.attach.host import mounts, shell, stack
 from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
-from repl.vocabulary.errors import Refused
-from repl.vocabulary.sanitize import one_line
+from repl.messages.errors import Refused
+from repl.messages.sanitize import one_line
 
 NAMED_MAX = 8
 

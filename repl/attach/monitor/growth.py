@@ -19,7 +19,7 @@ from repl.attach.host import stack
 from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
 from repl.attach.host.processes import has_capability
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 #: The kernel may apply a device's new size a moment after the call.
 SIZE_TIMEOUT_S: Final = 5.0

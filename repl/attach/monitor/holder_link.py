@@ -18,8 +18,8 @@ from nbdserver.net.listeners import SEND_BUFFER_BYTES, grow_send_buffer
 from nbdserver.proxy.relay import Relay
 from repl.attach.client.fuse_relay import RelayLink
 from repl.attach.client.tls_opening import check_identity, secure_order
-from repl.tls.files import Contexts, TlsFiles
-from repl.vocabulary.errors import from_json
+from repl.messages.errors import from_json
+from repl.system.tls.files import Contexts, TlsFiles
 
 #: A machine that acknowledges nothing for this long loses its connection.
 SILENCE_S: Final = 15
@@ -39,7 +39,7 @@ class Replica:
     local_path: str = ""
 
 
-class Link:
+class ReplicaLink:
     """A connection to a replica. It lasts until `cut`, whichever process has a copy of `sock`."""
 
     def __init__(self, replica: Replica, sock: socket.socket) -> None:
@@ -125,7 +125,7 @@ class Link:
                 sock.shutdown(socket.SHUT_RDWR)
 
 
-def dial_locally(replica: Replica) -> Link | None:
+def dial_locally(replica: Replica) -> ReplicaLink | None:
     """Connect to this node's own daemon. Return None for another node, or if nothing listens."""
     if not replica.local_path:
         return None
@@ -136,16 +136,16 @@ def dial_locally(replica: Replica) -> Link | None:
     except OSError:
         sock.close()
         return None
-    return Link(replica, sock)
+    return ReplicaLink(replica, sock)
 
 
-async def dial(replica: Replica, address: tuple[str, int]) -> Link:
+async def dial(replica: Replica, address: tuple[str, int]) -> ReplicaLink:
     """Connect to a node's peer port. Raises OSError, or ValueError for an invalid name."""
     *others, last = await asyncio.get_running_loop().getaddrinfo(*address, type=socket.SOCK_STREAM)
     for family, _, _, _, where in others:
         with contextlib.suppress(OSError):
-            return Link(replica, await _connected(family, where))
-    return Link(replica, await _connected(last[0], last[4]))
+            return ReplicaLink(replica, await _connected(family, where))
+    return ReplicaLink(replica, await _connected(last[0], last[4]))
 
 
 async def _connected(family: int, where: tuple[Any, ...]) -> socket.socket:

@@ -27,7 +27,7 @@ from typing import Any, Final
 
 from nbdserver.linux.process import become_io_flusher
 from repl.attach.client.fuse_relay import RelayLink
-from repl.attach.client.handshake import Cause, HandshakeFailed, Offer
+from repl.attach.client.handshake import HandshakeCause, HandshakeFailed, Offer
 from repl.attach.client.replay_proxy import ReplayProxy
 from repl.attach.drivers import nbdfuse
 from repl.attach.drivers.driver import Driver
@@ -43,8 +43,8 @@ from repl.attach.monitor.growth import DeviceGrowth
 from repl.attach.monitor.reconnect import Daemon, DaemonConnection
 from repl.attach.monitor.tunnel import PATIENCE_S, Tunnel
 from repl.attach.registry import FORCE_SIGNAL, Folder, Phase, Record
+from repl.messages.errors import Refused, ReplError
 from repl.system.background import in_thread
-from repl.vocabulary.errors import Refused, ReplError
 
 #: How often a monitor that was asked to detach checks whether the device is still in use.
 IN_USE_POLL_S: Final = 0.1
@@ -285,7 +285,7 @@ class Monitor:
             )
             self._relay = relay
         except HandshakeFailed as refusal:
-            unknown = refusal.cause is Cause.UNKNOWN
+            unknown = refusal.cause is HandshakeCause.UNKNOWN
             raise Refused(
                 f"{volume} is not served here.",
                 refusal.sentence,

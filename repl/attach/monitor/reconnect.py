@@ -18,11 +18,11 @@ from typing import Final, Protocol
 
 from repl.attach.client.connect import host_and_port
 from repl.attach.client.fuse_relay import RelayLink
-from repl.attach.client.handshake import Cause, HandshakeFailed, Offer, ask_for
+from repl.attach.client.handshake import HandshakeCause, HandshakeFailed, Offer, ask_for
 from repl.attach.client.replay_proxy import ReplayProxy, negotiate
 from repl.attach.monitor.daemon_liveness import DaemonLiveness, DaemonProcess
 from repl.attach.monitor.history import Lineage, taken_over
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 #: Between two attempts to connect.
 RETRY_PAUSE_S: Final = 0.2
@@ -156,11 +156,13 @@ class DaemonConnection:
         try:
             connected = await self._connect_watchfully()
         except HandshakeFailed as refusal:
-            if refusal.cause is Cause.REFUSED:
+            if refusal.cause is HandshakeCause.REFUSED:
                 self.liveness.on_frozen(refusal.sentence)
                 await self._own_history()
             else:
-                await self._absent(refusal.sentence, listening=refusal.cause is Cause.UNKNOWN)
+                await self._absent(
+                    refusal.sentence, listening=refusal.cause is HandshakeCause.UNKNOWN
+                )
             return False
         except (ConnectionRefusedError, FileNotFoundError, TimeoutError) as error:
             reason = f"nothing answers on {self._address}"

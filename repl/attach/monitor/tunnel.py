@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from repl.attach.client.fuse_relay import RelayLink
-from repl.attach.client.handshake import Cause, HandshakeFailed, refusal_of_go
+from repl.attach.client.handshake import HandshakeCause, HandshakeFailed, refusal_of_go
 from repl.attach.host import stack
-from repl.attach.monitor.holder_link import Link, Replica, dial, dial_locally
-from repl.tls.files import Contexts, TlsFiles
-from repl.vocabulary.errors import Refused, ReplError
+from repl.attach.monitor.holder_link import Replica, ReplicaLink, dial, dial_locally
+from repl.messages.errors import Refused, ReplError
+from repl.system.tls.files import Contexts, TlsFiles
 
 #: How long one search for the primary lasts, and the pause before a node is asked again.
 SEARCH_S: Final = 4.0
@@ -72,7 +72,7 @@ class Tunnel:
         self._primary: Replica | None = None
         self._failures: dict[str, str] = {}
         #: The last connection of each user.
-        self._links: dict[object, Link] = {}
+        self._links: dict[object, ReplicaLink] = {}
         self._is_routing = False
         self._tasks: set[asyncio.Task[Any]] = set()
         self._server: asyncio.AbstractServer | None = None
@@ -136,14 +136,14 @@ class Tunnel:
         """
         self._cut(user)
         if (link := await self._search(SEARCH_S)) is None:
-            raise HandshakeFailed(Cause.REFUSED, self._why_unserved())
+            raise HandshakeFailed(HandshakeCause.REFUSED, self._why_unserved())
         self._links[user] = link
         if relay is not None and (direct := await self._dial_again(link, relay)):
             link.cut()
             self._links[user] = link = direct
         return link.sock.dup()
 
-    async def _dial_again(self, found: Link, relay: RelayLink) -> Link | None:
+    async def _dial_again(self, found: ReplicaLink, relay: RelayLink) -> ReplicaLink | None:
         """Return a connection whose TLS runs in the relay, so that no request passes the monitor.
 
         Return None if `found` must do, as when only the monitor still has usable TLS files.
@@ -155,7 +155,9 @@ class Tunnel:
             async with asyncio.timeout(SEARCH_S):
                 return await self._admitted(await dial(replica, found.tls_address), relay)
         except (ReplError, TimeoutError):
-            raise HandshakeFailed(Cause.REFUSED, f"{replica.node} does not serve it yet") from None
+            raise HandshakeFailed(
+                HandshakeCause.REFUSED, f"{replica.node} does not serve it yet"
+            ) from None
         except (OSError, ValueError, KeyError, TypeError) as error:
             _log.warning("The monitor encrypts for %s, which is slower: %s.", self._volume, error)
         return None
@@ -216,9 +218,9 @@ class Tunnel:
                 if link := await self._search(SEARCH_S):
                     link.cut()
 
-    async def _search(self, timeout_s: float) -> Link | None:
+    async def _search(self, timeout_s: float) -> ReplicaLink | None:
         """Return a connection to the node that admits the ticket, and cut those to any other."""
-        tries: dict[str, asyncio.Task[Link | None]] = {}
+        tries: dict[str, asyncio.Task[ReplicaLink | None]] = {}
         began_s, found = time.monotonic(), None
         asked = [self._primary] if self._primary else self._replicas
         try:
@@ -273,7 +275,7 @@ class Tunnel:
         told = (f"{it.node}: {self._failures.get(it.node, 'no answer')}" for it in self._replicas)
         return self.why_lost or f"no node serves it ({'; '.join(told)})"
 
-    async def _try(self, replica: Replica) -> Link | None:
+    async def _try(self, replica: Replica) -> ReplicaLink | None:
         self._failures.setdefault(replica.node, "no answer" if replica.addresses else "no address")
         if (local := dial_locally(replica)) is not None:
             # Its refusal stands. A second try at the peer port could leave the device on that way.
@@ -300,7 +302,7 @@ class Tunnel:
         except (OSError, ValueError, KeyError, TypeError) as error:
             self._failures[replica.node] = str(error) or "no answer"
 
-    async def _admitted(self, link: Link, relay: RelayLink | None = None) -> Link:
+    async def _admitted(self, link: ReplicaLink, relay: RelayLink | None = None) -> ReplicaLink:
         try:
             self._ticket, size_bytes = await link.ask_admission(self._ticket, self._contexts, relay)
         except BaseException:

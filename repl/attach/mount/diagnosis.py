@@ -17,9 +17,9 @@ from repl.attach.host.usage import listed
 from repl.attach.mount import filesystems
 from repl.attach.mount.filesystems import Content
 from repl.attach.mount.request import Attempt
-from repl.vocabulary import units
-from repl.vocabulary.errors import Refused, ReplError
-from repl.vocabulary.sanitize import one_line
+from repl.messages import units
+from repl.messages.errors import Refused, ReplError
+from repl.messages.sanitize import one_line
 
 #: How many lines of a checker or of the kernel are quoted.
 LINES_MAX: Final = 4

@@ -12,7 +12,7 @@ import stat
 
 from repl.attach.host import mounts, shell
 from repl.attach.host.host import Host
-from repl.vocabulary.errors import Refused
+from repl.messages.errors import Refused
 
 
 def real_path(given: str) -> str:

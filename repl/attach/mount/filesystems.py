@@ -13,7 +13,7 @@ from typing import Final
 
 from repl.attach.host.host import Host, RunResult, tool_missing
 from repl.attach.host.zeroes import Extents, Progress
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 #: The mkfs commands. They skip the discard: the volume is already zeroed, and a discard would mark
 #: every extent as written.

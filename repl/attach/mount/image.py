@@ -33,9 +33,9 @@ from repl.attach.monitor.process import protect_process
 from repl.attach.mount import filesystems
 from repl.attach.mount.directories import mount_point, real_path
 from repl.attach.mount.filesystems import Content
+from repl.messages.errors import Refused, ReplError
+from repl.messages.sanitize import one_line
 from repl.system.files import read_attribute
-from repl.vocabulary.errors import Refused, ReplError
-from repl.vocabulary.sanitize import one_line
 
 #: `losetup` shows the file's name, which is this and the image's name.
 FILE_PREFIX: Final = "repl-overlay-"

@@ -28,8 +28,8 @@ from repl.attach.mount import diagnosis, filesystems
 from repl.attach.mount.daemon import Volumes
 from repl.attach.mount.directories import mount_point, real_path
 from repl.attach.mount.request import Attempt, MountRequest
-from repl.vocabulary import units
-from repl.vocabulary.errors import Refused, ReplError, UsageError
+from repl.messages import units
+from repl.messages.errors import Refused, ReplError, UsageError
 
 #: Options with which mount(8) does not mount the device itself, or stacks another device on it that
 #: would keep it in use.

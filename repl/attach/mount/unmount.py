@@ -19,8 +19,8 @@ from repl.attach.mount import image
 from repl.attach.mount.daemon import Volumes
 from repl.attach.mount.directories import real_path
 from repl.attach.registry import still_unmounting
-from repl.vocabulary.errors import Refused, ReplError
-from repl.vocabulary.sanitize import one_line
+from repl.messages.errors import Refused, ReplError
+from repl.messages.sanitize import one_line
 
 UNCLAIMED_TIMEOUT_S = 3.0
 POLL_PAUSE_S = 0.05

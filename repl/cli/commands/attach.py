@@ -26,9 +26,9 @@ from repl.cli.commands.wait import DURATION
 from repl.cli.confirm import confirm_by_name
 from repl.cli.holding import AnyVolumes
 from repl.cli.output import Session, pass_session, write_words
+from repl.messages.errors import NoSuchThing, Refused, ReplError
+from repl.messages.sanitize import one_line
 from repl.system.spawn import own_environment, own_program
-from repl.vocabulary.errors import NoSuchThing, Refused, ReplError
-from repl.vocabulary.sanitize import one_line
 
 dead_after_option = click.option(
     "--dead-after",

@@ -27,8 +27,8 @@ from repl.cli.commands.attach import attachments
 from repl.cli.output import Session, format_time, pass_session
 from repl.config import kinds
 from repl.config.backups import READ_BACK_PERCENT
-from repl.vocabulary.errors import Refused, ReplError, UsageError, from_json
-from repl.vocabulary.units import format_size, parse_size
+from repl.messages.errors import Refused, ReplError, UsageError, from_json
+from repl.messages.units import format_size, parse_size
 
 if TYPE_CHECKING:
     from repl.backup.backend import Backend

@@ -20,9 +20,9 @@ from repl.cli.commands.wait import DURATION
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
 from repl.cli.progress_line import ProgressLine
-from repl.vocabulary import units
-from repl.vocabulary.errors import CODES, Refused, ReplError, TimedOut, UsageError
-from repl.vocabulary.sanitize import one_line
+from repl.messages import units
+from repl.messages.errors import CODES, Refused, ReplError, TimedOut, UsageError
+from repl.messages.sanitize import one_line
 
 #: How long one request waits, and so how often the progress is shown.
 REQUEST_S = 1
@@ -54,7 +54,7 @@ def waiting_options(timeout_s: float | None, default: str = "no limit") -> Calla
     return lambda command: timeout(background(command))
 
 
-def request(session: Session, command: commands.Order | commands.ClusterList) -> Reply:
+def request(session: Session, command: commands.OrderCommand | commands.ClusterList) -> Reply:
     """Run a command of the catalogue. A daemon of an older release gets a clear error."""
     try:
         is_slow = isinstance(command, commands.ClusterDelete)
@@ -77,7 +77,7 @@ def require_wastebasket(cluster: Reply) -> None:
 
 def order(
     session: Session,
-    kind: type[commands.Order],
+    kind: type[commands.OrderCommand],
     subject: str,
     timeout: float | None,
     background: bool,

@@ -16,11 +16,11 @@ from repl.cli.commands.tls import days_option
 from repl.cli.output import Session, pass_session
 from repl.config import kinds
 from repl.config.failover import FailoverSettings
-from repl.vocabulary import units
-from repl.vocabulary.errors import UsageError
+from repl.messages import units
+from repl.messages.errors import UsageError
 
 if TYPE_CHECKING:
-    from repl.cluster.description import Cluster, Machine
+    from repl.cluster.setup.description import Cluster, Machine
 
 _directory = click.option(
     "--dir",
@@ -94,8 +94,8 @@ def init(
     an operator decides on a failover. DIR also gets the CA keys, so keep it safe. With a witness,
     `cluster add` adds further nodes.
     """
-    from repl.cluster import directory
-    from repl.cluster.description import Cluster, Machine, Volume, first_roles, new_id
+    from repl.cluster.setup import directory
+    from repl.cluster.setup.description import Cluster, InitialVolume, Machine, first_roles, new_id
 
     try:
         sizes, places = _pairs(volumes, "VOL=SIZE"), _pairs(mounts, "VOL=DIRECTORY")
@@ -121,7 +121,9 @@ def init(
             token=new_id(),
             lease_s=FailoverSettings().lease_s if lease is None else units.parse_duration(lease),
             machines=tuple(first),
-            volumes=tuple(Volume(name, size, places.get(name, "")) for name, size in sizes.items()),
+            volumes=tuple(
+                InitialVolume(name, size, places.get(name, "")) for name, size in sizes.items()
+            ),
         )
         if lease is not None and not described.has_voters:
             raise ValueError("--lease needs a witness")
@@ -159,9 +161,9 @@ def join(session: Session, file: str, overwrite: bool, no_start: bool, root: Pat
     "-" reads the bundle from stdin. The command checks everything before it changes anything, and
     it can be repeated.
     """
-    from repl.cluster import bundle as bundles
-    from repl.cluster.files import FRAGMENTS
-    from repl.cluster.join import join as install
+    from repl.cluster.setup import bundle as bundles
+    from repl.cluster.setup.files import FRAGMENTS
+    from repl.cluster.setup.join import join as install
 
     try:
         with click.open_file(file, "rb") as stream:
@@ -215,7 +217,7 @@ def add(session: Session, machine: str, zone: str | None, folder: Path) -> None:
     The witness's NAME makes the witness a data node too. Any other new node runs no voter. The
     command needs no running machine, and it can be repeated.
     """
-    from repl.cluster import directory
+    from repl.cluster.setup import directory
 
     name, address = _named(machine, "add gamma=10.0.0.4")
     described = directory.add(folder, name, address, zone)
@@ -232,8 +234,8 @@ def replace(session: Session, machine: str, folder: Path) -> None:
 
     With IP, the new machine has another address. This machine must reach the other voters.
     """
-    from repl.cluster import directory
-    from repl.cluster.files import FRAGMENTS
+    from repl.cluster.setup import directory
+    from repl.cluster.setup.files import FRAGMENTS
 
     name, address = _named(machine, "replace beta=10.0.0.4")
     described, has_moved = directory.replace(folder, name, address)
@@ -277,7 +279,7 @@ def vote(session: Session, leaving: str, root: Path) -> None:
     The other nodes follow by themselves, and no daemon restarts. The command needs etcd on this
     machine, and all other voters. If it is interrupted, run it again.
     """
-    from repl.cluster.vote import take_vote
+    from repl.cluster.setup.vote import take_vote
 
     moved = take_vote(Path(os.path.abspath(root)), leaving, session.say)
     session.object(dataclasses.asdict(moved))
@@ -306,7 +308,7 @@ def rebuild(
     The volumes keep their data, and the nodes write their records into the empty etcd again.
     NAME=IP gives a machine another address.
     """
-    from repl.cluster import directory
+    from repl.cluster.setup import directory
 
     try:
         addresses = _addresses(machines)
@@ -327,7 +329,7 @@ def renew(session: Session, folder: Path, hosts: tuple[str, ...], days: int) -> 
 
     Joining one reloads the daemon and restarts the voter, so replication does not pause.
     """
-    from repl.cluster import directory, pki
+    from repl.cluster.setup import directory, pki
 
     described, warning = directory.renew(folder, hosts, days)
     _list_bundles(session, folder, described, described.machines)
@@ -348,7 +350,7 @@ def rotate(session: Session, folder: Path, finish: bool) -> None:
 
     This takes three rounds, each with a join on every machine: rotate, renew, rotate --finish.
     """
-    from repl.cluster import directory, pki
+    from repl.cluster.setup import directory, pki
 
     described = directory.rotate(folder, finish=finish)
     _list_bundles(session, folder, described, described.machines)
@@ -362,7 +364,7 @@ def rotate(session: Session, folder: Path, finish: bool) -> None:
 
 
 def _pairs(texts: Sequence[str], form: str) -> dict[str, str]:
-    from repl.cluster.description import check_distinct
+    from repl.cluster.setup.description import check_distinct
 
     pairs = [text.partition("=") for text in texts]
     for text, (name, _, value) in zip(texts, pairs, strict=True):
@@ -373,7 +375,7 @@ def _pairs(texts: Sequence[str], form: str) -> dict[str, str]:
 
 
 def _addresses(texts: Sequence[str]) -> dict[str, str]:
-    from repl.cluster.description import normal_address
+    from repl.cluster.setup.description import normal_address
 
     return {name: normal_address(text) for name, text in _pairs(texts, "NAME=IP").items()}
 
@@ -399,7 +401,7 @@ def _list_bundles(
     session: Session, folder: Path, described: Cluster, machines: Sequence[Machine]
 ) -> None:
     """Print the bundles that have to be installed."""
-    from repl.cluster.directory import bundle_path
+    from repl.cluster.setup.directory import bundle_path
 
     paths = {each.name: str(bundle_path(folder, each)) for each in machines}
     engine = "etcd" if described.has_voters else "manual"

@@ -25,9 +25,9 @@ from repl.config.groups import group_id
 from repl.config.kinds import BLOCK_BYTES, SIZE_BYTES_MIN
 from repl.config.settings import Config, VolumeSettings, load_config
 from repl.config.watchdog import device_problem
+from repl.messages.errors import ConfigInvalid
+from repl.messages.sanitize import one_line
 from repl.system.backing_layers import Layer, layers_of, overlap
-from repl.vocabulary.errors import ConfigInvalid
-from repl.vocabulary.sanitize import one_line
 
 
 @click.group(no_args_is_help=False)

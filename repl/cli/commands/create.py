@@ -15,9 +15,9 @@ from repl.cli.output import Session, pass_session
 from repl.config.editing import to_toml
 from repl.config.files import read_files
 from repl.config.settings import Config, load_config
-from repl.vocabulary import errors, units
-from repl.vocabulary.errors import Refused, UsageError
-from repl.vocabulary.sanitize import one_line
+from repl.messages import errors, units
+from repl.messages.errors import Refused, UsageError
+from repl.messages.sanitize import one_line
 
 #: The problems of a new volume that are no reason to take it back.
 _EXPECTED_CODES = ("BACKING_UNKNOWN", "VOLUME_STOPPED", "WORKER_SILENT")

@@ -20,9 +20,9 @@ from repl.cli.commands.catalogue import (
 )
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, write_words
-from repl.vocabulary import units
-from repl.vocabulary.errors import ReplError
-from repl.vocabulary.sanitize import one_line
+from repl.messages import units
+from repl.messages.errors import ReplError
+from repl.messages.sanitize import one_line
 
 _id_option = click.option(
     "--id", "volume_id", metavar="ID", help="Which volume of that name, as `list --deleted` shows."

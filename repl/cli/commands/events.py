@@ -15,8 +15,8 @@ import click
 
 from repl.cli import parameters
 from repl.cli.output import Session, check_reader, format_time, pass_session, write_data
-from repl.vocabulary.errors import DaemonUnreachable
-from repl.vocabulary.sanitize import one_line
+from repl.messages.errors import DaemonUnreachable
+from repl.messages.sanitize import one_line
 
 #: Shown without --after and --last.
 LAST_SHOWN = 100

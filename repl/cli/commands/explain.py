@@ -10,7 +10,7 @@ import click
 from repl.api.codes import Use, all_uses
 from repl.cli.output import Session, pass_session
 from repl.cli.render.page import BOLD, Page
-from repl.vocabulary.errors import UsageError
+from repl.messages.errors import UsageError
 
 
 def _complete(_context: click.Context, _argument: click.Parameter, start: str) -> list[str]:

@@ -14,8 +14,8 @@ from repl.api.finding import Level
 from repl.api.schema import VolumeStatus
 from repl.cli import parameters
 from repl.cli.output import Session, pass_session
-from repl.vocabulary.errors import DaemonUnreachable, ReplError
-from repl.vocabulary.sanitize import one_line
+from repl.messages.errors import DaemonUnreachable, ReplError
+from repl.messages.sanitize import one_line
 
 #: After one of these errors, the same command would fail for every other volume too.
 _NODE_WIDE_CODES = frozenset({"FAILOVER_MANUAL", "FAILOVER_MANAGED", "ARBITER_UNREACHABLE"})

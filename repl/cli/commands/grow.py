@@ -18,9 +18,9 @@ from repl.attach.growth_request import GROW_UNMOUNTED, grow_attachment
 from repl.cli import parameters
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
-from repl.vocabulary import units
-from repl.vocabulary.errors import DaemonUnreachable, ReplError, UsageError, from_json
-from repl.vocabulary.sanitize import one_line
+from repl.messages import units
+from repl.messages.errors import DaemonUnreachable, ReplError, UsageError, from_json
+from repl.messages.sanitize import one_line
 
 PROGRESS_INTERVAL_S: Final = 5.0
 CLIENTS: Final = (

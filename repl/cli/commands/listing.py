@@ -14,8 +14,8 @@ from repl.cli import parameters
 from repl.cli.commands.catalogue import request, require_wastebasket
 from repl.cli.commands.status import print_verdict
 from repl.cli.output import Session, pass_session
-from repl.vocabulary.errors import NoSuchThing
-from repl.vocabulary.sanitize import one_line
+from repl.messages.errors import NoSuchThing
+from repl.messages.sanitize import one_line
 
 #: Without --all, no more healthy volumes are shown than fill this many rows.
 ROWS_MAX = 40

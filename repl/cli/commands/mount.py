@@ -32,7 +32,7 @@ from repl.cli.commands.attach import (
 from repl.cli.commands.role import peer_dead_statement
 from repl.cli.holding import AnyVolumes
 from repl.cli.output import Session, pass_session, write_words
-from repl.vocabulary.errors import ReplError, UsageError
+from repl.messages.errors import ReplError, UsageError
 
 SERVICES_WAIT_S = 60.0
 POLL_PAUSE_S = 0.1

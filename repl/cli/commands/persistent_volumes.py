@@ -12,8 +12,8 @@ from repl.api.cluster_view import claim_of
 from repl.cli import parameters
 from repl.cli.commands.catalogue import Reply, request
 from repl.cli.output import Session, pass_session, write_data
-from repl.vocabulary import pvc
-from repl.vocabulary.errors import NoSuchThing, Refused
+from repl.messages import pvc
+from repl.messages.errors import NoSuchThing, Refused
 
 _WHAT = "No PersistentVolume is printed."
 

@@ -9,7 +9,7 @@ import click
 from repl.api.schema import ChangeStatus, ReloadResult
 from repl.cli.config_edits import ask_for_reload
 from repl.cli.output import Session, pass_session
-from repl.vocabulary.sanitize import one_line
+from repl.messages.sanitize import one_line
 
 
 @click.command()

@@ -10,7 +10,7 @@ from repl.api.usage import local_use
 from repl.cli import config_edits, parameters
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
-from repl.vocabulary.sanitize import one_line
+from repl.messages.sanitize import one_line
 
 
 @click.command()

@@ -14,7 +14,7 @@ from repl.cli import parameters
 from repl.cli.output import Session, pass_session
 from repl.cli.report.archive import WITHHELD, make_report
 from repl.config.constants import CONFIG_DEFAULT
-from repl.vocabulary.errors import PermissionRefused, ReplError
+from repl.messages.errors import PermissionRefused, ReplError
 
 
 @click.command()

@@ -12,8 +12,8 @@ from repl.cli.commands import standby
 from repl.cli.commands.grow import size_hint
 from repl.cli.output import Session, format_time, pass_session
 from repl.cli.salvage import SALVAGED_EXIT_STATUS, lost_ranges, show_lost
-from repl.vocabulary.errors import Refused, ReplError, UsageError
-from repl.vocabulary.units import format_size
+from repl.messages.errors import Refused, ReplError, UsageError
+from repl.messages.units import format_size
 
 if TYPE_CHECKING:
     from repl.backup.manifest import Manifest

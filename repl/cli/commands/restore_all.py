@@ -30,8 +30,8 @@ from repl.cli import carried
 from repl.cli.commands import catalogue, standby
 from repl.cli.output import Session, format_time, report, write
 from repl.cli.salvage import SALVAGED_EXIT_STATUS, lost_ranges, show_lost
-from repl.vocabulary.errors import DaemonUnreachable, NoSuchThing, Refused, ReplError, UsageError
-from repl.vocabulary.units import format_size
+from repl.messages.errors import DaemonUnreachable, NoSuchThing, Refused, ReplError, UsageError
+from repl.messages.units import format_size
 
 #: Who may connect. It applies before the data is there.
 _GUARD: Final = "clients"

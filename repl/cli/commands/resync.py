@@ -14,9 +14,9 @@ from repl.cli import parameters
 from repl.cli.commands.undo import undo_outlook
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
-from repl.vocabulary import units
-from repl.vocabulary.errors import UsageError
-from repl.vocabulary.sanitize import one_line
+from repl.messages import units
+from repl.messages.errors import UsageError
+from repl.messages.sanitize import one_line
 
 #: The values of RATE that remove the limit.
 NO_LIMIT = ("none", "off", "0")

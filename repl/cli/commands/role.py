@@ -16,9 +16,9 @@ from repl.api.usage import dropping
 from repl.cli import parameters
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, format_time, pass_session, write_words
-from repl.vocabulary import units
-from repl.vocabulary.errors import NoSuchThing, Refused, ReplError, UsageError
-from repl.vocabulary.sanitize import one_line
+from repl.messages import units
+from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
+from repl.messages.sanitize import one_line
 
 #: How long to wait for a worker's first status before a warning is worded without it.
 WORKER_STATUS_TIMEOUT_S = 10.0

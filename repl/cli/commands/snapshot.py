@@ -22,8 +22,8 @@ from repl.cli.confirm import confirm_by_name
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.cli.output import Session, format_time, pass_session
 from repl.cli.progress_line import ProgressLine
-from repl.vocabulary.errors import NoSuchThing, Refused, UsageError
-from repl.vocabulary.units import format_size
+from repl.messages.errors import NoSuchThing, Refused, UsageError
+from repl.messages.units import format_size
 
 _NAME = click.argument("name", metavar="NAME")
 _DIRECTORY = click.argument("directory", metavar="DIR", type=parameters.DIRECTORY)

@@ -15,9 +15,9 @@ from repl.cli import parameters
 from repl.cli.commands.undo import Outlook, undo_outlook
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, format_time, pass_session, write_words
-from repl.vocabulary import units
-from repl.vocabulary.errors import NoSuchThing, Refused
-from repl.vocabulary.sanitize import one_line
+from repl.messages import units
+from repl.messages.errors import NoSuchThing, Refused
+from repl.messages.sanitize import one_line
 
 #: A description of each generation origin.
 _MADE = {

@@ -20,8 +20,8 @@ from repl.cli import parameters, stores
 from repl.cli.confirm import confirm_by_name
 from repl.cli.daemon_volumes import DaemonVolumes
 from repl.cli.output import Session, format_time, pass_session
-from repl.vocabulary.errors import Refused, ReplError, from_json
-from repl.vocabulary.units import format_size, parse_duration
+from repl.messages.errors import Refused, ReplError, from_json
+from repl.messages.units import format_size, parse_duration
 
 if TYPE_CHECKING:
     from repl.backup.apply import Applied, Target

@@ -15,11 +15,11 @@ from repl.cli import parameters
 from repl.cli.output import Session, pass_session
 from repl.cli.render.status import render_status, render_witness
 from repl.cli.witness import no_daemon_on, witness_at
-from repl.vocabulary.errors import NoSuchThing
-from repl.vocabulary.sanitize import one_line
+from repl.messages.errors import NoSuchThing
+from repl.messages.sanitize import one_line
 
 if TYPE_CHECKING:
-    from repl.cluster.witness import Witness
+    from repl.cluster.setup.witness import Witness
 
 INTERVAL_S = 1.0
 

@@ -12,7 +12,7 @@ from repl.api.declaration import Command
 from repl.api.status import read_volume
 from repl.cli import parameters
 from repl.cli.output import Session, pass_session
-from repl.vocabulary.sanitize import one_line
+from repl.messages.sanitize import one_line
 
 
 @click.command()

@@ -15,10 +15,10 @@ import click
 from repl.cli import parameters
 from repl.cli.output import Session, pass_session
 from repl.config.constants import NAME_PATTERN, NAME_RULE
-from repl.vocabulary.errors import PermissionRefused, Refused, UsageError
+from repl.messages.errors import PermissionRefused, Refused, UsageError
 
 if TYPE_CHECKING:
-    from repl.tls.ca import Authority
+    from repl.system.tls.ca import Authority
 
 DAYS_DEFAULT = 3650
 DAYS_MAX = 36500
@@ -59,7 +59,7 @@ def init(
 
     If DIR already holds a CA, it signs the new certificates. No existing file is overwritten.
     """
-    from repl.tls.ca import Authority, authority_days
+    from repl.system.tls.ca import Authority, authority_days
 
     for node in nodes:
         _check_name(node, "a node's name", "replctl tls init DIR alpha beta")
@@ -101,7 +101,7 @@ def client(session: Session, folder: Path, names: tuple[str, ...], days: int) ->
     (tls-creds-x509, dir=). To restrict a volume to certain clients, set  clients = ["NAME"]  in its
     configuration.
     """
-    from repl.cluster import pki
+    from repl.cluster.setup import pki
 
     for name in names:
         _check_name(name, "a client's name", "replctl tls client DIR backup")
@@ -137,8 +137,8 @@ def renew(
     A certificate keeps its names and addresses, and --host adds one. The old certificate stays
     valid until it expires.
     """
-    from repl.cluster import files, pki
-    from repl.tls.ca import fingerprint_of_pem
+    from repl.cluster.setup import files, pki
+    from repl.system.tls.ca import fingerprint_of_pem
 
     with _reported(folder), files.locked(folder):
         known = pki.holders(folder)
@@ -170,7 +170,7 @@ def rotate(session: Session, folder: Path, finish: bool) -> None:
     At first ca.crt holds both CAs. Install it everywhere, renew and install all certificates, and
     then run this command with --finish. It does not need the old CA's key.
     """
-    from repl.cluster import files, pki
+    from repl.cluster.setup import files, pki
 
     with _reported(folder), files.locked(folder):
         made = pki.finish_rotation(folder) if finish else pki.begin_rotation(folder, DAYS_DEFAULT)
@@ -243,7 +243,7 @@ class _Shown(NamedTuple):
 
     @property
     def remark(self) -> str:
-        from repl.tls.inspection import WARNING_DAYS
+        from repl.system.tls.inspection import WARNING_DAYS
 
         left = self.until - datetime.datetime.now(datetime.UTC)
         if left.total_seconds() <= 0:
@@ -256,7 +256,7 @@ class _Shown(NamedTuple):
 
 
 def _described(file: Path) -> list[_Shown]:
-    from repl.tls.ca import fingerprint_of_pem, names_of_pem, split_pem
+    from repl.system.tls.ca import fingerprint_of_pem, names_of_pem, split_pem
 
     with _reported(file):
         pem = file.read_bytes()
@@ -269,7 +269,7 @@ def _described(file: Path) -> list[_Shown]:
 
 
 def _show_all(session: Session, folder: Path) -> None:
-    from repl.cluster.pki import holders
+    from repl.cluster.setup.pki import holders
 
     paths = [AUTHORITY_CERTIFICATE, *(each.certificate for each in holders(folder).values())]
     found = [(path, each) for path in paths for each in _described(folder / path)]
@@ -291,7 +291,7 @@ def _refuse_taken(folder: Path, names: list[str]) -> None:
 
 
 def _signer(session: Session, folder: Path, days: int) -> Authority:
-    from repl.cluster import pki
+    from repl.cluster.setup import pki
 
     now = datetime.datetime.now(datetime.UTC)
     with _reported(folder):
@@ -304,7 +304,7 @@ def _signer(session: Session, folder: Path, days: int) -> Authority:
 
 def _create(folder: Path, made: dict[str, bytes]) -> None:
     """Write files that must not exist yet."""
-    from repl.cluster.files import mode_of
+    from repl.cluster.setup.files import mode_of
 
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     with _reported(folder):

@@ -21,11 +21,11 @@ from repl.api.commands import UndoDelete, UndoList
 from repl.cli import parameters
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, format_time, pass_session
-from repl.vocabulary.errors import NoSuchThing, PermissionRefused, Refused, ReplError
-from repl.vocabulary.units import format_size
+from repl.messages.errors import NoSuchThing, PermissionRefused, Refused, ReplError
+from repl.messages.units import format_size
 
 if TYPE_CHECKING:
-    from repl.undo.version import Version
+    from repl.disk.undo.version import Version
 
 _NUMBER = click.option(
     "--number",
@@ -125,7 +125,7 @@ def image(session: Session, volume: str, file: str, number: int | None, partial:
 
     With --partial, the blocks that were not saved are holes, and the output lists the others.
     """
-    from repl.undo.image import write_image
+    from repl.disk.undo.image import write_image
 
     chosen, version = _open(session, volume, number, partial)
     shows_progress = sys.stderr.isatty() and not session.as_json
@@ -160,7 +160,7 @@ def export(session: Session, volume: str, path: str, number: int | None, partial
     import asyncio
 
     from nbdserver.errors import ListenError
-    from repl.undo.export import serve
+    from repl.disk.undo.export import serve
 
     chosen, version = _open(session, volume, number, partial)
     uri = f"nbd+unix:///{volume}?socket={quote(os.path.abspath(path))}"
@@ -210,7 +210,7 @@ def _choose(found: dict[str, Any], number: int | None) -> dict[str, Any]:
 def _open(
     session: Session, volume: str, number: int | None, partial: bool
 ) -> tuple[dict[str, Any], Version]:
-    from repl.undo.version import Version
+    from repl.disk.undo.version import Version
 
     found = _listing(session, volume)
     chosen = _choose(found, number)
@@ -227,8 +227,8 @@ def _open(
 
 @contextlib.contextmanager
 def _explained(volume: str, what: str) -> Iterator[None]:
-    from repl.delta.format import Damaged
-    from repl.undo.version import VersionGone
+    from repl.disk.delta.format import Damaged
+    from repl.disk.undo.version import VersionGone
 
     try:
         yield

@@ -23,8 +23,8 @@ from repl.cli.output import Session, pass_session, report, write_words
 from repl.cli.progress_line import ProgressLine
 from repl.cli.render import verify as render
 from repl.config import kinds
-from repl.vocabulary import units
-from repl.vocabulary.errors import DaemonUnreachable, Refused, ReplError, TimedOut, UsageError
+from repl.messages import units
+from repl.messages.errors import DaemonUnreachable, Refused, ReplError, TimedOut, UsageError
 
 DIFFERENT_EXIT_STATUS = 10
 POLL_INTERVAL_S = 0.1

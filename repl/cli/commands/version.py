@@ -6,9 +6,9 @@ import click
 
 from repl import __version__
 from repl.cli.output import Session, pass_session
+from repl.messages.errors import ReplError
+from repl.messages.sanitize import one_line
 from repl.system import build as installed
-from repl.vocabulary.errors import ReplError
-from repl.vocabulary.sanitize import one_line
 
 
 @click.command()

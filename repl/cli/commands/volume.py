@@ -10,8 +10,8 @@ from repl.cli import lost, parameters
 from repl.cli.commands.switch import act_on_services
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
-from repl.vocabulary.errors import UsageError
-from repl.vocabulary.sanitize import one_line
+from repl.messages.errors import UsageError
+from repl.messages.sanitize import one_line
 
 
 @click.group(no_args_is_help=False)

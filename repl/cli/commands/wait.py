@@ -19,8 +19,8 @@ from repl.api.status import is_connected, is_in_sync, is_resuming, read_volume
 from repl.cli import parameters
 from repl.cli.output import Session, pass_session
 from repl.cli.progress_line import ProgressLine
-from repl.vocabulary import units
-from repl.vocabulary.errors import DaemonUnreachable, NoSuchThing, Refused, ReplError, TimedOut
+from repl.messages import units
+from repl.messages.errors import DaemonUnreachable, NoSuchThing, Refused, ReplError, TimedOut
 
 POLL_INTERVAL_S = 0.25
 UNREACHABLE_GRACE_S = 15.0

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator
 from typing import TextIO
 
-from repl.vocabulary.sanitize import one_line
+from repl.messages.sanitize import one_line
 
 #: The width for which the text is laid out.
 COLUMNS = 80

@@ -17,8 +17,8 @@ from repl.api.summaries import Line
 from repl.cli.render import details
 from repl.cli.render.page import BOLD, COLUMNS, GREEN, RED, YELLOW, Page
 from repl.cli.render.progress import bar
-from repl.vocabulary import units
-from repl.vocabulary.sanitize import one_line
+from repl.messages import units
+from repl.messages.sanitize import one_line
 
 _COLOURS = {Level.OK: GREEN, Level.DEGRADED: YELLOW, Level.CRITICAL: RED}
 _INDENT = "   "

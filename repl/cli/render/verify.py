@@ -8,8 +8,8 @@ from typing import Any
 
 from repl.api.progress import percent, resume_command, run_name
 from repl.api.schema import DifferenceStatus, VerifyRunStatus
-from repl.vocabulary.sanitize import one_line
-from repl.vocabulary.units import describe_duration, format_rate, format_size
+from repl.messages.sanitize import one_line
+from repl.messages.units import describe_duration, format_rate, format_size
 
 #: The most ranges that are listed without --json.
 LISTED_RANGES = 20

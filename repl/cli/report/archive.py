@@ -20,8 +20,8 @@ from repl.config.constants import CONFIG_DEFAULT, CONTROL_DEFAULT
 from repl.config.files import files_of
 from repl.config.schema import Table
 from repl.config.settings import NodeSettings
-from repl.vocabulary.errors import ReplError
-from repl.vocabulary.sanitize import printable
+from repl.messages.errors import ReplError
+from repl.messages.sanitize import printable
 
 WITHHELD: Final = (
     "The data of the volumes.",
@@ -33,7 +33,7 @@ TOKEN_BYTES_MAX: Final = 4096
 
 
 @dataclass(slots=True)
-class Report:
+class SupportReport:
     """The text of each file, and the reason for each part that is missing."""
 
     files: dict[str, str] = field(default_factory=dict)
@@ -62,7 +62,9 @@ class Report:
         return "\n".join(lines) + "\n"
 
 
-def make_report(file: Path | None, client: Client, log: Path | None, timeout_s: float) -> Report:
+def make_report(
+    file: Path | None, client: Client, log: Path | None, timeout_s: float
+) -> SupportReport:
     """Collect what can be had. With the default socket, ask the daemon that `file` names."""
     config = str(file) if file else _config_in_use(client, timeout_s)
     folder, redactor = Path(config).absolute().parent, Redactor()
@@ -87,7 +89,7 @@ def make_report(file: Path | None, client: Client, log: Path | None, timeout_s: 
     state_dir = folder / node.get("state_dir", Table.of(NodeSettings).placeholder.state_dir)
     parts |= sources.collect(sources.Node(client, state_dir, log, timeout_s).sources(), timeout_s)
 
-    report = Report()
+    report = SupportReport()
     for name, part in parts.items():
         if isinstance(part, Missing):
             report.missing[printable(name)] = printable(redactor.text(str(part)))

@@ -24,9 +24,9 @@ from repl.api.client import Client
 from repl.config.backing_checks import check_each
 from repl.config.files import FILE_BYTES_MAX
 from repl.config.text import parse
+from repl.messages.errors import ReplError
 from repl.system import build
 from repl.system.spawn import own_environment, own_program
-from repl.vocabulary.errors import ReplError
 
 LOG_LINES: Final = 10_000
 KERNEL_LINES: Final = 500
@@ -105,7 +105,7 @@ class Node:
 
     def sources(self) -> dict[str, Source]:
         """Return the source of each file of the archive."""
-        dump = (*own_program("repl.store.metadata"), str(self.state_dir))
+        dump = (*own_program("repl.disk.replica.metadata"), str(self.state_dir))
         units = ("systemctl", "show", f"--property={_UNIT_PROPERTIES}", *_UNITS)
         return {
             "versions.json": versions,

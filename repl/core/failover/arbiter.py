@@ -13,7 +13,7 @@ from typing import Protocol
 from repl.core.model.failover import Blocker
 from repl.core.state.volume_state import Peer
 from repl.core.wire import Fields
-from repl.wording.reasons import Reason
+from repl.messages.wording.reasons import Reason
 
 
 class Claim(enum.Enum):

@@ -14,7 +14,7 @@ from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import Arming, Blocker
 from repl.core.model.states import Task
 from repl.core.model.verdict import Verdict
-from repl.wording.reasons import Reason
+from repl.messages.wording.reasons import Reason
 
 #: How long a pair in sync has no primary before the chosen node is promoted, and before the other
 #: one is. The first wait lets a restarted primary resume. It is also the pause between attempts.

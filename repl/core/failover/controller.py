@@ -23,7 +23,7 @@ from repl.core.model.failover import Arming, Blocker, FailoverPolicy
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.wording.reasons import Reason
+from repl.messages.wording.reasons import Reason
 
 #: A member waits this much longer than the lease, so that a living primary claims first. With a
 #: shorter lease, it waits twice the lease.

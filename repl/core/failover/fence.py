@@ -23,7 +23,7 @@ from repl.core.model.states import AGREED
 from repl.core.model.verdict import refused
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields
-from repl.wording.reasons import Reason
+from repl.messages.wording.reasons import Reason
 
 #: The time between two reads: in a pair that is in sync and armed; while the peer is away; while a
 #: node may be waiting for the result. Each read runs programs of Pacemaker.

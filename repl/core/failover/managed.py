@@ -18,7 +18,7 @@ from repl.core.model.failover import Arming
 from repl.core.model.states import Phase, Task
 from repl.core.model.verdict import Verdict, refused
 from repl.core.state.volume_state import Peer
-from repl.wording.reasons import reason, several
+from repl.messages.wording.reasons import reason, several
 
 #: The score of a node that needs no grant. It is the same on a primary and its in-sync peer, so
 #: that Pacemaker's stickiness and an operator's constraints decide between them.

@@ -13,7 +13,7 @@ from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import Blocker, FailoverPolicy
 from repl.core.model.timeouts import PEER_TIMEOUT_S_MAX
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.wording.reasons import Reason, reason
+from repl.messages.wording.reasons import Reason, reason
 
 #: The time for a new connection, after the peer has dropped a silent one.
 REDIAL_S = 2.0

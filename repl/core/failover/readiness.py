@@ -15,7 +15,7 @@ from repl.core.model.failover import Blocker
 from repl.core.model.states import AGREED, Phase
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields
-from repl.wording.reasons import Reason
+from repl.messages.wording.reasons import Reason
 
 BLOCKERS_MAX: Final = 16
 

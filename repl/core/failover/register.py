@@ -25,7 +25,7 @@ from repl.core.model.lineage import Origin, sole_and_answered
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields
-from repl.wording.reasons import Reason, quoted
+from repl.messages.wording.reasons import Reason, quoted
 
 READ_INTERVAL_S: Final = 2.0
 #: The interval while the pair is in sync but the record or the arming is not yet as it should be.

@@ -11,11 +11,11 @@ from collections.abc import Hashable, Mapping, Sequence
 from typing import Final
 
 from repl.core.model import fitness
-from repl.core.model.fitness import Ailment, Probe, Report
+from repl.core.model.fitness import Ailment, FitnessReport, Probe
 from repl.core.model.states import AGREED
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields
-from repl.wording.reasons import quoted
+from repl.messages.wording.reasons import quoted
 
 PROBE_INTERVAL_S: Final = 5.0
 #: The time after a failed probe until the next.
@@ -47,7 +47,7 @@ class Examination:
         self._probe_error = ""
         self._syncs_at_probe = 0
         #: By peer: the number of a connection, and the report last sent on it.
-        self._sent: dict[str, tuple[int, Report]] = {}
+        self._sent: dict[str, tuple[int, FitnessReport]] = {}
 
     # Inputs.
 
@@ -91,7 +91,7 @@ class Examination:
     def on_status(self, peer: Peer, fields: Fields) -> None:
         """Take the peer's report from a STATUS frame, if it has one. Raises `PeerError`."""
         if fields.has("ailments"):
-            peer.fitness = Report.from_fields(fields)
+            peer.fitness = FitnessReport.from_fields(fields)
 
     def tick(self) -> None:
         """Judge this node, tell the peers of any change, and order a probe if one is due."""
@@ -105,11 +105,11 @@ class Examination:
         volume, disk = self._volume, self._disk
         trouble = self._disk_trouble()
         ailments = (*filter(None, (trouble, self._lesser_trouble())), *self._told)
-        report = Report(ailments[: fitness.AILMENTS_MAX])
+        report = FitnessReport(ailments[: fitness.AILMENTS_MAX])
         if volume.is_watched:
             wait_s = math.floor(disk.recent_wait_s / WAIT_STEP_S) * WAIT_STEP_S
             slow_s = None if disk.slow_s is None else math.floor(disk.slow_s)
-            report = Report(report.ailments, wait_s, slow_s)
+            report = FitnessReport(report.ailments, wait_s, slow_s)
         self._emit_changes(volume.fitness, report)
         volume.outbox.changed |= report.ailments != volume.fitness.ailments
         volume.fitness, volume.disk_trouble = report, "" if trouble is None else trouble.why
@@ -149,7 +149,7 @@ class Examination:
             return Ailment(fitness.DISK_SLOW, *volume.reason("disk-slow").words)
         return None
 
-    def _emit_changes(self, before: Report, now: Report) -> None:
+    def _emit_changes(self, before: FitnessReport, now: FitnessReport) -> None:
         volume = self._volume
         for ailment in now.ailments:
             if not before.has(ailment.code):

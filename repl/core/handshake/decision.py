@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from repl.core.handshake.hello import Hello
 from repl.core.model import lineage
 from repl.core.model.lineage import Generation, Origin, Relation
-from repl.wording.reasons import Reason, reason
+from repl.messages.wording.reasons import Reason, reason
 
 
 class Action(enum.Enum):

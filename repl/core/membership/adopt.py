@@ -18,7 +18,7 @@ from repl.core.membership.splitbrain import SplitBrain
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.wording.reasons import reason, several
+from repl.messages.wording.reasons import reason, several
 
 
 def adopt(volume: VolumeState, generations: Generations, number: int) -> None:

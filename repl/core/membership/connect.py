@@ -26,8 +26,8 @@ from repl.core.membership.generations import Generations
 from repl.core.membership.growth import HELLO_FIELDS, Growth
 from repl.core.membership.process_pause import ProcessPause
 from repl.core.membership.promotion import PromoteRequest
+from repl.core.membership.rewind import discard_unacknowledged
 from repl.core.membership.roles import Roles
-from repl.core.membership.rollback import discard_unacknowledged
 from repl.core.membership.splitbrain import SplitBrain
 from repl.core.membership.token_renewal import TokenRenewal
 from repl.core.model import throttle, undo

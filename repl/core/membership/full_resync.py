@@ -27,9 +27,9 @@ from repl.core.model import lineage
 from repl.core.model.lineage import Relation
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
-from repl.core.state.undo import Cause, keep_version
+from repl.core.state.undo import UndoCause, keep_version
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.wording.reasons import Reason, reason
+from repl.messages.wording.reasons import Reason, reason
 
 #: Handshake refusals between replicas of one volume that a reset and a full comparison resolve.
 RULES_NEEDING_RESET = frozenset({"no-common-contact", "unrelated", "not-a-member"})
@@ -214,7 +214,7 @@ class FullResync:
         for peer in volume.peers.values():
             peer.drop("this replica needs a full resync")
         volume.cancel_resume()
-        keep_version(volume, Cause.FULL_RESYNC)
+        keep_version(volume, UndoCause.FULL_RESYNC)
         volume.change_record(volume.record.invalidate())
         told = self._peer.reason("FULL_COMPARISON_ORDERED")
         volume.emit("FULL_COMPARISON_ORDERED", told, peer=peer_name, by=self._by)

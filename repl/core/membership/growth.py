@@ -26,7 +26,7 @@ from repl.core.replication.writes import ClientWrites
 from repl.core.state.durability import Waiter
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, PeerError, Type
-from repl.wording.reasons import Reason, reason, several
+from repl.messages.wording.reasons import Reason, reason, several
 
 #: A handshake waits this long for the replica to grow. It is refused from then on, until the
 #: replica has grown, because the peer cannot be promoted during a handshake.

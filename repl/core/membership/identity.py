@@ -16,7 +16,7 @@ from repl.core.model.liveness import SYNC_TIMEOUT_FACTOR
 from repl.core.model.record import TOKENS_KEPT, PeerRecord, VolumeRecord
 from repl.core.model.states import Phase
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.wording.reasons import TEMPLATES, Reason
+from repl.messages.wording.reasons import TEMPLATES, Reason
 
 #: Handshake outcomes for which `record_handshake` stores neither the peer's id nor a token.
 UNRECORDED = frozenset({Action.REFUSE, Action.WAIT, Action.SPLIT_BRAIN})

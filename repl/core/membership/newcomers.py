@@ -8,7 +8,7 @@ from repl.core.handshake.decision import Action, Decision
 from repl.core.model.states import Ending, Phase
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import PeerError, Type
-from repl.wording.reasons import Reason
+from repl.messages.wording.reasons import Reason
 
 #: The codes of the GOODBYE frames to a newcomer that cannot join, and to the node that has left.
 REFUSED: Final = "NEWCOMER_REFUSED"

@@ -22,7 +22,7 @@ from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.durability import Waiter
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.wording.reasons import reason
+from repl.messages.wording.reasons import reason
 
 _FREEZE = "no permit"
 #: The most permits that `status` shows. A node that has run degraded for years can have many.

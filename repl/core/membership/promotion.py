@@ -13,7 +13,7 @@ from repl.core.membership import identity, replacement, revalidation
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.wording.reasons import Reason, quoted, reason, several
+from repl.messages.wording.reasons import Reason, quoted, reason, several
 
 #: Handshake rules which mean that both replicas hold data but have no common history.
 _NO_RELATION = frozenset({"other-volume", "unrelated"})

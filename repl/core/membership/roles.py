@@ -27,7 +27,7 @@ from repl.core.resync import recovery
 from repl.core.state.durability import Waiter
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, PeerError, Type
-from repl.wording.reasons import Reason, quoted
+from repl.messages.wording.reasons import Reason, quoted
 
 #: The request with which a former primary promotes itself, if resuming needs a new generation.
 _RESUMING = PromoteRequest(by="a restart")

@@ -26,13 +26,13 @@ from typing import Any
 
 from repl.core.membership import identity
 from repl.core.membership.divergence import Divergence
-from repl.core.membership.rollback import roll_back
+from repl.core.membership.rewind import roll_back
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
-from repl.core.state.undo import Cause, keep_version
+from repl.core.state.undo import UndoCause, keep_version
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, PeerError, Type
-from repl.wording.reasons import Reason, reason, several
+from repl.messages.wording.reasons import Reason, reason, several
 
 #: How many discarded generations the kept node remembers. A replica that held an older one has long
 #: since been resynced from ours.
@@ -312,7 +312,7 @@ class SplitBrain:
             self._answer(self._raced(peer_name))
         self._go(Step.DISCARDING)
         volume.emit("COPY_GIVEN_UP", peer=peer_name)
-        keep_version(volume, Cause.SPLIT_BRAIN)
+        keep_version(volume, UndoCause.SPLIT_BRAIN)
         roll_back(self._peer)
         volume.commits.request(lambda: self._rollback_stored(generation_id), with_maps=True)
 

@@ -24,7 +24,7 @@ class Ailment(Blocker):
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class FitnessReport:
     """What a node tells its peer about itself."""
 
     ailments: tuple[Ailment, ...] = ()
@@ -44,7 +44,7 @@ class Report:
         return body if self.slow_s is None else body | {"disk_slow_ms": round(self.slow_s * 1000)}
 
     @classmethod
-    def from_fields(cls, fields: Fields) -> Report:
+    def from_fields(cls, fields: Fields) -> FitnessReport:
         """Invert `to_json`. Raises `PeerError`."""
         ailments = tuple(map(Ailment.from_frame, fields.objects("ailments", AILMENTS_MAX)))
         slow_s = fields.number("disk_slow_ms") / 1000 if fields.has("disk_slow_ms") else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from repl.vocabulary.fences import fence_of
+from repl.messages.fences import fence_of
 
 HOLDER_CHARACTERS_MAX: Final = 64
 

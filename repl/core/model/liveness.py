@@ -13,7 +13,7 @@ from typing import NamedTuple
 from repl.core.model.states import Ending
 from repl.core.model.timeouts import Timeouts
 from repl.core.wire import PeerError
-from repl.wording.reasons import Reason, reason
+from repl.messages.wording.reasons import Reason, reason
 
 #: Requests that wait for the peer's disk to sync or commit get this multiple of `peer_timeout_s`.
 SYNC_TIMEOUT_FACTOR = 6

@@ -24,11 +24,11 @@ from repl.core.model.pins import PinTable
 from repl.core.model.record import VolumeRecord
 from repl.core.model.snapshot_jobs import SnapshotJob
 from repl.core.model.states import Ending
-from repl.core.model.undo import Cause
+from repl.core.model.undo import UndoCause
 from repl.core.model.verdict import Verdict
 from repl.core.model.verify_jobs import VerifyJob
 from repl.core.wire import Type
-from repl.vocabulary.events import Note
+from repl.messages.events import Note
 
 #: Identifies a client request or a received frame while it is in flight. Opaque to the core.
 Op = Hashable
@@ -202,7 +202,7 @@ class Outbox:
         #: The jobs of snapshots. None while there is none.
         self.snapshots: list[SnapshotJob] | None = None
         #: Keep the replica's content as an undo version, before this and any later commit.
-        self.keep: Cause | None = None
+        self.keep: UndoCause | None = None
         self.commit: Commit | None = None
         self.send: dict[str, list[SendJob]] = {}
         #: Replies go out before any disk work, which could block or fail. The type is wider than

@@ -11,8 +11,8 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 
 from repl.core.model.bitmap import Bitmap
-from repl.core.model.catalogue import Catalogue, Snapshot
 from repl.core.model.coverage import Cover
+from repl.core.model.snapshot_index import Snapshot, SnapshotIndex
 
 #: (offset, length).
 Span = tuple[int, int]
@@ -165,7 +165,7 @@ class SnapshotJob:
 class Holdings:
     """The durable state of the area after a job."""
 
-    catalogue: Catalogue = field(default_factory=Catalogue)
+    catalogue: SnapshotIndex = field(default_factory=SnapshotIndex)
     used_bytes: int = 0
     #: How much more the area's filesystem has for it.
     free_bytes: int = 0

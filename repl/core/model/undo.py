@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from repl.core.wire import Fields
 
 
-class Cause(enum.Enum):
+class UndoCause(enum.Enum):
     """The command or event that overwrites a replica. The values are stored in undo files."""
 
     SPLIT_BRAIN = "split-brain"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from repl.wording.reasons import Reason, quoted
+from repl.messages.wording.reasons import Reason, quoted
 
 
 @dataclass(frozen=True, slots=True)

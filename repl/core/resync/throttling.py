@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from repl.core.model.throttle import ThrottleSettings
 from repl.core.model.verdict import granted
 from repl.core.state.volume_state import VolumeState
-from repl.wording.reasons import Reason, reason
+from repl.messages.wording.reasons import Reason, reason
 
 
 def set_throttle(volume: VolumeState, number: int, settings: ThrottleSettings) -> None:

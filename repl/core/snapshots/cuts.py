@@ -12,8 +12,8 @@ from dataclasses import asdict, dataclass
 from typing import Final
 
 from repl.core.membership import revalidation
-from repl.core.model import catalogue
-from repl.core.model.catalogue import ANCHOR, NAME, RESTORED, ROLLBACK, Snapshot
+from repl.core.model import snapshot_index
+from repl.core.model.snapshot_index import ANCHOR, NAME, RESTORED, ROLLBACK, Snapshot
 from repl.core.model.states import DiskState, Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.receiver import Receiver
@@ -25,7 +25,7 @@ from repl.core.snapshots.procedure import Awaited, Procedure, Steps
 from repl.core.state.durability import Waiter
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, Type
-from repl.wording.reasons import Reason, quoted, reason
+from repl.messages.wording.reasons import Reason, quoted, reason
 
 #: How long new requests may be held before the cut begins.
 HOLD_S: Final = 5.0
@@ -37,7 +37,7 @@ _FREEZE: Final = "snapshot"
 
 
 @dataclass(slots=True)
-class Order:
+class CutOrder:
     """A request for a snapshot. `then` gets the verdict."""
 
     name: str
@@ -64,7 +64,7 @@ class Cuts:
         self._exchange = exchange
         self._receiver_of = receiver_of
         self._procedure = Procedure()
-        self._order: Order | None = None
+        self._order: CutOrder | None = None
         self._was_primary = False
         self._until_s = self._anchor_at_s = 0.0
         #: The snapshot, from the moment at which a node may store it.
@@ -91,8 +91,8 @@ class Cuts:
         known = exchange.known(also_stale=True)
         if any(each.name == name for each in known):
             return refused("SNAPSHOT_EXISTS", volume.reason("snapshot-exists", name=name))
-        spares = catalogue.ROLLBACK_SPARES if kind in (ROLLBACK, RESTORED) else 0
-        if name and len(known) >= catalogue.SNAPSHOTS_MAX + spares:
+        spares = snapshot_index.ROLLBACK_SPARES if kind in (ROLLBACK, RESTORED) else 0
+        if name and len(known) >= snapshot_index.SNAPSHOTS_MAX + spares:
             return refused("SNAPSHOT_LIMIT", volume.reason("too-many-snapshots", count=len(known)))
         return granted()
 
@@ -136,7 +136,7 @@ class Cuts:
 
     # Leading.
 
-    def take(self, order: Order) -> None:
+    def take(self, order: CutOrder) -> None:
         """Begin a snapshot, or give the refusal."""
         if not (verdict := self.judge(order.name, order.kind)).ok:
             order.then(verdict)
@@ -156,7 +156,7 @@ class Cuts:
         else:
             order.waits, order.then = False, then
 
-    def _lead(self, order: Order) -> Steps:
+    def _lead(self, order: CutOrder) -> Steps:
         volume = self._volume
         if self._was_primary:
             yield from self._hold()
@@ -282,7 +282,7 @@ class Cuts:
             if exchange.of_guest is not None and self._equal_newcomer() is not None:
                 is_needed |= exchange.of_guest.needs_anchor
             if is_needed and is_leader and self.judge("", ANCHOR).ok:
-                self.take(Order("", ANCHOR, self._on_anchored))
+                self.take(CutOrder("", ANCHOR, self._on_anchored))
         self._procedure.advance()
 
     def _on_anchored(self, _verdict: Verdict) -> None:

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from repl.core import wire
 from repl.core.model import snapshot_jobs as jobs
-from repl.core.model.catalogue import ANCHOR, BACKUP, DELETED_MAX, IMAGE, Snapshot
+from repl.core.model.snapshot_index import ANCHOR, BACKUP, DELETED_MAX, IMAGE, Snapshot
 from repl.core.model.snapshot_jobs import Result
 from repl.core.model.states import AGREED, Phase
 from repl.core.snapshots.keeper import Keeper

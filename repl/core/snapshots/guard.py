@@ -10,8 +10,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from repl.core.model.catalogue import BACKUP, Catalogue
 from repl.core.model.differences import overlapping
+from repl.core.model.snapshot_index import BACKUP, SnapshotIndex
 from repl.core.model.snapshot_jobs import Save
 from repl.core.state.volume_state import VolumeState
 
@@ -30,7 +30,7 @@ class Guard:
         self._checks: float = CHECKS_MAX
         self._counted_s = volume.now
 
-    def with_covers(self, save: Save, catalogue: Catalogue) -> Save:
+    def with_covers(self, save: Save, catalogue: SnapshotIndex) -> Save:
         """Return the save with the covers of the blocks that are to be checked."""
         volume, coverage = self._volume, self._volume.coverage
         if not coverage.has_outgoing:

@@ -14,14 +14,14 @@ from collections.abc import Callable
 from typing import Final
 
 from repl.core.model import snapshot_jobs as jobs
-from repl.core.model.catalogue import IMAGE, Catalogue, Snapshot
 from repl.core.model.outbox import MapName
+from repl.core.model.snapshot_index import IMAGE, Snapshot, SnapshotIndex
 from repl.core.model.snapshot_jobs import Holdings, Result, SnapshotJob, Work
 from repl.core.model.timeouts import PAUSE_S
 from repl.core.snapshots.guard import Guard
 from repl.core.snapshots.procedure import Awaited, Procedure, Steps
 from repl.core.state.volume_state import VolumeState
-from repl.wording.reasons import Reason, quoted, reason
+from repl.messages.wording.reasons import Reason, quoted, reason
 
 #: Writes wait this long for the area's disk, if the volume's own disks work meanwhile.
 HANG_S = 10.0
@@ -99,7 +99,7 @@ class Keeper:
     # Queries.
 
     @property
-    def catalogue(self) -> Catalogue:
+    def catalogue(self) -> SnapshotIndex:
         return self.holdings.catalogue
 
     @property

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from repl.core.model.catalogue import DELETED_MAX, IMAGE, NAME, SNAPSHOTS_MAX, Snapshot
+from repl.core.model.snapshot_index import DELETED_MAX, IMAGE, NAME, SNAPSHOTS_MAX, Snapshot
 from repl.core.wire import Fields, PeerError
 
 #: After a split-brain, a node may hold the snapshots of both sides.

@@ -13,17 +13,17 @@ from __future__ import annotations
 from typing import Final
 
 from repl.core.membership.generations import Generations
-from repl.core.model.catalogue import RESTORED, ROLLBACK
 from repl.core.model.outbox import Op, WriteKind
+from repl.core.model.snapshot_index import RESTORED, ROLLBACK
 from repl.core.model.states import ChangeKind
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.writes import ClientWrites
-from repl.core.snapshots.cuts import Cuts, Order
+from repl.core.snapshots.cuts import CutOrder, Cuts
 from repl.core.snapshots.exchange import Exchange
 from repl.core.snapshots.procedure import Awaited, Procedure, Steps
 from repl.core.snapshots.rollback import Rollback
 from repl.core.state.volume_state import VolumeState
-from repl.wording.reasons import Reason, reason
+from repl.messages.wording.reasons import Reason, reason
 
 #: How long a restore that has begun waits for its writer to connect.
 CONNECT_S: Final = 30.0
@@ -88,7 +88,7 @@ class Restore:
 
     def _begin(self) -> Steps:
         taken: Awaited[Verdict] = Awaited()
-        self._cuts.take(Order(self._undo_name, ROLLBACK, taken.set))
+        self._cuts.take(CutOrder(self._undo_name, ROLLBACK, taken.set))
         yield taken
         if not taken.value.ok:
             self._end(taken.value)
@@ -157,7 +157,7 @@ class Restore:
         yield lambda: self._cuts.judge(name, RESTORED).code != "VOLUME_BUSY"
         # Without this snapshot the data is whole too. One that exists already has the same bytes.
         taken: Awaited[Verdict] = Awaited()
-        self._cuts.take(Order(name, RESTORED, taken.set))
+        self._cuts.take(CutOrder(name, RESTORED, taken.set))
         yield taken
         yield from self._rollback.renew(0, standby)
         volume.emit("RESTORE_FINISHED", name=name)

@@ -11,19 +11,19 @@ from typing import Any, Final
 
 from repl.core.membership.generations import Generations
 from repl.core.model import snapshot_jobs as jobs
-from repl.core.model.catalogue import BACKUP, ROLLBACK, Snapshot
 from repl.core.model.outbox import WriteKind
 from repl.core.model.record import VolumeRecord
+from repl.core.model.snapshot_index import BACKUP, ROLLBACK, Snapshot
 from repl.core.model.snapshot_jobs import Result
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.writes import ClientWrites
-from repl.core.snapshots.cuts import Cuts, Order
+from repl.core.snapshots.cuts import CutOrder, Cuts
 from repl.core.snapshots.exchange import Exchange
 from repl.core.snapshots.keeper import Keeper
 from repl.core.snapshots.procedure import Awaited, Procedure, Steps
 from repl.core.state.durability import Waiter
 from repl.core.state.volume_state import VolumeState
-from repl.wording.reasons import Reason, reason
+from repl.messages.wording.reasons import Reason, reason
 
 #: The wait before a snapshot that could not be read is tried again.
 RETRY_S: Final = 5.0
@@ -189,7 +189,7 @@ class Rollback:
             self._stop(refusal)
             return
         undo_name, taken = self.unused(undo_name), Awaited[Verdict]()
-        self._cuts.take(Order(undo_name, ROLLBACK, taken.set))
+        self._cuts.take(CutOrder(undo_name, ROLLBACK, taken.set))
         yield taken
         if not taken.value.ok:
             self._stop(taken.value)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from repl.core.membership.generations import Generations
-from repl.core.model.catalogue import Snapshot
+from repl.core.model.snapshot_index import Snapshot
 from repl.core.model.snapshot_jobs import Result, Span
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.receiver import Receiver

@@ -2,7 +2,7 @@
 
 Each function is called where something happened and reports it once. For example, a peer that
 refuses every connection attempt causes an event the first time and at most a log line after that.
-Nothing here affects replication. `repl.vocabulary.events` defines the codes and severities.
+Nothing here affects replication. `repl.messages.events` defines the codes and severities.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from repl.core.model.progress import Progress
 from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Phase
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.wording.reasons import Reason, quoted
+from repl.messages.wording.reasons import Reason, quoted
 
 # Changes to the stored volume record.
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from repl.core.model.undo import Cause, Room
+from repl.core.model.undo import Room, UndoCause
 from repl.core.state.volume_state import VolumeState
 
-__all__ = ["Cause", "keep_listed", "keep_version", "set_room"]
+__all__ = ["UndoCause", "keep_listed", "keep_version", "set_room"]
 
 
-def keep_version(volume: VolumeState, cause: Cause) -> None:
+def keep_version(volume: VolumeState, cause: UndoCause) -> None:
     """Keep the replica's present content. It may be overwritten after the next requested commit.
 
     An inconsistent replica is no version of the volume. Keeping it would also end the version
@@ -25,7 +25,7 @@ def keep_listed(volume: VolumeState) -> None:
     and a new one would make it partial.
     """
     if not (volume.undo_room is not None and volume.undo_room.has_whole):
-        volume.outbox.keep = Cause.RESYNC
+        volume.outbox.keep = UndoCause.RESYNC
 
 
 def set_room(volume: VolumeState, room: Room) -> None:

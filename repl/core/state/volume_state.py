@@ -26,7 +26,7 @@ from repl.core.model.budget import Budget
 from repl.core.model.coverage import Coverage
 from repl.core.model.differences import Differences
 from repl.core.model.disk_watch import STALL_S, DiskWatch
-from repl.core.model.fitness import Report, Withdrawal
+from repl.core.model.fitness import FitnessReport, Withdrawal
 from repl.core.model.gate import Gate
 from repl.core.model.intents import Intents
 from repl.core.model.lineage import sole_and_answered
@@ -56,8 +56,8 @@ from repl.core.model.write_log import WriteLog
 from repl.core.state.durability import Barrier, Commits, Syncs, Waiter
 from repl.core.state.sectors import Sectors
 from repl.core.wire import Frame, PeerError, Type
-from repl.vocabulary.events import Note, event
-from repl.wording.reasons import Reason
+from repl.messages.events import Note, event
+from repl.messages.wording.reasons import Reason
 
 #: Each flush asks for it, and looking up a member of an uncompiled enum is slow.
 _ESTABLISHED: Final = Phase.ESTABLISHED
@@ -329,7 +329,7 @@ class VolumeState:
 
         # Owner: fitness/examination.py
         #: This node's ailments, as its peers are told them.
-        self.fitness = Report()
+        self.fitness = FitnessReport()
         #: Why the disks are stuck or fail their probes. Empty while they work.
         self.disk_trouble = ""
         #: When the last probe that has succeeded began.
@@ -440,7 +440,7 @@ class VolumeState:
         """Whether the disks are in trouble, or an operation has waited so long that they may be."""
         return bool(self.disk_trouble) or (self.is_watched and self.disk.wait_s >= STALL_S)
 
-    def fitness_reports(self) -> list[tuple[str, Report]]:
+    def fitness_reports(self) -> list[tuple[str, FitnessReport]]:
         """Return the known reports with the names of their nodes, this node's first."""
         peers = self.peers.items()
         return [(self.node, self.fitness), *((n, p.fitness) for n, p in peers if p.fitness)]
@@ -756,7 +756,7 @@ class Peer:
 
         # Owner: fitness/examination.py
         #: The peer's ailments; None until it reports them, which release 0.2.0 never does.
-        self.fitness: Report | None = None
+        self.fitness: FitnessReport | None = None
 
     # Queries for the rest of the core.
 

@@ -11,11 +11,11 @@ from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify.pair import Pair
 from repl.core.verify.report import healable
-from repl.wording.reasons import reason
+from repl.messages.wording.reasons import reason
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
+class VerifyOrder:
     """The arguments of the command. For each number, 0 means that it was not given."""
 
     #: For a repair, the name of the node whose replica is kept.
@@ -37,7 +37,7 @@ class Order:
     by: str = ""
 
 
-def refusal(volume: VolumeState, pair: Pair | None, order: Order) -> Verdict | None:
+def refusal(volume: VolumeState, pair: Pair | None, order: VerifyOrder) -> Verdict | None:
     """Return why the replicas cannot be compared now, or None."""
     if order.is_alone:
         return _refusal_alone(volume, pair, order)
@@ -60,7 +60,7 @@ def refusal(volume: VolumeState, pair: Pair | None, order: Order) -> Verdict | N
     return None
 
 
-def _refusal_alone(volume: VolumeState, pair: Pair | None, order: Order) -> Verdict | None:
+def _refusal_alone(volume: VolumeState, pair: Pair | None, order: VerifyOrder) -> Verdict | None:
     if order.source not in ("", volume.node):
         cause = reason("no-such-replica", keep=order.source, known=[volume.node])
         return refused("NO_SUCH_PEER", cause)
@@ -75,7 +75,7 @@ def _refusal_alone(volume: VolumeState, pair: Pair | None, order: Order) -> Verd
     return None
 
 
-def plan(volume: VolumeState, findings: Findings, order: Order) -> Run | Verdict:
+def plan(volume: VolumeState, findings: Findings, order: VerifyOrder) -> Run | Verdict:
     """Return the run that the order begins, or a verdict if it begins none."""
     size_bytes = volume.size_bytes
     end = order.offset + order.length if order.length else size_bytes
@@ -120,7 +120,7 @@ def _node_id(volume: VolumeState, name: str) -> int:
     return volume.record.node_id if name == volume.node else volume.peers[name].node_id
 
 
-def _beside(volume: VolumeState, findings: Findings, run: Run, order: Order) -> Run | Verdict:
+def _beside(volume: VolumeState, findings: Findings, run: Run, order: VerifyOrder) -> Run | Verdict:
     """Leave the work to the run that is running. New limits and `heals` apply to the rest of it."""
     running = findings.running
     assert running is not None

@@ -17,7 +17,7 @@ from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.liveness import SYNC_TIMEOUT_FACTOR
 from repl.core.model.verify_jobs import Fail, Result
 from repl.core.replication.writes import ClientWrites, Reservation
-from repl.core.verify.proof import Proof, judge, stored_form
+from repl.core.verify.proof import UnitProof, judge, stored_form
 from repl.core.verify.replicas import Replicas
 from repl.core.verify.requests import PIECE_BYTES_MAX, Request, Step, span_bytes
 
@@ -176,7 +176,7 @@ class _Check:
             self._adopt(proof, here)
         self._complete(proof)
 
-    def _unsupplied(self, proof: Proof) -> int:
+    def _unsupplied(self, proof: UnitProof) -> int:
         """Return the blocks that this replica cannot read, and that the peer cannot supply."""
         supplied = proof.unreadable_here & ~proof.unreadable_there & ~proof.damaged_there
         return proof.unreadable_here & ~(self._current_there(supplied) | proof.good_there)
@@ -191,7 +191,7 @@ class _Check:
         )
         return self._aim.heals and (is_copying or is_replacing)
 
-    def _prove_loss(self, proof: Proof, lost: int) -> None:
+    def _prove_loss(self, proof: UnitProof, lost: int) -> None:
         """Give unreadable blocks a digest that no replica matches, or else fail this replica.
 
         Without a digest, the other replica's older block or its zeroes would later pass for them.
@@ -204,7 +204,7 @@ class _Check:
         self._tried.add((Step.ADOPT, False))
         self._have_adopted(lost, proof.expected, self._compare, is_remote=False)
 
-    def _overruled(self, proof: Proof) -> int:
+    def _overruled(self, proof: UnitProof) -> int:
         """Return the good blocks that an operator's repair replaces with proven damage."""
         if self._peer is None or not self._aim.source_id:
             return 0
@@ -216,7 +216,7 @@ class _Check:
         if self._goes_on(here, there):
             self._compare()
 
-    def _outdate_there(self, proof: Proof, lost: int) -> None:
+    def _outdate_there(self, proof: UnitProof, lost: int) -> None:
         """Give a resync's target the digests of the blocks that the resync leaves out.
 
         Wait until they are stored. Its own digests would prove its older blocks to be current.
@@ -240,7 +240,7 @@ class _Check:
         request = self._request(Step.ADOPT, blocks, digests)
         self._replicas.ask(request, on_adopted, is_remote=is_remote)
 
-    def _copies(self, proof: Proof) -> dict[tuple[Step, bool], int]:
+    def _copies(self, proof: UnitProof) -> dict[tuple[Step, bool], int]:
         """Return the blocks for each kind of copy: (step, whether to the peer)."""
         if self._peer is None:
             return {}
@@ -263,7 +263,7 @@ class _Check:
             copies[Step.MEND, to_peer] = other_bad & ~kept_bad
         return copies
 
-    def _adopt(self, proof: Proof, here: Result) -> None:
+    def _adopt(self, proof: UnitProof, here: Result) -> None:
         """Have the digests stored that the replicas lack. The reservation keeps them true."""
         mask = 0 if self._peer is None else proof.adoptable
         accepted = proof.damaged_here & ~proof.unequal if self._aim.source_id else 0
@@ -277,7 +277,7 @@ class _Check:
                 request = self._request(Step.ADOPT, blocks, digests)
                 self._replicas.ask_both(request, lambda _here, _there: None)
 
-    def _complete(self, proof: Proof, *, is_certain: bool = True) -> None:
+    def _complete(self, proof: UnitProof, *, is_certain: bool = True) -> None:
         if self.is_over:
             return
         node_ids = self._replicas.node_ids
@@ -305,7 +305,7 @@ class _Check:
         self.outcome.is_complete = True
         self._finish()
 
-    def _fetch(self, proof: Proof) -> None:
+    def _fetch(self, proof: UnitProof) -> None:
         """Read from the peer what is damaged here, or differs and is not proven to be good here."""
         doubted = proof.differing & ~(proof.good_here | proof.damaged_here | proof.damaged_there)
         mask = proof.damaged_here & proof.good_there | self._current_there(doubted)
@@ -327,7 +327,7 @@ class _Check:
         else:
             self._complete(proof, is_certain=not doubted)
 
-    def _note_lost(self, proof: Proof, lost: int) -> None:
+    def _note_lost(self, proof: UnitProof, lost: int) -> None:
         if self._peer is not None and self._is_in_sync:
             lost &= proof.unequal  # if both have the same content, the digest may be at fault
         self.outcome.lost = self._spans(lost)

@@ -15,7 +15,7 @@ from repl.core.wire import DIGEST_BYTES
 
 
 @dataclass(slots=True)
-class Proof:
+class UnitProof:
     """What is known of the units of a range, as masks. "There" is the peer's replica."""
 
     #: Both replicas can read the unit, and they differ.
@@ -46,9 +46,9 @@ class Proof:
         )
 
 
-def compare(here: bytes, there: bytes) -> Proof:
+def compare(here: bytes, there: bytes) -> UnitProof:
     """Compare the digests of the units of two replicas."""
-    proof = Proof()
+    proof = UnitProof()
     for unit, start in enumerate(range(0, len(here), DIGEST_BYTES)):
         mine, theirs = here[start : start + DIGEST_BYTES], there[start : start + DIGEST_BYTES]
         proof.unreadable_here |= (mine == UNREADABLE) << unit
@@ -57,7 +57,7 @@ def compare(here: bytes, there: bytes) -> Proof:
     return proof
 
 
-def judge(here: Result, there: Result, *, is_in_sync: bool) -> Proof:
+def judge(here: Result, there: Result, *, is_in_sync: bool) -> UnitProof:
     """Judge two answers to `Step.EXAMINE`.
 
     Unless `is_in_sync`, the peer's replica may be older. Its digests then judge only itself.

@@ -18,7 +18,7 @@ from repl.core.model import verify_jobs as jobs
 from repl.core.model.damage import Seen
 from repl.core.model.differences import Span, overlapping
 from repl.core.model.verify_jobs import Result
-from repl.core.state.undo import Cause, keep_version
+from repl.core.state.undo import UndoCause, keep_version
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify.digests import Digests
 from repl.core.verify.requests import DECLINED, Request, Step, Then
@@ -135,7 +135,7 @@ class Replica:
             return
         if self.keeps_version and request.step is Step.REPAIR:
             self.keeps_version = False
-            keep_version(volume, Cause.REPAIR)
+            keep_version(volume, UndoCause.REPAIR)
 
         def write() -> None:
             if is_valid():

@@ -20,7 +20,7 @@ from repl.core.model.differences import (
 from repl.core.model.findings import Findings, Run, RunState
 from repl.core.model.progress import STALLED_AFTER_S, Progress
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.wording.reasons import Reason, reason
+from repl.messages.wording.reasons import Reason, reason
 
 #: The most ranges in the status and in an event.
 STATUS_RANGES = 8

@@ -26,7 +26,7 @@ from repl.core.state.undo import keep_listed
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify import orders, partial_writes, report
 from repl.core.verify.background import Background
-from repl.core.verify.orders import Order
+from repl.core.verify.orders import VerifyOrder
 from repl.core.verify.pair import Pair
 from repl.core.verify.pieces import Pieces
 from repl.core.verify.replica import Replica
@@ -34,7 +34,7 @@ from repl.core.verify.replicas import Replicas
 from repl.core.verify.sweep import Sweep
 from repl.core.verify.urgent import Urgent
 from repl.core.wire import Frame, PeerError, Type, decode_body
-from repl.wording.reasons import operator
+from repl.messages.wording.reasons import operator
 
 #: How often a run's progress is sent to the peer, and stored. All else is sent and stored at once.
 SEND_INTERVAL_S = 0.5
@@ -104,11 +104,11 @@ class Verification:
 
     # Commands.
 
-    def start(self, number: int, order: Order) -> None:
+    def start(self, number: int, order: VerifyOrder) -> None:
         """Begin or continue a verify or a repair, or leave it to one that is running."""
         self._volume.answer(number, self._start(order))
 
-    def _start(self, order: Order) -> Verdict:
+    def _start(self, order: VerifyOrder) -> Verdict:
         volume, pair = self._volume, self._pair
         if (refusal := orders.refusal(volume, pair, order)) is not None:
             return refusal
@@ -397,7 +397,9 @@ class Verification:
 
     def _obstacle(self) -> str:
         run = self.findings.running
-        order = Order(is_alone=run is not None and run.alone_id == self._volume.record.node_id)
+        order = VerifyOrder(
+            is_alone=run is not None and run.alone_id == self._volume.record.node_id
+        )
         refusal = orders.refusal(self._volume, self._pair, order)
         if refusal is None and self._is_checking_snapshots:
             return self._volume.reason("checking-snapshots").why

@@ -18,7 +18,7 @@ from kubernetes.config.incluster_config import load_incluster_config
 from urllib3.exceptions import HTTPError
 
 from repl.csi.cluster import NODE_KEY
-from repl.vocabulary.errors import UsageError
+from repl.messages.errors import UsageError
 
 TIMEOUT_S: Final = 10.0
 #: An event that is still true is repeated this often, because Kubernetes forgets events.

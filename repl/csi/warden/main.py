@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import repl
 from repl.config.constants import CONTROL_DEFAULT
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 
 def main(argv: Sequence[str] | None = None) -> int:

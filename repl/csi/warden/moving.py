@@ -18,8 +18,8 @@ from repl.api.status import is_in_sync, read_volume
 from repl.csi.cluster import DRIVER_NAME, Listed
 from repl.csi.warden import objects, rules
 from repl.csi.warden.api import ATTACHMENTS, Api, ApiFailed, Object
-from repl.vocabulary.errors import ReplError
-from repl.vocabulary.fences import fence_of
+from repl.messages.errors import ReplError
+from repl.messages.fences import fence_of
 
 #: A primary that needs longer is asked again in the next round.
 FENCE_S: Final = 8.0
@@ -111,10 +111,10 @@ class Moving:
                 return found["failed"], found.get("targets", {})
         return {}, {}
 
-    def _volumes(self, listed: Iterable[Listed]) -> dict[str, rules.Volume]:
+    def _volumes(self, listed: Iterable[Listed]) -> dict[str, rules.ServedVolume]:
         """Read the volumes that have a primary. The list lacks their holds' numbers."""
 
-        def read(row: Listed) -> tuple[str, rules.Volume] | None:
+        def read(row: Listed) -> tuple[str, rules.ServedVolume] | None:
             name = row["name"]
             try:
                 status = read_volume(self._client.volume(name))
@@ -126,11 +126,11 @@ class Moving:
             hold = (holder["node"], holder["number"]) if holder else ("", 0)
             if not (status["serving"] or is_in_sync(status) or hold[0] == (row["holder"] or "")):
                 return None  # an outdated replica may show a fence that has ended
-            return name, rules.Volume(volume_id, *hold, failover["paused"])
+            return name, rules.ServedVolume(volume_id, *hold, failover["paused"])
 
         return dict(filter(None, self._map(read, [each for each in listed if each["primary"]])))
 
-    def _fence(self, node: str, plan: rules.Plan, pods: Mapping[rules.Pod, Object]) -> set[str]:
+    def _fence(self, node: str, plan: rules.NodePlan, pods: Mapping[rules.Pod, Object]) -> set[str]:
         """Return the volumes whose primaries have confirmed the fence."""
 
         def post_event(name: str, reason: str, text: str) -> None:

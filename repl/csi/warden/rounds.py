@@ -11,7 +11,7 @@ from repl.api.cluster_commands import ClusterList
 from repl.csi.warden import guarding
 from repl.csi.warden.api import Api, ApiFailed, Overtaken
 from repl.csi.warden.moving import Moving
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 
 PAUSE_S: Final = 2.0
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from repl.catalogue.healing import DOWN_SHARE_MAX
-from repl.vocabulary.fences import fence_of
+from repl.cluster.catalogue.rebuilding import DOWN_SHARE_MAX
+from repl.messages.fences import fence_of
 
 
 @dataclass(frozen=True)
@@ -22,7 +22,7 @@ class Node:
 
 
 @dataclass(frozen=True)
-class Volume:
+class ServedVolume:
     """A volume that has a primary."""
 
     id: str
@@ -52,7 +52,7 @@ class Scene:
     pods: Sequence[Pod]
     #: The volumes that have a VolumeAttachment there.
     attached: frozenset[str]
-    volumes: Mapping[str, Volume]
+    volumes: Mapping[str, ServedVolume]
     #: By volume: why its device there has failed for good.
     failed: Mapping[str, str]
     why_halted: str = ""
@@ -89,7 +89,7 @@ class Scene:
 
 
 @dataclass
-class Plan:
+class NodePlan:
     """What to do about one node."""
 
     #: By volume: its id, and the number of the node's hold or 0.
@@ -110,9 +110,9 @@ def why_halted(nodes: Collection[Node]) -> str:
     return ""
 
 
-def plan(scene: Scene) -> Plan:
+def plan(scene: Scene) -> NodePlan:
     """Choose the fences. No fence takes a volume from a pod that stays."""
-    made = Plan()
+    made = NodePlan()
     for pod in scene.pods:
         is_lost, why_broken = scene.is_lost(pod.volumes), scene.why_broken(pod)
         if not is_lost and (pod.is_terminating or not why_broken):
@@ -137,7 +137,7 @@ def plan(scene: Scene) -> Plan:
     return made
 
 
-def removals(scene: Scene, made: Plan, confirmed: set[str]) -> tuple[list[Pod], set[str]]:
+def removals(scene: Scene, made: NodePlan, confirmed: set[str]) -> tuple[list[Pod], set[str]]:
     """Return the pods to remove, and the volumes whose attachments go after them.
 
     confirmed: the volumes of `made.fences` whose primaries have granted the fence.

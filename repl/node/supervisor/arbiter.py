@@ -14,21 +14,21 @@ from typing import Final
 from weakref import WeakSet
 
 from repl.api.schema import VoterStatus
+from repl.cluster.etcd import moved_votes
+from repl.cluster.etcd.batching import SharedReads, read_all
+from repl.cluster.etcd.causes import EtcdError
+from repl.cluster.etcd.client import EtcdClient, client_context
+from repl.cluster.etcd.position import PositionMeter
+from repl.cluster.etcd.voters import VoterWatch
 from repl.config.failover import FailoverSettings, Login
 from repl.config.settings import Config
 from repl.core.model.failover import Blocker, LogPosition, RegisterRequest, RegisterResult
-from repl.etcd import moved_votes
-from repl.etcd.batching import SharedReads, read_all
-from repl.etcd.causes import EtcdError
-from repl.etcd.client import EtcdClient, client_context
-from repl.etcd.position import PositionMeter
-from repl.etcd.voters import VoterWatch
+from repl.messages.errors import ConfigMistake
 from repl.node.supervisor import file_work
 from repl.node.supervisor.lifecycle import Lifecycle
 from repl.node.supervisor.reload_steps import Commit
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.node.tasks import Tasks
-from repl.vocabulary.errors import ConfigMistake
 
 #: Less than the time for which the core waits for a result.
 PATIENCE_MAX_S: Final = 4.0

@@ -87,7 +87,7 @@ class CertificateWatch:
         if not client.names or not client.expires_time_s:
             return
         from repl.config.certificates import CLIENT, Used
-        from repl.tls.inspection import Certificate
+        from repl.system.tls.inspection import Certificate
 
         name, clients = client.names[0], self._clients
         expires = datetime.datetime.fromtimestamp(client.expires_time_s, datetime.UTC)

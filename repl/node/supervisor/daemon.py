@@ -17,6 +17,7 @@ from typing import Final, NoReturn
 import repl
 from nbdserver.linux.process import raise_descriptor_limit
 from repl.config.settings import Config, load_config
+from repl.messages.errors import ReplError, UsageError
 from repl.node import logs, signals
 from repl.node.event_loop import new_event_loop
 from repl.node.supervisor import systemd
@@ -27,7 +28,6 @@ from repl.node.supervisor.supervisor import Supervisor
 from repl.system import log_stream
 from repl.system.background import spawn
 from repl.system.spawn import open_closed_streams, tolerate_narrow_locale
-from repl.vocabulary.errors import ReplError, UsageError
 
 #: With it, the supervisor weighs as much as nine workers.
 NICENESS: Final = -10

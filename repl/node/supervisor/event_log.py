@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from repl.api.commands import JsonObject
+from repl.messages.events import EVENTS
 from repl.node.supervisor import file_work
 from repl.node.tasks import Tasks
-from repl.vocabulary.events import EVENTS
 
 FILE_NAME: Final = "events.ndjson"
 OLDER_NAME: Final = "events.1.ndjson"
@@ -35,7 +35,7 @@ SKIPPED_NUMBERS: Final = 1000
 #: How long `close` waits for a hung disk.
 CLOSE_TIMEOUT_S: Final = 2.0
 
-_log = logging.getLogger("repl.vocabulary.events")
+_log = logging.getLogger("repl.events")
 
 
 class EventFile:

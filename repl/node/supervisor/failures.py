@@ -16,9 +16,9 @@ import traceback
 from collections.abc import Callable
 from typing import Any
 
+from repl.messages.errors import ReplError
 from repl.node.logs import RepeatLimit, logger
 from repl.system.background import ESSENTIAL
-from repl.vocabulary.errors import ReplError
 
 
 class FailureWatch:

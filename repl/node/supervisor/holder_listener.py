@@ -27,10 +27,10 @@ from repl.api.status import holder_client
 from repl.config.settings import Config
 from repl.link.causes import LinkFailure
 from repl.link.preamble import Preamble
+from repl.messages.errors import NoSuchThing, ReplError
 from repl.node.contexts import contexts_of
 from repl.node.supervisor.nbd_listener import client_message, negotiation_limits
 from repl.node.supervisor.worker_process import WorkerProcess
-from repl.vocabulary.errors import NoSuchThing, ReplError
 
 TICKET_BYTES_MAX: Final = 100
 

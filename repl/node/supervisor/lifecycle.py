@@ -16,10 +16,10 @@ from repl.api.schema import VolumeStatus
 from repl.api.status import is_withheld
 from repl.api.usage import dropping
 from repl.config.settings import Config
+from repl.messages import errors
+from repl.messages.errors import Refused, ReplError, TimedOut
 from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.worker_process import WorkerProcess
-from repl.vocabulary import errors
-from repl.vocabulary.errors import Refused, ReplError, TimedOut
 
 #: After this time, a stop goes on without the demotion. The worker's own stop is bounded too.
 DEMOTE_TIMEOUT_S: Final = 10.0

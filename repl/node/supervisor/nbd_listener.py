@@ -46,13 +46,13 @@ from repl.api import standby
 from repl.api.commands import SnapshotExport
 from repl.api.schema import NegotiationStatus, VolumeStatus
 from repl.config.settings import Config
+from repl.messages.errors import ReplError
+from repl.messages.fences import describe_hold
 from repl.node.contexts import contexts_of, contexts_of_snapshot
 from repl.node.ipc import Message
 from repl.node.logs import logger
 from repl.node.supervisor.waiting_clients import Refusals
 from repl.node.supervisor.worker_process import WorkerProcess
-from repl.vocabulary.errors import ReplError
-from repl.vocabulary.fences import describe_hold
 
 #: How long a client is held for a restarting or hung worker before it is disconnected.
 WORKER_WAIT_S: Final = 10.0

@@ -23,16 +23,16 @@ from repl.api.schema import VolumeStatus
 from repl.config.addresses import Address
 from repl.config.settings import Config
 from repl.link import preamble
-from repl.link.causes import Cause, LinkFailure, code_of_refusal
+from repl.link.causes import LinkCause, LinkFailure, code_of_refusal
 from repl.link.preamble import Preamble, PreambleError, PreambleVersionError
+from repl.messages.wording.link import KINDS
+from repl.messages.wording.reasons import quoted, several
 from repl.node.logs import RepeatLimit, logger
 from repl.node.supervisor.holder_listener import HolderListener
 from repl.node.supervisor.missing_volumes import MissingVolumes
 from repl.node.supervisor.remote_callers import RemoteCallers
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.system.background import spawn
-from repl.wording.link import KINDS
-from repl.wording.reasons import quoted, several
 
 #: The time allowed from accept until the worker has the socket, including a worker restart.
 PREAMBLE_TIMEOUT_S: Final = 5.0
@@ -73,7 +73,7 @@ class PeerListener:
         self._log = logger("peers")
         self._limit = RepeatLimit()
         #: Volume name → why its peer's last connection was not passed on, and when that was.
-        self._mismatches: dict[str, tuple[Cause, float]] = {}
+        self._mismatches: dict[str, tuple[LinkCause, float]] = {}
 
     def reconfigure(self, config: Config) -> None:
         """Judge the connections to come by a new configuration."""
@@ -93,7 +93,7 @@ class PeerListener:
         cause, peer = found[0], volume["peers"][0]
         known = peer.get("link_problem")
         if peer["connection_state"] not in ("disconnected", "connecting") or (
-            known and known["code"] in KINDS and Cause(known["code"], "").rank <= cause.rank
+            known and known["code"] in KINDS and LinkCause(known["code"], "").rank <= cause.rank
         ):
             return volume
         # Keep the worker's own text, which may report a disk problem or a needed operator action.
@@ -106,7 +106,7 @@ class PeerListener:
         }
 
     def _note(self, volumes: Iterable[str], code: str, sentence: str) -> None:
-        cause = Cause(code, f"a connection was refused on this node: {sentence.rstrip('.')}")
+        cause = LinkCause(code, f"a connection was refused on this node: {sentence.rstrip('.')}")
         for name in self._config.volumes.keys() & volumes:
             self._mismatches[name] = cause, time.monotonic()
 

@@ -11,8 +11,8 @@ from typing import Final, TypeVar
 from repl.api.commands import JsonObject, ServicesStart, Switch, VerifyRun, no_replica_here
 from repl.api.declaration import Command
 from repl.api.schema import NodeStatus, VolumeStatus
+from repl.messages.errors import NoSuchThing, Refused, ReplError
 from repl.node.supervisor.remote_nodes import NOT_RUN, RemoteNodes
-from repl.vocabulary.errors import NoSuchThing, Refused, ReplError
 
 #: Services have time limits of their own, which only their nodes know.
 SERVICES_TIMEOUT_S: Final = 3600.0

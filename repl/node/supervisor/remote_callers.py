@@ -21,14 +21,14 @@ from repl.link import preamble
 from repl.link.calls import CallConnection
 from repl.link.causes import LinkFailure
 from repl.link.tls import secure
+from repl.messages.errors import Refused, ReplError, UsageError
+from repl.messages.sanitize import escaped
 from repl.node.clock import volume_now_s
 from repl.node.logs import logger
 from repl.node.supervisor import file_work
 from repl.node.tasks import Tasks
-from repl.tls.files import Contexts
-from repl.tls.stream import TlsSocket
-from repl.vocabulary.errors import Refused, ReplError, UsageError
-from repl.vocabulary.sanitize import escaped
+from repl.system.tls.files import Contexts
+from repl.system.tls.stream import TlsSocket
 
 #: The verbs of the two queries that are no commands.
 NODE_STATUS: Final = "node status"

@@ -22,14 +22,14 @@ from repl.api.declaration import Command
 from repl.api.schema import NodeStatus, VolumeStatus
 from repl.config.settings import Config, PeerSettings
 from repl.link.calls import CallConnection
-from repl.link.causes import Cause, LinkFailure
+from repl.link.causes import LinkCause, LinkFailure
 from repl.link.dialer import Dialer
 from repl.link.preamble import NO_VOLUME, Preamble
+from repl.messages import errors
+from repl.messages.errors import NoSuchThing, Refused, ReplError, TimedOut
+from repl.messages.sanitize import escaped
 from repl.node.caller import Caller
 from repl.node.supervisor.remote_callers import NODE_STATUS, VOLUME_STATUS, CallTls
-from repl.vocabulary import errors
-from repl.vocabulary.errors import NoSuchThing, Refused, ReplError, TimedOut
-from repl.vocabulary.sanitize import escaped
 
 QUERY_TIMEOUT_S: Final = 5.0
 #: Added to a command's own time, so that the callee's error comes first.
@@ -114,7 +114,7 @@ class RemoteNodes:
             why = getattr(failure, "strerror", "") or str(failure)
             why = why or f"no answer within {timeout_s:g} s"
             if connection is None:
-                raise _not_reached(node, Cause("LINK_TIMEOUT", why)) from None
+                raise _not_reached(node, LinkCause("LINK_TIMEOUT", why)) from None
             raise TimedOut(
                 f"{node} has not answered.",
                 f"{why}; it is not known whether it has run the command",
@@ -154,7 +154,7 @@ def _result_of(reply: dict[str, Any]) -> JsonObject:
     raise ValueError("its answer cannot be understood")
 
 
-def _not_reached(node: str, cause: Cause) -> ReplError:
+def _not_reached(node: str, cause: LinkCause) -> ReplError:
     why = escaped(cause.why).rstrip(".")
     if cause.code == "LINK_CLOSED":
         why = "it closed the connection without an answer, as release 0.2 and earlier do"

@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Final
 
 from repl.config.settings import VolumeSettings
+from repl.disk.replica.metadata import file as metafile
+from repl.disk.replica.open import ReplicaFiles, open_replica
+from repl.messages.errors import ReplError
 from repl.node.supervisor.wastebasket import door
-from repl.store.metadata import file as metafile
-from repl.store.open import Store, open_store
-from repl.vocabulary.errors import ReplError
 
 MARKER_VERSION: Final = 1
 _NOT_ITS_BACKING: Final = (
@@ -81,8 +81,8 @@ def _is_another_volume(state_dir: str, volume: VolumeSettings) -> bool:
     return False
 
 
-def _open(state_dir: str, volume: VolumeSettings) -> Store:
-    return open_store(
+def _open(state_dir: str, volume: VolumeSettings) -> ReplicaFiles:
+    return open_replica(
         state_dir,
         volume.name,
         volume.size_bytes,

@@ -14,12 +14,12 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
 from repl.core.rest import REST_TICK_S
+from repl.messages.errors import ReplError
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.supervisor.services.peer_calls import Handler
 from repl.node.supervisor.worker_process import RESTING_SILENT_S, Group, WorkerProcess
 from repl.node.tasks import Tasks
-from repl.vocabulary.errors import ReplError
 
 LOOK_S: Final = 0.25
 #: The first by name of the volumes that have been sound for this long is the sentinel. So both

@@ -15,7 +15,7 @@ import stat
 from collections.abc import Iterator
 
 from repl.config.resolver import Endpoint
-from repl.vocabulary.errors import ConfigInvalid, PermissionRefused, Refused, ReplError
+from repl.messages.errors import ConfigInvalid, PermissionRefused, Refused, ReplError
 
 BACKLOG_CONNECTIONS = 512
 

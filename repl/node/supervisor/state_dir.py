@@ -11,8 +11,8 @@ import errno
 import fcntl
 import os
 
-from repl.store.metadata.file import sync_dir
-from repl.vocabulary.errors import ConfigInvalid, PermissionRefused, Refused, ReplError
+from repl.disk.replica.metadata.file import sync_dir
+from repl.messages.errors import ConfigInvalid, PermissionRefused, Refused, ReplError
 
 LOCK_NAME = "repld.lock"
 MODE = 0o700

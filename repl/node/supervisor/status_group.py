@@ -14,7 +14,7 @@ from typing import Final
 
 from repl.config.groups import group_id
 from repl.config.settings import Config
-from repl.control.server import ControlServer
+from repl.node.http.server import ControlServer
 from repl.node.logs import logger
 from repl.node.supervisor import file_work
 from repl.node.supervisor.reload_steps import Commit

@@ -30,12 +30,14 @@ from repl.api.declaration import Command
 from repl.api.finding import Level
 from repl.api.headline import judge_node
 from repl.api.schema import EventCounts, NodeNbdStatus, NodeStatus, ProblemStatus, VolumeStatus
-from repl.catalogue.entries import Trouble
+from repl.cluster.catalogue.entries import Trouble
+from repl.cluster.etcd import moved_votes
 from repl.config.settings import Config
-from repl.control.event_ring import EVENTS_MAX, EventRing
-from repl.control.events import EventStreams
-from repl.control.server import ControlServer
-from repl.etcd import moved_votes
+from repl.messages.errors import NoSuchThing, ReplError
+from repl.messages.events import ERROR, INFO, WARNING, event
+from repl.node.http.event_ring import EVENTS_MAX, EventRing
+from repl.node.http.events import EventStreams
+from repl.node.http.server import ControlServer
 from repl.node.ipc import Message
 from repl.node.logs import log_event, logger
 from repl.node.supervisor import commands, file_work
@@ -70,15 +72,13 @@ from repl.node.supervisor.watchdog import Holding, Watchdog
 from repl.node.supervisor.worker_process import WorkerProcess, WorkerTimes
 from repl.system import build
 from repl.system.background import spawn
-from repl.vocabulary.errors import NoSuchThing, ReplError
-from repl.vocabulary.events import ERROR, INFO, WARNING, event
 
 #: NBD clients such as qemu run as other users; the group of the daemon may connect.
 NBD_MODE: Final = 0o660
 
 
 class Supervisor:
-    """One node's daemon, from `start` to `stop`. Implements `repl.control.server.Backend`."""
+    """One node's daemon, from `start` to `stop`. Implements `repl.node.http.server.Backend`."""
 
     def __init__(
         self,
@@ -281,7 +281,7 @@ class Supervisor:
 
     async def _serve_metrics(self) -> Serve:
         # Import it only if metrics are configured: the import takes 0.1 s.
-        from repl.control.metrics import MetricsServer
+        from repl.node.http.metrics import MetricsServer
 
         server = MetricsServer(
             self, lambda: self._config.node.metrics_public or self._config.node.insecure

@@ -20,10 +20,10 @@ from typing import Any, Final
 from repl.api.schema import ListenerStatus
 from repl.config.addresses import Address, numeric_host
 from repl.config.resolver import Endpoint, Resolver
+from repl.messages.errors import ReplError
 from repl.node.supervisor.sockets import listen_failure, listen_tcp
 from repl.node.tasks import Tasks
 from repl.system.background import spawn
-from repl.vocabulary.errors import ReplError
 
 #: The interval between checks: `RETRY_S` while not listening, `RECHECK_S` while listening.
 RETRY_S: Final = 0.5

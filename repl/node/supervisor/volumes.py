@@ -14,6 +14,8 @@ from typing import Any, Final
 from repl.api.schema import AttachmentStatus
 from repl.api.usage import in_use, local_use
 from repl.config.settings import Config, VolumeSettings
+from repl.messages.errors import ReplError
+from repl.messages.events import event
 from repl.node.ipc import Message
 from repl.node.supervisor import file_work, removed_volumes
 from repl.node.supervisor.arbiter import EtcdArbiter
@@ -31,8 +33,6 @@ from repl.node.supervisor.snapshots.snapshots import Snapshots
 from repl.node.supervisor.snapshots.taking import Subject
 from repl.node.supervisor.worker_process import WorkerProcess, WorkerTimes
 from repl.node.worker_settings import WorkerSettings
-from repl.vocabulary.errors import ReplError
-from repl.vocabulary.events import event
 
 #: How long a reload waits for the volumes that it has started to open.
 OPEN_TIMEOUT_S: Final = 30.0
@@ -40,7 +40,7 @@ STATE_DIR_TIMEOUT_S: Final = 30.0
 
 
 @dataclass(slots=True)
-class Volume:
+class SupervisedVolume:
     """One volume's parts. `settings` are those of its last start."""
 
     settings: VolumeSettings
@@ -66,7 +66,7 @@ class Volumes:
         self._record = record
         self._launcher = Launcher(worker_command)
         self._times = worker_times
-        self._volumes: dict[str, Volume] = {}
+        self._volumes: dict[str, SupervisedVolume] = {}
         #: The listeners share this dictionary, and so see added and removed volumes.
         self.workers: dict[str, WorkerProcess] = {}
         self.arbiter: EtcdArbiter | PacemakerLink | None = None
@@ -81,10 +81,10 @@ class Volumes:
         for name in config.volumes:
             self._make(config, name)
 
-    def __getitem__(self, name: str) -> Volume:
+    def __getitem__(self, name: str) -> SupervisedVolume:
         return self._volumes[name]
 
-    def __iter__(self) -> Iterator[Volume]:
+    def __iter__(self) -> Iterator[SupervisedVolume]:
         return iter(self._volumes.values())
 
     def _subject_of(self, name: str) -> Subject:
@@ -185,7 +185,7 @@ class Volumes:
                 yield f"Why   {problem['why']}"
                 yield f"Next  {problem['next']}"
 
-    def _make(self, config: Config, name: str) -> Volume:
+    def _make(self, config: Config, name: str) -> SupervisedVolume:
         settings, emit = config.volumes[name], partial(self.emit, name)
         times, record = self._times_of(config), partial(self._record, name)
         worker = WorkerProcess(WorkerSettings.of(config, settings), self._launcher, times, record)
@@ -197,7 +197,7 @@ class Volumes:
         services = VolumeServices(config, settings, worker, emit, handlers)
         lifecycle = Lifecycle(config, worker, services, emit, partial(self._before_start, name))
         self.workers[name] = worker
-        self._volumes[name] = Volume(settings, worker, lifecycle, backups)
+        self._volumes[name] = SupervisedVolume(settings, worker, lifecycle, backups)
         return self[name]
 
     async def _before_start(self, name: str) -> None:

@@ -43,6 +43,10 @@ from repl.core.model.failover import (
 )
 from repl.core.model.fitness import DISK_STUCK, Ailment
 from repl.core.rest import REST_TICK_S
+from repl.messages import errors
+from repl.messages.errors import Refused, ReplError, TimedOut
+from repl.messages.events import event
+from repl.messages.sanitize import escaped_strings
 from repl.node import arming_memory
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Channel, Message, channel_pair
@@ -51,10 +55,6 @@ from repl.node.supervisor.launcher import Child, Launcher
 from repl.node.tasks import Tasks, set_within
 from repl.node.worker_settings import WorkerSettings, WorkerVolume
 from repl.node.writeback_watch import WritebackWatch
-from repl.vocabulary import errors
-from repl.vocabulary.errors import Refused, ReplError, TimedOut
-from repl.vocabulary.events import event
-from repl.vocabulary.sanitize import escaped_strings
 
 #: The number of liveness checks per `silent_s`. Silence is measured in checks rather than elapsed
 #: time, so that a supervisor that was itself paused for an hour does not kill healthy workers.
@@ -410,7 +410,7 @@ class WorkerProcess:
         """Send a request to the worker and return its result.
 
         Raises the worker's error, WORKER_SILENT, TIMED_OUT or SHUTTING_DOWN. For `caller_fd`, see
-        `repl.control.server.Backend.run`.
+        `repl.node.http.server.Backend.run`.
         """
         until_s = volume_now_s() + timeout_s
         loop = asyncio.get_running_loop()

@@ -15,13 +15,13 @@ from collections.abc import Callable
 
 from nbdserver.net.readiness import has_hung_up
 from repl.link import preamble
-from repl.link.causes import Cause
+from repl.link.causes import LinkCause
 from repl.link.diagnosis import INCOMING
 from repl.link.dialer import Dialer
 from repl.link.preamble import Preamble
 from repl.node.worker.peer_tls import PeerTls
 from repl.node.worker_settings import WorkerSettings
-from repl.tls.stream import TlsSocket
+from repl.system.tls.stream import TlsSocket
 
 
 class Connector:
@@ -40,7 +40,7 @@ class Connector:
         forwarding: bool,
         is_connected: Callable[[], bool],
         connected: Callable[[socket.socket | TlsSocket, bool], None],
-        failed: Callable[[str, Cause], None],
+        failed: Callable[[str, LinkCause], None],
     ) -> None:
         assert settings.peer is not None
         self._loop = loop
@@ -164,13 +164,13 @@ class Connector:
         if (sock := self._release_offer()) is not None:
             sock.close()
 
-    def _on_refused(self, cause: Cause) -> None:
+    def _on_refused(self, cause: LinkCause) -> None:
         self._failed(INCOMING, cause.after("a peer's connection was refused"))
 
     def _on_dialled(self, sock: socket.socket | TlsSocket) -> None:
         self._connected(sock, True)
         self.update()
 
-    def _on_dial_failed(self, address: str, cause: Cause) -> None:
+    def _on_dial_failed(self, address: str, cause: LinkCause) -> None:
         self._failed(address, cause)
         self.update()

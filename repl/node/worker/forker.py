@@ -20,8 +20,8 @@ from typing import Final
 
 from repl.config.addresses import parse_address
 from repl.core.model.record import VolumeRecord
+from repl.disk.replica.metadata import record_json
 from repl.node.ipc import MESSAGE_BYTES_MAX, Message, encode
-from repl.store.metadata import record_json
 
 #: What a worker imports only on use. After an upgrade, the files are of another release.
 _IMPORTED_LATE: Final = (

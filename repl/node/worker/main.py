@@ -33,6 +33,9 @@ from repl.api.schema import VolumeStatus
 from repl.api.status import is_connected, is_in_sync
 from repl.core.model.fitness import Ailment
 from repl.core.rest import ROUND_S
+from repl.messages.errors import Refused, ReplError
+from repl.messages.events import ERROR, INFO, WARNING, Note
+from repl.messages.sanitize import escaped, printable
 from repl.node import signals
 from repl.node.caller import Caller
 from repl.node.event_loop import new_event_loop
@@ -43,9 +46,6 @@ from repl.node.worker.clients import NegotiatedClient
 from repl.node.worker.failover_link import FailoverLink
 from repl.node.worker.volume import ServedVolume
 from repl.node.worker_settings import WorkerSettings
-from repl.vocabulary.errors import Refused, ReplError
-from repl.vocabulary.events import ERROR, INFO, WARNING, Note
-from repl.vocabulary.sanitize import escaped, printable
 
 HEARTBEAT_S = 0.5
 #: A volume is quiet when its status shows no progress, and it has been unused this long.

@@ -13,16 +13,16 @@ from repl.core import queries
 from repl.core.model.liveness import LinkAdvice
 from repl.core.model.states import Ending
 from repl.link import causes, tcp_state
-from repl.link.causes import Cause
+from repl.link.causes import LinkCause
 from repl.link.connection import PeerConnection
 from repl.link.diagnosis import INCOMING, Diagnosis
+from repl.messages.events import Note, event
+from repl.messages.wording.link import KINDS
 from repl.node.worker.connector import Connector
 from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.live_timeouts import timeouts_of
 from repl.node.worker_settings import WorkerSettings
-from repl.tls.stream import TlsSocket
-from repl.vocabulary.events import Note, event
-from repl.wording.link import KINDS
+from repl.system.tls.stream import TlsSocket
 
 #: So many retransmissions in a row show that the path drops packets, and is not merely busy.
 STALL_RETRANSMITS: Final = 2
@@ -153,11 +153,13 @@ class PeerLink:
         ending = Ending.BROKEN if connection.broken else connection.ending
         cause = causes.of_end(ending, reason, connection.error, is_stalled=is_stalled)
         if cause.code == "LINK_CORRUPT" and not self._is_answered:
-            cause = Cause("LINK_NOT_A_PEER", f"the answer is not that of repld: {reason}")
+            cause = LinkCause("LINK_NOT_A_PEER", f"the answer is not that of repld: {reason}")
         elif cause.code == "LINK_CLOSED" and not connection.received_bytes:
             cause = causes.UNANSWERED
         elif cause.code == "LINK_CLOSED" and self._has_lost_split_brain():
-            cause = Cause("LINK_RESTARTED", "the split-brain is resolved, and the nodes reconnect")
+            cause = LinkCause(
+                "LINK_RESTARTED", "the split-brain is resolved, and the nodes reconnect"
+            )
         self._diagnosis.on_ended(cause, self._loop.time(), was_answered=self._is_answered)
         if self._engine is not None:
             # The chooser uses a connection at once, so its core gets the refusal, not its dialer.
@@ -169,7 +171,7 @@ class PeerLink:
         engine = self._engine
         return engine is not None and engine.volume.query(queries.has_lost_split_brain)
 
-    def _on_failed(self, source: str, cause: Cause) -> None:
+    def _on_failed(self, source: str, cause: LinkCause) -> None:
         # Only the chooser's dials tell the core anything. After a failed offer the chooser may
         # still connect, and a promotion has to go on waiting for that.
         if source != INCOMING and self._connector.is_chooser and self._engine is not None:
@@ -187,7 +189,7 @@ class PeerLink:
         """Return the core's status of the volume, with the cause of any trouble with the link."""
         status = of_core(LinkAdvice())
         if cut_by:
-            cause: Cause | None = Cause("LINK_DISABLED", f"{cut_by} disconnected it")
+            cause: LinkCause | None = LinkCause("LINK_DISABLED", f"{cut_by} disconnected it")
             check = f"replctl connect {status['name']}"
         elif cause := self._cause(status["peers"][0]):
             check = self._check(cause)
@@ -215,21 +217,23 @@ class PeerLink:
         cause = self._diagnosis.while_apart(self._loop.time())
         return "" if cause is None else f"{self._peer.name} is not connected: {cause.why}"
 
-    def _cause(self, peer: PeerStatus) -> Cause | None:
+    def _cause(self, peer: PeerStatus) -> LinkCause | None:
         now_s, handshake = self._loop.time(), peer.get("last_handshake")
         if peer["connection_state"] == "refused":
             if peer["refusal"]:
                 why = f"{peer['name']} refuses the connection: {peer['refusal']}"
-                return Cause(causes.code_of_refusal(peer["refusal_code"]), why)
+                return LinkCause(causes.code_of_refusal(peer["refusal_code"]), why)
             if peer["phase"] != "refused" or handshake is None:
-                return Cause("LINK_REFUSED", f"the replica on {peer['name']} was replaced")
+                return LinkCause("LINK_REFUSED", f"the replica on {peer['name']} was replaced")
             is_version = handshake["rule"] == "protocol-version"
-            return Cause("LINK_VERSION" if is_version else "LINK_REFUSED", handshake["sentence"])
+            return LinkCause(
+                "LINK_VERSION" if is_version else "LINK_REFUSED", handshake["sentence"]
+            )
         if self._is_connected() and self._is_answered:
             return self._diagnosis.while_connected(now_s)
         return self._diagnosis.while_apart(now_s)
 
-    def _check(self, cause: Cause) -> str:
+    def _check(self, cause: LinkCause) -> str:
         volume, name, tcp = self._settings.volume.name, self._peer.name, self._tcp
         if tcp is not None and cause.code in ("LINK_STALLS", "LINK_SILENT"):
             return cause.check(volume, name, tcp.host, tcp.ping_bytes)

@@ -10,10 +10,10 @@ from typing import cast
 from repl.api.schema import MoveStatus, VolumeStatus
 from repl.core import queries
 from repl.core.model.liveness import LinkAdvice
+from repl.messages.events import Note
 from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.peer_link import PeerLink
 from repl.node.worker_settings import WorkerSettings
-from repl.vocabulary.events import Note
 
 
 class PeerLinks:

@@ -15,13 +15,13 @@ from collections.abc import Callable
 from nbdserver.net.handshake_slots import HandshakeSlots
 from nbdserver.net.listeners import client_origin
 from repl.link import causes
-from repl.link.causes import Cause, LinkFailure
+from repl.link.causes import LinkCause, LinkFailure
 from repl.link.tls import secure
 from repl.node.tasks import Tasks
 from repl.node.worker_settings import WorkerSettings
 from repl.system.background import in_thread
-from repl.tls.files import Contexts
-from repl.tls.stream import TlsSocket
+from repl.system.tls.files import Contexts
+from repl.system.tls.stream import TlsSocket
 
 #: The most concurrent handshakes on accepted, still unauthenticated connections.
 HANDSHAKES_MAX = 8
@@ -35,7 +35,7 @@ class PeerTls:
         loop: asyncio.AbstractEventLoop,
         settings: WorkerSettings,
         accepted: Callable[[TlsSocket], None],
-        refused: Callable[[Cause], None],
+        refused: Callable[[LinkCause], None],
     ) -> None:
         assert settings.tls is not None
         self._loop = loop
@@ -68,7 +68,7 @@ class PeerTls:
         if evicted is not None:
             evicted.cancel()
             why = f"more than {HANDSHAKES_MAX} TLS handshakes were in progress at once"
-            self._refused(Cause("LINK_TLS_FAILED", why))
+            self._refused(LinkCause("LINK_TLS_FAILED", why))
 
     def close(self) -> None:
         """Cancel all handshakes on accepted sockets."""
@@ -80,7 +80,7 @@ class PeerTls:
             async with asyncio.timeout(self._settings.timeouts.peer_timeout_s):
                 secured = await self._secure(sock, server=True)
         except TimeoutError:
-            cause = Cause("LINK_SILENT", "it did not finish its TLS handshake in time")
+            cause = LinkCause("LINK_SILENT", "it did not finish its TLS handshake in time")
         except OSError as error:
             cause = causes.of_error(error)
         except LinkFailure as failure:

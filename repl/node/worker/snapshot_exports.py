@@ -21,15 +21,15 @@ from nbdserver.requests import Extents, Request, StatusRequest
 from nbdserver.wire.contexts import BASE_ALLOCATION
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.budget import Budget
-from repl.core.model.catalogue import BACKUP, Catalogue, Snapshot
 from repl.core.model.coverage import EXTENT_BYTES, Cover, Coverage, spans_in
 from repl.core.model.differences import BLOCK_BYTES, Span
+from repl.core.model.snapshot_index import BACKUP, Snapshot, SnapshotIndex
+from repl.disk.replica.snapshots import reading
+from repl.disk.replica.snapshots.area import Area
+from repl.disk.replica.snapshots.checking import Checker, Contradicted, Patch
 from repl.node.clock import volume_now_s
 from repl.node.contexts import DIRTY_BITMAP_PREFIX
 from repl.node.worker.datapath.loop import DataPath
-from repl.store.snapshots import reading
-from repl.store.snapshots.area import Area
-from repl.store.snapshots.checking import Checker, Contradicted, Patch
 
 STATE_DIRTY: Final = 1
 #: A reply to a read tells of zeroes in units of this size.
@@ -38,7 +38,7 @@ _HOLE_BYTES: Final = 64 << 10
 HOLE_CHECKS_MAX: Final = 64
 
 
-def older_bookmarks(catalogue: Catalogue, snapshot: Snapshot) -> dict[str, Snapshot]:
+def older_bookmarks(catalogue: SnapshotIndex, snapshot: Snapshot) -> dict[str, Snapshot]:
     """Return, by name, the snapshots since which changes are known. They may have been deleted."""
     marks = sorted((each.snapshot for each in catalogue.bookmarks), key=lambda each: each.rank)
     return {each.name: each for each in marks if each.name and each.rank < snapshot.rank}

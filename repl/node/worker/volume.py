@@ -34,6 +34,17 @@ from repl.core.model.timeouts import Timeouts
 from repl.core.model.undo import Room
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
+from repl.disk.replica.backing import is_in_use
+from repl.disk.replica.errors import open_failure
+from repl.disk.replica.open import ReplicaFiles, adopt_replica, open_replica
+from repl.disk.replica.rot_listing import list_damage
+from repl.disk.replica.space import space_of
+from repl.disk.replica.spare_room import SpareRoom
+from repl.disk.replica.stamp import BackingKind
+from repl.disk.undo.file import State
+from repl.messages.errors import ReplError
+from repl.messages.events import Note, event
+from repl.messages.wording.reasons import operator
 from repl.node.clock import volume_now_s
 from repl.node.worker import restore_export, tickets
 from repl.node.worker.client_sizes import ClientSizes
@@ -45,18 +56,7 @@ from repl.node.worker.peer_links import PeerLinks
 from repl.node.worker.snapshot_exports import SnapshotExports
 from repl.node.worker_settings import WorkerSettings, WorkerVolume
 from repl.node.writeback_watch import WritebackGuard
-from repl.store.backing import is_in_use
-from repl.store.errors import open_failure
-from repl.store.open import Store, adopt_store, open_store
-from repl.store.rot_listing import list_damage
-from repl.store.space import space_of
-from repl.store.spare_room import SpareRoom
-from repl.store.stamp import BackingKind
 from repl.system.boot import boot_id
-from repl.undo.file import State
-from repl.vocabulary.errors import ReplError
-from repl.vocabulary.events import Note, event
-from repl.wording.reasons import operator
 
 if TYPE_CHECKING:
     from repl.node.worker.forwarding.service import Forwarding
@@ -118,7 +118,7 @@ class ServedVolume:
     def open(self) -> None:
         """Open the store and start the data path. On failure, keep the error for status."""
         try:
-            store = self._store_by(open_store)
+            store = self._store_by(open_replica)
         except ReplError as problem:
             before, self._problem = self._problem, problem
             if before is None or before.code != problem.code:
@@ -128,7 +128,7 @@ class ServedVolume:
             return
         self._serve(store)
 
-    def _store_by(self, opener: Callable[..., Store]) -> Store:
+    def _store_by(self, opener: Callable[..., ReplicaFiles]) -> ReplicaFiles:
         volume, peers = self.settings.volume, self.settings.linked_names
         state_dir = self.settings.state_dir
         spare = SpareRoom(self.settings.run_dir, self.name)
@@ -144,7 +144,7 @@ class ServedVolume:
             raise open_failure(str(error.filename or state_dir), self.name, error) from error
         return store
 
-    def _serve(self, store: Store, *, discarded_id: int = 0) -> None:
+    def _serve(self, store: ReplicaFiles, *, discarded_id: int = 0) -> None:
         self._problem = None
         for report in store.reports:
             self.emit("METADATA_DAMAGED", report)
@@ -219,7 +219,9 @@ class ServedVolume:
         core, rate = self._engine.volume, settings.volume.resync_rate_bytes_max
         core.set_failover_policy(settings.failover)
         self._limit_snapshots(core)
-        self._engine.command(actions.Place(settings.placement, "".join(settings.peer_names)))
+        self._engine.command(
+            actions.TakePlacement(settings.placement, "".join(settings.peer_names))
+        )
         self._links.reconfigure(settings, keep=(*core.peer_names, core.guest_name))
         self._point_forwarding()
         if rate != before.volume.resync_rate_bytes_max:
@@ -263,7 +265,7 @@ class ServedVolume:
             )
             self.forwarding.enable_link(not self.cut_by)
 
-    def _reserve_space(self, store: Store) -> None:
+    def _reserve_space(self, store: ReplicaFiles) -> None:
         """Preallocate the backing. On failure, emit an event and serve the volume anyway."""
         backing = store.backing
         if (space := space_of(backing)) is not None:
@@ -483,7 +485,7 @@ class ServedVolume:
         discarded_id = self._engine.store.record.node_id if self._engine and in_contact else 0
         self._close_engine()
         try:
-            store = self._store_by(partial(adopt_store, discard=discard))
+            store = self._store_by(partial(adopt_replica, discard=discard))
         except ReplError:
             # Reopen whatever exists now. The volume is either served as before, or stays closed
             # with the current error.

@@ -16,7 +16,7 @@ from repl.attach.client import connect
 from repl.attach.client.connect import NoConnection, dial
 from repl.attach.client.handshake import (
     REPLIES_MAX,
-    Cause,
+    HandshakeCause,
     HandshakeFailed,
     Need,
     Offer,
@@ -78,18 +78,20 @@ def test_server_that_says_nothing_of_blocks_is_taken_at_one_byte() -> None:
 @pytest.mark.parametrize(
     ("answers", "cause"),
     [
-        (b"SSH-2.0-OpenSSH_9.2p1", Cause.NOT_NBD),
-        (b"NBDMAGICIHAVEOPT\0\0", Cause.NOT_NBD),
-        (GREETING + option_reply((1 << 31) + 2, b"r0 is secondary"), Cause.REFUSED),
-        (GREETING + option_reply((1 << 31) + 6), Cause.UNKNOWN),
-        (GREETING + ACK, Cause.NOT_NBD),
-        (GREETING + option_reply(3, b"\0") + ACK, Cause.NOT_NBD),
-        (GREETING + option_reply(1, option=6), Cause.NOT_NBD),
-        (GREETING + struct.pack(">QIII", 0x3E889045565A9, 7, 3, 1 << 30), Cause.NOT_NBD),
-        (GREETING + INFO_BLOCK_SIZE * REPLIES_MAX, Cause.NOT_NBD),
+        (b"SSH-2.0-OpenSSH_9.2p1", HandshakeCause.NOT_NBD),
+        (b"NBDMAGICIHAVEOPT\0\0", HandshakeCause.NOT_NBD),
+        (GREETING + option_reply((1 << 31) + 2, b"r0 is secondary"), HandshakeCause.REFUSED),
+        (GREETING + option_reply((1 << 31) + 6), HandshakeCause.UNKNOWN),
+        (GREETING + ACK, HandshakeCause.NOT_NBD),
+        (GREETING + option_reply(3, b"\0") + ACK, HandshakeCause.NOT_NBD),
+        (GREETING + option_reply(1, option=6), HandshakeCause.NOT_NBD),
+        (GREETING + struct.pack(">QIII", 0x3E889045565A9, 7, 3, 1 << 30), HandshakeCause.NOT_NBD),
+        (GREETING + INFO_BLOCK_SIZE * REPLIES_MAX, HandshakeCause.NOT_NBD),
     ],
 )
-def test_failed_negotiation_is_reported_with_its_cause(answers: bytes, cause: Cause) -> None:
+def test_failed_negotiation_is_reported_with_its_cause(
+    answers: bytes, cause: HandshakeCause
+) -> None:
     with pytest.raises(HandshakeFailed) as failed:
         conversation(answers)
     assert failed.value.cause is cause

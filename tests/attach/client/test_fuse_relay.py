@@ -19,7 +19,7 @@ from repl.attach.client.fuse_file import FALLOCATE_IN, IN_HEADER, OUT_HEADER, TR
 from repl.attach.client.relay_loop import SERVE, SPIN, Relay
 from repl.attach.client.replay_buffer import PENDING_BYTES_MAX, RECEIVE_BYTES
 from repl.attach.client.tls_opening import secure_order
-from repl.tls.files import TlsFiles, make_context
+from repl.system.tls.files import TlsFiles, make_context
 from tests.support.certificates import make_certificates
 from tests.support.patience import PATIENCE
 

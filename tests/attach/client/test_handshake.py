@@ -10,7 +10,7 @@ from nbdserver import protocol as nbd
 from nbdserver.export import ExportInfo, Refusal
 from nbdserver.handshake import ExportAsked, Handshake
 from repl.attach.client.handshake import (
-    Cause,
+    HandshakeCause,
     HandshakeFailed,
     Need,
     Offer,
@@ -85,9 +85,12 @@ def test_our_server_and_our_client_agree() -> None:
 
 @pytest.mark.parametrize(
     ("error", "cause"),
-    [(nbd.Reply.ERR_POLICY, Cause.REFUSED), (nbd.Reply.ERR_UNKNOWN, Cause.UNKNOWN)],
+    [
+        (nbd.Reply.ERR_POLICY, HandshakeCause.REFUSED),
+        (nbd.Reply.ERR_UNKNOWN, HandshakeCause.UNKNOWN),
+    ],
 )
-def test_refusal_keeps_the_servers_words(error: nbd.Reply, cause: Cause) -> None:
+def test_refusal_keeps_the_servers_words(error: nbd.Reply, cause: HandshakeCause) -> None:
     with pytest.raises(HandshakeFailed, match="its primary is beta") as refused:
         with_our_server(Refusal(error, "r0 is secondary on alpha; its primary is beta"))
     assert refused.value.cause is cause
@@ -153,7 +156,7 @@ def test_proxy_disconnects_a_client_that_breaks_the_protocol(sent: bytes) -> Non
 def test_server_that_breaks_the_rules_is_not_believed(sent: bytes) -> None:
     with pytest.raises(HandshakeFailed) as refused:
         Driven(ask_for("r0")).feed(sent + bytes(20))
-    assert refused.value.cause is Cause.NOT_NBD
+    assert refused.value.cause is HandshakeCause.NOT_NBD
 
 
 def test_refusal_without_words_names_its_number() -> None:

@@ -13,7 +13,7 @@ from repl.attach.drivers.driver import NAMES, choose
 from repl.attach.drivers.nbdfuse import NbdfuseDriver
 from repl.attach.host.host import Host, RunResult
 from repl.attach.registry import Folder
-from repl.vocabulary.errors import Refused, ReplError
+from repl.messages.errors import Refused, ReplError
 from tests.attach.fakes import Diary, FakeDriver, FakeHost
 
 

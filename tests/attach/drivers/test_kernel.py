@@ -12,7 +12,7 @@ import pytest
 from repl.attach.drivers import kernel, nbd_control
 from repl.attach.drivers.kernel import KernelDriver
 from repl.attach.drivers.nbd_control import DeviceSettings
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.attach.errors import raises_code
 from tests.attach.fake_kernel import OwnedKernel
 from tests.nbdserver.serving import ServerProcess

@@ -20,7 +20,7 @@ from nbdserver.protocol import (
 from repl.attach.client.connect import NoConnection
 from repl.attach.client.handshake import Offer
 from repl.attach.drivers import kernel_reconnect
-from repl.attach.drivers.kernel_reconnect import DeviceGone, KernelSocket, Plan, Reconnector
+from repl.attach.drivers.kernel_reconnect import AttachPlan, DeviceGone, KernelSocket, Reconnector
 from repl.node.supervisor.nbd_listener import WORKER_WAIT_S
 from tests.attach.fake_kernel import FakeKernel, fill
 
@@ -72,7 +72,7 @@ class Bench:
         self.kernel = FakeKernel()
         stack.callback(self.kernel.close)
         self.servers = Servers(stack, servers)
-        self.plan = Plan(self.servers.addresses, "r0", connections, 10, 600)
+        self.plan = AttachPlan(self.servers.addresses, "r0", connections, 10, 600)
         self.reconnector = Reconnector(self.plan, self.kernel, self.servers.dial)
         stack.callback(lambda: self.reconnector.close())
 

@@ -10,7 +10,7 @@ import pytest
 from repl.attach.client.fuse_relay import RelayLink
 from repl.attach.client.relay_loop import Relay
 from repl.attach.monitor.holder_link import Replica, dial
-from repl.tls.files import Contexts, TlsFiles, make_context
+from repl.system.tls.files import Contexts, TlsFiles, make_context
 from tests.support.certificates import make_certificates
 from tests.support.patience import PATIENCE
 

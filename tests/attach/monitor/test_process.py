@@ -22,7 +22,7 @@ from repl.attach.host.processes import ProcessId
 from repl.attach.monitor.history import TAKEN_OVER, Generation
 from repl.attach.monitor.process import FORCE_DETACH_EXIT_STATUS, Monitor, MonitorSettings
 from repl.attach.registry import FORCE_SIGNAL, Folder, Phase
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.attach.errors import raises_code
 from tests.attach.fake_nbd import OTHER, SIZE_BYTES, FakeDaemon, FakeNbd
 from tests.attach.fakes import DEVICE, Diary, FakeDriver, FakeHost, failure

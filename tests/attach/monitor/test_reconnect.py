@@ -16,13 +16,13 @@ import pytest
 
 from nbdserver import protocol as nbd
 from nbdserver.export import ExportInfo, Refusal
-from repl.attach.client.handshake import Cause, HandshakeFailed, ask_for
+from repl.attach.client.handshake import HandshakeCause, HandshakeFailed, ask_for
 from repl.attach.client.replay_proxy import ReplayProxy, negotiate
 from repl.attach.monitor import reconnect
 from repl.attach.monitor.daemon_liveness import DaemonLiveness
 from repl.attach.monitor.history import TAKEN_OVER, Generation
 from repl.attach.monitor.reconnect import DaemonConnection
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.attach.fake_nbd import ME, OTHER, SIZE_BYTES, FakeDaemon, FakeNbd
 from tests.nbdserver.raw_client import read, write
 from tests.support.patience import PATIENCE
@@ -327,7 +327,7 @@ def test_first_connection_says_why_it_was_refused() -> None:
             server.answer = SECONDARY
             with pytest.raises(HandshakeFailed, match="secondary on alpha") as refused:
                 await line.open()
-            assert refused.value.cause is Cause.REFUSED
+            assert refused.value.cause is HandshakeCause.REFUSED
             server.answer = ExportInfo("r0", SIZE_BYTES)
             daemon.reachable = False
             with pytest.raises(ReplError, match="No repld"):

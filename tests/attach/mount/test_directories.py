@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from repl.vocabulary.errors import Refused
+from repl.messages.errors import Refused
 from tests.attach.errors import raises_code
 from tests.attach.stage import Stage
 

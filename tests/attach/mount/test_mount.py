@@ -11,7 +11,7 @@ from repl.attach.host.host import RunResult
 from repl.attach.host.mounts import Mount
 from repl.attach.mount import mount as mounting
 from repl.attach.mount.mount import Mounting, check_options
-from repl.vocabulary.errors import Refused, ReplError, TimedOut, UsageError
+from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
 from tests.attach.fakes import (
     DEVICE,
     EXT4,

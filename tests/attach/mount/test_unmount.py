@@ -15,7 +15,7 @@ from repl.attach.host.host import RunResult
 from repl.attach.host.mounts import Mount
 from repl.attach.host.processes import ProcessId
 from repl.attach.registry import Folder, Phase, Record
-from repl.vocabulary.errors import DaemonUnreachable, PermissionRefused, Refused, ReplError
+from repl.messages.errors import DaemonUnreachable, PermissionRefused, Refused, ReplError
 from tests.attach.errors import raises_code
 from tests.attach.fakes import DEVICE, refusal
 from tests.attach.stage import Stage

@@ -1,7 +1,7 @@
 """A store that fails, lies, caches and loses objects, and remembers what it should have."""
 
 from repl.backup.backend import full
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.backup.scene import Memory
 
 #: What may go wrong during one command. The first group never misleads it.

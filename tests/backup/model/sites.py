@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from repl.api.schema import StandbyStatus, conform
 from repl.backup import standby
-from repl.backup.apply import Plan
+from repl.backup.apply import RestorePlan
 from repl.backup.create import create
 from repl.backup.manifest import Manifest, new_id
 from tests.backup.scene import CHUNK_BYTES, content
@@ -118,7 +118,7 @@ class Site:
                 pass
 
         base = next(store.manifests_of([followed["backup"]] if followed["backup"] else []), None)
-        Plan(store, backup, self._snapshot(), base).carry_out(Sink())
+        RestorePlan(store, backup, self._snapshot(), base).carry_out(Sink())
         self.replica.data = self.replica.bookmarks[backup.snapshot_id] = bytes(image)
         self.replica.restored.append(backup.id)
         self.standby = standby.holding(followed, backup)

@@ -11,7 +11,7 @@ from repl.backup.proof import DAY_S
 from repl.backup.prune import prune
 from repl.backup.restore import differences
 from repl.backup.store import Store
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.backup.model.imperfect import HONEST, LIES, Imperfect, Killed
 from tests.backup.model.sites import CHUNKS, Site
 from tests.backup.scene import CHUNK_BYTES, KEY, new_store

@@ -14,7 +14,7 @@ from repl.attach.monitor.history import Generation
 from repl.attach.mount.mount import Mounting, MountRequest
 from repl.cli.daemon_volumes import DATA_LOST, DaemonVolumes
 from repl.core.model.lineage import Origin
-from repl.vocabulary import errors
+from repl.messages import errors
 from tests.attach.errors import raises_code
 from tests.cli import recorded
 from tests.cli.conftest import Operator

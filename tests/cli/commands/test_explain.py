@@ -25,7 +25,7 @@ def test_the_shell_completes_a_code() -> None:
 
 def test_every_code_has_a_meaning_and_a_remedy() -> None:
     lacking = [use.code for use in codes.all_uses() if not (use.meaning and use.remedy)]
-    assert not lacking, "add them to a module of repl/wording"
+    assert not lacking, "add them to a module of repl/messages/wording"
 
 
 def test_every_remedy_has_a_code() -> None:

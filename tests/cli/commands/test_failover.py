@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from repl.vocabulary.errors import NoSuchThing, Refused
+from repl.messages.errors import NoSuchThing, Refused
 from tests.cli import recorded
 
 

@@ -11,7 +11,7 @@ from repl.api.placeholders import unanswered_volume, unknown_volume
 from repl.attach.attachments import Attachment, Attachments
 from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
-from repl.vocabulary import errors
+from repl.messages import errors
 from tests.cli import recorded
 from tests.cli.conftest import Operator
 from tests.cli.fake_daemon import FakeDaemon

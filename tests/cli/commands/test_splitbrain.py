@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from repl.vocabulary import errors
+from repl.messages import errors
 from tests.cli import recorded
 from tests.cli.commands.test_role import QUESTION, at_a_terminal, posted
 from tests.cli.conftest import Operator

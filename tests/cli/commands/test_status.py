@@ -10,7 +10,7 @@ import pytest
 from repl.api.placeholders import unanswered_volume, unknown_volume
 from repl.cli.output import write_data
 from repl.cli.render.status import render_status
-from repl.vocabulary.errors import TimedOut
+from repl.messages.errors import TimedOut
 from tests.cli import recorded
 from tests.cli.conftest import Operator, labelled
 from tests.cli.fake_daemon import FakeDaemon

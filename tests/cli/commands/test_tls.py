@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from repl.cli.main import main
-from repl.tls.files import TlsFiles, problem_of
+from repl.system.tls.files import TlsFiles, problem_of
 
 
 def files_of(folder: Path, node: str) -> TlsFiles:

@@ -9,8 +9,8 @@ import subprocess
 import pytest
 
 from repl.cli.main import main
-from repl.tls.ca import names_of_pem, split_pem, validity_of_pem
-from repl.tls.files import Contexts, TlsFiles, problem_of
+from repl.system.tls.ca import names_of_pem, split_pem, validity_of_pem
+from repl.system.tls.files import Contexts, TlsFiles, problem_of
 from tests.support import cluster
 from tests.support.certificates import (
     make_authority,

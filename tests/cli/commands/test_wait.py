@@ -9,7 +9,7 @@ import pytest
 
 from repl.api.status import read_volume
 from repl.cli.commands import wait as wait_module
-from repl.vocabulary.errors import NoSuchThing
+from repl.messages.errors import NoSuchThing
 from tests.cli import recorded
 from tests.cli.commands.test_role import at_a_terminal
 from tests.cli.conftest import Operator

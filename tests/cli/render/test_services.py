@@ -9,7 +9,7 @@ from repl.api.health import judge_volume
 from repl.api.status import read_volume
 from repl.cli.commands.wait import judge
 from repl.cli.render.status import render_status
-from repl.vocabulary.errors import Refused
+from repl.messages.errors import Refused
 from tests.cli import recorded
 
 

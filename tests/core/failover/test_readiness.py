@@ -8,7 +8,7 @@ import pytest
 from repl.api.finding import Level
 from repl.api.health import judge_volume
 from repl.api.status import read_volume
-from repl.wording.reasons import reason
+from repl.messages.wording.reasons import reason
 from tests.sim.failover import blockers
 from tests.sim.script import Script
 

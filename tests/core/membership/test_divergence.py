@@ -17,7 +17,7 @@ from repl.core.membership.divergence import (
 )
 from repl.core.model.lineage import Origin
 from repl.core.wire import PeerError, Type
-from repl.wording.reasons import reason
+from repl.messages.wording.reasons import reason
 from tests.core.asking import LOSE_DATA, promote
 from tests.core.every_phase import at, split_pair
 from tests.core.pair_of_cores import BLOCK, Node, Pair, data

@@ -11,7 +11,7 @@ from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.states import Phase, Task
 from repl.core.model.verdict import Verdict
 from repl.core.wire import Type
-from repl.vocabulary.errors import CODES
+from repl.messages.errors import CODES
 from tests.core.every_phase import at, behind_pair, split_pair
 from tests.core.pair_of_cores import (
     ALPHA_ID,

@@ -11,8 +11,8 @@ from repl.core.membership.permits import SHOWN_MAX, AskOperator, Manual, PermitR
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.lineage import Origin
 from repl.core.model.states import Phase
-from repl.vocabulary.errors import CODES
-from repl.wording.reasons import reason
+from repl.messages.errors import CODES
+from repl.messages.wording.reasons import reason
 from tests.core.every_phase import behind_pair
 from tests.core.pair_of_cores import EXTENT, Node, Pair, data, established_pair
 

@@ -21,12 +21,12 @@ def rule(node: Node) -> str:
 def test_blank_replicas_make_a_generation_only_once_both_may(name: str) -> None:
     pair = Pair()
     node = getattr(pair, name)
-    node.ask(actions.Place(Placement(may_create=False)))
+    node.ask(actions.TakePlacement(Placement(may_create=False)))
     pair.connect()
     pair.run()
     assert rule(pair.alpha) == rule(pair.beta) == "may-not-create"
     assert pair.alpha.volume.record.fresh and pair.beta.volume.record.fresh
-    node.ask(actions.Place(Placement()))
+    node.ask(actions.TakePlacement(Placement()))
     pair.run()
     pair.connect()
     pair.run()
@@ -38,10 +38,10 @@ def test_blank_replicas_make_a_generation_only_once_both_may(name: str) -> None:
 def test_a_foreign_replica_is_neither_connected_nor_promoted() -> None:
     pair = established_pair(primary=False)
     own = pair.alpha.volume.record.volume_id
-    pair.alpha.ask(actions.Place(Placement(may_create=False, volume_id=own)))
+    pair.alpha.ask(actions.TakePlacement(Placement(may_create=False, volume_id=own)))
     pair.run()
     assert pair.alpha.peer_state.is_established
-    pair.alpha.ask(actions.Place(Placement(volume_id=own + 1)))
+    pair.alpha.ask(actions.TakePlacement(Placement(volume_id=own + 1)))
     pair.run()
     pair.connect()
     pair.run()
@@ -53,7 +53,9 @@ def test_a_foreign_replica_does_not_fill_a_blank_one() -> None:
     pair = Pair(known_zeroes=False)
     pair.alpha.adopt()
     pair.run()
-    pair.beta.ask(actions.Place(Placement(volume_id=pair.alpha.volume.record.volume_id + 1)))
+    pair.beta.ask(
+        actions.TakePlacement(Placement(volume_id=pair.alpha.volume.record.volume_id + 1))
+    )
     pair.connect()
     pair.run()
     assert rule(pair.beta) == "foreign-replica"
@@ -61,7 +63,7 @@ def test_a_foreign_replica_does_not_fill_a_blank_one() -> None:
 
 
 def place_move(node: Node, newcomer: str, **fields: bool) -> dict:
-    node.ask(actions.Place(Placement(move=Move("beta", newcomer, **fields)), "beta"))
+    node.ask(actions.TakePlacement(Placement(move=Move("beta", newcomer, **fields)), "beta"))
     node.pair.run()
     return node.volume.status()["move"]
 
@@ -97,7 +99,7 @@ def test_only_a_primary_connects_to_a_newcomer() -> None:
 def test_settings_alone_do_not_change_the_peer_of_a_running_volume() -> None:
     pair = established_pair()
     place_move(pair.alpha, "gamma")
-    pair.alpha.ask(actions.Place(Placement(), "gamma"))
+    pair.alpha.ask(actions.TakePlacement(Placement(), "gamma"))
     pair.run()
     assert pair.alpha.volume.peer_names == ("beta",)
     assert pair.alpha.peer_state.is_established

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from repl.core.membership.rollback import discard_unacknowledged, roll_back
+from repl.core.membership.rewind import discard_unacknowledged, roll_back
 from repl.core.model.outbox import MapName
 from repl.core.model.states import Phase
 from tests.core.every_phase import at, split_pair

@@ -8,7 +8,7 @@ from repl.core import queries
 from repl.core.membership.splitbrain import not_split
 from repl.core.model.states import Phase
 from repl.core.wire import PeerError, Type, encode_body
-from repl.wording.reasons import reason
+from repl.messages.wording.reasons import reason
 from tests.core.asking import LOSE_DATA, VOUCH_ALPHA, contact_until_rest, promote
 from tests.core.every_phase import STAGES, at
 from tests.core.pair_of_cores import BLOCK, data

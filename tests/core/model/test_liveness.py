@@ -8,7 +8,7 @@ from repl.core.model.liveness import PROMPT_S, SYNC_TIMEOUT_FACTOR, Liveness
 from repl.core.model.states import Phase
 from repl.core.model.timeouts import Timeouts
 from repl.core.wire import PeerError
-from repl.wording.reasons import reason
+from repl.messages.wording.reasons import reason
 from tests.core.every_phase import STAGES, at
 from tests.core.pair_of_cores import Pair, data, established_pair
 

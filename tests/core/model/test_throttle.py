@@ -17,7 +17,7 @@ from repl.core.model.throttle import (
     settings_to_json,
 )
 from repl.core.wire import Fields, PeerError, Type
-from repl.wording.reasons import Reason, reason
+from repl.messages.wording.reasons import Reason, reason
 from tests.core.every_phase import at, behind_pair
 from tests.core.pair_of_cores import EXTENT, SIZE, Node, Pair, data, established_pair
 

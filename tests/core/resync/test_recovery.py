@@ -13,7 +13,7 @@ from repl.core.model.findings import Findings
 from repl.core.model.pins import Trust
 from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
 from repl.core.model.states import Phase
-from repl.core.model.undo import Cause
+from repl.core.model.undo import UndoCause
 from repl.core.replication import eager
 from repl.core.resync import recovery
 from repl.core.volume import Volume
@@ -190,7 +190,7 @@ def test_long_recovery_spares_a_listed_difference_or_keeps_an_undo_version(
     pair.advance(1)
     assert pair.alpha.peer_state.is_established
     assert pair.beta.disk[COLD] == (1 if is_spared else ROT)
-    assert pair.beta.versions == ([] if is_spared else [Cause.RESYNC])
+    assert pair.beta.versions == ([] if is_spared else [UndoCause.RESYNC])
     assert pair.beta.disk[:COLD] == pair.alpha.disk[:COLD]
 
 
@@ -215,7 +215,7 @@ def test_crashed_node_that_goes_on_alone_keeps_its_listed_damage_to_itself(meanw
     pair.advance(1)
     assert pair.alpha.peer_state.is_established
     assert pair.beta.disk[COLD] == (1 if is_spared else ROT)
-    assert pair.beta.versions == ([] if is_spared else [Cause.RESYNC])
+    assert pair.beta.versions == ([] if is_spared else [UndoCause.RESYNC])
     for part in (slice(COLD), slice(COLD + BLOCK, None)):
         assert pair.beta.disk[part] == pair.alpha.disk[part]
 
@@ -248,7 +248,7 @@ def test_full_resync_of_a_refuted_backing_keeps_its_listed_blocks_for_an_undo() 
     pair.beta.boot("another", trust=Trust.REFUTED)
     pair.beta.volume.verification.open(Findings(differences=(Difference(0, BLOCK, BLOCK),)))
     meet(pair)
-    assert pair.beta.versions == [Cause.RESYNC]
+    assert pair.beta.versions == [UndoCause.RESYNC]
 
 
 def test_primary_without_its_member_returns_to_single_extents() -> None:

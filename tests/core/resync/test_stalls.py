@@ -5,7 +5,7 @@ from __future__ import annotations
 from repl.core.model.progress import STALLED_AFTER_S
 from repl.core.model.states import Phase
 from repl.core.stalls import why_stalled
-from repl.wording.reasons import reason
+from repl.messages.wording.reasons import reason
 from tests.core.every_phase import STAGES, at
 from tests.core.pair_of_cores import Node
 

@@ -9,7 +9,7 @@ import pytest
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.wire import PeerError
 from repl.link.preamble import encode_refusal
-from repl.vocabulary.events import EVENTS
+from repl.messages.events import EVENTS
 from tests.core.every_phase import at, behind_pair, split_pair
 from tests.core.pair_of_cores import Node, Pair, data, established_pair
 

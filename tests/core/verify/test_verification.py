@@ -10,7 +10,7 @@ import pytest
 from repl.core import actions
 from repl.core.model.findings import RunState
 from repl.core.model.verdict import Verdict
-from repl.core.verify.orders import Order
+from repl.core.verify.orders import VerifyOrder
 from repl.core.wire import PeerError, Type
 from tests.sim.client import Client, Load
 from tests.sim.geometry import Geometry, applied
@@ -58,7 +58,7 @@ class Rig:
         self.until(lambda: op.acked)
         self.run(0.1)
 
-    def order(self, node: Node, order: Order) -> Verdict:
+    def order(self, node: Node, order: VerifyOrder) -> Verdict:
         verdicts: list[Verdict] = []
         while not verdicts or verdicts[-1].code == "VOLUME_BUSY":
             node.command(actions.StartVerify(order), verdicts.append)
@@ -75,7 +75,7 @@ class Rig:
 
     def find_damage(self, node: Node) -> None:
         self.damage.plant(node, PLACE, Mark.FLIPPED)
-        assert self.order(self.alpha, Order()).ok
+        assert self.order(self.alpha, VerifyOrder()).ok
         assert self.finish() == {PLACE}
 
 
@@ -93,7 +93,7 @@ def test_stalled_repair_lets_a_write_pass_and_does_not_undo_it(rig: Rig, target:
         each.core.parts.pinning._began_s = math.inf
     rig.write_and_wait()  # so that the next write needs no commit, for an intent or a pin
     node.held.add("commits")
-    assert rig.order(rig.alpha, Order(source=node.peer)).ok
+    assert rig.order(rig.alpha, VerifyOrder(source=node.peer)).ok
     rig.run(0.3)
     op = rig.write()
     rig.write_and_wait()
@@ -108,10 +108,10 @@ def test_stalled_repair_lets_a_write_pass_and_does_not_undo_it(rig: Rig, target:
 
 def test_repair_without_space_stops_and_keeps_the_difference(rig: Rig) -> None:
     rig.damage.plant(rig.beta, 512 << 10, Mark.FLIPPED)
-    rig.order(rig.beta, Order())
+    rig.order(rig.beta, VerifyOrder())
     rig.finish()
     rig.beta.full = True
-    rig.order(rig.alpha, Order(source="alpha"))
+    rig.order(rig.alpha, VerifyOrder(source="alpha"))
     assert rig.finish() == {512 << 10}
     assert rig.alpha.core.verification.findings.run.state is RunState.STOPPED
     assert rig.world.established()
@@ -143,20 +143,20 @@ def test_mend_waits_a_while_for_a_peer_that_declines(rig: Rig, is_brief: bool) -
 
 
 def test_holes_on_both_nodes_do_not_count_against_the_rate(rig: Rig) -> None:
-    assert rig.order(rig.beta, Order(rate_bytes_per_s=4096)).ok
+    assert rig.order(rig.beta, VerifyOrder(rate_bytes_per_s=4096)).ok
     assert rig.finish() == set()  # 1 MiB at that rate would take minutes
 
 
 @pytest.mark.parametrize(
     ("order", "code"),
     [
-        (Order(source="gamma"), "NO_SUCH_PEER"),
-        (Order(source="beta"), "NOTHING_TO_REPAIR"),
-        (Order(offset=2 << 20), "VERIFY_RANGE"),
-        (Order(length=2 << 20), "VERIFY_RANGE"),
+        (VerifyOrder(source="gamma"), "NO_SUCH_PEER"),
+        (VerifyOrder(source="beta"), "NOTHING_TO_REPAIR"),
+        (VerifyOrder(offset=2 << 20), "VERIFY_RANGE"),
+        (VerifyOrder(length=2 << 20), "VERIFY_RANGE"),
     ],
 )
-def test_refused_order_changes_nothing(rig: Rig, order: Order, code: str) -> None:
+def test_refused_order_changes_nothing(rig: Rig, order: VerifyOrder, code: str) -> None:
     verdict = rig.order(rig.beta, order)
     assert (verdict.code, bool(verdict.next_step)) == (code, True)
     assert rig.beta.core.verification.status() is None

@@ -6,7 +6,7 @@ import pytest
 
 from repl.api.client import Client
 from repl.api.commands import Connect
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.e2e.cluster.test_commands import start
 from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.etcd import wait_ready

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from repl.api.commands import Promote
-from repl.cluster import files, host, membership, voter
+from repl.cluster.setup import files, host, membership, voter
 from tests.e2e.cluster.trial import ADDED, NAMES
 from tests.support.cluster import contents, done, refusal
 from tests.support.daemon import wait_for

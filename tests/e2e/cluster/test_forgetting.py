@@ -4,9 +4,9 @@ import shutil
 
 import pytest
 
-from repl.catalogue import encoding
-from repl.catalogue.forgetting import TOMBSTONES_KEPT
-from repl.etcd.client import PAGE_KEYS_MAX
+from repl.cluster.catalogue import encoding
+from repl.cluster.catalogue.forgetting import TOMBSTONES_KEPT
+from repl.cluster.etcd.client import PAGE_KEYS_MAX
 from repl.node.supervisor.catalogue import stored
 from tests.e2e.cluster.test_commands import DATA, start, transfer
 from tests.e2e.cluster.test_wastebasket import create, delete

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 import pytest
 
 from repl.core.model.retirement import is_dispensable
-from repl.store.metadata.commit import Metadata
-from repl.store.metadata.file import metadata_path, open_for_reading
+from repl.disk.replica.metadata.commit import Metadata
+from repl.disk.replica.metadata.file import metadata_path, open_for_reading
 from tests.e2e.conftest import SMALL_BYTES
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.e2e.snapshots import steps

@@ -6,12 +6,12 @@ import shutil
 import pytest
 
 from repl.api.cluster_commands import NodeDrain
-from repl.catalogue.reports import NodeReport
-from repl.cluster import files, host, membership, vote, witness
-from repl.cluster.description import VOTER_PEER_PORT, Machine
-from repl.etcd.catalogue import EtcdCatalogue
-from repl.etcd.client import EtcdClient
-from repl.tls.files import TlsFiles
+from repl.cluster.catalogue.reports import NodeReport
+from repl.cluster.etcd.catalogue import EtcdCatalogue
+from repl.cluster.etcd.client import EtcdClient
+from repl.cluster.setup import files, host, membership, vote, witness
+from repl.cluster.setup.description import VOTER_PEER_PORT, Machine
+from repl.system.tls.files import TlsFiles
 from tests.e2e.cluster.trial import NAMES
 from tests.e2e.readme_blocks import MACHINES
 from tests.e2e.site import blank_site
@@ -199,7 +199,7 @@ def test_nodes_and_the_directory_follow_the_votes(five):
     # A rebuild that could not ask etcd would bring the first voters back beside the present ones.
     unaware = shutil.copytree(five.directory, five.folder / "unaware")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("repl.cluster.directory._current_voters", lambda _, old: old.voters)
+        patch.setattr("repl.cluster.setup.directory._current_voters", lambda _, old: old.voters)
         done("rebuild", "--dir", unaware)
     joining = ("join", unaware / "beta.tgz", "--root", five.folder / "beta", "--overwrite")
     assert refusal(*joining) == "CLUSTER_CONFLICT"

@@ -14,7 +14,7 @@ import subprocess
 import urllib.request
 
 from repl.api.client import Client
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.support.cluster import done, loopback_addresses
 from tests.support.daemon import STOP_DEADLINE_S, process_group_members, wait_for
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from kubernetes.client.configuration import Configuration
 
-from repl.cluster.description import REPLICATION_PORT
+from repl.cluster.setup.description import REPLICATION_PORT
 from repl.csi.warden.api import Api, ApiFailed
 from tests.support.cluster import install_programs
 from tests.support.daemon import ROOT, wait_for

@@ -6,7 +6,7 @@ import grpc
 
 from repl.csi.cluster import DRIVER_NAME, NODE_KEY
 from repl.csi.warden.api import ATTACHMENTS
-from repl.vocabulary.units import parse_size
+from repl.messages.units import parse_size
 from tests.e2e.csi.kubernetes import LabApi
 from tests.support.csi import BLOCK, EXT4, Driver
 

@@ -3,7 +3,7 @@
 import pytest
 
 from repl.api.schema import ClusterStatus, conform
-from repl.control.web.cluster import view_of_cluster
+from repl.node.http.web.cluster import view_of_cluster
 from tests.e2e.cluster.test_commands import DATA, start, transfer
 from tests.support.csi import BLOCK, driver_on
 from tests.support.daemon import MIB, wait_for

@@ -8,7 +8,7 @@ from repl.api.commands import Acquire, Fence
 from repl.csi.cluster import DRIVER_NAME, NODE_KEY
 from repl.csi.warden.api import Api
 from repl.csi.warden.moving import Moving
-from repl.vocabulary.errors import TimedOut, UsageError
+from repl.messages.errors import TimedOut, UsageError
 from tests.support.csi import Driver, running
 from tests.support.daemon import wait_for
 from tests.support.listing import DEADLINE_S, cluster_of, wait_all_up, wait_healthy

@@ -10,7 +10,7 @@ import pytest
 
 from repl.api.client import Client
 from repl.api.commands import COMMANDS, Reload
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.e2e.judging import assert_promises_kept
 from tests.support.daemon import MIB, PORTS, ROOT, VolumeSpec, wait_for
 from tests.support.ledger import Ledger

@@ -26,7 +26,7 @@ import difflib, encodings.idna, os, sys
 from repl.cli.main import cli, main
 from repl.api.client import Client
 from repl.api.commands import COMMANDS
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 list(cli.commands.values())
 os.setgroups([{group}]); os.setgid({user}); os.setuid({user})
 client = Client(sys.argv[1])

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from repl.store.metadata.dump import dump_json
+from repl.disk.replica.metadata.dump import dump_json
 from tests.e2e.conftest import SMALL_BYTES
 from tests.e2e.verify.test_damage import (
     BLOCK,

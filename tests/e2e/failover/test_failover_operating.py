@@ -7,7 +7,7 @@ import pytest
 
 from repl.api.client import Client
 from repl.api.commands import Demote, Promote, Switch
-from repl.vocabulary.errors import Refused
+from repl.messages.errors import Refused
 from tests.e2e.failover_checks import (
     assert_does_not_take_over,
     assert_refused,

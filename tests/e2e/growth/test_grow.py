@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from repl.store.metadata.dump import dump_json
+from repl.disk.replica.metadata.dump import dump_json
 from tests.e2e.conftest import BLOCK_BYTES, SMALL_BYTES
 from tests.e2e.disks.test_wrong_disk import start_on_devices
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept

@@ -9,7 +9,7 @@ import pytest
 
 from repl.api.client import Client
 from repl.api.commands import Grow
-from repl.vocabulary.errors import Refused
+from repl.messages.errors import Refused
 from tests.e2e.conftest import SMALL_BYTES
 from tests.e2e.disks.test_wrong_disk import image_of, plug_in
 from tests.e2e.growth.test_grow import GROWN_BYTES, append_old_bytes, connect, grow, stored_size

@@ -8,8 +8,8 @@ import pytest
 from repl.api.client import Client
 from repl.api.commands import Acquire, Release
 from repl.link import preamble
-from repl.tls.files import TlsFiles, make_context
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
+from repl.system.tls.files import TlsFiles, make_context
 from tests.e2e.holder.scene import DEADLINE_S, DeviceWriter, attaching_nodes, wait_ready
 from tests.support import libnbd
 from tests.support.attached import BY_FUSE, BY_NBDFUSE, mount_point, refusal

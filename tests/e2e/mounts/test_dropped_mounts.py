@@ -8,7 +8,7 @@ import pytest
 
 from repl.api.client import Client
 from repl.api.commands import COMMANDS
-from repl.vocabulary.errors import Refused
+from repl.messages.errors import Refused
 from tests.support.attached import (
     BY_FUSE,
     attaching_pair,

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from repl.control.event_ring import BURST_MAX
+from repl.node.http.event_ring import BURST_MAX
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.support.daemon import Node, wait_for
 from tests.support.ledger import Ledger

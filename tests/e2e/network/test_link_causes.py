@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from repl.link import preamble
-from repl.wording.link import KINDS
+from repl.messages.wording.link import KINDS
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.e2e.machines import ADDRESSES, two_machines
 from tests.support.certificates import issue, make_certificates

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.pacemaker.captures import FOLDER
+from tests.node.supervisor.pacemaker.captures import FOLDER
 from tests.support.attached import attaching_pair, frozen, mount_point, refusal, traces_of
 from tests.support.daemon import ROOT, wait_for
 from tests.support.lab_packages import with_packages

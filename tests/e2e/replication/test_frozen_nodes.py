@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from tests.control.test_server import order_and_leave
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
+from tests.node.http.test_server import order_and_leave
 from tests.support import libnbd
 from tests.support.daemon import Node, wait_for
 from tests.support.ledger import Ledger

@@ -5,7 +5,7 @@ import random
 
 from repl.api.client import Client
 from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, SnapshotRollback
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.support import libnbd
 from tests.support.daemon import MIB, wait_for
 

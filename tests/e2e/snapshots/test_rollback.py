@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from repl.api.commands import SnapshotRollback
-from repl.vocabulary.errors import ReplError
+from repl.messages.errors import ReplError
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.steps import SIZE_BYTES, assert_on_both, create, read, write
 from tests.support.daemon import MIB, VolumeSpec

@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList
-from repl.core.model.catalogue import SNAPSHOTS_MAX
+from repl.core.model.snapshot_index import SNAPSHOTS_MAX
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.steps import SIZE_BYTES, assert_on_both, create, marked, write
 from tests.support import libnbd

@@ -7,11 +7,11 @@ import signal
 import pytest
 
 from tests.cli import recorded
-from tests.control.web.clusters import COUNT, listed
-from tests.control.web.test_server import run
 from tests.e2e.cluster.test_commands import start
 from tests.e2e.web.browser import chromium, opened, sees
 from tests.e2e.web.test_browser import MARKUP, look
+from tests.node.http.web.clusters import COUNT, listed
+from tests.node.http.web.test_server import run
 from tests.support.daemon import wait_for
 from tests.support.listing import ctl
 from tests.support.nodes import Nodes

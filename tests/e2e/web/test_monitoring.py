@@ -10,7 +10,7 @@ from urllib.error import HTTPError
 
 import pytest
 
-from repl.control.web.server import PAGES_MAX
+from repl.node.http.web.server import PAGES_MAX
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.support import libnbd
 from tests.support.certificates import make_certificates

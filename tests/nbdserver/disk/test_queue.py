@@ -24,7 +24,7 @@ from nbdserver.disk.order import Claim, Order
 from nbdserver.disk.queue import DiskQueue, Io
 from nbdserver.disk.threads import IoThreads
 from nbdserver.net.sendfile import PageCache
-from repl.store.backing import Backing
+from repl.disk.replica.backing import Backing
 from tests.nbdserver.raw_client import eventually
 from tests.support.daemon import ROOT
 

@@ -10,8 +10,8 @@ import pytest
 
 from repl.api.commands import Reload
 from repl.config.settings import load_config
+from repl.messages.errors import ReplError
 from repl.node.supervisor.reload import reading, reloader
-from repl.vocabulary.errors import ReplError
 from tests.node.daemon_parts import run, running, until
 from tests.support.blocking_file import blocking
 from tests.support.daemon import PORTS, Node, VolumeSpec

@@ -18,13 +18,13 @@ from repl.api.declaration import Command
 from repl.config.addresses import Address
 from repl.config.cluster import ClusterSettings
 from repl.config.settings import Config, PeerSettings
+from repl.messages.errors import NoSuchThing, ReplError
 from repl.node.caller import Caller
 from repl.node.supervisor import remote_callers
 from repl.node.supervisor.peer_listener import PeerListener
 from repl.node.supervisor.remote_callers import CallTls, RemoteCallers
 from repl.node.supervisor.remote_nodes import RemoteNodes
-from repl.tls.files import TlsFiles
-from repl.vocabulary.errors import NoSuchThing, ReplError
+from repl.system.tls.files import TlsFiles
 from tests.node.daemon_parts import configuration, run, with_node
 from tests.support.certificates import make_certificates, make_client
 from tests.support.daemon import PORTS, Node

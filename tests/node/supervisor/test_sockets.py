@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from repl.config.resolver import Endpoint
+from repl.messages.errors import ConfigInvalid, PermissionRefused, Refused
 from repl.node.supervisor.sockets import listen_tcp, listen_unix
 from repl.node.supervisor.state_dir import LOCK_NAME, StateDirLock
-from repl.vocabulary.errors import ConfigInvalid, PermissionRefused, Refused
 from tests.support.daemon import PORTS
 
 SETTING = "[node] control"

@@ -20,9 +20,9 @@ from repl.api.schema import NodeStatus, conform
 from repl.api.status import read_node
 from repl.config.addresses import Address
 from repl.config.settings import Config, NbdSettings
-from repl.control.event_ring import BURST_MAX
+from repl.messages.errors import ConfigInvalid, NoSuchThing, PermissionRefused, Refused, ReplError
+from repl.node.http.event_ring import BURST_MAX
 from repl.node.supervisor.supervisor import Supervisor
-from repl.vocabulary.errors import ConfigInvalid, NoSuchThing, PermissionRefused, Refused, ReplError
 from tests.node.daemon_parts import (
     FAKE_WORKER,
     TIMES,

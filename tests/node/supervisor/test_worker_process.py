@@ -15,12 +15,12 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
+from repl.messages.errors import Refused, TimedOut
 from repl.node.ipc import MESSAGE_BYTES_MAX
 from repl.node.logs import log_event, logger
 from repl.node.supervisor.launcher import Launcher
 from repl.node.supervisor.worker_process import TRANSITIONS, WorkerProcess, WorkerState, WorkerTimes
 from repl.node.worker_settings import WorkerSettings
-from repl.vocabulary.errors import Refused, TimedOut
 from tests.node.daemon_parts import (
     FAKE_WORKER,
     TIMES,

@@ -13,9 +13,9 @@ from repl.api.commands import COMMANDS, JsonObject
 from repl.core import actions, queries
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.verdict import Verdict, granted, refused
+from repl.messages.errors import Refused
 from repl.node.worker import commands
 from repl.node.worker.commands import call, roles
-from repl.vocabulary.errors import Refused
 from tests.core.every_phase import at
 from tests.node.worker.stand_ins import served_by
 

@@ -13,8 +13,8 @@ from repl.link import dialer, preamble
 from repl.node.event_loop import new_event_loop
 from repl.node.worker.connector import Connector
 from repl.node.worker_settings import WorkerPeer, WorkerSettings, WorkerVolume
-from repl.tls.files import TlsFiles
-from repl.tls.stream import TlsSocket
+from repl.system.tls.files import TlsFiles
+from repl.system.tls.stream import TlsSocket
 from tests.support.certificates import make_certificates
 from tests.support.daemon import PORTS
 from tests.support.patience import PATIENCE

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from repl.api.declaration import Command
+from repl.messages.errors import Refused
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Channel, Message, channel_pair
 from repl.node.worker import main
 from repl.node.worker_settings import WorkerSettings, WorkerVolume
-from repl.vocabulary.errors import Refused
 from tests.support.patience import PATIENCE
 
 DEADLINE_S = 30.0 * PATIENCE

@@ -11,8 +11,8 @@ from repl.config.settings import TimeoutSettings
 from repl.link.tls import secure
 from repl.node.worker.peer_tls import HANDSHAKES_MAX, PeerTls
 from repl.node.worker_settings import WorkerPeer, WorkerSettings, WorkerVolume
-from repl.tls.files import TlsFiles, make_context
-from repl.tls.stream import TlsSocket
+from repl.system.tls.files import TlsFiles, make_context
+from repl.system.tls.stream import TlsSocket
 from tests.support.certificates import make_certificates
 from tests.support.patience import PATIENCE
 

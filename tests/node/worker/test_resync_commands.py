@@ -11,9 +11,9 @@ from repl.core import actions, queries
 from repl.core.membership.full_resync import TIMEOUT_S
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
+from repl.messages.errors import Refused
 from repl.node.worker.commands.call import Call
 from repl.node.worker.commands.replica import hand_over_to_peer
-from repl.vocabulary.errors import Refused
 from tests.core.every_phase import at
 from tests.core.pair_of_cores import ALPHA_ID, BLOCK, Node, data, established_pair
 from tests.node.worker.stand_ins import served_by

@@ -14,12 +14,12 @@ import pytest
 
 from repl.api.commands import Adopt, Status
 from repl.api.schema import PeerStatus, VolumeStatus, conform
+from repl.disk.replica.metadata.commit import Loaded, Metadata, MetadataFile
+from repl.messages.errors import ReplError
+from repl.messages.events import Note
 from repl.node.worker import commands
 from repl.node.worker.volume import ServedVolume
 from repl.node.worker_settings import WorkerSettings
-from repl.store.metadata.commit import Loaded, Metadata, MetadataFile
-from repl.vocabulary.errors import ReplError
-from repl.vocabulary.events import Note
 
 SIZE_BYTES = 1 << 20
 
@@ -56,7 +56,7 @@ def served(folder: Path, on_event: Callable[[Note], None] = lambda _note: None, 
 def test_a_volume_that_a_killed_worker_held_is_opened_when_that_has_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("repl.store.backing.LOCK_WAIT_S", 0.1)
+    monkeypatch.setattr("repl.disk.replica.backing.LOCK_WAIT_S", 0.1)
     notes: list[Note] = []
 
     async def follow() -> None:
@@ -93,7 +93,7 @@ def test_a_backing_that_stays_in_use_costs_no_reading_of_metadata(
         volume.open()
         await volume.stop()
         monkeypatch.setattr(Metadata, "load", counted)
-        monkeypatch.setattr("repl.store.backing.LOCK_WAIT_S", 0)
+        monkeypatch.setattr("repl.disk.replica.backing.LOCK_WAIT_S", 0)
         with (tmp_path / "r0.img").open("rb") as held:
             fcntl.flock(held, fcntl.LOCK_EX)
             volume = served(tmp_path)

@@ -14,7 +14,7 @@ from unittest import mock
 
 from repl.core.model.timeouts import Timeouts
 from repl.core.verify import background
-from repl.core.verify.orders import Order
+from repl.core.verify.orders import VerifyOrder
 from repl.core.verify.urgent import Fetched
 from tests.sim.disk import BLOCK_BYTES
 from tests.sim.features import plan_of
@@ -123,7 +123,7 @@ def crash_after_the_intent_is_cleared(pair: Pair) -> None:
 
 def crash_after_a_write_to_listed_damage(pair: Pair) -> None:
     pair.checker.plant(pair.primary, AT, 1)
-    run_order(pair.scenario, [pair.primary], Order())
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
     for offset in (AT + BLOCK_BYTES, AT):  # the first sets the intent
         seeds.ask(pair.scenario, [(OpKind.WRITE, offset, BLOCK_BYTES)], 30.0)
     for node in (pair.primary, pair.secondary):
@@ -132,7 +132,7 @@ def crash_after_a_write_to_listed_damage(pair: Pair) -> None:
 
 
 def scan_under_a_waiting_write(pair: Pair) -> None:
-    run_order(pair.scenario, [pair.primary], Order())
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
     pair.primary.held.add("commits")
     seeds.ask(pair.scenario, [(OpKind.WRITE, AT, BLOCK_BYTES)], 0.1)
     seeds.check(pair.scenario, pair.primary, (0,))

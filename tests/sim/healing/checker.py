@@ -15,7 +15,7 @@ from repl.core.model.findings import Findings, RunState
 from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import StoreDigests
 from repl.core.verify.urgent import Fetched
-from repl.store.digests import stored_digests_of
+from repl.disk.replica.digests import stored_digests_of
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
 from tests.sim.healing.disk import TAG_AT, TAGS_MAX, Flaw, FlawedDisk, block_of
 from tests.sim.healing.work import KEEPS, OLDER, DigestWork

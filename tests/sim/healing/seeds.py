@@ -13,7 +13,7 @@ from unittest import mock
 from repl.core import actions
 from repl.core.model.findings import Findings
 from repl.core.verify import background, digests, sweep
-from repl.core.verify.orders import Order
+from repl.core.verify.orders import VerifyOrder
 from tests.sim.actions import ACTIONS, action
 from tests.sim.client import Client
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
@@ -192,7 +192,7 @@ def come_back(scenario: Scenario, _node: Node, _values) -> None:
     scenario.start_somebody(0.0)
 
 
-def _order(scenario: Scenario, node: Node, order: Order) -> None:
+def _order(scenario: Scenario, node: Node, order: VerifyOrder) -> None:
     """Give an order, and repeat it, as the command does while the peer has not answered."""
 
     def give() -> None:
@@ -206,24 +206,24 @@ def _order(scenario: Scenario, node: Node, order: Order) -> None:
 
 @action("check", lambda choice: (choice.choice((0, 0, 300 << 10)),), own_seeds=True)
 def check(scenario: Scenario, node: Node, values) -> None:
-    _order(scenario, node, Order(offset=values[0]))
+    _order(scenario, node, VerifyOrder(offset=values[0]))
 
 
 @action("heal-damage", own_seeds=True)
 def heal_damage(scenario: Scenario, node: Node, _values) -> None:
-    _order(scenario, node, Order(heals=True))
+    _order(scenario, node, VerifyOrder(heals=True))
 
 
 @action("self-check", own_seeds=True)
 def self_check(scenario: Scenario, node: Node, _values) -> None:
-    _order(scenario, node, Order(is_alone=True))
+    _order(scenario, node, VerifyOrder(is_alone=True))
 
 
 @action("keep-replica", lambda choice: (choice.choice(NODE_NAMES),), own_seeds=True)
 def keep_replica(scenario: Scenario, node: Node, values) -> None:
     """`replctl verify --repair --from`, from the damaged node as often as from the other."""
     scenario.digests.has_chosen = True
-    _order(scenario, node, Order(source=scenario.world.at(values[0]).name))
+    _order(scenario, node, VerifyOrder(source=scenario.world.at(values[0]).name))
 
 
 @action("read-damage", own_seeds=True)
@@ -304,10 +304,10 @@ def drill(scenario: Scenario) -> None:
         node.core.state.sectors._error_times_s.clear()  # an hour passes
     _come_to_rest(scenario)
     if any(work_of(node).mode == OLDER for node in nodes):
-        run_order(scenario, nodes[:1], Order())
+        run_order(scenario, nodes[:1], VerifyOrder())
         return
     # A verify notices the tables that are damaged, and replaces them.
-    run_order(scenario, nodes[:1], Order())
+    run_order(scenario, nodes[:1], VerifyOrder())
     _wait(scenario, Rule.COVERED, lambda: _uncovered(nodes))
     for node in nodes:
         rot(scenario, node, (4, choice.getrandbits(30)))
@@ -316,10 +316,10 @@ def drill(scenario: Scenario) -> None:
     for client in scenario.clients:
         client.start()
     scenario.run(1.1)
-    _check_listed(nodes, run_order(scenario, [choice.choice(nodes)], Order()))
+    _check_listed(nodes, run_order(scenario, [choice.choice(nodes)], VerifyOrder()))
     if not all(op.acked for op in read_damage(scenario, nodes[0], (), DRILL_S)):
         raise Violation(Rule.CONVERGENCE, "a read of a damaged block does not end")
-    run_order(scenario, [choice.choice(nodes)], Order(heals=True))
+    run_order(scenario, [choice.choice(nodes)], VerifyOrder(heals=True))
     for node in nodes:
         for place, flaw in disk_of(node).flaws.items():
             is_good_there = not disk_of(world.other(node)).in_range(block_of(place), BLOCK_BYTES)

@@ -11,7 +11,7 @@ from repl.core.model.growth import GrowOrder
 from repl.core.model.pins import Trust
 from repl.core.model.states import Phase
 from repl.core.verify import digests
-from repl.core.verify.orders import Order
+from repl.core.verify.orders import VerifyOrder
 from repl.core.verify.urgent import Fetched
 from tests.sim import growth_work
 from tests.sim import node as nodes
@@ -49,7 +49,7 @@ def test_a_target_drops_its_old_digest_of_a_block_that_is_left_out(pair: Pair, f
     pair.secondary.crash()
     pair.secondary.start()
     pair.until(pair.world.established)
-    findings = run_order(pair.scenario, [pair.primary], Order(heals=True))
+    findings = run_order(pair.scenario, [pair.primary], VerifyOrder(heals=True))
     assert [blocks_in(each.ranges) for each in findings.damage] == [{AT}, {AT}]
 
 
@@ -57,14 +57,14 @@ def test_damage_that_the_peers_digest_has_proven_stays_known_without_the_peer(pa
     pair.checker.on_file_fault(pair.primary)
     work_of(pair.primary).folder.files[FILE_NAME].data[4096] ^= 1
     pair.checker.plant(pair.primary, AT, 1)
-    run_order(pair.scenario, [pair.primary], Order())
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
     pair.lose_secondary()
     assert pair.fetch().lost == [(AT, BLOCK_BYTES)]
 
 
 def test_a_read_of_damage_waits_for_a_member_that_reconnects(pair: Pair) -> None:
     pair.checker.plant(pair.primary, AT, 1)
-    run_order(pair.scenario, [pair.primary], Order())
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
     pair.primary.disconnect()
     fetched = pair.fetch()
     assert [offset for offset, _ in fetched.patches] == [AT] and not fetched.lost
@@ -130,7 +130,7 @@ def test_a_resync_leaves_out_an_unreadable_block_that_its_target_lacks(
     pair.checker.spoil(pair.primary, AT)
     pair.secondary.start()
     pair.until(pair.world.established)
-    findings = run_order(pair.scenario, [pair.primary], Order(heals=True))
+    findings = run_order(pair.scenario, [pair.primary], VerifyOrder(heals=True))
     assert blocks_in(findings.lost) == {AT} and pair.fetch().lost == [(AT, BLOCK_BYTES)]
     assert disk_of(pair.primary).bad == {AT}
     assert blocks_in(pair.secondary.core.state.damaged) == {AT}
@@ -138,7 +138,7 @@ def test_a_resync_leaves_out_an_unreadable_block_that_its_target_lacks(
 
 def test_a_read_of_damage_fails_beside_a_heal_that_hangs(pair: Pair) -> None:
     pair.checker.plant(pair.primary, AT, 1)
-    run_order(pair.scenario, [pair.primary], Order())
+    run_order(pair.scenario, [pair.primary], VerifyOrder())
     pair.primary.held.add("transfers")
     seeds.heal_damage(pair.scenario, pair.primary, ())
     pair.scenario.run(1.0)

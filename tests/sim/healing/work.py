@@ -14,10 +14,10 @@ from repl.core.model.states import Phase
 from repl.core.model.verify_jobs import StoreDigests
 from repl.core.verify.urgent import Fetched
 from repl.core.wire import Type
+from repl.disk.replica.backing import Backing
+from repl.disk.replica.digests import DigestFile
 from repl.node.worker.datapath.resync_reads import ResyncReader
 from repl.node.worker.datapath.verify_jobs import VerifyJobs
-from repl.store.backing import Backing
-from repl.store.digests import DigestFile
 from tests.sim.cells import Event
 from tests.sim.disk import SECTOR_BYTES
 from tests.sim.healing.disk import FlawedDisk

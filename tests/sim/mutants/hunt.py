@@ -20,7 +20,7 @@ import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from repl.vocabulary.errors import Refused
+from repl.messages.errors import Refused
 from tests.sim import stored_plans
 from tests.sim.features import plan_of
 from tests.sim.mutants.catalogue import MUTANTS, SEEDS_MAX, Mutant
@@ -35,7 +35,7 @@ TIMEOUT_S = 1200
 #: The first seed of every search: seeds of their own, so that no fixed one is made for a mutant.
 FIRST_SEED = 700_000
 #: The places where a record that no start would take is refused.
-_READING = tuple(f"(at {path.name}:" for path in (ROOT / "repl/store/metadata").glob("*.py"))
+_READING = tuple(f"(at {path.name}:" for path in (ROOT / "repl/disk/replica/metadata").glob("*.py"))
 
 
 @dataclass(frozen=True, slots=True)

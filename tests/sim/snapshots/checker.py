@@ -5,16 +5,16 @@ from __future__ import annotations
 import itertools
 from typing import TYPE_CHECKING
 
-from repl.core.model.catalogue import IMAGE, ROLLBACK, Snapshot
+from repl.core.model.snapshot_index import IMAGE, ROLLBACK, Snapshot
 from repl.core.model.states import Task
-from repl.delta.format import Damaged
-from repl.store.snapshots import checking, reading, records
-from repl.vocabulary.events import Note
+from repl.disk.delta.format import Damaged
+from repl.disk.replica.snapshots import checking, reading, records
+from repl.messages.events import Note
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
 from tests.sim.violation import Rule, Violation
 
 if TYPE_CHECKING:
-    from repl.store.snapshots.area import Area
+    from repl.disk.replica.snapshots.area import Area
     from tests.sim.healing.checker import Checker as DigestChecker
     from tests.sim.node import Node
     from tests.sim.world import World

@@ -1,4 +1,4 @@
-"""A `Place` and its folders in memory, which can fail, fill up and lose power.
+"""An `AreaDirectory` and its folders in memory, which can fail, fill up and lose power.
 
 A power loss keeps any of the unsynced sectors, sizes and names, each by itself. `step` is called
 before each change, so that a test can end a process there.

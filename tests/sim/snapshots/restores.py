@@ -8,8 +8,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from repl.core import actions
-from repl.core.model.catalogue import BACKUP
 from repl.core.model.outbox import WriteKind
+from repl.core.model.snapshot_index import BACKUP
 from repl.core.model.states import ChangeKind
 from repl.core.model.verdict import Verdict
 from tests.sim.actions import ACTIONS, action, hang, power

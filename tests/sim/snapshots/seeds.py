@@ -11,13 +11,13 @@ from unittest import mock
 
 from repl.core import actions
 from repl.core.membership.promotion import PromoteRequest
-from repl.core.model import catalogue
+from repl.core.model import snapshot_index
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict
 from repl.core.replication import zeroings
 from repl.core.snapshots import exchange
-from repl.delta import delta
-from repl.store.snapshots import area, reading
+from repl.disk.delta import delta
+from repl.disk.replica.snapshots import area, reading
 from tests.sim.actions import ACTIONS, action, hang
 from tests.sim.plan import NODE_NAMES, Plan, Step
 from tests.sim.snapshots.checker import Checker
@@ -71,7 +71,7 @@ def small_steps() -> Iterator[None]:
             (area, "MERGE_BYTES", 64 << 10),
             (zeroings, "PIECE_BYTES", 32 << 10),
             (reading, "RESTORE_BYTES", 64 << 10),
-            (catalogue, "OLD_BOOKMARKS_MAX", 2),
+            (snapshot_index, "OLD_BOOKMARKS_MAX", 2),
             (exchange, "ROOM_STEP_BYTES", 16 << 10),
             (exchange, "RETRY_S_MAX", 20.0),
         ):
@@ -232,7 +232,11 @@ def mend(world: World) -> None:
     if primary.core.state.is_standby:
         primary.command(actions.Activate(), lambda _verdict: None)
     if (snapshots.rollback.status() or {}).get("problem") and not snapshots.rollback.is_running:
-        theirs = other.core.snapshots.keeper.catalogue if other.running else catalogue.Catalogue()
+        theirs = (
+            other.core.snapshots.keeper.catalogue
+            if other.running
+            else snapshot_index.SnapshotIndex()
+        )
         target_id = snapshots.keeper.pinned_id
         is_offered = theirs.find(target_id) is not None and target_id not in theirs.doubted
         if not (is_offered and world.established()):

@@ -84,7 +84,7 @@ class SnapshotWork:
                 self._checker.on_cut(self._node, job.work.snapshot)
         self.jobs.carry_out(new_jobs)
 
-    # `Core`, between the jobs and the real one.
+    # `SnapshotCore`, between the jobs and the real one.
 
     def job_done(self, number: int, result: Result) -> None:
         for op, *_ in result.writes:

@@ -22,8 +22,8 @@ from repl.core.model.findings import Findings
 from repl.core.model.outbox import ApplyJob, Commit
 from repl.core.model.states import Phase
 from repl.core.wire import Type
+from repl.disk.replica.backing import Backing
 from repl.node.worker.datapath.verify_jobs import VerifyJobs
-from repl.store.backing import Backing
 from tests.sim.disk import SECTOR_BYTES
 from tests.sim.jobs import apply_fields
 from tests.sim.violation import Rule, Violation

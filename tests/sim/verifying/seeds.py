@@ -12,7 +12,7 @@ from unittest import mock
 from repl.core import actions
 from repl.core.model.findings import Findings, RunState
 from repl.core.verify import pieces, sweep
-from repl.core.verify.orders import Order
+from repl.core.verify.orders import VerifyOrder
 from tests.sim.actions import ACTIONS, action
 from tests.sim.disk import SECTOR_BYTES
 from tests.sim.ledger import Op, OpKind
@@ -84,7 +84,7 @@ def damage(scenario: Scenario, node: Node, values) -> None:
         scenario.damage.plant(node, place, mark)
 
 
-def _order(node: Node, order: Order) -> None:
+def _order(node: Node, order: VerifyOrder) -> None:
     if node.running and not node.stopping:
         node.say(f"verify: {order}")
         node.command(actions.StartVerify(order), lambda _: None)
@@ -98,7 +98,7 @@ def _draw_verify(choice: random.Random):
 @action("verify", _draw_verify, own_seeds=True)
 def verify(scenario: Scenario, node: Node, values) -> None:
     """`replctl verify`, which tries again while the peer has not answered."""
-    order = Order("", values[0], 0, values[1], values[2], resumes=values[3])
+    order = VerifyOrder("", values[0], 0, values[1], values[2], resumes=values[3])
     _order(node, order)
     scenario.world.clock.after(0.1, lambda: _order(node, order))
 
@@ -112,7 +112,7 @@ def stop_verify(_scenario: Scenario, node: Node, _values) -> None:
 @action("repair", lambda choice: (choice.choice(NODE_NAMES),), own_seeds=True)
 def repair(scenario: Scenario, node: Node, values) -> None:
     """`replctl verify --repair --from`, from the damaged node as often as from the other."""
-    _order(node, Order(source=scenario.world.at(values[0]).name))
+    _order(node, VerifyOrder(source=scenario.world.at(values[0]).name))
 
 
 @action("stall-repair", own_seeds=True)
@@ -131,15 +131,15 @@ def stall_repair(scenario: Scenario, node: Node, _values) -> None:
     scenario.pause_clients(world.timeouts.peer_timeout_s + 3.0)
     scenario.damage.plant(node, 0, Mark.FLIPPED)
     stop_verify(scenario, primary, ())
-    _order(primary, Order(length=piece_bytes))
+    _order(primary, VerifyOrder(length=piece_bytes))
     for _ in range(10):
         # Another piece of the same extent. Without its intent, writes would wait for a commit too.
         write(piece_bytes)
         if primary.running and not primary.core.verification.findings.number:
-            _order(primary, Order(length=piece_bytes))
+            _order(primary, VerifyOrder(length=piece_bytes))
     world.fault(node.name, "hangs in the commit before a repair")
     node.held.add("commits")
-    _order(primary, Order(source=node.peer, length=piece_bytes))
+    _order(primary, VerifyOrder(source=node.peer, length=piece_bytes))
     for step in range(int(world.timeouts.peer_timeout_s * 10) + 12):
         write(SECTOR_BYTES if step == 5 else piece_bytes)
     node.release()
@@ -168,7 +168,7 @@ def drill(scenario: Scenario) -> None:
     found.preparation_s = (0.002, 0.02)
     scenario.run(5.0)
     damage(scenario, choice.choice(nodes), (5, choice.getrandbits(30)))
-    findings = run_order(scenario, nodes, Order())
+    findings = run_order(scenario, nodes, VerifyOrder())
     if blocks_of(findings) != found.differing() | found.unreadable():
         text = f"listed {sorted(blocks_of(findings))}, damaged {sorted(found.differing())}"
         missed = found.differing() - blocks_of(findings)
@@ -177,7 +177,7 @@ def drill(scenario: Scenario) -> None:
         return
     source = choice.choice(nodes)
     kept = dict(found.marks(source))
-    findings = run_order(scenario, [choice.choice(nodes)], Order(source=source.name))
+    findings = run_order(scenario, [choice.choice(nodes)], VerifyOrder(source=source.name))
     if blocks_of(findings) != found.unreadable() or found.differing() - found.unreadable():
         raise Violation(Rule.REPAIR, f"the repair has left {findings.differences}")
     if found.marks(source) != kept:
@@ -191,7 +191,7 @@ def are_alike(scenario: Scenario, alpha: Findings, beta: Findings) -> bool:
     return alpha == beta
 
 
-def run_order(scenario: Scenario, nodes: list[Node], order: Order) -> Findings:
+def run_order(scenario: Scenario, nodes: list[Node], order: VerifyOrder) -> Findings:
     """Give the order on these nodes at once, and return the findings when both have its end."""
     world = scenario.world
     before = max(node.core.verification.findings.number for node in world.nodes.values())

@@ -22,17 +22,17 @@ from repl.api.schema import BackupStatus, ProblemStatus, VolumeStatus, conform
 from repl.api.status import is_connected, is_in_sync, is_resuming
 from repl.config.backups import S3_URL, BackupSettings, StoreSettings
 from repl.config.settings import Config
+from repl.messages.errors import Refused, ReplError, UsageError
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.supervisor.backups import child, reports
 from repl.node.supervisor.backups.memory import WAIT_S, Memory
-from repl.node.supervisor.backups.reports import SILENCE, Report
+from repl.node.supervisor.backups.reports import SILENCE, BackupReport
 from repl.node.supervisor.backups.tracker import Tracker
 from repl.node.supervisor.services.backoff import Backoff
 from repl.node.supervisor.services.peer_calls import Handler, shortened
 from repl.node.supervisor.snapshots.taking import Subject
 from repl.node.tasks import Tasks
-from repl.vocabulary.errors import Refused, ReplError, UsageError
 
 #: How often the schedule looks at the clock, and how often an unchanged report is repeated.
 LOOK_S: Final = 1.0
@@ -184,7 +184,7 @@ class Backups:
 
     # Reports.
 
-    def _report(self) -> Report:
+    def _report(self) -> BackupReport:
         return self.tracker.report(is_busy=bool(self._attempt or self._work))
 
     async def _exchange_reports(self, at_once: bool) -> None:
@@ -428,7 +428,7 @@ def _words(store: StoreSettings) -> list[str]:
     return [store.url, *(f"{option}={path}" for option, path in files.items() if path)]
 
 
-def _gist(report: Report) -> object:
+def _gist(report: BackupReport) -> object:
     """Return a report without the ages, which always change."""
     token = report["findings"] and report["findings"]["token"]
     return {**report, "findings": token, "knows_lines": None}

@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Final
 
 from repl.api.schema import ErrorStatus, conform
+from repl.messages import errors
+from repl.messages.errors import ReplError
 from repl.node.ipc import Message
 from repl.node.supervisor.services import programs
 from repl.system import memory_files
 from repl.system.spawn import own_environment, own_program
-from repl.vocabulary import errors
-from repl.vocabulary.errors import ReplError
 
 OUTPUT_BYTES_MAX: Final = 16 << 20
 #: A child whose main thread has not run for this long hangs. No request to S3 takes as long.

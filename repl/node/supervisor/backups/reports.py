@@ -7,14 +7,14 @@ reads the annotations at run time, so this module must not use `from __future__ 
 from typing import Final, TypedDict
 
 from repl.api.schema import BackupRunStatus, BackupStatus, ProblemStatus, conform
-from repl.vocabulary.units import describe_duration
+from repl.messages.units import describe_duration
 
 #: A backup is overdue when the last one is older than this many periods, and than a minute.
 OVERDUE_PERIODS: Final = 2
 OVERDUE_S_MIN: Final = 60
 
 
-class Proof(TypedDict):
+class ProofReport(TypedDict):
     """What the schedule's checks have found. `BackupChecked` explains the fields."""
 
     checked_age_s: float | None
@@ -46,12 +46,12 @@ class Findings(TypedDict):
     #: The id of the store in which that was found, and a hash of its address on that node.
     store_id: str
     place: str
-    proof: Proof | None
+    proof: ProofReport | None
     #: It changes when an operator's command has given the schedule a reason to look again.
     wanted: str
 
 
-class Report(TypedDict):
+class BackupReport(TypedDict):
     #: The node's schedule; "" and 0 without one.
     store: str
     every_s: int
@@ -63,7 +63,7 @@ class Report(TypedDict):
     knows_lines: bool
 
 
-SILENCE: Final[Report] = {
+SILENCE: Final[BackupReport] = {
     "store": "",
     "every_s": 0,
     "is_busy": False,
@@ -114,7 +114,9 @@ def is_news(theirs: Findings, ours: Findings) -> bool:
     return not ours["token"] or theirs["found_ago_s"] < ours["found_ago_s"]
 
 
-def status_of(volume: str, ours: Report, theirs: Report, findings: Findings) -> BackupStatus | None:
+def status_of(
+    volume: str, ours: BackupReport, theirs: BackupReport, findings: Findings
+) -> BackupStatus | None:
     """Return `backup` of the volume's status; None if there is nothing to tell."""
     every_s = ours["every_s"] or theirs["every_s"]
     runs = filter(None, (ours["running"], theirs["running"]))
@@ -132,7 +134,7 @@ def status_of(volume: str, ours: Report, theirs: Report, findings: Findings) -> 
             "why": f"it has had no backup for more than {describe_duration(limit_s)}",
             "next": "wait for the backup that is running" if running else step,
         }
-    has_one, proof = bool(findings["id"]), findings["proof"] or conform(Proof, {})
+    has_one, proof = bool(findings["id"]), findings["proof"] or conform(ProofReport, {})
     checked_s, proven_s = proof["checked_age_s"], proof["proven_age_s"]
     return {
         "store": findings["store"] or None,

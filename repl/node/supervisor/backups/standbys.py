@@ -14,10 +14,10 @@ from typing import Final
 
 from repl.api.schema import ProblemStatus, StandbyStatus, VolumeStatus
 from repl.api.standby import EVERY_S
+from repl.messages.errors import ReplError
 from repl.node.supervisor.backups import child
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.node.tasks import Tasks
-from repl.vocabulary.errors import ReplError
 
 LOOK_S: Final = 1.0
 #: After failures the pause doubles up to this, because each attempt may fetch much.

@@ -12,7 +12,7 @@ from repl.config.backups import BackupSettings
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.supervisor.backups import reports
-from repl.node.supervisor.backups.reports import SILENCE, Findings, Proof, Report
+from repl.node.supervisor.backups.reports import SILENCE, BackupReport, Findings, ProofReport
 from repl.node.supervisor.services.peer_calls import shortened
 
 #: A running backup tells its progress every second. After this long without, it counts as killed.
@@ -65,7 +65,7 @@ class Tracker:
     def on_checked(self, told: BackupChecked) -> None:
         damaged = told.damaged.split(",") if told.damaged else []
         fields = {"damaged": len(damaged), "examples": ", ".join(damaged[:EXAMPLES_MAX])}
-        proof = conform(Proof, shortened(vars(told) | fields))
+        proof = conform(ProofReport, shortened(vars(told) | fields))
         self._publish(self.findings() | {"proof": proof})
 
     def on_found(self, found: BackupFound, place: str = "") -> None:
@@ -100,7 +100,7 @@ class Tracker:
         self._runs = {name: each for name, each in self._runs.items() if each[1] > since_s}
         return {name: run for name, (run, _) in self._runs.items()}
 
-    def report(self, is_busy: bool = False) -> Report:
+    def report(self, is_busy: bool = False) -> BackupReport:
         schedule, findings = self._schedule(), self.findings()
         return {
             "store": schedule.store if schedule else "",
@@ -112,7 +112,7 @@ class Tracker:
         }
 
     def on_report(self, fields: Message) -> None:
-        self.theirs = conform(Report, fields)
+        self.theirs = conform(BackupReport, fields)
         if (found := self.theirs["findings"]) and reports.is_news(found, self.findings()):
             ours = self.findings()
             if not self.theirs["knows_lines"]:  # it has dropped these

@@ -11,12 +11,12 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from typing import Final, TypeVar
 
-from repl.catalogue import encoding, forgetting
-from repl.catalogue.entries import Catalogue, Horizon, NodeEntry, VolumeEntry, newer
-from repl.catalogue.reports import DOWN_AFTER_S, NodeReport, View
-from repl.etcd.catalogue import WRITES_MAX, EtcdCatalogue
-from repl.etcd.causes import EtcdError
-from repl.vocabulary.errors import Refused, TimedOut, UsageError
+from repl.cluster.catalogue import encoding, forgetting
+from repl.cluster.catalogue.entries import Catalogue, Horizon, NodeEntry, VolumeEntry, newer
+from repl.cluster.catalogue.reports import DOWN_AFTER_S, NodeReport, View
+from repl.cluster.etcd.catalogue import WRITES_MAX, EtcdCatalogue
+from repl.cluster.etcd.causes import EtcdError
+from repl.messages.errors import Refused, TimedOut, UsageError
 
 #: How long a change is tried while other nodes keep writing first.
 CHANGE_TIMEOUT_S: Final = 10.0

@@ -10,15 +10,15 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Final
 
-from repl.catalogue.entries import Replica, Trouble
-from repl.catalogue.reports import UNLISTED, DiskReport
+from repl.cluster.catalogue.entries import Replica, Trouble
+from repl.cluster.catalogue.reports import UNLISTED, DiskReport
 from repl.config import disk_marks
 from repl.config.settings import Config
+from repl.disk.replica.metadata.file import metadata_path
+from repl.disk.replica.snapshots.place import MARGIN_BYTES, reserve_bytes_of
+from repl.messages.errors import Refused
 from repl.node.supervisor import file_work
 from repl.node.tasks import Tasks
-from repl.store.metadata.file import metadata_path
-from repl.store.snapshots.place import MARGIN_BYTES, reserve_bytes_of
-from repl.vocabulary.errors import Refused
 
 #: The capacity is rounded down to this, so that the report does not change with every write.
 CAPACITY_STEP_BYTES: Final = 16 << 20

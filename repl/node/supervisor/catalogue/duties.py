@@ -27,10 +27,11 @@ from repl.api.status import (
     problem_code,
     unfinished_verify,
 )
-from repl.catalogue import answers as live
-from repl.catalogue.entries import Trouble, VolumeEntry
-from repl.catalogue.homing import Homing, Sight, may_take
-from repl.catalogue.reports import View
+from repl.cluster.catalogue import answers as live
+from repl.cluster.catalogue.entries import Trouble, VolumeEntry
+from repl.cluster.catalogue.homing import Homing, Sight, may_take
+from repl.cluster.catalogue.reports import View
+from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor import file_work
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.reconciler import BY, Reconciler
@@ -40,7 +41,6 @@ from repl.node.supervisor.services import local_device
 from repl.node.supervisor.volumes import Volumes
 from repl.node.supervisor.wastebasket.keeper import Wastebasket
 from repl.node.tasks import Tasks
-from repl.vocabulary.errors import Refused, ReplError
 
 #: A node hands over at most so many volumes at a time.
 SWITCHES_MAX: Final = 4

@@ -10,11 +10,11 @@ from typing import Final, Protocol
 from repl.api.commands import JsonObject, SnapshotList
 from repl.api.declaration import Command
 from repl.api.schema import VolumeStatus
-from repl.catalogue.answers import Answer, Answers
-from repl.catalogue.entries import VolumeEntry
+from repl.cluster.catalogue.answers import Answer, Answers
+from repl.cluster.catalogue.entries import VolumeEntry
+from repl.messages.errors import ReplError
 from repl.node.supervisor.catalogue import reporting
 from repl.node.supervisor.remote_nodes import RemoteNodes
-from repl.vocabulary.errors import ReplError
 
 ANSWER_TIMEOUT_S: Final = 4.0
 #: A node measures its snapshots before it lists them.

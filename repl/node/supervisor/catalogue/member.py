@@ -17,16 +17,17 @@ from pathlib import Path
 from typing import Final
 
 from repl.api.schema import MemberStatus, VolumeStatus, VoterStatus
-from repl.catalogue import answers as live
-from repl.catalogue import degraded, forgetting, healing
-from repl.catalogue.entries import NodeEntry, Trouble, VolumeEntry
-from repl.catalogue.healing import Primary
-from repl.catalogue.reports import DiskReport, FileVolume, NodeReport, ReplicaReport, View
-from repl.catalogue.wastebasket import Proof, is_purged
+from repl.cluster.catalogue import answers as live
+from repl.cluster.catalogue import degraded, forgetting, rebuilding
+from repl.cluster.catalogue.entries import NodeEntry, Trouble, VolumeEntry
+from repl.cluster.catalogue.rebuilding import Primary
+from repl.cluster.catalogue.reports import DiskReport, FileVolume, NodeReport, ReplicaReport, View
+from repl.cluster.catalogue.wastebasket import HealthProof, is_purged
+from repl.cluster.etcd.catalogue import EtcdCatalogue
+from repl.cluster.etcd.causes import EtcdError
+from repl.cluster.etcd.client import EtcdClient
 from repl.config import disk_marks
-from repl.etcd.catalogue import EtcdCatalogue
-from repl.etcd.causes import EtcdError
-from repl.etcd.client import EtcdClient
+from repl.messages.errors import NoSuchThing, Refused, ReplError
 from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import holds_on
 from repl.node.supervisor.catalogue import reporting
@@ -40,7 +41,6 @@ from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.volumes import Volumes
 from repl.node.supervisor.wastebasket.keeper import Surroundings, Wastebasket
 from repl.node.tasks import Tasks, set_within
-from repl.vocabulary.errors import NoSuchThing, Refused, ReplError
 
 POLL_PAUSE_S: Final = 0.5
 HEARTBEAT_S: Final = 2.0
@@ -150,7 +150,7 @@ class Member:
         self._wake()
         await set_within(self._has_looked, LOOK_TIMEOUT_S)
 
-    async def _prove(self, volume: VolumeEntry) -> Proof | Trouble:
+    async def _prove(self, volume: VolumeEntry) -> HealthProof | Trouble:
         """Ask what a volume holds now. The primary's state is read last, so it is the freshest."""
         source = live.source_of(await self.inquiry.answers(volume))
         listing = await self.inquiry.snapshots(volume, source) if source else None
@@ -317,7 +317,7 @@ class Member:
             replicas[name] = report = self._report_of(status, entry)
             if entry is not None and reconciler.is_doomed(entry):
                 continue
-            gives_way = healing.should_give_way(view, entry, self.node, report.peer)
+            gives_way = rebuilding.should_give_way(view, entry, self.node, report.peer)
             self._duties.look_after(entry, status, gives_way and bool(report.peer))
             if entry is not None:
                 self._watches[name].observe(view, entry, status, report)
@@ -530,7 +530,7 @@ class Member:
         entry = self._entry_of(view, name)
         if entry is None or primary is None or not primary.report.is_serving:
             return None
-        decided = healing.decide(view, entry, primary, random_id)
+        decided = rebuilding.decide(view, entry, primary, random_id)
         self._unhealed.pop(name, None)
         if not isinstance(decided, Trouble):
             return decided

@@ -16,11 +16,12 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Final
 
-from repl.catalogue import degraded, forgetting, keys
-from repl.catalogue.encoding import Unreadable
-from repl.catalogue.entries import Catalogue, Replica, Trouble, VolumeEntry
+from repl.cluster.catalogue import degraded, forgetting, keys
+from repl.cluster.catalogue.encoding import Unreadable
+from repl.cluster.catalogue.entries import Catalogue, Replica, Trouble, VolumeEntry
 from repl.config.addresses import parse_address
 from repl.config.settings import PeerSettings, VolumeSettings
+from repl.messages.errors import ReplError
 from repl.node.supervisor import file_work
 from repl.node.supervisor.catalogue import disks, removal, stored
 from repl.node.supervisor.catalogue.copy import Copy
@@ -30,7 +31,6 @@ from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.volumes import Volumes
 from repl.node.supervisor.wastebasket.keeper import Wastebasket
 from repl.node.tasks import Tasks
-from repl.vocabulary.errors import ReplError
 
 BY: Final = "the catalogue"
 #: Blank replicas make no first generation for a `create` that was ordered longer ago than this.

@@ -12,13 +12,13 @@ import time
 from functools import partial
 from typing import Final
 
-from repl.catalogue import answers as live
-from repl.catalogue import healing
-from repl.catalogue.entries import VolumeEntry
+from repl.cluster.catalogue import answers as live
+from repl.cluster.catalogue import rebuilding
+from repl.cluster.catalogue.entries import VolumeEntry
+from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.reconciler import BY, Reconciler
 from repl.node.supervisor.volumes import Volumes
-from repl.vocabulary.errors import Refused, ReplError
 
 #: How long the primary may take to continue without the stopped replica.
 ALONE_TIMEOUT_S: Final = 20.0
@@ -46,7 +46,7 @@ async def relocate(
                 why = f"{others[0]} has not continued without it"
                 raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
             await asyncio.sleep(POLL_PAUSE_S)
-        await reconciler.copy.change(partial(healing.relocated, ordered=entry))
+        await reconciler.copy.change(partial(rebuilding.relocated, ordered=entry))
     except ReplError:
         await _start_again(entry, reconciler, volumes, is_started)
         raise

@@ -6,9 +6,9 @@ import contextlib
 from collections.abc import AsyncIterator
 
 from repl.api.usage import local_use
-from repl.catalogue.entries import Trouble
+from repl.cluster.catalogue.entries import Trouble
+from repl.messages.errors import ReplError
 from repl.node.supervisor.volumes import Volumes
-from repl.vocabulary.errors import ReplError
 
 
 @contextlib.asynccontextmanager

@@ -20,14 +20,14 @@ from repl.api.status import (
     is_in_sync,
     is_stopped,
 )
-from repl.catalogue.answers import Answer
-from repl.catalogue.entries import Trouble, VolumeEntry
-from repl.catalogue.keys import of_table
-from repl.catalogue.reports import FileVolume, NodeReport, ReplicaReport, View
+from repl.cluster.catalogue.answers import Answer
+from repl.cluster.catalogue.entries import Trouble, VolumeEntry
+from repl.cluster.catalogue.keys import of_table
+from repl.cluster.catalogue.reports import FileVolume, NodeReport, ReplicaReport, View
 from repl.config import backing_checks
 from repl.config.settings import Config
+from repl.messages.fences import describe_hold
 from repl.node.supervisor.lifecycle import is_opening
-from repl.vocabulary.fences import describe_hold
 
 STEP_CHARACTERS_MAX: Final = 300
 

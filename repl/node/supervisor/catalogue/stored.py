@@ -6,8 +6,8 @@ import contextlib
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from repl.catalogue import encoding
-from repl.catalogue.entries import Horizon, NodeEntry, VolumeEntry
+from repl.cluster.catalogue import encoding
+from repl.cluster.catalogue.entries import Horizon, NodeEntry, VolumeEntry
 from repl.system.files import replace_file
 
 

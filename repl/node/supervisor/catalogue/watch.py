@@ -7,10 +7,10 @@ from typing import Final
 
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.api.status import is_connected, is_in_sync
-from repl.catalogue.entries import Replica, VolumeEntry
-from repl.catalogue.homing import Homing
-from repl.catalogue.reports import ReplicaReport, View
-from repl.catalogue.stalls import Stall
+from repl.cluster.catalogue.entries import Replica, VolumeEntry
+from repl.cluster.catalogue.homing import Homing
+from repl.cluster.catalogue.reports import ReplicaReport, View
+from repl.cluster.catalogue.stalls import Stall
 
 #: A move goes on if one of its figures has changed within this time. Reports are that old at most.
 MOVING_S: Final = 5.0

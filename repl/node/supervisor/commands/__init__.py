@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from repl.api.commands import JsonObject
 from repl.api.declaration import Command, Names, arguments_of
+from repl.messages.errors import NoSuchThing, Refused
 from repl.node.supervisor.commands.call import Call, handles
 from repl.node.supervisor.pacemaker.link import PacemakerLink
-from repl.vocabulary.errors import NoSuchThing, Refused
 
 handles.load(__name__)
 

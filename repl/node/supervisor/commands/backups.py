@@ -14,7 +14,7 @@ from repl.api.commands import (
     JsonObject,
     StoreList,
 )
-from repl.catalogue.keys import PLACED_KEYS
+from repl.cluster.catalogue.keys import PLACED_KEYS
 from repl.node.supervisor.commands.call import Call, handles
 
 

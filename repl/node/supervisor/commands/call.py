@@ -12,6 +12,7 @@ from repl.api.commands import JsonObject
 from repl.api.declaration import Command
 from repl.api.schema import VolumeStatus
 from repl.config.settings import Config
+from repl.messages.errors import Refused
 from repl.node.caller import Caller
 from repl.node.clock import volume_now_s
 from repl.node.handlers import Handlers
@@ -21,7 +22,6 @@ from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.remote_nodes import RemoteNodes
 from repl.node.supervisor.volumes import Volumes
 from repl.node.supervisor.worker_process import WorkerProcess
-from repl.vocabulary.errors import Refused
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,20 +12,20 @@ from repl.api import cluster_commands as commands
 from repl.api.commands import Grow, JsonObject, SnapshotList
 from repl.api.schema import SnapshotEntry
 from repl.attach.mount.filesystems import MAKERS
-from repl.catalogue import answers as live
-from repl.catalogue import consequences, effects, keys, orders, overview, placement
-from repl.catalogue.effects import Lag
-from repl.catalogue.entries import Creation, Deletion, NodeState, VolumeEntry
-from repl.catalogue.reports import View
+from repl.cluster.catalogue import answers as live
+from repl.cluster.catalogue import consequences, effects, keys, orders, overview, placement
+from repl.cluster.catalogue.effects import Lag
+from repl.cluster.catalogue.entries import Creation, Deletion, NodeState, VolumeEntry
+from repl.cluster.catalogue.reports import View
+from repl.cluster.etcd.voters import leaving_notes
 from repl.config import kinds
 from repl.config.constants import NAME_PATTERN
-from repl.etcd.voters import leaving_notes
+from repl.messages.errors import NoSuchThing, Refused, UsageError
+from repl.messages.units import format_size
 from repl.node.supervisor.catalogue.copy import random_id
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.commands import ordering
 from repl.node.supervisor.commands.call import Call, handles
-from repl.vocabulary.errors import NoSuchThing, Refused, UsageError
-from repl.vocabulary.units import format_size
 
 #: How long a failed `create` waits for the nodes to remove what they have made.
 UNDO_S: Final = 10

@@ -11,20 +11,20 @@ from typing import Final
 
 from repl.api import cluster_commands as commands
 from repl.api.commands import JsonObject, ServicesStart, ServicesStop, caller_gone
-from repl.catalogue import answers as live
-from repl.catalogue import effects, encoding, orders, placement, undeleting
-from repl.catalogue.answers import Answers
-from repl.catalogue.effects import Lag
-from repl.catalogue.entries import Deletion, VolumeEntry
-from repl.catalogue.reports import View
-from repl.catalogue.wastebasket import Kept
+from repl.cluster.catalogue import answers as live
+from repl.cluster.catalogue import effects, encoding, orders, placement, undeleting
+from repl.cluster.catalogue.answers import Answers
+from repl.cluster.catalogue.effects import Lag
+from repl.cluster.catalogue.entries import Deletion, VolumeEntry
+from repl.cluster.catalogue.reports import View
+from repl.cluster.catalogue.wastebasket import Kept
+from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
 from repl.node.supervisor.catalogue import removal
 from repl.node.supervisor.catalogue.copy import random_id
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.commands import ordering
 from repl.node.supervisor.commands.call import Call, handles
 from repl.node.supervisor.relay import SERVICES_TIMEOUT_S
-from repl.vocabulary.errors import Refused, ReplError, TimedOut, UsageError
 
 #: How long a worker may take to notice that a client has left.
 CLIENT_LEAVES_S: Final = 3.0

@@ -8,8 +8,8 @@ from typing import Final
 
 from repl.api import cluster_commands as commands
 from repl.api.commands import JsonObject
-from repl.catalogue import effects, orders, placement
-from repl.catalogue.entries import DrainedDisk
+from repl.cluster.catalogue import effects, orders, placement
+from repl.cluster.catalogue.entries import DrainedDisk
 from repl.node.supervisor.commands import ordering
 from repl.node.supervisor.commands.call import Call, handles
 

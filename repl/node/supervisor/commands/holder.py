@@ -8,14 +8,14 @@ from pathlib import Path
 from repl.api.commands import Acquire, FailedDevices, Fence, JsonObject, Release, Route
 from repl.api.status import is_connected
 from repl.attach.registry import failed_devices, failed_uses
-from repl.catalogue.entries import NodeState
+from repl.cluster.catalogue.entries import NodeState
 from repl.config.addresses import Address
 from repl.config.settings import Config, PeerSettings
 from repl.link import preamble
+from repl.messages.errors import NoSuchThing, Refused
 from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import current_record
 from repl.node.supervisor.commands.call import Call, handles
-from repl.vocabulary.errors import NoSuchThing, Refused
 
 
 @handles(Acquire)

@@ -12,14 +12,14 @@ from typing import Final, TypeVar
 
 from repl.api import cluster_commands as commands
 from repl.api.commands import JsonObject
-from repl.catalogue import orders, overview
-from repl.catalogue.effects import Lag
-from repl.catalogue.entries import NodeEntry, Trouble, VolumeEntry
-from repl.catalogue.reports import View
+from repl.cluster.catalogue import orders, overview
+from repl.cluster.catalogue.effects import Lag
+from repl.cluster.catalogue.entries import NodeEntry, Trouble, VolumeEntry
+from repl.cluster.catalogue.reports import View
 from repl.config.constants import NAME_PATTERN, NAME_RULE
+from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.commands.call import Call
-from repl.vocabulary.errors import NoSuchThing, Refused, ReplError, UsageError
 
 POLL_PAUSE_S: Final = 0.1
 #: A node's report tells of a change within this time.

@@ -5,10 +5,10 @@ from __future__ import annotations
 from repl.api import commands
 from repl.api.commands import JsonObject
 from repl.api.declaration import Command
+from repl.messages.errors import Refused
 from repl.node.supervisor.commands.call import Call, handles
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.pacemaker.resource import Resource
-from repl.vocabulary.errors import Refused
 
 
 @handles(commands.PacemakerStart)

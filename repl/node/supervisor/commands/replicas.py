@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from repl.api.commands import Adopt, JsonObject, Promote
 from repl.api.status import is_connected
-from repl.catalogue import answers as live
-from repl.catalogue.answers import Answers
-from repl.catalogue.entries import NodeState, VolumeEntry
-from repl.catalogue.reports import View
+from repl.cluster.catalogue import answers as live
+from repl.cluster.catalogue.answers import Answers
+from repl.cluster.catalogue.entries import NodeState, VolumeEntry
+from repl.cluster.catalogue.reports import View
+from repl.messages.errors import NoSuchThing
 from repl.node.supervisor.commands.call import Call, handles
-from repl.vocabulary.errors import NoSuchThing
 
 
 async def _ask_others(call: Call) -> tuple[View, VolumeEntry, Answers, list[str]] | None:

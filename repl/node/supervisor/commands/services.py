@@ -15,9 +15,9 @@ from repl.api.commands import (
     Switch,
     caller_gone,
 )
+from repl.messages.errors import Refused
 from repl.node.supervisor.commands.call import Call, handles
 from repl.node.supervisor.pacemaker.resource import move_advice
-from repl.vocabulary.errors import Refused
 
 
 @handles(Start)

@@ -40,7 +40,7 @@ async def dump_metadata(call: Call, command: commands.MetadataDump) -> JsonObjec
     state_dir, name = call.config.node.state_dir, call.name
 
     def read() -> JsonObject:
-        from repl.store.metadata.dump import dump_json, dump_text
+        from repl.disk.replica.metadata.dump import dump_json, dump_text
 
         return {"text": dump_text(state_dir, name), "metadata": dump_json(state_dir, name)}
 

@@ -16,10 +16,10 @@ from typing import Any, Final
 from repl.api.commands import JsonObject
 from repl.api.schema import HookStatus
 from repl.config.settings import Config
+from repl.messages.events import SEVERITIES
+from repl.messages.sanitize import escaped
 from repl.node.supervisor.services import programs
 from repl.node.tasks import Tasks
-from repl.vocabulary.events import SEVERITIES
-from repl.vocabulary.sanitize import escaped
 
 #: The most events that wait for a run.
 WAITING_MAX: Final = 64

@@ -7,15 +7,15 @@ from contextlib import AsyncExitStack
 
 from repl.api.schema import NodeStatus, VolumeStatus
 from repl.config.settings import Config
-from repl.control.event_ring import EventRing
-from repl.control.web.access import Access
-from repl.control.web.cluster import ReadCluster
-from repl.control.web.feed import Feed
-from repl.control.web.server import WebServer, read_files
+from repl.messages.errors import ConfigMistake
+from repl.node.http.event_ring import EventRing
+from repl.node.http.web.access import Access
+from repl.node.http.web.cluster import ReadCluster
+from repl.node.http.web.feed import Feed
+from repl.node.http.web.server import WebServer, read_files
 from repl.node.supervisor import file_work
 from repl.node.supervisor.reload_steps import Commit
 from repl.node.supervisor.tcp_listener import Serve
-from repl.vocabulary.errors import ConfigMistake
 
 
 class Page:

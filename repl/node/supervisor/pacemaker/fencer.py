@@ -7,9 +7,9 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from repl.node.supervisor.pacemaker import tools
+from repl.node.supervisor.pacemaker.output import PacemakerError, Summary
 from repl.node.tasks import Tasks
-from repl.pacemaker import tools
-from repl.pacemaker.output import PacemakerError, Summary
 
 BACKOFF_FIRST_S: Final = 5.0
 BACKOFF_MAX_S: Final = 60.0

@@ -17,14 +17,14 @@ from typing import Final
 from repl.config.settings import Config
 from repl.core.model.failover import Blocker, PacemakerRequest, PacemakerView
 from repl.node.supervisor.lifecycle import Lifecycle
+from repl.node.supervisor.pacemaker import tools
 from repl.node.supervisor.pacemaker.fencer import Fencer
 from repl.node.supervisor.pacemaker.notes import Notes
+from repl.node.supervisor.pacemaker.output import PacemakerError, Summary
 from repl.node.supervisor.pacemaker.resource import Resource
 from repl.node.supervisor.pacemaker.stops import FencingCount
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.node.tasks import Tasks
-from repl.pacemaker import tools
-from repl.pacemaker.output import PacemakerError, Summary
 
 #: The time between two readings of the summary: while it shows no blocker, and while it does.
 SUMMARY_INTERVAL_S: Final = 10.0

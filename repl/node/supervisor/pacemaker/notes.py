@@ -10,7 +10,7 @@ import re
 from typing import Final
 from urllib.parse import parse_qsl, urlencode
 
-from repl.pacemaker import tools
+from repl.node.supervisor.pacemaker import tools
 
 ATTRIBUTE: Final = "repl-notes"
 #: Any program on the peer can set its attribute. A note of another form is ignored.

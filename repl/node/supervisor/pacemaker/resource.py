@@ -18,15 +18,15 @@ from repl.api.commands import (
 )
 from repl.api.schema import VolumeStatus
 from repl.config.settings import Config
+from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
 from repl.node.ipc import Message
 from repl.node.supervisor.lifecycle import Lifecycle, is_opening
+from repl.node.supervisor.pacemaker import tools
+from repl.node.supervisor.pacemaker.output import PacemakerError
 from repl.node.supervisor.pacemaker.score import Score
 from repl.node.supervisor.pacemaker.stops import StopCount
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.node.tasks import Tasks
-from repl.pacemaker import tools
-from repl.pacemaker.output import PacemakerError
-from repl.vocabulary.errors import Refused, ReplError, TimedOut, UsageError
 
 BY: Final = "Pacemaker"
 #: A volume counts as failed if it is not back this long after its worker's timeout.

@@ -6,9 +6,9 @@ import asyncio
 from typing import Final
 
 from repl.node.logs import RepeatLimit, logger
+from repl.node.supervisor.pacemaker import tools
+from repl.node.supervisor.pacemaker.output import PacemakerError
 from repl.node.tasks import Tasks
-from repl.pacemaker import tools
-from repl.pacemaker.output import PacemakerError
 
 RETRY_PAUSE_S: Final = 1.0
 #: After these, the next change or the agent's next monitor tries again.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
-from repl.pacemaker.output import Fencing, History, NodeState
+from repl.node.supervisor.pacemaker.output import Fencing, History, NodeState
 
 #: How long a new entry of the history waits for the CIB to show the node as down. If the fenced
 #: node was the DC, that takes an election.

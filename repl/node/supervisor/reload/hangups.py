@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 
 from repl.api.commands import Reload
+from repl.messages.errors import ReplError
 from repl.node.supervisor.reload.reloader import Reloader
-from repl.vocabulary.errors import ReplError
 
 
 class Hangups:

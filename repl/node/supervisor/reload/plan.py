@@ -10,12 +10,12 @@ from repl.api.status import is_stopped
 from repl.config import backing_checks, diff
 from repl.config.diff import Change, Effect
 from repl.config.settings import Config, VolumeSettings
+from repl.messages.errors import ConfigInvalid, Refused
 from repl.node.supervisor.lifecycle import is_opening
-from repl.vocabulary.errors import ConfigInvalid, Refused
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class ReloadPlan:
     """The way from the running configuration to `wanted`."""
 
     wanted: Config
@@ -28,7 +28,7 @@ class Plan:
     changes: list[Change]
 
 
-def make_plan(running: Config, wanted: Config, volumes: Mapping[str, VolumeStatus]) -> Plan:
+def make_plan(running: Config, wanted: Config, volumes: Mapping[str, VolumeStatus]) -> ReloadPlan:
     """Return the plan. Raises Refused if a change needs a restart of the daemon."""
     found = diff.changes(running, wanted)
     if blocked := [each for each in found if each.effect is Effect.DAEMON]:
@@ -41,7 +41,7 @@ def make_plan(running: Config, wanted: Config, volumes: Mapping[str, VolumeStatu
     waiting = {each.volume for each in found if each.effect is not Effect.LIVE}
     reopened = [name for name in volumes if name in waiting and _has_failed(volumes[name])]
     config = diff.as_running(wanted, running, reopened)
-    return Plan(
+    return ReloadPlan(
         wanted,
         config,
         added=[name for name in wanted.volumes if name not in running.volumes],
@@ -76,7 +76,7 @@ def pending(
     return found
 
 
-def rename_notes(running: Config, plan: Plan) -> Iterator[str]:
+def rename_notes(running: Config, plan: ReloadPlan) -> Iterator[str]:
     """Yield a note for each added volume that has the backing of a removed one."""
     former = {running.volumes[name].backing: name for name in plan.removed}
     for name in plan.added:

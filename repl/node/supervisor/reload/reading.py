@@ -16,9 +16,9 @@ from typing import Final
 from repl.attach.host.mounts import parse_mounts
 from repl.config.files import FILE_BYTES_MAX, files_of
 from repl.config.settings import Config
+from repl.messages.errors import ConfigInvalid
 from repl.node.supervisor import file_work
 from repl.system.files import read_attribute
-from repl.vocabulary.errors import ConfigInvalid
 
 #: How often a reload looks again, while a program writes one of the files.
 ATTEMPTS: Final = 10

@@ -22,15 +22,15 @@ from repl.api.schema import ChangeStatus, ConfigStatus, ReloadResult, VolumeStat
 from repl.config import diff
 from repl.config.diff import Change, Effect
 from repl.config.settings import Config, PeerSettings, VolumeSettings, load_config
+from repl.messages.errors import ConfigMistake, Refused, ReplError, TimedOut, UsageError
+from repl.messages.sanitize import escaped_strings
 from repl.node.supervisor import file_work
 from repl.node.supervisor.reload import plan as plans
 from repl.node.supervisor.reload import reading
 from repl.node.supervisor.reload.listeners import Listeners
-from repl.node.supervisor.reload.plan import Plan
+from repl.node.supervisor.reload.plan import ReloadPlan
 from repl.node.supervisor.reload_steps import Prepare
 from repl.node.supervisor.volumes import Volumes
-from repl.vocabulary.errors import ConfigMistake, Refused, ReplError, TimedOut, UsageError
-from repl.vocabulary.sanitize import escaped_strings
 
 #: The time for reading the files, and again for the parts to prepare.
 FILES_TIMEOUT_S = 10.0
@@ -191,7 +191,7 @@ class Reloader:
             self._emit_result(plan, result, order.operator)
         return escaped_strings(result)  # type: ignore[no-any-return]
 
-    async def _apply(self, plan: Plan, order: Reload) -> list[str]:
+    async def _apply(self, plan: ReloadPlan, order: Reload) -> list[str]:
         volumes, by = self._volumes, order.operator
         async with AsyncExitStack() as undo:
             async with self._in_time():
@@ -235,7 +235,7 @@ class Reloader:
     def _last_volumes(self) -> dict[str, VolumeStatus]:
         return {name: worker.last_volume() for name, worker in self._volumes.workers.items()}
 
-    def _emit_result(self, plan: Plan, result: ReloadResult, by: str) -> None:
+    def _emit_result(self, plan: ReloadPlan, result: ReloadResult, by: str) -> None:
         waiting = [each["key"] for each in result["pending"]]
         text = "; ".join(map(plans.describe, plan.changes)) or "no key has changed"
         if waiting:

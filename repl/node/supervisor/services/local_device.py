@@ -18,13 +18,13 @@ from repl.attach.attachments import FORCE_TIMEOUT_S, SYNC_TIMEOUT_S
 from repl.attach.host import shell, stack, thawing
 from repl.attach.host.host import Host
 from repl.attach.host.usage import listed, usage_of
+from repl.messages import errors
+from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.site import Site
 from repl.system.spawn import own_environment, own_program
-from repl.vocabulary import errors
-from repl.vocabulary.errors import Refused, ReplError
 
 #: A program and not a thread, because a sync that hangs would keep the daemon from exiting.
 _SYNC: Final = ("sync",)

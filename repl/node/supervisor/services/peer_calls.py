@@ -23,12 +23,12 @@ from typing import Any, Final
 
 from repl.api.schema import ErrorStatus, conform
 from repl.core.model.failover import NOTICE_CHARACTERS_MAX
+from repl.messages import errors
+from repl.messages.errors import Refused, ReplError, TimedOut
+from repl.messages.sanitize import escaped_strings
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.tasks import Tasks
-from repl.vocabulary import errors
-from repl.vocabulary.errors import Refused, ReplError, TimedOut
-from repl.vocabulary.sanitize import escaped_strings
 
 #: How long a ping may take, and how old the clock reading in a call may be.
 FRESH_S: Final = 5.0

@@ -12,14 +12,14 @@ from repl.api.blockers import mount_stays
 from repl.api.placeholders import error_status
 from repl.api.schema import ProblemStatus, ServicesStatus
 from repl.core.model.fitness import Ailment
+from repl.messages.errors import ReplError
+from repl.messages.sanitize import escaped_strings
 from repl.node.ipc import Message
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.peer_calls import shortened
-from repl.node.supervisor.services.runner import Duty, Hold, Runner, State
+from repl.node.supervisor.services.runner import Duty, Runner, State, StopReason
 from repl.node.supervisor.services.site import Site
-from repl.vocabulary.errors import ReplError
-from repl.vocabulary.sanitize import escaped_strings
 
 #: The state of a node whose volume has no `start` list.
 NONE: Final = "none"
@@ -30,7 +30,7 @@ _CODES: Final = ("SERVICE_FAILED", "SERVICE_UNAVAILABLE", "UNFORMATTED")
 _STATES: Final = (NONE, *(state.value for state in State))
 
 
-class Report(TypedDict):
+class ServicesReport(TypedDict):
     """What one node tells the other about its services."""
 
     state: str
@@ -42,7 +42,7 @@ class Report(TypedDict):
     mounted: str
 
 
-def report_of(runner: Runner, site: Site) -> Report:
+def report_of(runner: Runner, site: Site) -> ServicesReport:
     """Return this node's report."""
     blockers = _own_blockers(runner, site)[:BLOCKERS_MAX]
     return {
@@ -59,13 +59,13 @@ def ailments_of(runner: Runner, site: Site) -> list[Ailment]:
     A primary is unfit only once it has tried. A blank volume is blank on the peer too, and a stop
     of the daemon is no sickness.
     """
-    if Hold.CLOSING in runner.holds or (runner.duty is Duty.RUN and not runner.is_down):
+    if StopReason.CLOSING in runner.holds or (runner.duty is Duty.RUN and not runner.is_down):
         return []
     found = [each for each in _own_blockers(runner, site) if each["code"] != "UNFORMATTED"]
     return [Ailment(each["code"], each["why"], each["next"]) for each in found[:BLOCKERS_MAX]]
 
 
-def read_report(fields: Message) -> Report:
+def read_report(fields: Message) -> ServicesReport:
     """Return the peer's report, without the parts that are not understood."""
     state, listed = fields.get("state"), fields.get("blockers")
     blockers = []
@@ -83,7 +83,7 @@ def read_report(fields: Message) -> Report:
 
 
 def hand_mounts(
-    runner: Runner, site: Site, peer: str, theirs: Report | None
+    runner: Runner, site: Site, peer: str, theirs: ServicesReport | None
 ) -> list[ProblemStatus]:
     """Return the blockers for the mounts on either node that a failover would leave behind."""
     places = {site.node: _hand_mount(runner, site), peer: theirs["mounted"] if theirs else ""}
@@ -101,7 +101,7 @@ def _hand_mount(runner: Runner, site: Site) -> str:
 
 
 def status_of(
-    runner: Runner, site: Site, peer: str, theirs: Report | None
+    runner: Runner, site: Site, peer: str, theirs: ServicesReport | None
 ) -> ServicesStatus | None:
     """Return `services` of the volume's status; None if neither node has any."""
     peer_state = None if theirs is None else theirs["state"]
@@ -189,7 +189,7 @@ def _own_blockers(runner: Runner, site: Site) -> list[Message]:
         when = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(runner.error_time_s))
         why = f"{error.what.rstrip('.')} at {when}; the cause then was: {error.why}"
         found.append({"code": "SERVICE_FAILED", "why": why, "next": retry})
-    if Hold.CLOSING in runner.holds and runner.services:
+    if StopReason.CLOSING in runner.holds and runner.services:
         why = f"{site.node} starts no service, because its daemon is about to stop"
         step = f"if it keeps running:  replctl services start {site.volume}"
         found.append({"code": "SERVICE_UNAVAILABLE", "why": why, "next": step})

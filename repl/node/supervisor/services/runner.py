@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final
 
 from repl.config.services import ServiceSettings
+from repl.messages.errors import ReplError
 from repl.node.supervisor.services import local_device, programs
 from repl.node.supervisor.services.backoff import Backoff
 from repl.node.supervisor.services.kinds.address import AddressService
@@ -31,7 +32,6 @@ from repl.node.supervisor.services.kinds.unit import UnitService
 from repl.node.supervisor.services.leftovers import Leftovers
 from repl.node.supervisor.services.site import Site
 from repl.system.background import spawn
-from repl.vocabulary.errors import ReplError
 
 WATCH_PAUSE_S: Final = 2.0
 #: The same while the runner waits for an operator to create the filesystem.
@@ -74,7 +74,7 @@ class Duty(enum.Enum):
         return self in (Duty.LEAVE, Duty.YIELD)
 
 
-class Hold(enum.Enum):
+class StopReason(enum.Enum):
     """A reason to keep the services stopped on a primary."""
 
     OPERATOR = enum.auto()
@@ -112,7 +112,7 @@ class Runner:
     ) -> None:
         self.services = [_KINDS[each.kind](each, site) for each in settings]
         self.duty = Duty.WAIT
-        self.holds: set[Hold] = set()
+        self.holds: set[StopReason] = set()
         #: The last failure. It stays until the step succeeds, a `retry`, or `_forgetting` ends.
         self.error: ReplError | None = None
         #: When `error` happened, by the wall clock.
@@ -179,7 +179,7 @@ class Runner:
     async def close(self) -> None:
         """Stop the services as far as possible, and end the tasks."""
         with contextlib.suppress(ReplError):  # an event has reported it
-            await self.stop(Hold.CLOSING, force=True)
+            await self.stop(StopReason.CLOSING, force=True)
         self._reset_backoffs()
         for task in self._tasks:
             task.cancel()
@@ -204,7 +204,7 @@ class Runner:
             return State.RUNNING
         if self.error is not None and self.error.code != "UNFORMATTED":
             return State.FAILED
-        if self.holds - {Hold.DEMOTION} and self.duty is Duty.RUN:
+        if self.holds - {StopReason.DEMOTION} and self.duty is Duty.RUN:
             return State.HELD
         return State.STOPPED if self.error is None else State.UNFORMATTED
 
@@ -220,7 +220,7 @@ class Runner:
     @property
     def is_down(self) -> bool:
         """Whether the services should run here, and a restart has not helped or would not."""
-        if self.duty is not Duty.RUN or self.holds - {Hold.DEMOTION}:
+        if self.duty is not Duty.RUN or self.holds - {StopReason.DEMOTION}:
             return False
         if self._has_given_up or self._is_repeating:
             return self.error is not None and self.error.code != "UNFORMATTED"
@@ -262,7 +262,7 @@ class Runner:
         if duty is Duty.RUN:
             self._forgetting.cancel()
         if duty is Duty.LEAVE:
-            self.holds.discard(Hold.OPERATOR)
+            self.holds.discard(StopReason.OPERATOR)
         if duty.lets_go:
             self._has_given_up = self._is_repeating = False
             self._next_start.reset()
@@ -325,7 +325,7 @@ class Runner:
         if self._cutting is None or self._cutting.done():
             self._cutting = self._spawn(self._cut_off(), "cut off")
 
-    async def stop(self, hold: Hold, *, force: bool = False) -> None:
+    async def stop(self, hold: StopReason, *, force: bool = False) -> None:
         """Stop the services until `release`. Raises ReplError if one of them does not stop.
 
         force: sync and force-detach a device that another process holds.
@@ -340,14 +340,14 @@ class Runner:
         if self._stop_error is not None:
             raise self._stop_error
 
-    def release(self, hold: Hold) -> None:
+    def release(self, hold: StopReason) -> None:
         """End a hold. The services start again if the volume is still served here."""
         self.holds.discard(hold)
         self._notify()
 
     def retry(self) -> None:
         """Forget all failures, and end the holds that an operator's command has made."""
-        self.holds -= {Hold.OPERATOR, Hold.CLOSING}
+        self.holds -= {StopReason.OPERATOR, StopReason.CLOSING}
         self.error = self._stop_error = None
         self._has_given_up = self._is_repeating = False
         self._is_attended = self.duty is Duty.RUN
@@ -507,7 +507,7 @@ class Runner:
                 if not (has_failed and (has_given_up or service not in self.services)):
                     first_error = first_error or error
                     self._enter(service, State.UNKNOWN)
-                    if self.holds == {Hold.DEMOTION} and not self._is_cut_off:
+                    if self.holds == {StopReason.DEMOTION} and not self._is_cut_off:
                         break  # the demotion is called off, and the rest keeps running
                     continue
             else:

@@ -29,17 +29,17 @@ from repl.api.status import clients_that_hold, is_withheld
 from repl.api.usage import dropping
 from repl.attach.drivers.driver import CLIENTS
 from repl.core.model.fitness import DISK_FULL, DISK_STUCK, DISK_UNFIT
+from repl.messages import errors
+from repl.messages.errors import NoSuchThing, Refused, ReplError, TimedOut
 from repl.node.ipc import Message
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.services.kinds.service import then_repeat
 from repl.node.supervisor.services.local_device import sync_device
 from repl.node.supervisor.services.peer_calls import PeerCalls
-from repl.node.supervisor.services.runner import Hold, Runner, State
+from repl.node.supervisor.services.runner import Runner, State, StopReason
 from repl.node.supervisor.services.site import Site
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.node.tasks import Tasks
-from repl.vocabulary import errors
-from repl.vocabulary.errors import NoSuchThing, Refused, ReplError, TimedOut
 
 #: How long the worker may take to notice that the client of a stopped service has gone.
 CLIENT_LEAVES_S: Final = 3.0
@@ -267,7 +267,7 @@ class Switch:
         had_services, is_down = self._runner.has_started, is_switch and self._runner.is_down
         try:
             try:
-                await self._runner.stop(Hold.DEMOTION, force=is_down)
+                await self._runner.stop(StopReason.DEMOTION, force=is_down)
             except ReplError:
                 if not self._why_cut_off:  # else the service has lost its data, as in a failover
                     raise
@@ -290,7 +290,7 @@ class Switch:
                 Demote(drop_clients=drop_clients, by=by, hand_over=is_switch)
             )
         finally:
-            self._runner.release(Hold.DEMOTION)
+            self._runner.release(StopReason.DEMOTION)
 
     async def _return_when_possible(self, by: str) -> None:
         """Take the role again once the core allows it, unless a node becomes primary first."""
@@ -386,7 +386,7 @@ class Switch:
 
     def _check_idle(self) -> None:
         what, node = f"Cannot change the role of {self._volume} now.", self._site.node
-        if Hold.CLOSING in self._runner.holds:
+        if StopReason.CLOSING in self._runner.holds:
             why, advice = f"the daemon on {node} is stopping", "start it again"
             if self._runner.services:
                 advice += f"; if it still runs, on {node}:  replctl services start {self._volume}"

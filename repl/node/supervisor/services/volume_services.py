@@ -20,6 +20,7 @@ from repl.api.schema import ProblemStatus, VolumeStatus
 from repl.config.services import ServiceSettings
 from repl.config.settings import Config, VolumeSettings
 from repl.core.failover.controller import HEAD_START_S
+from repl.messages.errors import Refused, ReplError
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.supervisor.services import local_device, reports
@@ -27,13 +28,12 @@ from repl.node.supervisor.services.backoff import Backoff
 from repl.node.supervisor.services.kinds.attached import AttachedService
 from repl.node.supervisor.services.kinds.service import then_repeat
 from repl.node.supervisor.services.peer_calls import Handler, PeerCalls
-from repl.node.supervisor.services.reports import Report
-from repl.node.supervisor.services.runner import Duty, Hold, Runner, State, mount_point_of
+from repl.node.supervisor.services.reports import ServicesReport
+from repl.node.supervisor.services.runner import Duty, Runner, State, StopReason, mount_point_of
 from repl.node.supervisor.services.site import Site
 from repl.node.supervisor.services.switch import Switch
 from repl.node.supervisor.services.tenure import Tenure
 from repl.node.supervisor.worker_process import WorkerProcess
-from repl.vocabulary.errors import Refused, ReplError
 
 #: A status confirms the role for this long. The worker sends one every 0.5 s.
 CONFIRMED_S: Final = 0.8
@@ -80,7 +80,7 @@ class VolumeServices:
             else lifetime_s,
             directory=mount_point_of(volume.start),
             is_confirmed=lambda: volume_now_s() < self._confirmed_until_s,
-            is_closing=lambda: Hold.CLOSING in self._runner.holds,
+            is_closing=lambda: StopReason.CLOSING in self._runner.holds,
             emit=emit,
             backing=Path(volume.backing).absolute(),
             is_in_catalogue=bool(volume.entry_id),
@@ -95,8 +95,8 @@ class VolumeServices:
         #: The last time at which the volume was not served, or was frozen.
         self._disturbed_s = 0.0
         #: The peer's last report on the current connection.
-        self._theirs: Report | None = None
-        self._sent: Report | None = None
+        self._theirs: ServicesReport | None = None
+        self._sent: ServicesReport | None = None
         self._sent_s = 0.0
         self._handover: asyncio.Task[None] | None = None
         self._next_handover = Backoff(*HANDOVER_PAUSES_S, self._on_change)
@@ -219,7 +219,7 @@ class VolumeServices:
     async def stop(self, *, closing: bool) -> Message:
         self._require_services()
         if closing or self._runner.duty is not Duty.LEAVE or self._runner.has_started:
-            hold = Hold.CLOSING if closing else Hold.OPERATOR
+            hold = StopReason.CLOSING if closing else StopReason.OPERATOR
             await self._run(commands.ServicesStop.verb, self._runner.stop(hold))
         return await self._result()
 
@@ -228,11 +228,11 @@ class VolumeServices:
         """Stop the services for a deletion. After any error they run again. Raises ReplError."""
         with self._switch.exclusive():
             try:
-                await self._runner.stop(Hold.DEMOTION)
+                await self._runner.stop(StopReason.DEMOTION)
                 yield
-                await self._runner.stop(Hold.CLOSING)
+                await self._runner.stop(StopReason.CLOSING)
             finally:
-                self._runner.release(Hold.DEMOTION)
+                self._runner.release(StopReason.DEMOTION)
 
     async def _run(self, verb: str, work: Coroutine[Any, Any, T]) -> T:
         """Return the result of a command's work, which runs to its end if the caller leaves."""

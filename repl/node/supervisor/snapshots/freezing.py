@@ -20,13 +20,13 @@ from typing import Final
 from repl.attach.host import thawing
 from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
+from repl.messages.errors import ReplError
 from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import device_record
 from repl.node.supervisor.services.local_device import THAW_TIMEOUT_S
 from repl.system.background import in_thread
 from repl.system.files import opened
 from repl.system.spawn import own_environment, own_program
-from repl.vocabulary.errors import ReplError
 
 POLL_PAUSE_S: Final = 0.1
 #: How long a filesystem's sync may take.

@@ -22,12 +22,12 @@ from repl.api.schema import HolderStatus
 from repl.attach.host.thawing import MARKER_STEM
 from repl.attach.registry import Folder, Phase, Record
 from repl.config.constants import NAME_PATTERN
+from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor.attachment_status import current_record
 from repl.node.supervisor.services import local_device
 from repl.node.supervisor.snapshots import freezing
 from repl.node.supervisor.snapshots.freezing import FREEZE_S, Outcome
 from repl.node.tasks import Tasks, set_within
-from repl.vocabulary.errors import Refused, ReplError
 
 #: How often the primary repeats its request, and for how long one keeps the filesystems frozen.
 REPEAT_S: Final = 1.0

@@ -21,7 +21,9 @@ from repl.api.commands import (
 from repl.api.schema import ProblemStatus, VolumeStatus
 from repl.config.settings import VolumeSettings
 from repl.config.snapshots import surplus
-from repl.core.model.catalogue import BACKUP, NAME, OPERATOR
+from repl.core.model.snapshot_index import BACKUP, NAME, OPERATOR
+from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
+from repl.messages.wording.reasons import reason
 from repl.node.ipc import Message
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.services import local_device
@@ -30,8 +32,6 @@ from repl.node.supervisor.snapshots import freezing, schedule, taking
 from repl.node.supervisor.snapshots.holder_freezes import RunOn
 from repl.node.supervisor.snapshots.taking import Subject, Taken
 from repl.node.tasks import Tasks
-from repl.vocabulary.errors import NoSuchThing, Refused, ReplError, UsageError
-from repl.wording.reasons import reason
 
 #: The most volumes in one snapshot.
 VOLUMES_MAX: Final = 16

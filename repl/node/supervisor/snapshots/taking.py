@@ -15,6 +15,8 @@ from typing import Final
 
 from repl.api.commands import SnapshotDelete, SnapshotHold, SnapshotRelease
 from repl.config.settings import VolumeSettings
+from repl.messages.errors import Refused, ReplError
+from repl.messages.fences import fenced_node
 from repl.node.ipc import Message
 from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.volume_services import VolumeServices
@@ -22,8 +24,6 @@ from repl.node.supervisor.snapshots import freezing
 from repl.node.supervisor.snapshots.freezing import FREEZE_S, Outcome
 from repl.node.supervisor.snapshots.holder_freezes import RunOn, frozen_on
 from repl.node.supervisor.worker_process import WorkerProcess
-from repl.vocabulary.errors import Refused, ReplError
-from repl.vocabulary.fences import fenced_node
 
 #: How long each of the two programs may run.
 PROGRAM_S: Final = 60.0

@@ -14,30 +14,37 @@ import os
 import shutil
 from pathlib import Path
 
-from repl.catalogue.wastebasket import Cause, Kept, Order, Proof, Warrant, Worth
+from repl.cluster.catalogue.wastebasket import (
+    DiscardCause,
+    HealthProof,
+    Kept,
+    PurgeOrder,
+    Warrant,
+    Worth,
+)
 from repl.config.settings import VolumeSettings
 from repl.core.model.retirement import is_dispensable
+from repl.disk.replica.backing import Backing
+from repl.disk.replica.digests import digests_path
+from repl.disk.replica.findings_file import FindingsFile
+from repl.disk.replica.metadata.file import metadata_path
+from repl.disk.replica.stamp import BackingKind
+from repl.disk.undo.file import folder_of as undo_folder_of
+from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor.wastebasket import files
 from repl.node.supervisor.wastebasket.files import Item
-from repl.store.backing import Backing
-from repl.store.digests import digests_path
-from repl.store.findings_file import FindingsFile
-from repl.store.metadata.file import metadata_path
-from repl.store.stamp import BackingKind
-from repl.undo.file import folder_of as undo_folder_of
-from repl.vocabulary.errors import Refused, ReplError
 
 
 def objection(item: Item, warrant: Warrant) -> str:
     """Return why the warrant does not cover a kept replica; "" if it does."""
-    if isinstance(warrant, Order):
+    if isinstance(warrant, PurgeOrder):
         return "" if warrant.entry_id == item.kept.entry_id else "the order is for another volume"
     return _unproven(item, warrant)
 
 
-def _unproven(item: Item, proof: Proof) -> str:
+def _unproven(item: Item, proof: HealthProof) -> str:
     record = item.record
-    if record is None or item.kept.cause is Cause.FOUND or item.kept.worth is Worth.MISSING:
+    if record is None or item.kept.cause is DiscardCause.FOUND or item.kept.worth is Worth.MISSING:
         return "it is not known what it holds"
     if record.volume_id not in (0, proof.volume_id):
         return "it belongs to another volume"
@@ -68,7 +75,7 @@ def _locked_backing(folder: str, kept: Kept, locks: contextlib.ExitStack) -> Bac
     """Return None if the path leads to nothing, or to something else. A scan then finds that."""
     if kept.is_device or not os.path.exists(kept.backing):
         return None
-    if kept.cause is Cause.FOUND:
+    if kept.cause is DiscardCause.FOUND:
         return locks.enter_context(contextlib.closing(Backing.open(kept.backing, kept.name)))
     try:
         store = files.open_identified(folder, kept.name, kept.backing)

@@ -22,27 +22,27 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from repl.catalogue import encoding
-from repl.catalogue.encoding import Unreadable
-from repl.catalogue.entries import Replica, VolumeEntry
-from repl.catalogue.wastebasket import Cause, Kept, Worth, worth_of
+from repl.cluster.catalogue import encoding
+from repl.cluster.catalogue.encoding import Unreadable
+from repl.cluster.catalogue.entries import Replica, VolumeEntry
+from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth, worth_of
 from repl.config import kinds
 from repl.config.constants import NAME_PATTERN
-from repl.core.model.catalogue import ANCHOR, BACKUP, IMAGE, Snapshot
 from repl.core.model.outbox import Commit
 from repl.core.model.record import VolumeRecord
 from repl.core.model.retirement import as_new_volume, whole_generations
-from repl.delta.files import DiskFolder
-from repl.store import errors
-from repl.store.digests import digests_path
-from repl.store.metadata import file as metafile
-from repl.store.metadata.commit import OPENING_COMMIT, read_body
-from repl.store.open import Store, adopt_store, open_store
-from repl.store.snapshots.records import read_catalogue
+from repl.core.model.snapshot_index import ANCHOR, BACKUP, IMAGE, Snapshot
+from repl.disk.delta.files import DiskFolder
+from repl.disk.replica import errors
+from repl.disk.replica.digests import digests_path
+from repl.disk.replica.metadata import file as metafile
+from repl.disk.replica.metadata.commit import OPENING_COMMIT, read_body
+from repl.disk.replica.open import ReplicaFiles, adopt_replica, open_replica
+from repl.disk.replica.snapshots.records import read_catalogue
+from repl.disk.undo.file import folder_of as undo_folder_of
+from repl.messages.errors import ReplError
 from repl.system.boot import boot_id
 from repl.system.files import replace_file
-from repl.undo.file import folder_of as undo_folder_of
-from repl.vocabulary.errors import ReplError
 
 FORMAT_VERSION: Final = 1
 RECORD_NAME: Final = "kept.json"
@@ -115,11 +115,11 @@ def read_record(state_dir: str, name: str) -> VolumeRecord | None:
         return read_body(file, name).facts
 
 
-def open_identified(state_dir: str, name: str, backing: str) -> Store:
+def open_identified(state_dir: str, name: str, backing: str) -> ReplicaFiles:
     """Open a replica that exists, and thereby check that its metadata describes this backing."""
     if not os.path.exists(metafile.metadata_path(state_dir, name)):
         raise errors.corrupt_metadata(name, state_dir, "it is missing")
-    return open_store(state_dir, name, 0, backing, (), _random_id)
+    return open_replica(state_dir, name, 0, backing, (), _random_id)
 
 
 def _random_id() -> int:
@@ -136,7 +136,12 @@ def put_away(state_dir: str, node: str, held: VolumeEntry, entry: VolumeEntry) -
     """
     name, replica = held.name, held.replica_on(node)
     assert replica is not None
-    folder, cause, worth, counter = folder_of(state_dir, replica.id), Cause.FOUND, Worth.UNKNOWN, 0
+    folder, cause, worth, counter = (
+        folder_of(state_dir, replica.id),
+        DiscardCause.FOUND,
+        Worth.UNKNOWN,
+        0,
+    )
     paths = metafile.metadata_path(state_dir, name), metafile.metadata_path(folder, name)
     if os.path.exists(paths[1]) and not os.path.exists(paths[0]):
         rename(*paths)  # a crash may have come before its sync
@@ -148,7 +153,7 @@ def put_away(state_dir: str, node: str, held: VolumeEntry, entry: VolumeEntry) -
             return
         is_member = entry.is_deleted and replica in entry.placed
         final = entry.deletion.generation if entry.deletion else 0
-        cause = Cause.DELETED if is_member else Cause.RETIRED
+        cause = DiscardCause.DELETED if is_member else DiscardCause.RETIRED
         worth = worth_of(whole_generations(record, boot_id()), final, is_retired=not is_member)
         size_bytes, counter = record.size_bytes, record.lineage[0].counter if record.lineage else 0
     kept = Kept(
@@ -264,7 +269,9 @@ def find_strays(
             if stat.S_ISREG(found.st_mode) and os.path.realpath(path) not in used:
                 size_bytes = found.st_size - found.st_size % kinds.BLOCK_BYTES
                 worth = Worth.UNKNOWN if size_bytes >= kinds.SIZE_BYTES_MIN else Worth.INCOMPLETE
-                kept = Kept(*ids, Cause.FOUND, worth, path, size_bytes, False, int(found.st_mtime))
+                kept = Kept(
+                    *ids, DiscardCause.FOUND, worth, path, size_bytes, False, int(found.st_mtime)
+                )
                 items.append(Item(kept, used_bytes={found.st_dev: found.st_blocks * 512}))
     return items
 
@@ -275,14 +282,16 @@ def find_strays(
 def prepare(state_dir: str, kept: Kept) -> None:
     """Check that a kept replica opens. Give a file without usable metadata new metadata."""
     folder = folder_of(state_dir, kept.id)
-    if kept.cause is not Cause.FOUND:
+    if kept.cause is not DiscardCause.FOUND:
         open_identified(folder, kept.name, kept.backing).close()
         return
     _store(state_dir, kept)
     if os.path.exists(path := metafile.metadata_path(folder, kept.name)):
         rename(path, metafile.retired_path(path))
     size_bytes = kept.size_bytes
-    adopt_store(folder, kept.name, size_bytes, kept.backing, (), _random_id, discard=False).close()
+    adopt_replica(
+        folder, kept.name, size_bytes, kept.backing, (), _random_id, discard=False
+    ).close()
 
 
 def bring_back(state_dir: str, node: str, kept_id: int, entry: VolumeEntry) -> bool:

@@ -11,18 +11,25 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from repl.catalogue import wastebasket as rules
-from repl.catalogue.entries import Catalogue, Replica, Trouble, VolumeEntry
-from repl.catalogue.reports import KeptReport
-from repl.catalogue.wastebasket import Cause, Kept, Order, Proof, Warrant, Worth
+from repl.cluster.catalogue import wastebasket as rules
+from repl.cluster.catalogue.entries import Catalogue, Replica, Trouble, VolumeEntry
+from repl.cluster.catalogue.reports import KeptReport
+from repl.cluster.catalogue.wastebasket import (
+    DiscardCause,
+    HealthProof,
+    Kept,
+    PurgeOrder,
+    Warrant,
+    Worth,
+)
 from repl.config.settings import Config
+from repl.disk.replica import spare_room
+from repl.messages.errors import NoSuchThing, Refused, ReplError
+from repl.messages.units import format_size
 from repl.node.supervisor import file_work
 from repl.node.supervisor.wastebasket import door, files
 from repl.node.supervisor.wastebasket.files import Item
 from repl.node.tasks import set_within
-from repl.store import spare_room
-from repl.vocabulary.errors import NoSuchThing, Refused, ReplError
-from repl.vocabulary.units import format_size
 
 SCAN_PAUSE_S: Final = 10.0
 #: How long a proof stands for the listing and the room. An erasure always takes a new one.
@@ -45,7 +52,7 @@ class Surroundings:
     #: The replicas that run here, or are being put away.
     held: Callable[[], Iterable[Replica]]
     #: Asks a volume's primary. Returns the proof, or why there is none.
-    prove: Callable[[VolumeEntry], Awaitable[Proof | Trouble]]
+    prove: Callable[[VolumeEntry], Awaitable[HealthProof | Trouble]]
     #: Takes a volume's name, and an event's code, text and fields.
     emit: Callable[..., None]
     on_change: Callable[[], None]
@@ -108,7 +115,7 @@ class Wastebasket:
             return self._troubles[kept.id]
         if self._is_given_up(item):
             return None
-        if kept.cause is Cause.FOUND:
+        if kept.cause is DiscardCause.FOUND:
             why = f"no metadata on {self._name} says what {kept.backing} holds"
             return self._staying(kept, why, "copy what you need from it")
         if self._node.catalogue() and kept.entry_id not in self._catalogue.volumes:
@@ -142,7 +149,9 @@ class Wastebasket:
 
     def keeper_of(self, device: str, entry_id: int) -> int:
         """Return the id of the deleted volume's replica that lies on a device, or 0."""
-        found = (each.kept for each in self._items.values() if each.kept.cause is Cause.DELETED)
+        found = (
+            each.kept for each in self._items.values() if each.kept.cause is DiscardCause.DELETED
+        )
         return next((e.id for e in found if (e.backing, e.entry_id) == (device, entry_id)), 0)
 
     def spare_bytes(self) -> dict[int, int]:
@@ -234,7 +243,7 @@ class Wastebasket:
                     what = f"{item.kept.name} is not deleted on {self._name}."
                     raise Refused(what, "it is being undeleted", "replctl list", code="VOLUME_BUSY")
             for item in named:
-                await self._erase(item, Order(entry_id), "KEPT_ERASED", f"{by} ordered that")
+                await self._erase(item, PurgeOrder(entry_id), "KEPT_ERASED", f"{by} ordered that")
             await self._publish()
             return len(named)
 
@@ -265,16 +274,19 @@ class Wastebasket:
         if (order := rules.order_for(kept, catalogue)) is not None:
             self._troubles.pop(kept.id, None)
             return order
-        if kept.cause is Cause.FOUND or (entry := catalogue.volumes.get(kept.entry_id)) is None:
+        if (
+            kept.cause is DiscardCause.FOUND
+            or (entry := catalogue.volumes.get(kept.entry_id)) is None
+        ):
             return None
         proof = await self._node.prove(entry)
         why = proof.why if isinstance(proof, Trouble) else door.objection(item, proof)
-        if isinstance(proof, Proof) and not why:
+        if isinstance(proof, HealthProof) and not why:
             self._troubles.pop(kept.id, None)
             self._proven_s[kept.id] = time.monotonic()
             return proof
         self._proven_s.pop(kept.id, None)
-        is_final = isinstance(proof, Proof) or proof.is_final
+        is_final = isinstance(proof, HealthProof) or proof.is_final
         why = f"the former replica of {kept.name} stays in {kept.backing} on {self._name}: {why}"
         first = "copy what you need from it" if is_final else "wait until the volume is healthy"
         self._troubles[kept.id] = self._staying(kept, why, first, is_final=is_final)

@@ -11,11 +11,11 @@ from repl.api.commands import JsonObject
 from repl.core.actions import Action
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
+from repl.messages.errors import NoSuchThing, Refused
 from repl.node.clock import volume_now_s
 from repl.node.handlers import Handlers
 from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.volume import ServedVolume, resolve
-from repl.vocabulary.errors import NoSuchThing, Refused
 
 #: A command is retried for this long before a transient refusal is returned to the caller.
 TRANSIENT_WAIT_S: Final = 5.0

@@ -6,8 +6,8 @@ from repl.api.commands import Grow, GrowStop, JsonObject
 from repl.config import kinds
 from repl.core import actions
 from repl.core.model.growth import GrowOrder
+from repl.messages.errors import UsageError
 from repl.node.worker.commands.call import Call, handles, require_granted
-from repl.vocabulary.errors import UsageError
 
 
 @handles(Grow)

@@ -9,10 +9,10 @@ from repl.api.status import is_holder_client
 from repl.core import actions
 from repl.core.model.holder import Hold
 from repl.core.model.verdict import Verdict, refused
+from repl.messages.errors import UsageError
+from repl.messages.wording.reasons import reason
 from repl.node.worker import tickets
 from repl.node.worker.commands.call import Call, handles, require_granted, retry
-from repl.vocabulary.errors import UsageError
-from repl.wording.reasons import reason
 
 
 @handles(Acquire)

@@ -12,12 +12,12 @@ from repl.api.commands import JsonObject, LostShow
 from repl.core import queries
 from repl.core.model.coverage import Cover
 from repl.core.model.differences import BLOCK_BYTES
+from repl.disk.replica.digests import stored_digests_of
+from repl.disk.replica.snapshots import reading
+from repl.disk.replica.snapshots.area import Area
 from repl.node.worker.commands.call import Call, handles
 from repl.node.worker.commands.snapshots import take_result
 from repl.node.worker.datapath.loop import DataPath
-from repl.store.digests import stored_digests_of
-from repl.store.snapshots import reading
-from repl.store.snapshots.area import Area
 
 BLOCKS_MAX: Final = 1024
 #: How long the answer waits for the disks.

@@ -14,9 +14,9 @@ from repl.api.commands import (
 )
 from repl.core import actions, queries
 from repl.core.model.verdict import refused
+from repl.disk.replica.backing import write_out
+from repl.messages.wording.reasons import operator
 from repl.node.worker.commands.call import Call, handles, require_granted, retry
-from repl.store.backing import write_out
-from repl.wording.reasons import operator
 
 
 @handles(Status)
@@ -27,7 +27,7 @@ async def status(call: Call, _command: Status) -> JsonObject:
 @handles(MetadataDump)
 async def dump_metadata(call: Call, _command: MetadataDump) -> JsonObject:
     # Imported here, so that a worker does not pay for it at its start.
-    from repl.store.metadata.dump import dump_json, dump_text
+    from repl.disk.replica.metadata.dump import dump_json, dump_text
 
     state_dir, name = call.served.settings.state_dir, call.volume.name  # raises unless it is open
     return {"text": dump_text(state_dir, name), "metadata": dump_json(state_dir, name)}

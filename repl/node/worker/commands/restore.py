@@ -17,10 +17,10 @@ from repl.api.commands import (
 from repl.core import actions
 from repl.core.model.lineage import STANDBY_CHARACTERS_MAX
 from repl.core.model.verdict import Verdict
+from repl.messages.errors import UsageError
 from repl.node.worker import restore_export
 from repl.node.worker.commands.call import Call, handles, require_granted, retry
 from repl.node.worker.commands.snapshots import require_no_clients
-from repl.vocabulary.errors import UsageError
 
 _LINE = re.compile("[0-7][0-9a-f]{15}")
 

@@ -9,10 +9,10 @@ from repl.api.commands import JsonObject, ResyncFull, ResyncLimit, ResyncPause, 
 from repl.core import actions, queries
 from repl.core.membership.full_resync import FullResyncMethod
 from repl.core.model.throttle import RATE_BYTES_PER_S_MAX, ThrottleSettings
-from repl.core.model.undo import Cause
+from repl.core.model.undo import UndoCause
 from repl.core.model.verdict import Verdict
+from repl.messages.errors import Refused, UsageError
 from repl.node.worker.commands.call import Call, handles, require_granted, retry
-from repl.vocabulary.errors import Refused, UsageError
 
 
 @handles(ResyncPause)
@@ -69,7 +69,7 @@ async def compare(call: Call, command: ResyncFull) -> JsonObject:
         text = f"the replica on {served.node} is reset, and gets a full resync from {source}"
         served.emit("FULL_COMPARISON_ORDERED", text, peer=source, by=command.by)
         served.reopen(discard=True, in_contact=True)
-        served.require_open().command(actions.KeepVersion(Cause.FULL_RESYNC))
+        served.require_open().command(actions.KeepVersion(UndoCause.FULL_RESYNC))
         return {"reason": text}
     # Drop the page cache of the backing. Cached blocks would hide damage on the disk.
     call.data_path.forget_cached()

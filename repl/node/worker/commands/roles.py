@@ -11,6 +11,7 @@ from repl.api.status import is_holder_client
 from repl.api.usage import dropping
 from repl.core import actions, queries
 from repl.core.membership.promotion import PromoteRequest
+from repl.messages.errors import Refused
 from repl.node.worker.commands.call import (
     TRANSIENT_CODES,
     TRANSIENT_STEP_S,
@@ -19,7 +20,6 @@ from repl.node.worker.commands.call import (
     require_granted,
     retry,
 )
-from repl.vocabulary.errors import Refused
 
 #: Extra time for the core to notice that an unanswered handshake has timed out.
 HANDSHAKE_MARGIN_S: Final = 1.5

@@ -18,15 +18,15 @@ from repl.api.commands import (
     SnapshotRollback,
 )
 from repl.core import actions
-from repl.core.model.catalogue import RESTORED
+from repl.core.model.snapshot_index import RESTORED
 from repl.core.model.verdict import Verdict, refused
+from repl.disk.replica.snapshots import reading
+from repl.messages.errors import Refused
+from repl.messages.wording.reasons import reason
 from repl.node.worker import restore_export
 from repl.node.worker.commands.call import Call, handles, require_granted, retry
 from repl.node.worker.snapshot_exports import older_bookmarks
 from repl.node.worker.volume import resolve
-from repl.store.snapshots import reading
-from repl.vocabulary.errors import Refused
-from repl.wording.reasons import reason
 
 #: How long a listing waits for the sizes, and any command for the area to be loaded.
 SIZES_S: Final = 20.0

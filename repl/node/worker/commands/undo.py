@@ -7,10 +7,10 @@ import asyncio
 from repl.api.commands import JsonObject, UndoDelete, UndoList
 from repl.core import queries
 from repl.core.model.undo import Room
+from repl.messages.errors import NoSuchThing, ReplError
+from repl.messages.events import event
+from repl.messages.wording.reasons import operator
 from repl.node.worker.commands.call import Call, handles
-from repl.vocabulary.errors import NoSuchThing, ReplError
-from repl.vocabulary.events import event
-from repl.wording.reasons import operator
 
 
 @handles(UndoList)

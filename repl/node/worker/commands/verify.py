@@ -17,9 +17,9 @@ from repl.api.commands import (
 from repl.api.declaration import arguments_of
 from repl.core import actions, queries
 from repl.core.model.throttle import RATE_BYTES_PER_S_MAX
-from repl.core.verify.orders import Order
+from repl.core.verify.orders import VerifyOrder
+from repl.messages.errors import UsageError
 from repl.node.worker.commands.call import Call, handles, require_granted, retry
-from repl.vocabulary.errors import UsageError
 
 #: The largest offset, length, rate and duration.
 NUMBER_MAX: Final = RATE_BYTES_PER_S_MAX
@@ -28,7 +28,9 @@ STORE_STEP_S: Final = 0.01
 
 @handles(VerifyStart)
 async def start(call: Call, command: VerifyStart) -> JsonObject:
-    order = Order(older_than_s=command.older_than_s, resumes=command.resume, heals=command.heal)
+    order = VerifyOrder(
+        older_than_s=command.older_than_s, resumes=command.resume, heals=command.heal
+    )
     return await _begin(call, command, order)
 
 
@@ -41,10 +43,10 @@ async def repair(call: Call, command: VerifyRepair) -> JsonObject:
             "find out which node is right, then overwrite the differences on the other:  "
             f"replctl verify {call.served.name} --repair --from NODE",
         )
-    return await _begin(call, command, Order(source=command.source, is_trial=command.dry_run))
+    return await _begin(call, command, VerifyOrder(source=command.source, is_trial=command.dry_run))
 
 
-async def _begin(call: Call, command: VerifyRun, order: Order) -> JsonObject:
+async def _begin(call: Call, command: VerifyRun, order: VerifyOrder) -> JsonObject:
     """Complete the order with the shared arguments, and return when its run has begun."""
     what = f"Cannot {'repair' if order.source else 'verify'} {call.volume.name}"
     shared = {key: getattr(command, key) for key in arguments_of(VerifyRun)}

@@ -22,8 +22,8 @@ from nbdserver.requests import Extents, StatusRequest
 from nbdserver.wire.contexts import BASE_ALLOCATION
 from repl.core.model.differences import overlapping
 from repl.core.volume import Volume
+from repl.disk.replica.backing import Backing
 from repl.node.contexts import OUT_OF_SYNC_PREFIX
-from repl.store.backing import Backing
 
 STATE_OUT_OF_SYNC = 1
 #: The most dirty bitmap extents in one reply. The bitmap is scanned on the event loop, and in one

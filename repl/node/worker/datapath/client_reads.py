@@ -26,9 +26,9 @@ from nbdserver.wire.replies import reply_read
 from repl.core.model.timeouts import PAUSE_S
 from repl.core.verify.urgent import Fetched
 from repl.core.volume import Volume
+from repl.disk.replica.backing import Backing, is_bad_sector
 from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.block_status import BlockStatus, allocation_of
-from repl.store.backing import Backing, is_bad_sector
 
 #: Reads of at least this size use a pooled buffer. For smaller ones a new bytearray is cheaper.
 POOLED_READ_BYTES_MIN: Final = 64 << 10

@@ -17,7 +17,7 @@ from nbdserver.disk.queue import DiskQueue, Io, WriteMerger
 from nbdserver.disk.threads import IoThreads
 from nbdserver.linux.transfers import Buffer
 from repl.core.model.outbox import DiskJob, Op, WriteKind
-from repl.store.backing import Backing, is_no_space
+from repl.disk.replica.backing import Backing, is_no_space
 
 #: A larger range is zeroed in the background, in steps of this size.
 ZERO_STEP_BYTES = 8 << 20
@@ -27,7 +27,7 @@ SURVEY_PARTS_MAX = 1024
 _WRITE: Final = WriteKind.WRITE
 
 
-class Core(Protocol):
+class WriterCore(Protocol):
     """The part of `Volume` that `Writer` uses."""
 
     @property
@@ -46,7 +46,7 @@ class Writer:
 
     def __init__(
         self,
-        volume: Core,
+        volume: WriterCore,
         backing: Backing,
         disk: DiskQueue,
         cached: CachedWrites | None,

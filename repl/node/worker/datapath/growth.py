@@ -11,10 +11,10 @@ from nbdserver.disk.threads import IoThreads
 from repl.core.model.growth import NOT_BLANK, GrowthJob, Step
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.volume import Volume
+from repl.disk.replica import growth
+from repl.disk.replica.open import ReplicaFiles
+from repl.messages.errors import ReplError
 from repl.node.tasks import Tasks
-from repl.store import growth
-from repl.store.open import Store
-from repl.vocabulary.errors import ReplError
 
 
 class _Stopped(Exception):
@@ -28,7 +28,7 @@ class Grower:
         self,
         loop: asyncio.AbstractEventLoop,
         volume: Volume,
-        store: Store,
+        store: ReplicaFiles,
         run_turn: Callable[[Callable[[], None]], None],
     ) -> None:
         self._loop = loop

@@ -50,8 +50,12 @@ from repl.core.model.timeouts import PAUSE_S
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.core.wire import Frame, PeerError, Type
+from repl.disk.replica.open import ReplicaFiles
+from repl.disk.replica.snapshots.place import DiskPlace
+from repl.disk.replica.space import claim_space, space_of
 from repl.link.connection import PeerConnection
 from repl.link.framed_socket import Owner, Piece
+from repl.messages.events import Note
 from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.busy_poll import BusyPoll, Sources
 from repl.node.worker.datapath.client_reads import Reader, add_once
@@ -65,10 +69,6 @@ from repl.node.worker.datapath.resync_reads import ResyncReader
 from repl.node.worker.datapath.snapshot_jobs import SnapshotJobs
 from repl.node.worker.datapath.verify_host import VerifyHost
 from repl.node.worker.datapath.verify_jobs import VerifyJobs
-from repl.store.open import Store
-from repl.store.snapshots.place import DiskPlace
-from repl.store.space import claim_space, space_of
-from repl.vocabulary.events import Note
 
 #: Turns longer than this are counted and shown.
 SLOW_TURN_S: Final = 0.1
@@ -94,7 +94,7 @@ class DataPath:
         self,
         loop: asyncio.AbstractEventLoop,
         volume: Volume,
-        store: Store,
+        store: ReplicaFiles,
         *,
         on_note: Callable[[Note], None],
         on_change: Callable[[], None],

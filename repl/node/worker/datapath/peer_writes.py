@@ -21,8 +21,8 @@ from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import ApplyJob
 from repl.core.model.record import Bitmaps
 from repl.core.wire import DIGEST_BYTES, FLAG_PUNCH, Type
+from repl.disk.replica.backing import Backing, is_bad_sector, is_no_space
 from repl.node.worker.datapath.client_writes import describe_no_space
-from repl.store.backing import Backing, is_bad_sector, is_no_space
 
 #: The limits on what is started and not yet reported. The end of a connection waits for that much.
 #: A zeroing counts with its length, so a long one runs alone.
@@ -37,7 +37,7 @@ _RESYNC_WRITE: Final = Type.RESYNC_WRITE
 _DIGEST: Final = Type.DIGEST
 
 
-class Core(Protocol):
+class ApplierCore(Protocol):
     """The part of `Volume` that `Applier` uses."""
 
     @property
@@ -59,7 +59,7 @@ class Applier:
 
     def __init__(
         self,
-        volume: Core,
+        volume: ApplierCore,
         backing: Backing,
         disk: DiskQueue,
         cached: CachedWrites | None,

@@ -7,8 +7,8 @@ from functools import partial
 
 from nbdserver.disk.threads import IoThreads
 from repl.core.model.fitness import Probe
-from repl.store.open import Store
-from repl.store.probe import is_disk_error, probe_backing
+from repl.disk.replica.open import ReplicaFiles
+from repl.disk.replica.probe import is_disk_error, probe_backing
 
 
 class Prober:
@@ -16,7 +16,7 @@ class Prober:
 
     def __init__(
         self,
-        store: Store,
+        store: ReplicaFiles,
         commit_thread: IoThreads,
         disk_threads: IoThreads,
         done: Callable[[str], None],

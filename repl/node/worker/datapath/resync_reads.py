@@ -18,10 +18,10 @@ from repl.core.model.coverage import Cover, Coverage, mask_of, spans_of
 from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.outbox import CopyJob
 from repl.core.model.record import Bitmaps
+from repl.disk.replica.backing import Backing, is_bad_sector
+from repl.disk.replica.digests import Expected
 from repl.link.framed_socket import Owner
 from repl.node.worker.datapath.peer_writes import digests_of
-from repl.store.backing import Backing, is_bad_sector
-from repl.store.digests import Expected
 
 #: The total size of the pooled buffers for unsent chunks. When they are all in use, chunks are read
 #: in threads.
@@ -46,7 +46,7 @@ class _Found:
     damaged: list[Span] | None = None
 
 
-class Core(Protocol):
+class ResyncCore(Protocol):
     """The part of `Volume` that `ResyncReader` uses."""
 
     @property
@@ -65,7 +65,7 @@ class ResyncReader:
 
     def __init__(
         self,
-        volume: Core,
+        volume: ResyncCore,
         backing: Backing,
         disk: DiskQueue,
         failed: Callable[[str], None],

@@ -17,13 +17,13 @@ from nbdserver.disk.threads import IoThreads
 from repl.core.model import snapshot_jobs as jobs
 from repl.core.model.coverage import Cover
 from repl.core.model.snapshot_jobs import Result, SnapshotJob, Span
-from repl.delta.delta import Piece
-from repl.delta.format import BLOCK_BYTES
-from repl.store.digests import Expected
-from repl.store.snapshots import reading
-from repl.store.snapshots.area import Area, Declined, Image
-from repl.store.snapshots.checking import Checker, Contradicted
-from repl.store.snapshots.place import Place
+from repl.disk.delta.delta import Piece
+from repl.disk.delta.format import BLOCK_BYTES
+from repl.disk.replica.digests import Expected
+from repl.disk.replica.snapshots import reading
+from repl.disk.replica.snapshots.area import Area, Declined, Image
+from repl.disk.replica.snapshots.checking import Checker, Contradicted
+from repl.disk.replica.snapshots.place import AreaDirectory
 
 #: A longer span is read in several operations.
 READ_BYTES: Final = 1 << 20
@@ -32,7 +32,7 @@ READ_BYTES: Final = 1 << 20
 MakeRequest = Callable[[int, int, bytes | None], Hashable]
 
 
-class Core(Protocol):
+class SnapshotCore(Protocol):
     """The part of `Snapshots` that `SnapshotJobs` uses."""
 
     def job_done(self, number: int, result: Result) -> None: ...
@@ -60,8 +60,8 @@ class SnapshotJobs:
 
     def __init__(
         self,
-        core: Core,
-        place: Place,
+        core: SnapshotCore,
+        place: AreaDirectory,
         backing: Image,
         disk: DiskQueue,
         threads: tuple[IoThreads, IoThreads],

@@ -14,11 +14,11 @@ from repl.core.model.findings import Findings
 from repl.core.model.verify_jobs import Result
 from repl.core.verify.sweep import READS_MAX
 from repl.core.volume import Volume
-from repl.store import digests
-from repl.store.digests import DigestFile, Expected
-from repl.store.findings_file import FindingsFile
-from repl.store.open import Store
-from repl.store.uncached import UncachedReader
+from repl.disk.replica import digests
+from repl.disk.replica.digests import DigestFile, Expected
+from repl.disk.replica.findings_file import FindingsFile
+from repl.disk.replica.open import ReplicaFiles
+from repl.disk.replica.uncached import UncachedReader
 
 
 class VerifyHost:
@@ -28,7 +28,7 @@ class VerifyHost:
         self,
         loop: asyncio.AbstractEventLoop,
         volume: Volume,
-        store: Store,
+        store: ReplicaFiles,
         in_turn: Callable[[Callable[[], None]], None],
     ) -> None:
         self._loop = loop

@@ -29,9 +29,14 @@ from repl.core.model.verify_jobs import (
     Wake,
     Write,
 )
-from repl.store.backing import Backing, is_bad_sector, is_no_space
-from repl.store.digests import DigestFile, Expected, stored_digests_of, stored_digests_of_zeroes
-from repl.store.uncached import READ_BYTES_MAX, digest_of, digest_of_zeroes
+from repl.disk.replica.backing import Backing, is_bad_sector, is_no_space
+from repl.disk.replica.digests import (
+    DigestFile,
+    Expected,
+    stored_digests_of,
+    stored_digests_of_zeroes,
+)
+from repl.disk.replica.uncached import READ_BYTES_MAX, digest_of, digest_of_zeroes
 
 
 class Host(Protocol):

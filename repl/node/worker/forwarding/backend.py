@@ -29,9 +29,9 @@ from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.forwarding import result as results
 from repl.node.worker.forwarding.attempts import Attempts, Finished
 from repl.node.worker.forwarding.frames import changes_data
-from repl.node.worker.forwarding.link import Link
+from repl.node.worker.forwarding.link import ForwardingLink
 from repl.node.worker.forwarding.result import Result
-from repl.tls.stream import TlsSocket
+from repl.system.tls.stream import TlsSocket
 
 #: A batch of forwarded reads moves on in slices of this many, unless only a few would be left. A
 #: whole batch would go round from the client to the guest to the host, and keep one busy at a time.
@@ -72,7 +72,7 @@ class ForwardingBackend:
         #: Each connected client, and whether it must stay on the primary.
         self.clients: dict[Connection, bool] = {}
         self._barrier = ReconnectBarrier(loop, limits.leave_s, lambda _gone: None)
-        self.link: Link | None = None
+        self.link: ForwardingLink | None = None
         self._attempts: Attempts | None = None
         #: Jobs that have not been given to the data path yet.
         self._jobs: list[Job] = []
@@ -153,7 +153,7 @@ class ForwardingBackend:
         """Start using a new link, in place of the old one."""
         self.drop_link()
         timeout_s = self._timeouts.peer_timeout_s
-        self.link = Link(
+        self.link = ForwardingLink(
             self._loop, sock, self._size_bytes, timeout_s, self._on_messages, self._on_lost
         )
         self.gateway.link_up()

@@ -19,7 +19,7 @@ from repl.core.forwarding.messages import Message
 from repl.link.framed_socket import FramedSocket
 from repl.link.tls import refusal_in
 from repl.node.worker.forwarding import frames
-from repl.tls.stream import TlsSocket
+from repl.system.tls.stream import TlsSocket
 
 #: The size of a receive buffer, unless one frame needs more.
 BUFFER_BYTES: Final = 512 << 10
@@ -27,7 +27,7 @@ BUFFER_BYTES: Final = 512 << 10
 ROOM_BYTES_MIN: Final = 32 << 10
 
 
-class Link(FramedSocket):
+class ForwardingLink(FramedSocket):
     """A connected link. It owns `sock`. Use it only on the event loop's thread.
 
     `on_messages` follows every receive, even one that completes no frame, and may raise PeerError.

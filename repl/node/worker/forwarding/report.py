@@ -11,10 +11,10 @@ from repl.api.schema import ClientStatus, ClosedClientsStatus, ForwardingStatus,
 from repl.core.forwarding.effects import Reason
 from repl.core.forwarding.gateway import Route
 from repl.core.model.timeouts import Timeouts
+from repl.messages.events import Note, event
 from repl.node.clock import volume_now_s
 from repl.node.worker.forwarding.backend import ForwardingBackend
 from repl.node.worker_settings import WorkerSettings
-from repl.vocabulary.events import Note, event
 
 #: A longer wait for a primary gets an event. A planned switch takes less.
 WAIT_REPORTED_S: Final = 2.0
@@ -36,7 +36,7 @@ _WHY_CLOSED: Final[Mapping[Reason, str]] = {
 }
 
 
-class Report:
+class GatewayReport:
     """The status and the events of one gateway."""
 
     def __init__(

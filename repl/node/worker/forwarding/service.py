@@ -7,12 +7,12 @@ import socket
 from collections.abc import Callable
 from typing import Final
 
+from repl.messages.events import Note
 from repl.node.worker.connector import Connector
 from repl.node.worker.datapath.loop import DataPath
 from repl.node.worker.forwarding.backend import ForwardingBackend
-from repl.node.worker.forwarding.report import Report
+from repl.node.worker.forwarding.report import GatewayReport
 from repl.node.worker_settings import WorkerSettings
-from repl.vocabulary.events import Note
 
 TICK_S: Final = 0.2
 
@@ -41,7 +41,9 @@ class Forwarding:
             on_closed=lambda reason, names: self.report.on_closed(reason, names),
             on_link_lost=self._on_link_lost,
         )
-        self.report: Report = Report(settings, self.backend, data_path.volume.timeouts, on_event)
+        self.report: GatewayReport = GatewayReport(
+            settings, self.backend, data_path.volume.timeouts, on_event
+        )
         self._is_enabled = False
         self._peer_forwards: bool | None = None
         #: The node at the other end of the link, or "".

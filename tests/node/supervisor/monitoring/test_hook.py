@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from repl.config.monitoring import HookSettings
-from repl.control.event_ring import EventRing
+from repl.node.http.event_ring import EventRing
 from repl.node.supervisor.monitoring import hook as hook_module
 from repl.node.supervisor.monitoring.hook import VALUE_CHARACTERS_MAX, Hook
 

@@ -9,12 +9,11 @@ import pytest
 from repl.api.commands import COMMANDS
 from repl.api.placeholders import stopped_volume, unanswered_volume, unknown_volume
 from repl.core.model.failover import PacemakerRequest
-from repl.node.supervisor.pacemaker import fencer, link, resource, stops
-from repl.pacemaker import tools
-from repl.pacemaker.output import PacemakerError
-from repl.vocabulary.errors import Refused, ReplError
+from repl.messages.errors import Refused, ReplError
+from repl.node.supervisor.pacemaker import fencer, link, resource, stops, tools
+from repl.node.supervisor.pacemaker.output import PacemakerError
+from tests.node.supervisor.pacemaker.captures import captured
 from tests.node.supervisor.services.test_runner import in_loop
-from tests.pacemaker.captures import captured
 
 EMPTY, FENCED = captured("history-empty"), captured("history-fenced")
 #: The same fencings, as a node with another clock lists them.

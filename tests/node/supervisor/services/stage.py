@@ -4,7 +4,7 @@ import asyncio
 import functools
 
 from repl.config.services import parse_service
-from repl.node.supervisor.services.runner import Hold, Runner
+from repl.node.supervisor.services.runner import Runner, StopReason
 from repl.node.supervisor.services.site import Site
 from tests.support.services import Scripted
 
@@ -39,7 +39,7 @@ class Stage(Scripted):
             3,
             "",
             lambda: True,
-            lambda: Hold.CLOSING in opened.holds,
+            lambda: StopReason.CLOSING in opened.holds,
             self._emit,
             self.folder / "r0.img",
         )

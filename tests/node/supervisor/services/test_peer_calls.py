@@ -5,9 +5,9 @@ import json
 
 import pytest
 
+from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor.services import peer_calls, reports
 from repl.node.supervisor.services.peer_calls import PeerCalls
-from repl.vocabulary.errors import Refused, ReplError
 from tests.node.supervisor.services.test_runner import in_loop, until
 
 

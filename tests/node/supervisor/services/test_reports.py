@@ -8,10 +8,10 @@ import pytest
 
 from repl.config.services import SERVICES_MAX, parse_service
 from repl.core.model.failover import NOTICE_CHARACTERS_MAX
+from repl.messages.errors import ReplError
 from repl.node.supervisor.services import reports
 from repl.node.supervisor.services.runner import Runner
 from repl.node.supervisor.services.site import Site
-from repl.vocabulary.errors import ReplError
 
 
 def node(name, entries):

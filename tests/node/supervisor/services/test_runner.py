@@ -5,10 +5,10 @@ import contextlib
 
 import pytest
 
+from repl.messages.errors import ReplError
 from repl.node.supervisor.services import runner
 from repl.node.supervisor.services.backoff import Backoff
-from repl.node.supervisor.services.runner import Duty, Hold, State
-from repl.vocabulary.errors import ReplError
+from repl.node.supervisor.services.runner import Duty, State, StopReason
 from tests.node.supervisor.services.stage import in_loop, until
 
 
@@ -85,15 +85,15 @@ async def test_failed_stop_calls_a_demotion_off_and_keeps_the_earlier_services(s
     opened = stage.open("a", "b", "c")
     await serve(opened)
     with pytest.raises(ReplError):
-        await opened.stop(Hold.DEMOTION)
-    opened.release(Hold.DEMOTION)
+        await opened.stop(StopReason.DEMOTION)
+    opened.release(StopReason.DEMOTION)
     await opened.await_start()
     assert stage.calls()[3:] == ["stop c", "stop b", "start b", "start c"]
     assert (opened.state, opened.error) == (State.RUNNING, None)
 
 
 @pytest.mark.parametrize(
-    ("hold", "state"), [(Hold.OPERATOR, State.RUNNING), (Hold.CLOSING, State.HELD)]
+    ("hold", "state"), [(StopReason.OPERATOR, State.RUNNING), (StopReason.CLOSING, State.HELD)]
 )
 @in_loop
 async def test_only_the_hold_for_a_stop_of_the_daemon_outlasts_a_role_change(stage, hold, state):

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from repl.api.placeholders import unanswered_volume, unknown_volume
+from repl.messages.errors import TimedOut
 from repl.node.supervisor.services import programs, tenure
-from repl.node.supervisor.services.runner import Duty, Hold, State
+from repl.node.supervisor.services.runner import Duty, State, StopReason
 from repl.node.supervisor.services.tenure import Tenure
-from repl.vocabulary.errors import TimedOut
 from tests.node.supervisor.services.stage import in_loop, until
 
 
@@ -69,7 +69,7 @@ async def test_doubt_stops_the_services_and_keeps_an_operators_hold(stage):
     assert await node.settle(serving(in_doubt=True)) is State.STOPPED
     assert await node.settle(serving()) is State.RUNNING
     assert stage.events.count("LETTING_GO") == 1
-    await node.runner.stop(Hold.OPERATOR)
+    await node.runner.stop(StopReason.OPERATOR)
     await node.settle(serving(in_doubt=True))
     assert await node.settle(serving()) is State.HELD
 

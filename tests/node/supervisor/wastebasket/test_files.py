@@ -9,17 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from repl.catalogue.entries import Deletion, Replica, Retired, Revival, VolumeEntry
-from repl.catalogue.wastebasket import Order, Proof, Worth
+from repl.cluster.catalogue.entries import Deletion, Replica, Retired, Revival, VolumeEntry
+from repl.cluster.catalogue.wastebasket import HealthProof, PurgeOrder, Worth
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.outbox import Commit
+from repl.disk.replica.open import open_replica
+from repl.messages.errors import Refused
 from repl.node.supervisor.wastebasket import door, files
-from repl.store.open import open_store
-from repl.vocabulary.errors import Refused
 
 SIZE_BYTES, AT = 2 << 20, 300 << 10
 ENTRY_ID, VOLUME_ID, GENERATION_ID = 11, 22, 33
-ORDER = Order(ENTRY_ID)
+ORDER = PurgeOrder(ENTRY_ID)
 
 
 class Killed(BaseException):
@@ -48,7 +48,7 @@ class Site:
             path.write_text(name)
 
     def open(self, name, backing):
-        return open_store(
+        return open_replica(
             self.state_dir, name, SIZE_BYTES, backing, (), lambda: secrets.randbits(62) + 9
         )
 
@@ -155,12 +155,12 @@ def test_only_a_whole_replica_of_the_final_generation_is_current(tmp_path, chang
 @pytest.mark.parametrize(
     ("warrant", "changes", "is_erased"),
     [
-        (Order(ENTRY_ID), {}, True),
-        (Order(ENTRY_ID + 1), {}, False),
-        (Proof(VOLUME_ID, (44, GENERATION_ID), frozenset()), {}, True),
-        (Proof(VOLUME_ID, (44,), frozenset()), {}, False),
-        (Proof(VOLUME_ID + 1, (GENERATION_ID,), frozenset()), {}, False),
-        (Proof(VOLUME_ID, (GENERATION_ID,), frozenset()), {"snapshots_id": 8}, False),
+        (PurgeOrder(ENTRY_ID), {}, True),
+        (PurgeOrder(ENTRY_ID + 1), {}, False),
+        (HealthProof(VOLUME_ID, (44, GENERATION_ID), frozenset()), {}, True),
+        (HealthProof(VOLUME_ID, (44,), frozenset()), {}, False),
+        (HealthProof(VOLUME_ID + 1, (GENERATION_ID,), frozenset()), {}, False),
+        (HealthProof(VOLUME_ID, (GENERATION_ID,), frozenset()), {"snapshots_id": 8}, False),
     ],
 )
 def test_only_a_warrant_for_this_replica_erases_it(tmp_path, warrant, changes, is_erased):

@@ -22,8 +22,8 @@ from nbdserver.net.sendfile import PageCache
 from nbdserver.terms import ReplyStyle, Terms
 from repl.core.model.lineage import mark_answered
 from repl.core.model.timeouts import PAUSE_S
+from repl.disk.replica.backing import Backing
 from repl.node.worker.datapath import client_writes
-from repl.store.backing import Backing
 from tests.nbdserver.raw_client import (
     Chunk,
     LoopClient,

@@ -10,8 +10,8 @@ import pytest
 from nbdserver.disk.cached_writes import CachedWrites
 from nbdserver.disk.threads import IoThreads
 from repl.core.model.outbox import DiskJob, WriteKind
+from repl.disk.replica.backing import Backing
 from repl.node.worker.datapath.client_writes import ZERO_STEP_BYTES, Writer
-from repl.store.backing import Backing
 from tests.support.held_disk import HeldThreads, held_queue
 
 NO_SPACE = OSError(errno.ENOSPC, "No space left on device")

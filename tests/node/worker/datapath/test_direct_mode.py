@@ -15,7 +15,7 @@ from nbdserver import protocol as nbd
 from nbdserver.disk.direct import DirectRefused
 from nbdserver.terms import Terms
 from repl.core import actions
-from repl.store.backing import Backing
+from repl.disk.replica.backing import Backing
 from tests.nbdserver.raw_client import eventually, read, request, simple_reply, write
 from tests.node.served_engine import SIZE_BYTES, ServedEngine
 from tests.node.worker.datapath.test_client_reads import answers, done

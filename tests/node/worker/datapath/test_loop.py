@@ -12,15 +12,15 @@ import pytest
 
 from repl.core.model.outbox import Commit
 from repl.core.volume import Volume
+from repl.disk.replica.backing import Backing
+from repl.disk.replica.metadata.commit import Metadata
+from repl.disk.replica.open import ReplicaFiles, open_replica
 from repl.node.worker.datapath.loop import DataPath
-from repl.store.backing import Backing
-from repl.store.metadata.commit import Metadata
-from repl.store.open import Store, open_store
 
 SIZE = 1 << 20
 
 
-def make_engine(loop: asyncio.AbstractEventLoop, store: Store, fatal: list[str]) -> DataPath:
+def make_engine(loop: asyncio.AbstractEventLoop, store: ReplicaFiles, fatal: list[str]) -> DataPath:
     numbers = itertools.count(1)
     volume = Volume(
         "r0",
@@ -46,7 +46,7 @@ def make_engine(loop: asyncio.AbstractEventLoop, store: Store, fatal: list[str])
 def test_closing_with_a_commit_under_way_starts_nothing_new(tmp_path: Path) -> None:
     loop = asyncio.new_event_loop()
     numbers = itertools.count(100)
-    store = open_store(
+    store = open_replica(
         str(tmp_path), "r0", SIZE, str(tmp_path / "r0.img"), (), lambda: next(numbers)
     )
     fatal: list[str] = []
@@ -68,11 +68,11 @@ def test_after_an_unclean_close_nothing_happens_before_the_cache_is_forgotten(
     """What an earlier process failed to write is shown by the cache, and is not on the disk."""
     numbers = itertools.count(100)
     arguments = (str(tmp_path), "r0", SIZE, str(tmp_path / "r0.img"), ())
-    store = open_store(*arguments, lambda: next(numbers))
+    store = open_replica(*arguments, lambda: next(numbers))
     record = replace(store.record, clean=clean)
     store.metadata.carry_out(store.metadata.prepare(Commit(1, record)))
     store.close()
-    store = open_store(*arguments, lambda: next(numbers))
+    store = open_replica(*arguments, lambda: next(numbers))
     done: list[str] = []
     monkeypatch.setattr(Backing, "forget_cached", lambda _: done.append("forgotten"))
     monkeypatch.setattr(Metadata, "carry_out", lambda *_: done.append("commit"))

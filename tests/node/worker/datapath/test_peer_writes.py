@@ -18,9 +18,9 @@ from nbdserver.disk.cached_writes import CachedWrites
 from repl.core.model.outbox import ApplyJob
 from repl.core.model.record import Bitmaps, VolumeRecord
 from repl.core.wire import DIGEST_BYTES, Type
+from repl.disk.replica.backing import Backing
 from repl.node.worker.datapath import peer_writes
 from repl.node.worker.datapath.peer_writes import Applier, digests_of
-from repl.store.backing import Backing
 from tests.support.held_disk import HeldThreads, held_queue
 
 BLOCK = 512

@@ -12,12 +12,12 @@ from nbdserver.linux.writeback import LostWrites
 from repl.core.model.coverage import Coverage
 from repl.core.model.differences import Span
 from repl.core.model.record import Bitmaps
-from repl.delta.files import DiskFolder
+from repl.disk.delta.files import DiskFolder
+from repl.disk.replica.backing import Backing
+from repl.disk.replica.digests import DigestFile
 from repl.link.framed_socket import Owner
 from repl.node.worker.datapath.resync_reads import ResyncReader
-from repl.store.backing import Backing
-from repl.store.digests import DigestFile
-from tests.store.test_digests import store
+from tests.disk.replica.test_digests import store
 from tests.support.held_disk import HeldThreads, held_queue
 
 KIB = 1 << 10

@@ -9,7 +9,7 @@ from nbdserver.protocol import NBD_CMD_BLOCK_STATUS, NBD_CMD_READ, NBD_CMD_WRITE
 from nbdserver.requests import Request, StatusRequest
 from repl.core.forwarding.messages import Forward, Heard, Reply
 from repl.link.preamble import encode_refusal
-from repl.node.worker.forwarding.link import BUFFER_BYTES, Link
+from repl.node.worker.forwarding.link import BUFFER_BYTES, ForwardingLink
 from repl.node.worker.forwarding.result import Result, block_status, failure, fits
 from tests.fuzz.fake_loop import FakeLoop, FakeSocket
 from tests.fuzz.forwarding_link import encoded
@@ -20,7 +20,13 @@ SIZE_BYTES = 8 << 20
 def link_to(parts, chance=None):
     loop, sock = FakeLoop(chance), FakeSocket(parts, ends=False, chance=chance)
     came, lost = [], []
-    return Link(loop, sock, SIZE_BYTES, 5.0, came.extend, lost.append), loop, sock, came, lost
+    return (
+        ForwardingLink(loop, sock, SIZE_BYTES, 5.0, came.extend, lost.append),
+        loop,
+        sock,
+        came,
+        lost,
+    )
 
 
 def write(number, payload, chunk=None):

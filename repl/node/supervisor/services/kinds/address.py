@@ -15,13 +15,13 @@ import time
 from typing import Any, Final
 
 from repl.config.services import ServiceSettings
+from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.kinds import neighbours
-from repl.node.supervisor.services.kinds.neighbours import Link
+from repl.node.supervisor.services.kinds.neighbours import Interface
 from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.site import Site
 from repl.node.tasks import Tasks
-from repl.vocabulary.errors import Refused, ReplError
 
 RENEWAL_PAUSE_S: Final = 0.4
 UNCONFIRMED_PAUSE_S: Final = 0.05
@@ -223,12 +223,14 @@ class AddressService(Service):
             code="SERVICE_UNAVAILABLE",
         )
 
-    async def _link(self, interface: str) -> Link | None:
+    async def _link(self, interface: str) -> Interface | None:
         """Return the interface if it has neighbours that resolve addresses."""
         found = (await self._ip("link", "show", "dev", interface))[0]
         if found.get("link_type") != "ether" or "NOARP" in found["flags"]:
             return None
-        return Link(interface, found["ifindex"], bytes.fromhex(found["address"].replace(":", "")))
+        return Interface(
+            interface, found["ifindex"], bytes.fromhex(found["address"].replace(":", ""))
+        )
 
     async def _ip(self, *arguments: str) -> list[Fields]:
         ran = await programs.run(["ip", "-json", f"-{self._host.version}", *arguments])

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any, Final
 
 from repl.config.services import ServiceSettings
+from repl.messages.errors import ReplError
 from repl.node.supervisor.services import local_device
 from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.site import Site
-from repl.vocabulary.errors import ReplError
 
 RETRY_PAUSE_S: Final = 0.3
 #: How long a stop waits for a user of the device. One that was just stopped may still be exiting.

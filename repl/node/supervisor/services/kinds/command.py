@@ -7,10 +7,10 @@ import os
 import shlex
 from pathlib import Path
 
+from repl.messages.errors import ReplError
 from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.kinds.service import Service
 from repl.system.background import in_thread
-from repl.vocabulary.errors import ReplError
 
 
 class CommandService(Service):

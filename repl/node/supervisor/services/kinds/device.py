@@ -9,9 +9,9 @@ from functools import partial
 
 from repl.attach.host.host import Host
 from repl.attach.registry import Folder, Record
+from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor.services.kinds.attached import BUSY_S, RETRY_PAUSE_S, AttachedService
 from repl.system.background import in_thread
-from repl.vocabulary.errors import Refused, ReplError
 
 
 class DeviceService(AttachedService):

@@ -10,10 +10,10 @@ from repl.attach.growth_request import grow_attachment
 from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
 from repl.attach.mount import filesystems
+from repl.messages.errors import ReplError
 from repl.node.supervisor.services import local_device, programs
 from repl.node.supervisor.services.site import Site
 from repl.system.background import in_thread
-from repl.vocabulary.errors import ReplError
 
 #: A filesystem leaves out a last piece that is too small for it.
 SLACK_BYTES: Final = 1 << 20

@@ -21,12 +21,12 @@ from repl.attach.host.mounts import Mount
 from repl.attach.mount import filesystems
 from repl.attach.mount.mount import check_options
 from repl.config.services import ServiceSettings
+from repl.messages.errors import ReplError
 from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.kinds import filesystem_growth
 from repl.node.supervisor.services.kinds.attached import BUSY_S, RETRY_PAUSE_S, AttachedService
 from repl.node.supervisor.services.site import Site
 from repl.system.background import in_thread
-from repl.vocabulary.errors import ReplError
 
 #: Filesystems that are read-only by their nature.
 _READ_ONLY_KINDS: Final = ("squashfs", "erofs", "iso9660", "cramfs", "romfs")

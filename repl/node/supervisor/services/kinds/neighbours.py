@@ -35,7 +35,7 @@ Address = IPv4Address | IPv6Address
 
 
 @dataclass(frozen=True, slots=True)
-class Link:
+class Interface:
     """An Ethernet interface."""
 
     name: str
@@ -43,7 +43,7 @@ class Link:
     mac: bytes
 
 
-async def find_owner(link: Link, address: Address) -> str:
+async def find_owner(link: Interface, address: Address) -> str:
     """Return the neighbour that answers for `address`, or "". Raises OSError."""
     with _opened(link, address) as sock:
         for _ in range(PROBES):
@@ -61,7 +61,7 @@ async def find_owner(link: Link, address: Address) -> str:
     return ""
 
 
-def announce(link: Link, address: Address) -> None:
+def announce(link: Interface, address: Address) -> None:
     """Tell all neighbours that `address` is on this interface now. Raises OSError."""
     with _opened(link, address) as sock:
         if isinstance(address, IPv4Address):
@@ -73,7 +73,7 @@ def announce(link: Link, address: Address) -> None:
 
 
 @contextmanager
-def _opened(link: Link, address: Address) -> Iterator[socket.socket]:
+def _opened(link: Interface, address: Address) -> Iterator[socket.socket]:
     if isinstance(address, IPv4Address):
         with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
             sock.bind((link.name, _ETH_P_ARP))
@@ -88,12 +88,14 @@ def _opened(link: Link, address: Address) -> Iterator[socket.socket]:
         yield sock
 
 
-def _send_arp(sock: socket.socket, link: Link, sender: IPv4Address, target: IPv4Address) -> None:
+def _send_arp(
+    sock: socket.socket, link: Interface, sender: IPv4Address, target: IPv4Address
+) -> None:
     packet = _ARP_REQUEST + link.mac + sender.packed + bytes(6) + target.packed
     sock.sendto(packet, (link.name, _ETH_P_ARP, 0, 0, _BROADCAST))
 
 
-def _owner_in(packet: bytes, link: Link, address: Address) -> str:
+def _owner_in(packet: bytes, link: Interface, address: Address) -> str:
     """Return the sender of a packet that claims `address`, or ""."""
     if isinstance(address, IPv4Address):
         mac = packet[8:14]

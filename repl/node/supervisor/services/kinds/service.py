@@ -7,9 +7,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 
 from repl.config.services import ServiceSettings
+from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor.services.site import Site
 from repl.system.background import in_thread
-from repl.vocabulary.errors import Refused, ReplError
 
 
 class Service(ABC):

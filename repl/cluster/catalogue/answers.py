@@ -1,0 +1,217 @@
+"""What the nodes of a volume say when they are asked, and the commands that this forbids.
+
+A report in etcd may be seconds old, or restored. So each rule here rests on live answers, and
+treats a missing one as "not known". The functions named `require_` raise Refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from repl.cluster.catalogue.entries import NodeState, Trouble, VolumeEntry
+from repl.cluster.catalogue.reports import ReplicaReport, View
+from repl.cluster.catalogue.wastebasket import HealthProof, file_suffix
+from repl.messages.errors import Refused
+from repl.messages.fences import advice_for_fence
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """One node's answer about one volume, which is known by its id."""
+
+    #: None if the node runs no replica of that volume.
+    report: ReplicaReport | None = None
+    #: The ids of its lineage, newest first.
+    generations: tuple[int, ...] = ()
+    #: It is open, and has never had data.
+    is_blank: bool = False
+    #: Its node has never admitted a client, because the creation has not ended.
+    is_creating: bool = False
+    #: It serves, but its requests wait for a permit.
+    is_frozen: bool = False
+    #: It has stored a generation without its peer.
+    is_degraded: bool = False
+    #: Since it last had a peer in sync, it has served on an operator's word, or cannot deny that.
+    is_forced: bool = True
+
+
+#: By node. None for a node that has not answered.
+Answers = Mapping[str, Answer | None]
+
+
+def reports_in(answers: Answers) -> dict[str, ReplicaReport]:
+    """Return the state of each replica that runs."""
+    return {node: each.report for node, each in answers.items() if each and each.report}
+
+
+def serving(answers: Answers) -> list[str]:
+    """Return the nodes that serve the volume."""
+    return [node for node, report in reports_in(answers).items() if report.is_serving]
+
+
+def source_of(answers: Answers) -> str:
+    """Return the one node that serves the volume, and whose replica is undamaged; or ""."""
+    nodes = serving(answers)
+    answer = answers[nodes[0]] if len(nodes) == 1 else None
+    if answer is None or answer.report is None or answer.is_frozen or answer.report.has_damage:
+        return ""
+    return nodes[0]
+
+
+def serves_alone(answers: Answers) -> bool:
+    """Return whether an undamaged replica serves, and has durably continued without its peer."""
+    answer = answers.get(source_of(answers))
+    return answer is not None and answer.is_degraded
+
+
+def may_rejoin(volume: VolumeEntry, node: str, others: Answers) -> bool:
+    """Return whether the replica on `node`, which has lost its metadata, may be overwritten.
+
+    The primary must have every acknowledged write by proof, and no damage that the file could heal.
+    """
+    replica, answer = volume.replica_on(node), others.get(source_of(others))
+    # Only a file name with the replica's id says that the backing is this replica.
+    if replica is None or not replica.backing.endswith(file_suffix(replica.id)):
+        return False
+    if answer is None or answer.report is None or answer.is_forced or answer.report.has_diverged:
+        return False
+    is_same = volume.volume_id in (0, answer.report.volume_id)
+    return is_same and answer.is_degraded and answer.report.peer == node
+
+
+def proof_of(
+    volume: VolumeEntry, answers: Answers, listing: Mapping[str, Any] | None
+) -> HealthProof | Trouble:
+    """Return what a healthy volume holds, or why it is not healthy.
+
+    listing: its primary's result of the command `snapshots`.
+    """
+    if any(report.has_damage for report in reports_in(answers).values()):
+        return Trouble("REPLICA_KEPT", "the volume has damaged blocks", is_final=True)
+    answer = answers.get(source_of(answers))
+    if answer is None or answer.report is None or listing is None:
+        return Trouble("REPLICA_KEPT", "no primary answers for the volume")
+    if not answer.report.is_in_sync or volume.volume_id not in (0, answer.report.volume_id):
+        return Trouble("REPLICA_KEPT", "the volume does not have two replicas in sync")
+    ids = [*(each["id"] for each in listing["snapshots"]), *listing.get("deleted", ())]
+    snapshots = frozenset(int(each, 16) for each in ids)
+    return HealthProof(answer.report.volume_id, answer.generations, snapshots)
+
+
+def final_generation(answers: Answers) -> int:
+    """Return the id of the generation that has every acknowledged write; 0 if that is not known."""
+    nodes, reports = serving(answers), reports_in(answers)
+    if not nodes and len(reports) == len(answers) and all(r.is_in_sync for r in reports.values()):
+        nodes = list(reports)[:1]
+    answer = answers[nodes[0]] if len(nodes) == 1 else None
+    if answer is None or answer.report is None or not answer.generations:
+        return 0
+    # A member that does not answer may have taken over.
+    is_certain = answer.report.is_in_sync or answer.is_degraded or None not in answers.values()
+    return answer.generations[0] if is_certain else 0
+
+
+def is_unwritten(volume: VolumeEntry, answers: Answers) -> bool:
+    """Return whether no client or service can ever have written to a new volume."""
+    if volume.creation is None or not volume.creation.is_guarded:
+        return False
+    found = [answers.get(node) for node in volume.nodes]
+    return all(
+        each and (each.report is None or (each.is_creating and not each.report.user))
+        for each in found
+    )
+
+
+def require_unused(volume: VolumeEntry, reports: Mapping[str, ReplicaReport]) -> None:
+    """Refuse to delete a volume that anything but its services uses."""
+    for node, report in reports.items():
+        if report.user:
+            what, why = f"Cannot delete {volume.name}: it is in use.", f"{node}: {report.user}"
+            advice = advice_for_fence(report.holder, volume.name) or "unmount or detach it first"
+            raise Refused(what, why, advice, code="VOLUME_IN_USE")
+
+
+def require_adoptable(
+    view: View, volume: VolumeEntry, node: str, others: Answers, *, loses_data: bool
+) -> None:
+    """Refuse to make the backing on `node` the volume's data beside another replica with data."""
+    name, what = volume.name, f"Cannot adopt {volume.name} on {node}."
+    for primary in serving(others):
+        advice = f"keep that one, and overwrite this one:  {_discard(name, node)}"
+        raise Refused(what, f"{primary} serves it", advice, code="OTHER_REPLICA_HAS_DATA")
+    whys = []
+    for other, answer in others.items():
+        if answer is None:
+            is_gone = view.state_of(other) is NodeState.REMOVED or other not in volume.named_nodes
+            whys += [] if is_gone else [f"{other} has a replica, and does not answer"]
+        elif answer.report is not None and not answer.is_blank:
+            whys.append(f"{other} has a replica that may hold data")
+    whys += [
+        f"{other} keeps a former replica (replctl list --deleted)"
+        for other, kept in view.kept()
+        if kept.entry_id == volume.id and kept.worth.is_usable
+    ]
+    if whys and not loses_data:
+        advice = (
+            f"bring that replica into service (replctl list {name}); or lose the writes that only "
+            f"it has, on {node}:  replctl volume adopt {name} --lose-data --confirm {name}"
+        )
+        raise Refused(what, "\n".join(whys), advice, code="OTHER_REPLICA_HAS_DATA")
+
+
+def require_discardable(volume: VolumeEntry, node: str, others: Answers) -> None:
+    """Refuse to discard the replica on `node` unless a current one serves."""
+    if source_of(others):
+        return
+    name, nodes = volume.name, serving(others)
+    why = f"the replica on {nodes[0]} is damaged or waits" if nodes else "no other node serves it"
+    raise Refused(
+        f"Cannot discard the replica of {name} on {node}.",
+        f"{why}, so this replica may be the only one with some of the data",
+        f"bring another replica into service first. If none has data, keep this one:  replctl "
+        f"volume adopt {name}   Or lose what only it has, {_discard(name, node)} --lose-data",
+        code="ADOPT_LAST_COPY",
+    )
+
+
+def _discard(name: str, node: str) -> str:
+    return f"on {node}:  replctl volume adopt {name} --discard --confirm {name}"
+
+
+def require_no_primary(volume: VolumeEntry, node: str, others: Answers) -> None:
+    """Refuse a forced promotion of `node` beside a primary that has answered."""
+    for primary in serving(others):
+        raise Refused(
+            f"Cannot promote {volume.name} on {node}.",
+            f"{primary} has just answered that it is the primary",
+            f"use it there, or first, on {primary}:  replctl demote {volume.name}",
+            code="PRIMARY_ANSWERS",
+        )
+
+
+def require_not_succeeded(volume: VolumeEntry, node: str, others: Answers) -> None:
+    """Refuse a forced promotion of a node that leaves, if its newcomer has joined."""
+    if volume.move is None or volume.move.leaving != node:
+        return
+    name, to = volume.name, volume.move.newcomer.node
+    if (report := reports_in(others).get(to)) is not None and report.is_whole:
+        raise Refused(
+            f"Cannot promote {name} on {node}.",
+            f"{to} has taken its place in a move, and may have later writes",
+            f"see which node to promote:  replctl list {name}",
+            code="OTHER_REPLICA_HAS_DATA",
+        )
+
+
+def unchecked(volume: VolumeEntry, others: Answers, *, has_etcd: bool) -> list[str]:
+    """Return a warning for each thing that the answers leave open."""
+    silent = [node for node, each in others.items() if each is None]
+    nodes = [node for node in silent if node in volume.named_nodes or not has_etcd]
+    found = [f"{node} does not answer, so it was not checked." for node in nodes]
+    if not has_etcd:
+        found.append(
+            f"etcd does not answer, so it was not checked whether {volume.name} has moved."
+        )
+    return found

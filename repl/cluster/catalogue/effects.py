@@ -1,0 +1,297 @@
+"""Whether an order is in effect, and if not, which node lags and why."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, replace
+
+from repl.cluster.catalogue import rebuilding
+from repl.cluster.catalogue.entries import Move, NodeState, Replica, Trouble, VolumeEntry
+from repl.cluster.catalogue.reports import KeptReport, ReplicaReport, View
+from repl.cluster.catalogue.wastebasket import Worth, is_purged
+
+
+@dataclass(frozen=True, slots=True)
+class Lag:
+    """What one node has yet to do. With `trouble`, waiting alone may not help."""
+
+    node: str
+    why: str
+    trouble: Trouble | None = None
+    percent: int | None = None
+
+
+def _down(node: str, what: str) -> Lag:
+    why = f"it is down, and {what} when it returns"
+    return Lag(node, why, Trouble("NODE_LAGS", why, "replctl list", is_final=True))
+
+
+def _troubled(node: str, report: ReplicaReport, otherwise: str) -> Lag:
+    trouble = report.trouble
+    return Lag(node, trouble.why if trouble else otherwise, trouble, report.percent)
+
+
+def _ended(lag: Lag, report: ReplicaReport | None) -> Lag:
+    """Return the lag as a final one, if that report says that waiting has not helped."""
+    if report is None or not report.is_blocked:
+        return lag
+    trouble = lag.trouble or Trouble("NODE_LAGS", lag.why, f"replctl status {report.name}")
+    return replace(lag, trouble=replace(trouble, is_final=True))
+
+
+def _held_up(node: str, report: ReplicaReport, otherwise: str) -> Lag:
+    lag = _troubled(node, report, otherwise)
+    return _ended(lag, report) if lag.trouble else lag
+
+
+def _stuck(node: str, why: str, advice: str) -> Lag:
+    return Lag(node, why, Trouble("NODE_LAGS", why, advice, is_final=True))
+
+
+def _of_readiness(reports: Mapping[str, ReplicaReport | None]) -> Iterator[Lag]:
+    """Yield what is left until a pair in sync runs its services, and could fail over."""
+    known = {node: each for node, each in reports.items() if each is not None}
+    for node, report in known.items():
+        theirs, name = known.get(report.peer), report.name
+        if report.is_serving and report.services == "starting":
+            yield Lag(node, f"it starts the services of {name}")
+        elif report.unarmed_why:
+            yield _ended(Lag(node, f"{name} cannot fail over yet: {report.unarmed_why}"), report)
+        elif theirs and theirs.peer == node and report.is_in_sync and not theirs.is_in_sync:
+            yield Lag(report.peer, f"it has not reported {name} in sync yet")
+
+
+def of_settings(view: View, volume: VolumeEntry, counter: int) -> Iterator[Lag]:
+    """Yield what is left until every replica has the entry with this counter, and its services."""
+    for replica in volume.placed:
+        report = view.report_of(volume.name, replica)
+        if not view.is_up(replica.node):
+            yield _down(replica.node, "takes the change")
+        elif report is None:
+            yield Lag(replica.node, f"it has not started {volume.name} yet")
+        elif report.counter < counter:
+            yield Lag(replica.node, "it has not taken the change yet")
+        elif report.trouble is not None and (
+            report.trouble.is_final or report.trouble.code == "NAME_IN_BOTH"
+        ):
+            yield _troubled(replica.node, report, "")
+        elif report.is_serving and report.services in ("starting", "stopping", "stopped"):
+            yield Lag(replica.node, "it starts or stops services")
+        elif report.is_serving and volume.trial and report.services in ("running", ""):
+            yield Lag(replica.node, "it watches the services that were added")
+
+
+def of_creation(view: View, volume: VolumeEntry) -> Iterator[Lag]:
+    """Yield what is left until a new volume is served, and could fail over.
+
+    One that starts on one replica does not wait for the second.
+    """
+    if volume.lacks_second:
+        volume = replace(volume, replicas=volume.replicas[:1], move=None)
+    lags = list(of_settings(view, volume, volume.counter))
+    yield from lags
+    reports = [view.report_of(volume.name, each) for each in volume.replicas]
+    first = reports[0]
+    if lags or first is None:
+        return
+    if volume.creation is not None:
+        work = volume.creation.source and f"it copies {volume.creation.source}"
+        yield _troubled(volume.nodes[0], first, work or first.sentence or "it prepares the volume")
+    elif not any(each and each.is_serving for each in reports):
+        yield Lag(volume.nodes[0], first.sentence)
+    else:
+        yield from _of_readiness(dict(zip(volume.nodes, reports, strict=True)))
+
+
+def of_revival(view: View, volume: VolumeEntry) -> Iterator[Lag]:
+    """Yield what is left until an undeleted volume is served, with its services running.
+
+    Its second replica follows as in a rebuild, so that node may be down.
+    """
+    lags = [each for each in of_creation(view, volume) if each.node == volume.nodes[0]]
+    if volume.revival is not None and not lags:
+        lags.append(Lag(volume.nodes[0], "it brings the replica back"))
+    yield from lags
+
+
+def of_deletion(view: View, volume: VolumeEntry) -> Iterator[Lag]:
+    """Yield the nodes that still run a replica of a deleted volume, or keep one that is purged."""
+    for replica in volume.named_replicas:
+        if view.state_of(replica.node) is not NodeState.REMOVED:
+            yield from _of_removal(view, volume, replica)
+    for node in view.keepers():
+        for each in view.reports[node].wastebasket:
+            if each.kept.entry_id == volume.id and is_purged(each.kept, view.catalogue):
+                yield _of_erasure(view, node, each)
+
+
+def _of_erasure(view: View, node: str, report: KeptReport) -> Lag:
+    trouble = report.trouble
+    if not view.is_up(node):
+        return _down(node, "erases its replica")
+    if trouble is not None and (trouble.code == "NODE_LAGS" or report.kept.worth is Worth.MISSING):
+        return Lag(node, trouble.why, replace(trouble, code="NODE_LAGS", is_final=True))
+    return Lag(node, "it erases its replica")
+
+
+def _of_removal(view: View, volume: VolumeEntry, replica: Replica) -> Iterator[Lag]:
+    work = "puts its replica away" if view.are_upgraded([replica.node]) else "erases its replica"
+    if not view.is_up(replica.node):
+        yield _down(replica.node, work)
+    elif (report := view.report_of(volume.name, replica)) is not None:
+        # A report from before the order may have a trouble that does not hinder the removal.
+        trouble = report.trouble
+        if trouble and trouble.is_final and trouble.code not in ("VOLUME_IN_USE", "REPLICA_KEPT"):
+            report = replace(report, trouble=None)
+        yield _troubled(replica.node, report, f"it {work}")
+
+
+def of_move(view: View, volume: VolumeEntry) -> Iterator[Lag]:
+    """Yield what is left until a move has ended, and the replica that it has retired is gone."""
+    if volume.move is not None:
+        yield _of_running_move(view, volume, volume.move)
+        return
+    if volume.relocation is not None:
+        yield _of_relocation(view, volume, volume.relocation)
+        return
+    for replica in (each.replica for each in volume.retired if view.is_up(each.replica.node)):
+        lags = list(_of_removal(view, volume, replica))
+        report = view.report_of(volume.name, replica)
+        yield _ended(lags[0], report) if lags else Lag(replica.node, "it puts its replica away")
+    # A move that was given up has left no new replica.
+    if all(each.why and each.newcomer == each.leaving for each in volume.setbacks[-1:]):
+        yield from _of_filling(view, volume, volume.nodes)
+    yield from _of_readiness({r.node: view.report_of(volume.name, r) for r in volume.replicas})
+
+
+def _of_relocation(view: View, volume: VolumeEntry, relocation: Move) -> Lag:
+    node, work = relocation.leaving, f"it moves {volume.name} to {relocation.newcomer.folder}"
+    if not view.is_up(node):
+        return _down(node, "gets its replica")
+    if not view.primaries_of(volume):
+        return _unserved(view, volume)
+    report = view.report_of(volume.name, next(r for r in volume.replicas if r.node == node))
+    # The old replica's own trouble is no hindrance.
+    return _held_up(node, report, work) if report and report.is_blocked else Lag(node, work)
+
+
+def _of_filling(view: View, volume: VolumeEntry, nodes: Collection[str]) -> Iterator[Lag]:
+    """Yield those of these nodes whose new replica does not have the data yet."""
+    for replica in (each for each in volume.replicas if each.node in nodes):
+        node, report = replica.node, view.report_of(volume.name, replica)
+        disk = view.disk_at(node, replica.folder) if view.is_up(node) else None
+        is_new_place = disk is not None and disk.filesystem and view.takes_replicas(node, disk)
+        if not is_new_place or node in volume.named_nodes[2:]:
+            continue
+        if report is None:
+            yield Lag(node, f"it has not started {volume.name} yet")
+        elif not (report.is_whole or report.is_held_back):
+            yield _ended(_troubled(node, report, f"it gets the data of {volume.name}"), report)
+
+
+def _of_running_move(view: View, volume: VolumeEntry, move: Move) -> Lag:
+    name, to = volume.name, move.newcomer.node
+    reports = {each.node: view.report_of(name, each) for each in volume.placed}
+    leaving, staying, newcomer = reports[move.leaving], reports[volume.staying], reports[to]
+    if (trouble := rebuilding.stranded(view, volume)) is not None:
+        return _stuck(volume.staying, trouble.why, trouble.next)
+    if not view.is_up(volume.staying):
+        return _down(volume.staying, "ends the move" if move.is_cancelled else "continues the move")
+    if leaving is not None and leaving.is_serving:
+        work = "ends the move" if move.is_cancelled else f"hands {name} to {volume.staying} first"
+        return _held_up(move.leaving, leaving, f"it {work}")
+    if not view.primaries_of(volume):
+        return _unserved(view, volume)
+    if not move.is_cancelled and not view.is_up(to):
+        return _down(to, "gets its replica")
+    # Without an order for this newcomer, the primary tries another one.
+    if move.is_ordered and not move.is_cancelled and newcomer is not None and newcomer.trouble:
+        return _held_up(to, newcomer, "")
+    if staying is None:
+        return Lag(volume.staying, f"it has not started {name} yet")
+    work = f"ends the move of {name}" if move.is_cancelled else f"copies {name} to {to}"
+    return _held_up(
+        volume.staying, staying, ": ".join(filter(None, (f"it {work}", staying.move_why)))
+    )
+
+
+def _unserved(view: View, volume: VolumeEntry) -> Lag:
+    """A switch or a failover takes a while. Only then does the lack of a primary end a wait."""
+    name, why = volume.name, f"no node serves {volume.name}, so it cannot move"
+    reports = filter(None, (view.report_of(name, each) for each in volume.replicas))
+    if all(each.is_blocked for each in reports):
+        return _stuck(volume.nodes[0], why, f"replctl list {name}")
+    return Lag(volume.nodes[0], why)
+
+
+def of_node(view: View, node: str) -> Iterator[Lag]:
+    """Yield what is left until a node has given up what its state demands."""
+    entry = view.catalogue.nodes[node]
+    if view.is_up(node) and view.reports[node].counter < entry.counter:
+        yield Lag(node, "it has not taken the change yet")
+    if entry.state is NodeState.ACTIVE:
+        return
+    for report in view.reports[node].replicas.values() if view.is_up(node) else ():
+        if report.peer and (entry.state is NodeState.DRAINED or not report.replica_id):
+            yield from _of_handover(view, node, report)
+    if entry.state is not NodeState.DRAINED:
+        yield from _of_emptying(view, node)
+
+
+def _of_handover(view: View, node: str, report: ReplicaReport) -> Iterator[Lag]:
+    name, peer = report.name, report.peer
+    theirs = view.reports[peer].replicas.get(name) if view.is_up(peer) else None
+    stays = f"it stays the primary of {name}, because {peer}"
+    if report.is_switching or (report.is_peer_primary and theirs and not theirs.is_serving):
+        yield Lag(node, f"it hands {name} to {peer}")
+    elif not report.is_serving:
+        yield from _of_readiness({node: report, peer: theirs})
+    elif view.state_of(peer) is not NodeState.ACTIVE:
+        yield _stuck(node, f"{stays} is drained too", f"replctl node resume {peer}")
+    elif not report.is_in_sync and (theirs is None or theirs.is_unusable or theirs.is_held_back):
+        # The peer may be about to return from a reboot, and a plain drain has a time limit.
+        lag = _stuck(node, f"{stays} does not run it", f"replctl status {name}")
+        yield replace(lag, trouble=None) if view.state_of(node) is NodeState.DRAINED else lag
+    else:
+        rest = "" if report.is_in_sync else ", once that is in sync"
+        yield _held_up(node, report, f"it hands {name} to {peer}{rest}")
+
+
+def of_disk(view: View, node: str, path: str) -> Iterator[Lag]:
+    """Yield what is left until a drained disk has no replica, and each has its successor."""
+    if view.drain_of(node, path) is not None:
+        yield from _of_emptying(view, node, path)
+
+
+def of_mark(view: View, node: str, path: str) -> Iterator[Lag]:
+    """Yield what is left until a disk that was just marked is reported as usable."""
+    if not view.is_up(node):
+        yield _down(node, "reports its disk")
+    elif (disk := view.disk_at(node, path)) is not None and disk.trouble is not None:
+        yield Lag(node, disk.trouble.why, disk.trouble)
+
+
+def _of_emptying(view: View, node: str, path: str = "") -> Iterator[Lag]:
+    """Yield what is left until no volume has a replica on the node, or on one of its disks."""
+
+    def is_meant(replica: Replica) -> bool:
+        return replica.node == node and path in ("", replica.folder)
+
+    for volume in view.catalogue.live:
+        is_placed = any(map(is_meant, volume.placed))
+        retired = (each.replica for each in volume.retired)
+        if is_placed and not (volume.move or volume.relocation):
+            yield _awaited_move(view, volume)
+        elif is_placed or any(is_meant(each) and view.is_up(each.node) for each in retired):
+            yield from of_move(view, volume)
+        else:  # it may have left just now
+            reports = {r.node: view.report_of(volume.name, r) for r in volume.replicas}
+            yield from _of_filling(view, volume, [node])
+            yield from (each for each in _of_readiness(reports) if each.trouble is None)
+
+
+def _awaited_move(view: View, volume: VolumeEntry) -> Lag:
+    for replica in volume.replicas:
+        if (report := view.report_of(volume.name, replica)) is not None and report.is_serving:
+            return _held_up(replica.node, report, f"{volume.name} waits for its turn to move")
+    return _unserved(view, volume)

@@ -1,0 +1,98 @@
+"""Entries and reports as JSON, driven by the types of their fields.
+
+A reader ignores unknown keys, and gives a missing key its default. A value with a higher `format`
+is not read at all, and so is never overwritten with less than it held.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import functools
+import json
+import types
+import typing
+from collections.abc import Mapping
+from typing import Any, TypeVar
+
+from repl.cluster.catalogue.entries import FORMAT_VERSION, Entry, Horizon, NodeEntry, VolumeEntry
+from repl.config.addresses import parse_address
+from repl.config.constants import NAME_PATTERN
+
+T = TypeVar("T")
+_NUMBER_MAX = (1 << 63) - 1
+
+
+class Unreadable(ValueError):
+    """A value is damaged, or of a later release."""
+
+
+def encode(record: Any, version: int = FORMAT_VERSION) -> str:
+    """Return a dataclass as ASCII text."""
+    fields = dataclasses.asdict(record) | {"format": version}
+    return json.dumps(fields, default=lambda member: member.value, separators=(",", ":"))
+
+
+def decode(kind: type[T], text: str, version: int = FORMAT_VERSION) -> T:
+    """Invert `encode`. Raises Unreadable."""
+    try:
+        fields = json.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise Unreadable("it is not JSON") from error
+    if not isinstance(fields, dict) or fields.get("format") != version:
+        raise Unreadable("it has the format of another release")
+    return typing.cast(T, _decoded(kind, fields))
+
+
+def decode_entry(key: str, text: str) -> Entry:
+    """Return the entry that is stored under `key`. Raises Unreadable."""
+    if key == Horizon.key:
+        return decode(Horizon, text)
+    entry = decode(NodeEntry, text) if key.startswith("nodes/") else decode(VolumeEntry, text)
+    names = [entry.name]
+    if isinstance(entry, VolumeEntry):
+        nodes = [each.node for each in entry.placed]
+        names += [*nodes, *(each.replica.node for each in entry.retired)]
+        is_move = entry.move is None or entry.move.leaving in entry.nodes
+        is_pair = len(entry.replicas) == 2 and len(set(nodes)) == len(nodes)
+        is_placed = all(each.id and each.backing.startswith("/") for each in entry.placed)
+        if (local := entry.relocation) is not None:
+            is_move = entry.move is None and local.leaving == local.newcomer.node in entry.nodes
+            is_placed = is_placed and bool(local.newcomer.id) and local.newcomer.backing[:1] == "/"
+        if not (is_move and is_pair and is_placed and entry.id):
+            raise Unreadable("its replicas do not fit together")
+    else:
+        try:
+            parse_address(entry.address)
+        except ValueError as error:
+            raise Unreadable("its address is not valid") from error
+    if entry.key != key or not all(map(NAME_PATTERN.fullmatch, names)):
+        raise Unreadable("it has an unusable name")
+    return entry
+
+
+@functools.cache
+def _hints(kind: Any) -> dict[str, Any]:
+    hints = typing.get_type_hints(kind)
+    return {each.name: hints[each.name] for each in dataclasses.fields(kind)}
+
+
+def _decoded(kind: Any, value: Any) -> Any:
+    if kind is Any or (type(value) is kind and (kind is not int or 0 <= value <= _NUMBER_MAX)):
+        return value
+    origin, inner = typing.get_origin(kind), typing.get_args(kind)
+    if origin is types.UnionType:  # always `X | None`
+        return None if value is None else _decoded(inner[0], value)
+    if origin is tuple and type(value) is list:
+        return tuple(_decoded(inner[0], each) for each in value)
+    if origin is Mapping and type(value) is dict:
+        return {key: _decoded(inner[1], each) for key, each in value.items()}
+    try:
+        if isinstance(kind, enum.EnumType):
+            return kind(value)
+        if isinstance(kind, type) and dataclasses.is_dataclass(kind) and type(value) is dict:
+            hints = _hints(kind)
+            return kind(**{key: _decoded(hints[key], value[key]) for key in hints if key in value})
+    except (TypeError, ValueError) as error:
+        raise Unreadable(str(error)) from error
+    raise Unreadable(f"a value is no {getattr(kind, '__name__', kind)}")

@@ -1,0 +1,365 @@
+"""The entries of the catalogue, which etcd holds and every node stores.
+
+Each entry has a counter of its own, because etcd's revisions start anew when it is rebuilt. Of two
+copies of an entry, `newer` picks the one that counts. docs/internals/catalogue.md gives the rules.
+
+Release 0.3 drops the fields that it does not know whenever it writes an entry. So the default of
+each later field must be safe.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any, ClassVar, Final, TypeVar
+
+FORMAT_VERSION: Final = 1
+#: An order on a stray raises its counter to a multiple of this, which outranks even a tombstone.
+#: A field would not do, because release 0.3 would drop it.
+COUNTER_LEAP: Final = 1 << 32
+
+
+class NodeState(enum.Enum):
+    """What an operator wants of a node."""
+
+    ACTIVE = "active"
+    #: It gives up its primaries, and gets no new replica.
+    DRAINED = "drained"
+    #: It also gives up its replicas.
+    EVACUATED = "evacuated"
+    REMOVED = "removed"
+
+
+@dataclass(frozen=True, slots=True)
+class DrainedDisk:
+    """A directory that is to give up its replicas."""
+
+    path: str
+    #: Its replicas go to the node's other disks, although each then lacks its peer for a while.
+    is_in_place: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class NodeEntry:
+    """A data node. It enters itself, from its own configuration."""
+
+    name: str
+    #: Where peers connect, as HOST:PORT.
+    address: str
+    #: Where NBD clients connect over TLS. Empty if the node has no such listener.
+    nbd_address: str = ""
+    zone: str = ""
+    state: NodeState = NodeState.ACTIVE
+    counter: int = 0
+    #: Random for each write. It decides between two copies with the same counter.
+    nonce: int = 0
+    drained_disks: tuple[DrainedDisk, ...] = ()
+
+    @property
+    def key(self) -> str:
+        return f"nodes/{self.name}"
+
+
+@dataclass(frozen=True, slots=True)
+class Replica:
+    """One placement of a volume on a node. A later placement on that node has another id."""
+
+    node: str
+    id: int
+    #: The path of the file or the device on that node.
+    backing: str
+    #: It exists already, and takes no room in the node's directory.
+    is_device: bool = False
+    #: It was a volume of the node's files.
+    is_imported: bool = False
+
+    @property
+    def folder(self) -> str:
+        """The directory of its file; "" for a device."""
+        return "" if self.is_device else self.backing.rpartition("/")[0] or "/"
+
+
+@dataclass(frozen=True, slots=True)
+class Creation:
+    """What is left to do for a new volume. Only while an entry has one may its data be made."""
+
+    #: The filesystem to make, or "".
+    filesystem: str = ""
+    #: Wall-clock time, for display and for giving up.
+    began_s: int = 0
+    #: VOLUME@SNAPSHOT to copy, or "", and that snapshot's id.
+    source: str = ""
+    source_id: str = ""
+    #: Both nodes keep clients and services away until the creation ends. Release 0.3 does not.
+    is_guarded: bool = False
+    #: If the first replica makes the data without the second: the `state_id` of its node.
+    maker_id: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Move:
+    """The replica on `leaving` is to be succeeded by `newcomer`. The other replica stays."""
+
+    leaving: str
+    newcomer: Replica
+    #: The leaving replica is dead or has failed, so the move does not wait for it.
+    is_replacement: bool = False
+    #: It is to end without the newcomer, unless that has joined already.
+    is_cancelled: bool = False
+    #: An operator has ordered this very move.
+    is_ordered: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Setback:
+    """A move that was given up. Setbacks end the attempts that a primary makes by itself."""
+
+    leaving: str
+    newcomer: str
+    is_replacement: bool
+    #: Why the newcomer has failed. Empty if an operator has cancelled the move.
+    why: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Retired:
+    """A replica that the volume no longer uses. Its node moves it into the wastebasket."""
+
+    replica: Replica
+    #: Release 0.3 erases the replica by these ids of the primary's generations at the retirement.
+    #: Empty if the primary had damage, so that the retired replica is kept.
+    generations: tuple[int, ...] = ()
+    #: An operator has ordered its deletion, whatever it holds.
+    is_given_up: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Deletion:
+    """What was known when a volume was deleted."""
+
+    #: Wall-clock time, for display and to tell the last deletion of a name.
+    at_s: int = 0
+    #: The id of the generation that had every acknowledged write, or 0 if no node could say.
+    generation: int = 0
+    #: An operator has ordered that nothing be kept.
+    is_purged: bool = False
+    #: It undoes a creation that has failed.
+    is_undo: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Revival:
+    """The kept replica that becomes the first replica of an undeleted volume."""
+
+    node: str
+    kept_id: int
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """Services were added, and have not been seen running yet."""
+
+    #: The `start` list that returns if they fail.
+    former: tuple[Any, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Trouble:
+    """Why a node does not do what the catalogue says."""
+
+    code: str
+    why: str
+    next: str = ""
+    #: It will not pass by itself.
+    is_final: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeEntry:
+    """A volume. With `is_deleted` it is a tombstone, which outranks every other copy."""
+
+    #: Random. It is not the id of the replicas' lineage, which is `volume_id`.
+    id: int
+    name: str
+    size_bytes: int
+    replicas: tuple[Replica, ...]
+    #: The keys of a `[volumes.NAME]` table, without `size`, `backing` and `peers`.
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    #: The order chooses it. Release 0.3 leaves it 0 until the first generation exists.
+    volume_id: int = 0
+    creation: Creation | None = None
+    #: The `--mkfs` and the `--from` with which it was created, or "".
+    filesystem: str = ""
+    source: str = ""
+    move: Move | None = None
+    retired: tuple[Retired, ...] = ()
+    is_deleted: bool = False
+    deletion: Deletion | None = None
+    #: The id of the deleted volume from which it was undeleted, or 0.
+    origin: int = 0
+    #: Set until an undeleted volume is served.
+    revival: Revival | None = None
+    trial: Trial | None = None
+    #: Why the last trial has failed.
+    rejection: Trouble | None = None
+    #: The last moves that were given up since an order.
+    setbacks: tuple[Setback, ...] = ()
+    #: A replica is to be built anew on its own node. `leaving` is the newcomer's node.
+    relocation: Move | None = None
+    #: The wall-clock time of its first write, but at least `next_s` of the horizon then.
+    born_s: int = 0
+    #: It was created on one replica, and no second one has joined yet.
+    lacks_second: bool = False
+    #: Its PersistentVolumeClaim, as `repl.messages.pvc` writes it, or "".
+    pvc: str = ""
+    #: The entry's counter at the last change of `pvc`.
+    pvc_counter: int = 0
+    counter: int = 0
+    nonce: int = 0
+
+    @property
+    def key(self) -> str:
+        return f"volumes/{self.id:016x}"
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        """The nodes of its replicas, without a newcomer."""
+        return tuple(each.node for each in self.replicas)
+
+    @property
+    def placed(self) -> tuple[Replica, ...]:
+        """Its replicas, and a newcomer."""
+        return (*self.replicas, *([self.move.newcomer] if self.move else []))
+
+    @property
+    def named_replicas(self) -> tuple[Replica, ...]:
+        """Its replicas, a newcomer, and the retired ones that are not put away yet."""
+        return (*self.placed, *(each.replica for each in self.retired))
+
+    @property
+    def named_nodes(self) -> tuple[str, ...]:
+        return tuple(each.node for each in self.named_replicas)
+
+    @property
+    def staying(self) -> str:
+        """The node whose replica stays during the move."""
+        assert self.move is not None
+        return next(node for node in self.nodes if node != self.move.leaving)
+
+    def replica_on(self, node: str) -> Replica | None:
+        """Return the node's replica, which may be a newcomer."""
+        return next((each for each in self.placed if each.node == node), None)
+
+
+@dataclass(frozen=True)
+class Horizon:
+    """It stands for the tombstones that are forgotten, by naming the old volumes that are not."""
+
+    #: The volumes that were born before `before_s` are forgotten, except those with these ids.
+    known: tuple[int, ...] = ()
+    before_s: int = 0
+    #: `before_s` of the next horizon.
+    next_s: int = 0
+    counter: int = 0
+    nonce: int = 0
+
+    key: ClassVar[str] = "horizon"
+    name: ClassVar[str] = "the horizon"
+
+    @cached_property
+    def _known(self) -> frozenset[int]:
+        return frozenset(self.known)
+
+    def has_forgotten(self, volume: VolumeEntry) -> bool:
+        """Return whether the volume lies behind the horizon."""
+        return volume.born_s < self.before_s and volume.id not in self._known
+
+
+Entry = NodeEntry | VolumeEntry | Horizon
+_Entry = TypeVar("_Entry", NodeEntry, VolumeEntry, Horizon)
+
+
+def newer(one: _Entry, other: _Entry) -> _Entry:
+    """Return the copy of an entry that counts."""
+    return max(one, other, key=_rank)
+
+
+def _united(one: VolumeEntry, other: VolumeEntry) -> VolumeEntry:
+    """Return the newer copy, with the fields that must outlast a write by release 0.3.
+
+    Without `born_s`, a live volume would lie behind the horizon.
+    """
+    best, born_s = newer(one, other), max(one.born_s, other.born_s)
+    pvc_counter, pvc = max((one.pvc_counter, one.pvc), (other.pvc_counter, other.pvc))
+    if (best.born_s, best.pvc_counter, best.pvc) == (born_s, pvc_counter, pvc):
+        return best
+    return replace(best, born_s=born_s, pvc_counter=pvc_counter, pvc=pvc)
+
+
+def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
+    if isinstance(entry, Horizon):
+        return 0, False, entry.counter, entry.nonce, 0
+    if isinstance(entry, NodeEntry):
+        return 0, False, entry.counter, entry.nonce, len(entry.drained_disks)
+    # Release 0.3 refills an empty etcd with copies that lack these fields.
+    later = [entry.deletion, entry.origin, entry.revival, entry.trial, entry.rejection]
+    inner = [entry.creation and entry.creation.is_guarded, entry.move and entry.move.is_ordered]
+    later += [entry.lacks_second]
+    count = sum(map(bool, [*later, *inner, entry.setbacks, entry.relocation]))
+    return entry.counter // COUNTER_LEAP, entry.is_deleted, entry.counter, entry.nonce, count
+
+
+@dataclass(frozen=True, slots=True)
+class Catalogue:
+    """All entries that are known: nodes by name, and volumes by id."""
+
+    nodes: Mapping[str, NodeEntry] = field(default_factory=dict)
+    volumes: Mapping[int, VolumeEntry] = field(default_factory=dict)
+    #: The entries behind the horizon that are no tombstones. They come from an old copy.
+    strays: Mapping[int, VolumeEntry] = field(default_factory=dict)
+    horizon: Horizon = field(default_factory=Horizon)
+
+    @property
+    def live(self) -> list[VolumeEntry]:
+        """The volumes that are not deleted, by name."""
+        found = (each for each in self.volumes.values() if not each.is_deleted)
+        return sorted(found, key=lambda each: (each.name, each.id))
+
+    @property
+    def entries(self) -> list[Entry]:
+        """All entries. The horizon comes first, so that an empty etcd gets it first."""
+        first = [self.horizon] if self.horizon.counter else []
+        return [*first, *self.nodes.values(), *self.volumes.values(), *self.strays.values()]
+
+    def current(self, volume: VolumeEntry) -> VolumeEntry:
+        """Return a volume's present entry. For one that is forgotten, that is a tombstone."""
+        return self.volumes.get(volume.id) or VolumeEntry(
+            volume.id,
+            volume.name,
+            volume.size_bytes,
+            volume.replicas,
+            is_deleted=True,
+            deletion=Deletion(),
+        )
+
+    def named(self, name: str) -> VolumeEntry | None:
+        """Return the volume with this name, unless it is deleted."""
+        found = (v for v in self.volumes.values() if v.name == name and not v.is_deleted)
+        return min(found, key=lambda each: each.id, default=None)
+
+    def merged(self, entries: Iterable[Entry]) -> Catalogue:
+        """Add entries, and keep the newer of two copies. Only forgotten tombstones are dropped."""
+        nodes, found, horizon = dict(self.nodes), {**self.volumes, **self.strays}, self.horizon
+        for entry in entries:
+            if isinstance(entry, Horizon):
+                horizon = newer(horizon, entry)
+            elif isinstance(entry, NodeEntry):
+                nodes[entry.name] = newer(nodes.get(entry.name, entry), entry)
+            else:
+                found[entry.id] = _united(found.get(entry.id, entry), entry)
+        volumes = {key: each for key, each in found.items() if not horizon.has_forgotten(each)}
+        strays = {key: e for key, e in found.items() if not (key in volumes or e.is_deleted)}
+        new = Catalogue(nodes, volumes, strays, horizon)
+        return self if new == self else new

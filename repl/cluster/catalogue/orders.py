@@ -1,0 +1,399 @@
+"""An operator's orders, as the entry that each one writes.
+
+Each function returns the entry unchanged if it already says what is ordered, so every order is safe
+to repeat. Each raises ReplError, with nothing changed.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from repl.cluster.catalogue import degraded, keys, placement, rebuilding
+from repl.cluster.catalogue.entries import (
+    Creation,
+    Deletion,
+    DrainedDisk,
+    Move,
+    NodeEntry,
+    NodeState,
+    Replica,
+    Trial,
+    VolumeEntry,
+)
+from repl.cluster.catalogue.placement import RandomId
+from repl.cluster.catalogue.reports import View
+from repl.cluster.catalogue.wastebasket import order_for
+from repl.messages import pvc, units
+from repl.messages.errors import NoSuchThing, Refused, UsageError
+from repl.messages.fences import advice_for_fence, describe_hold
+
+
+@dataclass(frozen=True, slots=True)
+class NewVolume:
+    """The arguments of `create`."""
+
+    name: str
+    size_bytes: int
+    creation: Creation
+    changes: Sequence[str] = ()
+    nodes: Sequence[str] = ()
+    #: By node: the device for its replica.
+    devices: Mapping[str, str] = field(default_factory=dict)
+    #: The nodes that have the snapshot to copy.
+    source_nodes: Sequence[str] = ()
+    allows_degraded: bool = False
+    pvc: str = ""
+
+
+def find(view: View, name: str, entry_id: int = 0) -> VolumeEntry:
+    """Return the entry of a volume. With `entry_id`, a later volume of that name will not do."""
+    volume = view.catalogue.volumes.get(entry_id) if entry_id else view.catalogue.named(name)
+    if volume is not None and volume.name == name and not volume.is_deleted:
+        return volume
+    if entry_id:
+        what = f"The cluster has no volume {name} with the id {entry_id:016x}."
+        raise NoSuchThing(what, "it may have been deleted meanwhile", "replctl list")
+    if holders := in_files(view, name):
+        why = f"it is defined in the files of {' and '.join(holders)}"
+        what = f"{name} is not in the catalogue."
+        raise Refused(what, why, f"replctl import {name}", code="NOT_IN_CATALOGUE")
+    raise NoSuchThing(f"The cluster has no volume {name}.", "", "replctl list")
+
+
+def in_files(view: View, name: str) -> list[str]:
+    """Return the nodes whose files define a volume of this name."""
+    nodes = [node for node, report in view.reports.items() if name in report.files]
+    return sorted(node for node in nodes if view.state_of(node) is not NodeState.REMOVED)
+
+
+def create(view: View, order: NewVolume, asked: str, random_id: RandomId) -> VolumeEntry:
+    """Place a new volume. If it can, the node that was `asked` becomes its first primary."""
+    name, wanted = order.name, list(dict.fromkeys([*order.nodes, *order.devices]))
+    if len(wanted) > 2 or len(set(order.nodes)) < len(order.nodes):
+        why = f"a volume has two replicas on two nodes, not on {', '.join(order.nodes or wanted)}"
+        raise UsageError(f"Cannot create {name}.", why, "replctl create --help")
+    settings = keys.edited(name, {}, order.changes)
+    if (old := view.catalogue.named(name)) is not None:
+        return _created_again(old, order, wanted)
+    if holders := in_files(view, name):
+        why = f"the files of {' and '.join(holders)} have a volume of that name"
+        raise Refused(f"Cannot create {name}.", why, "choose another name", code="VOLUME_EXISTS")
+    creation = order.creation
+    volume = VolumeEntry(random_id(), name, order.size_bytes, (), settings, creation=creation)
+    volume = replace(volume, filesystem=creation.filesystem, source=creation.source)
+    volume = with_pvc(volume, order.pvc)
+    if creation.source:
+        wanted = _with_source(view, order, volume)
+    try:
+        nodes = placement.choose_pair(view, volume, wanted, list(order.devices))
+        # The first replica makes the data. A device's content counts, because it is not zeroed.
+        ranked = sorted(nodes, key=lambda n: (n not in order.devices, not wanted and n != asked))
+    except Refused as refusal:
+        ranked = _degraded_pair(view, order, volume, wanted, refusal)
+        creation = replace(creation, maker_id=view.reports[ranked[0]].state_id)
+        volume = replace(volume, lacks_second=True)
+    replicas = [
+        _replica(view, name, node, order.devices.get(node, ""), random_id) for node in ranked
+    ]
+    creation = replace(creation, is_guarded=view.are_upgraded(ranked))
+    # With its own volume id, a blank replica refuses the data of an earlier volume of its name.
+    volume = replace(volume, replicas=tuple(replicas), creation=creation, volume_id=random_id())
+    return checked(view, volume)
+
+
+def _degraded_pair(
+    view: View, order: NewVolume, volume: VolumeEntry, wanted: list[str], refusal: Refused
+) -> list[str]:
+    """Return the node on which a volume starts, and one that is away. Otherwise raise `refusal`."""
+    for first, second in degraded.pairs(view, volume, wanted, order.devices):
+        if order.creation.source and first not in order.source_nodes:
+            continue
+        if order.allows_degraded:
+            degraded.require_upgraded(view, order.name)
+            return [first, second]
+        refusal.next_step = (
+            f"bring back {second}; or start on one replica, with --allow-degraded, or with "
+            f'allow_degraded: "true" in a StorageClass; or {refusal.next_step}'
+        )
+        break
+    raise refusal
+
+
+def _with_source(view: View, order: NewVolume, volume: VolumeEntry) -> list[str]:
+    """Return the nodes that a copy needs. The first has the snapshot, and makes the data."""
+    able = placement.candidates(view, volume, "")
+    firsts = [node for node in (*order.nodes, *able) if node in order.source_nodes]
+    if firsts and len({firsts[0], *order.nodes}) <= 2:
+        return list(dict.fromkeys([firsts[0], *order.nodes]))
+    holders = " or ".join(order.source_nodes)
+    raise Refused(
+        f"Cannot create {order.name}.",
+        f"one replica needs room on {holders}, where {order.creation.source} is",
+        "create it there; it can move afterwards:  replctl list",
+        code="NO_PLACE",
+    )
+
+
+def _created_again(old: VolumeEntry, order: NewVolume, wanted: list[str]) -> VolumeEntry:
+    is_same = (
+        keys.edited(old.name, old.settings, order.changes) == old.settings
+        and (old.size_bytes, old.source) == (order.size_bytes, order.creation.source)
+        and order.creation.filesystem in ("", old.filesystem)
+        and {*wanted} <= {*old.nodes}
+        and order.devices.items() <= {(each.node, each.backing) for each in old.replicas}
+    )
+    if not is_same:
+        size, nodes = units.format_size(old.size_bytes), " and ".join(old.nodes)
+        why = f"a volume of that name exists, with {size} on {nodes}, and other arguments"
+        raise Refused(f"Cannot create {old.name}.", why, "replctl list", code="VOLUME_EXISTS")
+    began_s = order.creation.began_s
+    return replace(old, creation=old.creation and replace(old.creation, began_s=began_s))
+
+
+def _replica(
+    view: View, name: str, node: str, device: str, random_id: RandomId, disk: str = ""
+) -> Replica:
+    if device and not (os.path.isabs(device) and device.isprintable()):
+        raise UsageError(f"{device!r} cannot be a backing.", "it is no absolute path")
+    users = [n for n, each in view.reports[node].files.items() if each.backing == device]
+    for volume in view.catalogue.live if device else ():
+        held = volume.named_replicas
+        users += [volume.name for each in held if (each.node, each.backing) == (node, device)]
+    users += [
+        f"a former replica of {kept.name}"
+        for place, kept in (view.kept() if device else ())
+        if (place, kept.backing) == (node, device) and order_for(kept, view.catalogue) is None
+    ]
+    if users:
+        what = f"{device} on {node} cannot be the backing of {name}."
+        why = f"it is the backing of {users[0]}"
+        raise Refused(what, why, "choose another device", code="BACKING_IN_USE")
+    return placement.new_replica(view, name, node, device, random_id, disk)
+
+
+def checked(view: View, volume: VolumeEntry) -> VolumeEntry:
+    """Return the entry if its settings are valid, and its nodes accept them."""
+    keys.check(volume, view.catalogue.live)
+    for node in (each.node for each in volume.placed if each.node in view.reports):
+        for key, why in keys.refused_by(view.reports[node], volume.name, volume.settings).items():
+            what = f"{node} does not accept the {key} of {volume.name}."
+            advice = f"change that, or the configuration of {node}"
+            raise Refused(what, why, advice, code="SETTING_REFUSED")
+    return volume
+
+
+def change(view: View, volume: VolumeEntry, changes: Sequence[str]) -> VolumeEntry:
+    """Edit a volume's settings. Services that it adds are on trial."""
+    name = volume.name
+    changed = checked(view, replace(volume, settings=keys.edited(name, volume.settings, changes)))
+    reports = filter(None, (view.report_of(name, each) for each in volume.replicas))
+    holder = next((each.holder for each in reports if each.is_serving), "")
+    if holder and keys.needs_device(changed):
+        what, why = f"The primary of {name} cannot mount it.", f"it is {describe_hold(holder)}"
+        advice = advice_for_fence(holder, name) or f"on {holder}:  replctl detach {name}"
+        raise Refused(what, why, advice, code="VOLUME_IN_USE")
+    old, new = keys.services_of(volume), keys.services_of(changed)
+    if new == old:
+        return changed
+    former = old if volume.trial is None else [e for e in new if e in volume.trial.former]
+    is_tried = any(each not in former for each in new) and view.are_upgraded(volume.nodes)
+    return replace(changed, trial=Trial(tuple(former)) if is_tried else None, rejection=None)
+
+
+def with_pvc(volume: VolumeEntry, text: str) -> VolumeEntry:
+    """Record the volume's PersistentVolumeClaim, or with "" that it has none."""
+    new = pvc.completed(text, volume.pvc, volume.filesystem)
+    return volume if new == volume.pvc else replace(volume, pvc=new, pvc_counter=volume.counter + 1)
+
+
+def to_delete(view: View, name: str, entry_id: int, *, must_be_unique: bool) -> VolumeEntry:
+    """Return the volume that `delete` means: by its id, by its name, or else the last deleted."""
+    if (stray := view.catalogue.strays.get(entry_id)) is not None and stray.name == name:
+        return stray
+    volumes = view.catalogue.volumes.values()
+    gone = [e for e in volumes if e.name == name and e.is_deleted and entry_id in (0, e.id)]
+    if not gone or (not entry_id and (view.catalogue.named(name) or in_files(view, name))):
+        return find(view, name, entry_id)
+    last = max(gone, key=lambda each: (each.deletion.at_s if each.deletion else 0, each.id))
+    # Clocks tell which was the last, and an erasure must not rest on them.
+    if must_be_unique and not (last.deletion and last.deletion.is_purged):
+        _require_one(name, {each.id for each in gone})
+    return last
+
+
+def former_id(view: View, name: str, entry_id: int, node: str) -> int:
+    """Return the id of the volume whose former replica on `node` is meant."""
+    kept = {each.entry_id for place, each in view.kept() if (place, each.name) == (node, name)}
+    if entry_id in kept:
+        return entry_id
+    if not entry_id and view.catalogue.named(name) is None:
+        ids = kept | {each.id for each in view.catalogue.volumes.values() if each.name == name}
+        _require_one(name, ids)
+        if ids:
+            return min(ids)
+    return to_delete(view, name, entry_id, must_be_unique=False).id
+
+
+def _require_one(name: str, ids: set[int]) -> None:
+    if len(ids) > 1:
+        why = f"{len(ids)} volumes have had that name"
+        advice = "name one with --id ID:  replctl list --deleted"
+        raise UsageError(f"Nothing of {name} was erased.", why, advice)
+
+
+def tombstone(volume: VolumeEntry, deletion: Deletion) -> VolumeEntry:
+    """Return the entry of a deleted volume. A repeated deletion can only add the purge."""
+    if volume.is_deleted:
+        purged = replace(volume.deletion or deletion, is_purged=True)
+        return replace(volume, deletion=purged) if deletion.is_purged else volume
+    return replace(
+        volume,
+        is_deleted=True,
+        deletion=deletion,
+        settings={},
+        creation=None,
+        retired=tuple(replace(each, generations=()) for each in volume.retired),
+        trial=None,
+        rejection=None,
+        setbacks=(),
+        relocation=None,
+    )
+
+
+def move(
+    view: View,
+    volume: VolumeEntry,
+    leaving: str,
+    to: str,
+    device: str,
+    random_id: RandomId,
+    disk: str = "",
+) -> VolumeEntry:
+    """Begin to move a replica. Without `to` or `disk`, the placement chooses."""
+    name, what = volume.name, f"Cannot move {volume.name} from {leaving}."
+    for node in filter(None, (leaving, to)):
+        placement.require_node(view, node)
+    if (running := volume.move or volume.relocation) is not None:
+        is_same = running.leaving == leaving and to in ("", running.newcomer.node)
+        if is_same and disk in ("", running.newcomer.folder) and not running.is_cancelled:
+            return volume
+        why = f"it is moving from {running.leaving} to {running.newcomer.node}"
+        raise Refused(what, why, f"wait, or:  replctl move {name} --cancel", code="VOLUME_BUSY")
+    if leaving not in volume.nodes and to in ("", *volume.nodes):
+        return volume
+    if leaving == to and any(
+        (each.node, each.folder) == (to, disk) for each in volume.replicas if disk
+    ):
+        return volume
+    if leaving not in volume.nodes:
+        why = f"its replicas are on {' and '.join(volume.nodes)}"
+        raise NoSuchThing(what, why, "replctl list", code="NO_SUCH_PEER")
+    if volume.creation is not None or volume.revival is not None:
+        raise Refused(what, "it is being created", "replctl list", code="VOLUME_BUSY")
+    staying = next(each for each in volume.replicas if each.node != leaving)
+    if (report := view.report_of(name, staying)) is None or report.is_unusable:
+        why = f"the replica that would stay, on {staying.node}, is down or has failed"
+        advice = f"replace that one:  replctl move {name} --from {staying.node}"
+        raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
+    replica = next(each for each in volume.replicas if each.node == leaving)
+    if (trouble := rebuilding.left_alone(view, volume, replica, report)) is not None:
+        raise Refused(what, trouble.why, trouble.next, code=trouble.code)
+    if (refusal := placement.stranded_by(view, volume, leaving)) is not None:
+        raise refusal
+    if disk:
+        placement.require_room_on(view, volume, to, disk)
+    if disk and to == leaving:
+        if not (view.is_up(to) and view.reports[to].disks) or to in volume.named_nodes[2:]:
+            why = f"{to} is down, or still has a former replica"
+            raise Refused(what, why, "replctl list", code="NO_PLACE")
+    elif to:
+        placement.require_able(view, volume, to, staying.node, is_device=bool(device))
+    elif not (to := next(iter(placement.candidates(view, volume, staying.node)), "")):
+        raise placement.no_place(view, volume, staying.node)
+    old, newcomer = view.report_of(name, replica), _replica(view, name, to, device, random_id, disk)
+    is_lost = not report.is_in_sync and (old is None or old.is_unusable)
+    ordered = Move(leaving, newcomer, is_lost, is_ordered=True)
+    if to == leaving:
+        return replace(volume, relocation=ordered, setbacks=())
+    return replace(volume, move=ordered, setbacks=())
+
+
+def cancel_move(volume: VolumeEntry) -> VolumeEntry:
+    """End a move without its newcomer, unless that has joined. The primary begins no other."""
+    is_recorded = any(not each.why for each in volume.setbacks[-1:])
+    move = volume.move or volume.relocation
+    if move is None or (move.is_cancelled and is_recorded):
+        return volume
+    return rebuilding.set_back(volume, "")
+
+
+def without_setbacks(view: View, volume: VolumeEntry, node: str) -> VolumeEntry | None:
+    """Let the primary try again to take the volume's replica from `node`."""
+    if (volume := view.catalogue.current(volume)).is_deleted:
+        return None
+    return replace(volume, setbacks=tuple(s for s in volume.setbacks if s.leaving != node))
+
+
+def set_state(view: View, node: str, state: NodeState) -> NodeEntry:
+    """Drain, resume or remove a node."""
+    placement.require_node(view, node)
+    entry = view.catalogue.nodes[node]
+    held = [each.name for each in view.catalogue.live if each.replica_on(node)]
+    if state is NodeState.REMOVED and view.is_up(node) and entry.state is not state:
+        what = f"Cannot remove {node}."
+        if held:
+            why = f"it runs, and has replicas, such as of {held[0]}"
+            raise Refused(what, why, f"replctl node drain {node} --replicas", code="NODE_IN_USE")
+        for report in (view.reports[each] for each in view.reports if view.is_up(each)):
+            for name in (r.name for r in report.replicas.values() if r.holder == node):
+                advice = f"on {node}, unmount {name}, or:  replctl detach {name}"
+                raise Refused(what, f"it has {name} attached", advice, code="NODE_IN_USE")
+    return replace(entry, state=state)
+
+
+def set_disk(view: View, node: str, path: str, drain: DrainedDisk | None) -> NodeEntry:
+    """Drain a disk, or resume it if `drain` is None."""
+    if view.drain_of(node, path) is None:
+        placement.require_disk(view, node, path)
+    entry = view.catalogue.nodes[node]
+    for volume in view.catalogue.live if drain else ():
+        is_there = any((each.node, each.folder) == (node, path) for each in volume.replicas)
+        old = [n for n in volume.nodes if n in view.reports and not view.are_upgraded([n])]
+        if is_there and old:
+            what, why = (
+                f"Cannot drain {path} on {node}.",
+                f"{old[0]} has {volume.name}, and runs release 0.3",
+            )
+            raise Refused(what, why, f"upgrade {old[0]}", code="PEER_TOO_OLD")
+    drains = [each for each in entry.drained_disks if each.path != path] + (
+        [drain] if drain else []
+    )
+    return replace(entry, drained_disks=tuple(sorted(drains, key=lambda each: each.path)))
+
+
+def take_over(view: View, name: str, random_id: RandomId) -> VolumeEntry:
+    """Describe a volume of the files as an entry, so that the nodes keep it as it is."""
+    if (volume := view.catalogue.named(name)) is not None:
+        return volume
+    what, nodes = f"Cannot import {name}.", in_files(view, name)
+    if not nodes:
+        raise NoSuchThing(what, "no node of the cluster has it in its files", "replctl list")
+    reports = [view.reports[node].replicas.get(name) for node in nodes if view.is_up(node)]
+    ready = [each for each in reports if each and each.is_in_sync and each.peer in nodes]
+    if len(nodes) != 2 or len(ready) != 2:
+        why = f"it needs two replicas in sync on nodes with [cluster], and is on {', '.join(nodes)}"
+        raise Refused(what, why, f"replctl status {name}", code="PEER_NOT_IN_SYNC")
+    files = [view.reports[node].files[name] for node in nodes]
+    one, other = (each.settings for each in files)
+    if odd := sorted(key for key in {*one, *other} if one.get(key) != other.get(key)):
+        why = f"{nodes[0]} and {nodes[1]} differ in: {', '.join(odd)}"
+        advice = "give both the same values, then on each:  replctl config reload"
+        raise Refused(what, why, advice, code="SETTING_REFUSED")
+    replicas = tuple(
+        Replica(node, random_id(), each.backing, each.is_device, is_imported=True)
+        for node, each in zip(nodes, files, strict=True)
+    )
+    size_bytes, volume_id = ready[0].size_bytes, ready[0].volume_id
+    return checked(view, VolumeEntry(random_id(), name, size_bytes, replicas, one, volume_id))

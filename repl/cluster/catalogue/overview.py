@@ -1,0 +1,249 @@
+"""The whole cluster as `replctl list` and the web page show it."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from repl.cluster.catalogue import forgetting, rebuilding
+from repl.cluster.catalogue.entries import NodeState, VolumeEntry
+from repl.cluster.catalogue.reports import LATE_AFTER_S, ReplicaReport, View, primaries_among
+from repl.messages import pvc
+
+_LEVELS: Final = ("critical", "degraded", "ok")
+
+
+def of_cluster(view: View) -> dict[str, Any]:
+    """Return `nodes`, `volumes`, `deleted` and `strays`. Volumes that need attention come first."""
+    volumes = [of_volume(view, entry) for entry in view.catalogue.live] + _of_files(view)
+    volumes.sort(key=lambda each: (_LEVELS.index(each["level"]), not each["why"], each["name"]))
+    named = {node for volume in volumes for node in volume["nodes"]}
+    shown = [n for n in view.catalogue.nodes if view.state_of(n) != NodeState.REMOVED or n in named]
+    nodes = [of_node(view, node, volumes) for node in sorted(shown)]
+    strays = sorted(view.catalogue.strays.values(), key=lambda each: (each.name, each.id))
+    return {
+        "nodes": nodes,
+        "volumes": volumes,
+        "deleted": _of_wastebaskets(view),
+        "strays": list(map(_of_stray, strays)),
+    }
+
+
+def _of_stray(entry: VolumeEntry) -> dict[str, Any]:
+    trouble = forgetting.trouble_of(entry)
+    return {
+        "name": entry.name,
+        "id": f"{entry.id:016x}",
+        "nodes": list(entry.nodes),
+        "why": trouble.why,
+        "next": trouble.next,
+    }
+
+
+def _of_wastebaskets(view: View) -> list[dict[str, Any]]:
+    found = [
+        {
+            "name": each.kept.name,
+            "id": f"{each.kept.entry_id:016x}",
+            "pvc": pvc.to_json(each.kept.pvc),
+            "node": node,
+            "up": view.is_up(node),
+            "cause": each.kept.cause.value,
+            "data": each.kept.worth.value,
+            "backing": each.kept.backing,
+            "size_bytes": each.kept.size_bytes,
+            "used_bytes": each.used_bytes,
+            "snapshots": each.snapshots,
+            "since_s": each.kept.since_s,
+            "until_s": None if each.trouble else each.kept.since_s + (report.keep_s or 0),
+            "why": each.trouble.why if each.trouble else "",
+            "next": each.trouble.next if each.trouble else "",
+        }
+        for node, report in ((node, view.reports[node]) for node in view.keepers())
+        for each in report.wastebasket
+    ]
+    return sorted(found, key=lambda each: (each["name"], each["id"], each["node"]))
+
+
+def of_node(view: View, node: str, volumes: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return one element of `nodes`."""
+    entry, report = view.catalogue.nodes[node], view.reports.get(node)
+    problem = report.problem if report and view.is_up(node) else None
+    return {
+        "name": node,
+        "address": entry.address,
+        "zone": entry.zone,
+        "state": entry.state.value,
+        "up": view.is_up(node),
+        "version": report.version if report else "",
+        "room_bytes": view.room_bytes(node),
+        "disks": _of_disks(view, node),
+        "keep_deleted_s": report.keep_s if report else None,
+        "replicas": sum(node in each["nodes"] for each in volumes),
+        "primaries": sum(node == each["primary"] for each in volumes),
+        "problem": problem and {"code": problem.code, "why": problem.why, "next": problem.next},
+    }
+
+
+def _of_disks(view: View, node: str) -> list[dict[str, Any]]:
+    live = (each for each in view.catalogue.volumes.values() if not each.is_deleted)
+    folders = [replica.folder for each in live if (replica := each.replica_on(node))]
+    found = []
+    for disk in view.disks_of(node):
+        is_drained = view.drain_of(node, disk.path) is not None
+        trouble = None if is_drained else disk.trouble
+        found.append(
+            {
+                "path": disk.path,
+                "state": disk.state,
+                "drained": is_drained,
+                "room_bytes": view.room_on(node, disk),
+                "replicas": folders.count(disk.path),
+                "why": trouble.why if trouble else "",
+                "next": trouble.next if trouble else "",
+            }
+        )
+    return found
+
+
+def of_volume(view: View, entry: VolumeEntry) -> dict[str, Any]:
+    """Return one element of `volumes`."""
+    reports = {each.node: view.report_of(entry.name, each) for each in entry.replicas}
+    primaries = view.primaries_of(entry)
+    found = _summary(view, entry.name, reports, primaries)
+    others = [*entry.placed[2:], *(each.replica for each in entry.retired)]
+    troubles = [r.trouble for each in others if (r := view.report_of(entry.name, each))]
+    kept = [
+        (node, each)
+        for node, report in view.reports.items()
+        for each in (report.wastebasket if view.is_up(node) else ())
+        if each.kept.entry_id == entry.id
+    ]
+    troubles += [each.trouble for _node, each in kept if each.trouble and each.trouble.is_final]
+    for trouble in filter(None, troubles):
+        if not found["why"]:
+            found |= {"why": trouble.why, "next": trouble.next}
+    if len(primaries) > 1:
+        found |= _two_primaries(entry.name, primaries)
+    elif (stranded := rebuilding.stranded(view, entry)) is not None:
+        found |= {"why": stranded.why, "next": stranded.next}
+    elif not primaries and (usable := [n for n, each in kept if each.kept.worth.is_usable]):
+        salvage = (
+            f"bring its nodes back; or save what the former replica on {usable[0]} has, and lose "
+            f"later writes:  replctl undelete {entry.name} --id {entry.id:016x} --as NAME "
+            "--lose-data"
+        )
+        found["next"] = "   ".join(filter(None, (found["next"], salvage)))
+    if twins := [
+        n for n, each in view.reports.items() if entry.name in each.files and view.is_up(n)
+    ]:
+        found["why"] = found["why"] or f"the files of {twins[0]} also have such a volume"
+    ordered = entry.move or entry.relocation
+    move = ordered and {
+        "leaving": ordered.leaving,
+        "to": ordered.newcomer.node,
+        "is_replacement": ordered.is_replacement,
+    }
+    return found | {
+        "id": f"{entry.id:016x}",
+        "size_bytes": max(entry.size_bytes, found["size_bytes"]),
+        "is_creating": entry.creation is not None,
+        "move": move,
+        "backings": {each.node: each.backing for each in entry.replicas},
+        "filesystem": entry.filesystem,
+        "source": entry.source,
+        "pvc": pvc.to_json(entry.pvc),
+        "settings": dict(entry.settings),
+    }
+
+
+def _two_primaries(name: str, nodes: list[str]) -> dict[str, Any]:
+    return {
+        "level": "critical",
+        "in_sync": False,
+        "why": f"{' and '.join(nodes)} each serve it, so their data diverges",
+        "next": f"decide which data to keep. Then stop the other, on its node:  replctl demote "
+        f"{name}   Copy what you need from it, then follow:  replctl status {name}",
+    }
+
+
+def _of_files(view: View) -> list[dict[str, Any]]:
+    holders: dict[str, dict[str, ReplicaReport | None]] = {}
+    for node, report in view.reports.items():
+        for name, replica in (
+            report.replicas.items() if view.state_of(node) != NodeState.REMOVED else ()
+        ):
+            if not replica.replica_id:
+                holders.setdefault(name, {})[node] = replica if view.is_up(node) else None
+    found = []
+    for name, reports in holders.items():
+        primaries = primaries_among(reports)
+        found.append(_summary(view, name, dict(sorted(reports.items())), primaries))
+        known = [each for node in primaries if (each := reports[node])]
+        # Other pairs may have volumes of the same name in their files.
+        if len(primaries) > 1 and any(each.peer in primaries for each in known):
+            found[-1] |= _two_primaries(name, primaries)
+    return found
+
+
+def _step_of(node: str, report: ReplicaReport) -> str:
+    return report.next and f"on {node}:  {report.next}"
+
+
+def _doubt(view: View, reports: dict[str, ReplicaReport]) -> tuple[str, str] | None:
+    """Return why a primary's "ok" may be untrue, as its last report is, and the next step."""
+    for node, report in reports.items():
+        if report.level != "ok":
+            return f"on {node}: {report.sentence}", _step_of(node, report)
+    for node in reports:
+        if view.silent_s[node] >= LATE_AFTER_S:
+            return f"the report of {node} is out of date", f"on {node}:  replctl status"
+    return None
+
+
+def _summary(
+    view: View, name: str, reports: dict[str, ReplicaReport | None], primaries: list[str]
+) -> dict[str, Any]:
+    known = {node: each for node, each in reports.items() if each is not None}
+    primary = next((node for node in primaries if node in known), None)
+    best = known[primary] if primary else next(iter(known.values()), None)
+    trouble = next(
+        (each.trouble for each in (best, *known.values()) if each and each.trouble), None
+    )
+    level, why, step = "critical", f"no node with a replica is up: {', '.join(reports)}", ""
+    if best is not None:
+        level = best.level if best.level in _LEVELS else "critical"
+        why = "" if level == "ok" else best.sentence
+        step = _step_of(primary or next(iter(known)), best)
+    elif any(map(view.is_up, reports)):
+        why = "no node has started it"
+    if level == "ok" and (trouble or len(known) < len(reports)):
+        missing = [node for node in reports if node not in known]
+        level, why = "degraded", f"{', '.join(missing)} does not report it"
+    if level == "ok" and (doubt := _doubt(view, known)):
+        level, why, step = "degraded", *doubt
+    if primary is None and best is not None:
+        level, why = "critical", f"no node serves it: {why}".rstrip(": ")
+    return {
+        "name": name,
+        "id": None,
+        "size_bytes": best.size_bytes if best else 0,
+        "nodes": list(reports),
+        "primary": primary,
+        "holder": (best and best.holder) or None,
+        "in_sync": bool(known) and all(each.is_in_sync for each in known.values()),
+        "is_redundant": len(known) == len(reports) > 1
+        and all(
+            each.is_in_sync and not each.has_damage and view.silent_s[node] < LATE_AFTER_S
+            for node, each in known.items()
+        ),
+        "level": level,
+        "why": trouble.why if trouble else why,
+        "next": trouble.next if trouble else step,
+        "percent": best.percent if best else None,
+        "is_creating": False,
+        "move": None,
+        "filesystem": "",
+        "source": "",
+        "pvc": None,
+        "settings": {},
+    }

@@ -1,0 +1,212 @@
+"""Which node gets a new replica. The one with the most room wins, never in the other's zone."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+
+from repl.cluster.catalogue import keys
+from repl.cluster.catalogue.entries import NodeState, Replica, VolumeEntry
+from repl.cluster.catalogue.reports import DiskReport, View
+from repl.cluster.catalogue.wastebasket import file_suffix
+from repl.config import disk_marks
+from repl.messages import units
+from repl.messages.errors import NoSuchThing, Refused
+
+RandomId = Callable[[], int]
+#: An error names the obstacles of no more nodes than this.
+_NAMED_MAX = 8
+
+
+def require_node(view: View, node: str) -> None:
+    """Raise NoSuchThing unless the catalogue has the node."""
+    if node not in view.catalogue.nodes:
+        known = [n for n in sorted(view.catalogue.nodes) if view.state_of(n) != NodeState.REMOVED]
+        why = f"its nodes are: {', '.join(known)}"
+        raise NoSuchThing(
+            f"The cluster has no node {node}.", why, "replctl list", code="NO_SUCH_NODE"
+        )
+
+
+def obstacle(
+    view: View, volume: VolumeEntry, node: str, beside: str, *, is_device: bool = False
+) -> str:
+    """Return why a node cannot take a new replica whose peer is on `beside`; "" if it can."""
+    if node == beside or volume.replica_on(node) is not None:
+        return "it has a replica already"
+    if (state := view.state_of(node)) is not NodeState.ACTIVE:
+        return "it is removed" if state is NodeState.REMOVED else "it is drained"
+    if not view.is_up(node):
+        return "it is down"
+    return misfit(view, volume, node, beside, is_device=is_device)
+
+
+def misfit(
+    view: View, volume: VolumeEntry, node: str, beside: str, *, is_device: bool = False
+) -> str:
+    """Return the obstacle that a node's last report shows, even if it were up and active."""
+    nodes = view.catalogue.nodes
+    report, zone = view.reports[node], nodes[node].zone
+    if zone and beside in nodes and nodes[beside].zone == zone:
+        return f"it is in the zone {zone}, like {beside}"
+    if any(each.replica.node == node for each in volume.retired):
+        return "it still has a former replica"
+    if volume.name in report.files:
+        return "its files have a volume of that name"
+    if (folder := volume.settings.get("snapshot_dir")) in report.missing_dirs:
+        return f"it has no folder {folder}, which is the snapshot_dir"
+    if not is_device and view.room_bytes(node) < volume.size_bytes:
+        return _lack_of_room(view, node, view.best_disk(node))
+    return next(iter(keys.refused_by(report, volume.name, volume.settings).values()), "")
+
+
+def _lack_of_room(view: View, node: str, disk: DiskReport) -> str:
+    if disk.trouble is not None:
+        return f"{disk.trouble.why} ({disk.trouble.next})"
+    if not view.takes_replicas(node, disk):
+        return f"its disk {disk.path} is {'drained' if disk.state == disk_marks.OK else disk.state}"
+    return f"it has room for {units.format_size(view.room_on(node, disk))} in {disk.path}"
+
+
+def require_disk(view: View, node: str, path: str) -> DiskReport:
+    """Return a disk as its node has last reported it. Raises ReplError."""
+    require_node(view, node)
+    if node in view.reports and not view.reports[node].disks and not view.are_upgraded([node]):
+        what, why = f"{node} knows only one disk.", "it runs release 0.3"
+        raise Refused(what, why, f"upgrade {node}", code="PEER_TOO_OLD")
+    if (disk := view.disk_at(node, path)) is None:
+        why = (
+            f"its disks are: {', '.join(each.path for each in view.disks_of(node)) or 'not known'}"
+        )
+        advice = f"add it to [cluster] backings, then on {node}:  replctl config reload"
+        raise NoSuchThing(f"{node} has no disk {path}.", why, advice, code="NO_SUCH_DISK")
+    return disk
+
+
+def require_room_on(view: View, volume: VolumeEntry, node: str, path: str) -> None:
+    """Raise ReplError unless this disk can take a new replica."""
+    disk = require_disk(view, node, path)
+    if view.room_on(node, disk) < volume.size_bytes:
+        what, why = (
+            f"{node} cannot take a replica of {volume.name}.",
+            _lack_of_room(view, node, disk),
+        )
+        raise Refused(what, why, "choose another disk:  replctl list", code="NO_PLACE")
+
+
+def disk_in_place(view: View, volume: VolumeEntry, replica: Replica) -> str:
+    """Return the disk on which the replica's own node could build it anew; "" if there is none."""
+    node, report = replica.node, view.report_of(volume.name, replica)
+    if (
+        report is None
+        or not view.reports[node].disks
+        or view.state_of(node) is not NodeState.ACTIVE
+    ):
+        return ""
+    if replica.is_device or any(each.replica.node == node for each in volume.retired):
+        return ""
+    # Its own disk will do if that is a new one, which lacks the file.
+    is_gone = report.trouble is not None and report.trouble.code == "BACKING_MISSING"
+    rooms = {
+        disk.path: view.free_bytes(node, disk) + volume.size_bytes * (disk.path == replica.folder)
+        for disk in view.disks_of(node)
+        if view.takes_replicas(node, disk) and (disk.path != replica.folder or is_gone)
+    }
+    fitting = (path for path in rooms if rooms[path] >= volume.size_bytes)
+    return max(fitting, key=rooms.__getitem__, default="")
+
+
+def candidates(view: View, volume: VolumeEntry, beside: str) -> list[str]:
+    """Return the nodes that can take a new replica, the best first."""
+    failed = {each.newcomer for each in volume.setbacks if each.why}
+    able = [node for node in view.catalogue.nodes if not obstacle(view, volume, node, beside)]
+    return sorted(able, key=lambda node: (node in failed, -view.room_bytes(node), node))
+
+
+def choose_pair(
+    view: View, volume: VolumeEntry, wanted: Sequence[str], devices: Sequence[str]
+) -> tuple[str, str]:
+    """Return two nodes for a new volume, beginning with those that are wanted. Raises ReplError."""
+    for node, beside in zip(wanted, ("", *wanted), strict=False):
+        require_able(view, volume, node, beside, is_device=node in devices)
+    if len(wanted) == 2:
+        return wanted[0], wanted[1]
+    firsts = wanted or candidates(view, volume, "")
+    for first in firsts:
+        for second in candidates(view, volume, first)[:1]:
+            return first, second
+    raise no_place(view, volume, firsts[0] if firsts else "")
+
+
+def require_able(
+    view: View, volume: VolumeEntry, node: str, beside: str, *, is_device: bool
+) -> None:
+    """Raise ReplError unless this node can take a new replica."""
+    require_node(view, node)
+    if why := obstacle(view, volume, node, beside, is_device=is_device):
+        what = f"{node} cannot take a replica of {volume.name}."
+        raise Refused(
+            what, why, "choose another node, or leave the choice:  replctl list", code="NO_PLACE"
+        )
+
+
+def require_room(view: View, volume: VolumeEntry, size_bytes: int) -> None:
+    """Raise Refused unless each node that is up has room for its replica at a larger size."""
+    for replica in volume.placed:
+        if replica.is_device or not view.is_up(replica.node):
+            continue
+        disks = view.disks_of(replica.node)
+        disk = (
+            view.disk_at(replica.node, replica.folder)
+            if view.reports[replica.node].disks
+            else disks[0]
+        )
+        if disk is None or disk.trouble is not None:  # its room is not known
+            continue
+        most_bytes = volume.size_bytes + max(0, view.free_bytes(replica.node, disk))
+        if size_bytes > most_bytes:
+            raise Refused(
+                f"Cannot grow {volume.name} to {units.format_size(size_bytes)}.",
+                f"{replica.node} has room for it to grow to {units.format_size(most_bytes)}",
+                f"make room there, or:  replctl move {volume.name} --from {replica.node}",
+                code="NO_PLACE",
+            )
+
+
+def stranded_by(view: View, volume: VolumeEntry, leaving: str) -> Refused | None:
+    """Return the refusal to take a replica from a node that forwards its clients' requests."""
+    replica = volume.replica_on(leaving)
+    report = replica and view.report_of(volume.name, replica)
+    if not (report and report.user and volume.settings.get("export") == "any"):
+        return None
+    return Refused(
+        f"Cannot move {volume.name} from {leaving}.",
+        f"it is in use there, and {report.user}",
+        "connect those clients to the other node",
+        code="VOLUME_IN_USE",
+    )
+
+
+def no_place(view: View, volume: VolumeEntry, beside: str) -> Refused:
+    """Return the error that says why each node cannot take a new replica."""
+    others = [node for node in sorted(view.catalogue.nodes) if node != beside]
+    lines = [f"{node}: {obstacle(view, volume, node, beside)}" for node in others[:_NAMED_MAX]]
+    size = units.format_size(volume.size_bytes)
+    return Refused(
+        f"No {'further ' if beside else ''}node can take a replica of {volume.name} ({size}).",
+        "\n".join(lines) or "the cluster has no other node",
+        "make room, or add a node:  replctl cluster add NODE=IP --dir DIR",
+        code="NO_PLACE",
+    )
+
+
+def new_replica(
+    view: View, name: str, node: str, device: str, random_id: RandomId, disk: str = ""
+) -> Replica:
+    """Return a replica on a device, or else in a file whose name no earlier replica has had.
+
+    Without `disk`, the file lies on the disk with the most room.
+    """
+    replica_id = random_id()
+    file = os.path.join(disk or view.best_disk(node).path, name + file_suffix(replica_id))
+    return Replica(node, replica_id, device or file, is_device=bool(device))

@@ -1,0 +1,431 @@
+"""What a serving primary changes in its volume's entry: moves, replacements and facts.
+
+Only a serving primary decides. It has every acknowledged write, whereas a dead node may hold the
+only current replica of a volume that no node serves.
+"""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from repl.cluster.catalogue import keys, placement
+from repl.cluster.catalogue.entries import (
+    Move,
+    NodeState,
+    Replica,
+    Retired,
+    Setback,
+    Trouble,
+    VolumeEntry,
+)
+from repl.cluster.catalogue.placement import RandomId
+from repl.cluster.catalogue.reports import DOWN_AFTER_S, ReplicaReport, View
+from repl.cluster.catalogue.stalls import Stall
+from repl.messages.errors import ReplError
+
+#: A node sends, and receives, at most so many replicas at a time for healing and draining.
+MOVES_PER_NODE_MAX: Final = 2
+#: If more than one node and more than this share of them are down, an operator must decide.
+DOWN_SHARE_MAX: Final = 0.2
+#: After so many newcomers have failed, a primary tries no other without an order.
+SETBACKS_MAX: Final = 2
+#: A move is blocked if it stands still for this long: with a known cause, and without one.
+BLOCKED_S: Final = 25.0
+BLOCKED_UNEXPLAINED_S: Final = 300.0
+
+
+@dataclass(frozen=True, slots=True)
+class Primary:
+    """What the serving node knows first-hand."""
+
+    node: str
+    report: ReplicaReport
+    #: The ids of its lineage, newest first.
+    generations: tuple[int, ...]
+    #: For how long its peer has neither been in sync nor caught up.
+    peer: Stall
+    #: It has stored a generation without its peer.
+    is_degraded: bool
+    #: `[cluster] replace_after`, or 0 for never.
+    replace_after_s: float
+    #: Its data was adopted on this node, and has never been on another.
+    is_solitary: bool = False
+    #: How the services on trial have fared: True if they run, or why they do not.
+    trial: Trouble | bool = False
+    #: For how long its move has not gone on.
+    move: Stall = field(default_factory=Stall)
+    #: An operator has paused its resyncs.
+    is_resync_paused: bool = False
+
+
+def decide(
+    view: View, volume: VolumeEntry, primary: Primary, random_id: RandomId
+) -> VolumeEntry | Trouble | None:
+    """Return the next entry, or what holds a move or a rebuild up, or None if nothing is due."""
+    report = primary.report
+    assert report.is_serving, "only a serving primary changes an entry"
+    if volume.is_deleted or volume.creation is not None or report.counter != volume.counter:
+        return None  # what the worker reports may concern an earlier move
+    if volume.volume_id not in (0, report.volume_id) or _has_rival(view, volume, primary):
+        return None  # it is not known to be the volume's primary
+    if volume.revival is not None:
+        return replace(volume, revival=None)
+    if volume.lacks_second and not primary.is_solitary:
+        return replace(volume, lacks_second=False)
+    if volume.trial is not None and isinstance(primary.trial, Trouble):
+        former = keys.with_services(volume, volume.trial.former)
+        return replace(former, trial=None, rejection=primary.trial)
+    if volume.trial is not None and primary.trial:
+        return replace(volume, trial=None)
+    if report.size_bytes > volume.size_bytes:
+        return replace(volume, size_bytes=report.size_bytes)
+    if volume.move is not None:
+        return _go_on(view, volume, volume.move, primary)
+    other = next(each for each in volume.replicas if each.node != primary.node)
+    if volume.relocation is not None:
+        return _watch_relocation(view, volume, volume.relocation, primary)
+    if volume.lacks_second and not (view.is_up(other.node) or view.is_unwanted(other)):
+        return _find_second(view, volume, other, primary, random_id)
+    if _is_lost(view, volume, other, primary):
+        return _replace(view, volume, other, primary, random_id)
+    if report.is_in_sync and any(each.is_replacement for each in volume.setbacks):
+        return replace(volume, setbacks=tuple(s for s in volume.setbacks if not s.is_replacement))
+    leaving = [each.node for each in volume.replicas if view.is_unwanted(each)]
+    if leaving and report.is_in_sync:
+        return _begin(view, volume, leaving[0], random_id, is_replacement=False)
+    return _awaits_peer(view, volume, other, primary) if leaving else None
+
+
+def _has_rival(view: View, volume: VolumeEntry, primary: Primary) -> bool:
+    rivals = set(view.primaries_of(volume)) - {primary.node}
+    return bool(rivals - {primary.report.peer} if primary.report.is_in_sync else rivals)
+
+
+def _has_not_joined(view: View, move: Move, primary: Primary) -> bool:
+    """Return whether a serving newcomer has its data from an adoption, and not from the move."""
+    return primary.is_solitary and view.state_of(move.leaving) is not NodeState.REMOVED
+
+
+def _go_on(
+    view: View, volume: VolumeEntry, move: Move, primary: Primary
+) -> VolumeEntry | Trouble | None:
+    node, report = primary.node, primary.report
+    leaving, staying = volume.replica_on(move.leaving), volume.replica_on(volume.staying)
+    assert leaving is not None and staying is not None
+    if node == move.newcomer.node and _has_not_joined(view, move, primary):
+        why = f"{node} serves adopted data, so the replica on {leaving.node} is not retired"
+        advice = f"if {leaving.node} is gone for good:  replctl node remove {leaving.node}"
+        return Trouble("HEALING_WAITS", why, advice)
+    if node == move.newcomer.node or (node == staying.node and report.move == "done"):
+        replicas = tuple(move.newcomer if each is leaving else each for each in volume.replicas)
+        return _retire(replace(volume, replicas=replicas, setbacks=()), leaving, primary)
+    if node == leaving.node:
+        return _hand_over(view, volume, move, staying, primary)
+    if move.is_cancelled:
+        return _retire(volume, move.newcomer, primary) if report.move == "cancelled" else None
+    is_wanted = move.is_ordered or view.is_unwanted(leaving)
+    is_back = move.is_replacement and report.is_in_sync and not is_wanted
+    if is_back or view.is_unwanted(move.newcomer):
+        return replace(volume, move=replace(move, is_cancelled=True))
+    if why := _why_given_up(view, volume, move, primary):
+        return set_back(volume, why)
+    if not move.is_replacement and _is_lost(view, volume, leaving, primary):
+        return replace(volume, move=replace(move, is_replacement=True))
+    if not move.is_replacement and (trouble := _awaits_peer(view, volume, leaving, primary)):
+        return trouble
+    return _blocked(volume, move, primary)
+
+
+def _watch_relocation(
+    view: View, volume: VolumeEntry, relocation: Move, primary: Primary
+) -> VolumeEntry | Trouble | None:
+    """Call off a relocation that has lost its purpose or its place. Its own node carries it out."""
+    node, (old,) = relocation.leaving, [r for r in volume.replicas if r.node == relocation.leaving]
+    disk = view.disk_at(node, relocation.newcomer.folder)
+    has_place = disk is not None and view.is_up(node) and view.takes_replicas(node, disk)
+    is_needed = relocation.is_replacement and node != primary.node and not primary.report.is_in_sync
+    if not has_place or not (relocation.is_ordered or is_needed or view.is_unwanted(old)):
+        return replace(volume, relocation=None)
+    if node != primary.node:
+        return None
+    other = next(each for each in volume.replicas if each is not old)
+    if _is_lost(view, volume, other, primary):
+        return replace(volume, relocation=None)
+    return _awaits_peer(view, volume, other, primary)
+
+
+def relocated(view: View, ordered: VolumeEntry) -> VolumeEntry | None:
+    """Return the entry with the new replica in place of the old; None if that is called off."""
+    volume, relocation = view.catalogue.current(ordered), ordered.relocation
+    if relocation is None or (volume.relocation, volume.replicas) != (relocation, ordered.replicas):
+        return None
+    old = next(each for each in volume.replicas if each.node == relocation.leaving)
+    replicas = tuple(relocation.newcomer if each is old else each for each in volume.replicas)
+    # It counts as an attempt until the new replica is in sync.
+    tried = [
+        Setback(
+            old.node,
+            old.node,
+            True,
+            f"its replica in {relocation.newcomer.folder} has not got in sync",
+        )
+    ]
+    setbacks = (*volume.setbacks, *tried * relocation.is_replacement)[-SETBACKS_MAX:]
+    retired = (*volume.retired, Retired(old))
+    return replace(volume, replicas=replicas, retired=retired, relocation=None, setbacks=setbacks)
+
+
+def _hand_over(
+    view: View, volume: VolumeEntry, move: Move, staying: Replica, primary: Primary
+) -> VolumeEntry | Trouble | None:
+    """Decide on the node that is to leave, and is still the primary."""
+    if primary.report.is_in_sync:
+        # The staying node has this very entry, and its worker says that the newcomer never joins.
+        theirs = view.report_of(volume.name, staying)
+        is_over = theirs and (theirs.counter, theirs.move) == (volume.counter, "cancelled")
+        return _retire(volume, move.newcomer, primary) if move.is_cancelled and is_over else None
+    # The staying node cannot report an outcome. The newcomer is kept if it has its own writes.
+    if primary.is_degraded and (move.is_cancelled or _is_lost(view, volume, staying, primary)):
+        return _retire(volume, move.newcomer, primary)
+    return _awaits_peer(view, volume, staying, primary)
+
+
+def set_back(volume: VolumeEntry, why: str) -> VolumeEntry:
+    """Cancel the move, and record that. `why` is empty for an operator's cancellation."""
+    move = volume.move or volume.relocation
+    assert move is not None
+    setback = Setback(move.leaving, move.newcomer.node, move.is_replacement, why[:500])
+    setbacks = (*volume.setbacks, setback)[-SETBACKS_MAX:]
+    cancelled = volume.move and replace(move, is_cancelled=True)
+    return replace(volume, move=cancelled, relocation=None, setbacks=setbacks)
+
+
+def _why_given_up(view: View, volume: VolumeEntry, move: Move, primary: Primary) -> str:
+    """Return why another newcomer should be tried; "" while this one may still join."""
+    report, node = view.report_of(volume.name, move.newcomer), move.newcomer.node
+    if report is not None and report.trouble and report.trouble.is_final:
+        return report.trouble.why
+    if report is not None and report.has_failed:
+        return "its disk has failed"
+    if 0 < primary.replace_after_s <= view.silent_s.get(node, 0.0) and not view.is_up(node):
+        return "it is down"
+    # An operator chose the newcomer of an order. No other newcomer helps a pair that is apart.
+    is_free = not (move.is_ordered or primary.is_resync_paused)
+    is_free = is_free and (move.is_replacement or primary.report.is_in_sync)
+    is_late = primary.move.still_s and primary.move.lost_s >= _patience_s(primary)
+    if is_free and is_late and 0 < primary.replace_after_s <= primary.move.lost_s:
+        return primary.report.move_why or "it has made no progress"
+    return ""
+
+
+def _patience_s(primary: Primary) -> float:
+    return BLOCKED_S if primary.report.move_why else BLOCKED_UNEXPLAINED_S
+
+
+def _blocked(volume: VolumeEntry, move: Move, primary: Primary) -> Trouble | None:
+    name, why = volume.name, primary.report.move_why or "it makes no progress"
+    cancel = f"end the move:  replctl move {name} --cancel"
+    advice = f"remove that cause, and the move goes on; or {cancel}"
+    if primary.is_resync_paused:
+        why, advice = "its resyncs are paused", f"replctl resync {name} resume   Or {cancel}"
+    elif primary.move.still_s < _patience_s(primary):
+        return None
+    return Trouble("MOVE_BLOCKED", f"{name} does not move to {move.newcomer.node}: {why}", advice)
+
+
+def _retire(volume: VolumeEntry, replica: Replica, primary: Primary) -> VolumeEntry:
+    assert replica.node != primary.node, "the serving replica is never retired"
+    settings = {k: v for k, v in volume.settings.items() if (k, v) != ("prefer", replica.node)}
+    # A member may have the only good copy of what is damaged here. A newcomer has it from here.
+    is_needed = primary.report.has_damage and volume.move and replica != volume.move.newcomer
+    retired = (*volume.retired, Retired(replica, () if is_needed else primary.generations))
+    return replace(volume, move=None, retired=retired, settings=settings)
+
+
+def left_alone(
+    view: View, volume: VolumeEntry, replica: Replica, own: ReplicaReport
+) -> Trouble | None:
+    """Return why a replica is not rebuilt, even on an order. `own` is the other's report."""
+    name, node, theirs = volume.name, replica.node, view.report_of(volume.name, replica)
+    is_gone = view.state_of(node) is NodeState.REMOVED and not view.is_up(node)
+    if (own.has_diverged or (theirs and theirs.has_diverged)) and not is_gone:
+        why = f"{name} is in a split-brain, and the replica on {node} has writes of its own"
+        return Trouble("SPLIT_BRAIN", why, f"replctl status {name}")
+    if theirs is None or not (theirs.is_held_back or own.is_held_back):
+        return None
+    if theirs.is_stopped:
+        advice = f"on {node}:  replctl volume start {name}"
+        return Trouble("HEALING_WAITS", f"an operator has stopped {name} on {node}", advice)
+    advice = f"on {node if theirs.is_disconnected else theirs.peer}:  replctl connect {name}"
+    return Trouble("HEALING_WAITS", f"an operator has disconnected {name}", advice)
+
+
+def _is_lost(view: View, volume: VolumeEntry, replica: Replica, primary: Primary) -> bool:
+    """Return whether the peer's replica should be rebuilt elsewhere."""
+    if primary.report.is_in_sync or not primary.is_degraded or not primary.peer.still_s:
+        return False
+    if left_alone(view, volume, replica, primary.report):
+        return False
+    report, move = view.report_of(volume.name, replica), volume.move
+    if view.is_unwanted(replica) or (move and move.is_ordered and move.leaving == replica.node):
+        is_certain = not view.is_up(replica.node) or bool(report and report.is_unusable)
+        return is_certain or primary.peer.lost_s >= DOWN_AFTER_S
+    # No shorter time tells a loss from a restart.
+    is_late = primary.peer.lost_s >= max(primary.replace_after_s, DOWN_AFTER_S)
+    return primary.replace_after_s > 0 and (is_late or bool(report and report.has_failed))
+
+
+def _awaits_peer(
+    view: View, volume: VolumeEntry, peer: Replica, primary: Primary
+) -> Trouble | None:
+    """Return what keeps the peer from being in sync, unless it is or catches up."""
+    name = volume.name
+    if primary.report.is_in_sync or not primary.peer.still_s:
+        return None
+    if trouble := left_alone(view, volume, peer, primary.report):
+        return trouble
+    why = f"{name} does not move while its replica on {peer.node} is not in sync"
+    if not primary.is_degraded:
+        why = f"{why}, and {primary.node} has not continued without it"
+        return Trouble("MOVE_BLOCKED", why, f"replctl status {name}")
+    cancel = f"replctl move {name} --cancel && " if volume.move or volume.relocation else ""
+    advice = f"bring that back; or rebuild it:  {cancel}replctl move {name} --from {peer.node}"
+    return Trouble("MOVE_BLOCKED", why, advice)
+
+
+def _find_second(
+    view: View, volume: VolumeEntry, blank: Replica, primary: Primary, random_id: RandomId
+) -> VolumeEntry | Trouble | None:
+    """Take any node in place of one that is down. That has no data which is worth a wait."""
+    waits = f"{volume.name} was created on one replica, and waits for {blank.node}"
+    if not placement.candidates(view, volume, primary.node):
+        advice = f"bring back {blank.node}, or add a node:  replctl cluster add NODE=IP --dir DIR"
+        return Trouble("HEALING_WAITS", waits, advice)
+    if primary.report.is_failover_paused:
+        return Trouble("HEALING_WAITS", f"{waits}: failover is paused", "replctl failover resume")
+    return _begin(view, volume, blank.node, random_id, is_replacement=True)
+
+
+def _replace(
+    view: View, volume: VolumeEntry, lost: Replica, primary: Primary, random_id: RandomId
+) -> VolumeEntry | Trouble | None:
+    is_ordered = view.is_unwanted(lost)
+    waits = f"the replica of {volume.name} on {lost.node} is not replaced"
+    if primary.report.is_failover_paused and not is_ordered:
+        return Trouble("HEALING_WAITS", f"{waits}: failover is paused", "replctl failover resume")
+    nodes = [n for n in view.catalogue.nodes if view.state_of(n) is not NodeState.REMOVED]
+    down = sorted(node for node in nodes if not view.is_up(node))
+    if not is_ordered and len(down) > max(1, DOWN_SHARE_MAX * len(nodes)):
+        why = f"{waits}: {len(down)} of {len(nodes)} nodes are down, so the network may be at fault"
+        advice = f"if {lost.node} is gone for good:  replctl node remove {lost.node}"
+        return Trouble("HEALING_WAITS", why, advice)
+    return _begin(view, volume, lost.node, random_id, is_replacement=True)
+
+
+def _begin(
+    view: View, volume: VolumeEntry, leaving: str, random_id: RandomId, *, is_replacement: bool
+) -> VolumeEntry | Trouble | None:
+    staying = next(node for node in volume.nodes if node != leaving)
+    if (trouble := _attempts_ended(volume, leaving, is_replacement)) is not None:
+        return trouble
+    if not is_replacement and (error := placement.stranded_by(view, volume, leaving)):
+        return _trouble_of(error)
+    able = placement.candidates(view, volume, staying)
+    old = next(each for each in volume.replicas if each.node == leaving)
+    disk, drain = placement.disk_in_place(view, volume, old), view.drain_of(leaving, old.folder)
+    is_broken = is_replacement and (r := view.report_of(volume.name, old)) and r.is_unusable
+    if disk and ((is_broken and not able) or (drain is not None and drain.is_in_place)):
+        if _count_filling(view, leaving) >= MOVES_PER_NODE_MAX:
+            return None
+        newcomer = placement.new_replica(view, volume.name, leaving, "", random_id, disk)
+        return replace(volume, relocation=Move(leaving, newcomer, is_replacement))
+    if not able:
+        trouble = _trouble_of(placement.no_place(view, volume, staying))
+        if disk and drain is not None:
+            advice = (
+                "add a node; or build it on another disk of this one, and run on one replica "
+                f"meanwhile:  replctl disk drain {leaving} {shlex.quote(drain.path)} --in-place"
+            )
+            return replace(trouble, next=advice)
+        return trouble
+    moving = [each for each in view.catalogue.volumes.values() if each.move and not each.is_deleted]
+    # A move that waits for a dead node or an operator must not keep other volumes waiting.
+    moving = [each for each in moving if view.is_up(each.staying) and not view.is_blocked(each)]
+    if sum(each.staying == staying for each in moving) >= MOVES_PER_NODE_MAX:
+        return None
+    receiving = [each.move.newcomer.node for each in moving if each.move]
+    for node in able:
+        if receiving.count(node) < MOVES_PER_NODE_MAX:
+            newcomer = placement.new_replica(view, volume.name, node, "", random_id)
+            return replace(volume, move=Move(leaving, newcomer, is_replacement))
+    return None
+
+
+def _trouble_of(error: ReplError) -> Trouble:
+    why = f"{error.what.rstrip('.')}: {'; '.join(error.why.splitlines())}"
+    return Trouble(error.code, why[0].lower() + why[1:], error.next_step)
+
+
+def _count_filling(view: View, node: str) -> int:
+    """Return how many replicas the node builds anew, or is about to."""
+    count = 0
+    for volume in view.catalogue.live:
+        if (replica := volume.replica_on(node)) is not None:
+            report = view.report_of(volume.name, replica)
+            is_due = volume.relocation is not None and volume.relocation.leaving == node
+            is_blank = report is None or not (
+                report.is_whole or report.is_unusable or report.is_held_back
+            )
+            count += (is_due or is_blank) and not (report and report.is_blocked)
+    return count
+
+
+def _attempts_ended(volume: VolumeEntry, leaving: str, is_replacement: bool) -> Trouble | None:
+    found = [
+        s for s in volume.setbacks if (s.leaving, s.is_replacement) == (leaving, is_replacement)
+    ]
+    if len(found) < SETBACKS_MAX and all(each.why for each in found):
+        return None
+    causes = [
+        f"on {s.newcomer}: {s.why}" if s.why else "an operator has cancelled that" for s in found
+    ]
+    verb = "rebuilt" if is_replacement else "moved"
+    why = f"the replica of {volume.name} on {leaving} is not {verb}: {'; '.join(causes)}"
+    return Trouble(
+        "HEALING_WAITS", why, f"to try again:  replctl move {volume.name} --from {leaving}"
+    )
+
+
+def stranded(view: View, volume: VolumeEntry) -> Trouble | None:
+    """Return which node to promote, if the primary has died in a move and none has taken over."""
+    if (move := volume.move) is None or view.is_up(volume.staying) or view.primaries_of(volume):
+        return None
+    name, dead, to = volume.name, volume.staying, move.newcomer.node
+    reports = {each.node: view.report_of(name, each) for each in volume.placed}
+    why = f"no node serves {name}: {dead} went down while it moved from {move.leaving} to {to}"
+    newcomer = reports[to]
+    if newcomer is None or newcomer.is_closed or not view.are_upgraded([to]):
+        advice = f"bring back {dead}; or see whether it has joined, on {to}:  replctl status {name}"
+        return Trouble("MOVE_BLOCKED", why, advice)
+    if not newcomer.is_whole and (move.is_replacement or reports[move.leaving] is None):
+        return Trouble(
+            "MOVE_BLOCKED", why, f"bring back {dead}, because {to} does not have the data yet"
+        )
+    advice = (
+        f"on {to if newcomer.is_whole else move.leaving}:  bring back {dead}; or power it off, and "
+        f"give up any write that it acknowledged alone:  replctl promote {name} --peer-dead {dead}"
+    )
+    return Trouble("MOVE_BLOCKED", why, advice)
+
+
+def should_give_way(view: View, volume: VolumeEntry | None, node: str, peer: str) -> bool:
+    """Return whether a primary should switch to its peer. `volume` is None for one of the files."""
+    if volume is not None and volume.creation is not None:
+        return False
+    if volume is not None and volume.move is not None and not volume.move.is_cancelled:
+        return node == volume.move.leaving
+    if volume is not None and volume.relocation is not None:
+        return node == volume.relocation.leaving
+    return view.state_of(node) is not NodeState.ACTIVE and view.state_of(peer) is NodeState.ACTIVE

@@ -1,0 +1,280 @@
+"""What each node publishes of itself, and the cluster as one node sees it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any, Final
+
+from repl.cluster.catalogue.entries import (
+    Catalogue,
+    DrainedDisk,
+    NodeState,
+    Replica,
+    Trouble,
+    VolumeEntry,
+)
+from repl.cluster.catalogue.wastebasket import Kept
+from repl.config import disk_marks
+
+#: A node counts as down when its heartbeat has not changed for this long.
+DOWN_AFTER_S: Final = 10.0
+#: After this long, which is three heartbeats, its report no longer shows that a volume is healthy.
+LATE_AFTER_S: Final = 6.0
+#: The state of a directory that has replicas, and is not in `[cluster] backings`.
+UNLISTED: Final = "unlisted"
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaReport:
+    """The state of one volume on one node."""
+
+    name: str
+    #: `Replica.id`, or 0 for a volume of the node's files.
+    replica_id: int = 0
+    #: The counter of the entry that is in effect.
+    counter: int = 0
+    size_bytes: int = 0
+    volume_id: int = 0
+    peer: str = ""
+    #: True for the primary of a standby too.
+    is_serving: bool = False
+    is_in_sync: bool = False
+    #: Its node is handing it over, or knows its peer as the primary.
+    is_switching: bool = False
+    is_peer_primary: bool = False
+    #: It is a whole image with a generation. A newcomer is that once it has joined.
+    is_whole: bool = False
+    #: While it is in sync: why a node could not claim it yet. Otherwise "".
+    unarmed_why: str = ""
+    has_failed: bool = False
+    #: It cannot be opened, and that will not pass by itself.
+    is_closed: bool = False
+    #: An operator has disconnected it from its peer.
+    is_disconnected: bool = False
+    #: It knows of a split-brain.
+    has_diverged: bool = False
+    #: Blocks of it or of its snapshots are damaged or in doubt, so another replica may be better.
+    has_damage: bool = False
+    is_failover_paused: bool = False
+    #: The health: `ok`, `degraded` or `critical`, and its reason.
+    level: str = "critical"
+    sentence: str = ""
+    #: The next step of its worst finding.
+    next: str = ""
+    #: The state of its services, or "" without any.
+    services: str = ""
+    #: What uses it apart from its services, or "".
+    user: str = ""
+    #: The node that has it attached, or "".
+    holder: str = ""
+    #: On the node that stays in a move: `waiting`, `copying`, `done` or `cancelled`.
+    move: str = ""
+    #: What that move waits for, or "".
+    move_why: str = ""
+    #: What its snapshots take while it fetches one, or else 0.
+    fetched_bytes: int = 0
+    #: The share of a running resync or move that is done, in percent.
+    percent: int | None = None
+    #: The keys that take effect at its next start.
+    pending: tuple[str, ...] = ()
+    trouble: Trouble | None = None
+    #: Something has held it up for a while: that trouble, the lack of a primary, or the arming.
+    is_blocked: bool = False
+
+    @property
+    def is_stopped(self) -> bool:
+        return self.trouble is not None and self.trouble.code == "VOLUME_STOPPED"
+
+    @property
+    def is_held_back(self) -> bool:
+        """Whether an operator keeps it from getting in sync."""
+        return self.is_stopped or self.is_disconnected
+
+    @property
+    def is_unusable(self) -> bool:
+        """Whether it is certain not to get in sync as it is."""
+        return self.has_failed or self.is_closed
+
+
+@dataclass(frozen=True, slots=True)
+class FileVolume:
+    """A volume as a node's files define it."""
+
+    backing: str
+    is_device: bool
+    #: Its keys without `size`, `backing` and `peers`.
+    settings: Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class KeptReport:
+    """The state of a replica in a node's wastebasket."""
+
+    kept: Kept
+    used_bytes: int = 0
+    snapshots: int = 0
+    #: Why it neither expires nor yields its room. None if it does.
+    trouble: Trouble | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class DiskReport:
+    """The state of one directory for backings."""
+
+    path: str
+    #: A state of `disk_marks`, or UNLISTED.
+    state: str = disk_marks.OK
+    #: The disks of a node with the same number share their capacity. 0 if it is unusable.
+    filesystem: int = 0
+    #: The filesystem's bytes that are free, that the catalogue's files hold, or that the
+    #: wastebasket would yield. The reserve for snapshots and backups is taken off.
+    capacity_bytes: int = 0
+    trouble: Trouble | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class NodeReport:
+    """The state of one node."""
+
+    version: str = ""
+    #: For release 0.3, which knows no `disks`: the disk with the most room, and that room plus
+    #: the sizes of all the node's files.
+    backings: str = ""
+    capacity_bytes: int = 0
+    #: `[cluster] commands`, and the names of the node's `[stores]`.
+    commands: str = ""
+    stores: tuple[str, ...] = ()
+    #: Each `snapshot_dir` of the catalogue's volumes that the node lacks.
+    missing_dirs: tuple[str, ...] = ()
+    #: The counter of the node's own entry that is in effect.
+    counter: int = 0
+    replicas: Mapping[str, ReplicaReport] = field(default_factory=dict)
+    files: Mapping[str, FileVolume] = field(default_factory=dict)
+    troubles: tuple[Trouble, ...] = ()
+    #: Its worst finding apart from its volumes.
+    problem: Trouble | None = None
+    #: `[cluster] keep_deleted`. None from release 0.3, which has no wastebasket.
+    keep_s: int | None = None
+    wastebasket: tuple[KeptReport, ...] = ()
+    #: Empty from release 0.3.
+    disks: tuple[DiskReport, ...] = ()
+    #: `forgetting.digest_of` the catalogue that it has stored. Empty from release 0.3.
+    stored_digest: str = ""
+    #: Random, and stored with its catalogue, so a node that has lost that has another. It is 0
+    #: from a release that cannot create a volume on one replica.
+    state_id: int = 0
+
+
+def primaries_among(reports: Mapping[str, ReplicaReport | None]) -> list[str]:
+    """Return the nodes that serve. A report is outdated if it is in sync with a serving peer."""
+    found = {node: each for node, each in reports.items() if each and each.is_serving}
+    current = [node for node, each in found.items() if not (each.is_in_sync and each.peer in found)]
+    return current or list(found)[:1]
+
+
+@dataclass(frozen=True)
+class View:
+    """The catalogue, the last reports, and for how long each node's heartbeat has stood still."""
+
+    catalogue: Catalogue
+    reports: Mapping[str, NodeReport]
+    silent_s: Mapping[str, float]
+
+    def is_up(self, node: str) -> bool:
+        """Return whether the node's report is current."""
+        return node in self.reports and self.silent_s.get(node, DOWN_AFTER_S) < DOWN_AFTER_S
+
+    def with_down(self, nodes: Iterable[str]) -> View:
+        """Return the view in which these nodes are down too."""
+        return replace(self, silent_s={**self.silent_s, **dict.fromkeys(nodes, DOWN_AFTER_S)})
+
+    def state_of(self, node: str) -> NodeState:
+        entry = self.catalogue.nodes.get(node)
+        return NodeState.ACTIVE if entry is None else entry.state
+
+    def is_unwanted(self, replica: Replica) -> bool:
+        """Return whether an operator has ordered that the replica's place be emptied."""
+        is_node = self.state_of(replica.node) in (NodeState.EVACUATED, NodeState.REMOVED)
+        return is_node or self.drain_of(replica.node, replica.folder) is not None
+
+    def drain_of(self, node: str, path: str) -> DrainedDisk | None:
+        entry = self.catalogue.nodes.get(node)
+        return next((d for d in (entry.drained_disks if entry else ()) if d.path == path), None)
+
+    def report_of(self, name: str, replica: Replica) -> ReplicaReport | None:
+        """Return the current state of a replica; None if its node is down or does not have it."""
+        found = self.reports[replica.node].replicas.get(name) if self.is_up(replica.node) else None
+        return found if found is not None and found.replica_id == replica.id else None
+
+    def is_blocked(self, volume: VolumeEntry) -> bool:
+        """Return whether the primary reports that the volume's move or switch does not go on."""
+        reports = (self.report_of(volume.name, each) for each in volume.replicas)
+        return any(each is not None and each.is_serving and each.is_blocked for each in reports)
+
+    def are_upgraded(self, nodes: Iterable[str]) -> bool:
+        """Return whether each of these nodes has reported a release after 0.3."""
+        return all(node in self.reports and self.reports[node].keep_s is not None for node in nodes)
+
+    def keepers(self) -> list[str]:
+        """Return the nodes whose wastebaskets count: all but those that are removed and down."""
+        nodes = sorted(self.reports)
+        return [n for n in nodes if self.is_up(n) or self.state_of(n) is not NodeState.REMOVED]
+
+    def kept(self) -> list[tuple[str, Kept]]:
+        """Return each kept replica with its node, by the last report of a node that is down."""
+        reports = [(node, self.reports[node]) for node in self.keepers()]
+        return [(node, each.kept) for node, report in reports for each in report.wastebasket]
+
+    def primaries_of(self, volume: VolumeEntry) -> list[str]:
+        """Return the nodes that report serving a volume."""
+        replicas = volume.named_replicas
+        return primaries_among({each.node: self.report_of(volume.name, each) for each in replicas})
+
+    @cached_property
+    def _promised(self) -> Mapping[str, Mapping[str, int]]:
+        """By node and directory: the size of the catalogue's files there, when they are full."""
+        promised: dict[str, dict[str, int]] = {}
+        for volume in self.catalogue.volumes.values():
+            kept = [each.replica for each in volume.retired]
+            kept += [volume.relocation.newcomer] if volume.relocation else []
+            for replica in kept if volume.is_deleted else (*volume.placed, *kept):
+                if folder := replica.folder:
+                    sizes = promised.setdefault(replica.node, {})
+                    sizes[folder] = sizes.get(folder, 0) + volume.size_bytes
+        return promised
+
+    def promised_bytes(self, node: str) -> int:
+        """Return the size of all the catalogue's files on a node, when they are full."""
+        return sum(self._promised.get(node, {}).values())
+
+    def disks_of(self, node: str) -> tuple[DiskReport, ...]:
+        if (report := self.reports.get(node)) is None:
+            return ()
+        return report.disks or (DiskReport(report.backings, capacity_bytes=report.capacity_bytes),)
+
+    def disk_at(self, node: str, path: str) -> DiskReport | None:
+        return next((each for each in self.disks_of(node) if each.path == path), None)
+
+    def free_bytes(self, node: str, disk: DiskReport) -> int:
+        """Return what is left of a disk's filesystem when all files there are full, or the lack."""
+        disks, sizes = self.reports[node].disks, self._promised.get(node, {})
+        shared = [each.path for each in disks if each.filesystem == disk.filesystem]
+        return disk.capacity_bytes - sum(sizes.get(path, 0) for path in shared or sizes)
+
+    def takes_replicas(self, node: str, disk: DiskReport) -> bool:
+        return disk.state == disk_marks.OK and self.drain_of(node, disk.path) is None
+
+    def room_on(self, node: str, disk: DiskReport) -> int:
+        """Return the size of the largest new replica that a disk takes."""
+        return max(0, self.free_bytes(node, disk)) if self.takes_replicas(node, disk) else 0
+
+    def best_disk(self, node: str) -> DiskReport:
+        """Return the disk with the most room, of a node that has reported."""
+        disks = self.disks_of(node)
+        return max(disks, key=lambda d: (self.room_on(node, d), self.takes_replicas(node, d)))
+
+    def room_bytes(self, node: str) -> int:
+        """Return the size of the largest new replica that fits on a node."""
+        return max((self.room_on(node, each) for each in self.disks_of(node)), default=0)

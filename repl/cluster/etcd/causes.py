@@ -1,0 +1,99 @@
+"""The reasons for which a voter that runs refuses a request, each with its remedy."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from repl.messages.sanitize import one_line
+
+#: After one of these answers the request has had no effect, and a new login may help.
+NEEDS_LOGIN: Final = re.compile("user name is empty|invalid auth token|revision .* is old")
+#: The gateway dials its own voter, and shows the server's certificate as that of a client.
+_GATEWAY_FAILS: Final = re.compile(r"(connection (error|closed)|transport|all SubConns)(?!.*dial)")
+_REASON_CHARACTERS_MAX: Final = 120
+
+CERTIFICATES_REMEDY: Final = (
+    "give this node and the voters valid certificates of one CA, each voter's with its address; "
+    "then:  replctl config reload"
+)
+CORRUPT_REMEDY: Final = "replace the voter that this command names:  etcdctl alarm list"
+_LOGIN_REMEDY: Final = (
+    "set [failover] user and password_file to a user of etcd and its password, then:  "
+    "replctl config reload"
+)
+
+
+class EtcdError(Exception):
+    """etcd gave no usable answer. After a swap, the swap may still take effect.
+
+    `remedy` is empty unless the answer shows a cause that starting a voter would not remove.
+    """
+
+    def __init__(self, text: str, remedy: str = "") -> None:
+        super().__init__(text)
+        self.remedy = remedy
+
+
+def joined(errors: Mapping[str, EtcdError]) -> EtcdError:
+    """Return one error for those of several endpoints. It gives each reason once."""
+    endpoints: dict[str, list[str]] = {}
+    for endpoint, error in sorted(errors.items()):
+        endpoints.setdefault(str(error).removeprefix(f"{endpoint}: "), []).append(endpoint)
+    text = "; ".join(f"{', '.join(group)}: {reason}" for reason, group in endpoints.items())
+    return EtcdError(text, max((error.remedy for error in errors.values()), default=""))
+
+
+def space_remedy(revision: int) -> str:
+    """Return how to free the space of an etcd that has reached `revision`."""
+    return (
+        f"free etcd's space:  etcdctl compact --physical {revision or 'REVISION'}; "
+        "etcdctl defrag --cluster; etcdctl alarm disarm   "
+        "(then give the voters --auto-compaction-retention=1h)"
+    )
+
+
+def refusal(endpoint: str, path: str, message: str, revision: int) -> EtcdError:
+    """Return the error for the `message` of a JSON answer. `revision` is etcd's last known one."""
+    reason, remedy = one_line(message[:_REASON_CHARACTERS_MAX]), ""
+    if "database space exceeded" in message:
+        remedy = space_remedy(revision)
+    elif "corrupt cluster" in message:
+        remedy = CORRUPT_REMEDY
+    elif "user name is empty" in message or "authentication failed" in message:
+        reason, remedy = f"it refuses the login ({reason})", _LOGIN_REMEDY
+    elif "permission denied" in message and path.startswith("/v3/kv/"):
+        remedy = (
+            "let the role of [failover] user write under [failover] prefix:  "
+            "etcdctl role grant-permission ROLE --prefix readwrite PREFIX/"
+        )
+    elif "permission denied" in message:
+        reason = f"it shows its state only to the role root ({reason})"
+        remedy = "give that role to [failover] user:  etcdctl user grant-role USER root"
+    elif endpoint.startswith("https:") and _GATEWAY_FAILS.match(message):
+        reason = f"its JSON gateway cannot connect to the voter itself ({reason})"
+        remedy = (
+            "give each voter a --cert-file that allows clientAuth as well as serverAuth, and that "
+            "its own --trusted-ca-file accepts"
+        )
+    return EtcdError(f"{endpoint}: {reason}", remedy)
+
+
+def plain_refusal(endpoint: str, status: int, body: bytes) -> EtcdError:
+    """Return the error for an answer that is not etcd's JSON.
+
+    The text never repeats the body, in which another server may echo the password.
+    """
+    if status == 400 and body.startswith(b"CommonName of client"):
+        return EtcdError(
+            f"{endpoint}: with authentication on, it rejects a certificate that has a CommonName",
+            "give this node a certificate without a CN, set [failover] user and password_file, "
+            "then:  replctl config reload",
+        )
+    if status == 404 and body.startswith(b"404 page not found"):
+        return EtcdError(
+            f"{endpoint}: it has no JSON gateway at /v3 (404 page not found)",
+            "run etcd 3.4 or later there; in its --config-file, set  enable-grpc-gateway: true",
+        )
+    return EtcdError(f"{endpoint}: the answer is not etcd's (HTTP status {status})")

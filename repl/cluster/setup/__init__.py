@@ -1,0 +1,1 @@
+"""Setting up a cluster: its description, a bundle for each machine, and their installation."""

@@ -1,0 +1,259 @@
+"""The description of a cluster, from which every configuration file and script is derived.
+
+An operator's arguments and a bundle's JSON pass the same checks, in the constructors. The field
+names are the JSON format, which bundles and installed machines keep.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import ipaddress
+import json
+import re
+import secrets
+from dataclasses import dataclass
+from typing import Any
+
+from repl.config import kinds
+from repl.config.addresses import Address, numeric_host
+from repl.config.constants import NAME_PATTERN, NAME_RULE
+
+#: Format 1 has two nodes and perhaps a witness, and lacks the fields `_ROLES`. A cluster of that
+#: shape is still written in it, so that release 0.2 can read it.
+FORMAT = 2
+_ROLES = ("is_node", "is_voter", "zone")
+VOTER_COUNTS = (3, 5)
+REPLICATION_PORT, VOTER_CLIENT_PORT, VOTER_PEER_PORT = 7790, 7791, 7792
+LEASE_S_MIN, LEASE_S_MAX = 0.5, 30.0
+_ID = re.compile(r"[0-9a-f]{16}")
+
+
+def new_id() -> str:
+    return secrets.token_hex(8)
+
+
+def normal_address(text: str) -> str:
+    """Return an IP address in its shortest form. Raises ValueError unless a machine can have it."""
+    number = numeric_host(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
+    if number is None:
+        raise ValueError(f"{text!r} is not an IP address like 10.0.0.1 or fd00::1, without a port")
+    if number.is_unspecified or number.is_multicast or str(number) == "255.255.255.255":
+        raise ValueError(f"{text} is not the address of one machine")
+    if "%" in text or (isinstance(number, ipaddress.IPv6Address) and number.is_link_local):
+        raise ValueError(f"{text!r} is valid on one link only; use a unique local address")
+    return str(number)
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """A data node, a voter, or both. A witness is only a voter."""
+
+    name: str
+    address: str
+    #: Changes whenever the machine's voter must start without its earlier data.
+    voter_id: str
+    #: Whether that voter founds the etcd cluster. Otherwise it joins the running one.
+    is_founder: bool = True
+    is_node: bool = True
+    is_voter: bool = True
+    #: A node's `[cluster] zone`. If it is empty, the operator's stays.
+    zone: str = ""
+
+    def __post_init__(self) -> None:
+        _check_name(self.name)
+        if self.name.lower() == "ca" or numeric_host(self.name) is not None:
+            raise ValueError(f"a machine named {self.name} cannot have a certificate")
+        if normal_address(self.address) != self.address:
+            raise ValueError(f"{self.address!r} is not in its shortest form")
+        _check_id(self.voter_id)
+        if self.zone:
+            _check_name(self.zone)
+        if not self.is_node and (self.zone or not self.is_voter):
+            raise ValueError(f"{self.name} holds no data, so it is a voter and has no zone")
+
+    @property
+    def replication_address(self) -> str:
+        return str(Address(self.address, REPLICATION_PORT))
+
+    @property
+    def client_url(self) -> str:
+        return f"https://{Address(self.address, VOTER_CLIENT_PORT)}"
+
+    @property
+    def peer_url(self) -> str:
+        return f"https://{Address(self.address, VOTER_PEER_PORT)}"
+
+    @property
+    def is_on_loopback(self) -> bool:
+        return ipaddress.ip_address(self.address).is_loopback
+
+
+@dataclass(frozen=True, slots=True)
+class InitialVolume:
+    """A volume that a node gets when it first joins. `mount` is a directory, or empty."""
+
+    name: str
+    size: str
+    mount: str = ""
+
+    def __post_init__(self) -> None:
+        _check_name(self.name)
+        try:
+            kinds.volume_size(self.size)
+        except ValueError as problem:
+            raise ValueError(f"the size of {self.name}: {problem}") from problem
+        first, *parts = self.mount.split("/")
+        is_plain = self.mount.isprintable() and not {"", ".", ".."} & set(parts)
+        if first or not is_plain or self.mount.endswith(" "):
+            raise ValueError(f"{self.mount!r} is not a plain absolute path like /srv/data")
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """Its first two machines are the pair: data nodes that name each other in their files."""
+
+    id: str
+    #: Rises with every change, so that a machine can refuse an outdated bundle.
+    serial: int
+    #: etcd's cluster token. Voters with different tokens refuse each other.
+    token: str
+    lease_s: float
+    machines: tuple[Machine, ...]
+    volumes: tuple[InitialVolume, ...]
+
+    def __post_init__(self) -> None:
+        _check_id(self.id)
+        _check_id(self.token)
+        if len(self.nodes) < 2 or self.nodes[:2] != self.pair:
+            raise ValueError("a cluster begins with two nodes")
+        if self.has_voters and len(self.voters) not in VOTER_COUNTS:
+            raise ValueError(f"a cluster has three or five voters, not {len(self.voters)}")
+        if not self.has_voters and (self.machines != self.pair or any(n.zone for n in self.pair)):
+            raise ValueError("a third node and zones need voters, and this cluster has no witness")
+        if not LEASE_S_MIN <= self.lease_s <= LEASE_S_MAX:
+            raise ValueError(f"the lease must be {LEASE_S_MIN:g} to {LEASE_S_MAX:g} seconds")
+        check_distinct("name", [each.name.lower() for each in self.machines])
+        check_distinct("address", [each.address for each in self.machines])
+        check_distinct("volume", [each.name for each in self.volumes])
+        check_distinct("directory", [each.mount for each in self.volumes if each.mount])
+        if len({each.is_on_loopback for each in self.machines}) > 1:
+            raise ValueError("other machines cannot reach a loopback address; use all or none")
+
+    @property
+    def nodes(self) -> tuple[Machine, ...]:
+        return tuple(each for each in self.machines if each.is_node)
+
+    @property
+    def pair(self) -> tuple[Machine, ...]:
+        return self.machines[:2]
+
+    @property
+    def voters(self) -> tuple[Machine, ...]:
+        return tuple(each for each in self.machines if each.is_voter)
+
+    @property
+    def has_voters(self) -> bool:
+        return bool(self.voters)
+
+    @property
+    def is_on_loopback(self) -> bool:
+        return self.machines[0].is_on_loopback
+
+    @property
+    def can_move_votes(self) -> bool:
+        """Whether a machine has no vote. If so, `voters` may not be etcd's members any longer."""
+        return 0 < len(self.voters) < len(self.machines)
+
+    def machine(self, name: str) -> Machine:
+        """Return the machine of that name. Raises ValueError."""
+        for each in self.machines:
+            if each.name == name:
+                return each
+        names = ", ".join(each.name for each in self.machines)
+        raise ValueError(f"the cluster has no machine {name!r}, only {names}")
+
+    def peer_of(self, node: Machine) -> Machine | None:
+        """Return the other node of the pair. A further node knows its peers from the catalogue."""
+        return self.pair[1 - self.pair.index(node)] if node in self.pair else None
+
+    def changed(self, *machines: Machine, token: str = "") -> Cluster:
+        """Return the next description, with these machines added or in place of their namesakes."""
+        by_name = {each.name: each for each in (*self.machines, *machines)}
+        return dataclasses.replace(
+            self, serial=self.serial + 1, token=token or self.token, machines=(*by_name.values(),)
+        )
+
+
+def first_roles(index: int, count: int) -> dict[str, Any]:
+    """Return the roles of one of the `count` machines of a pair and its witness."""
+    if count not in (2, 3):
+        raise ValueError(
+            f"a cluster begins with two nodes and at most one witness, so 2 or 3 machines, not "
+            f"{count}; `cluster add` adds more"
+        )
+    return dict(zip(_ROLES, (index < 2, count == 3, ""), strict=True))
+
+
+def check_distinct(what: str, values: list[str]) -> None:
+    """Raise ValueError if a value is repeated."""
+    seen = set()
+    for value in values:
+        if value in seen:
+            raise ValueError(f"the {what} {value} is given twice")
+        seen.add(value)
+
+
+def _check_name(name: str) -> None:
+    if not NAME_PATTERN.fullmatch(name):
+        raise ValueError(f"{name!r} is not usable as a name; a name is {NAME_RULE}")
+
+
+def _check_id(text: str) -> None:
+    if not _ID.fullmatch(text):
+        raise ValueError("an id is not 16 hexadecimal digits")
+
+
+def encode(cluster: Cluster, machine: str = "") -> bytes:
+    """Return the JSON of a cluster, with the name of the machine that the copy is for."""
+    described, version = dataclasses.asdict(cluster), FORMAT
+    if cluster.nodes == cluster.pair and not any(each.zone for each in cluster.pair):
+        version = 1
+        described["machines"] = [
+            {key: value for key, value in each.items() if key not in _ROLES}
+            for each in described["machines"]
+        ]
+    fields = {"format": version, "machine": machine, "cluster": described}
+    return (json.dumps(fields, indent=2) + "\n").encode()
+
+
+def decode(data: bytes) -> tuple[Cluster, str]:
+    """The inverse of `encode`. Raises ValueError."""
+    try:
+        fields = json.loads(data)
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
+    match fields:
+        case {"format": int(found)} if not 1 <= found <= FORMAT:
+            raise ValueError(f"it has format {found}, and this release reads up to {FORMAT}")
+        case {
+            "format": int(version),
+            "machine": str(machine),
+            "cluster": {"machines": list(machines), "volumes": list(volumes)} as cluster,
+        }:
+            for index, each in enumerate(machines if version == 1 else ()):
+                if isinstance(each, dict):
+                    each.update(first_roles(index, len(machines)))
+            cluster["machines"] = tuple(_built(Machine, each) for each in machines)
+            cluster["volumes"] = tuple(_built(InitialVolume, each) for each in volumes)
+            return _built(Cluster, cluster), machine
+    raise ValueError("it does not describe a cluster")
+
+
+def _built(kind: type[Any], fields: object) -> Any:
+    """Construct a dataclass from exactly its fields, each of its declared type."""
+    declared = {each.name: str(each.type).partition("[")[0] for each in dataclasses.fields(kind)}
+    if not isinstance(fields, dict) or declared != {
+        name: type(value).__name__ for name, value in fields.items()
+    }:
+        raise ValueError(f"a {kind.__name__.lower()} has wrong fields")
+    return kind(**fields)

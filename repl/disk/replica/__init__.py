@@ -1,0 +1,1 @@
+"""The files of one replica: its backing, metadata, digests and snapshots."""

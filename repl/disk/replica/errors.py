@@ -1,0 +1,303 @@
+"""The store's errors: what failed, why, and the exact command to run next.
+
+Each cause has one function, so that it is worded in one place. The callers decide when to raise. In
+the advice, two spaces precede a command, and three spaces separate it from the next alternative.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from shlex import quote
+
+from repl.config.backing_checks import PathProblem
+from repl.config.backing_content import Objection
+from repl.disk.replica.stamp import BackingKind
+from repl.messages.errors import PermissionRefused, Refused, ReplError
+
+
+class DataGone(OSError):
+    """Data that was written to the backing is lost, and the extent of the loss is unknown.
+
+    Unlike an unreadable sector, this cannot be repaired by rewriting the affected range.
+    """
+
+
+def in_use(path: str, name: str, user: str = "") -> Refused:
+    """Build the error for a file or device that is in use. `user` names the user, if known."""
+    user = user or "another process holds it, perhaps an earlier repld that has not ended yet"
+    return Refused(
+        f"Volume {name} cannot be opened: {path} is in use.",
+        _sentence(user),
+        "End that use; the volume then opens by itself. To list the processes that use it:  "
+        f"fuser -v {quote(path)}",
+        code="BACKING_IN_USE",
+    )
+
+
+def _sentence(clause: str) -> str:
+    return f"{clause[:1].upper()}{clause[1:]}."
+
+
+def open_failure(path: str, name: str, error: OSError) -> ReplError:
+    """Build the error for an OSError from opening or creating one of the volume's files."""
+    if error.errno == errno.EBUSY:
+        return in_use(path, name)
+    what = f"Volume {name} cannot be opened: {path}: {error.strerror or error}."
+    if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
+        return PermissionRefused(
+            what,
+            "The user that runs repld may not read and write there.",
+            f"Allow it. Look at:  ls -ld {_with_folder(path)}   Then:  {_restart(name)}",
+        )
+    if error.errno == errno.EISDIR:
+        return not_a_backing(path, name)
+    return Refused(
+        what,
+        "The system refused to open or make it.",
+        f"Look at:  ls -ld {_with_folder(path)}",
+        code="BACKING_UNREADABLE",
+    )
+
+
+def _with_folder(path: str) -> str:
+    paths = (path, os.path.dirname(path) or ".")
+    return " ".join(quote(each) for each in paths if os.path.lexists(each)) or quote(path)
+
+
+def not_a_backing(path: str, name: str) -> ReplError:
+    """Build the error for a path that is neither a regular file nor a block device."""
+    return Refused(
+        f"The backing {path} of volume {name} cannot be used.",
+        "It is neither a regular file nor a block device.",
+        f"Correct volumes.{name}.backing in the configuration.",
+        code="BACKING_UNREADABLE",
+    )
+
+
+def unusable_path(name: str, path: str, problem: PathProblem) -> Refused:
+    """Build the error for a path at which no backing can be opened or created."""
+    return Refused(
+        f"The backing {path} of volume {name} cannot be used.",
+        _sentence(problem.cause),
+        f"Correct volumes.{name}.backing or what it names. Then:  "
+        f"replctl config reload && {_restart(name)}   "
+        f"{problem.advice}".rstrip(),
+        code="BACKING_UNREADABLE",
+    )
+
+
+def _restart(name: str) -> str:
+    return f"replctl volume stop {name} && replctl volume start {name}"
+
+
+def _discard(name: str) -> str:
+    return f"replctl volume adopt {name} --discard --confirm {name}"
+
+
+def _move_away(path: str) -> str:
+    return f"mv --backup=numbered {quote(path)} {quote(path + '.old')}"
+
+
+#: New metadata names no snapshot area.
+_DROPS = "which drops this node's snapshots"
+
+
+def _keep_replica(name: str, metadata_path: str) -> str:
+    """Return the command that keeps a replica whose metadata is mismatched or unreadable."""
+    return f"{_move_away(metadata_path)} && replctl volume adopt {name}"
+
+
+def larger_backing(
+    name: str, path: str, metadata_path: str, found_bytes: int, size_bytes: int
+) -> str:
+    """Return the warning for an adopted backing that extends beyond the volume."""
+    return (
+        f"{path} has {found_bytes} bytes, and only the first {size_bytes} belong to the volume. "
+        "If the rest holds data of the volume, a grow cannot take it in. Instead, set "
+        f"volumes.{name}.size to {found_bytes - found_bytes % 4096} on both nodes, and run here:  "
+        f"replctl volume stop {name} && {_move_away(metadata_path)} && replctl config reload;  "
+        f"replctl volume start {name};  replctl volume adopt {name}"
+    )
+
+
+def unknown_backing(
+    name: str, path: str, kind: BackingKind, found_bytes: int, size_bytes: int
+) -> Refused:
+    """Build the error for an existing backing that no metadata describes."""
+    why = "It exists already, and the volume has no metadata that says what it holds."
+    advice = (
+        f"If this backing holds the data:  replctl volume adopt {name}   "
+        f"If another node has every write, overwrite this backing:  {_discard(name)}"
+    )
+    if found_bytes < size_bytes:
+        why += f" It is also too small: {found_bytes} bytes for a volume of {size_bytes}."
+        advice = small_backing(name, path, kind, found_bytes, size_bytes).next_step
+    what = f"The backing {path} of volume {name} is unknown."
+    return Refused(what, why, advice, code="BACKING_UNKNOWN")
+
+
+def missing_backing(name: str, path: str, problem: PathProblem | None) -> Refused:
+    """Build the error for metadata whose backing is missing.
+
+    `problem`, if given, is the reason why no file could be created at that path either.
+    """
+    cause = _sentence(problem.cause) if problem else "Perhaps a filesystem is not mounted."
+    replaced = "put a new one in its place first" if problem else "create a new backing"
+    return Refused(
+        f"The backing {path} of volume {name} does not exist, and nothing was made in its place.",
+        f"An empty file would be a replica without its data. {cause}",
+        f"Mount or connect the disk, then:  {_restart(name)}   "
+        f"If it is lost and another node has every write, give up this replica and {replaced}:  "
+        f"{_discard(name)}",
+        code="BACKING_MISSING",
+    )
+
+
+def foreign_backing(name: str, path: str, metadata_path: str, reason: str) -> Refused:
+    """Build the error for a backing that is not the one described by the metadata."""
+    return Refused(
+        f"The backing {path} of volume {name} is not the one that its metadata describes.",
+        _sentence(reason),
+        f"Put the right one in its place, then:  {_restart(name)}   "
+        f"If another node has every write, overwrite this backing, {_DROPS}:  {_discard(name)}   "
+        f"If only this backing has the data, keep it as it is, {_DROPS} "
+        "and accepts any damage, and afterwards discard the peer's replica:  "
+        f"{_keep_replica(name, metadata_path)}",
+        code="BACKING_FOREIGN",
+    )
+
+
+def _replace_small(name: str, path: str, kind: BackingKind) -> str:
+    if kind is BackingKind.BLOCK:
+        return f"enlarge or replace the device, then overwrite it:  {_discard(name)}"
+    if os.path.islink(path):
+        return f"enlarge or replace {os.path.realpath(path)}, then overwrite it:  {_discard(name)}"
+    return f"replace the file:  {_move_away(path)} && {_discard(name)}"
+
+
+def shrunk_backing(
+    name: str, path: str, kind: BackingKind, found_bytes: int, size_bytes: int
+) -> Refused:
+    """Build the error for a backing that has become smaller than its volume."""
+    return Refused(
+        f"The backing {path} of volume {name} has {found_bytes} bytes, the volume {size_bytes}.",
+        "It was cut short or replaced. Making it longer does not bring the data back.",
+        f"Put the right one in its place, then:  {_restart(name)}   "
+        "If another node has every write, give up this replica and "
+        f"{_replace_small(name, path, kind)}",
+        code="BACKING_SIZE",
+    )
+
+
+def small_backing(
+    name: str, path: str, kind: BackingKind, found_bytes: int, size_bytes: int
+) -> Refused:
+    """Build the error for a backing that is too small to be adopted."""
+    keep = f"To keep its data, enlarge it, or set volumes.{name}.size to at most {found_bytes}."
+    if kind is BackingKind.FILE:
+        grow = f"truncate --size={size_bytes} {quote(path)}"
+        keep = f"If it holds the data:  {grow} && replctl volume adopt {name}  "
+    return Refused(
+        f"The backing {path} of volume {name} has {found_bytes} bytes, the volume {size_bytes}.",
+        "A backing must be at least as large as its volume.",
+        f"{keep} If another node has every write, give up this replica and "
+        f"{_replace_small(name, path, kind)}",
+        code="BACKING_SIZE",
+    )
+
+
+def not_adoptable(name: str, objection: Objection) -> Refused:
+    """Build the error for a backing whose content speaks against its adoption."""
+    return Refused(
+        f"The backing of volume {name} was not adopted, and nothing was changed.",
+        _sentence(objection.cause),
+        objection.advice,
+        code=objection.code,
+    )
+
+
+def no_size(name: str, path: str, found_bytes: int | None) -> Refused:
+    """Build the error for a volume without a size whose backing gives none. None: it is missing."""
+    return Refused(
+        f"Volume {name} has no size.",
+        f"volumes.{name}.size is not set, and its backing {path} "
+        + ("does not exist." if found_bytes is None else f"has only {found_bytes} bytes."),
+        f'Set volumes.{name}.size, such as  size = "10G",  or name an existing image or device of '
+        "at least 1 MiB as its backing.",
+        code="BACKING_SIZE",
+    )
+
+
+def too_many_peers(name: str, peer_names: tuple[str, ...], limit: int) -> Refused:
+    """Build the error for more peers than the metadata file has dirty bitmaps."""
+    return Refused(
+        f"Volume {name} has {len(peer_names)} peers; its metadata has room for {limit}.",
+        f"It remembers what each of these lacks: {', '.join(peer_names)}.",
+        "Take a peer out of the configuration.",
+        code="METADATA_MISMATCH",
+    )
+
+
+def cannot_make(name: str, path: str, size_bytes: int, error: OSError) -> ReplError:
+    """Build the error for a filesystem that refuses a file of the volume's size."""
+    return ReplError(
+        f"The backing {path} of volume {name} cannot be made with {size_bytes} bytes.",
+        f"The filesystem refused: {error.strerror or error}. Nothing was left behind.",
+        f"Give volumes.{name} a smaller size, or a backing on another filesystem.",
+        code="BACKING_UNREADABLE",
+    )
+
+
+def adopt_not_needed(name: str) -> Refused:
+    """Build the error for adopting a replica that already has a generation."""
+    return Refused(
+        f"Volume {name} needs no adoption.",
+        "Its metadata exists and already says what its replica holds.",
+        f"To promote this replica:  replctl promote {name}   To overwrite it with another node's:  "
+        f"{_discard(name)}",
+        code="ADOPT_NOT_NEEDED",
+    )
+
+
+def corrupt_metadata(name: str, metadata_path: str, clause: str) -> Refused:
+    """Build the error for metadata damage that no crash can explain."""
+    return Refused(
+        f"The metadata of volume {name} cannot be trusted.",
+        _sentence(clause),
+        f"If only this replica has the data, keep it, {_DROPS}:  "
+        f"{_keep_replica(name, metadata_path)}   "
+        f"If another node has every write, overwrite this replica, {_DROPS}:  {_discard(name)}",
+        code="METADATA_CORRUPT",
+    )
+
+
+def other_format(name: str, found_version: int, version: int) -> Refused:
+    """Build the error for metadata of an unsupported format version."""
+    return Refused(
+        f"The metadata of volume {name} has format version {found_version}.",
+        f"This program reads format versions 1 to {version}.",
+        "Run the version of repld that wrote it.",
+        code="METADATA_FORMAT",
+    )
+
+
+def other_volume(name: str, recorded_name: str) -> Refused:
+    """Build the error for a metadata file that belongs to another volume."""
+    return Refused(
+        f"The metadata of volume {name} cannot be used.",
+        f"It was written for volume {recorded_name}.",
+        f"Put the right file at volumes/{name}.meta in the state directory, or rename the volume "
+        "in the configuration.",
+        code="METADATA_MISMATCH",
+    )
+
+
+def no_space(name: str, generations: int, clause: str) -> ReplError:
+    """Build the error for a superblock record that is too large for its slot."""
+    return ReplError(
+        f"The metadata of volume {name} has no room for its history.",
+        f"It would take {clause}. {generations} generations are kept because a peer that is away "
+        "may still need them.",
+        "Connect the peer that is away.",
+    )

@@ -1,0 +1,51 @@
+"""The file STATE_DIR/verify/NODE_ID.json, which keeps a replica's findings across restarts.
+
+It is named by the replica's node id, so it follows a renamed volume and does not apply to a new
+replica. The peer has a copy, and a verify finds everything again. So no start depends on it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+
+from repl.core.model import findings as stored_form
+from repl.core.model.findings import Findings
+from repl.core.wire import PeerError
+from repl.disk.replica.metadata.file import sync_dir
+
+VERSION = 1
+
+
+class FindingsFile:
+    """One replica's file. Both methods block."""
+
+    def __init__(self, state_dir: str, node_id: int) -> None:
+        self._state_dir = state_dir
+        self.path = os.path.join(state_dir, "verify", f"{node_id:016x}.json")
+
+    def load(self) -> tuple[Findings, str]:
+        """Return the stored findings, or empty ones and why the file cannot be used."""
+        try:
+            with open(self.path, "rb") as file:
+                body = json.load(file)
+            if not isinstance(body, dict) or body.get("version") != VERSION:
+                return Findings(), f"it does not have version {VERSION}"
+            return stored_form.from_json(body), ""
+        except FileNotFoundError:
+            return Findings(), ""
+        except (OSError, ValueError, RecursionError, PeerError) as error:
+            return Findings(), str(error)
+
+    def store(self, findings: Findings) -> None:
+        """Replace the file atomically and durably. Raises OSError."""
+        folder, temporary = os.path.dirname(self.path), f"{self.path}.new"
+        if not os.path.isdir(folder):
+            os.mkdir(folder, 0o700)
+            sync_dir(self._state_dir)
+        with open(temporary, "w", encoding="utf-8") as file:
+            json.dump({"version": VERSION} | stored_form.to_json(findings), file)
+            file.flush()
+            os.fsync(file.fileno())
+        os.rename(temporary, self.path)
+        sync_dir(folder)

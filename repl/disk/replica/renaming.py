@@ -1,0 +1,92 @@
+"""Finding the metadata of a volume that was renamed in the configuration.
+
+A volume is known by its backing's identity, which its metadata records. The rename takes three
+durable steps: the record gets the new name, the undo files and the digests move, and the file gets
+the name. After the first, the old name opens no more. So no write goes past a whole undo version.
+After a crash, the next open finds the file under its old name again and repeats the steps.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+
+from repl.core.model.outbox import Commit
+from repl.disk.replica.backing import Backing
+from repl.disk.replica.block_identity import attachment_of
+from repl.disk.replica.digests import digests_path
+from repl.disk.replica.metadata import file as metafile
+from repl.disk.replica.metadata.commit import OPENING_COMMIT, Metadata, read_body
+from repl.disk.replica.metadata.format import Body
+from repl.disk.replica.stamp import BackingKind, Stamp, difference
+from repl.disk.undo.file import folder_of
+from repl.messages.errors import ReplError
+
+
+def take_metadata(state_dir: str, name: str, backing: Backing) -> str:
+    """Give `name`, which has no metadata, the metadata that was made for this backing.
+
+    Returns the former name, or "" unless exactly one file matches. Raises OSError and ReplError.
+    """
+    stamp = backing.stamp()
+    matches = [
+        (former, body)
+        for former, body in _bodies(state_dir).items()
+        if _is_made_for(body, stamp, backing.path)
+    ]
+    if len(matches) != 1:
+        return ""
+    ((former, body),) = matches
+    file = metafile.open_locked(metafile.metadata_path(state_dir, former), former)
+    if file is None:
+        return ""
+    with contextlib.closing(file):
+        metadata = Metadata.load(file, body.volume, file.path).metadata
+        metadata.set_volume(name)
+        metadata.carry_out(metadata.prepare(Commit(OPENING_COMMIT, metadata.record)))
+        _move_undo_files(folder_of(state_dir, former), folder_of(state_dir, name))
+        with contextlib.suppress(FileNotFoundError):
+            _rename(digests_path(state_dir, former), digests_path(state_dir, name))
+        _rename(file.path, metafile.metadata_path(state_dir, name))
+    return former
+
+
+def _bodies(state_dir: str) -> dict[str, Body]:
+    """Return what each readable metadata file holds, by the name that the file has."""
+    bodies = {}
+    for entry in os.listdir(metafile.volumes_dir(state_dir)):
+        name, suffix = os.path.splitext(entry)
+        if suffix == ".meta":
+            path = os.path.join(metafile.volumes_dir(state_dir), entry)
+            with (
+                contextlib.suppress(OSError, ReplError),
+                contextlib.closing(metafile.open_for_reading(path)) as file,
+            ):
+                bodies[name] = read_body(file, name)
+    return bodies
+
+
+def _is_made_for(body: Body, found: Stamp, path: str) -> bool:
+    """Return whether this is the recorded backing itself. A copy of it is another volume."""
+    recorded = body.stamp
+    if recorded.creating or difference(recorded, found):
+        return False
+    if found.kind is BackingKind.FILE:
+        return recorded.inode == found.inode and (
+            bool(found.tag) or recorded.device == found.device
+        )
+    return bool(found.serial) or body.samples.attachment == attachment_of(path) != ""
+
+
+def _move_undo_files(old: str, new: str) -> None:
+    if not os.path.isdir(old):
+        return
+    if os.path.lexists(new):
+        # An earlier volume of the new name has left its versions.
+        os.rename(new, metafile.retired_path(new))
+    _rename(old, new)
+
+
+def _rename(old: str, new: str) -> None:
+    os.rename(old, new)
+    metafile.sync_dir(os.path.dirname(new))

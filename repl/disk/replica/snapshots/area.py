@@ -1,0 +1,584 @@
+"""A snapshot area: the jobs that change its deltas, its change maps and its catalogue.
+
+Files are made durable before the catalogue names them, and removed after it has ceased to. So each
+job takes effect at the one moment at which the catalogue is renamed.
+
+One thread calls the methods, which block. Any thread may use `view`. After an OSError other than
+`Declined`, what the files hold is unknown, and the caller must give the area up.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Final, Protocol
+
+from nbdserver.linux.transfers import Buffer
+from repl.core.model import record
+from repl.core.model import snapshot_jobs as jobs
+from repl.core.model.bitmap import DIRTY_PAGE_BYTES, Bitmap
+from repl.core.model.differences import Span
+from repl.core.model.snapshot_index import IMAGE, Bookmark, Snapshot, SnapshotIndex
+from repl.core.model.snapshot_jobs import Holdings
+from repl.disk.delta import chain
+from repl.disk.delta.delta import Delta, Piece, Saved, bytes_for, spoiled
+from repl.disk.delta.files import Folder, SyncFailed
+from repl.disk.delta.format import BLOCK_BYTES, Damaged
+from repl.disk.replica.backing import BAD_SECTOR, is_no_space
+from repl.disk.replica.snapshots import records, transfer
+from repl.disk.replica.snapshots.checking import Checker, blocks_of
+from repl.disk.replica.snapshots.place import AreaDirectory
+
+#: A step of saving a range that is to be zeroed moves about this much.
+STEP_BYTES = 16 << 20
+#: A step of a merge moves about this much. A client's save may have to wait for it.
+MERGE_BYTES = 1 << 20
+#: With so much room left, a save allocates ahead. That space does not count against the limit.
+ROOMY_BYTES = 16 << 20
+#: A fetch may fill the area up to this share of the limit, so that it never costs a snapshot.
+FETCH_SHARE: Final = 0.9
+
+#: After so many blocks of one read have failed, the rest is not tried: each may take seconds.
+UNREADABLE_MAX: Final = 8
+_NO_ROOM: Final = "the filesystem of snapshot_dir has no room beyond the reserve that stays free"
+
+
+class Image(Protocol):
+    """The backing, as an area reads it."""
+
+    @property
+    def size_bytes(self) -> int: ...
+    def preadv(self, buffers: list[bytearray | memoryview], offset: int) -> None: ...
+    def end_reads(self) -> None: ...
+    def next_data(self, offset: int) -> tuple[int, int] | None: ...
+
+
+class Declined(OSError):
+    """The job was not done, and the area is as usable as before."""
+
+
+@dataclass(frozen=True, slots=True)
+class View:
+    """A catalogue with its open deltas.
+
+    They stay readable after a newer view has dropped them, unless their space is needed.
+    """
+
+    catalogue: SnapshotIndex
+    deltas: Mapping[int, Delta]
+
+    def look_up(self, snapshot_id: int, first: int, count: int) -> list[chain.Found]:
+        """Return where each of `count` blocks of a snapshot is. Raises Damaged."""
+        deltas = [self.deltas[number] for number in self.catalogue.chain(snapshot_id)]
+        return chain.look_up(deltas, first, count)
+
+
+@dataclass(slots=True)
+class _Fetch:
+    snapshot_id: int
+    number: int
+    delta: Delta
+    changes: Bitmap
+
+
+class Area:
+    """The open area with this id. Use `load`, or `cut` on a new one."""
+
+    def __init__(self, place: AreaDirectory, area_id: int, backing: Image) -> None:
+        self.id = area_id
+        self.backing = backing
+        self.view = View(SnapshotIndex(), {})
+        #: Set once the core has given the area up. The backing then changes unsaved.
+        self.is_void = False
+        #: The limit, and the snapshot that is exempt from it, as of the present job.
+        self.bytes_max = self.pinned_id = 0
+        self._place = place
+        self._folder: Folder | None = None
+        self._given_up: list[tuple[Snapshot, str]] = []
+        self._damaged: dict[int, str] = {}
+        self._last_number = 0
+        self._fetch: _Fetch | None = None
+        #: For each merge (base, child), in the order of their turns: how much of the base's log is
+        #: merged, and that log's length at the last step.
+        self._merges: dict[tuple[int, int], tuple[int, int]] = {}
+        self._live: Delta | None = None
+        #: What the deltas take that count against the limit and do not grow with a save.
+        self._settled_bytes = 0
+        self._is_live_counted = self._has_work = False
+        self._live_length = 0
+        #: Whether saves need no sync, and how much the live delta has taken without one.
+        self._is_fleeting = False
+        self._unsynced_bytes = 0
+        #: The filesystem's room at the last look, less what has been saved since.
+        self._free_bytes = 0
+
+    @property
+    def folder(self) -> Folder:
+        assert self._folder is not None
+        return self._folder
+
+    # Results.
+
+    def holdings(self, *, looks: bool = True) -> Holdings:
+        """Without `looks`, the free space is that which the last save has reckoned with."""
+        if looks:
+            self._free_bytes = self._place.free_bytes()
+        length = 0 if self._live is None else self._live.length
+        free_bytes = max(0, self._free_bytes)
+        return Holdings(self.view.catalogue, self._used_bytes, free_bytes, length, self._has_work)
+
+    def take_given_up(self) -> tuple[tuple[Snapshot, str], ...]:
+        """Return what `Result.given_up` is to have."""
+        given_up, self._given_up = tuple(self._given_up), []
+        return given_up
+
+    def take_damaged(self) -> tuple[tuple[int, str], ...]:
+        """Return what `Result.damaged` is to have."""
+        damaged, self._damaged = tuple(self._damaged.items()), {}
+        return damaged
+
+    @property
+    def _used_bytes(self) -> int:
+        live_bytes = self._live.used_bytes if self._live and self._is_live_counted else 0
+        return self._settled_bytes + live_bytes
+
+    # Opening.
+
+    def load(self, job: jobs.Load) -> None:
+        """Open the files. A damaged delta costs the snapshots that depend on it."""
+        folder = self._folder = self._place.find(self.id)
+        folder.sync()  # a killed process may have left a new catalogue only in the cache
+        catalogue = records.read_catalogue(folder, self.id)
+        if catalogue.serial < job.serial:
+            raise Damaged("the catalogue is older than the volume's metadata")
+        stored, (last_cut, earlier_cut) = catalogue, catalogue.cut_serials
+        if last_cut > job.serial:
+            # The backing is synced, and does not change, until the metadata has the cut's serial.
+            if last_cut != catalogue.serial or earlier_cut > job.serial:
+                raise Damaged("the volume's metadata is older than the snapshots")
+            catalogue = catalogue.without_last_cut()
+        if catalogue.is_fleeting:
+            catalogue = catalogue.without({each.id for each in catalogue.snapshots})
+        deltas: dict[int, Delta] = {}
+        lost: dict[int, str] = {}
+        for link in catalogue.links:
+            length = link.length
+            if not link.base and catalogue.serial == job.serial:
+                length = max(length, job.length)
+            try:
+                file = folder.open(records.delta_name(link.number))
+                read_backing = None if link.base else self._read_block
+                salt = self._salt(link.number)
+                deltas[link.number] = Delta.open(file, salt, link.size_bytes, length, read_backing)
+            except (Damaged, FileNotFoundError) as error:
+                lost |= dict.fromkeys(catalogue.readers_of(link.number), str(error.strerror))
+        self._last_number = max((link.number for link in stored.links), default=0)
+        self._given_up += [(each, lost[each.id]) for each in catalogue.snapshots if each.id in lost]
+        kept = catalogue.without(lost)
+        if job.is_doubted:
+            kept = kept.with_doubted(each.id for each in kept.snapshots)
+        if kept == stored:
+            self._show(catalogue, deltas)
+        else:
+            self._store_in_any_case(kept, deltas)
+        self._sweep()
+
+    def _salt(self, number: int) -> int:
+        return (self.id + number * 0x9E3779B97F4A7C15) % (1 << 64)
+
+    def _read_block(self, block: int) -> Buffer:
+        return read_blocks(self.backing, block * BLOCK_BYTES, BLOCK_BYTES)
+
+    # The catalogue.
+
+    def _store(self, catalogue: SnapshotIndex, added: Mapping[int, Delta] | None = None) -> None:
+        """Make a catalogue durable and current, and remove the files that it does not name.
+
+        After an error that `_is_full`, the old catalogue is still both.
+        """
+        deltas = {**self.view.deltas, **(added or {})}
+        links = tuple(replace(link, length=deltas[link.number].length) for link in catalogue.links)
+        live = self._live if self._unsynced_bytes else None
+        if live is not None and any(deltas[link.number] is live for link in links):
+            live.sync()  # a start may keep the new catalogue's snapshots
+        catalogue = replace(catalogue, serial=catalogue.serial + 1, links=links)
+        records.write_catalogue(self.folder, self.id, catalogue)
+        self._unsynced_bytes = 0
+        self._show(catalogue, deltas)
+        self._sweep()
+
+    def _store_in_any_case(
+        self, catalogue: SnapshotIndex, added: Mapping[int, Delta] | None = None
+    ) -> None:
+        """Like `_store`. If not even the catalogue finds space, make room for it."""
+        deltas = {**self.view.deltas, **(added or {})}
+        while True:
+            try:
+                self._store(catalogue, deltas)
+            except OSError as error:
+                dropped = sorted(deltas.keys() - {link.number for link in catalogue.links})
+                if not (_is_full(error) and (self._fetch or dropped or catalogue.snapshots)):
+                    raise
+            else:
+                return
+            if self._fetch is not None:
+                self._end_fetch()
+            elif dropped:
+                # After a crash, a missing file costs its snapshots. One that is cut short may not.
+                for number in dropped:
+                    self.folder.remove(records.delta_name(number))
+                self.folder.sync()
+                for number in dropped:
+                    deltas.pop(number).discard()
+            else:
+                oldest = self._oldest(catalogue)
+                catalogue = catalogue.without({oldest.id})
+                self._given_up.append((oldest, ""))
+
+    @contextlib.contextmanager
+    def _declining_without_room(self) -> Iterator[None]:
+        """Turn a lack of space into Declined, and remove the files that were made in vain."""
+        try:
+            yield
+        except OSError as error:
+            if not _is_full(error):
+                raise
+            self._sweep()
+            raise Declined(error.errno, _NO_ROOM) from error
+
+    def _show(self, catalogue: SnapshotIndex, deltas: Mapping[int, Delta]) -> None:
+        self.view = View(catalogue, {link.number: deltas[link.number] for link in catalogue.links})
+        live, merges = catalogue.live, catalogue.merges()
+        self._live = None if live is None else deltas[live.number]
+        self._is_fleeting = catalogue.is_fleeting
+        kept = self._merges.keys() & merges
+        self._merges = {pair: state for pair, state in self._merges.items() if pair in kept}
+        self._merges |= {pair: (0, 0) for pair in merges if pair not in kept}
+        # Deleting a snapshot must not cost an older one, although its merge first takes more room.
+        leaving = {base for base, _child in merges}
+        self._is_live_counted = live is not None and live.number not in leaving
+        settled = [link for link in catalogue.links if link.base and link.number not in leaving]
+        self._settled_bytes = sum(deltas[link.number].used_bytes for link in settled)
+        self._has_work = bool(merges or catalogue.spare_bookmark() or self._unindexed())
+
+    def _unindexed(self) -> Delta | None:
+        closed = (each for each in self.view.deltas.values() if each is not self._live)
+        return next((each for each in closed if not each.is_indexed), None)
+
+    def _sweep(self) -> None:
+        catalogue = self.view.catalogue
+        numbers = [*self.view.deltas, *([self._fetch.number] if self._fetch else [])]
+        kept = {records.CATALOGUE, *map(records.delta_name, numbers)}
+        kept |= {records.changes_name(each.snapshot.id) for each in catalogue.bookmarks}
+        for name in sorted(set(self.folder.names()) - kept):
+            try:
+                self.folder.remove(name)
+            except OSError as error:
+                if not _is_full(error):  # on btrfs or ZFS, a removal needs space too
+                    raise
+
+    def _new_delta(self, size_bytes: int) -> tuple[int, Delta]:
+        # Numbers only grow, so a file from before cannot pass for the new one.
+        number = self._last_number = max(self._last_number, self.view.catalogue.serial) + 1
+        file = self.folder.create(records.delta_name(number))
+        return number, Delta.create(file, self._salt(number), size_bytes)
+
+    # Jobs.
+
+    def cut(self, job: jobs.Cut) -> None:
+        """Add a snapshot that equals the backing. Raises Declined without room."""
+        if self._folder is None:
+            self._folder = self._place.create(self.id)
+            self._store(self.view.catalogue)
+        catalogue, snapshot = self.view.catalogue, job.snapshot
+        if self._place.free_bytes() <= 0:
+            raise Declined(errno.ENOSPC, _NO_ROOM)
+        if catalogue.find(snapshot.id) is not None:
+            # After a success, the core would empty the change map, which no file has taken over.
+            raise Declined(errno.EEXIST, "the snapshot was already copied from the peer")
+        with self._declining_without_room():
+            number, delta = self._new_delta(snapshot.size_bytes)
+            if snapshot.kind != IMAGE and (newest := catalogue.newest_bookmark) is not None:
+                records.write_changes(self.folder, self.id, newest.snapshot.id, job.changes)
+            self._store(catalogue.with_cut(snapshot, number), {number: delta})
+
+    def save(
+        self, pieces: list[Piece], checker: Checker | None = None, unread: Iterable[Span] = ()
+    ) -> None:
+        """Put blocks into the live delta, durably unless it is fleeting. May give up snapshots.
+
+        `unread` is read from the backing first. A block that cannot be read, or that differs from
+        its stored digest, is saved so that no read accepts it.
+        """
+        unreadable: list[Span] = []
+        pieces = pieces + [
+            (offset // BLOCK_BYTES, read_readable(self.backing, offset, length, unreadable))
+            for offset, length in unread
+        ]
+        bad = blocks_of(unreadable)
+        for first, data in pieces if checker is not None else ():
+            assert checker is not None
+            bad |= blocks_of(checker.damaged(first * BLOCK_BYTES, data))
+        while (live := self._live) is not None and (blocks := live.lacking(pieces)):
+            if bad:
+                bad &= {block for block, _checksum, _data in blocks}
+                blocks = [spoiled(each) if each[0] in bad else each for each in blocks]
+            size_bytes = bytes_for(blocks)
+            # A cut may have to sync what is left, while clients wait.
+            syncs = not self._is_fleeting or self._unsynced_bytes + size_bytes > STEP_BYTES
+            # A save into allocated space takes no room. A look takes seven system calls.
+            if not (live.has_allocated(len(blocks)) and self._has_room(size_bytes + ROOMY_BYTES)):
+                self._free_bytes = self._place.free_bytes()
+            is_roomy = self._has_room(size_bytes + ROOMY_BYTES)
+            if (is_roomy or self._has_room(size_bytes)) and _appends(live, blocks, syncs, is_roomy):
+                self._free_bytes -= size_bytes
+                self._unsynced_bytes = 0 if syncs else self._unsynced_bytes + size_bytes
+                if bad:
+                    self._note_spoiled(live, sorted(bad))
+                return
+            self._make_room()
+
+    def _note_spoiled(self, live: Delta, blocks: list[int]) -> None:
+        """Record the snapshots that read one of these blocks from the live delta."""
+        for snapshot in self.view.catalogue.snapshots:
+            for block in blocks:
+                with contextlib.suppress(Damaged):  # a read or a check reports a damaged index
+                    (found,) = self.view.look_up(snapshot.id, block, 1)
+                    if found and found[0] is live and block * BLOCK_BYTES < snapshot.size_bytes:
+                        text = f"the replica was damaged at byte {block * BLOCK_BYTES}"
+                        self._damaged[snapshot.id] = f"{text} when that block was saved"
+                        break
+
+    def next_step(self, zeroings: deque[Span], checker: Checker | None = None) -> list[Span]:
+        """Remove a step from the front of the zeroings, and return what `save` must read of it.
+
+        That is the data, and each hole that its stored digest shows to be damage.
+        """
+        spans: list[Span] = []
+        left_bytes = STEP_BYTES
+        if self._live is None:
+            zeroings.clear()
+        while zeroings and left_bytes > 0:
+            offset, length = zeroings.popleft()
+            end = offset + length
+            start, stop = self.backing.next_data(offset) or (end, end)
+            start = end if start >= end else start - start % BLOCK_BYTES
+            stop = min(stop, end, start + left_bytes)
+            found = checker.lost(offset, start) if checker and offset < start else []
+            if start < stop:
+                stop += -stop % BLOCK_BYTES
+                found.append((start, stop - start))
+            spans += found
+            left_bytes -= sum(size for _at, size in found)
+            if stop < end:
+                zeroings.appendleft((stop, end - stop))
+        return spans
+
+    def _has_room(self, needed_bytes: int) -> bool:
+        used_bytes = self._used_bytes + (self._fetch.delta.used_bytes if self._fetch else 0)
+        is_within = bool(self.pinned_id) or used_bytes + needed_bytes <= self.bytes_max
+        return is_within and needed_bytes <= self._free_bytes
+
+    def _make_room(self) -> None:
+        """Discard an unfinished fetch, or else the oldest snapshot. The pinned one goes last."""
+        if self._fetch is not None:
+            self._end_fetch()
+            return
+        deltas = self.view.deltas
+        self._give_up([self._oldest(self.view.catalogue).id], "")
+        # Otherwise the filesystem would still be full at the next look, which costs one more.
+        for number in sorted(deltas.keys() - self.view.deltas.keys()):
+            deltas[number].discard()
+
+    def _oldest(self, catalogue: SnapshotIndex) -> Snapshot:
+        snapshots = catalogue.snapshots
+        return next((each for each in snapshots if each.id != self.pinned_id), snapshots[0])
+
+    def _give_up(self, ids: Iterable[int], damage: str) -> None:
+        catalogue, ids = self.view.catalogue, set(ids)
+        self._given_up += [(each, damage) for each in catalogue.snapshots if each.id in ids]
+        self._store_in_any_case(catalogue.without(ids))
+
+    def edit(self, job: jobs.Edit) -> None:
+        catalogue = self.view.catalogue.without(job.dropped).with_doubted(job.doubted, job.trusted)
+        for snapshot_id, name in job.renamed:
+            catalogue = catalogue.renamed(snapshot_id, name)
+        self._store_in_any_case(replace(catalogue, deleted=job.deleted))
+
+    def tidy(self, job: jobs.Tidy) -> None:
+        """Keep the limit, and do one step of the first background work that there is."""
+        catalogue, live = self.view.catalogue, self._live
+        if self._fetch is not None and not job.is_fetching:
+            self._end_fetch()
+        is_over = self._used_bytes > self.bytes_max and not self.pinned_id
+        is_in_the_way = job.is_backing_full and self._place.shares_backing()
+        if catalogue.snapshots and (is_over or (is_in_the_way and self._place.free_bytes() < 0)):
+            self._make_room()
+            self._has_work = True
+            return
+        has_room = True
+        try:
+            if self._merges:
+                self._merge_step(*next(iter(self._merges)))
+            elif (spare := catalogue.spare_bookmark()) is not None:
+                self._forget(spare)
+            elif (closed := self._unindexed()) is not None:
+                closed.checkpoint()
+            elif live is not None and live.length == self._live_length:
+                live.checkpoint()  # while no write waits for it
+        except OSError as error:
+            if not _is_full(error):
+                raise
+            has_room = False  # the work can wait, so it costs no snapshot
+        self._live_length = 0 if self._live is None else self._live.length
+        self._show(self.view.catalogue, self.view.deltas)
+        self._has_work &= has_room
+
+    def _merge_step(self, base_number: int, child_number: int) -> None:
+        """Copy blocks that a child lacks from its base, and drop the base once it has all."""
+        catalogue, deltas = self.view.catalogue, self.view.deltas
+        base, child = deltas[base_number], deltas[child_number]
+        pair = base_number, child_number
+        start, length = self._merges[pair]
+        # A live base grows meanwhile, so each step takes that much on top.
+        grown_bytes = base.length - length if length else 0
+        position, end = start, min(base.length, start + MERGE_BYTES + grown_bytes)
+        blocks: list[Saved] = []
+        try:
+            while position < end:
+                found, position = child.lacking_of(base, position)
+                blocks += found
+                if len(blocks) * BLOCK_BYTES >= MERGE_BYTES or position >= end:
+                    if blocks and bytes_for(blocks) > self._place.free_bytes():
+                        raise OSError(errno.ENOSPC, _NO_ROOM)
+                    child.append(blocks)
+                    blocks = []
+                    if position > start + grown_bytes:
+                        break  # blocks of zeroes take time, but hardly any of the log
+        except Damaged as error:
+            self._give_up(catalogue.readers_of(child_number), str(error.strerror))
+            return
+        except OSError:
+            # Another merge goes first now, because it may free the room.
+            del self._merges[pair]
+            self._merges[pair] = start, base.length
+            raise
+        self._merges[pair] = position, base.length
+        if position == base.length:
+            self._store(catalogue.merged(base_number, child_number))
+
+    def _forget(self, gone: Bookmark) -> None:
+        """Add a bookmark's change map to those of its children, and remove it."""
+        folder, catalogue = self.folder, self.view.catalogue
+        for child in (
+            each.snapshot.id for each in catalogue.bookmarks if each.base == gone.snapshot.id
+        ):
+            own = records.read_changes(folder, self.id, child)
+            more = records.read_changes(folder, self.id, gone.snapshot.id)
+            if own is None or more is None:
+                folder.remove(records.changes_name(child))
+            else:
+                records.write_changes(folder, self.id, child, records.joined(own, more))
+        self._store(catalogue.without_bookmark(gone))
+
+    def receive(self, job: jobs.Receive) -> None:
+        """Store blocks of a snapshot that is being fetched. Declined ends the fetch."""
+        try:
+            fetch = self._receive_blocks(job)
+        except OSError as error:
+            self._end_fetch()
+            self._sweep()
+            raise Declined(error.errno, error.strerror) from error
+        if job.is_last:
+            catalogue, self._fetch = self.view.catalogue, None
+            fetched = catalogue.with_fetched(job.snapshot, fetch.number, job.base_id)
+            with self._declining_without_room():
+                if all(each.snapshot.id != job.snapshot.id for each in catalogue.bookmarks):
+                    records.write_changes(self.folder, self.id, job.snapshot.id, fetch.changes)
+                self._store(fetched, {fetch.number: fetch.delta})
+
+    def _receive_blocks(self, job: jobs.Receive) -> _Fetch:
+        snapshot, base = job.snapshot, self.view.catalogue.find(job.base_id)
+        if job.is_first and base is not None:
+            self._end_fetch()
+            shift = record.block_shift_for(base.size_bytes) + record.CHANGE_SHIFT
+            changes = Bitmap(base.size_bytes, shift, DIRTY_PAGE_BYTES)
+            changes.mark(snapshot.size_bytes, base.size_bytes - snapshot.size_bytes)
+            self._fetch = _Fetch(snapshot.id, *self._new_delta(snapshot.size_bytes), changes)
+        fetch = self._fetch
+        no_room = OSError(errno.ENOSPC, "the snapshots have no room for it")
+        if fetch is None or base is None or fetch.snapshot_id != snapshot.id:
+            raise no_room  # a save has taken the room of the fetch, or of its base
+        pieces = transfer.decode(job.payload, fetch.delta.block_count)
+        blocks = fetch.delta.lacking(pieces)
+        used_bytes = self._used_bytes + fetch.delta.used_bytes
+        limit_bytes = min(self.bytes_max, used_bytes + self._place.free_bytes())
+        is_needed = snapshot.id == self.pinned_id
+        if used_bytes + bytes_for(blocks) > FETCH_SHARE * limit_bytes and not is_needed:
+            raise no_room
+        fetch.delta.append(blocks)
+        for first, data in pieces:
+            start = first * BLOCK_BYTES
+            fetch.changes.mark(start, min(len(data), base.size_bytes - start))
+        return fetch
+
+    def _end_fetch(self) -> None:
+        if self._fetch is not None:
+            fetch, self._fetch = self._fetch, None
+            self.folder.remove(records.delta_name(fetch.number))
+            fetch.delta.discard()
+
+
+def _is_full(error: OSError) -> bool:
+    """Return whether an operation found no space, and has left what is stored as it was."""
+    return is_no_space(error) and not isinstance(error, SyncFailed)
+
+
+def _appends(delta: Delta, blocks: list[Saved], syncs: bool, allocates: bool) -> bool:
+    """Append the blocks, or return False if the filesystem is full."""
+    try:
+        delta.append(blocks, syncs, allocates)
+    except OSError as error:
+        if not _is_full(error):
+            raise
+        # A quota may have room for the blocks alone.
+        return allocates and _appends(delta, blocks, syncs, False)
+    return True
+
+
+def read_blocks(backing: Image, offset: int, length: int) -> bytearray:
+    """Read from a block's start to the end of a block. Beyond the backing's end, that is zeroes."""
+    data = bytearray(length + -length % BLOCK_BYTES)
+    if (inside := min(len(data), backing.size_bytes - offset)) > 0:
+        backing.preadv([memoryview(data)[:inside]], offset)
+        backing.end_reads()
+    return data
+
+
+def read_readable(backing: Image, offset: int, length: int, unreadable: list[Span]) -> bytearray:
+    """Like `read_blocks`, but return zeroes for bad sectors, and add their blocks to the list."""
+
+    def attempt(start: int, size: int) -> bytearray | None:
+        try:
+            return read_blocks(backing, start, size)
+        except OSError as error:
+            if error.errno not in BAD_SECTOR:
+                raise
+            return None
+
+    if (data := attempt(offset, length)) is not None:
+        return data
+    data, failures = bytearray(length + -length % BLOCK_BYTES), 0
+    for at in range(0, len(data), BLOCK_BYTES):
+        if failures == UNREADABLE_MAX:
+            unreadable.append((offset + at, len(data) - at))
+            break
+        if (block := attempt(offset + at, BLOCK_BYTES)) is None:
+            unreadable.append((offset + at, BLOCK_BYTES))
+            failures += 1
+        else:
+            data[at : at + BLOCK_BYTES] = block
+    return data

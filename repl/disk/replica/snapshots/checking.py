@@ -1,0 +1,91 @@
+"""Comparing what an area reads from the backing with the replica's stored digests."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+
+from nbdserver.linux.transfers import Buffer
+from repl.core.model.coverage import EXTENT_SHIFT, Cover
+from repl.core.model.differences import BLOCK_BYTES, Span
+from repl.disk.replica.digests import Expected
+
+#: (offset, data) of whole blocks. The volume's last block may be short.
+Patch = tuple[int, bytes]
+
+
+class Contradicted(OSError):
+    """Blocks that a snapshot shares with the backing differ from their stored digests.
+
+    With `is_unreadable`, some of them cannot be read at all, and may have no digest. With
+    `damage`, some are saved blocks that are damaged in that way.
+    """
+
+    def __init__(self, spans: list[Span], *, is_unreadable: bool = False, damage: str = "") -> None:
+        super().__init__(errno.EBADMSG, damage or f"the replica is damaged at byte {spans[0][0]}")
+        self.damage = damage
+        self.spans = spans
+        self.is_unreadable = is_unreadable
+
+
+class Checker:
+    """The check of one job. Each of the `covers` lies in one extent.
+
+    `patches` take the place of the backing's blocks, and are checked like them.
+    """
+
+    def __init__(
+        self,
+        expected: Callable[[Cover], Expected],
+        covers: Iterable[Cover],
+        patches: Sequence[Patch] = (),
+    ) -> None:
+        self._expected = expected
+        self._patches = patches
+        self._covers: dict[int, list[Cover]] = {}
+        for cover in covers:
+            self._covers.setdefault(cover.offset >> EXTENT_SHIFT, []).append(cover)
+        #: The ranges that `damaged` was given.
+        self.seen: list[Span] = []
+
+    def patch(self, offset: int, data: bytearray) -> None:
+        """Put the patches into the content of the blocks from `offset` on."""
+        for at, patch in self._patches:
+            start, end = max(at, offset), min(at + len(patch), offset + len(data))
+            if start < end:
+                data[start - offset : end - offset] = patch[start - at : end - at]
+
+    def is_patched(self, block: int) -> bool:
+        return any(0 <= block * BLOCK_BYTES - at < len(patch) for at, patch in self._patches)
+
+    def lost(self, offset: int, end: int) -> list[Span]:
+        """Return the blocks of a hole, from `offset` on, whose digests are not those of zeroes."""
+        spans: list[Span] = []
+        for extent in range(offset >> EXTENT_SHIFT, (end - 1 >> EXTENT_SHIFT) + 1):
+            if any(cover.tabled for cover in self._covers.get(extent, ())):
+                start = max(offset, extent << EXTENT_SHIFT)
+                length = min(end, extent + 1 << EXTENT_SHIFT) - start
+                spans += self.damaged(start, bytes(length + -length % BLOCK_BYTES))
+        return spans
+
+    def damaged(self, offset: int, data: Buffer) -> list[Span]:
+        """Return those of the whole blocks from `offset` on that differ from their digests."""
+        view, spans = memoryview(data), []
+        self.seen.append((offset, len(view)))
+        for extent in range(offset >> EXTENT_SHIFT, (offset + len(view) - 1 >> EXTENT_SHIFT) + 1):
+            for cover in self._covers.get(extent, ()):
+                start = max(offset, cover.offset)
+                end = min(offset + len(view), cover.offset + cover.length)
+                if start < end:
+                    covered = cover.covered >> (start - cover.offset) // BLOCK_BYTES
+                    part = replace(cover, offset=start, length=end - start, covered=covered)
+                    spans += self._expected(part).damaged(view[start - offset : end - offset])
+        return spans
+
+
+def blocks_of(spans: Iterable[Span]) -> set[int]:
+    """Return the numbers of the blocks of spans that begin on a block."""
+    return {
+        at // BLOCK_BYTES for start, size in spans for at in range(start, start + size, BLOCK_BYTES)
+    }

@@ -1,0 +1,101 @@
+"""The small files of an area: its catalogue and its change maps. Each is replaced as a whole."""
+
+from __future__ import annotations
+
+import json
+import struct
+import zlib
+from typing import Final
+
+from crc32c import crc32c
+
+from repl.core.model.bitmap import Bitmap
+from repl.core.model.snapshot_index import SnapshotIndex
+from repl.disk.delta.files import Folder, sync_or_fail
+from repl.disk.delta.format import Damaged
+from repl.disk.replica.metadata.record_json import from_json, to_json
+
+FORMAT_VERSION: Final = 1
+CATALOGUE: Final = "catalogue"
+
+_MAGIC: Final = b"REPLSNAP"
+_HEAD: Final = struct.Struct("<8sI")  # magic, crc32c of the rest
+_IDENTITY: Final = struct.Struct("<IQQ")  # version, id of the area, id of the bookmark or 0
+_MAP: Final = struct.Struct("<QII")  # size of the volume, log2 of a bit's bytes, bytes of a page
+_PAGE_NO: Final = struct.Struct("<Q")
+
+
+def delta_name(number: int) -> str:
+    return f"{number}.delta"
+
+
+def changes_name(bookmark_id: int) -> str:
+    return f"{bookmark_id:016x}.changes"
+
+
+def write_catalogue(folder: Folder, area_id: int, catalogue: SnapshotIndex) -> None:
+    """Replace the catalogue durably, after the names of the files that were made for it.
+
+    After an OSError other than SyncFailed, the old catalogue still counts.
+    """
+    body = json.dumps(to_json(catalogue), separators=(",", ":")).encode("ascii")
+    _write_new(folder, area_id, 0, body)
+    sync_or_fail(folder)
+    folder.rename("new", CATALOGUE)
+    sync_or_fail(folder)
+
+
+def read_catalogue(folder: Folder, area_id: int) -> SnapshotIndex:
+    """Raises OSError, such as Damaged."""
+    body = _read(folder, CATALOGUE, area_id, 0)
+    try:
+        return from_json(SnapshotIndex, json.loads(body), "catalogue")
+    except ValueError as error:
+        raise Damaged(f"the catalogue is not understood: {error}") from error
+
+
+def write_changes(folder: Folder, area_id: int, bookmark_id: int, changes: Bitmap) -> None:
+    """Replace a bookmark's change map. The next catalogue makes that durable."""
+    parts = [_MAP.pack(changes.size_bytes, changes.block_shift, changes.page_bytes)]
+    for page_no in changes.set_pages():
+        parts += [_PAGE_NO.pack(page_no), changes.page(page_no)]
+    _write_new(folder, area_id, bookmark_id, zlib.compress(b"".join(parts), 1))
+    folder.rename("new", changes_name(bookmark_id))
+
+
+def read_changes(folder: Folder, area_id: int, bookmark_id: int) -> Bitmap | None:
+    """Return a bookmark's change map, or None if it is lost. Anything may then have changed."""
+    try:
+        body = zlib.decompress(_read(folder, changes_name(bookmark_id), area_id, bookmark_id))
+    except OSError:
+        return None
+    changes = Bitmap(*_MAP.unpack_from(body))
+    step = _PAGE_NO.size + changes.page_bytes
+    for at in range(_MAP.size, len(body), step):
+        changes.load_page(_PAGE_NO.unpack_from(body, at)[0], body[at + _PAGE_NO.size : at + step])
+    return changes
+
+
+def joined(one: Bitmap, other: Bitmap) -> Bitmap:
+    """Return the union of two change maps, which may be of different sizes of the volume."""
+    smaller, larger = sorted((one, other), key=lambda each: each.size_bytes)
+    larger.merge(smaller)
+    return larger
+
+
+def _write_new(folder: Folder, area_id: int, own_id: int, body: bytes) -> None:
+    checked = _IDENTITY.pack(FORMAT_VERSION, area_id, own_id) + body
+    file = folder.create("new")
+    file.write([_HEAD.pack(_MAGIC, crc32c(checked)), checked], 0)
+    file.sync()
+
+
+def _read(folder: Folder, name: str, area_id: int, own_id: int) -> bytes:
+    file = folder.open(name)
+    raw = file.read(0, file.size_bytes())
+    checked = raw[_HEAD.size :]
+    if raw[: _HEAD.size] != _HEAD.pack(_MAGIC, crc32c(checked)):
+        raise Damaged(f"the file {name} is damaged")
+    if checked[: _IDENTITY.size] != _IDENTITY.pack(FORMAT_VERSION, area_id, own_id):
+        raise Damaged(f"the file {name} is of another format or area")
+    return checked[_IDENTITY.size :]

@@ -1,0 +1,64 @@
+"""A node that is unfit to serve: its disk has failed, is full, hangs or is slow."""
+
+from repl.messages.wording import AGAIN, STATUS
+
+_RESTART = "replctl volume stop {volume} && replctl volume start {volume}"
+_LOOK = "look at the disks under the backing and state_dir, on {node}:  dmesg | tail"
+_FAILED = "the local replica failed: {reason}"
+_FULL = "no space is left for the local replica: {reason}"
+
+TEMPLATES = {
+    "failed": f"{_FAILED} → let the peer serve; then remove that cause (repair the disk, free its "
+    f"space, or end its other use) and run: {_RESTART}; to overwrite a disk that is new: replctl "
+    "volume adopt {volume} --discard",
+    "failed-alone": f"{_FAILED} "
+    "→ {lack}: save what can be read of the backing, repair the disk (or free its space), run: "
+    f"{_RESTART}; then accept the loss of damaged blocks: "
+    "{resort:next}",
+    "peer-lacks-writes": "{peer} lacks what was acknowledged here since",
+    "no-other-replica": "there is no other replica",
+    "failed-see-status": f"{_FAILED} → {STATUS}",
+    "full": f"{_FULL} → free space under the backing",
+    "full-secondary": f"{_FULL} "
+    "→ free space under the backing; the replica then resyncs automatically",
+    "full-primary": f"{_FULL}. "
+    "{pending} requests wait, and none is failed → free space under the backing, and they continue",
+    "serve-on-peer": "→ or let the other node serve, and lose what the clients have not synced:  "
+    "replctl switch {volume} --drop-clients",
+    "succeeded": "{peer} has taken over from {node}",
+    "gave-up": "{node} has given {volume} up to {peer}",
+    "was-unfit": "its disk was unfit",
+    "promote-heir": "→ if no node serves, on {peer}:  replctl promote {volume}",
+    "asked-to-withdraw": "{peer} is connected, but its disk is stuck: it is asked to step down "
+    f"→ {AGAIN}",
+    # Ailments.
+    "disk-stuck": "a disk of {node} has not finished {what} within {limit_s:g} s "
+    f"→ {_LOOK}; thaw a frozen filesystem",
+    "disk-errors": "a disk of {node} has failed its probe: {error} → " + _LOOK,
+    "disk-full": "no space is left for the replica on {node} "
+    "→ free space under the backing on {node}",
+    "disk-slow": "a disk of {node} keeps taking over a second for an operation "
+    "→ look at the disks of {node}:  iostat -x 1",
+    "supervisor-silent": "the main process of repld on {node} has not responded for {limit_s:g} s "
+    "→ on {node}:  systemctl restart repld",
+    # Events.
+    "DISK_FAILED": _FAILED,
+    "DISK_FULL": _FULL,
+    "DISK_HAS_ROOM": "the local replica has free space again",
+    "SECTOR_REPAIRED": "{length:size} at byte {offset} was unreadable; rewritten from {peer}",
+    "NODE_FIT": "{node} is fit to serve {volume} again",
+    "gives-way": "{node} gives {volume} up to {peer}: {cause}",
+    "PEER_LEFT_BEHIND": "{node} continues without {peer} until its disk has recovered",
+}
+
+REMEDIES = {
+    "NODE_UNFIT": "Run `replctl status VOL`, which names the ailment and its remedy.",
+    "GAVE_WAY": "Remove the cause that the message names. The node then rejoins as the secondary.",
+    "PEER_LEFT_BEHIND": "Look at the peer's disk with `iostat -x 1`, and replace it if it stays "
+    "slow. The peer rejoins by itself when it has recovered.",
+    "DISK_STUCK": "Read `dmesg` on that node, and thaw a frozen filesystem. If the node is still "
+    "primary, follow `replctl status VOL` there. Whether a switch can work depends on its worker.",
+    "DISK_ERRORS": TEMPLATES["disk-errors"] + "; repair the disk or its filesystem",
+    "DISK_SLOW": TEMPLATES["disk-slow"] + "; replace one that stays slow",
+    "SUPERVISOR_SILENT": TEMPLATES["supervisor-silent"],
+}

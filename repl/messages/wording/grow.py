@@ -1,0 +1,72 @@
+"""`replctl volume grow`."""
+
+from repl.messages.wording import STATUS, WAIT_IN_SYNC
+
+_ON_PRIMARY = "run the command on the primary, or see what is missing: " + STATUS
+
+TEMPLATES = {
+    # Refusals.
+    "never-shrinks": "it has {size_bytes} bytes, and a volume never shrinks "
+    "→ give a larger size, or copy the data to a new, smaller volume",
+    "growing": "it is growing to {size_bytes} bytes → wait until that has ended: " + STATUS,
+    "grow-without-data": "{node} is not primary, and has no data yet → " + _ON_PRIMARY,
+    "grow-apart": "{node} is not primary, and is not connected to its peer → " + _ON_PRIMARY,
+    "no-such-node": "its nodes are {known:, }, not {peer!r}",
+    "cannot-confirm": "{peer} is not connected, and a confirmation is not kept for later "
+    "→ leave out --overwrite {peer}. If {peer} finds data behind the volume's end, it keeps it; "
+    "then see on {peer}: replctl status {volume}",
+    "zeroes-unchecked": "{peer} runs a version of repld that zeroes the new space without a check "
+    "→ upgrade {peer}, then repeat the command; or, if its backing holds nothing of value behind "
+    "byte {end}: {confirm:next}",
+    "cannot-grow": "{peer} runs a version of repld that cannot grow a replica "
+    "→ upgrade {peer}, then repeat the command",
+    "just-connected": "{node} and {peer} have just connected, and are not in sync yet "
+    f"→ {WAIT_IN_SYNC}",
+    "not-blank": "{found} → {found:next}; to zero it for good, run on {node}: {confirm:next}",
+    "confirm-grow": "→ replctl volume grow {volume} {size_bytes} --overwrite {nodes: --overwrite } "
+    "--confirm {volume}",
+    "failed-there": "the replica on {node} has failed: {error} → on {node}: " + STATUS,
+    "stopping": "{node} is being stopped → repeat the command",
+    "grow-incomplete": "{cause} "
+    "→ see replctl status, then repeat: replctl volume grow {volume} {size_bytes}",
+    "grow-stopped": "an operator has stopped it, and nothing has changed",
+    "grow-cut": "the connection to {peer} was lost",
+    "grow-disk-failed": "the replica on {node} has failed",
+    "size-unreported": "{node} has stored the size, but {peer} has not reported it",
+    "past-the-check": "only the check of a command can be stopped, and the grow is past that "
+    f"→ wait until it has ended: {STATUS}",
+    "not-growing": "{node} is not working on a grow → " + STATUS,
+    # Results.
+    "grow-stops": "The grow of {volume} stops. Nothing has changed.",
+    "grows-later": "{peer} is not connected. Its replica grows when it returns, {need}",
+    "grows-apart": "{peer} is in a split-brain with this node. Its replica grows all the same, "
+    "{need}",
+    "if-room": "if its backing can hold {size_bytes} bytes",
+    "if-blank": "if its backing can hold {size_bytes} bytes and is blank in the new space",
+    "peer-zeroes": "The release on {peer} zeroes new space without a check.",
+    # This node's refusal of a peer of another size.
+    "goodbye-growing": "its replica is growing to {size_bytes} bytes, and it returns by itself",
+    "goodbye-small": "{cause}; {cause:next}",
+    # Events.
+    "REPLICA_RESIZED": "the replica on {node} has {size_bytes:size} now, not {before_bytes:size}",
+    "VOLUME_GROWN": "{volume} has {size_bytes:size} for new clients of {node}",
+    "cannot-follow": "{node} cannot take the size of {peer}'s replica: {cause}",
+}
+
+REMEDIES = {
+    "GROW_SMALLER": TEMPLATES["never-shrinks"],
+    "GROW_NO_ROOM": "On the node that the message names, enlarge the backing device or make room "
+    "in the filesystem. Then repeat `replctl volume grow VOL SIZE`. A replica that has missed a "
+    "grow follows by itself once it has room.",
+    "GROW_NOT_BLANK": "On the node that the message names, save that data or use another backing. "
+    "To zero it for good, run `replctl volume grow VOL SIZE --overwrite NODE --confirm VOL`. If "
+    "that node has missed the grow, run the command there.",
+    "GROW_INCOMPLETE": "Remove the cause that the message names. Then repeat "
+    "`replctl volume grow VOL SIZE` with the total size, which finishes the grow.",
+    "GROW_FAILED": "Replication has stopped. As `replctl status VOL` says, enlarge this node's "
+    "backing, or decide about the data behind the volume's end. The replica then grows and resyncs "
+    "by itself.",
+    "VOLUME_GROWN": "Reconnect the NBD clients that need the new size.",
+    "SIZE_DIFFERS": "Set `size` to the stored size, or remove the key. To enlarge the volume, run "
+    "`replctl volume grow VOL SIZE`.",
+}

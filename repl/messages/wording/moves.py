@@ -1,0 +1,32 @@
+"""Moving and replacing a replica."""
+
+from repl.messages.wording import STATUS
+
+TEMPLATES = {
+    # What a move waits for.
+    "move-needs-primary": "only a primary moves its peer's replica, and {node} is not primary",
+    "no-move-under-pacemaker": "a replica cannot be moved under Pacemaker",
+    "cannot-move": "{peer} runs a version of repld that cannot take part in a move; upgrade it",
+    "newcomer-other-arbiter": "{peer} has other [failover] settings than {node}",
+    "newcomer-not-blank": "{peer} already holds a replica of {volume} that must not be overwritten",
+    "newcomer-behind": "{peer} does not have all data yet",
+    "newcomer-slow": "{peer} has synced too slowly to join without holding clients back",
+    "newcomer-lacks-snapshots": "{peer} has yet to fetch these snapshots: {names:, }. If that "
+    "lasts, it has no room for them, or they are damaged on both nodes and must be deleted",
+    "move-needs-peer": "{peer} is not in sync, and a move never runs on one replica",
+    "move-needs-repair": "the replicas differ, and {peer} may hold the only good copy; see "
+    "replctl verify {volume}",
+    "not-alone-yet": "{node} has not continued without {peer}, which may hold newer data",
+    "join-unconfirmed": "{peer} has not confirmed its join yet",
+    # The node that leaves, and a newcomer that is refused.
+    "retired": "the replica of {volume} on {left} has moved to {peer}",
+    "fix-REPLICA_RETIRED": "→ nothing to do; {node} removes this replica",
+    "fix-NEWCOMER_REFUSED": "→ see why the move waits, on {peer}: " + STATUS,
+    # Events.
+    "REPLICA_MOVED": "{peer} has joined in place of {former}",
+    "MOVE_SET_BACK": "{newcomer} has not completed its join, so {peer} is the peer again",
+}
+
+REMEDIES = {
+    "MOVE_SET_BACK": "The move begins again by itself. If the new node is down, cancel the move.",
+}

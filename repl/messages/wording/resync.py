@@ -1,0 +1,98 @@
+"""Resyncs: their events, stalls and limits, a full resync, and adoption."""
+
+from repl.messages.wording import AGAIN, STATUS, WAIT_IN_SYNC
+
+_OVERWRITE_PEER = (
+    "copy what you need of {peer}'s replica; to overwrite it, on {peer}:  "
+    "replctl resync {volume} --full --from {node}"
+)
+
+TEMPLATES = {
+    # Events.
+    "RESYNC_STARTED": "resync from {source} to {target}: up to {bytes:size} to copy",
+    "RESYNC_FINISHED": "the resync between {node} and {peer} is complete: {done_bytes:size} in "
+    "{took_s:g} s",
+    "RESYNC_INTERRUPTED": "the resync between {node} and {peer} was interrupted with "
+    "{remaining_bytes:size} left; it resumes when they are connected again",
+    "RESYNC_STALLED": "the resync between {node} and {peer} is stalled: {why}",
+    "RESYNC_MOVING": "the resync between {node} and {peer} moves again",
+    "FULL_COMPARISON_ORDERED": "a full resync compares the replica on {node} with {peer}'s; blocks "
+    "that differ are overwritten",
+    "CACHE_LOST": "{node} lost power, or its boot id is unknown: unsynced writes may be gone from "
+    "its replica",
+    # Why a resync is stalled.
+    "paused-by": "paused by {by:operator} on {where}",
+    "stalled": "{cause} for {for_s:.0f} s",
+    "source-silent": "{peer}, the source, has sent no resync data",
+    "awaits-peer-sync": "waiting for {peer}'s disk: a sync there has not ended",
+    "awaits-peer-apply": "waiting for {peer} to apply what was sent",
+    "awaits-read": "waiting for this node's disk: a read has not ended",
+    "awaits-writes": "waiting for writes to the same blocks to end",
+    "awaits-sync": "waiting for this node's disk: a sync has not ended",
+    "awaits-promotion": "{peer}, which is no peer any more, may be primary: promote this node",
+    "awaits-acceptance": "the replica on {node} is known to lack writes, which an operator has to "
+    "accept",
+    "awaits-room": "waiting for room on this node's disk: a write has not ended",
+    "awaits-rejoin": "{peer} was lost right after it joined, and waits before it joins again",
+    "awaits-change": "waiting for another change to end: {change}",
+    "rate-limited": "held back by the rate limit of {limit:rate}; nothing moved",
+    "stall-unknown": "nothing moved, and this node does not know why,",
+    # An operator's pause and limit.
+    "RESYNC_PAUSED": "{by:operator} paused the resyncs of {volume}",
+    "RESYNC_RESUMED": "{by:operator} resumed the resyncs of {volume}",
+    "limit-set": "{by:operator} set the rate limit of the resyncs of {volume}: {limit:rate}",
+    "limit-lifted": "{by:operator} set the rate limit of the resyncs of {volume}: no limit",
+    "throttle-unchanged": "nothing changes: that was ordered before",
+    "peer-pauses": "{peer} still pauses them",
+    "peer-limits": "{peer} limits them to {limit:rate}",
+    # Refusals of a full resync.
+    "new-anyway": f"this replica is new: it gets a full resync anyway → {WAIT_IN_SYNC}",
+    "target-would-resume": "{node} was primary when it stopped, and waits to resume "
+    "→ copy what you need of this replica; to overwrite it: replctl demote {volume}, then: replctl "
+    "resync {volume} --full --from {peer}",
+    "target-is-primary": "{node} is primary: its replica is the one in use → a verify shows what "
+    "differs; to overwrite the replica on {peer} from this one, there: replctl resync {volume} "
+    "--full --from {node}   (to overwrite this one, first: replctl demote {volume})",
+    "source-away": "{peer} is not connected: its replica may not be up to date "
+    "→ replctl wait {volume} --for connected",
+    "source-unfit": "the replica on {peer} is {state}: nothing can be compared with it",
+    "source-is-target": "{peer} is being resynced from this replica → " + WAIT_IN_SYNC,
+    "source-older": "this replica holds writes that {peer}'s lacks → " + _OVERWRITE_PEER,
+    "source-lost-cache": "{peer} lost power, or was restored as it was while in use: this replica "
+    f"may hold writes that it lacks → {_OVERWRITE_PEER}   (or, to keep that replica and give up "
+    "those writes, first there:  replctl promote {volume} --lose-data {volume})",
+    "unrecognized": f"the replicas reconnected and did not recognize each other → {AGAIN}",
+    "handover-failed": "{cause} → replctl wait {volume} --for in-sync, then, to overwrite this "
+    "replica: replctl resync {volume} --full --from {peer}",
+    "handover-timed-out": "{peer} has not shown in time that it has everything",
+    "handover-cut": "the connection to {peer} ended before the replicas were equal",
+    "handover-to-leaver": "{peer} is being stopped",
+    "handover-in-recovery": "a crash-recovery resync of this replica is still running",
+    "handover-unstored": "{peer} was lost before it had stored that it continues degraded",
+    # `replctl volume adopt`.
+    "adopted": "this replica is adopted as the data source",
+    "has-history": f"this replica belongs to the volume already → {STATUS}",
+    "peer-holds-data": "{peer} holds the volume's data and this replica is new or inconsistent "
+    f"→ {WAIT_IN_SYNC}",
+    "partly-copied": "a peer holds the volume's data and this replica is new or inconsistent "
+    "→ replctl wait {volume} --for in-sync   (if no other replica is left, accept the loss of what "
+    "this one lacks:  {resort:next})",
+    "in-use": "a primary's replica is the one in use → replctl demote {volume}",
+    "last-replica": "it may be the only complete one: no connected peer has all of its data "
+    f"→ connect the peer and wait: {WAIT_IN_SYNC}",
+}
+
+REMEDIES = {
+    "RESYNC_PRIMARY": "Run the command on the secondary. If this is the replica to overwrite, "
+    "demote it first.",
+    "RESYNC_SOURCE": "Connect the named node, and let any resync to it finish.",
+    "ADOPT_LAST_COPY": TEMPLATES["last-replica"],
+    "RESYNC_NEWER": TEMPLATES["source-older"],
+    "RESYNC_STARTED": "Keep the source running until the resync ends: `replctl wait VOL --for "
+    "in-sync`.",
+    "RESYNC_INTERRUPTED": "The resync continues when the nodes connect again.",
+    "RESYNC_STALLED": "`replctl status VOL` says what it waits for. Check that disk or link.",
+    "RESYNC_PAUSED": "Run `replctl resync VOL resume` on the node that paused it.",
+    "FULL_COMPARISON_ORDERED": "This replica cannot take over until the resync ends: `replctl wait "
+    "VOL --for in-sync`.",
+}

@@ -1,0 +1,163 @@
+"""Promotion, demotion, and the permits to continue degraded."""
+
+from repl.messages.wording import AGAIN, STATUS
+
+_WAIT = "replctl wait {volume} --for promotable"
+_DEMOTE_PEER = "on {peer}: replctl demote {volume}"
+_START_PEER = (
+    f"start the peer, then: {_WAIT}   "
+    "(or give up the writes that only the peer has:  {resort:next})"
+)
+
+TEMPLATES = {
+    # Ways to force a promotion.
+    "peer-dead": "→ if {peer} is stopped and acknowledged nothing after contact was lost (this "
+    "gives up any later write): replctl promote {volume} --peer-dead {peer}",
+    "peer-dead-after-release": "→ if {peer} is stopped and acknowledged nothing after contact was "
+    "lost, and will not be promoted before the two have met again (this gives up any later write): "
+    "replctl promote {volume} --peer-dead {peer}",
+    "adopt": "→ replctl volume adopt {volume}",
+    "adopt-anew": "→ replctl volume adopt {volume} --discard, then: replctl volume adopt {volume}",
+    "lose-data": "→ replctl promote {volume} --lose-data {volume}",
+    "lose-data-half-copied": "→ replctl promote {volume} --lose-data {volume} --accept-half-copied",
+    # Refusals of a promotion.
+    "changing": f"another change of this volume is in progress → {AGAIN}",
+    "abandoned-writes": "the local disk still works on writes that were abandoned when this node "
+    f"was demoted → {AGAIN}",
+    "fresh": "the volume is new on this node and holds no data yet "
+    "→ wait for the peer:  replctl wait {volume} --for in-sync   (or, if no other node has the "
+    "data, promote this replica, which gives up any other:  {resort:next})",
+    "half-copied": "the replica is inconsistent: files on it may be damaged → connect a node with "
+    "a consistent replica; if none is left, accept the loss of those files: {resort:next}",
+    "inconsistent": "this replica is inconsistent: a resync did not finish, or its disk failed or "
+    "changed → connect the node with the consistent replica, then: replctl wait {volume} --for "
+    "promotable   (if none is left, accept the loss of writes and damaged files:  {resort:next})",
+    "inconsistent-until-resynced": "this replica is inconsistent until the resync from {peer} has "
+    f"finished → {_WAIT}",
+    "outdated": "this replica is outdated: its peer has continued without it, it lost a "
+    f"split-brain, or its disks were restored to an earlier time → {_START_PEER}",
+    "cache-lost": "this node lost power: writes that its peer still has may be missing here "
+    f"→ {_START_PEER}",
+    "being-resynced": "this replica is being resynced from {peer}'s → " + _WAIT,
+    "peer-recovering": "{peer} is in a crash-recovery resync → " + _WAIT,
+    "handshake-first": "the handshake with {peer} is in progress → " + _WAIT,
+    "peer-has-other-data": "{peer} has data under this name, too, and may be serving it: "
+    "{decision} → {decision:next}   (or, to continue without {peer}:  replctl disconnect {volume})",
+    "peer-is-primary": "{peer} is primary → " + _DEMOTE_PEER,
+    "peer-serves": "{peer} is connected and primary, and its replica is up to date: there would be "
+    f"two primaries, and the replicas would diverge → {_DEMOTE_PEER}; to make two all the same, "
+    "first: replctl disconnect {volume}",
+    "no-such-peer": "the volume has no peer {peer} → name one of: {known:, }",
+    "peer-not-dead": "{peer} is connected: it is not dead → replctl promote {volume}",
+    "lease-runs": "if {peer} is not dead, it may still serve reads under its lease → " + AGAIN,
+    "member-removed": "{removed:, } had every write when this node was last in contact with it, is "
+    "no peer of {volume} in the configuration any more, and may be primary or hold newer writes "
+    "→ put {removed:, } back into the configuration; or {peer_dead:next}",
+    "released": "this node gave its right to be promoted to {peer} when it was stopped "
+    "→ start {peer}, or promote there; {peer_dead:next}",
+    "just-started": "this node has just started, or was paused, and {peer} may still report a "
+    f"newer generation → {AGAIN}",
+    "releaser-alive": "{peer} runs, refuses the connection ({refusal}), and may have gone on since "
+    "it released the volume → let {peer} connect; or {peer_dead:next}",
+    "no-evidence": "{peer} is not connected and may be primary, or may hold newer writes "
+    "→ connect {peer}; or {peer_dead:next}",
+    "not-agreed": "{objection} → {advice:next}",
+    "promote": "→ replctl promote {volume}",
+    "lost-the-race": "{peer} asked at the same time and has the lower node id",
+    "broke-while-asked": "the connection to {peer} broke while it was asked",
+    # Objections to the peer's promotion. Older releases add no advice, so the first has its own.
+    "objects-as-primary": "{node} is primary; first, on {node}: replctl demote {volume}",
+    "objects-in-handshake": "{node} has not finished the handshake",
+    "objects-as-candidate": "{node} is being promoted itself",
+    "objects-as-busy": "{node} is {task}",
+    "objects-to-generation": "{node} holds another generation",
+    # The evidence for a promotion, and the permits. A generation stores them.
+    "peer-agreed": "{peer} is connected and agreed",
+    "only-replica": "this node was the last one to acknowledge writes",
+    "sole-survivor": "this node was the last one to acknowledge writes, while degraded",
+    "holds-release": "the last primary released the volume to this node",
+    "confirmed-dead": "an operator confirmed that {peer} is stopped",
+    "loss-accepted": "an operator accepted the loss of data by name",
+    "damage-accepted": "an operator accepted the loss of data by name, even of an inconsistent "
+    "replica",
+    "signed": "{evidence} ({by})",
+    "no-answer": "{peer} did not answer",
+    "no-answer-permitted": "{by:operator} continued without {peer}, which did not answer",
+    "no-answer-needed": "{peer} did not answer, and no write is acknowledged by this",
+    "peer-inconsistent": "{peer} has stored that its replica is inconsistent",
+    "peer-forced": "{peer} was promoted as it was",
+    "peer-new": "{peer} shows a new replica in place of the one that was a member",
+    # Results.
+    "already-primary": "this node is primary already",
+    "was-not-primary": "it was not primary",
+    "demoted": "all writes are on every replica that is in sync",
+    "demoted-while-full": "writes that waited for room were not carried out",
+    "withdrawn": "it has stepped down without its disk",
+    # `replctl continue`.
+    "arbiter-decides": f"its arbiter decides whether it continues without its peer → {STATUS}",
+    "nothing-waits": "it does not wait for a permit: nothing that was written waits for a peer "
+    f"→ {STATUS}",
+    "never-asks": 'it continues degraded automatically: its configuration has no alone = "ask" '
+    f"→ {STATUS}",
+    "permit-pending": f"another permit is taking effect → {AGAIN}",
+    "peer-is-back": "{peer} is back",
+    "goes-on-alone": "it continues without {peer}",
+    "no-longer-primary": "{node} is not primary any more",
+    # Events.
+    "ROLE_PRIMARY": "{node} is primary of {volume}",
+    "ROLE_SECONDARY": "{node} is secondary of {volume}",
+    "PROMOTED": "{node} was promoted: {evidence}",
+    "RESUMED": "resuming as primary after a restart",
+    "STEPPED_DOWN": "this node steps down: {reason}",
+    "FROZEN": "{volume} is frozen: {peer} did not answer, and no operator has permitted {node} to "
+    "continue without it",
+    "THAWED": "{volume} was frozen for {frozen_s:.1f} s",
+    "thawed-because": "{volume} was frozen for {frozen_s:.1f} s: {cause}",
+    "ALONE_PERMITTED": "{by:operator} lets {node} continue without {peer}",
+    "NODE_WAS_ABSENT": "this node did not run for {away_s:.1f} s: clients wait to hear from {peer}",
+    "MARKED_OUTDATED": "the replica on {node} is outdated from now on",
+    "SET_CHANGED": "every write is on {members: and }",
+    "set-shrank": "new writes are only on {members: and }: {left: and } left the in-sync set",
+    "set-grew": "every write is on {members: and }: {joined: and } joined the in-sync set",
+    # The field `why` of SET_CHANGED, for a generation without a permit.
+    "origin-first-contact": "first handshake of two new replicas",
+    "origin-adopted": "an operator adopted this replica as the data source",
+    "origin-promoted": "promotion",
+    "origin-alone": "continued degraded without a member",
+    "origin-joined": "a replica came into sync",
+    "origin-peer-dead": "promotion after manual fencing",
+    "origin-data-lost": "promotion that accepts the loss of data",
+}
+
+REMEDIES = {
+    "PROMOTE_NO_EVIDENCE": TEMPLATES["no-evidence"],
+    "PROMOTE_OUTDATED": TEMPLATES["outdated"],
+    "PROMOTE_INCONSISTENT": TEMPLATES["inconsistent"]
+    + ". That also needs `--accept-half-copied`, and a check of the filesystem",
+    "PROMOTE_CACHE_LOST": TEMPLATES["cache-lost"],
+    "PROMOTE_FOREIGN": "Mount the right disk, or discard this replica as the message says.",
+    "PROMOTE_FRESH": "Let the nodes connect, and wait for any resync. If no other node has the "
+    "data, run the command that the message gives.",
+    "PROMOTE_PEER_REFUSED": "The message gives the peer's reason. If the peer is primary, run "
+    "`replctl switch VOL`.",
+    **dict.fromkeys(("PROMOTE_HANDSHAKE", "VOLUME_BUSY"), TEMPLATES["changing"]),
+    "PROMOTE_SETTLING": TEMPLATES["being-resynced"],
+    "PROMOTE_RELEASED": "Let the nodes connect, or promote the peer. Do not force this node: the "
+    "peer may be promoted at any time.",
+    "PEER_IS_CONNECTED": "Leave out `--peer-dead`. If the peer is primary, run "
+    "`replctl switch VOL`.",
+    "DEMOTE_CLIENTS": "Unmount or detach the volume, and stop its other clients. With "
+    "`--drop-clients` they lose what they have not synced. A local mount or device is synced "
+    "first, if the volume takes writes.",
+    "NOT_PRIMARY": "Run the command on the primary, or move the volume with `replctl switch VOL`. "
+    "If no node is primary, run `replctl promote VOL`.",
+    "CONTINUE_NOT_NEEDED": "If requests wait for another reason, `replctl status VOL` gives it.",
+    "FROZEN": "Bring back the peer or the arbiter. `replctl status VOL` says how to continue "
+    "without them.",
+    "STEPPED_DOWN": "Find the primary with `replctl status VOL`, and connect the clients there.",
+    "MARKED_OUTDATED": "Let the nodes connect. This replica is then resynced.",
+    "NODE_WAS_ABSENT": "The node recovers by itself. Find out what paused it: swapping, a "
+    "snapshot or migration of the machine, or a suspend.",
+    "ALONE_PERMITTED": "Bring the peer back. Until it is in sync, only this node has the new "
+    "writes.",
+}

@@ -1,0 +1,153 @@
+"""`replctl snapshot`."""
+
+from repl.messages.wording import AGAIN, NOTHING, STATUS, WAIT_IN_SYNC
+
+_LIST = "replctl snapshot list {volume}"
+_MAKE_ROOM = "delete snapshots, free space in snapshot_dir, or raise snapshot_size: " + _LIST
+_LOOK_AT_DISK = "look at the disk of snapshot_dir: df -h; dmesg | tail"
+_ROOM_REMEDY = "Delete snapshots, free space in `snapshot_dir`, or raise `snapshot_size`."
+_FETCHED = "The node fetches what its peer still has."
+
+TEMPLATES = {
+    # Refusals.
+    "bad-snapshot-name": "a name has 1 to 64 letters, digits or any of . _ : + -, and begins with "
+    "a letter or a digit → choose a name such as before-upgrade",
+    "snapshot-exists": "{volume} has a snapshot named {name} → choose another name, or delete it: "
+    "replctl snapshot delete {volume} {name}",
+    "no-such-snapshot": "{volume} has no snapshot named {name!r} → " + _LIST,
+    "too-many-snapshots": "{volume} has {count} snapshots, which is the limit → delete some: "
+    + _LIST,
+    "keeps-no-snapshots": "{peer} runs a version of repld without snapshots "
+    "→ upgrade {peer}, then repeat the command",
+    "snapshots-off": "snapshot_size is 0 on {node} → replctl set {volume} snapshot_size=   "
+    "(for a volume of the files: raise it in [volumes.{volume}], and reload)",
+    "area-stuck": "the disk of snapshot_dir on {node} does not answer → " + _LOOK_AT_DISK,
+    "deletion-not-stored": "{node} could not store the deletion, so {peer} may keep the snapshot "
+    "→ run the command on {peer}",
+    "snapshot-on-primary": "{peer} is primary → run the command on {peer}",
+    "snapshot-not-current": "{node} is not primary, and cannot tell that its replica is current "
+    f"→ run the command on the primary, or: {WAIT_IN_SYNC}",
+    "snapshot-open": "NBD clients on {nodes: and } have {name} open "
+    "→ unmount it there, or end those clients",
+    "snapshot-not-there": "{lacking} does not hold {name} yet "
+    "→ wait until both nodes have it: " + _LIST,
+    "member-lacks-target": "{lacking} does not hold {name} → wait until it has fetched it: "
+    + _LIST
+    + "; if it has no room for it, roll back on its peer while {volume} is stopped on {lacking}",
+    "other-rollback": "a rollback or a restore of {volume} is running, so nothing was begun → "
+    + STATUS,
+    "not-taken": "it was not taken, because {cause} → " + STATUS,
+    "snapshot-too-slow": "the writes in flight, the peer or another volume took too long → "
+    + AGAIN,
+    "role-has-changed": "the role or the replica of {node} has changed meanwhile → " + STATUS,
+    "snapshot-not-stored": "{node} cannot store it: {error} → see that snapshot_dir exists and "
+    "has room; or " + _MAKE_ROOM,
+    "snapshot-not-sent": "{peer} cannot read it",
+    "copies-differ": "it differs from the copy on {peer}, and neither node could prove its disk "
+    "after a crash. Read both copies, save the right one, and delete the snapshot",
+    "cut-missed": "it is not in sync",
+    "rollback-on-primary": "{node} is not primary → run the command on the primary, or first: "
+    "replctl promote {volume}",
+    "rolling-back": "{volume} is being rolled back → see how far it is, or why it is stuck: "
+    + STATUS,
+    "snapshot-of-backup": "{name} belongs to a backup, and would not outlast a restart → restore "
+    "that backup, or choose another snapshot: " + _LIST,
+    "not-rolling-back": "{volume} is not being rolled back → " + STATUS,
+    "no-room-for-rollback": "{lacking} needs {needed_bytes:size} to keep the present data for an "
+    "undo, and has room for {room_bytes:size} → on {lacking}, " + _MAKE_ROOM,
+    "target-unreadable": "{node} cannot read the snapshot: {error} → " + _LIST,
+    "rollback-interrupted": "{node} has ceased to be primary. The next primary finishes the "
+    "rollback before it serves a client → " + STATUS,
+    "is-standby": "{volume} is a standby, which only takes the backups that it follows → to make "
+    "it an ordinary volume: replctl backup activate {volume}",
+    "standby-is-mixture": "an update of {volume} was interrupted and cannot be undone, so it holds "
+    "parts of two backups → make it whole from its store: replctl backup update {volume}; only if "
+    "the store is lost for good, see --abandon: replctl snapshot rollback --help",
+    "not-standby": "{volume} is not a standby → " + STATUS,
+    "keeps-no-standbys": "{peer} runs a version of repld without standbys "
+    "→ upgrade {peer}, then repeat the command",
+    "restore-interrupted": "it was interrupted, because {cause}. Unless it had ended, {volume} "
+    "gets its former data back → " + STATUS,
+    "restore-writer-left": "the command has left",
+    "restore-activated": "an operator activates the standby",
+    "restore-unknown": "the daemon has given it up",
+    "checking-snapshots": "the snapshots are being checked",
+    # Results.
+    "restore-begun": "The data from before the restore is kept as snapshot {undo}.",
+    "snapshot-on-one-node": "{lacking} does not hold {name}, and fetches it when it can: {why}",
+    "rolled-back": "The data from before the rollback is kept as snapshot {undo}.",
+    "deleted-later": "{peer} deletes it when it is connected again.",
+    "promoted-to-image": "{evidence}. The replica goes back to its last whole image, from before "
+    "its resync, and is then served",
+    "image-before-resync": "the replica as it was before its resync",
+    # Why snapshots are given up.
+    "snapshots-at-limit": "the snapshots have reached their limit of {limit_bytes:size}",
+    "area-filesystem-full": "the filesystem of snapshot_dir is full, apart from its reserve",
+    "area-hangs": "writes have waited {waited_s:.0f} s for the disk of snapshot_dir",
+    "backing-untrusted": "they share their blocks with a replica that is no longer trusted",
+    # Events.
+    "SNAPSHOT_TAKEN": "snapshot {name} of {volume} is taken",
+    "SNAPSHOT_DELETED": "snapshot {name} of {volume} is deleted",
+    "SNAPSHOT_FETCHED": "{node} has fetched snapshot {name} from {peer}",
+    "SNAPSHOT_RENAMED": "snapshot {before} is now called {name}, because {peer} has a newer one of "
+    "that name",
+    "SNAPSHOT_MISSED": "{node} does not hold snapshot {name}, and tries again later: {error}",
+    "SNAPSHOT_DAMAGED": "snapshot {name} is damaged on {node}: {error}",
+    "SNAPSHOT_SPACE_LOW": "the snapshots take {used_bytes:size} of {limit_bytes:size} on {node}. "
+    "At the limit, the oldest is given up → " + _MAKE_ROOM,
+    "SNAPSHOT_GIVEN_UP": "{node} has given up snapshot {name}: {why} → " + _MAKE_ROOM,
+    "SNAPSHOT_GONE": "snapshot {name} is lost: only the replica that was replaced had it → take a "
+    "new one: replctl snapshot create {volume} NAME",
+    "SNAPSHOTS_LOST": "{node} has given up all snapshots of {volume}: {why} → " + _LOOK_AT_DISK,
+    "RESYNC_IMAGE_LOST": "{node} has no whole image until its resync ends: {why}",
+    "ROLLBACK_STARTED": "{volume} is being rolled back to {name}. Its present data is kept as "
+    "{undo}",
+    "RESTORE_STARTED": "a backup is being written onto {volume}. Its former data is kept as {undo}",
+    "RESTORE_FINISHED": "{volume} equals its snapshot {name}",
+    "RESTORE_INTERRUPTED": "the restore onto {volume} is undone, because {why}",
+    "STANDBY_ACTIVATED": "{volume} is an ordinary volume now, and follows no backups",
+    "ROLLBACK_FINISHED": "{volume} is rolled back to {name}",
+    "ROLLBACK_ABANDONED": "an operator has abandoned the rollback of {volume}, which now holds "
+    "parts of two states",
+    "ROLLBACK_UNFINISHED": "the rollback of {volume} cannot go on, so no client is served: {why} "
+    "→ if a peer holds the snapshot, wait until {node} has fetched it; otherwise roll back to "
+    "another one: " + _LIST + "; if none is left, see --abandon: replctl snapshot rollback --help",
+}
+
+REMEDIES = {
+    "SNAPSHOT_NAME": TEMPLATES["bad-snapshot-name"],
+    "SNAPSHOT_EXISTS": "Choose another name, or run `replctl snapshot delete VOL NAME` first.",
+    "NO_SUCH_SNAPSHOT": "`replctl snapshot list VOL` shows the snapshots.",
+    "SNAPSHOT_LIMIT": "Delete snapshots, or keep fewer in the schedule `snapshots`.",
+    "SNAPSHOT_IN_USE": "Unmount the snapshot on the node that the message names, or end its NBD "
+    "clients.",
+    "SNAPSHOT_NOT_HELD": "Wait until `replctl snapshot list VOL` shows the node. If it cannot "
+    "fetch the snapshot, its event `SNAPSHOT_MISSED` says why.",
+    "SNAPSHOT_FAILED": "The volume's data has not changed. Remove the cause that the message "
+    "names, and repeat the command.",
+    "SNAPSHOT_MISSED": "If the message names a lack of room or a disk error, remove that cause. "
+    + _FETCHED,
+    "SNAPSHOT_RENAMED": NOTHING,
+    "SNAPSHOT_DAMAGED": "Check the disks of `snapshot_dir` and of the backing. " + _FETCHED,
+    "SNAPSHOT_SPACE_LOW": _ROOM_REMEDY,
+    "SNAPSHOT_GIVEN_UP": f"{_ROOM_REMEDY} {_FETCHED}",
+    "SNAPSHOT_GONE": "Take a new snapshot. A backup may still have the old data.",
+    "SNAPSHOTS_LOST": "Repair the disk that the message names. " + _FETCHED,
+    "SNAPSHOT_PROGRAM_FAILED": "Check that the application has left the state that "
+    "`snapshot_before` put it in.",
+    "SNAPSHOT_NOT_FROZEN": "The snapshot has every synced write. If you need the others too, "
+    "remove the cause that the message names, and take another.",
+    "SCHEDULE_FAILED": "Remove the cause that the message names. The schedule tries again "
+    "by itself.",
+    "NO_FILESYSTEM": "Choose another snapshot. For LUKS, LVM or raw data, copy the export "
+    "`VOL@NAME` with an NBD client such as `nbdcopy`, and open the copy.",
+    "MOUNT_PARTITION": "Give `--partition` one of the numbers that the message lists.",
+    "ROLLBACK_CLIENTS": "Run `replctl services stop VOL` or `replctl umount DIR`, and end the "
+    "other NBD clients. Then repeat the command.",
+    "ROLLBACK_STARTED": "To undo it, roll back to the snapshot that the message names.",
+    "ROLLBACK_ABANDONED": "Check the filesystem, or restore a backup.",
+    "ROLLBACK_UNFINISHED": "Wait, and see `replctl status VOL`. If this node cannot read the "
+    "snapshot, switch to its peer or roll back to another snapshot. If none is left, `replctl "
+    "snapshot rollback VOL --abandon` serves the volume with parts of both states, which may "
+    "damage its files.",
+}

@@ -1,0 +1,83 @@
+"""Split-brains and their resolution."""
+
+from repl.messages.wording import STATUS, WAIT_IN_SYNC
+
+_SHOW = "replctl splitbrain show {volume}"
+_KEEP_PEER = "replctl splitbrain resolve {volume} --keep {peer}"
+_KEPT = "{node} is kept; {peer} is to discard its changes"
+
+TEMPLATES = {
+    # The status.
+    "diverged": "this replica and {peer}'s have diverged (split-brain) "
+    f"→ choose the replica to keep:  {_SHOW}",
+    "both-primary": "Both are primary: their clients see different data.",
+    "peer-discarding": "{node} is kept, and {peer} is discarding its changes",
+    "peer-not-discarding": "{node} is kept, but {peer} does not discard its changes: {refusal} "
+    "→ {refusal:next}",
+    "choice-unstored": "{node} agreed to discard its changes in favor of {peer}, which has not "
+    f"stored its choice → {_KEEP_PEER}",
+    # Refusals.
+    "cannot-resolve": "{peer} runs a version that cannot resolve a split-brain "
+    "→ upgrade repld on {peer}",
+    "kept-already": "{node} was chosen to be kept already, and {peer} to be discarded "
+    "→ replctl splitbrain resolve {volume} --keep {node}",
+    "loser-is-primary": "{volume} is primary on {node}{clients}; a replica in use cannot be "
+    "discarded → on {node}: replctl demote {volume}   (then, to overwrite it: "
+    f"{_KEEP_PEER})",
+    "one-client": " and 1 client holds it",
+    "clients": " and {count} clients hold it",
+    "loser-is-busy": "another change of {volume} is in progress",
+    "being-discarded": "{node} is already being discarded",
+    "raced": "the opposite was ordered on {winner} at the same time, and that order is carried out "
+    f"→ {_SHOW}",
+    "agreement-forgotten": "{node} does not remember that it agreed to discard its changes "
+    f"→ {_KEEP_PEER}",
+    "cut-before-choice": "the connection to {peer} broke before the choice was stored → " + _SHOW,
+    "cut-after-agreement": "the connection to {peer} broke; if {peer} has stored the choice, the "
+    f"resolution continues → {_SHOW}",
+    "no-such-replica": "the volume has no replica on {keep} → name one of: {known:, }",
+    "split-unknown": "only a handshake shows whether the replicas diverged, and both sides take "
+    f"part in choosing → then: {STATUS}",
+    "same-writes": "both replicas hold the same writes ({peer}) → " + STATUS,
+    "resyncing-already": "the replicas here and on {peer} are already being resynced "
+    f"→ {WAIT_IN_SYNC}",
+    # Results.
+    "agrees-to-discard": "{node} agrees to discard its changes",
+    "discarded-here": "{peer} is kept; the changes on {node} are discarded, and the blocks that "
+    "differ are copied from {peer}",
+    "discarded-there": "{node} is kept; {peer} has discarded its changes, and the blocks that "
+    "differ are copied to it",
+    "kept-untold": f"{_KEPT} (it is told at the next contact)",
+    "kept-unobeyed": _KEPT + " (it does not obey yet: {refusal})",
+    # Events.
+    "SPLIT_BRAIN_RESOLVED": "{node} and {peer} have one history again",
+    "COPY_KEPT": _KEPT,
+    "COPY_GIVEN_UP": "{peer} is kept: the changes on {node} are discarded",
+    "FORK_DISCARDED": "{node} acknowledged no write by itself, so the replica on {peer} is kept",
+}
+
+REMEDIES = {
+    **dict.fromkeys(
+        ("SPLIT_BRAIN", "SPLIT_BRAIN_FOUND"),
+        "Compare both sides with `replctl splitbrain show VOL`. Demote the node whose changes "
+        "you give up, and run `replctl splitbrain resolve VOL --keep NODE`.",
+    ),
+    "NOT_SPLIT": "If the nodes do not replicate, `replctl status VOL` gives the cause.",
+    "RESOLVE_PRIMARY": "Unmount and demote the volume on the losing node, and run the command "
+    "again.",
+    "RESOLVE_DECIDED": "`replctl splitbrain show VOL` shows the stored choice. Let the nodes "
+    "connect, so that they carry it out.",
+    "RESOLVE_RACED": "Agree on one choice with the other operator, and check "
+    "`replctl splitbrain show VOL`.",
+    "RESOLVE_INTERRUPTED": "Let the nodes connect. If `replctl splitbrain show VOL` then shows no "
+    "choice, run the command again.",
+    "RESOLVE_PEER_REFUSED": "Remove the cause that the message gives. If the peer cannot take "
+    "part, copy the losing node's backing, and run `replctl volume adopt VOL --discard` there. "
+    "That overwrites its replica, and keeps no undo version.",
+    **dict.fromkeys(
+        ("RESOLVE_ORDERED", "COPY_KEPT"), "Wait for the resync: `replctl wait VOL --for in-sync`."
+    ),
+    "COPY_GIVEN_UP": "Wait for the resync: `replctl wait VOL --for in-sync`. If you need the "
+    "discarded changes, see `replctl undo list VOL`.",
+    "FORK_DISCARDED": "Nothing needs to be done: no acknowledged write was lost.",
+}

@@ -1,0 +1,81 @@
+"""`replctl verify`."""
+
+from repl.messages.wording import AGAIN, NOTHING, WAIT_IN_SYNC
+
+_VERIFY = "replctl verify {volume}"
+
+TEMPLATES = {
+    # Refusals.
+    "cannot-verify": "{peer} runs a release that cannot verify → upgrade {peer}, then: " + _VERIFY,
+    "not-in-sync": "{peer} is connected, but the replicas are not in sync → " + WAIT_IN_SYNC,
+    "findings-awaited": "{peer} has not answered yet → " + AGAIN,
+    "out-of-range": "the range does not lie within the {size_bytes} bytes of {volume} → " + _VERIFY,
+    "no-difference": f"no difference is known → {_VERIFY}",
+    "other-run": "another {kind} of {volume} is running "
+    f"→ wait for its end, or: {_VERIFY} --stop",
+    "no-digests": "{volume} keeps no digests on {node}, so one replica proves nothing "
+    "→ replctl set {volume} digests=true   (for a volume of the files: in [volumes.{volume}])",
+    "knows-no-digests": "{peer} runs a release that knows no self-check "
+    "→ upgrade {peer}, or compare both replicas: " + _VERIFY,
+    "nothing-to-check": "the replica on {node} is new or incomplete → " + WAIT_IN_SYNC,
+    # Results.
+    "verified-lately": "the last verify ended {age_s} s ago",
+    "same-run": "a {kind} is running already",
+    "run-possible": "the {kind} can start",
+    "run-started": "the {kind} has started",
+    "run-stopped": "the {kind} of {volume} is stopped",
+    "no-run": "nothing was running",
+    "run-stalled": "no progress for over {for_s:g} s: a disk or the link is slow",
+    # Events.
+    "REPAIR_STARTED": "{by:operator} started a repair from the replica on {source}",
+    "VERIFY_STARTED": "{by:operator} started a verify of {bytes:size}",
+    "heal-started": "{by:operator} started a verify of {bytes:size} that heals damage",
+    "self-check-started": "{by:operator} started a self-check of {bytes:size} on {on}",
+    "verify-resumed": "{started}, from byte {offset}",
+    "VERIFY_STOPPED": "the {kind} was stopped at byte {offset}: {reason}",
+    "repaired": "the repair has copied {done_bytes:size}; {outcome}",
+    "verified": "the verify has compared {done_bytes:size}; {outcome}",
+    "healed": "the verify has compared {done_bytes:size} and healed {healed_bytes:size}; {outcome}",
+    "self-checked": "the self-check has read {done_bytes:size}; {outcome}",
+    "accepted": "the repair has accepted the present content as right; {outcome}",
+    "damaged": "{bytes:size} of the replica on {on} is damaged",
+    "no-damage": "no damage is known on {on}",
+    "lost": "{bytes:size} is damaged on both replicas",
+    "differ": "the replicas differ in {bytes:size}",
+    "differ-from": "{outcome}, first at byte {offset}",
+    "DAMAGE_FOUND": "{bytes:size} of the replica on {damaged_on} is not what was written",
+    "DAMAGE_HEALED": "{bytes:size} of the replica on {damaged_on} was healed from the other one",
+    "DAMAGE_REPEATED": "the disk of {damaged_on} has damaged data {episodes} times",
+    "DATA_LOST": "no replica has the content of {bytes:size}, first at byte {offset}",
+    "DIGESTS_DROPPED": "the digest file on {node} is missing, damaged or old, and is made anew",
+    "DIGESTS_NOT_STORED": "{node} cannot store digests: {reason}",
+    "compared-equal": "the full resync found 0 B that differed",
+    "compared": "the full resync found {bytes:size} that differed, first at byte {offset}, and "
+    "overwrote that on {target}",
+    "partly-compared": "{found}; {bytes:size} was copied or zeroed without a comparison",
+}
+
+REMEDIES = {
+    "VERIFY_RUNNING": TEMPLATES["other-run"],
+    "VERIFY_RANGE": "Give `--offset` and `--length` within the size that `replctl status` shows.",
+    "NOTHING_TO_REPAIR": "Run `replctl verify VOL` first. A repair copies only what it has found.",
+    "VERIFY_STOPPED": "Continue a verify with `replctl verify VOL --resume`, and its `--heal` or "
+    "`--alone`. Repeat a repair.",
+    "REPLICAS_DIFFER": (
+        "`replctl verify VOL --show` lists the ranges, and `replctl verify VOL --heal` heals those "
+        "that name a damaged node. For the others, find out which replica is right, from the "
+        "kernel's log and the data. Then `replctl verify VOL --repair --from NODE` overwrites "
+        "those ranges on the other node."
+    ),
+    "NO_DIGESTS": "Run `replctl verify VOL` while both replicas are in sync.",
+    "DAMAGE_FOUND": "Unless `DAMAGE_HEALED` follows, run `replctl verify VOL --heal` while both "
+    "replicas are in sync. Read that node's kernel log.",
+    "DAMAGE_HEALED": "Read that node's kernel log, and check its disk's SMART data.",
+    "DAMAGE_REPEATED": "Replace that node's disk. Suspect its memory and its controller too.",
+    "DATA_LOST": "`replctl verify VOL --show` names the newest snapshot or backup that has it.",
+    "DIGESTS_DROPPED": "Check the disk under `state_dir`. New digests are taken by themselves.",
+    "DIGESTS_NOT_STORED": "Make room in `state_dir`, or check its disk. It is tried again.",
+    "REPAIR_STARTED": NOTHING,
+    "REPAIR_FINISHED": "If the primary's blocks were overwritten, check the filesystem on it.",
+    "FULL_RESYNC_COMPARED": "If blocks differed that you cannot explain, check both disks.",
+}

@@ -1,1 +1,0 @@
-"""Pacemaker's command-line tools: running them, and reading their output."""

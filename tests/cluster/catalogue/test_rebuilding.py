@@ -1,0 +1,141 @@
+"""Placement and healing as pure decisions, also for 50 nodes and 2,000 volumes."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from repl.cluster.catalogue import orders, rebuilding
+from repl.cluster.catalogue.entries import Catalogue, Creation, NodeEntry, NodeState, Trouble
+from repl.cluster.catalogue.rebuilding import Primary
+from repl.cluster.catalogue.reports import NodeReport, ReplicaReport, View
+from repl.cluster.catalogue.stalls import Stall
+from repl.messages.errors import Refused
+
+GIB = 1 << 30
+REPLACE_AFTER_S = 1800
+
+
+class Cluster:
+    """Nodes that do at once what the catalogue says. A move takes one round."""
+
+    def __init__(self, nodes, volumes, zones):
+        names = [f"n{number}" for number in range(nodes)]
+        entries = [NodeEntry(n, f"{n}:7790", zone=f"z{i % zones}") for i, n in enumerate(names)]
+        self.catalogue = Catalogue().merged(entries)
+        self.reports = dict.fromkeys(names, NodeReport(backings="/srv", capacity_bytes=1000 * GIB))
+        self.silent_s = dict.fromkeys(names, 0.0)
+        self.is_paused = False
+        self.random_id = itertools.count(1).__next__
+        for number in range(volumes):
+            order = orders.NewVolume(f"v{number}", (1 + number % 7) * GIB, Creation())
+            self.write(replace(orders.create(self.view, order, "", self.random_id), creation=None))
+
+    @property
+    def view(self):
+        return View(self.catalogue, self.reports, self.silent_s)
+
+    def write(self, entry):
+        self.catalogue = self.catalogue.merged([replace(entry, counter=entry.counter + 1)])
+
+    def play_round(self):
+        """Let each primary decide once. Return the codes of what holds healing up."""
+        codes, view = set(), self.view
+        for volume in self.catalogue.live:
+            up = [node for node in volume.nodes if view.is_up(node)]
+            if not up:
+                continue
+            report = ReplicaReport(
+                volume.name,
+                counter=volume.counter,
+                volume_id=volume.volume_id,
+                is_serving=True,
+                is_in_sync=len(up) == 2,
+                is_failover_paused=self.is_paused,
+                move="done" if volume.move else "",
+            )
+            node = volume.staying if volume.move else up[0]
+            away_s = max(self.silent_s[each] for each in volume.nodes)
+            primary = Primary(
+                node, report, (1,), Stall(away_s, away_s), len(up) == 1, REPLACE_AFTER_S
+            )
+            decided = rebuilding.decide(view, volume, primary, self.random_id)
+            if isinstance(decided, Trouble):
+                codes.add(decided.code)
+            elif decided is not None:
+                self.write(decided)
+                view = self.view
+        moves = [each for each in self.catalogue.live if each.move]
+        for busy in ([e.staying for e in moves], [e.move.newcomer.node for e in moves]):
+            assert max(Counter(busy).values(), default=0) <= rebuilding.MOVES_PER_NODE_MAX
+        return codes
+
+    def settle(self):
+        while True:
+            before, codes = self.catalogue, self.play_round()
+            if self.catalogue is before:
+                return codes
+
+    def replicas(self):
+        return Counter(node for each in self.catalogue.live for node in each.nodes)
+
+
+@pytest.mark.parametrize(
+    ("dead", "silent_s", "is_paused", "is_removed", "is_healed", "codes"),
+    [
+        (["n0"], REPLACE_AFTER_S, False, False, True, set()),
+        (["n0"], REPLACE_AFTER_S - 1, False, False, False, set()),
+        (["n0"], REPLACE_AFTER_S, True, False, False, {"HEALING_WAITS"}),
+        (["n0", "n3"], REPLACE_AFTER_S, False, False, False, {"HEALING_WAITS"}),
+        (["n0", "n3"], 60, True, True, True, set()),
+    ],
+)
+def test_when_a_dead_node_is_replaced(dead, silent_s, is_paused, is_removed, is_healed, codes):
+    cluster = Cluster(nodes=6, volumes=24, zones=3)
+    cluster.silent_s |= dict.fromkeys(dead, silent_s)
+    cluster.is_paused = is_paused
+    for node in dead if is_removed else ():
+        cluster.write(orders.set_state(cluster.view, node, NodeState.REMOVED))
+    assert cluster.settle() == codes
+    assert all(not cluster.replicas()[node] for node in dead) == is_healed
+
+
+@pytest.mark.parametrize(("export", "is_refused"), [("any", True), ("primary", False)])
+def test_a_replica_stays_while_its_node_forwards_clients(export, is_refused):
+    cluster = Cluster(nodes=3, volumes=1, zones=3)
+    cluster.write(orders.change(cluster.view, cluster.catalogue.named("v0"), [f"export={export}"]))
+    volume = cluster.catalogue.named("v0")
+    for replica in volume.replicas:
+        report = ReplicaReport("v0", replica.id, is_in_sync=True, user="a client holds it")
+        cluster.reports[replica.node] = replace(cluster.reports["n0"], replicas={"v0": report})
+    cluster.write(orders.set_state(cluster.view, volume.nodes[1], NodeState.EVACUATED))
+    with pytest.raises(Refused) if is_refused else contextlib.nullcontext():
+        orders.move(cluster.view, volume, volume.nodes[1], "", "", cluster.random_id)
+    assert cluster.settle() == ({"VOLUME_IN_USE"} if is_refused else set())
+
+
+def test_no_replica_goes_to_a_node_that_lacks_the_snapshot_dir():
+    cluster = Cluster(nodes=3, volumes=1, zones=3)
+    cluster.write(
+        orders.change(cluster.view, cluster.catalogue.named("v0"), ["snapshot_dir=/snapshots"])
+    )
+    cluster.reports["n2"] = replace(cluster.reports["n2"], missing_dirs=("/snapshots",))
+    cluster.silent_s["n0"] = REPLACE_AFTER_S
+    assert cluster.settle() == {"NO_PLACE"}
+
+
+@pytest.mark.slow
+def test_fifty_nodes_share_two_thousand_volumes_and_heal_after_three_deaths():
+    cluster = Cluster(nodes=50, volumes=2000, zones=5)
+    promised = list(map(cluster.view.promised_bytes, cluster.catalogue.nodes))
+    assert max(promised) - min(promised) <= 14 * GIB
+    dead = ["n0", "n5", "n10"]
+    cluster.silent_s |= dict.fromkeys(dead, REPLACE_AFTER_S)
+    assert not cluster.settle()
+    assert not any(cluster.replicas()[node] for node in dead)
+    nodes = cluster.catalogue.nodes
+    assert all(len({nodes[n].zone for n in each.nodes}) == 2 for each in cluster.catalogue.live)

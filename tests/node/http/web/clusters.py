@@ -1,0 +1,37 @@
+"""A cluster of four nodes and 200 volumes, as `GET /v1/cluster` gives it."""
+
+from repl.cluster.catalogue import overview
+from repl.cluster.catalogue.entries import Catalogue, NodeEntry, Replica, VolumeEntry
+from repl.cluster.catalogue.reports import NodeReport, ReplicaReport, View
+
+NODES = ("alpha", "beta", "gamma", "delta")
+COUNT = 200
+GIB = 1 << 30
+
+
+def listed(down=()):
+    """Return alpha's answer. The volumes go round the nodes, each with the next one as its peer."""
+    entries = [NodeEntry(name, f"10.0.0.{n}:7790") for n, name in enumerate(NODES, 1)]
+    reports = {name: {} for name in NODES}
+    for number in range(COUNT):
+        name, pair = f"vol{number:03}", (NODES[number % 4], NODES[(number + 1) % 4])
+        replicas = tuple(Replica(node, number + 1, f"/srv/repl/{name}.img") for node in pair)
+        entries.append(VolumeEntry(number + 1, name, GIB, replicas, {}))
+        up = [node for node in pair if node not in down]
+        lost = ", ".join(node for node in pair if node in down)
+        for node in up:
+            reports[node][name] = ReplicaReport(
+                name,
+                number + 1,
+                size_bytes=GIB,
+                is_serving=node == up[0],
+                is_in_sync=not lost,
+                level="degraded" if lost else "ok",
+                sentence=f"not connected to {lost}" if lost else "",
+            )
+    view = View(
+        Catalogue().merged(entries),
+        {name: NodeReport(capacity_bytes=500 * GIB, replicas=reports[name]) for name in NODES},
+        {name: 60.0 * (name in down) for name in NODES},
+    )
+    return {"node": "alpha", "stale": ""} | overview.of_cluster(view)
