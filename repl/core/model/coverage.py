@@ -6,7 +6,7 @@ without a bit in `tabled` has no table, and its covered blocks are zeroes.
 
 **A stale digest would undo a write.** So a bit of `uncovered` is cleared only for a block that no
 change has touched since before the read that gave its digest. A `Watch` proves that.
-docs/internals/digests.md gives the rules.
+docs/internals/verify.md gives the rules.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 **The guard rule.** A block in a guarded range changes only when the stored `uncovered` has its bit.
 So after a crash, a guarded block that is still covered was not written, and its digest still proves
-its damage. docs/internals/digests.md gives the rules.
+its damage. docs/internals/verify.md gives the rules.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The warden's decisions. They do no I/O. See docs/internals/warden.md.
+"""The warden's decisions. They do no I/O. See docs/internals/holder.md.
 
 Nodes and volumes have the names that the storage cluster gives them.
 """

@@ -1,4 +1,4 @@
-"""The digest file of a replica: one table for each extent (docs/internals/digests.md).
+"""The digest file of a replica: one table for each extent (docs/internals/verify.md).
 
 The core decides which digests are valid. This module stores them, and compares data with them. A
 table that is missing, unreadable or damaged holds no digest, so the file can never accuse a block
