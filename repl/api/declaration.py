@@ -7,11 +7,14 @@ import json
 from typing import Any, ClassVar, Final, NamedTuple, dataclass_transform, get_args, get_type_hints
 
 from repl.messages.errors import UsageError
+from repl.system.typed_json import JsonReader, Mismatch
 
 #: The route of a command that names no other. NAME is the volume.
 VERB_ROUTE: Final = "POST /v1/volumes/NAME/VERB"
 #: Every declared command, by its verb. `repl.api.commands` fills it.
 DECLARED: Final[dict[str, type[Command]]] = {}
+#: The handlers check the ranges of numbers, because they can word the refusal better.
+_BODY_READER: Final = JsonReader(takes_any_integer=True)
 
 
 class Process(enum.Flag):
@@ -122,8 +125,10 @@ def parse_body(command: type[Command], body: bytes) -> dict[str, Any]:
             allowed = ", ".join(arguments) or "none"
             raise _usage(verb, f"unknown key {key!r}; the keys of {verb} are: {allowed}")
         expected = arguments[key]
-        if type(value) not in (get_args(expected.kind) or (expected.kind,)):
-            raise _usage(verb, f"{key} is {expected.meaning}, not {json.dumps(value)}")
+        try:
+            _BODY_READER.read(expected.kind, value, key)
+        except Mismatch:
+            raise _usage(verb, f"{key} is {expected.meaning}, not {json.dumps(value)}") from None
         # JSON can express a lone surrogate. UTF-8, which the worker and the log need, cannot.
         if isinstance(value, str) and any(0xD800 <= ord(letter) < 0xE000 for letter in value):
             raise _usage(verb, f"{key} contains a lone surrogate: {json.dumps(value)}")

@@ -11,26 +11,13 @@ while a volume is not open.
 `from __future__ import annotations`.
 """
 
-import math
-from functools import cache
-from types import UnionType
-from typing import (
-    Annotated,
-    Any,
-    NotRequired,
-    TypedDict,
-    TypeVar,
-    Union,
-    cast,
-    get_args,
-    get_origin,
-    get_type_hints,
-    is_typeddict,
-)
+from typing import Annotated, NotRequired, TypedDict, TypeVar
+
+from repl.system.typed_json import LENIENT, IfMissing
 
 UNKNOWN = "unknown"
 #: A text that is never empty, such as a name or a state. A missing one is read as `UNKNOWN`.
-Word = Annotated[str, UNKNOWN]
+Word = Annotated[str, IfMissing(UNKNOWN)]
 
 
 class ErrorStatus(TypedDict):
@@ -1007,8 +994,6 @@ class NodeStatus(TypedDict):
 
 Status = TypeVar("Status")
 
-_INVALID = object()
-
 
 def conform(schema: type[Status], fields: object) -> Status:
     """Return a copy of a JSON object that fits `schema`, whichever release has sent it.
@@ -1016,46 +1001,4 @@ def conform(schema: type[Status], fields: object) -> Status:
     Unknown fields, values of another type, and negative or infinite numbers are left out. A
     required field that is then missing is null, zero, false, empty or `UNKNOWN`.
     """
-    return cast(Status, _conformed(schema, fields if isinstance(fields, dict) else {}))
-
-
-@cache
-def _field_types(schema: Any) -> dict[str, Any]:
-    return get_type_hints(schema)
-
-
-def _conformed(kind: Any, value: Any) -> Any:
-    """Return `value` as the type `kind`, or `_INVALID`."""
-    if kind in (str, bool):
-        return value if isinstance(value, kind) else _INVALID
-    if kind in (int, float):
-        return kind(value) if _is_amount(value) else _INVALID
-    origin, inner = get_origin(kind), get_args(kind)
-    if origin in (Union, UnionType):  # always `X | None`
-        return None if value is None else _conformed(inner[0], value)
-    if not isinstance(value, origin or dict):
-        return _INVALID
-    if origin is list:
-        items = (_conformed(inner[0], item) for item in value)
-        return [item for item in items if item is not _INVALID]
-    types = _field_types(kind) if is_typeddict(kind) else dict.fromkeys(value, inner[1])
-    pairs = ((key, _conformed(types[key], item)) for key, item in value.items() if key in types)
-    found = {key: item for key, item in pairs if item is not _INVALID}
-    required = getattr(kind, "__required_keys__", ())
-    return found | {key: _default(kind, key) for key in required if key not in found}
-
-
-def _default(schema: Any, key: str) -> Any:
-    kind = _field_types(schema)[key]
-    if get_origin(kind) in (Union, UnionType):
-        return None
-    if is_typeddict(kind):
-        return _conformed(kind, {})
-    return UNKNOWN if UNKNOWN in get_args(schema.__annotations__[key]) else kind()
-
-
-def _is_amount(value: Any) -> bool:
-    try:
-        return type(value) in (int, float) and 0 <= float(value) < math.inf
-    except OverflowError:
-        return False
+    return LENIENT.read(schema, fields if isinstance(fields, dict) else {}, "status")

@@ -16,12 +16,14 @@ from typing import Any, Final
 
 from repl.backup import names
 from repl.messages import pvc
+from repl.system.typed_json import JsonReader
 
 ID_PATTERN: Final = re.compile(r"\d{8}-\d{6}-[0-9a-f]{12}")
 
 _ID_TIME: Final = "%Y%m%d-%H%M%S"
 #: The last second that an id can tell.
 _TIME_S_MAX: Final = calendar.timegm((9999, 12, 31, 23, 59, 59))
+_READER: Final = JsonReader(takes_any_integer=True)
 _SHOWN: Final = (
     *("id", "volume", "made_at_s", "size_bytes", "snapshot_name", "snapshot_id", "node"),
     *("volume_id", "read_bytes", "stored_bytes", "line", "parent_line"),
@@ -104,13 +106,4 @@ class Manifest:
         found["pages"] = base64.b64decode(found["pages"], validate=True)
         # A backup of 0.3 belongs to its volume's first line.
         found = dict.fromkeys(("line", "root_line"), found.get("volume_id", "")) | found
-        kinds = {each.name: str(each.type).partition("[")[0] for each in dataclasses.fields(cls)}
-        known = {name: value for name, value in found.items() if name in kinds}
-        manifest = cls(**known)
-        if (
-            any(type(value).__name__ != kinds[name] for name, value in known.items())
-            or any(type(each) is not str for each in manifest.succeeds)
-            or any(type(each) is not int for each in manifest.position)
-        ):
-            raise TypeError("a field has the wrong type")
-        return manifest
+        return _READER.read(cls, found, "manifest")

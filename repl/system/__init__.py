@@ -1,1 +1,1 @@
-"""This process and this machine: background work, the log, helper programs, boot id and disks."""
+"""What every layer builds on: background work, the log, programs, files, TLS and typed JSON."""

@@ -7,20 +7,17 @@ is not read at all, and so is never overwritten with less than it held.
 from __future__ import annotations
 
 import dataclasses
-import enum
-import functools
 import json
-import types
-import typing
-from collections.abc import Mapping
 from typing import Any, TypeVar
 
 from repl.cluster.catalogue.entries import FORMAT_VERSION, Entry, Horizon, NodeEntry, VolumeEntry
 from repl.config.addresses import parse_address
 from repl.config.constants import NAME_PATTERN
+from repl.messages.sanitize import escaped
+from repl.system.typed_json import JsonReader, Mismatch
 
 T = TypeVar("T")
-_NUMBER_MAX = (1 << 63) - 1
+_READER = JsonReader()
 
 
 class Unreadable(ValueError):
@@ -41,7 +38,10 @@ def decode(kind: type[T], text: str, version: int = FORMAT_VERSION) -> T:
         raise Unreadable("it is not JSON") from error
     if not isinstance(fields, dict) or fields.get("format") != version:
         raise Unreadable("it has the format of another release")
-    return typing.cast(T, _decoded(kind, fields))
+    try:
+        return _READER.read(kind, fields, kind.__name__)
+    except Mismatch as error:
+        raise Unreadable(escaped(str(error))) from error
 
 
 def decode_entry(key: str, text: str) -> Entry:
@@ -69,30 +69,3 @@ def decode_entry(key: str, text: str) -> Entry:
     if entry.key != key or not all(map(NAME_PATTERN.fullmatch, names)):
         raise Unreadable("it has an unusable name")
     return entry
-
-
-@functools.cache
-def _hints(kind: Any) -> dict[str, Any]:
-    hints = typing.get_type_hints(kind)
-    return {each.name: hints[each.name] for each in dataclasses.fields(kind)}
-
-
-def _decoded(kind: Any, value: Any) -> Any:
-    if kind is Any or (type(value) is kind and (kind is not int or 0 <= value <= _NUMBER_MAX)):
-        return value
-    origin, inner = typing.get_origin(kind), typing.get_args(kind)
-    if origin is types.UnionType:  # always `X | None`
-        return None if value is None else _decoded(inner[0], value)
-    if origin is tuple and type(value) is list:
-        return tuple(_decoded(inner[0], each) for each in value)
-    if origin is Mapping and type(value) is dict:
-        return {key: _decoded(inner[1], each) for key, each in value.items()}
-    try:
-        if isinstance(kind, enum.EnumType):
-            return kind(value)
-        if isinstance(kind, type) and dataclasses.is_dataclass(kind) and type(value) is dict:
-            hints = _hints(kind)
-            return kind(**{key: _decoded(hints[key], value[key]) for key in hints if key in value})
-    except (TypeError, ValueError) as error:
-        raise Unreadable(str(error)) from error
-    raise Unreadable(f"a value is no {getattr(kind, '__name__', kind)}")

@@ -17,6 +17,7 @@ from typing import Any
 from repl.config import kinds
 from repl.config.addresses import Address, numeric_host
 from repl.config.constants import NAME_PATTERN, NAME_RULE
+from repl.system.typed_json import JsonReader
 
 #: Format 1 has two nodes and perhaps a witness, and lacks the fields `_ROLES`. A cluster of that
 #: shape is still written in it, so that release 0.2 can read it.
@@ -26,6 +27,7 @@ VOTER_COUNTS = (3, 5)
 REPLICATION_PORT, VOTER_CLIENT_PORT, VOTER_PEER_PORT = 7790, 7791, 7792
 LEASE_S_MIN, LEASE_S_MAX = 0.5, 30.0
 _ID = re.compile(r"[0-9a-f]{16}")
+_READER = JsonReader(needs_exact_keys=True, takes_any_integer=True)
 
 
 def new_id() -> str:
@@ -238,22 +240,10 @@ def decode(data: bytes) -> tuple[Cluster, str]:
         case {
             "format": int(version),
             "machine": str(machine),
-            "cluster": {"machines": list(machines), "volumes": list(volumes)} as cluster,
+            "cluster": {"machines": list(machines), "volumes": list()} as cluster,
         }:
             for index, each in enumerate(machines if version == 1 else ()):
                 if isinstance(each, dict):
                     each.update(first_roles(index, len(machines)))
-            cluster["machines"] = tuple(_built(Machine, each) for each in machines)
-            cluster["volumes"] = tuple(_built(InitialVolume, each) for each in volumes)
-            return _built(Cluster, cluster), machine
+            return _READER.read(Cluster, cluster, "cluster"), machine
     raise ValueError("it does not describe a cluster")
-
-
-def _built(kind: type[Any], fields: object) -> Any:
-    """Construct a dataclass from exactly its fields, each of its declared type."""
-    declared = {each.name: str(each.type).partition("[")[0] for each in dataclasses.fields(kind)}
-    if not isinstance(fields, dict) or declared != {
-        name: type(value).__name__ for name, value in fields.items()
-    }:
-        raise ValueError(f"a {kind.__name__.lower()} has wrong fields")
-    return kind(**fields)

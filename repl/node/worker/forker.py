@@ -20,8 +20,8 @@ from typing import Final
 
 from repl.config.addresses import parse_address
 from repl.core.model.record import VolumeRecord
-from repl.disk.replica.metadata import record_json
 from repl.node.ipc import MESSAGE_BYTES_MAX, Message, encode
+from repl.system import typed_json
 
 #: What a worker imports only on use. After an upgrade, the files are of another release.
 _IMPORTED_LATE: Final = (
@@ -65,7 +65,7 @@ def _prepare() -> None:
         with contextlib.suppress(ImportError):
             importlib.import_module(module)
     parse_address("127.0.0.1:1")
-    record_json.prepare(VolumeRecord)
+    typed_json.prepare(VolumeRecord)
     # Replacing an entry of this cache writes to the old entry's name. Python 3.13 renames the call.
     (getattr(sys, "_clear_internal_caches", None) or sys._clear_type_cache)()
     gc.freeze()  # a collection would write to every object
