@@ -7,8 +7,8 @@ public interface: they may be added, but never renamed.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Annotated, Any, Final
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any, ClassVar, Final
 
 from repl.api import cluster_commands as cluster_commands  # it declares more commands
 from repl.api.declaration import DECLARED, Command, Names, Process
@@ -331,6 +331,8 @@ class SnapshotCreate(
     name: SnapshotName = ""
     together: Annotated[str, "further volumes to take at the same instant, joined by commas"] = ""
     for_backup: Annotated[bool, "true if a restart may drop it, which makes it cheaper"] = False
+
+    peer_keys: ClassVar[Mapping[str, str]] = {"for_backup": "backup"}
 
 
 class SnapshotList(

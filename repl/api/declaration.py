@@ -4,10 +4,20 @@ from __future__ import annotations
 
 import enum
 import json
-from typing import Any, ClassVar, Final, NamedTuple, dataclass_transform, get_args, get_type_hints
+from collections.abc import Mapping
+from typing import (
+    Any,
+    ClassVar,
+    Final,
+    NamedTuple,
+    Self,
+    dataclass_transform,
+    get_args,
+    get_type_hints,
+)
 
 from repl.messages.errors import UsageError
-from repl.system.typed_json import JsonReader, Mismatch
+from repl.system.typed_json import LENIENT, JsonReader, Mismatch
 
 #: The route of a command that names no other. NAME is the volume.
 VERB_ROUTE: Final = "POST /v1/volumes/NAME/VERB"
@@ -59,6 +69,8 @@ class Command(_Fields):
     timeout_s: ClassVar[float]
     needs_caller: ClassVar[bool]
     is_local: ClassVar[bool]
+    #: By argument: its key in a call to the volume's peer, if that is not its name.
+    peer_keys: ClassVar[Mapping[str, str]] = {}
 
     #: The caller, such as "uid 0". The server takes it from the socket's credentials.
     by: str = ""
@@ -85,6 +97,34 @@ class Command(_Fields):
     def operator(self) -> str:
         """The caller, as the subject of a sentence."""
         return self.by or "an operator"
+
+    def to_peer(self) -> dict[str, Any]:
+        """Return the arguments for a call to the volume's peer.
+
+        They include the defaults, because release 0.3 reads a missing text as "None".
+        """
+        names = arguments_of(type(self))
+        return {self.peer_keys.get(name, name): getattr(self, name) for name in names}
+
+    @classmethod
+    def from_peer(cls, args: dict[str, Any]) -> Self:
+        """Invert `to_peer` of any release. An unknown or unusable argument is ignored."""
+        types = {name: argument.kind for name, argument in arguments_of(cls).items()}
+        given = {
+            name: args[key] for name in types if (key := cls.peer_keys.get(name, name)) in args
+        }
+        return cls(**LENIENT.read_fields(types, given, cls.verb))
+
+
+class PeerCommand(Command):
+    """A subclass declares a command that only a volume's peer gives, over the volume's connection.
+
+    It stays out of `DECLARED`, so neither the control API nor a third node can give it.
+    """
+
+    def __init_subclass__(cls, verb: str, result: str = "") -> None:
+        super().__init_subclass__(route="", result=result, runs_in=Process.SUPERVISOR)
+        cls.verb = verb
 
 
 class Argument(NamedTuple):

@@ -11,13 +11,14 @@ import asyncio
 import contextlib
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Final
+from typing import Annotated, Final
 
+from repl.api.declaration import Command, PeerCommand
 from repl.core.rest import REST_TICK_S
 from repl.messages.errors import ReplError
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
-from repl.node.supervisor.services.peer_calls import Handler
+from repl.node.supervisor.peer_calls import PeerHandlers
 from repl.node.supervisor.worker_process import RESTING_SILENT_S, Group, WorkerProcess
 from repl.node.tasks import Tasks
 
@@ -25,18 +26,23 @@ LOOK_S: Final = 0.25
 #: The first by name of the volumes that have been sound for this long is the sentinel. So both
 #: nodes choose the same one, and only that one stays awake.
 STEADY_S: Final = 5.0
-WAKE: Final = "wake"
 
-#: Takes a volume, a verb and its arguments, and runs that verb on the volume's peer.
-CallPeer = Callable[[str, str, Message], Awaitable[Message]]
+#: Takes a volume and a command, and runs the command on the volume's peer.
+RunOnPeer = Callable[[str, Command], Awaitable[Message]]
+
+
+class Wake(PeerCommand, verb="wake"):
+    """Wake a resting volume, because its worker on the calling node is silent."""
+
+    volume: Annotated[str, "the volume's name"] = ""
 
 
 class Sentinels:
     """The sentinels of one node, from `open` to `close`."""
 
-    def __init__(self, workers: Mapping[str, WorkerProcess], call_peer: CallPeer) -> None:
+    def __init__(self, workers: Mapping[str, WorkerProcess], run_on_peer: RunOnPeer) -> None:
         self._workers = workers
-        self._call_peer = call_peer
+        self._run_on_peer = run_on_peer
         self._sentinels: dict[Group, WorkerProcess] = {}
         self._tasks = Tasks()
 
@@ -46,9 +52,9 @@ class Sentinels:
     async def close(self) -> None:
         await self._tasks.close()
 
-    def peer_handlers(self) -> dict[str, Handler]:
+    def peer_handlers(self) -> PeerHandlers:
         """Return what the peer's supervisor may call."""
-        return {WAKE: self._on_wake}
+        return {Wake: self._on_wake}
 
     async def _follow(self) -> None:
         while True:
@@ -87,10 +93,10 @@ class Sentinels:
     async def _wake_peer(self, sentinel: str, volume: str) -> None:
         # Without this call, the peer wakes when it misses the slow ping.
         with contextlib.suppress(ReplError):
-            await self._call_peer(sentinel, WAKE, {"volume": volume})
+            await self._run_on_peer(sentinel, Wake(volume=volume))
 
-    async def _on_wake(self, fields: Message) -> Message:
-        if worker := self._workers.get(str(fields.get("volume"))):
+    async def _on_wake(self, command: Wake) -> Message:
+        if worker := self._workers.get(command.volume):
             worker.wake(RESTING_SILENT_S - REST_TICK_S)  # until its tick was due, it only slept
         return {}
 

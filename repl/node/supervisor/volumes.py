@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from repl.api.declaration import Command
 from repl.api.schema import AttachmentStatus
 from repl.api.usage import in_use, local_use
 from repl.config.settings import Config, VolumeSettings
@@ -25,8 +26,8 @@ from repl.node.supervisor.backups.standbys import Standbys
 from repl.node.supervisor.launcher import Launcher
 from repl.node.supervisor.lifecycle import Lifecycle, is_opening
 from repl.node.supervisor.pacemaker.link import PacemakerLink
+from repl.node.supervisor.peer_calls import PeerHandlers
 from repl.node.supervisor.sentinels import Sentinels
-from repl.node.supervisor.services.peer_calls import Handler
 from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.snapshots.holder_freezes import HolderFreezes, RunOn
 from repl.node.supervisor.snapshots.snapshots import Snapshots
@@ -75,7 +76,7 @@ class Volumes:
         self._config = config
         self.snapshots = Snapshots(self._volumes, self._subject_of, run_on)
         self.holder_freezes = HolderFreezes(self._run, self.emit)
-        self.sentinels = Sentinels(self.workers, self._call_peer)
+        self.sentinels = Sentinels(self.workers, self._run_on_peer)
         self._backup_turns = asyncio.Semaphore(SCHEDULED_MAX)
         self.standbys = Standbys(Path(config.node.control), self.workers, self.emit)
         for name in config.volumes:
@@ -92,11 +93,11 @@ class Volumes:
         settings = self._config.volumes.get(name, volume.settings)
         return Subject(settings, volume.worker, volume.lifecycle.services)
 
-    async def _call_peer(self, name: str, verb: str, args: Message) -> Message:
+    async def _run_on_peer(self, name: str, command: Command) -> Message:
         volume = self._volumes.get(name)
-        return {} if volume is None else await volume.lifecycle.services.call_peer(verb, args)
+        return {} if volume is None else await volume.lifecycle.services.run_on_peer(command)
 
-    def _peer_handlers(self, name: str, backups: Backups) -> dict[str, Handler]:
+    def _peer_handlers(self, name: str, backups: Backups) -> PeerHandlers:
         handlers = self.snapshots.peer_handlers(name) | backups.peer_handlers()
         return handlers | self.sentinels.peer_handlers()
 

@@ -3,7 +3,7 @@
 import asyncio
 from dataclasses import dataclass, field
 
-from repl.node.supervisor.sentinels import WAKE, Sentinels
+from repl.node.supervisor.sentinels import Sentinels, Wake
 
 
 @dataclass
@@ -23,8 +23,8 @@ class Worker:
         self.hints.append(silent_s)
 
 
-def node_of(*workers, call_peer=None):
-    sentinels = Sentinels({each.name: each for each in workers}, call_peer)
+def node_of(*workers, run_on_peer=None):
+    sentinels = Sentinels({each.name: each for each in workers}, run_on_peer)
     sentinels.look(100.0)
     return sentinels
 
@@ -54,10 +54,10 @@ def test_a_sentinel_in_trouble_wakes_its_group_once_with_its_silence():
 
 def test_the_peer_of_a_silent_worker_is_told_only_of_the_silence_beyond_its_sleep():
     ours, theirs = [Worker("a"), Worker("b")], [Worker("a"), Worker("b")]
-    handler = node_of(*theirs).peer_handlers()[WAKE]
+    handler = node_of(*theirs).peer_handlers()[Wake]
 
     async def scene():
-        sentinels = node_of(*ours, call_peer=lambda _volume, _verb, args: handler(args))
+        sentinels = node_of(*ours, run_on_peer=lambda _volume, command: handler(command))
         ours[0].heard_s = 103.0
         sentinels.look(103.0)
         await asyncio.sleep(0)

@@ -15,9 +15,10 @@ import secrets
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Annotated, Final, Self
 
 from repl.api.commands import BackupChecked, BackupFound, BackupOnPeer
+from repl.api.declaration import PeerCommand
 from repl.api.schema import BackupStatus, ProblemStatus, VolumeStatus, conform
 from repl.api.status import is_connected, is_in_sync, is_resuming
 from repl.config.backups import S3_URL, BackupSettings, StoreSettings
@@ -29,8 +30,8 @@ from repl.node.supervisor.backups import child, reports
 from repl.node.supervisor.backups.memory import WAIT_S, Memory
 from repl.node.supervisor.backups.reports import SILENCE, BackupReport
 from repl.node.supervisor.backups.tracker import Tracker
+from repl.node.supervisor.peer_calls import PeerHandlers, shortened
 from repl.node.supervisor.services.backoff import Backoff
-from repl.node.supervisor.services.peer_calls import Handler, shortened
 from repl.node.supervisor.snapshots.taking import Subject
 from repl.node.tasks import Tasks
 
@@ -44,8 +45,28 @@ SCHEDULED_MAX: Final = 4
 #: A backup for an operator on the peer ends when the peer has not asked about it for this long.
 ORDER_S: Final = 15.0
 DAY_S: Final = 86400
-REPORT: Final = "backup-report"
-SCHEDULED: Final = "backup-scheduled"
+_REPORT_FIELDS: Final = " ".join(BackupReport.__annotations__)
+
+
+class ExchangeReports(PeerCommand, verb="backup-report", result=_REPORT_FIELDS):
+    """Take the caller's report, and return this node's. The report's fields are the arguments."""
+
+    report: BackupReport
+
+    def to_peer(self) -> Message:
+        return dict(self.report)
+
+    @classmethod
+    def from_peer(cls, args: Message) -> Self:
+        return cls(report=conform(BackupReport, args))
+
+
+class TakeTurn(PeerCommand, verb="backup-scheduled", result=_REPORT_FIELDS):
+    """Do this period's scheduled work for the calling leader, and return this node's report."""
+
+    store: Annotated[str, "the name of the store in the leader's schedule"] = ""
+    now_s: Annotated[int, "the time on the leader's clock"] = 0
+    every_s: Annotated[int, "the leader's period, or 0 for this node's"] = 0
 
 
 @dataclass(slots=True)
@@ -103,11 +124,11 @@ class Backups:
                 await asyncio.wait_for(self.memory.save(), WAIT_S)
         await self._saving.close()
 
-    def peer_handlers(self) -> dict[str, Handler]:
+    def peer_handlers(self) -> PeerHandlers:
         return {
-            REPORT: self._on_report,
-            SCHEDULED: self._on_scheduled,
-            BackupOnPeer.verb: self._on_order,
+            ExchangeReports: self._on_report,
+            TakeTurn: self._on_scheduled,
+            BackupOnPeer: self._on_order,
         }
 
     def status(self) -> BackupStatus | None:
@@ -197,12 +218,16 @@ class Backups:
         if at_once or is_old or _gist(report) != self._sent:
             self._sent, self._sent_s = _gist(report), volume_now_s()
             try:
-                self.tracker.on_report(await subject.services.call_peer(REPORT, dict(report)))
+                await self._ask_for_report(ExchangeReports(report=report))
             except ReplError:
                 self.tracker.theirs = SILENCE
 
-    async def _on_report(self, fields: Message) -> Message:
-        self.tracker.on_report(fields)
+    async def _ask_for_report(self, command: ExchangeReports | TakeTurn) -> None:
+        """Run a command on the peer, and take note of the report that it returns."""
+        self.tracker.on_report(await self._subject().services.run_on_peer(command))
+
+    async def _on_report(self, command: ExchangeReports) -> Message:
+        self.tracker.on_report(dict(command.report))
         return dict(self._report())
 
     # The schedule.
@@ -272,21 +297,21 @@ class Backups:
         if line and line["parent"] and self.tracker.findings()["line"] != line["id"]:
             return False
         try:
-            order = {"store": store, "now_s": int(time.time()), "every_s": schedule.every_s}
-            self.tracker.on_report(await subject.services.call_peer(SCHEDULED, order))
+            turn = TakeTurn(store=store, now_s=int(time.time()), every_s=schedule.every_s)
+            await self._ask_for_report(turn)
         except ReplError as error:
             text = f"{self._node} takes the backup over from its secondary: {_told(error)}"
             self._emit("BACKUP_TAKEN_OVER", text, error=error.code, store=store)
             return False
         return True
 
-    async def _on_scheduled(self, args: Message) -> Message:
+    async def _on_scheduled(self, command: TakeTurn) -> Message:
         """Use this node's own store and rules, so that the peer cannot have backups deleted."""
-        own, numbers = self._schedule(), conform(dict[str, int], args)
-        if own and own.store == args.get("store") and not self._work:
-            schedule = replace(own, every_s=numbers.get("every_s") or own.every_s)
+        own = self._schedule()
+        if own and own.store == command.store and not self._work:
+            schedule = replace(own, every_s=command.every_s or own.every_s)
             store = self._config().stores[own.store]
-            await self._start_work(schedule, store, numbers.get("now_s", 0))
+            await self._start_work(schedule, store, command.now_s)
             return dict(self._report())
         why = "it is making another, or its schedule has changed"
         step = f"replctl status {self._volume}"
@@ -347,13 +372,11 @@ class Backups:
     # An operator's backup that the peer passes on.
 
     async def ask_peer(self, command: BackupOnPeer) -> Message:
-        arguments = {key: value for key, value in vars(command).items() if key != "by"}
-        if arguments.pop("here", False):
-            reply = await self._on_order(arguments)
-        else:
-            await self._require_lines_of_peer(command)
-            reply = await self._subject().services.call_peer(command.verb, shortened(arguments))
-        return {key: reply.get(key) for key in command.result}
+        """Pass an operator's backup to the peer, or with `here` make it on this node."""
+        if command.here:
+            return await self._on_order(command)
+        await self._require_lines_of_peer(command)
+        return await self._subject().services.run_on_peer(command)
 
     async def _require_lines_of_peer(self, command: BackupOnPeer) -> None:
         """Refuse a peer of 0.3, which would put the backup into the volume's first line."""
@@ -364,39 +387,40 @@ class Backups:
             or not line["parent"]
         ):
             return
-        self.tracker.on_report(await subject.services.call_peer(REPORT, dict(self._report())))
+        await self._ask_for_report(ExchangeReports(report=self._report()))
         if not self.tracker.theirs["knows_lines"]:
             what, why = "It makes no backup.", "its release does not know the volume's line"
             raise Refused(what, why, "upgrade it", code="PEER_TOO_OLD")
 
-    async def _on_order(self, args: Message) -> Message:
+    async def _on_order(self, command: BackupOnPeer) -> Message:
         """Begin the backup, or tell how far it is. Raises its error."""
-        run = str(args.get("run"))[:32]
-        if args.get("cancels") is True:
+        run = command.run[:32]
+        if command.cancels:
             self._end_order(run)
-            return {}
+            return {"running": None, "backup": None}
         if (order := self._orders.get(run)) is None:
-            store = self._ordered_store(args)
+            store = self._ordered_store(command)
             order = self._orders[run] = _Order(volume_now_s())
-            order.task = self._tasks.start(self._obey(run, order, store, args), "back up")
+            order.task = self._tasks.start(self._obey(run, order, store, command), "back up")
         order.asked_s = volume_now_s()
         if isinstance(order.outcome, ReplError):
             raise order.outcome
         return {"running": self.tracker.runs().get(run), "backup": order.outcome}
 
-    def _ordered_store(self, args: Message) -> StoreSettings:
+    def _ordered_store(self, command: BackupOnPeer) -> StoreSettings:
         """Return this node's store of that name, or else the one at the same paths."""
-        text = conform(dict[str, str], args).get
-        if own := self._config().stores.get(text("name", "")):
+        if own := self._config().stores.get(command.name):
             return own
-        url = text("location", "")
+        url = command.location
         if not (url.startswith("/") or S3_URL.fullmatch(url)):
             raise UsageError("The store's address is not valid.", "it is no absolute path")
-        return StoreSettings("", url, text("key_file"), text("credentials_file"))
+        return StoreSettings("", url, command.key_file or None, command.credentials_file or None)
 
-    async def _obey(self, run: str, order: _Order, store: StoreSettings, args: Message) -> None:
-        options = [f"--store-id={args.get('store_id')}", *(["--full"] if args.get("full") else [])]
-        rate_bytes_per_s = conform(dict[str, int], args).get("rate_bytes_per_s", 0)
+    async def _obey(
+        self, run: str, order: _Order, store: StoreSettings, command: BackupOnPeer
+    ) -> None:
+        options = [f"--store-id={command.store_id}", *(["--full"] if command.full else [])]
+        rate_bytes_per_s = max(command.rate_bytes_per_s, 0)
         try:
             done = await self._back_up(run, store, rate_bytes_per_s, options)
             warnings = [shortened({"": each})[""] for each in done["warnings"]]

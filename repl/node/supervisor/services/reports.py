@@ -16,8 +16,8 @@ from repl.messages.errors import ReplError
 from repl.messages.sanitize import escaped_strings
 from repl.node.ipc import Message
 from repl.node.supervisor.attachment_status import attachment_of
+from repl.node.supervisor.peer_calls import shortened
 from repl.node.supervisor.services.kinds.service import Service
-from repl.node.supervisor.services.peer_calls import shortened
 from repl.node.supervisor.services.runner import Duty, Runner, State, StopReason
 from repl.node.supervisor.services.site import Site
 

@@ -21,9 +21,10 @@ import contextlib
 import re
 import time
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Annotated, Final
 
 from repl.api.commands import Demote, Promote
+from repl.api.declaration import Command, PeerCommand
 from repl.api.schema import ProblemStatus, VolumeStatus
 from repl.api.status import clients_that_hold, is_withheld
 from repl.api.usage import dropping
@@ -33,9 +34,9 @@ from repl.messages import errors
 from repl.messages.errors import NoSuchThing, Refused, ReplError, TimedOut
 from repl.node.ipc import Message
 from repl.node.supervisor.attachment_status import attachment_of
+from repl.node.supervisor.peer_calls import PeerCalls, PeerHandlers
 from repl.node.supervisor.services.kinds.service import then_repeat
 from repl.node.supervisor.services.local_device import sync_device
-from repl.node.supervisor.services.peer_calls import PeerCalls
 from repl.node.supervisor.services.runner import Runner, State, StopReason
 from repl.node.supervisor.services.site import Site
 from repl.node.supervisor.worker_process import WorkerProcess
@@ -51,6 +52,24 @@ NEWS_S: Final = 2.0
 #: The pause between attempts to take the role again, after a switch that has left no primary.
 RETURN_PAUSE_S: Final = 2.0
 _LOCAL_CLIENT: Final = re.compile(r"unix pid (\d+)")
+
+
+class CheckSwitch(PeerCommand, verb="check"):
+    """Refuse if this node could not take the volume now."""
+
+
+class GiveVolume(PeerCommand, verb="give", result="unformatted unsynced"):
+    """Hand the volume to the calling secondary."""
+
+    drop_clients: Annotated[bool, "true to disconnect the clients that hold the volume"] = False
+    by: Annotated[str, "who has asked for the switch"] = ""
+
+
+class TakeVolume(PeerCommand, verb="take", result="unformatted"):
+    """Become primary, and start the services."""
+
+    by: Annotated[str, "who has asked for the switch"] = ""
+    or_back: Annotated[bool, "true to demote again if the services fail"] = False
 
 
 class Switch:
@@ -75,6 +94,9 @@ class Switch:
     async def close(self) -> None:
         await self._returning.close()
 
+    def peer_handlers(self) -> PeerHandlers:
+        return {CheckSwitch: self._on_check, GiveVolume: self._on_give, TakeVolume: self._on_take}
+
     async def run(self, to: str | None, drop_clients: bool, by: str) -> Message:
         """Make `to` the primary, and return the command's result. Raises ReplError.
 
@@ -86,18 +108,17 @@ class Switch:
         if not to:
             why, advice = "it has no peer", f"replctl status {self._volume}"
             raise NoSuchThing(f"Cannot switch {self._volume}.", why, advice, code="NO_SUCH_PEER")
-        args = {"drop_clients": drop_clients, "by": by}
         if to == primary:
             self._check_idle()
             result: Message = {}
         elif primary == node:
             result = await self.give(drop_clients, by)
         elif primary is not None:
-            result = await self._ask_for_volume(args)
+            result = await self._ask_for_volume(GiveVolume(drop_clients=drop_clients, by=by))
         elif to == node:
-            result = await self.on_take(args)
+            result = await self._take(by, or_back=False)
         else:
-            result = await self._calls.call("take", args)
+            result = await self._calls.run(TakeVolume(by=by))
         return {
             "primary": to,
             "former_primary": primary,
@@ -123,9 +144,9 @@ class Switch:
 
     # The primary's side.
 
-    async def on_give(self, args: Message) -> Message:
+    async def _on_give(self, command: GiveVolume) -> Message:
         """Handle the secondary's request for the volume."""
-        return await self.give(args.get("drop_clients") is True, self._giver(args))
+        return await self.give(command.drop_clients, self._giver(command))
 
     async def give(self, drop_clients: bool, by: str, *, or_back: bool = True) -> Message:
         """Hand the volume to the peer. Raises ReplError.
@@ -157,7 +178,7 @@ class Switch:
             with self._watching_disk():
                 demoted = await self._step_back(drop_clients, by, is_switch=True)
             if not demoted.get("withdrew"):
-                result = await self._calls.call("take", {"by": by, "or_back": or_back})
+                result = await self._calls.run(TakeVolume(by=by, or_back=or_back))
                 return result | {"unsynced": bool(self._why_cut_off)}
         except ReplError:
             # With an engine, the core may have withdrawn by itself meanwhile.
@@ -198,7 +219,7 @@ class Switch:
         status = await self._status()
         # A stuck primary refuses the connection that a call needs. The core has judged the HELLO.
         if is_peer_in_sync(status) or not _can_hand_over(status):
-            await self._calls.call("check")
+            await self._calls.run(CheckSwitch())
 
     async def _check_movable(self, drop_clients: bool) -> None:
         volume, node, status = self._volume, self._site.node, await self._status()
@@ -325,8 +346,7 @@ class Switch:
 
     # The secondary's side.
 
-    async def on_check(self, _args: Message) -> Message:
-        """Refuse if this node could not take the volume now."""
+    async def _on_check(self, _command: CheckSwitch) -> Message:
         self._check_idle()
         _refuse_unfit(await self._worker.await_volume(), self._site.node)
         if obstacles := await self._runner.check():
@@ -335,10 +355,10 @@ class Switch:
             raise Refused(error.what, error.why, advice, code="SERVICE_UNAVAILABLE")
         return {}
 
-    async def _ask_for_volume(self, args: Message) -> Message:
+    async def _ask_for_volume(self, command: GiveVolume) -> Message:
         """Have the primary run the switch. If it withdraws, no reply comes."""
         try:
-            return await self._calls.call("give", args)
+            return await self._calls.run(command)
         except TimedOut:
             if not await self._reaches(_is_peer_withdrawn, NEWS_S):
                 raise
@@ -352,22 +372,22 @@ class Switch:
             return {"unsynced": True, "unformatted": True}
         return {"unsynced": True}
 
-    async def on_peer_take(self, args: Message) -> Message:
+    async def _on_take(self, command: TakeVolume) -> Message:
         """Handle the peer's request that this node become primary."""
-        return await self.on_take(args | {"by": self._giver(args)})
+        return await self._take(self._giver(command), or_back=command.or_back)
 
-    async def on_take(self, args: Message) -> Message:
+    async def _take(self, by: str, *, or_back: bool) -> Message:
         """Promote, and wait for the services. With `or_back`, demote again if they fail."""
         with self.exclusive():
-            await self._request(Promote(by=args["by"]))
+            await self._request(Promote(by=by))
             try:
                 await self._runner.await_start()
             except ReplError as error:
                 if error.code == "UNFORMATTED":
                     return {"unformatted": True}
-                if args.get("or_back") is True and is_peer_in_sync(await self._status()):
+                if or_back and is_peer_in_sync(await self._status()):
                     with contextlib.suppress(ReplError):  # the peer finds this node still primary
-                        await self._step_back(True, args["by"], is_switch=False)
+                        await self._step_back(True, by, is_switch=False)
                 raise
             status = await self._status()
             if not (status["serving"] or is_withheld(status)) or self._runner.holds:
@@ -378,10 +398,9 @@ class Switch:
 
     # Shared.
 
-    def _giver(self, args: Message) -> str:
+    def _giver(self, command: Command) -> str:
         """Return who gave the command that the peer passes on."""
-        by = args.get("by")
-        by = by[:80] if isinstance(by, str) and by else "an operator"
+        by = command.operator[:80]
         return by if " on " in by else f"{by} on {self.peer}"
 
     def _check_idle(self) -> None:

@@ -10,12 +10,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from repl.api import commands
+from repl.api.declaration import Command, PeerCommand
 from repl.api.schema import ProblemStatus, VolumeStatus
 from repl.config.services import ServiceSettings
 from repl.config.settings import Config, VolumeSettings
@@ -23,11 +24,11 @@ from repl.core.failover.controller import HEAD_START_S
 from repl.messages.errors import Refused, ReplError
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
+from repl.node.supervisor.peer_calls import PeerCalls, PeerHandlers
 from repl.node.supervisor.services import local_device, reports
 from repl.node.supervisor.services.backoff import Backoff
 from repl.node.supervisor.services.kinds.attached import AttachedService
 from repl.node.supervisor.services.kinds.service import then_repeat
-from repl.node.supervisor.services.peer_calls import Handler, PeerCalls
 from repl.node.supervisor.services.reports import ServicesReport
 from repl.node.supervisor.services.runner import Duty, Runner, State, StopReason, mount_point_of
 from repl.node.supervisor.services.site import Site
@@ -53,6 +54,10 @@ DISTURBING_WAIT_S: Final = 5.0
 T = TypeVar("T")
 
 
+class RetryServices(PeerCommand, verb="retry"):
+    """Forget the failures of the services. On the primary, also start them again."""
+
+
 class VolumeServices:
     """The services and switches of one volume. Call `open` in a running loop, later `close`."""
 
@@ -62,7 +67,7 @@ class VolumeServices:
         volume: VolumeSettings,
         worker: WorkerProcess,
         emit: Callable[..., None],
-        more_handlers: Mapping[str, Handler] | None = None,
+        more_handlers: PeerHandlers | None = None,
     ) -> None:
         self._more_handlers = more_handlers or {}
         self._worker = worker
@@ -105,10 +110,8 @@ class VolumeServices:
     def open(self) -> None:
         """Start to follow the worker."""
         self._calls.handlers = {
-            "check": self._switch.on_check,
-            "give": self._switch.on_give,
-            "take": self._switch.on_peer_take,
-            "retry": self._on_retry,
+            RetryServices: self._on_retry,
+            **self._switch.peer_handlers(),
             **self._more_handlers,
         }
         self._calls.on_report = self._on_report
@@ -182,9 +185,9 @@ class VolumeServices:
     def site(self) -> Site:
         return self._site
 
-    async def call_peer(self, verb: str, args: Message) -> Message:
-        """Run one of the peer's `more_handlers`; see `PeerCalls.call`."""
-        return await self._calls.call(verb, args)
+    async def run_on_peer(self, command: Command) -> Message:
+        """Run a command on the volume's peer, as `PeerCalls.run` does. Raises ReplError."""
+        return await self._calls.run(command)
 
     # The local device.
 
@@ -267,7 +270,8 @@ class VolumeServices:
         In the other order, the primary would hand the volume over before it has tried.
         """
         is_primary = (await self._worker.await_volume())["role"] == "primary"
-        here, there = partial(self._on_retry, {}), partial(self._calls.call, "retry")
+        retry = RetryServices()
+        here, there = partial(self._on_retry, retry), partial(self._calls.run, retry)
         if self._theirs is None:
             await here()
             return
@@ -278,7 +282,7 @@ class VolumeServices:
             with contextlib.suppress(ReplError):  # the status shows it
                 await second()
 
-    async def _on_retry(self, _args: Message) -> Message:
+    async def _on_retry(self, _command: RetryServices) -> Message:
         self._next_handover.reset()
         self._runner.retry()
         await self._runner.look_for_losses()

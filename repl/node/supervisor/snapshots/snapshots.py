@@ -26,8 +26,8 @@ from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
 from repl.messages.wording.reasons import reason
 from repl.node.ipc import Message
 from repl.node.supervisor.attachment_status import attachment_of
+from repl.node.supervisor.peer_calls import PeerHandlers, shortened
 from repl.node.supervisor.services import local_device
-from repl.node.supervisor.services.peer_calls import Handler, shortened
 from repl.node.supervisor.snapshots import freezing, schedule, taking
 from repl.node.supervisor.snapshots.holder_freezes import RunOn
 from repl.node.supervisor.snapshots.taking import Subject, Taken
@@ -93,11 +93,11 @@ class Snapshots:
             "next": step,
         }
 
-    def peer_handlers(self, volume: str) -> dict[str, Handler]:
+    def peer_handlers(self, volume: str) -> PeerHandlers:
         """Return the handlers of the peer's calls about a volume."""
         return {
-            SnapshotCreate.verb: partial(self._on_peer_create, volume),
-            SnapshotRollback.verb: partial(self._on_peer_rollback, volume),
+            SnapshotCreate: partial(self._on_peer_create, volume),
+            SnapshotRollback: partial(self._on_peer_rollback, volume),
         }
 
     # Creating.
@@ -117,23 +117,20 @@ class Snapshots:
                 code="NOT_PRIMARY",
             )
         names = [each.settings.name for each in subjects if each.settings.name != there[0]]
-        arguments = {
-            "name": command.name,
-            "together": ",".join(names),
-            "backup": command.for_backup,
-        }
-        result = await self._subject_of(there[0]).services.call_peer(command.verb, arguments)
+        passed_on = SnapshotCreate(
+            name=command.name, together=",".join(names), for_backup=command.for_backup
+        )
+        result = await self._subject_of(there[0]).services.run_on_peer(passed_on)
         return {
             "name": command.name,
             "volumes": _names(subjects),
-            "frozen": result.get("frozen"),  # release 0.3 does not tell
-            "doubt": str(result.get("doubt", "")),
-            "reason": str(result.get("reason", "")),
+            "frozen": result["frozen"],  # release 0.3 does not tell
+            "doubt": str(result["doubt"] or ""),
+            "reason": str(result["reason"] or ""),
         }
 
-    async def _on_peer_create(self, volume: str, args: Message) -> Message:
-        command = SnapshotCreate(name=str(args.get("name")), together=str(args.get("together")))
-        kind = _kind(args.get("backup") is True)
+    async def _on_peer_create(self, volume: str, command: SnapshotCreate) -> Message:
+        kind = _kind(command.for_backup)
         result = await self._take(self._subjects(volume, command), command.name, kind)
         return shortened({key: result[key] for key in ("frozen", "doubt", "reason")})
 
@@ -187,12 +184,9 @@ class Snapshots:
         subject = self._subject_of(volume)
         if not _is_primary_on_peer(await subject.worker.await_volume()):
             return await self._roll_back_here(subject, command)
-        arguments = {"name": command.name[:65], "abandon": command.abandon}
-        result = await subject.services.call_peer(command.verb, arguments)
-        return {key: result.get(key) for key in command.result}
+        return await subject.services.run_on_peer(command)
 
-    async def _on_peer_rollback(self, volume: str, args: Message) -> Message:
-        command = SnapshotRollback(name=str(args.get("name")), abandon=args.get("abandon") is True)
+    async def _on_peer_rollback(self, volume: str, command: SnapshotRollback) -> Message:
         return shortened(await self._roll_back_here(self._subject_of(volume), command))
 
     async def _roll_back_here(self, subject: Subject, command: SnapshotRollback) -> Message:

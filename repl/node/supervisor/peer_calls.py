@@ -1,5 +1,8 @@
 """Calls from one supervisor to the other, carried by the notices of a volume's connection.
 
+A call runs a declared command, as one of `RemoteNodes` does. But it needs no connection of its own,
+so it also reaches release 0.2.
+
 A notice arrives at most once, and may arrive late: a frozen node reads it when it thaws. So a call
 begins with a ping, whose reply has a reading of the callee's clock. The call repeats that reading,
 and the callee refuses it if the reading is old. While the call runs, further pings ask whether the
@@ -21,6 +24,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
+from repl.api.declaration import Command
 from repl.api.schema import ErrorStatus, conform
 from repl.core.model.failover import NOTICE_CHARACTERS_MAX
 from repl.messages import errors
@@ -37,15 +41,18 @@ PING_PAUSE_S: Final = 1.0
 TASKS_MAX: Final = 64
 ID_CHARACTERS_MAX: Final = 32
 TEXT_CHARACTERS_MAX: Final = 600
+#: The texts among a call's arguments share this much of a notice equally.
+ARGUMENT_CHARACTERS_MAX: Final = NOTICE_CHARACTERS_MAX - 400
 
-Handler = Callable[[Message], Awaitable[Message]]
+#: By class: the function that takes such a command of the peer, and returns its result.
+PeerHandlers = dict[type[Command], Callable[[Any], Awaitable[Message]]]
 
 
 class PeerCalls:
     """Both ends of the calls about one volume. `send` passes a text on, or raises ReplError."""
 
     def __init__(self, volume: str, peer: str, send: Callable[[str], Awaitable[object]]) -> None:
-        self.handlers: Mapping[str, Handler] = {}
+        self.handlers: PeerHandlers = {}
         self.on_report: Callable[[Message], None] = lambda _report: None
         self._volume = volume
         self.peer = peer
@@ -62,17 +69,18 @@ class PeerCalls:
         """Send a report, which gets no reply and may be lost."""
         self._post({"report": fields})
 
-    async def call(self, verb: str, args: Message | None = None) -> Message:
-        """Run `verb` on the peer and return its result.
+    async def run(self, command: Command) -> Message:
+        """Run a command on the peer. Return its result's declared fields, None for a missing one.
 
         Raises the peer's error, or the reason why it cannot be reached. After TIMED_OUT the peer
-        may have run the verb, but it does not begin to later than `FRESH_S` after the call.
+        may have run the command, but it does not begin to later than `FRESH_S` after the call.
         """
+        verb, args = command.verb, _fitted(command.to_peer())
         clock_s = (await self._ping("")).get("clock_s")
         name = secrets.token_hex(8)
         reply = self._replies[name] = asyncio.get_running_loop().create_future()
         try:
-            await self._send({"call": name, "verb": verb, "args": args or {}, "clock_s": clock_s})
+            await self._send({"call": name, "verb": verb, "args": args, "clock_s": clock_s})
             while not (await asyncio.wait([reply], timeout=PING_PAUSE_S))[0]:
                 try:
                     is_running = (await self._ping(name)).get("is_running")
@@ -80,7 +88,8 @@ class PeerCalls:
                     is_running = False
                 if not is_running and not reply.done():
                     raise self._silence()
-            return _result_of(reply.result())
+            result = _result_of(reply.result())
+            return {key: result.get(key) for key in command.result}
         finally:
             del self._replies[name]
 
@@ -128,14 +137,14 @@ class PeerCalls:
     async def _serve(self, name: str, verb: str, args: Message, clock_s: float) -> None:
         try:
             try:
-                reply: Message = {"result": await self._handler(verb, clock_s)(args)}
+                reply: Message = {"result": await self._run_here(verb, args, clock_s)}
             except ReplError as error:
                 reply = {"error": shortened(error.to_json())}
             await self._send_if_possible({"reply": name, **reply})
         finally:
             self._running.discard(name)
 
-    def _handler(self, verb: str, clock_s: float) -> Handler:
+    async def _run_here(self, verb: str, args: Message, clock_s: float) -> Message:
         if not 0 <= volume_now_s() - clock_s <= FRESH_S:
             raise Refused(
                 f"A request about {self._volume} was not run by the other node.",
@@ -143,10 +152,11 @@ class PeerCalls:
                 "repeat the command",
                 code="CALLER_GONE",
             )
-        if verb not in self.handlers:
-            what, why = "The other node does not know the request.", "it runs an older release"
-            raise Refused(what, why, "upgrade it", code="PEER_TOO_OLD")
-        return self.handlers[verb]
+        for kind, handler in self.handlers.items():
+            if kind.verb == verb:
+                return await handler(kind.from_peer(args))
+        what, why = "The other node does not know the request.", "it runs an older release"
+        raise Refused(what, why, "upgrade it", code="PEER_TOO_OLD")
 
     async def _send(self, notice: Message) -> None:
         text = json.dumps(notice, ensure_ascii=False)
@@ -174,6 +184,12 @@ def shortened(fields: Mapping[str, Any], characters: int = TEXT_CHARACTERS_MAX) 
         key: cut(value) if isinstance(value, str) else value
         for key, value in escaped_strings(dict(fields)).items()
     }
+
+
+def _fitted(args: Message) -> Message:
+    """Return a call's arguments with their texts cut so that all fit into one notice."""
+    texts = sum(isinstance(value, str) for value in args.values())
+    return shortened(args, ARGUMENT_CHARACTERS_MAX // max(texts, 1))
 
 
 def _result_of(reply: Message) -> Message:
