@@ -3,6 +3,8 @@
 Each attached volume has one monitor process, which holds the device and keeps it connected to the
 daemon. The layers, from the top; each imports only those below it:
 
+- `operations`: what `replctl` and the daemon's jobs call. `monitor_main` is the monitor's program.
+- `monitor_start`, `holding`, then `daemon_volumes`: start that program, and call the daemon.
 - `mount`: promote, attach and mount in one step, and the reverse. It also mounts snapshots.
 - `attachments`: start, find and stop monitors.
 - `monitor`: the monitor process.

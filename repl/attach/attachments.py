@@ -62,7 +62,7 @@ class Started(Protocol):
     def send_signal(self, number: int) -> None: ...
 
 
-#: Starts a monitor with the given settings. The CLI supplies it, because it owns the program.
+#: Starts a monitor with the given settings.
 Start = Callable[[dict[str, Any]], Started]
 
 

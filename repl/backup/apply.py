@@ -30,6 +30,7 @@ from repl.api.commands import (
 )
 from repl.api.schema import StandbyStatus
 from repl.attach.client.connect import NoConnection, dial, exactly
+from repl.attach.daemon_volumes import DaemonVolumes
 from repl.backup.create import Ranges, Source
 from repl.backup.manifest import Manifest
 from repl.backup.names import DIGEST_BYTES, ZEROES
@@ -55,6 +56,11 @@ class Target:
     client: Client
     address: str
     volume: str
+
+    @classmethod
+    def of(cls, client: Client, volume: str) -> Target:
+        """Ask the daemon for its address. Raises ReplError."""
+        return cls(client, DaemonVolumes(client).address(volume), volume)
 
 
 @dataclass(frozen=True, slots=True)

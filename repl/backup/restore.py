@@ -84,6 +84,12 @@ class Salvaging(Store):
         return ranges
 
 
+def lost_ranges(store: Store, manifest: Manifest) -> list[dict[str, int]]:
+    """Return the ranges of a backup that a salvage has replaced with zeroes."""
+    ranges = store.lost_ranges(manifest) if isinstance(store, Salvaging) else []
+    return [{"offset": offset, "length": length} for offset, length in ranges]
+
+
 def differences(
     store: Store, manifest: Manifest, older: Manifest | None = None
 ) -> Iterator[tuple[int, bytes]]:

@@ -1,29 +1,18 @@
-"""`python -m repl.cli.background PID ARGUMENT...`: `replctl` as a child of the daemon PID."""
+"""`python -m repl.cli.background PID ARGUMENT...`: `replctl` as a child of the daemon PID.
+
+Only a daemon of 0.3 starts it, between the upgrade and its restart.
+"""
 
 from __future__ import annotations
 
-import contextlib
-import ctypes
-import os
-import signal
 import sys
-from pathlib import Path
-from typing import Final
 
-NICENESS: Final = 10
-#: The daemon is shielded from the OOM killer, and this process must not inherit that.
-OOM_SCORE_ADJUST: Final = "500"
-PR_SET_PDEATHSIG: Final = 1
+from repl.system.lifetime import enter_background
 
 
 def main() -> None:
     """Lower this process's priority, tie it to the daemon's life, and run the command."""
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
-    if os.getppid() != int(sys.argv.pop(1)):
-        sys.exit("The daemon has ended.")
-    os.nice(NICENESS)
-    with contextlib.suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text(OOM_SCORE_ADJUST)
+    enter_background(int(sys.argv.pop(1)))
     from repl.cli.main import entry
 
     entry()

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import click
 
+from repl.api.paths import absolute
 from repl.cli.output import write_words
 from repl.config.constants import NAME_PATTERN, NAME_RULE
 from repl.messages.errors import UsageError
@@ -67,19 +68,6 @@ def volume_size(value: int | str) -> int:
     if note:
         write_words(f"The size {note}.")
     return size_bytes
-
-
-def absolute(path: str) -> str:
-    """Return the absolute path. Raises UsageError if the working directory no longer exists."""
-    try:
-        # Not normalized: that would change the meaning of `..` after a symbolic link.
-        return str(Path(path).absolute())
-    except OSError as error:
-        raise UsageError(
-            f"{path!r} cannot be resolved: the working directory is gone.",
-            f"getcwd failed: {error.strerror}",
-            "change to another folder:  cd /   or give a path that begins with /",
-        ) from error
 
 
 def _directory(path: str) -> str:

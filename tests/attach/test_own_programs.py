@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from repl.attach import kernel_nbd
+from repl.attach.monitor_start import start_monitor
 from repl.attach.registry import Folder
-from repl.cli.commands.attach import _start_monitor
 from repl.messages.errors import ReplError
 
 SHADOWED = ("uvloop.py", "json.py", "repl/__init__.py", "nbdserver/__init__.py", "argparse.py")
@@ -32,7 +32,7 @@ def test_monitor_is_what_is_installed_here(loaded: Path, tmp_path: Path) -> None
     Folder(tmp_path, "r0").make()
     order: dict[str, object] = {"run": str(tmp_path), "volume": "r0", "way": ""}
     order |= {"address": str(tmp_path / "absent"), "made_by": "attach", "dead_after_s": 1}
-    with _start_monitor(tmp_path / "control.sock", order) as monitor:
+    with start_monitor(tmp_path / "control.sock", order) as monitor:
         assert monitor.stdout is not None
         line = monitor.stdout.readline()
     assert not loaded.exists(), loaded.read_text()

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from repl.backup import carried
 from repl.backup.directory import Directory
 from repl.backup.keys import read_key
 from repl.backup.store import Store
-from repl.cli import carried
 from repl.cli.main import main
 from tests.backup.scene import back_up, content, file_of, published
 
@@ -84,7 +84,7 @@ def test_a_configured_name_needs_no_options_and_no_daemon(run, monkeypatch):
     Path("etc/repld.toml").write_text(
         '[node]\nname = "a"\n[nbd]\nsocket = "s"\n[stores.far]\nurl = "place"\nkey_file = "key"'
     )
-    monkeypatch.setattr("repl.cli.stores.CONFIG_DEFAULT", "etc/repld.toml")
+    monkeypatch.setattr("repl.backup.access.CONFIG_DEFAULT", "etc/repld.toml")
     assert run("init far")["store"] == str(Path("etc/place").absolute())
     run("init ./far --key-file other")
     backup_id = back_up(Store.open(Directory(Path("etc/place")), read_key("etc/key")), "a").id

@@ -5,9 +5,9 @@ import json
 import pytest
 
 from repl.cli.main import main
-from repl.cli.report.redaction import Redactor
 from repl.config import text
 from repl.config.backups import BackupSettings
+from repl.config.redaction import Redactor
 from repl.config.settings import load_config
 from repl.messages.errors import ConfigInvalid
 from repl.node.supervisor.catalogue.reporting import file_volumes

@@ -2,33 +2,18 @@
 
 from __future__ import annotations
 
-import json
-import os
-import subprocess
-from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
-from typing import Any
+from collections.abc import Callable
 
 import click
 
-from repl.api.client import Client
-from repl.api.commands import ServicesStop
-from repl.api.status import read_node
-from repl.attach.attachments import Attachments, not_primary
+from repl.attach import operations
 from repl.attach.drivers.driver import NAMES
-from repl.attach.host import partitions, systemd
-from repl.attach.host.host import Host, logs_to_journal
-from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S, listener_pid
+from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S
 from repl.cli import parameters
-from repl.cli.commands.switch import act_on_services
 from repl.cli.commands.wait import DURATION
 from repl.cli.confirm import confirm_by_name
-from repl.cli.holding import AnyVolumes
 from repl.cli.output import Session, pass_session, write_words
-from repl.messages.errors import NoSuchThing, Refused, ReplError
 from repl.messages.sanitize import one_line
-from repl.system.spawn import own_environment, own_program
 
 dead_after_option = click.option(
     "--dead-after",
@@ -58,68 +43,6 @@ def confirm_take_over(volume: str, given: str | None, command: str) -> None:
     loss = f"the node that has {volume} attached loses its device and its unsynced writes"
     command += f" --take-over --confirm {volume}"
     confirm_by_name(volume, given, command, lambda: f"With --take-over, {loss}.", loss)
-
-
-def attachments(session: Session, volumes: AnyVolumes | None = None) -> Attachments:
-    """Return this node's attachments, whose records are beside the daemon's control socket.
-
-    volumes: has chosen the way to the volume by the time that a monitor starts.
-    """
-    control = Path(parameters.absolute(session.client.socket_path))
-
-    def start(settings: dict[str, Any]) -> subprocess.Popen[bytes]:
-        chosen = {**volumes.settings, "spin": volumes.spin} if volumes else {}
-        return _start_monitor(control, settings | chosen)
-
-    return Attachments(control.parent, Host(), start)
-
-
-def release_left_hold(session: Session, volume: str) -> list[str]:
-    """Release the volume if its monitor could not. Return a warning if that fails too."""
-    try:
-        with attachments(session).locked(volume):
-            AnyVolumes(session.client).release_unused(volume)
-    except ReplError as error:
-        why = f"{error.what.rstrip('.')}: {error.why}"
-        return [f"This node may still hold {volume} ({why}). Later, run:  replctl detach {volume}"]
-    return []
-
-
-def _start_monitor(control: Path, settings: dict[str, Any]) -> subprocess.Popen[bytes]:
-    """Start a monitor, under systemd in a scope of its own; it answers on `stdout`."""
-    command = own_program("repl.cli.guardian")
-    volume = settings["volume"]
-    has_services = systemd.is_running() and volume in _with_services(Client(str(control)))
-    process = systemd.start_in_scope(
-        _spawn, command, volume, listener_pid(str(control)), has_services=has_services
-    )
-    assert process.stdin is not None
-    process.stdin.write(json.dumps({**settings, "control": str(control)}).encode() + b"\n")
-    process.stdin.close()
-    return process
-
-
-def _with_services(client: Client) -> list[str]:
-    """Return the volumes that have services on this node; none if the daemon does not answer."""
-    try:
-        volumes = read_node(client.status())["volumes"]
-    except ReplError:
-        return []
-    return [
-        each["name"] for each in volumes if (found := each.get("services")) and found["entries"]
-    ]
-
-
-def _spawn(command: Sequence[str]) -> subprocess.Popen[bytes]:
-    return subprocess.Popen(
-        command,
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        # Under systemd its log is the journal.
-        stderr=None if logs_to_journal() else subprocess.DEVNULL,
-        start_new_session=True,
-        env=own_environment(),
-    )
 
 
 keep_hold_option = click.option(
@@ -159,21 +82,12 @@ def attach(
     primary uses VOL over the network. For a volume in files, a node with a replica must be the
     primary. Its partitions appear as PATHp1, PATHp2 and so on.
     """
-    volumes = AnyVolumes(session.client, take_over=take_over, keep=keep_hold)
-    here = attachments(session, volumes)
-    here.check_allowed()
+    operations.attachments(session.client).check_allowed()
     if take_over:
         confirm_take_over(volume, confirm, f"replctl attach {volume}")
-    with here.locked(volume):
-        found = here.find(volume)
-        if found is None:
-            role = volumes.role(volume)
-            if role != "primary":
-                raise not_primary(volume, role, f"replctl promote {volume}")
-            found = here.attach(
-                volume, volumes.address(volume), "attach", dead_after_s, driver or ""
-            )
-            partitions.scan(Host(), found.device)
+    found = operations.attach(
+        session.client, volume, dead_after_s, driver or "", take_over=take_over, keep_hold=keep_hold
+    )
     session.object(
         {
             "volume": volume,
@@ -205,35 +119,10 @@ def detach(session: Session, volume: str, force: bool, release: bool, keep_hold:
 
     Refused while the device is mounted or in use. With --force, unflushed writes are lost.
     """
-    here = attachments(session)
-    here.check_allowed()
-    record = here.folder(volume).load()
-    if release and not force and volume in here.recorded():
-        _release_all(here, [volume])
-    else:
-        with here.locked(volume, force=force):
-            try:
-                here.detach(volume, force=force)
-            except Refused as refusal:
-                is_left = refusal.code == "NOT_ATTACHED" and not keep_hold
-                if not (is_left and _release_after_crash(session, volume)):
-                    raise
-    result: dict[str, Any] = {"volume": volume, "detached": True}
-    if record is not None and record.holder and not keep_hold:
-        result["warnings"] = release_left_hold(session, volume)
+    result = operations.detach(
+        session.client, volume, force=force, release=release, keep_hold=keep_hold
+    )
     session.done(result, f"{volume} is detached.")
-
-
-def _release_after_crash(session: Session, volume: str) -> bool:
-    """Return whether this node held the volume. Raises NoSuchThing if a daemon does not know it."""
-    try:
-        session.client.volume(volume)
-    except NoSuchThing:
-        raise
-    except ReplError:
-        # The daemon is unreachable. The caller's NOT_ATTACHED error is still correct.
-        return False
-    return AnyVolumes(session.client).release_unused(volume)
 
 
 @click.command("detach-all")
@@ -251,45 +140,8 @@ def detach_all(session: Session, unit: str | None) -> None:
     The volumes' services are stopped first. A device that is still in use after 10 s is synced and
     then force-detached.
     """
-    here = attachments(session)
-    here.check_allowed()
-    if unit is not None and systemd.job_of(unit) != "stop":
-        # systemd also runs ExecStop= after the daemon has exited. A sync would then hang.
-        if os.environ.get("MAINPID"):
-            here.sync_filesystems()
+    volumes = operations.detach_all(session.client, unit, write_words)
+    if volumes is None:
         session.done({"detached": []}, f"{unit} is not being stopped; the volumes stay.")
         return
-    _stop_services(session.client)
-    if unit is not None:
-        systemd.stop_attachments_of(unit)
-    volumes = here.recorded()
-    _release_all(here, volumes)
     session.done({"detached": volumes}, "No volume is attached on this node any more.")
-
-
-def _stop_services(client: Client) -> None:
-    """Stop the services of all volumes side by side. The daemon then starts none of them again."""
-
-    def stop(volume: str) -> None:
-        try:
-            act_on_services(client, volume, ServicesStop(closing=True))
-        except ReplError as error:  # the devices have to go in any case
-            write_words(error.lines())
-
-    volumes = _with_services(client)
-    with ThreadPoolExecutor(max(len(volumes), 1)) as pool:
-        list(pool.map(stop, volumes))
-
-
-def _release_all(here: Attachments, volumes: list[str]) -> None:
-    """Release the volumes side by side, so that a stuck one delays no other. Raises ReplError."""
-    with ThreadPoolExecutor(max(len(volumes), 1)) as pool:
-        reasons = list(pool.map(here.release, volumes))
-    forced = {volume: why for volume, why in zip(volumes, reasons, strict=True) if why}
-    if forced:
-        raise ReplError(
-            f"Force-detached: {', '.join(forced)}. The last writes may be lost.",
-            "; ".join(f"{volume}: {why}" for volume, why in forced.items()),
-            "restart the programs that used it, once it is mounted again:  replctl status",
-            code="WRITES_LOST",
-        )

@@ -6,34 +6,25 @@ libraries.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
-import multiprocessing
-import signal
-import time
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import click
 
-from repl.api.commands import BackupDue
 from repl.attach.host import shell
 from repl.attach.host.host import Host
 from repl.attach.mount import image
+from repl.attach.operations import attachments
 from repl.cli import parameters, stores
 from repl.cli.commands import restore, standby
-from repl.cli.commands.attach import attachments
 from repl.cli.output import Session, format_time, pass_session
+from repl.cli.terminal import Terminal
 from repl.config import kinds
 from repl.config.backups import READ_BACK_PERCENT
-from repl.messages.errors import Refused, ReplError, UsageError, from_json
+from repl.messages.errors import UsageError
 from repl.messages.units import format_size, parse_size
-
-if TYPE_CHECKING:
-    from repl.backup.backend import Backend
-    from repl.backup.manifest import Manifest
-    from repl.backup.store import Damaged, Store
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 CHUNK_SIZES_BYTES = [64 << 10 << shift for shift in range(7)]
@@ -82,32 +73,23 @@ def init(
     chunk_size: int,
 ) -> None:
     """Make a store in an empty place, and the key file if there is none."""
-    from repl.backup.keys import make_key
-    from repl.backup.store import Store, require_empty
-
-    access = stores.resolve(session.client, location, key_file, credentials_file, is_new=True)
+    access = stores.resolve(session, location, key_file, credentials_file, is_new=True)
     key_file = access.key_file
     if no_key == (key_file is not None):
         why = "it needs either a key file or --no-key"
         raise UsageError("No store is made.", why, "replctl backup init STORE --key-file KEY")
-    backend = access.backend()
-    if key_file and key_file.resolve().is_relative_to(Path(backend.location).resolve()):
-        why = "the key would lie in the store that it protects"
-        raise UsageError("No store is made.", why, "give --key-file a path outside the store")
-    require_empty(backend)
-    is_new = key_file is not None and make_key(key_file)
-    Store.init(backend, access.key(), chunk_size)
+    location, is_new = access.init(chunk_size)
     warning = "it is not encrypted"
     if key_file:
         warning = f"keep a copy of {key_file} away from these nodes. No backup opens without it"
     session.done(
         {
-            "store": backend.location,
+            "store": location,
             "encrypted": not no_key,
             "key_created": is_new,
             "warnings": [warning],
         },
-        f"The store {backend.location} is ready{', with a new key' if is_new else ''}.",
+        f"The store {location} is ready{', with a new key' if is_new else ''}.",
     )
 
 
@@ -119,7 +101,7 @@ def upgrade(session: Session, /, **where: Any) -> None:
 
     Run it once no node and no standby of that release uses the store. No backup changes.
     """
-    store = stores.resolve(session.client, **where).open()
+    store = stores.resolve(session, **where).open()
     if changed := store.admits_0_3:
         store.upgrade()
     sentence = f"Release 0.3 can{' no longer' if changed else 'not'} use {store.location}."
@@ -165,27 +147,19 @@ def create(
     The backup reads a snapshot of its own, and deletes that afterwards. If the node knows the
     changes since a backup in STORE, only those are read.
     """
-    from repl.backup import activations
-    from repl.backup.snapshot import line_of
-    from repl.cli.backup_run import Run
+    from repl.backup.run import back_up
 
-    access, done = stores.resolve(session.client, **where), None
-    store = access.open()
-    found = session.client.volume_here(volume) if here else session.client.volume(volume)
-    maker = found.get("answered_by")
-    if overrule:
-        activations.overrule(store, line_of(session.client, volume)["root"])
-    with stores.running(volume) as progress:
-        run = Run(session.client, volume, store, full, rate, progress)
-        if not here and (peer := run.better_peer()):
-            try:
-                done = run.on_daemon(access, of_peer=True)
-            except ReplError as error:
-                cause = f"{error.what.rstrip('.')}: {error.why}  [{error.code}]"
-                session.say(
-                    f"{maker or 'This node'} makes the backup, because {peer} cannot. {cause}"
-                )
-        done = done or (run.on_daemon(access, of_peer=False) if maker else run.here())
+    access = stores.resolve(session, **where)
+    done = back_up(
+        session.client,
+        volume,
+        access,
+        Terminal(session),
+        full=full,
+        rate_bytes_per_s=rate,
+        here=here,
+        overrule=overrule,
+    )
     session.done(
         done,
         f"Backup {done['id']} of {volume} is published: {format_size(done['read_bytes'])} read on "
@@ -195,47 +169,26 @@ def create(
 
 @backup.command("run", hidden=True)
 @parameters.volume
-@stores.options
-@click.option("--run", "name", required=True)
+@click.argument("url")
+@click.option("--key-file")
+@click.option("--credentials-file")
+@click.option("--run", required=True)
 @click.option("--full", is_flag=True)
-@click.option("--rate", type=int)
-@click.option("--store-id")
-@click.option("--known-store")
-@click.option("--period", type=int)
+@click.option("--rate", "rate_bytes_per_s", default=0)
+@click.option("--store-id", "callers_store_id")
+@click.option("--known-store", "known_store_id")
+@click.option("--period", "every_s", default=0)
 @click.option("--keep", multiple=True)
-@click.option("--read-back", type=float, default=READ_BACK_PERCENT)
-@click.option("--now", type=int, default=0)
+@click.option("--read-back", "read_back_percent", type=float, default=READ_BACK_PERCENT)
+@click.option("--now", "now_s", default=0)
 @pass_session
-def run_for_daemon(
-    session: Session,
-    /,
-    volume: str,
-    name: str,
-    full: bool,
-    rate: int | None,
-    store_id: str | None,
-    known_store: str | None,
-    period: int | None,
-    keep: tuple[str, ...],
-    read_back: float,
-    now: int,
-    **where: Any,
-) -> None:
-    """Back VOL up as a child of the daemon, for the schedule or for an operator on the peer."""
-    from repl.backup.schedule import Rules
-    from repl.cli.backup_run import Run, other_store, replaced_store
+def run_for_daemon(session: Session, /, keep: tuple[str, ...], **fields: Any) -> None:
+    """Do the job `MakeBackup` for a daemon of 0.3."""
+    from repl.api.jobs import MakeBackup
+    from repl.backup.run import back_up_for_daemon
 
-    store = stores.resolve(session.client, **where).open()
-    if store_id not in (None, store.id):
-        raise other_store(store.location, "it has another id")
-    if known_store not in (None, store.id):
-        raise replaced_store(store, volume)
     counts = {rule: int(count) for rule, _, count in (each.partition("=") for each in keep)}
-    with stores.running(volume):
-        run = Run(session.client, volume, store, full, rate, lambda _done, _total: None, name)
-        session.object(
-            run.take_turn(Rules(period, counts, read_back), now) if period else run.here()
-        )
+    session.object(back_up_for_daemon(session.client, MakeBackup(keep=counts, **fields)))
 
 
 _TITLES = ("ID", "VOLUME", "NODE", "TAKEN", "SIZE", "ADDED", "LINE")
@@ -247,23 +200,9 @@ _TITLES = ("ID", "VOLUME", "NODE", "TAKEN", "SIZE", "ADDED", "LINE")
 def list_(session: Session, /, **where: Any) -> None:
     """List the backups, oldest first. ADDED is what a backup sent to the store."""
     from repl.api.cluster_view import with_claims
-    from repl.backup import lines, proof, schedule
+    from repl.backup import upkeep
 
-    damaged: list[Damaged] = []
-    store, now_s = stores.resolve(session.client, **where).open(), int(time.time())
-    backups = list(store.manifests(damaged.append))[::-1]
-    heads, warnings, lacking = [each[0] for each in lines.by_line(backups)], [], set[str]()
-    for volume in sorted({each.volume for each in heads}):
-        own = [each for each in heads if each.volume == volume]
-        lacking.update(proof.load(store, volume, now_s).damaged)
-        if len(rivals := lines.contenders(own)) > 1:
-            warnings.append(
-                f"the lines {', '.join(each.line for each in rivals)} of {volume} compete"
-            )
-    if store.admits_0_3 and len(heads) > len({each.volume for each in heads}):
-        warnings.append(schedule.warning_of_0_3(store))
-    found = [each.summary() | {"is_damaged": each.id in lacking} for each in backups]
-    warnings += [f"backup {each.id} is damaged" for each in backups if each.id in lacking]
+    found, damaged, warnings = upkeep.list_backups(stores.resolve(session, **where).open())
     unreadable = [each.key.partition("/")[2] for each in damaged]
     session.object({"backups": found, "damaged": unreadable, "warnings": warnings})
     titles, cells = with_claims(_TITLES, list(map(_row, found)), found)
@@ -316,13 +255,14 @@ def mount(
     Run it as root. It needs FUSE and loop devices, and no daemon. A background process serves the
     mount until `umount DIR`. If a prune deletes the backup meanwhile, reads fail.
     """
+    from repl.backup.access import open_in_child
     from repl.backup.restore import BackupImage
 
-    access = stores.resolve(session.client, location, key_file, credentials_file)
-    store, manifest = _open_in_child(access.backend(), access.key(), backup_id)
+    access = stores.resolve(session, location, key_file, credentials_file)
+    store, manifest = open_in_child(access.backend(), access.key(), backup_id)
     source, backup_id = BackupImage(store, manifest), manifest.id
     name = f"backup-{backup_id}"
-    attachments(session).check_allowed()
+    attachments(session.client).check_allowed()
     image.check_possible(name)
     done = image.mount(Host(), source, name, directory, partition, allow_nonempty=allow_nonempty)
     session.done(
@@ -330,37 +270,6 @@ def mount(
         f"Backup {backup_id} is mounted read-only on {done.directory}.",
     )
     session.say(f"Afterwards:  {shell.command('umount', done.directory)}")
-
-
-def _open_in_child(backend: Backend, key: bytes | None, backup_id: str) -> tuple[Store, Manifest]:
-    """Open a backup without a request from this process, whose fork could then make none."""
-    from repl.backup.choosing import named
-    from repl.backup.store import Store, read_config
-
-    context = multiprocessing.get_context("fork")
-    receiver, sender = context.Pipe(duplex=False)
-
-    def fetch() -> None:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)
-        try:
-            config = read_config(backend)
-            sender.send((config, named(Store(backend, config, key), backup_id)))
-        except ReplError as error:
-            sender.send(error.to_json())
-
-    child = context.Process(target=fetch, daemon=True)
-    with receiver:
-        with sender:
-            child.start()
-        try:
-            answer = receiver.recv()
-        except EOFError as error:
-            what, why = f"Backup {backup_id} cannot be opened.", "the process that read it has died"
-            raise ReplError(what, why, "see whether it was killed:  dmesg | tail") from error
-    child.join()
-    if isinstance(answer, dict):
-        raise from_json(answer)
-    return Store(backend, answer[0], key), answer[1]
 
 
 @backup.command()
@@ -373,45 +282,15 @@ def check(session: Session, /, read_data: bool, **where: Any) -> None:
     A damaged chunk is marked. If the volume still has its data, the next backup stores it again,
     which also heals the older backups. A schedule does all this by itself.
     """
-    from repl.backup.check import check
-    from repl.backup.schedule import record_check
+    from repl.backup import upkeep
 
-    store, began_s = stores.resolve(session.client, **where).open(), int(time.time())
-    with stores.running("pages", str) as progress:
-        found = check(store, read_data=read_data, progress=progress)
-    with contextlib.suppress(ReplError):  # the store may be read-only
-        record_check(store, found, began_s, has_read=read_data)
-    hit = {name for name, ids in found.volumes.items() if {*ids} & {*found.damaged_backups}}
-    _wake_schedules(session, found.volumes if read_data else hit)
-    if found.damaged_objects:
-        examples = [f"{key} is {problem}" for key, problem in found.examples.items()]
-        affected = ", ".join(found.damaged_backups) or "none"
-        step = "back up again, and check again. Delete a backup that stays damaged:  "
-        step += f"replctl backup prune {store.backend.words} --delete ID"
-        if not found.damaged_backups:
-            step = f"when nothing else uses it:  replctl backup prune {store.backend.words} --alone"
-        if not found.is_marked:
-            step = "the damage could not be marked. Make the store writable, and check again"
-        raise Refused(
-            f"The store {store.location} is damaged. Objects: {found.damaged_objects}.",
-            "\n".join([f"backups that cannot be restored: {affected}", *examples]),
-            step,
-            code="BACKUP_DAMAGED",
-        )
+    store = stores.resolve(session, **where).open()
+    found = upkeep.check_store(session.client, store, Terminal(session, str), read_data=read_data)
     session.done(
         {"backups": found.backups, "chunks": found.chunks, "read_data": read_data},
         f"No damage is found. Backups: {found.backups}. "
         f"Chunks {'read' if read_data else 'present'}: {found.chunks}.",
     )
-
-
-def _wake_schedules(session: Session, volumes: Container[str] = ()) -> None:
-    """Have these volumes' schedules look into their stores, and those that know of damage."""
-    with contextlib.suppress(ReplError):  # no daemon may run here
-        for each in session.client.status()["volumes"]:
-            found = each.get("backup") or {}
-            if found.get("store") and (found.get("damaged") or each["name"] in volumes):
-                session.client.run(BackupDue(), each["name"])
 
 
 def _keep_options(command: Function) -> Function:
@@ -461,33 +340,15 @@ def prune(
     The rules apply to each line of each volume by itself, in UTC, and keep its last backup. Without
     a rule, every backup is kept. Other backups and prunes may run meanwhile.
     """
-    from repl.backup import choosing, lines, proof
-    from repl.backup.check import check_some
-    from repl.backup.prune import prune
+    from repl.backup import upkeep
 
-    store = stores.resolve(session.client, location, key_file, credentials_file).open()
-    unwanted = {choosing.named(store, it).id if choosing.is_latest(it) else it for it in delete}
-    for backup_id in unwanted:
-        store.require_backup(backup_id)
+    store = stores.resolve(session, location, key_file, credentials_file).open()
     keep = {rule.removeprefix("keep_"): count for rule, count in counts.items() if count}
-    # `prune` refuses a damaged manifest, unless --delete names it.
-    backups = list(store.manifests(lambda _: None, volume)) if keep or delete_line else []
-    for line in delete_line:
-        if not (ids := [each.id for each in backups if each.line == line]):
-            raise choosing.no_backup(store, f"the line {line!r}")
-        unwanted.update(ids)
-    if keep:
-        proofs = (proof.load(store, it, int(time.time())) for it in {b.volume for b in backups})
-        damaged = {backup_id for each in proofs for backup_id in each.damaged}
-        if store.damaged():  # a check may have been unable to record all that it has marked
-            damaged.update(check_some(store, [each.id for each in backups], (), ()).damaged_backups)
-        ruled = [each for each in backups if each.id not in unwanted]
-        unwanted.update(lines.expired(ruled, keep, damaged))
+    unwanted = upkeep.unwanted_backups(store, volume, keep, delete, delete_line)
     reply: dict[str, Any] = {"deleted": sorted(unwanted), "dry_run": dry_run}
     sentence = f"Backups that would be deleted: {len(unwanted)}."
     if not dry_run:
-        done = prune(store, unwanted, alone=alone)
-        _wake_schedules(session)
+        done = upkeep.delete_backups(session.client, store, unwanted, alone=alone)
         reply |= dataclasses.asdict(done)
         sentence = f"Backups deleted: {len(unwanted)}. Chunks deleted: {done.deleted_chunks}."
         if done.unfinished:

@@ -13,31 +13,22 @@ from typing import Any, TypeVar
 import click
 
 from repl.api import cluster_commands as commands
-from repl.api import progress
+from repl.api import config_edits, orders
+from repl.api.orders import REQUEST_S, TIMEOUT_S, Reply
 from repl.attach.mount.filesystems import MAKERS
-from repl.cli import config_edits, parameters
+from repl.cli import parameters
 from repl.cli.commands.wait import DURATION
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
-from repl.cli.progress_line import ProgressLine
+from repl.cli.terminal import Terminal
 from repl.messages import units
-from repl.messages.errors import CODES, Refused, ReplError, TimedOut, UsageError
+from repl.messages.errors import Refused, UsageError
 from repl.messages.sanitize import one_line
 
-#: How long one request waits, and so how often the progress is shown.
-REQUEST_S = 1
-TIMEOUT_S = 120.0
-#: Without a terminal, a command says what it waits for once it has waited this long.
-QUIET_S = 10.0
-#: While etcd elects a leader, the wait goes on.
-OUTAGE_S = 15.0
 #: A volume that has just got in sync may take this long to show so in its nodes' reports.
 REPORT_LAG_S = 8.0
-#: A deletion stops the services before it answers.
-SERVICES_STOP_S = 3600.0
 _SIZE = parameters.Parsed("size", parameters.volume_size)
 
-Reply = dict[str, Any]
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -52,20 +43,6 @@ def waiting_options(timeout_s: float | None, default: str = "no limit") -> Calla
     )
     background = click.option("--background", is_flag=True, help="Return once it is ordered.")
     return lambda command: timeout(background(command))
-
-
-def request(session: Session, command: commands.OrderCommand | commands.ClusterList) -> Reply:
-    """Run a command of the catalogue. A daemon of an older release gets a clear error."""
-    try:
-        is_slow = isinstance(command, commands.ClusterDelete)
-        return session.client.run(command, timeout_s=SERVICES_STOP_S if is_slow else None)
-    except UsageError:
-        if "cluster" in session.client.status():
-            raise
-        what, why = "The running repld has no catalogue.", "it has no [cluster] table, or is older"
-        raise Refused(
-            what, why, "use  replctl volume create  on each node", code="NO_CATALOGUE"
-        ) from None
 
 
 def require_wastebasket(cluster: Reply) -> None:
@@ -83,49 +60,9 @@ def order(
     background: bool,
     **arguments: Any,
 ) -> Reply:
-    """Give an order and wait for its effect. Raises ReplError that says which node lags."""
-    began_s = time.monotonic()
-    first = reply = request(session, kind(**arguments, wait_s=0 if background else REQUEST_S))
-    # A daemon that says `changed` also takes the id, so that the wait is for this very volume.
-    found = first.get("id") or first.get("entry", {}).get("id")
-    if found and "changed" in first and kind is not commands.ClusterUndelete:
-        arguments["id"] = found
-    answered_s = time.monotonic()
-    with ProgressLine(plain=True, quiet_s=QUIET_S) as line:
-        while not (reply["done"] or background):
-            lags = reply["waiting"]
-            is_late = timeout is not None and time.monotonic() - began_s >= timeout
-            if is_late or all(each["is_stuck"] for each in lags):
-                raise _lagging(subject, lags)
-            shown = next(each for each in lags if not each["is_stuck"])
-            percent = min(shown["percent"] or 0, progress.PERCENT_MAX)
-            done = f" ({shown['percent']} %)" if shown["percent"] is not None else ""
-            line.show(subject, f"{shown['node']}: {shown['why']}{done}", percent)
-            try:
-                reply = request(session, kind(**arguments, wait_s=REQUEST_S, only_wait=True))
-                answered_s = time.monotonic()
-            except ReplError as error:
-                if error.code not in ("CATALOGUE_UNAVAILABLE", "DAEMON_UNREACHABLE"):
-                    raise
-                if error.code == "DAEMON_UNREACHABLE" or time.monotonic() - answered_s > OUTAGE_S:
-                    error.what = f"The change of {subject} is recorded. {error.what}"
-                    raise
-                time.sleep(REQUEST_S)
-    if "notes" in reply:
-        reply["notes"] = list(dict.fromkeys([*first["notes"], *reply["notes"]]))
-    return reply | {"changed": first.get("changed", True)}
-
-
-def _lagging(subject: str, lags: list[Reply]) -> ReplError:
-    first = max(lags, key=lambda each: (each["is_stuck"], bool(each["code"])))
-    lines = list(dict.fromkeys(one_line(f"{each['node']}: {each['why']}") for each in lags))
-    code = first["code"] if first["is_stuck"] and first["code"] in CODES else "NODE_LAGS"
-    return (TimedOut if code == "NODE_LAGS" else Refused)(
-        f"The change of {subject} is recorded, but is not in effect everywhere.",
-        "\n".join(lines[:8]),
-        one_line(first["next"]) or "it goes on by itself; watch it:  replctl list",
-        code=code,
-    )
+    """Give an order, and show what it waits for. Raises ReplError."""
+    with Terminal(session).waiting(subject) as show:
+        return orders.order(session.client, kind, subject, timeout, background, show, **arguments)
 
 
 def finish(session: Session, reply: Reply, sentence: str) -> None:
@@ -229,13 +166,11 @@ def create(
 
 
 def _copy(session: Session, name: str, source: str, snapshot_id: str) -> None:
-    """Do the daemon's copying for `create --from`. The imports would slow every other command."""
+    """Do the job `CopySnapshot` for a daemon of 0.3. The imports would slow other commands."""
     from repl.backup.apply import Target
     from repl.backup.clone import clone
-    from repl.cli.daemon_volumes import DaemonVolumes
 
-    address = DaemonVolumes(session.client).address(name)
-    clone(Target(session.client, address, name), source, snapshot_id)
+    clone(Target.of(session.client, name), source, snapshot_id)
     session.object({"source": source})
 
 
@@ -337,7 +272,7 @@ def import_(session: Session, /, name: str, only_edit_files: bool, **waiting: An
 
     Each node then removes the volume's table from its files.
     """
-    if only_edit_files:
+    if only_edit_files:  # the job `RemoveTable`, for a daemon of 0.3
         session.object({"files": config_edits.remove_table(session.client, name)})
         return
     until_s = time.monotonic() + REPORT_LAG_S

@@ -6,28 +6,22 @@ wrong backing, and refuses only that volume.
 
 from __future__ import annotations
 
-import itertools
-import os
 import shutil
-from dataclasses import dataclass, field
 from shlex import quote
 
 import click
 
 from repl.cli import parameters
 from repl.cli.output import Session, pass_session
-from repl.config import backing_checks
-from repl.config.backing_checks import LOOKUP_TIMEOUT_S, check_each
-from repl.config.backing_content import read_content
+from repl.config.backing_checks import check_each
 from repl.config.backups import store_warnings
 from repl.config.constants import CONFIG_DEFAULT
 from repl.config.groups import group_id
-from repl.config.kinds import BLOCK_BYTES, SIZE_BYTES_MIN
-from repl.config.settings import Config, VolumeSettings, load_config
+from repl.config.settings import load_config
+from repl.config.storage_checks import check_storage
 from repl.config.watchdog import device_problem
 from repl.messages.errors import ConfigInvalid
 from repl.messages.sanitize import one_line
-from repl.system.backing_layers import Layer, layers_of, overlap
 
 
 @click.group(no_args_is_help=False)
@@ -50,7 +44,7 @@ def check(session: Session, file: str, node: str | None) -> None:
     The default is /etc/repl/repld.toml.
     """
     found = load_config(file, node)
-    problems, warnings = _check_storage(found)
+    problems, warnings = check_storage(found)
     warnings += found.notes
     warnings += _group_warnings(found.node.status_group)
     if found.hook is not None and not shutil.which(program := found.hook.command[0]):
@@ -100,72 +94,3 @@ def _group_warnings(group: str | None) -> list[str]:
     except ValueError as problem:
         return [f"node.status_group: {problem}"]
     return []
-
-
-@dataclass(slots=True)
-class _Findings:
-    """What is known about one backing. An empty string is no finding."""
-
-    problem: str = ""
-    warnings: list[str] = field(default_factory=list)
-    layers: list[Layer] = field(default_factory=list)
-
-
-def _check_storage(found: Config) -> tuple[list[str], list[str]]:
-    """Return the problems and the warnings about the backings and the state directory."""
-    state_dir = found.node.state_dir
-    in_ram = check_each([state_dir], lambda path: backing_checks.ram_warning("state_dir", path))
-    warnings = [warning for warning in in_ram.values() if warning]
-    problems = []
-    backings = check_each(found.volumes, lambda name: _check_backing(found.volumes[name]))
-    folders = {each.snapshot_dir for each in found.volumes.values()} - {""}
-    missing = check_each(folders, backing_checks.snapshot_dir_problem)
-    for name, volume in found.volumes.items():
-        hung = _Findings(
-            f"the filesystem of {volume.backing} did not respond in {LOOKUP_TIMEOUT_S:g} s"
-        )
-        findings = backings.setdefault(name, hung)
-        if findings.problem:
-            problems.append(f"volumes.{name}.backing: {findings.problem}")
-        if problem := missing.get(volume.snapshot_dir):
-            problems.append(f"volumes.{name}.snapshot_dir: {problem}")
-        warnings += [f"volume {name}: {warning}" for warning in findings.warnings if warning]
-    for first, second in itertools.combinations(found.volumes, 2):
-        if overlap(backings[first].layers, backings[second].layers):
-            problems.append(
-                f"volumes.{second}.backing: {found.volumes[second].backing} overlaps "
-                f"{found.volumes[first].backing}, the backing of volume {first}"
-            )
-    return problems, warnings
-
-
-def _check_backing(volume: VolumeSettings) -> _Findings:
-    path = volume.backing
-    try:
-        problem = backing_checks.path_problem(path)
-    except PermissionError:
-        return _Findings(warnings=[f"{path} was not checked: this user has no access to it"])
-    if problem is not None:
-        return _Findings(f"{problem.cause}. {problem.advice}".rstrip())
-    size_bytes = backing_checks.size_of(path)
-    needed_bytes = volume.size_bytes or SIZE_BYTES_MIN
-    if size_bytes is not None and size_bytes < needed_bytes:
-        return _Findings(f"{path} has {size_bytes} bytes; the volume needs {needed_bytes}")
-    if not volume.size_bytes and not os.path.exists(path):
-        return _Findings(f'{path} does not exist, so the volume needs a size:  size = "10G"')
-    warnings = [backing_checks.ram_warning("the backing", path), backing_checks.udev_warning(path)]
-    if size_bytes is not None:
-        whole_bytes = size_bytes - size_bytes % BLOCK_BYTES
-        warnings.append(_content_warning(volume, volume.size_bytes or whole_bytes))
-    return _Findings(warnings=warnings, layers=layers_of(path))
-
-
-def _content_warning(volume: VolumeSettings, size_bytes: int) -> str:
-    """Return what an operator must know before adopting an existing backing."""
-    try:
-        content = read_content(volume.backing)
-    except OSError:
-        return ""  # `repld` reports a backing that it cannot read, and this user may lack access
-    if objection := content.objection(volume.name, size_bytes):
-        return f"{objection.cause}, so `volume adopt` would refuse it. {objection.advice}"
-    return content.drbd_warning(size_bytes)

@@ -7,17 +7,9 @@ from typing import Any
 import click
 
 from repl.api import cluster_commands as commands
+from repl.api.orders import TIMEOUT_S, Reply, request
 from repl.cli import parameters
-from repl.cli.commands.catalogue import (
-    TIMEOUT_S,
-    Reply,
-    finish,
-    order,
-    request,
-    require_wastebasket,
-    waiting_options,
-    where,
-)
+from repl.cli.commands.catalogue import finish, order, require_wastebasket, waiting_options, where
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, write_words
 from repl.messages import units
@@ -57,7 +49,7 @@ def delete(
     Its services are stopped first. If one does not stop, or anything else uses the volume, nothing
     is deleted. Its backups stay.
     """
-    cluster = request(session, commands.ClusterList())  # without a catalogue, it refuses
+    cluster = request(session.client, commands.ClusterList())  # without a catalogue, it refuses
     if volume_id or purge:
         require_wastebasket(cluster)
     named = (each for each in cluster["volumes"] if each["name"] == name and each["id"])
@@ -135,7 +127,7 @@ def undelete(
     It becomes a new volume, whose second replica is built while it is in use. Services that would
     collide with another volume's stay off.
     """
-    require_wastebasket(request(session, commands.ClusterList()))
+    require_wastebasket(request(session.client, commands.ClusterList()))
     arguments: dict[str, Any] = {
         "new_name": new_name or "",
         "id": volume_id or "",

@@ -9,9 +9,10 @@ import click
 
 from repl.api import cluster_view, disk_view, health
 from repl.api.cluster_commands import ClusterList
+from repl.api.orders import request
 from repl.api.schema import ClusterStatus, conform
 from repl.cli import parameters
-from repl.cli.commands.catalogue import request, require_wastebasket
+from repl.cli.commands.catalogue import require_wastebasket
 from repl.cli.commands.status import print_verdict
 from repl.cli.output import Session, pass_session
 from repl.messages.errors import NoSuchThing
@@ -34,7 +35,7 @@ def list_(session: Session, name: str | None, shows_all: bool, deleted: bool, ch
     """
     if check and deleted:
         raise click.UsageError("--check judges the nodes and volumes, so not with --deleted.")
-    reply = request(session, ClusterList())
+    reply = request(session.client, ClusterList())
     if deleted:
         require_wastebasket(reply)
         _list_deleted(session, reply, name)

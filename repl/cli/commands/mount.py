@@ -2,40 +2,27 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import os
-import signal
-import time
-from collections.abc import Iterator
-from functools import partial
 from typing import Any
 
 import click
 
 from repl.api.status import failover_blockers, read_volume
-from repl.attach.host.host import ENDING_SIGNALS, Host
+from repl.attach import operations
 from repl.attach.mount.filesystems import MAKERS
-from repl.attach.mount.mount import Mounting
 from repl.attach.mount.request import MountRequest
-from repl.attach.mount.unmount import Unmounting
 from repl.cli import parameters
 from repl.cli.commands.attach import (
-    attachments,
     confirm_take_over,
     dead_after_option,
     driver_option,
     keep_hold_option,
-    release_left_hold,
     take_over_options,
 )
 from repl.cli.commands.role import peer_dead_statement
-from repl.cli.holding import AnyVolumes
 from repl.cli.output import Session, pass_session, write_words
 from repl.messages.errors import ReplError, UsageError
-
-SERVICES_WAIT_S = 60.0
-POLL_PAUSE_S = 0.1
 
 
 @click.command()
@@ -87,17 +74,13 @@ def mount(
         )
     if peer_dead is not None:
         write_words(peer_dead_statement(session, volume, peer_dead))
-    attachments(session).check_allowed()
+    operations.attachments(session.client).check_allowed()
     if take_over:
         confirm_take_over(volume, confirm, request.command())
-    _await_own_services(session, volume)
-    volumes = AnyVolumes(
-        session.client, take_over=take_over, promote=request.promote, keep=keep_hold
-    )
     # Write to stderr even with --json: an interrupted command prints no JSON for a failed rollback.
-    mounting = Mounting(attachments(session, volumes), volumes, Host(), _undisturbed, write_words)
-    with _ended_by_signals():
-        done = mounting.mount(request)
+    done = operations.mount(
+        session.client, request, write_words, take_over=take_over, keep_hold=keep_hold
+    )
     session.done(
         dataclasses.asdict(done) | {"warnings": _staying(session, volume)},
         f"{volume} ({done.filesystem}) is mounted on {done.directory}, as {done.device}.",
@@ -114,34 +97,13 @@ def umount(session: Session, directory: str, demote: bool, force: bool) -> None:
 
     With --force, unflushed writes are lost.
     """
-    here = attachments(session)
-    unmounting = Unmounting(here, AnyVolumes(session.client), Host())
-    here.check_allowed()
-    held = [name for name in here.recorded() if (it := here.folder(name).load()) and it.holder]
-    with _ended_by_signals():
-        done = unmounting.umount(directory, demote=demote, force=force)
-    sentence = f"{done.volume} is unmounted from {done.directory}"
-    sentence += ", detached" if done.detached else ", still attached"
-    sentence += ", and secondary on this node." if done.demoted else "."
-    if done.lost:
-        sentence += f" Unflushed writes are lost: {done.lost}."
-    result = dataclasses.asdict(done)
-    if done.detached and done.volume in held:
-        result["warnings"] = release_left_hold(session, done.volume)
-    session.done(result, sentence)
-
-
-def _await_own_services(session: Session, volume: str) -> None:
-    """Wait briefly while the daemon starts the volume's services, which may hold its lock."""
-    if os.environ.get("REPL_VOLUME") == volume:
-        return  # this command is one of them
-    deadline_s = time.monotonic() + SERVICES_WAIT_S
-    with contextlib.suppress(ReplError):  # the mount itself reports it
-        while time.monotonic() < deadline_s:
-            services = read_volume(session.client.volume(volume)).get("services")
-            if services is None or services["state"] not in ("starting", "stopping"):
-                return
-            time.sleep(POLL_PAUSE_S)
+    done = operations.umount(session.client, directory, demote=demote, force=force)
+    sentence = f"{done['volume']} is unmounted from {done['directory']}"
+    sentence += ", detached" if done["detached"] else ", still attached"
+    sentence += ", and secondary on this node." if done["demoted"] else "."
+    if done["lost"]:
+        sentence += f" Unflushed writes are lost: {done['lost']}."
+    session.done(done, sentence)
 
 
 def _staying(session: Session, volume: str) -> list[str]:
@@ -157,19 +119,3 @@ def _staying(session: Session, volume: str) -> list[str]:
         for each in blockers
         if each["code"] == "MOUNT_STAYS"
     ][:1]
-
-
-@contextlib.contextmanager
-def _ending_signals(handler: Any) -> Iterator[None]:
-    before = {number: signal.signal(number, handler) for number in ENDING_SIGNALS}
-    try:
-        yield
-    finally:
-        for number, previous in before.items():
-            signal.signal(number, previous)
-
-
-#: Treat SIGTERM and SIGHUP like Ctrl-C, so that they also trigger the rollback.
-_ended_by_signals = partial(_ending_signals, signal.default_int_handler)
-#: Ignore those signals during a rollback. Each of its steps has its own timeout.
-_undisturbed = partial(_ending_signals, signal.SIG_IGN)

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import click
 
+from repl.api.config_edits import ask_for_reload
 from repl.api.schema import ChangeStatus, ReloadResult
-from repl.cli.config_edits import ask_for_reload
 from repl.cli.output import Session, pass_session
 from repl.messages.sanitize import one_line
 

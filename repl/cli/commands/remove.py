@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import click
 
+from repl.api import config_edits
 from repl.api.schema import VolumeStatus
 from repl.api.status import is_in_sync, read_volume
 from repl.api.usage import local_use
-from repl.cli import config_edits, parameters
+from repl.cli import parameters
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
+from repl.config.file_edits import without_volume
 from repl.messages.sanitize import one_line
 
 
@@ -33,7 +35,7 @@ def remove(session: Session, name: str, delete_data: bool, confirm: str | None) 
         name, confirm, f"{command} --confirm {name}", lambda: _stake(volume, delete_data), loss
     )
     with config_edits.editing(client, name, removing=True) as (main, _node):
-        edits = config_edits.without_volume(main, name)
+        edits = without_volume(main, name)
         doomed = name if delete_data else ""
         plan = config_edits.apply(client, main, edits, remove=name, delete_data=doomed)
     files, peers = [str(path) for path in edits], [peer["name"] for peer in volume["peers"]]

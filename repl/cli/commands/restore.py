@@ -11,9 +11,9 @@ from repl.cli import lost, parameters, stores
 from repl.cli.commands import standby
 from repl.cli.commands.grow import size_hint
 from repl.cli.output import Session, format_time, pass_session
-from repl.cli.salvage import SALVAGED_EXIT_STATUS, lost_ranges, show_lost
-from repl.messages.errors import Refused, ReplError, UsageError
-from repl.messages.units import format_size
+from repl.cli.salvage import SALVAGED_EXIT_STATUS, show_lost
+from repl.cli.terminal import Terminal
+from repl.messages.errors import ReplError, UsageError
 
 if TYPE_CHECKING:
     from repl.backup.manifest import Manifest
@@ -59,7 +59,7 @@ def restore(
     With --salvage, the exit status is 10 if any data is lacking.
     """
     from repl.backup import choosing
-    from repl.backup.restore import Salvaging
+    from repl.backup.restore import Salvaging, lost_ranges
     from repl.backup.store import Damaged
     from repl.cli.commands.restore_all import restore_all
 
@@ -71,7 +71,7 @@ def restore(
         )
     context = click.get_current_context()
     file = None if is_all or volume else parameters.PATH.convert(words[1], None, context)
-    store = stores.resolve(session.client, **where).open()
+    store = stores.resolve(session, **where).open()
     store = Salvaging(store) if salvage else store
     if is_all:
         return restore_all(session, store, words, enable)
@@ -80,7 +80,7 @@ def restore(
         if file is None:
             reply, sentences = _onto(session, store, manifest, str(volume), confirm)
         else:
-            reply, sentences = _into(store, manifest, file)
+            reply, sentences = _into(session, store, manifest, file)
     except Damaged as damage:
         damage.next_step += (
             "\nto restore the rest of this backup, repeat the command with --salvage"
@@ -98,10 +98,12 @@ def _usage(why: str) -> ReplError:
     return UsageError("Nothing is restored.", why, "replctl backup restore --help")
 
 
-def _into(store: Store, manifest: Manifest, file: Path) -> tuple[dict[str, Any], list[str]]:
+def _into(
+    session: Session, store: Store, manifest: Manifest, file: Path
+) -> tuple[dict[str, Any], list[str]]:
     from repl.backup.restore import restore
 
-    with stores.running(manifest.volume) as progress:
+    with Terminal(session).running(manifest.volume) as progress:
         written_bytes = restore(store, manifest, file, progress)
     sizes = {"size_bytes": manifest.size_bytes, "written_bytes": written_bytes}
     sentence = f"Backup {manifest.id} of {manifest.volume} is restored to {file}."
@@ -111,20 +113,16 @@ def _into(store: Store, manifest: Manifest, file: Path) -> tuple[dict[str, Any],
 def _onto(
     session: Session, store: Store, manifest: Manifest, volume: str, confirm: str | None
 ) -> tuple[dict[str, Any], list[str]]:
-    size_bytes = standby.require_primary(session, volume)["size_bytes"]
-    if size_bytes < manifest.size_bytes:
-        raise Refused(
-            f"Backup {manifest.id} does not fit onto {volume}.",
-            f"it has {format_size(manifest.size_bytes)}, and the volume {format_size(size_bytes)}",
-            f"replctl volume grow {volume} {manifest.size_bytes}",
-            code="RESTORE_TOO_LARGE",
-        )
+    from repl.backup.apply import Target
+    from repl.backup.onto_volume import apply_onto, reply_of, require_room
+
+    require_room(session.client, volume, manifest)
     source = f"{manifest.volume} as of {format_time(manifest.made_at_s)}"
     has_lost = lost.warn_of_undo(session.client, volume)
     loss = f"{source} replaces the data of {volume}, which a snapshot keeps"
     standby.confirm_loss(volume, confirm, loss)
-    done = standby.apply_onto(store, manifest, standby.target_of(session, volume), None, None)
-    sentences = [f"{volume} holds {standby.amounts(manifest, done)}."]
+    done = apply_onto(store, manifest, Target.of(session.client, volume), Terminal(session))
+    sentences = [f"{volume} holds {standby.amounts(manifest, done.written_bytes)}."]
     sentences += filter(None, [size_hint(session, volume, manifest.size_bytes)])
     sentences.append(lost.way_back(volume, done.undo, has_lost))
-    return standby.reply_of(volume, manifest, done), sentences
+    return reply_of(volume, manifest, done), sentences

@@ -1,96 +1,30 @@
-"""`replctl backup restore --all`: make each volume of a store again, in the cluster's catalogue.
-
-A volume's snapshots tell how far an earlier run has come:
-
-- It is blank, or has a blank `before-restore` snapshot: the restore has not been seen to end.
-- It has the bookmark of a restore, and no such snapshot: the data is there.
-
-A replica that has moved lacks that bookmark. So the store also gets a note under the volume's id.
-"""
+"""`replctl backup restore --all`: its progress, its question and its summary."""
 
 from __future__ import annotations
 
-import contextlib
 import shlex
 import sys
-import time
-from dataclasses import dataclass, field
-from typing import Any, Final
+from functools import partial
 
-from repl.api import cluster_commands as commands
-from repl.api.commands import SnapshotDelete, SnapshotList
-from repl.api.standby import RESTORED_STEM, SALVAGED_STEM
-from repl.attach.client.extents import data_extents
-from repl.backup import choosing, lines
-from repl.backup.apply import Target, has_data
-from repl.backup.manifest import ID_PATTERN, Manifest
-from repl.backup.standby import make_room
+from repl.backup.manifest import Manifest
+from repl.backup.restore_all import ClusterRestore, VolumeRestore, volumes_to_restore
 from repl.backup.store import Damaged, Store
-from repl.cli import carried
-from repl.cli.commands import catalogue, standby
 from repl.cli.output import Session, format_time, report, write
-from repl.cli.salvage import SALVAGED_EXIT_STATUS, lost_ranges, show_lost
-from repl.messages.errors import DaemonUnreachable, NoSuchThing, Refused, ReplError, UsageError
+from repl.cli.salvage import SALVAGED_EXIT_STATUS, show_lost
+from repl.cli.terminal import Terminal
+from repl.messages.errors import DaemonUnreachable, ReplError
 from repl.messages.units import format_size
-
-#: Who may connect. It applies before the data is there.
-_GUARD: Final = "clients"
-_UNDO_STEM: Final = "before-restore-"
-RESTORES: Final = "restores"
-
-
-@dataclass(slots=True)
-class _Volume:
-    """One volume's part of the run."""
-
-    name: str
-    backup: Manifest | None = None
-    is_restored_now: bool = False
-    is_salvaged: bool = False
-    has_pvc: bool = False
-    lost: list[dict[str, int]] = field(default_factory=list)
-    #: The settings that wait for consent, and the words KEY=VALUE of those that it has not got.
-    offered: list[list[str]] = field(default_factory=list)
-    off: list[str] = field(default_factory=list)
-    notes: list[str] = field(default_factory=list)
-    error: ReplError | None = None
-
-    def to_json(self) -> dict[str, Any]:
-        return {
-            "volume": self.name,
-            "id": self.backup and self.backup.id,
-            "changed": self.is_restored_now,
-            "salvaged": self.is_salvaged,
-            "lost": self.lost,
-            "off": self.off,
-            "notes": self.notes,
-            "error": self.error and self.error.to_json(),
-        }
 
 
 def restore_all(session: Session, store: Store, ids: tuple[str, ...], enable: bool | None) -> int:
     """Return the exit status. A volume that fails does not stop the others."""
-    try:
-        run = _Run(session, store)
-    except ReplError as error:
-        if error.code == "NO_CATALOGUE":
-            error.next_step = (
-                "define each volume in the files, and on its primary:  replctl backup restore "
-                f"{store.backend.words} VOL@latest --volume VOL"
-            )
-        raise
-    chosen = [choosing.named(store, each) for each in ids]
-    if len({each.volume for each in chosen}) < len(chosen):
-        why = "two of the backups are of one volume"
-        raise UsageError("Nothing is restored.", why, f"replctl backup list {store.backend.words}")
-    damages: list[Damaged] = []
-    names = sorted({each.volume for each in store.manifests(damages.append)})
-    tags = set(map(store.tag, names))
-    placed = {each.id for each in store.index() if each.volume in tags} if damages else set()
-    nameless = [each for each in damages if each.key.partition("/")[2] not in placed]
-    if not names:
-        raise nameless[0] if nameless else choosing.no_backup(store, "any volume")
-    volumes = [_Volume(n, next((b for b in chosen if b.volume == n), None)) for n in names]
+
+    def announce(backup: Manifest) -> None:
+        taken = format_time(backup.made_at_s)
+        session.say(f"{format_size(backup.size_bytes)}, as of {taken}, from backup {backup.id}")
+
+    run = ClusterRestore(session.client, store, Terminal(session), announce)
+    volumes, nameless = volumes_to_restore(store, ids)
     for number, volume in enumerate(volumes, 1):
         session.say(f"{volume.name} ({number} of {len(volumes)})")
         try:
@@ -98,18 +32,31 @@ def restore_all(session: Session, store: Store, ids: tuple[str, ...], enable: bo
         except DaemonUnreachable:
             raise
         except ReplError as error:
-            if isinstance(error, Damaged):
-                error.next_step += (
-                    "\nrepeat this command with --salvage, or with an older backup's id"
-                )
             volume.error = error
             if not session.as_json:
                 report(error, as_json=False)
-    run.offer(volumes, enable)
+        finally:
+            show_lost(session, volume.name, volume.lost)
+    run.offer(volumes, partial(_agrees, session, enable))
     return _conclude(session, volumes, nameless)
 
 
-def _conclude(session: Session, volumes: list[_Volume], nameless: list[Damaged]) -> int:
+def _agrees(session: Session, enable: bool | None, settings: list[str]) -> bool:
+    """Show what would run, and return the operator's answer: the option, or else a typed one."""
+    text = "\n  ".join(["The backups name these services, programs and schedules:", *settings])
+    if enable is None and sys.stdin.isatty() and sys.stderr.isatty():
+        write(sys.stderr, f"{text}\nThe old site must be down: they may take its addresses.")
+        sys.stderr.write("Enable them? Type yes or no: ")
+        sys.stderr.flush()
+        enable = sys.stdin.readline().strip().lower() in ("y", "yes")
+    else:
+        session.say(text)
+    if not enable:
+        session.say("They stay off. To enable them, repeat the command with --enable.")
+    return bool(enable)
+
+
+def _conclude(session: Session, volumes: list[VolumeRestore], nameless: list[Damaged]) -> int:
     warnings = [f"{each.why}, so a volume may be lacking" for each in nameless]
     failed = [each for each in volumes if each.error]
     salvaged = [each.name for each in volumes if each.is_salvaged]
@@ -129,217 +76,3 @@ def _conclude(session: Session, volumes: list[_Volume], nameless: list[Damaged])
     session.done({"volumes": [each.to_json() for each in volumes], "warnings": warnings}, sentence)
     errors = [*(each.error for each in volumes if each.error), *nameless]
     return errors[0].exit_status if errors else SALVAGED_EXIT_STATUS if salvaged else 0
-
-
-class _Run:
-    def __init__(self, session: Session, store: Store) -> None:
-        self._session = session
-        self._client = session.client
-        self._store = store
-        self._node: str = catalogue.request(session, commands.ClusterList())["node"]
-        #: The volumes that this run has found restored with a replica here.
-        self._movable: list[str] = []
-
-    def _entry(self, name: str) -> dict[str, Any] | None:
-        listed = catalogue.request(self._session, commands.ClusterList())["volumes"]
-        return next((each for each in listed if each["name"] == name), None)
-
-    def bring_back(self, volume: _Volume) -> None:
-        """Give a volume its data and its plain settings. Raises ReplError."""
-        name, store = volume.name, self._store
-        entry = self._entry(name)
-        if entry is None or entry.get("is_creating"):
-            volume.backup = volume.backup or choosing.latest(store, name)
-            self._create(volume.backup)
-        own_id: str = self._client.volume(name).get("volume_id", "")
-        note_key = f"{RESTORES}/{store.tag(own_id)}"
-        if (held := store.note(note_key).get("held") or self._held(name)) is None:
-            if volume.backup is None and self._is_source(name, own_id):
-                volume.notes.append("it is left as it is, because the latest backup is its own.")
-                return
-            # A schedule may have backed the blank volume up already.
-            volume.backup = volume.backup or choosing.latest(store, name, other_than=own_id)
-            self._fill(volume, volume.backup)
-            held = SALVAGED_STEM * volume.is_salvaged + volume.backup.id
-        else:
-            held_id = held.removeprefix(SALVAGED_STEM)
-            if volume.backup is not None and volume.backup.id != held_id:
-                raise has_data(self._store, name)
-            volume.is_salvaged = held != held_id
-            volume.backup = next(store.manifests_of([held_id]), None)
-            self._session.say(f"{name} has got backup {held_id} before.")
-        with contextlib.suppress(ReplError):  # the store may be read-only
-            if own_id:  # otherwise the note would count for every volume without an id
-                store.write_note(note_key, {"held": held})
-        self._movable.append(name)
-        self._settle(volume)
-
-    def _is_source(self, name: str, own_id: str) -> bool:
-        """Return whether no other volume of this name has a backup that this one lacks."""
-        heads = [each[0] for each in lines.by_line(self._store.manifests(lambda _: None, name))]
-        return {each.volume_id for each in lines.contenders(heads)} == {own_id}
-
-    def _create(self, backup: Manifest) -> None:
-        """Create a blank volume that is primary here, because only a primary is restored onto."""
-        name, guard = backup.volume, backup.settings.get(_GUARD)
-        settings = carried.word(_GUARD, guard) if guard else ""
-
-        def attempt(*nodes: str) -> None:
-            catalogue.order(
-                self._session,
-                commands.ClusterCreate,
-                name,
-                catalogue.TIMEOUT_S,
-                False,
-                name=name,
-                size_bytes=backup.size_bytes,
-                nodes=",".join(nodes),
-                settings=settings,
-            )
-
-        if (preferred := str(backup.settings.get("prefer", self._node))) != self._node:
-            with contextlib.suppress(NoSuchThing, Refused, UsageError):
-                return attempt(self._node, preferred)
-        while True:
-            try:
-                return attempt(self._node)
-            except Refused as refusal:
-                if refusal.code != "NO_PLACE" or not self._move_one_away():
-                    refusal.next_step += "\nor repeat this command on another node"
-                    raise
-
-    def _move_one_away(self) -> bool:
-        """Make room on this node, if another node has some."""
-        while self._movable:
-            name = self._movable.pop()
-            with contextlib.suppress(Refused, UsageError):
-                arguments = {"name": name, "leaving": self._node}
-                catalogue.order(self._session, commands.ClusterMove, name, None, False, **arguments)
-                self._session.say(f"{name} has moved away from {self._node}, to make room.")
-                return True
-        return False
-
-    def _held(self, name: str) -> str | None:
-        """Return the backup that was restored onto a volume, or None if that is still to do."""
-        if self._client.volume(name).get("standby"):
-            raise has_data(self._store, name)
-        listing = self._client.run(SnapshotList(), name)
-        while (rollback := listing["summary"]["rollback"]) and not rollback["problem"]:
-            time.sleep(standby.BUSY_PAUSE_S)  # an interrupted restore is being undone
-            listing = self._client.run(SnapshotList(), name)
-        has_undo = any(each["name"].startswith(_UNDO_STEM) for each in listing["snapshots"])
-        if has_undo and self._client.volume(name).get("answered_by") is None:
-            has_undo = self._client.volume(name)["role"] != "primary" or bool(
-                self._blank_undos(standby.target_of(self._session, name))
-            )
-        restored = [
-            held
-            for mark, snapshot_id in listing["bookmarks"].items()
-            if snapshot_id in listing.get("restored", ())
-            if ID_PATTERN.fullmatch(
-                (held := mark.removeprefix(RESTORED_STEM)).removeprefix(SALVAGED_STEM)
-            )
-        ]
-        return restored[-1] if restored and not has_undo else None
-
-    def _blank_undos(self, target: Target) -> list[str]:
-        listed = self._client.run(SnapshotList(), target.volume)["snapshots"]
-        return [
-            each["name"]
-            for each in listed
-            if each["name"].startswith(_UNDO_STEM)
-            if not any(
-                data_extents(target.address, f"{target.volume}@{each['name']}", each["size_bytes"])
-            )
-        ]
-
-    def _fill(self, volume: _Volume, backup: Manifest) -> None:
-        session, name = self._session, volume.name
-        standby.require_primary(session, name)
-        target = standby.target_of(session, name)
-        if not (self._blank_undos(target) or standby.is_blank(session, target)):
-            raise has_data(self._store, name)
-        taken = format_time(backup.made_at_s)
-        session.say(f"{format_size(backup.size_bytes)}, as of {taken}, from backup {backup.id}")
-        make_room(target, backup)
-        done = standby.patiently(
-            session,
-            name,
-            lambda: standby.apply_onto(self._store, backup, target, None, None, only_blank=True),
-        )
-        volume.is_restored_now, volume.lost = True, lost_ranges(self._store, backup)
-        volume.is_salvaged = bool(volume.lost)
-        show_lost(session, name, volume.lost)
-        # The blank ones go last, because they tell a repeated run that this one has not ended.
-        for undo in dict.fromkeys([done.undo, *self._blank_undos(target)]):
-            self._client.run(SnapshotDelete(name=undo), name)
-
-    # The settings.
-
-    def _settle(self, volume: _Volume) -> None:
-        """Set the plain keys that the volume lacks, and note the others."""
-        entry = self._entry(volume.name) or {}
-        if volume.backup is None or "settings" not in entry:
-            return
-        if not volume.backup.position:
-            volume.notes.append("its backup is of release 0.3, and carries no settings.")
-        volume.has_pvc = bool(entry.get("pvc")) or self._give_pvc(volume, volume.backup)
-        lacking = {k: v for k, v in volume.backup.settings.items() if k not in entry["settings"]}
-        if "prefer" in lacking and lacking["prefer"] not in entry["nodes"]:
-            volume.notes.append(
-                f"it no longer prefers {lacking.pop('prefer')}, which has no replica."
-            )
-        found = carried.sort(lacking)
-        if found.plain and self._refusal(volume.name, found.plain):
-            for word in found.plain:
-                self._set(volume, [word])
-        if found.incomplete:
-            volume.notes.append("a backup has no secrets, so fill in each [removed].")
-        volume.offered, volume.off = found.active, volume.off + found.incomplete
-
-    def _give_pvc(self, volume: _Volume, backup: Manifest) -> bool:
-        """Record the claim. It follows the data, so that no pod is given a blank volume."""
-        if backup.pvc and (error := self._refusal(volume.name, [], pvc=backup.pvc)):
-            volume.notes.append(f"its claim is not recorded: {error.what}  [{error.code}]")
-            return False
-        return bool(backup.pvc)
-
-    def _refusal(self, name: str, words: list[str], **more: str) -> ReplError | None:
-        arguments = {"name": name, "settings": "\n".join(words)} | more
-        try:
-            catalogue.order(self._session, commands.ClusterSet, name, None, False, **arguments)
-        except DaemonUnreachable:
-            raise
-        except ReplError as error:
-            return error
-        return None
-
-    def _set(self, volume: _Volume, words: list[str]) -> None:
-        if error := self._refusal(volume.name, words):
-            volume.notes.append(f"{error.what} {' '.join(error.why.split())}  [{error.code}]")
-            volume.off += words
-
-    def offer(self, volumes: list[_Volume], enable: bool | None) -> None:
-        """Show what would run, and enable it if the operator agrees."""
-        for each in volumes:
-            if each.is_salvaged:  # a program could make more of the damage
-                each.off, each.offered = each.off + [w for g in each.offered for w in g], []
-        shown = [f"  {v.name}: {word}" for v in volumes for group in v.offered for word in group]
-        if not shown:
-            return
-        text = "\n".join(["The backups name these services, programs and schedules:", *shown])
-        if enable is None and sys.stdin.isatty() and sys.stderr.isatty():
-            write(sys.stderr, f"{text}\nThe old site must be down: they may take its addresses.")
-            sys.stderr.write("Enable them? Type yes or no: ")
-            sys.stderr.flush()
-            enable = sys.stdin.readline().strip().lower() in ("y", "yes")
-        else:
-            self._session.say(text)
-        if not enable:
-            self._session.say("They stay off. To enable them, repeat the command with --enable.")
-        for volume in volumes:
-            for group in volume.offered:
-                if enable:
-                    self._set(volume, group)
-                else:
-                    volume.off += group

@@ -181,9 +181,9 @@ def _device(session: Session, volume: str) -> _Device | None:
     """Return the volume's local block device, if it is attached."""
     from repl.attach.host.host import Host
     from repl.attach.host.usage import usage_of
-    from repl.cli.commands.attach import attachments
+    from repl.attach.operations import attachments
 
-    found = attachments(session).find(volume)
+    found = attachments(session.client).find(volume)
     if found is None:
         return None
     usage = usage_of(Host(), found.device)

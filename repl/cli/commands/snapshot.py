@@ -12,14 +12,14 @@ from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, Snap
 from repl.api.snapshots import doubt_of
 from repl.attach.client.connect import NoConnection
 from repl.attach.client.export_image import ExportImage
+from repl.attach.daemon_volumes import DaemonVolumes
 from repl.attach.host import shell
 from repl.attach.host.host import Host
 from repl.attach.mount import image
+from repl.attach.operations import attachments
 from repl.cli import lost, parameters
-from repl.cli.commands.attach import attachments
 from repl.cli.commands.grow import size_hint
 from repl.cli.confirm import confirm_by_name
-from repl.cli.daemon_volumes import DaemonVolumes
 from repl.cli.output import Session, format_time, pass_session
 from repl.cli.progress_line import ProgressLine
 from repl.messages.errors import NoSuchThing, Refused, UsageError
@@ -124,7 +124,7 @@ def mount(
     fail until it is back.
     """
     export = f"{volume}@{name}"
-    attachments(session).check_allowed()
+    attachments(session.client).check_allowed()
     image.check_possible(export)
     source = _connect(session, volume, name)
     done = image.mount(Host(), source, export, directory, partition, allow_nonempty=allow_nonempty)
@@ -156,7 +156,7 @@ def _connect(session: Session, volume: str, name: str) -> ExportImage:
 @pass_session
 def umount(session: Session, directory: str) -> None:
     """Unmount the snapshot at DIR. This needs no daemon, and a plain `umount DIR` does the same."""
-    attachments(session).check_allowed()
+    attachments(session.client).check_allowed()
     done = image.umount(Host(), directory)
     volume, _, name = done.image.partition("@")
     what = f"Snapshot {name} of {volume}" if name else f"Backup {volume.removeprefix('backup-')}"

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import click
 
-from repl.api.client import ACTION_TIMEOUT_S, Client
 from repl.api.commands import ServicesStart, ServicesStop, Switch
-from repl.api.declaration import Command
+from repl.api.services import act_on_services
 from repl.api.status import read_volume
 from repl.cli import parameters
 from repl.cli.output import Session, pass_session
@@ -73,13 +70,3 @@ def stop(session: Session, volume: str) -> None:
         if primary and reply["volume"]["role"] != "primary":
             sentence += f" To stop them, on {one_line(primary)}:  replctl services stop {volume}"
     session.done(reply, sentence)
-
-
-def act_on_services(client: Client, volume: str, command: Command) -> dict[str, Any]:
-    """Run a command that starts or stops services, and wait as long as they may take."""
-    found = read_volume(client.volume(volume)).get("services")
-    entries = found["entries"] if found else []
-    limits_s = sum(each["start_timeout_s"] + each["stop_timeout_s"] for each in entries)
-    # A failed switch stops the services twice and starts them twice.
-    timeout_s = ACTION_TIMEOUT_S + 2 * limits_s
-    return client.run(command, volume, timeout_s)

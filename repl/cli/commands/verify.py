@@ -15,7 +15,8 @@ from repl.api.client import NODES_AWAY
 from repl.api.commands import VerifyRepair, VerifyShow, VerifyStart, VerifyStop
 from repl.api.progress import percent
 from repl.api.schema import DifferenceStatus, VerifyRunStatus, VerifyStatus, conform
-from repl.cli import lost, parameters
+from repl.backup import lost
+from repl.cli import parameters
 from repl.cli.commands.undo import undo_outlook
 from repl.cli.commands.wait import DURATION, UNREACHABLE_GRACE_S
 from repl.cli.confirm import confirm_by_name

@@ -5,9 +5,9 @@ from __future__ import annotations
 import click
 
 from repl.api.commands import Adopt, Start, Stop
+from repl.api.services import act_on_services
 from repl.api.status import read_volume
 from repl.cli import lost, parameters
-from repl.cli.commands.switch import act_on_services
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session
 from repl.messages.errors import UsageError

@@ -14,10 +14,10 @@ from typing import Any, Final
 
 from repl.api.client import Client
 from repl.cli.report import sources
-from repl.cli.report.redaction import REMOVED, Redactor
 from repl.cli.report.sources import Missing
 from repl.config.constants import CONFIG_DEFAULT, CONTROL_DEFAULT
 from repl.config.files import files_of
+from repl.config.redaction import REMOVED, Redactor
 from repl.config.schema import Table
 from repl.config.settings import NodeSettings
 from repl.messages.errors import ReplError

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from repl.api.client import Client
+from repl.attach.daemon_volumes import DATA_LOST, DaemonVolumes
 from repl.attach.monitor.history import Generation
 from repl.attach.mount.mount import Mounting, MountRequest
-from repl.cli.daemon_volumes import DATA_LOST, DaemonVolumes
 from repl.core.model.lineage import Origin
 from repl.messages import errors
 from tests.attach.errors import raises_code
@@ -312,7 +312,7 @@ def test_other_clients_are_told_from_the_device(
     own: int,
     others: list[str],
 ) -> None:
-    monkeypatch.setattr("repl.cli.daemon_volumes.CLIENT_LEAVES_S", 0.0)
+    monkeypatch.setattr("repl.attach.daemon_volumes.CLIENT_LEAVES_S", 0.0)
     serve(daemon, role=role, clients=len(names), client_names=names)
     assert volumes.other_clients("r0", 71, own) == others
     assert volumes.primaries() == (["r0"] if role == "primary" else [])

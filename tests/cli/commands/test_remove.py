@@ -2,7 +2,7 @@
 
 import pytest
 
-from repl.cli.config_edits import without_volume
+from repl.config.file_edits import without_volume
 
 TABLE = '[volumes.r1]  # goes\nsize = "1G"\n'
 OLD = '\n# [volumes.old]\n# size = "2G"\n'

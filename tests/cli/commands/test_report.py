@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from repl.cli.report.redaction import REMOVED, Redactor
+from repl.config.redaction import REMOVED, Redactor
 from tests.support import libnbd
 from tests.support.daemon import MIB, Node, VolumeSpec, wait_for
 

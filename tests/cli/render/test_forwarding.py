@@ -9,7 +9,7 @@ from repl.api.health import judge_volume
 from repl.api.placeholders import unanswered_volume
 from repl.api.schema import VolumeStatus
 from repl.api.status import clients_that_hold, read_volume
-from repl.cli.daemon_volumes import DaemonVolumes
+from repl.attach.daemon_volumes import DaemonVolumes
 from repl.cli.render.status import render_status
 from repl.messages.errors import ReplError
 from repl.node.supervisor.waiting_clients import with_waiting_clients
@@ -72,5 +72,5 @@ def test_clients_of_both_nodes_prevent_a_mount_but_no_demotion(monkeypatch, demo
             volume = recorded.forwarding(route="here", clients=[DEVICE, MACHINE], peer_clients=3)
             return volume | {"role": "primary", "client_names": ["unix pid 71", "unix pid 7"]}
 
-    monkeypatch.setattr("repl.cli.daemon_volumes.CLIENT_LEAVES_S", 0)
+    monkeypatch.setattr("repl.attach.daemon_volumes.CLIENT_LEAVES_S", 0)
     assert DaemonVolumes(Daemon()).other_clients("r0", 71, 1, demoting=demoting) == others

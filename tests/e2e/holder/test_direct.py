@@ -16,12 +16,12 @@ from nbdserver import protocol as nbd
 from repl.api.client import Client, holder_socket_path
 from repl.api.commands import Acquire
 from repl.attach.drivers.kernel import KernelDriver
+from repl.attach.holding import Hold
 from repl.attach.host import stack
 from repl.attach.host.host import Host
 from repl.attach.monitor.process import FORCE_DETACH_EXIT_STATUS, Monitor, MonitorSettings
 from repl.attach.monitor.tunnel import Tunnel
 from repl.attach.registry import Folder
-from repl.cli.holding import Hold
 from repl.link import preamble
 from tests.attach.fake_kernel import OwnedKernel
 from tests.e2e.holder.scene import BLOCKS, DEADLINE_S, DeviceWriter, attaching_nodes, wait_ready

@@ -12,11 +12,11 @@ import pytest
 from repl.api.client import Client
 from repl.attach.attachments import Attachments
 from repl.attach.client.connect import dial
+from repl.attach.daemon_volumes import DaemonVolumes
 from repl.attach.drivers.kernel import KernelDriver
 from repl.attach.host.host import Host
 from repl.attach.monitor.process import Monitor, MonitorSettings
 from repl.attach.registry import FORCE_SIGNAL, Folder
-from repl.cli.daemon_volumes import DaemonVolumes
 from tests.attach.fake_kernel import OwnedKernel
 from tests.attach.fakes import never_start
 from tests.support.attached import BY_FUSE, attaching_pair, mount_point, refusal

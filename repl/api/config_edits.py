@@ -1,6 +1,6 @@
 """Editing the running daemon's configuration files, for `volume create` and `volume remove`.
 
-`replctl` writes the files, because the daemon's unit may not. An edit is taken back if the daemon
+A client writes the files, because the daemon's unit may not. An edit is taken back if the daemon
 refuses it.
 """
 
@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import os
-import stat
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, cast
 
@@ -18,20 +16,20 @@ from repl.api.client import Client
 from repl.api.cluster_commands import ClusterList
 from repl.api.commands import Reload
 from repl.api.schema import ReloadResult
-from repl.config.editing import edited
-from repl.config.files import files_of
-from repl.config.text import decode, parse
+from repl.config.editing import to_toml
+from repl.config.file_edits import Edits, remove_volume, write_all
 from repl.messages.errors import (
     DaemonUnreachable,
     PermissionRefused,
     Refused,
     ReplError,
     UsageError,
+    from_json,
 )
-from repl.system.files import opened_folder, replace_file
+from repl.system.files import opened_folder
 
-#: The new content of each file; None deletes it.
-Edits = Mapping[Path, bytes | None]
+#: The problems of a new volume that are no reason to take it back.
+_EXPECTED_CODES = ("BACKING_UNKNOWN", "VOLUME_STOPPED", "WORKER_SILENT")
 
 
 def ask_for_reload(client: Client, **arguments: Any) -> ReloadResult:
@@ -96,7 +94,7 @@ def apply(client: Client, main: Path, edits: Edits, **arguments: Any) -> ReloadR
     before = {path: path.read_bytes() if path.exists() else None for path in edits}
     is_sent = False
     try:
-        _write_all(edits, main)
+        write_all(edits, main)
         # A refused dry run leaves no failure in the status.
         ask_for_reload(client, **arguments, dry_run=True)
         is_sent = True
@@ -104,32 +102,8 @@ def apply(client: Client, main: Path, edits: Edits, **arguments: Any) -> ReloadR
     except BaseException as error:
         is_refusal = isinstance(error, ReplError) and error.code != "TIMED_OUT"
         if not is_sent or (is_refusal and not isinstance(error, DaemonUnreachable)):
-            _write_all(before, main)
+            write_all(before, main)
         raise
-
-
-def without_volume(main: Path, name: str) -> Edits:
-    """Return the files without the volume. One of `conf.d` goes if no key or comment is left."""
-    edits: dict[Path, bytes | None] = {}
-    for path in map(Path, files_of(str(main))):
-        data = path.read_bytes()
-        try:
-            table = parse(data)
-            if name not in table.get("volumes", {}):
-                continue
-            del table["volumes"][name]
-            rest = edited(data, table)
-            is_empty = table == {"volumes": {}} and "#" not in decode(rest)
-            edits[path] = None if is_empty and path != main else rest
-        except ValueError as problem:
-            raise Refused(
-                f"Cannot remove {name} from {path}.",
-                str(problem),
-                f"remove it there yourself, then:  replctl volume stop {name}; "
-                "replctl config reload",
-                code="CONFIG_NOT_EDITED",
-            ) from None
-    return edits
 
 
 def remove_table(client: Client, name: str) -> list[str]:
@@ -137,34 +111,23 @@ def remove_table(client: Client, name: str) -> list[str]:
     if not any(each["id"] for each in client.run(ClusterList())["volumes"] if each["name"] == name):
         raise Refused(f"{name} is not in the catalogue.", code="NOT_IN_CATALOGUE")
     main = Path(client.status()["config"]["file"])
-    try:
-        with opened_folder(main.parent) as folder:
-            fcntl.flock(folder, fcntl.LOCK_EX)
-            edits = without_volume(main, name)
-            _write_all(edits, main)
-    except OSError as error:
-        what, why = f"Cannot change {error.filename or main}.", str(error.strerror)
-        advice = f"remove [volumes.{name}] there, then:  replctl config reload"
-        raise ReplError(what, why, advice, code="CONFIG_NOT_EDITED") from None
-    return [str(path) for path in edits]
+    return remove_volume(main, name)
 
 
-def _write_all(edits: Edits, main: Path) -> None:
-    for path, data in edits.items():
-        if data == (path.read_bytes() if path.exists() else None):
-            continue
-        if data is None:
-            path.unlink()
-            with opened_folder(path.resolve().parent) as folder:
-                os.fsync(folder)
-        else:
-            _replace(path.resolve(), data, main)
+def add_volume(
+    client: Client, main: Path, file: Path, name: str, table: dict[str, Any]
+) -> tuple[ReloadResult, dict[str, Any]]:
+    """Write a volume's `file` and reload, within `editing`. Return the plan and its status.
 
-
-def _replace(path: Path, data: bytes, main: Path) -> None:
-    """Replace a file atomically. A new one gets the owner and mode of the main file."""
-    like = os.stat(path if path.exists() else main)
-    if not path.parent.exists():
-        path.parent.mkdir()
-        path.parent.chmod(0o755)
-    replace_file(path, data, stat.S_IMODE(like.st_mode), (like.st_uid, like.st_gid))
+    If the daemon cannot open the volume, remove it again and raise ReplError.
+    """
+    edits = {file: to_toml({"volumes": {name: table}}).encode()}
+    plan = apply(client, main, edits, create=name)
+    volume = client.volume(name)
+    if (problem := volume["problem"]) and problem["code"] not in _EXPECTED_CODES:
+        apply(client, main, {file: None}, remove=name)
+        cause = from_json(problem)
+        advice = "correct that, or choose another --backing or --size, and repeat the command"
+        why = f"{cause.what} {cause.why}"
+        raise type(cause)(f"{name} was not created.", why, advice, code=cause.code)
+    return plan, volume

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from repl.api.client import Client
 from repl.api.commands import BackupTable
-from repl.cli.report.redaction import REMOVED, Redactor
+from repl.config.redaction import REMOVED, Redactor
 from repl.messages.errors import ReplError
 
 _PROGRAMS: Final = ("snapshot_before", "snapshot_after")

@@ -15,10 +15,10 @@ from repl.api.client import Client, holder_socket_path
 from repl.api.commands import Acquire, Release, Route
 from repl.api.schema import HolderStatus
 from repl.api.status import read_node, read_volume
+from repl.attach.daemon_volumes import DaemonVolumes
 from repl.attach.monitor.history import Generation, Lineage
 from repl.attach.monitor.holder_link import Replica
 from repl.attach.registry import Folder
-from repl.cli.daemon_volumes import DaemonVolumes
 from repl.messages.errors import Refused, ReplError, UsageError
 from repl.messages.fences import FENCED
 from repl.messages.wording.reasons import reason

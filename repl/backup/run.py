@@ -1,4 +1,4 @@
-"""One run of `replctl backup create`: here, on the secondary, or for the schedule."""
+"""One run of a backup: here, on the secondary, or for the schedule."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from typing import Any, Final
 from repl.api.client import Client
 from repl.api.commands import BackupChecked, BackupFound, BackupOnPeer, BackupProgress
 from repl.api.declaration import Command
+from repl.api.jobs import MakeBackup
 from repl.api.schema import BackupRunStatus, conform
 from repl.api.status import is_in_sync, read_volume
-from repl.backup import activations, lines, schedule
+from repl.attach.daemon_volumes import DaemonVolumes
+from repl.backup import activations, carried, lines, schedule
+from repl.backup.access import StoreAccess, resolve
 from repl.backup.create import Created, create
 from repl.backup.manifest import Manifest
+from repl.backup.observer import Observer
 from repl.backup.snapshot import line_of, snapshot_of
 from repl.backup.store import Progress, Store
-from repl.cli import carried
-from repl.cli.daemon_volumes import DaemonVolumes
-from repl.cli.output import write_words
-from repl.cli.stores import StoreAccess
 from repl.messages.errors import Refused, ReplError, TimedOut
 
 PROGRESS_PAUSE_S: Final = 1.0
@@ -33,6 +33,59 @@ TELL_S: Final = 15.0
 #: How long the secondary may take to open the store.
 OPEN_S: Final = 30.0
 DAMAGED_TOLD_MAX: Final = 1000
+
+
+def back_up(
+    client: Client,
+    volume: str,
+    access: StoreAccess,
+    observer: Observer,
+    *,
+    full: bool,
+    rate_bytes_per_s: int | None,
+    here: bool,
+    overrule: bool,
+) -> dict[str, Any]:
+    """Back a volume up for an operator, on the node that suits best. Raises ReplError.
+
+    The options and the result are those of `replctl backup create`.
+    """
+    store = access.open()
+    found = client.volume_here(volume) if here else client.volume(volume)
+    maker = found.get("answered_by")
+    if overrule:
+        activations.overrule(store, line_of(client, volume)["root"])
+    with observer.running(volume) as progress:
+        run = Run(client, volume, store, full, rate_bytes_per_s, progress, observer.warn)
+        if not here and (peer := run.better_peer()):
+            try:
+                return run.on_daemon(access, of_peer=True)
+            except ReplError as error:
+                cause = f"{error.what.rstrip('.')}: {error.why}  [{error.code}]"
+                observer.say(
+                    f"{maker or 'This node'} makes the backup, because {peer} cannot. {cause}"
+                )
+        return run.on_daemon(access, of_peer=False) if maker else run.here()
+
+
+def back_up_for_daemon(client: Client, job: MakeBackup) -> dict[str, Any]:
+    """Back this node's replica up, unless the store is not the expected one. Raises ReplError."""
+    store, observer = (
+        resolve(client, job.url, job.key_file, job.credentials_file).open(),
+        Observer(),
+    )
+    if job.callers_store_id not in (None, store.id):
+        raise _other_store(store.location, "it has another id")
+    if job.known_store_id not in (None, store.id):
+        raise _replaced_store(store, job.volume)
+    with observer.running(job.volume) as progress:
+        rate = job.rate_bytes_per_s or None
+        run = Run(client, job.volume, store, job.full, rate, progress, observer.warn, job.run)
+        if not job.every_s:
+            return run.here()
+        return run.take_turn(
+            schedule.Rules(job.every_s, job.keep, job.read_back_percent), job.now_s
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +98,7 @@ class Run:
     full: bool
     rate_bytes_per_s: int | None
     progress: Progress
+    warn: Callable[[str], None]
     #: Tells this run from others in the requests to the daemon.
     name: str = field(default_factory=lambda: secrets.token_hex(8))
 
@@ -74,7 +128,7 @@ class Run:
         address, fields = DaemonVolumes(client).address(volume), carried.of_volume(client, volume)
         with (
             self._telling() as progress,
-            snapshot_of(client, address, volume, fields, _warn) as source,
+            snapshot_of(client, address, volume, fields, self.warn) as source,
         ):
             done = create(
                 self.store,
@@ -171,7 +225,7 @@ class Run:
             self._tell(BackupOnPeer(run=self.name, cancels=True, **where))
         done: dict[str, Any] = reply["backup"]
         if not self.store.has_backup(done["id"]):
-            raise other_store(self.store.location, f"it has put backup {done['id']} into a copy")
+            raise _other_store(self.store.location, f"it has put backup {done['id']} into a copy")
         return done
 
     @contextlib.contextmanager
@@ -210,19 +264,15 @@ class Run:
             self.client.run(command, self.volume, TELL_S)
 
 
-def other_store(location: str, why: str) -> Refused:
+def _other_store(location: str, why: str) -> Refused:
     what = f"The store {location} is not the same on the two nodes."
     return Refused(what, why, "give both nodes the same store, or use --here", code="STORE_DIFFERS")
 
 
-def replaced_store(store: Store, volume: str) -> Refused:
+def _replaced_store(store: Store, volume: str) -> Refused:
     return Refused(
         f"The store {store.location} is not the one that has the backups of {volume}.",
         "it has another id, so its disk is not mounted, or the two nodes have different ones",
         "see what is mounted:  findmnt --real; only after replacing the store, back up by hand",
         code="STORE_DIFFERS",
     )
-
-
-def _warn(warning: str) -> None:
-    write_words(f"Warning: {warning}.")

@@ -1,0 +1,92 @@
+"""A client's side of a change of the catalogue: give the order, and wait for its effect."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+from repl.api import cluster_commands as commands
+from repl.api import progress
+from repl.api.client import Client
+from repl.messages.errors import CODES, Refused, ReplError, TimedOut, UsageError
+from repl.messages.sanitize import one_line
+
+#: How long one request waits, and so how often the progress is shown.
+REQUEST_S = 1
+TIMEOUT_S = 120.0
+#: While etcd elects a leader, the wait goes on.
+OUTAGE_S = 15.0
+#: A deletion stops the services before it answers.
+SERVICES_STOP_S = 3600.0
+
+Reply = dict[str, Any]
+#: Takes what an order waits for, and the percentage that is done.
+ShowLag = Callable[[str, float], None]
+
+
+def request(client: Client, command: commands.OrderCommand | commands.ClusterList) -> Reply:
+    """Run a command of the catalogue. A daemon of an older release gets a clear error."""
+    try:
+        is_slow = isinstance(command, commands.ClusterDelete)
+        return client.run(command, timeout_s=SERVICES_STOP_S if is_slow else None)
+    except UsageError:
+        if "cluster" in client.status():
+            raise
+        what, why = "The running repld has no catalogue.", "it has no [cluster] table, or is older"
+        raise Refused(
+            what, why, "use  replctl volume create  on each node", code="NO_CATALOGUE"
+        ) from None
+
+
+def order(
+    client: Client,
+    kind: type[commands.OrderCommand],
+    subject: str,
+    timeout: float | None,
+    background: bool,
+    show: ShowLag,
+    **arguments: Any,
+) -> Reply:
+    """Give an order and wait for its effect. Raises ReplError that says which node lags."""
+    began_s = time.monotonic()
+    first = reply = request(client, kind(**arguments, wait_s=0 if background else REQUEST_S))
+    # A daemon that says `changed` also takes the id, so that the wait is for this very volume.
+    found = first.get("id") or first.get("entry", {}).get("id")
+    if found and "changed" in first and kind is not commands.ClusterUndelete:
+        arguments["id"] = found
+    answered_s = time.monotonic()
+    while not (reply["done"] or background):
+        lags = reply["waiting"]
+        is_late = timeout is not None and time.monotonic() - began_s >= timeout
+        if is_late or all(each["is_stuck"] for each in lags):
+            raise _lagging(subject, lags)
+        shown = next(each for each in lags if not each["is_stuck"])
+        percent = min(shown["percent"] or 0, progress.PERCENT_MAX)
+        done = f" ({shown['percent']} %)" if shown["percent"] is not None else ""
+        show(f"{shown['node']}: {shown['why']}{done}", percent)
+        try:
+            reply = request(client, kind(**arguments, wait_s=REQUEST_S, only_wait=True))
+            answered_s = time.monotonic()
+        except ReplError as error:
+            if error.code not in ("CATALOGUE_UNAVAILABLE", "DAEMON_UNREACHABLE"):
+                raise
+            if error.code == "DAEMON_UNREACHABLE" or time.monotonic() - answered_s > OUTAGE_S:
+                error.what = f"The change of {subject} is recorded. {error.what}"
+                raise
+            time.sleep(REQUEST_S)
+    if "notes" in reply:
+        reply["notes"] = list(dict.fromkeys([*first["notes"], *reply["notes"]]))
+    return reply | {"changed": first.get("changed", True)}
+
+
+def _lagging(subject: str, lags: list[Reply]) -> ReplError:
+    first = max(lags, key=lambda each: (each["is_stuck"], bool(each["code"])))
+    lines = list(dict.fromkeys(one_line(f"{each['node']}: {each['why']}") for each in lags))
+    code = first["code"] if first["is_stuck"] and first["code"] in CODES else "NODE_LAGS"
+    return (TimedOut if code == "NODE_LAGS" else Refused)(
+        f"The change of {subject} is recorded, but is not in effect everywhere.",
+        "\n".join(lines[:8]),
+        one_line(first["next"]) or "it goes on by itself; watch it:  replctl list",
+        code=code,
+    )

@@ -1,0 +1,238 @@
+"""Attach, detach, mount and unmount as whole operations, for `replctl` and the daemon's jobs.
+
+Each one needs root, must run in the main thread, and raises ReplError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from repl.api.client import Client
+from repl.api.commands import ServicesStop
+from repl.api.paths import absolute
+from repl.api.services import act_on_services
+from repl.api.status import read_volume
+from repl.attach.attachments import Attachment, Attachments, not_primary
+from repl.attach.holding import AnyVolumes
+from repl.attach.host import partitions, systemd
+from repl.attach.host.host import ENDING_SIGNALS, Host
+from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S
+from repl.attach.monitor_start import start_monitor, volumes_with_services
+from repl.attach.mount.mount import Mounted, Mounting
+from repl.attach.mount.request import MountRequest
+from repl.attach.mount.unmount import Unmounting
+from repl.messages.errors import NoSuchThing, Refused, ReplError
+
+SERVICES_WAIT_S = 60.0
+POLL_PAUSE_S = 0.1
+
+#: Shows a line to the operator at once.
+Tell = Callable[[str], None]
+
+
+def attachments(client: Client, volumes: AnyVolumes | None = None) -> Attachments:
+    """Return this node's attachments, whose records are beside the daemon's control socket.
+
+    volumes: has chosen the way to the volume by the time that a monitor starts.
+    """
+    control = Path(absolute(client.socket_path))
+
+    def start(settings: dict[str, Any]) -> subprocess.Popen[bytes]:
+        chosen = {**volumes.settings, "spin": volumes.spin} if volumes else {}
+        return start_monitor(control, settings | chosen)
+
+    return Attachments(control.parent, Host(), start)
+
+
+def attach(
+    client: Client,
+    volume: str,
+    dead_after_s: float = DEAD_AFTER_S,
+    driver: str = "",
+    *,
+    take_over: bool = False,
+    keep_hold: bool = False,
+) -> Attachment:
+    """Return the volume's attachment, which is made if this node has none."""
+    volumes = AnyVolumes(client, take_over=take_over, keep=keep_hold)
+    here = attachments(client, volumes)
+    here.check_allowed()
+    with here.locked(volume):
+        found = here.find(volume)
+        if found is None:
+            role = volumes.role(volume)
+            if role != "primary":
+                raise not_primary(volume, role, f"replctl promote {volume}")
+            found = here.attach(volume, volumes.address(volume), "attach", dead_after_s, driver)
+            partitions.scan(Host(), found.device)
+    return found
+
+
+def detach(
+    client: Client,
+    volume: str,
+    *,
+    force: bool = False,
+    release: bool = False,
+    keep_hold: bool = False,
+) -> dict[str, Any]:
+    """Remove the volume's device, and end this node's hold. Return the command's JSON."""
+    here = attachments(client)
+    here.check_allowed()
+    record = here.folder(volume).load()
+    if release and not force and volume in here.recorded():
+        _release_all(here, [volume])
+    else:
+        with here.locked(volume, force=force):
+            try:
+                here.detach(volume, force=force)
+            except Refused as refusal:
+                is_left = refusal.code == "NOT_ATTACHED" and not keep_hold
+                if not (is_left and _release_after_crash(client, volume)):
+                    raise
+    result: dict[str, Any] = {"volume": volume, "detached": True}
+    if record is not None and record.holder and not keep_hold:
+        result["warnings"] = _release_left_hold(client, volume)
+    return result
+
+
+def detach_all(client: Client, unit: str | None, tell: Tell) -> list[str] | None:
+    """Stop all services, then unmount and detach every volume. Return the detached volumes.
+
+    If systemd is not stopping the daemon's `unit`, only sync the filesystems and return None.
+    """
+    here = attachments(client)
+    here.check_allowed()
+    if unit is not None and systemd.job_of(unit) != "stop":
+        # systemd also runs ExecStop= after the daemon has exited. A sync would then hang.
+        if os.environ.get("MAINPID"):
+            here.sync_filesystems()
+        return None
+    _stop_services(client, tell)
+    if unit is not None:
+        systemd.stop_attachments_of(unit)
+    volumes = here.recorded()
+    _release_all(here, volumes)
+    return volumes
+
+
+def mount(
+    client: Client,
+    request: MountRequest,
+    tell: Tell,
+    *,
+    take_over: bool = False,
+    keep_hold: bool = False,
+) -> Mounted:
+    """Mount a volume. A failure or an ending signal undoes the steps that were taken."""
+    _await_own_services(client, request.volume)
+    volumes = AnyVolumes(client, take_over=take_over, promote=request.promote, keep=keep_hold)
+    mounting = Mounting(attachments(client, volumes), volumes, Host(), _undisturbed, tell)
+    with _ended_by_signals():
+        return mounting.mount(request)
+
+
+def umount(
+    client: Client, directory: str, *, demote: bool = False, force: bool = False
+) -> dict[str, Any]:
+    """Unmount a volume, and end the hold of a device that goes. Return the command's JSON."""
+    here = attachments(client)
+    unmounting = Unmounting(here, AnyVolumes(client), Host())
+    here.check_allowed()
+    held = [name for name in here.recorded() if (it := here.folder(name).load()) and it.holder]
+    with _ended_by_signals():
+        done = unmounting.umount(directory, demote=demote, force=force)
+    result = dataclasses.asdict(done)
+    if done.detached and done.volume in held:
+        result["warnings"] = _release_left_hold(client, done.volume)
+    return result
+
+
+def _release_left_hold(client: Client, volume: str) -> list[str]:
+    """Release the volume if its monitor could not. Return a warning if that fails too."""
+    try:
+        with attachments(client).locked(volume):
+            AnyVolumes(client).release_unused(volume)
+    except ReplError as error:
+        why = f"{error.what.rstrip('.')}: {error.why}"
+        return [f"This node may still hold {volume} ({why}). Later, run:  replctl detach {volume}"]
+    return []
+
+
+def _release_after_crash(client: Client, volume: str) -> bool:
+    """Return whether this node held the volume. Raises NoSuchThing if a daemon does not know it."""
+    try:
+        client.volume(volume)
+    except NoSuchThing:
+        raise
+    except ReplError:
+        # The daemon is unreachable. The caller's NOT_ATTACHED error is still correct.
+        return False
+    return AnyVolumes(client).release_unused(volume)
+
+
+def _stop_services(client: Client, tell: Tell) -> None:
+    """Stop the services of all volumes side by side. The daemon then starts none of them again."""
+
+    def stop(volume: str) -> None:
+        try:
+            act_on_services(client, volume, ServicesStop(closing=True))
+        except ReplError as error:  # the devices have to go in any case
+            tell(error.lines())
+
+    volumes = volumes_with_services(client)
+    with ThreadPoolExecutor(max(len(volumes), 1)) as pool:
+        list(pool.map(stop, volumes))
+
+
+def _release_all(here: Attachments, volumes: list[str]) -> None:
+    """Release the volumes side by side, so that a stuck one delays no other. Raises ReplError."""
+    with ThreadPoolExecutor(max(len(volumes), 1)) as pool:
+        reasons = list(pool.map(here.release, volumes))
+    forced = {volume: why for volume, why in zip(volumes, reasons, strict=True) if why}
+    if forced:
+        raise ReplError(
+            f"Force-detached: {', '.join(forced)}. The last writes may be lost.",
+            "; ".join(f"{volume}: {why}" for volume, why in forced.items()),
+            "restart the programs that used it, once it is mounted again:  replctl status",
+            code="WRITES_LOST",
+        )
+
+
+def _await_own_services(client: Client, volume: str) -> None:
+    """Wait briefly while the daemon starts the volume's services, which may hold its lock."""
+    if os.environ.get("REPL_VOLUME") == volume:
+        return  # this command is one of them
+    deadline_s = time.monotonic() + SERVICES_WAIT_S
+    with contextlib.suppress(ReplError):  # the mount itself reports it
+        while time.monotonic() < deadline_s:
+            services = read_volume(client.volume(volume)).get("services")
+            if services is None or services["state"] not in ("starting", "stopping"):
+                return
+            time.sleep(POLL_PAUSE_S)
+
+
+@contextlib.contextmanager
+def _ending_signals(handler: Any) -> Iterator[None]:
+    before = {number: signal.signal(number, handler) for number in ENDING_SIGNALS}
+    try:
+        yield
+    finally:
+        for number, previous in before.items():
+            signal.signal(number, previous)
+
+
+#: Treat SIGTERM and SIGHUP like Ctrl-C, so that they also trigger the rollback.
+_ended_by_signals = partial(_ending_signals, signal.default_int_handler)
+#: Ignore those signals during a rollback. Each of its steps has its own timeout.
+_undisturbed = partial(_ending_signals, signal.SIG_IGN)

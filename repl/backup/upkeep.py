@@ -1,0 +1,110 @@
+"""An operator's work on a whole store: list, check and prune it."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Container, Sequence
+from typing import Any
+
+from repl.api.client import Client
+from repl.api.commands import BackupDue
+from repl.backup import choosing, lines, proof, schedule
+from repl.backup.check import Checked, check, check_some
+from repl.backup.observer import Observer
+from repl.backup.prune import Pruned, prune
+from repl.backup.store import Damaged, Store
+from repl.messages.errors import Refused, ReplError
+
+
+def list_backups(store: Store) -> tuple[list[dict[str, Any]], list[Damaged], list[str]]:
+    """Return the backups' summaries, oldest first, the unreadable manifests, and warnings."""
+    damaged: list[Damaged] = []
+    now_s = int(time.time())
+    backups = list(store.manifests(damaged.append))[::-1]
+    heads, warnings, lacking = [each[0] for each in lines.by_line(backups)], [], set[str]()
+    for volume in sorted({each.volume for each in heads}):
+        own = [each for each in heads if each.volume == volume]
+        lacking.update(proof.load(store, volume, now_s).damaged)
+        if len(rivals := lines.contenders(own)) > 1:
+            warnings.append(
+                f"the lines {', '.join(each.line for each in rivals)} of {volume} compete"
+            )
+    if store.admits_0_3 and len(heads) > len({each.volume for each in heads}):
+        warnings.append(schedule.warning_of_0_3(store))
+    found = [each.summary() | {"is_damaged": each.id in lacking} for each in backups]
+    warnings += [f"backup {each.id} is damaged" for each in backups if each.id in lacking]
+    return found, damaged, warnings
+
+
+def check_store(client: Client, store: Store, observer: Observer, *, read_data: bool) -> Checked:
+    """Check all backups, and tell the store and the schedules. Raises Refused for any damage."""
+    began_s = int(time.time())
+    with observer.running("pages") as progress:
+        found = check(store, read_data=read_data, progress=progress)
+    with contextlib.suppress(ReplError):  # the store may be read-only
+        schedule.record_check(store, found, began_s, has_read=read_data)
+    hit = {name for name, ids in found.volumes.items() if {*ids} & {*found.damaged_backups}}
+    _wake_schedules(client, found.volumes if read_data else hit)
+    if found.damaged_objects:
+        examples = [f"{key} is {problem}" for key, problem in found.examples.items()]
+        affected = ", ".join(found.damaged_backups) or "none"
+        step = "back up again, and check again. Delete a backup that stays damaged:  "
+        step += f"replctl backup prune {store.backend.words} --delete ID"
+        if not found.damaged_backups:
+            step = f"when nothing else uses it:  replctl backup prune {store.backend.words} --alone"
+        if not found.is_marked:
+            step = "the damage could not be marked. Make the store writable, and check again"
+        raise Refused(
+            f"The store {store.location} is damaged. Objects: {found.damaged_objects}.",
+            "\n".join([f"backups that cannot be restored: {affected}", *examples]),
+            step,
+            code="BACKUP_DAMAGED",
+        )
+    return found
+
+
+def unwanted_backups(
+    store: Store,
+    volume: str | None,
+    keep: dict[str, int],
+    delete: Sequence[str],
+    delete_line: Sequence[str],
+) -> set[str]:
+    """Return the ids of the named backups and lines, and of those that no rule of `keep` keeps.
+
+    Without a rule, only the named ones are returned. Raises ReplError for an unknown name.
+    """
+    unwanted = {choosing.named(store, it).id if choosing.is_latest(it) else it for it in delete}
+    for backup_id in unwanted:
+        store.require_backup(backup_id)
+    # `prune` refuses a damaged manifest, unless --delete names it.
+    backups = list(store.manifests(lambda _: None, volume)) if keep or delete_line else []
+    for line in delete_line:
+        if not (ids := [each.id for each in backups if each.line == line]):
+            raise choosing.no_backup(store, f"the line {line!r}")
+        unwanted.update(ids)
+    if keep:
+        proofs = (proof.load(store, it, int(time.time())) for it in {b.volume for b in backups})
+        damaged = {backup_id for each in proofs for backup_id in each.damaged}
+        if store.damaged():  # a check may have been unable to record all that it has marked
+            damaged.update(check_some(store, [each.id for each in backups], (), ()).damaged_backups)
+        ruled = [each for each in backups if each.id not in unwanted]
+        unwanted.update(lines.expired(ruled, keep, damaged))
+    return unwanted
+
+
+def delete_backups(client: Client, store: Store, unwanted: set[str], *, alone: bool) -> Pruned:
+    """Prune the store, and wake the schedules whose damaged backups may be gone now."""
+    done = prune(store, unwanted, alone=alone)
+    _wake_schedules(client)
+    return done
+
+
+def _wake_schedules(client: Client, volumes: Container[str] = ()) -> None:
+    """Have these volumes' schedules look into their stores, and those that know of damage."""
+    with contextlib.suppress(ReplError):  # no daemon may run here
+        for each in client.status()["volumes"]:
+            found = each.get("backup") or {}
+            if found.get("store") and (found.get("damaged") or each["name"] in volumes):
+                client.run(BackupDue(), each["name"])
