@@ -1,4 +1,4 @@
-"""Where the engine and the store sync, as their sources say, and the test that proves each place.
+"""Where the engine and a replica sync, as their sources say, and the test that proves each place.
 
 A proof is a test that fails when that one call is taken out. Why a sync is needed stands in the
 source and in the test, never here.
@@ -40,9 +40,9 @@ _DELTA = "disk/delta/test_delta.py::"
 _SAVES = f"{_DELTA}test_a_power_cut_at_any_step_keeps_each_block_whose_save_has_ended"
 _AREA = "disk/replica/snapshots/test_power_cuts.py::"
 _FLEETING = f"{_AREA}test_the_snapshot_of_a_backup_is_dropped_or_whole_after_a_power_cut"
-_CUTS = f"{_AREA}test_the_files_of_a_cut_are_durable_before_the_catalogue_names_them"
+_CUTS = f"{_AREA}test_the_files_of_a_cut_are_durable_before_the_index_names_them"
 _AREA_MADE = (
-    "disk/replica/snapshots/test_place.py::test_a_new_area_and_its_catalogue_outlive_a_power_loss"
+    "disk/replica/snapshots/test_place.py::test_a_new_area_and_its_index_outlive_a_power_loss"
 )
 #: The recorded run of two engines, cut at every step.
 RECORDED = (
@@ -172,14 +172,14 @@ PROOFS = {
     "repl/disk/delta/files.py::DiskFolder.sync": _AREA_MADE,
     "repl/disk/replica/snapshots/place.py::DiskPlace.create": _AREA_MADE,
     "repl/disk/replica/snapshots/place.py::DiskPlace.create 2": _AREA_MADE,
-    "repl/disk/replica/snapshots/records.py::write_catalogue": _CUTS,
-    "repl/disk/replica/snapshots/records.py::write_catalogue 2": _AREA_MADE,
+    "repl/disk/replica/snapshots/records.py::write_index": _CUTS,
+    "repl/disk/replica/snapshots/records.py::write_index 2": _AREA_MADE,
     "repl/disk/replica/snapshots/records.py::_write_new": _AREA_MADE,
     "repl/disk/replica/snapshots/area.py::Area.load": (
-        f"{_AREA}test_no_file_goes_for_a_catalogue_that_a_killed_process_left_unsynced"
+        f"{_AREA}test_no_file_goes_for_an_index_that_a_killed_process_left_unsynced"
     ),
     "repl/disk/replica/snapshots/area.py::Area._store_in_any_case": (
-        f"{_AREA}test_a_delta_that_makes_room_for_the_catalogue_never_returns_shorter"
+        f"{_AREA}test_a_delta_that_makes_room_for_the_index_never_returns_shorter"
     ),
 }
 

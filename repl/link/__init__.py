@@ -1,0 +1,1 @@
+"""Connections between nodes: dialling, the preamble, TLS, frames, and why a connection failed."""

@@ -1,1 +1,1 @@
-"""`repld`: the supervisor, the workers, and the modules that both of them use."""
+"""`repld`: the supervisor, the workers, the HTTP servers, and the modules that they share."""

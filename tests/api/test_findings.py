@@ -7,8 +7,8 @@ from repl.api.finding import Level
 from repl.api.schema import ClusterStatus, conform
 from repl.api.status import read_node, read_volume
 from repl.cluster.catalogue import overview
-from repl.cluster.catalogue.entries import Catalogue, NodeEntry, Replica, Trouble, VolumeEntry
-from repl.cluster.catalogue.reports import NodeReport, ReplicaReport, View
+from repl.cluster.catalogue.entries import Catalogue, NodeEntry, PlacedReplica, Trouble, VolumeEntry
+from repl.cluster.catalogue.reports import ClusterView, NodeReport, ReplicaReport
 from tests.cli import recorded
 
 PROBLEM = {"code": "ANY", "why": "W", "next": "N"}
@@ -50,14 +50,16 @@ def test_findings_of_a_node_are_ranked_by_level():
 def cluster(*, silent_s=0.0, problem=None, down="", **of_beta):
     """Return a cluster whose primary alpha has last reported that all is well."""
     nodes, well = ("alpha", "beta", "gamma"), {"is_in_sync": True, "level": "ok"}
-    replicas = (Replica("alpha", 1, "/a"), Replica("beta", 2, "/b"))
+    replicas = (PlacedReplica("alpha", 1, "/a"), PlacedReplica("beta", 2, "/b"))
     entries = [*(NodeEntry(each, "") for each in nodes), VolumeEntry(1, "db", 4096, replicas, {})]
     reports = {
         "alpha": NodeReport(replicas={"db": ReplicaReport("db", 1, is_serving=True, **well)}),
         "beta": NodeReport(replicas={"db": ReplicaReport("db", 2, **well | of_beta)}),
         "gamma": NodeReport(problem=problem),
     }
-    view = View(Catalogue().merged(entries), reports, {"alpha": silent_s, "beta": 0, "gamma": 0})
+    view = ClusterView(
+        Catalogue().merged(entries), reports, {"alpha": silent_s, "beta": 0, "gamma": 0}
+    )
     voters = [{"name": each, "usable": each != down} for each in ("alpha", "beta", "witness")]
     return conform(ClusterStatus, overview.of_cluster(view) | {"voters": voters})
 

@@ -238,7 +238,9 @@ class Checks:
             if foreign := sorted(each for each in writes if each.volume not in family):
                 self.fail("identity", f"{replica} serves {foreign[0]} of another volume")
             others = [
-                r for r in self._world.replicas() if r.settings.entry_id == volume and r.store
+                r
+                for r in self._world.replicas()
+                if r.settings.entry_id == volume and r.replica_files
             ]
             present = set().union(*(each.file.writes for each in others))
             is_revived = volume in self.inherited and volume not in self._world.wiped_since

@@ -111,7 +111,7 @@ class Replica:
         self.worker = self.lifecycle = self
         self.services = Services(self)
         self.is_closing = self.is_formatting = False
-        self.store = self.record = self.problem = None
+        self.replica_files = self.record = self.problem = None
         #: When it became primary, or None.
         self.primary_s = None
         #: The replica with which it is in sync, and the resync to it as (source, end).
@@ -129,26 +129,26 @@ class Replica:
         settings = self.settings
         place = self.node.state_dir, self.name, settings.size_bytes, settings.backing
         try:
-            self.store, self.problem = opener(*place, (), random_id, **options), None
+            self.replica_files, self.problem = opener(*place, (), random_id, **options), None
         except ReplError as error:
             self.problem = error
             return
         self.file = self.world.file_at(settings.backing)
-        self._commit(self.store.record.open("the only boot", ()))
+        self._commit(self.replica_files.record.open("the only boot", ()))
 
     def _commit(self, record):
         self.record = record
-        self.store.commit(Commit(next(_NUMBERS), record))
+        self.replica_files.commit(Commit(next(_NUMBERS), record))
 
     def close(self):
         self._unlink()
-        if self.store is not None:
-            self.store.close()
-        self.store = self.record = self.primary_s = self.resync = None
+        if self.replica_files is not None:
+            self.replica_files.close()
+        self.replica_files = self.record = self.primary_s = self.resync = None
 
     async def stop(self, _by, *, drop_clients):
         await asyncio.sleep(self.world.dice.choice([0.1, 0.1, 0.1, 10]))  # its disk may be slow
-        if self.store is not None:
+        if self.replica_files is not None:
             self._commit(self.record.close(resume=False))
         self.close()
         self.problem = self.why_stopped = Refused("It is stopped.", code="VOLUME_STOPPED")

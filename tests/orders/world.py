@@ -24,7 +24,7 @@ from tests.orders.node import Node
 TICK_S = 0.5
 STORM_S = 240
 #: After the storm, the last faults end within the first time. The cluster then gets the second.
-CALM_S, HEALING_S = 70, 240
+CALM_S, SETTLING_S = 70, 240
 NODES = ("n1", "n2", "n3", "n4", "n5")
 
 
@@ -115,10 +115,10 @@ class World:
                 return
             await asyncio.sleep(TICK_S)
         self.checks.check_at_rest()
-        await self._heal()
+        await self._await_rest()
 
-    async def _heal(self):
-        until_s = self._loop.time() + HEALING_S
+    async def _await_rest(self):
+        until_s = self._loop.time() + SETTLING_S
         while not self.failure and (found := await rest.unfinished(self)):
             if self._loop.time() > until_s:
                 self.checks.fail(*found)

@@ -5,7 +5,7 @@ import secrets
 from dataclasses import replace
 
 from repl.cluster.catalogue import encoding
-from repl.cluster.catalogue.entries import Deletion, Replica, VolumeEntry
+from repl.cluster.catalogue.entries import Deletion, PlacedReplica, VolumeEntry
 from repl.cluster.etcd.catalogue import WRITES_MAX
 from repl.cluster.etcd.client import EtcdClient
 
@@ -34,7 +34,7 @@ def add_deletions(voters, count, at_s=0):
     for number in range(count):
         name, ids = f"old{number}", [secrets.randbits(63) for _ in range(4)]
         replicas = tuple(
-            Replica(node, each, f"/srv/repl/{name}.{each & 0xFFFFFFFF:08x}.img")
+            PlacedReplica(node, each, f"/srv/repl/{name}.{each & 0xFFFFFFFF:08x}.img")
             for node, each in zip(("alpha", "beta"), ids, strict=False)
         )
         entry = VolumeEntry(ids[2], name, 1 << 30, replicas, {}, ids[3], is_deleted=True, counter=3)

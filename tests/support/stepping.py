@@ -43,7 +43,7 @@ def _install(folder):
     from repl.node.supervisor.catalogue.duties import Duties
     from repl.node.supervisor.reload.reloader import Reloader
     from repl.node.supervisor.services import local_device
-    from repl.node.supervisor.volumes import Volumes
+    from repl.node.supervisor.volumes import SupervisedVolumes
     from repl.node.supervisor.wastebasket import files
 
     async def awaited(name, step, *arguments, **options):
@@ -53,8 +53,8 @@ def _install(folder):
 
     for owner, name in (
         (EtcdCatalogue, "write"),
-        (Volumes, "add"),
-        (Volumes, "forget"),
+        (SupervisedVolumes, "add"),
+        (SupervisedVolumes, "forget"),
         (Duties, "_promote"),
         (Duties, "_switch"),
         (Reloader, "forget_file_volume"),

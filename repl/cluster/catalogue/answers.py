@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from repl.cluster.catalogue.entries import NodeState, Trouble, VolumeEntry
-from repl.cluster.catalogue.reports import ReplicaReport, View
+from repl.cluster.catalogue.reports import ClusterView, ReplicaReport
 from repl.cluster.catalogue.wastebasket import HealthProof, file_suffix
 from repl.messages.errors import Refused
 from repl.messages.fences import advice_for_fence
@@ -134,7 +134,7 @@ def require_unused(volume: VolumeEntry, reports: Mapping[str, ReplicaReport]) ->
 
 
 def require_adoptable(
-    view: View, volume: VolumeEntry, node: str, others: Answers, *, loses_data: bool
+    view: ClusterView, volume: VolumeEntry, node: str, others: Answers, *, loses_data: bool
 ) -> None:
     """Refuse to make the backing on `node` the volume's data beside another replica with data."""
     name, what = volume.name, f"Cannot adopt {volume.name} on {node}."

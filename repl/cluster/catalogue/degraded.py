@@ -9,12 +9,12 @@ from collections.abc import Collection, Iterator, Sequence
 
 from repl.cluster.catalogue import placement
 from repl.cluster.catalogue.entries import NodeState, Trouble, VolumeEntry
-from repl.cluster.catalogue.reports import View
+from repl.cluster.catalogue.reports import ClusterView
 from repl.messages.errors import Refused
 
 
 def pairs(
-    view: View, volume: VolumeEntry, wanted: Sequence[str], devices: Collection[str]
+    view: ClusterView, volume: VolumeEntry, wanted: Sequence[str], devices: Collection[str]
 ) -> Iterator[tuple[str, str]]:
     """Yield a node that can take a replica now, with one that could if it were not away."""
     by_room = sorted(view.catalogue.nodes, key=lambda node: (-view.room_bytes(node), node))
@@ -32,7 +32,7 @@ def pairs(
                     yield first, second
 
 
-def require_upgraded(view: View, name: str) -> None:
+def require_upgraded(view: ClusterView, name: str) -> None:
     """Raise Refused unless every node's last report shows that it knows these rules."""
     for node in sorted(view.catalogue.nodes):
         report = view.reports.get(node)

@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from repl.cluster.catalogue import rebuilding
-from repl.cluster.catalogue.entries import Move, NodeState, Replica, Trouble, VolumeEntry
-from repl.cluster.catalogue.reports import KeptReport, ReplicaReport, View
+from repl.cluster.catalogue.entries import Move, NodeState, PlacedReplica, Trouble, VolumeEntry
+from repl.cluster.catalogue.reports import ClusterView, KeptReport, ReplicaReport
 from repl.cluster.catalogue.wastebasket import Worth, is_purged
 
 
@@ -61,7 +61,7 @@ def _of_readiness(reports: Mapping[str, ReplicaReport | None]) -> Iterator[Lag]:
             yield Lag(report.peer, f"it has not reported {name} in sync yet")
 
 
-def of_settings(view: View, volume: VolumeEntry, counter: int) -> Iterator[Lag]:
+def of_settings(view: ClusterView, volume: VolumeEntry, counter: int) -> Iterator[Lag]:
     """Yield what is left until every replica has the entry with this counter, and its services."""
     for replica in volume.placed:
         report = view.report_of(volume.name, replica)
@@ -81,7 +81,7 @@ def of_settings(view: View, volume: VolumeEntry, counter: int) -> Iterator[Lag]:
             yield Lag(replica.node, "it watches the services that were added")
 
 
-def of_creation(view: View, volume: VolumeEntry) -> Iterator[Lag]:
+def of_creation(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
     """Yield what is left until a new volume is served, and could fail over.
 
     One that starts on one replica does not wait for the second.
@@ -103,7 +103,7 @@ def of_creation(view: View, volume: VolumeEntry) -> Iterator[Lag]:
         yield from _of_readiness(dict(zip(volume.nodes, reports, strict=True)))
 
 
-def of_revival(view: View, volume: VolumeEntry) -> Iterator[Lag]:
+def of_revival(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
     """Yield what is left until an undeleted volume is served, with its services running.
 
     Its second replica follows as in a rebuild, so that node may be down.
@@ -114,7 +114,7 @@ def of_revival(view: View, volume: VolumeEntry) -> Iterator[Lag]:
     yield from lags
 
 
-def of_deletion(view: View, volume: VolumeEntry) -> Iterator[Lag]:
+def of_deletion(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
     """Yield the nodes that still run a replica of a deleted volume, or keep one that is purged."""
     for replica in volume.named_replicas:
         if view.state_of(replica.node) is not NodeState.REMOVED:
@@ -125,7 +125,7 @@ def of_deletion(view: View, volume: VolumeEntry) -> Iterator[Lag]:
                 yield _of_erasure(view, node, each)
 
 
-def _of_erasure(view: View, node: str, report: KeptReport) -> Lag:
+def _of_erasure(view: ClusterView, node: str, report: KeptReport) -> Lag:
     trouble = report.trouble
     if not view.is_up(node):
         return _down(node, "erases its replica")
@@ -134,7 +134,7 @@ def _of_erasure(view: View, node: str, report: KeptReport) -> Lag:
     return Lag(node, "it erases its replica")
 
 
-def _of_removal(view: View, volume: VolumeEntry, replica: Replica) -> Iterator[Lag]:
+def _of_removal(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica) -> Iterator[Lag]:
     work = "puts its replica away" if view.are_upgraded([replica.node]) else "erases its replica"
     if not view.is_up(replica.node):
         yield _down(replica.node, work)
@@ -146,7 +146,7 @@ def _of_removal(view: View, volume: VolumeEntry, replica: Replica) -> Iterator[L
         yield _troubled(replica.node, report, f"it {work}")
 
 
-def of_move(view: View, volume: VolumeEntry) -> Iterator[Lag]:
+def of_move(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
     """Yield what is left until a move has ended, and the replica that it has retired is gone."""
     if volume.move is not None:
         yield _of_running_move(view, volume, volume.move)
@@ -164,7 +164,7 @@ def of_move(view: View, volume: VolumeEntry) -> Iterator[Lag]:
     yield from _of_readiness({r.node: view.report_of(volume.name, r) for r in volume.replicas})
 
 
-def _of_relocation(view: View, volume: VolumeEntry, relocation: Move) -> Lag:
+def _of_relocation(view: ClusterView, volume: VolumeEntry, relocation: Move) -> Lag:
     node, work = relocation.leaving, f"it moves {volume.name} to {relocation.newcomer.folder}"
     if not view.is_up(node):
         return _down(node, "gets its replica")
@@ -175,7 +175,7 @@ def _of_relocation(view: View, volume: VolumeEntry, relocation: Move) -> Lag:
     return _held_up(node, report, work) if report and report.is_blocked else Lag(node, work)
 
 
-def _of_filling(view: View, volume: VolumeEntry, nodes: Collection[str]) -> Iterator[Lag]:
+def _of_filling(view: ClusterView, volume: VolumeEntry, nodes: Collection[str]) -> Iterator[Lag]:
     """Yield those of these nodes whose new replica does not have the data yet."""
     for replica in (each for each in volume.replicas if each.node in nodes):
         node, report = replica.node, view.report_of(volume.name, replica)
@@ -189,7 +189,7 @@ def _of_filling(view: View, volume: VolumeEntry, nodes: Collection[str]) -> Iter
             yield _ended(_troubled(node, report, f"it gets the data of {volume.name}"), report)
 
 
-def _of_running_move(view: View, volume: VolumeEntry, move: Move) -> Lag:
+def _of_running_move(view: ClusterView, volume: VolumeEntry, move: Move) -> Lag:
     name, to = volume.name, move.newcomer.node
     reports = {each.node: view.report_of(name, each) for each in volume.placed}
     leaving, staying, newcomer = reports[move.leaving], reports[volume.staying], reports[to]
@@ -215,8 +215,11 @@ def _of_running_move(view: View, volume: VolumeEntry, move: Move) -> Lag:
     )
 
 
-def _unserved(view: View, volume: VolumeEntry) -> Lag:
-    """A switch or a failover takes a while. Only then does the lack of a primary end a wait."""
+def _unserved(view: ClusterView, volume: VolumeEntry) -> Lag:
+    """Return the lag of a move whose volume has no primary.
+
+    A switch or a failover takes a while. Only then does the lack of a primary end a wait.
+    """
     name, why = volume.name, f"no node serves {volume.name}, so it cannot move"
     reports = filter(None, (view.report_of(name, each) for each in volume.replicas))
     if all(each.is_blocked for each in reports):
@@ -224,7 +227,7 @@ def _unserved(view: View, volume: VolumeEntry) -> Lag:
     return Lag(volume.nodes[0], why)
 
 
-def of_node(view: View, node: str) -> Iterator[Lag]:
+def of_node(view: ClusterView, node: str) -> Iterator[Lag]:
     """Yield what is left until a node has given up what its state demands."""
     entry = view.catalogue.nodes[node]
     if view.is_up(node) and view.reports[node].counter < entry.counter:
@@ -238,7 +241,7 @@ def of_node(view: View, node: str) -> Iterator[Lag]:
         yield from _of_emptying(view, node)
 
 
-def _of_handover(view: View, node: str, report: ReplicaReport) -> Iterator[Lag]:
+def _of_handover(view: ClusterView, node: str, report: ReplicaReport) -> Iterator[Lag]:
     name, peer = report.name, report.peer
     theirs = view.reports[peer].replicas.get(name) if view.is_up(peer) else None
     stays = f"it stays the primary of {name}, because {peer}"
@@ -257,13 +260,13 @@ def _of_handover(view: View, node: str, report: ReplicaReport) -> Iterator[Lag]:
         yield _held_up(node, report, f"it hands {name} to {peer}{rest}")
 
 
-def of_disk(view: View, node: str, path: str) -> Iterator[Lag]:
+def of_disk(view: ClusterView, node: str, path: str) -> Iterator[Lag]:
     """Yield what is left until a drained disk has no replica, and each has its successor."""
     if view.drain_of(node, path) is not None:
         yield from _of_emptying(view, node, path)
 
 
-def of_mark(view: View, node: str, path: str) -> Iterator[Lag]:
+def of_mark(view: ClusterView, node: str, path: str) -> Iterator[Lag]:
     """Yield what is left until a disk that was just marked is reported as usable."""
     if not view.is_up(node):
         yield _down(node, "reports its disk")
@@ -271,10 +274,10 @@ def of_mark(view: View, node: str, path: str) -> Iterator[Lag]:
         yield Lag(node, disk.trouble.why, disk.trouble)
 
 
-def _of_emptying(view: View, node: str, path: str = "") -> Iterator[Lag]:
+def _of_emptying(view: ClusterView, node: str, path: str = "") -> Iterator[Lag]:
     """Yield what is left until no volume has a replica on the node, or on one of its disks."""
 
-    def is_meant(replica: Replica) -> bool:
+    def is_meant(replica: PlacedReplica) -> bool:
         return replica.node == node and path in ("", replica.folder)
 
     for volume in view.catalogue.live:
@@ -290,7 +293,7 @@ def _of_emptying(view: View, node: str, path: str = "") -> Iterator[Lag]:
             yield from (each for each in _of_readiness(reports) if each.trouble is None)
 
 
-def _awaited_move(view: View, volume: VolumeEntry) -> Lag:
+def _awaited_move(view: ClusterView, volume: VolumeEntry) -> Lag:
     for replica in volume.replicas:
         if (report := view.report_of(volume.name, replica)) is not None and report.is_serving:
             return _held_up(replica.node, report, f"{volume.name} waits for its turn to move")

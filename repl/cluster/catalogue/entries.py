@@ -63,7 +63,7 @@ class NodeEntry:
 
 
 @dataclass(frozen=True, slots=True)
-class Replica:
+class PlacedReplica:
     """One placement of a volume on a node. A later placement on that node has another id."""
 
     node: str
@@ -103,7 +103,7 @@ class Move:
     """The replica on `leaving` is to be succeeded by `newcomer`. The other replica stays."""
 
     leaving: str
-    newcomer: Replica
+    newcomer: PlacedReplica
     #: The leaving replica is dead or has failed, so the move does not wait for it.
     is_replacement: bool = False
     #: It is to end without the newcomer, unless that has joined already.
@@ -127,7 +127,7 @@ class Setback:
 class Retired:
     """A replica that the volume no longer uses. Its node moves it into the wastebasket."""
 
-    replica: Replica
+    replica: PlacedReplica
     #: Release 0.3 erases the replica by these ids of the primary's generations at the retirement.
     #: Empty if the primary had damage, so that the retired replica is kept.
     generations: tuple[int, ...] = ()
@@ -184,7 +184,7 @@ class VolumeEntry:
     id: int
     name: str
     size_bytes: int
-    replicas: tuple[Replica, ...]
+    replicas: tuple[PlacedReplica, ...]
     #: The keys of a `[volumes.NAME]` table, without `size`, `backing` and `peers`.
     settings: Mapping[str, Any] = field(default_factory=dict)
     #: The order chooses it. Release 0.3 leaves it 0 until the first generation exists.
@@ -229,12 +229,12 @@ class VolumeEntry:
         return tuple(each.node for each in self.replicas)
 
     @property
-    def placed(self) -> tuple[Replica, ...]:
+    def placed(self) -> tuple[PlacedReplica, ...]:
         """Its replicas, and a newcomer."""
         return (*self.replicas, *([self.move.newcomer] if self.move else []))
 
     @property
-    def named_replicas(self) -> tuple[Replica, ...]:
+    def named_replicas(self) -> tuple[PlacedReplica, ...]:
         """Its replicas, a newcomer, and the retired ones that are not put away yet."""
         return (*self.placed, *(each.replica for each in self.retired))
 
@@ -248,14 +248,14 @@ class VolumeEntry:
         assert self.move is not None
         return next(node for node in self.nodes if node != self.move.leaving)
 
-    def replica_on(self, node: str) -> Replica | None:
+    def replica_on(self, node: str) -> PlacedReplica | None:
         """Return the node's replica, which may be a newcomer."""
         return next((each for each in self.placed if each.node == node), None)
 
 
 @dataclass(frozen=True)
 class Horizon:
-    """It stands for the tombstones that are forgotten, by naming the old volumes that are not."""
+    """A substitute for the forgotten tombstones: it names the old volumes that are still known."""
 
     #: The volumes that were born before `before_s` are forgotten, except those with these ids.
     known: tuple[int, ...] = ()
@@ -282,7 +282,7 @@ _Entry = TypeVar("_Entry", NodeEntry, VolumeEntry, Horizon)
 
 
 def newer(one: _Entry, other: _Entry) -> _Entry:
-    """Return the copy of an entry that counts."""
+    """Return the higher-ranking of two copies of one entry."""
     return max(one, other, key=_rank)
 
 

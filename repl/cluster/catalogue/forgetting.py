@@ -18,7 +18,7 @@ from repl.cluster.catalogue.entries import (
     Trouble,
     VolumeEntry,
 )
-from repl.cluster.catalogue.reports import View
+from repl.cluster.catalogue.reports import ClusterView
 
 #: The newest tombstones stay, so that a repeated `delete` succeeds.
 TOMBSTONES_KEPT: Final = 50
@@ -34,7 +34,10 @@ def digest_of(catalogue: Catalogue) -> str:
 
 
 def _settled(catalogue: Catalogue) -> list[VolumeEntry]:
-    """Return the volumes that the next horizon judges. A node with this one makes no more such."""
+    """Return the volumes that the next horizon judges.
+
+    A node that has the present horizon creates no further volume of that age.
+    """
     return [each for each in catalogue.volumes.values() if each.born_s < catalogue.horizon.next_s]
 
 
@@ -49,7 +52,7 @@ def may_be_due(catalogue: Catalogue) -> bool:
     return sum(each.is_deleted for each in catalogue.volumes.values()) > 2 * TOMBSTONES_KEPT
 
 
-def next_horizon(view: View, now_s: int) -> Horizon | None:
+def next_horizon(view: ClusterView, now_s: int) -> Horizon | None:
     """Return the horizon to write now, or None. Its writer gives it a counter and a nonce."""
     catalogue, before_s = view.catalogue, view.catalogue.horizon.next_s
     next_s = max(now_s, before_s + 1)
@@ -72,14 +75,17 @@ def admitted(catalogue: Catalogue, volume: VolumeEntry, now_s: int) -> VolumeEnt
     return replace(volume, born_s=max(now_s, catalogue.horizon.next_s))
 
 
-def _is_stored_everywhere(view: View) -> bool:
-    """A node of release 0.3 reports no digest."""
+def _is_stored_everywhere(view: ClusterView) -> bool:
+    """Return whether each node that is not removed is up, and has stored the same old entries.
+
+    A node of release 0.3 reports no digest of its entries, so the answer is then False.
+    """
     digest = digest_of(view.catalogue)
     nodes = (n for n in view.catalogue.nodes if view.state_of(n) is not NodeState.REMOVED)
     return all(view.is_up(n) and view.reports[n].stored_digest == digest for n in nodes)
 
 
-def _unneeded(view: View) -> list[VolumeEntry]:
+def _unneeded(view: ClusterView) -> list[VolumeEntry]:
     """Return the tombstones of which no node has a replica, not even in its wastebasket."""
     reports = (view.reports[node] for node in view.keepers())
     held = {each.replica_id for report in reports for each in report.replicas.values()}
@@ -92,7 +98,7 @@ def _unneeded(view: View) -> list[VolumeEntry]:
     ]
 
 
-def unused_records(view: View, forgotten: Iterable[VolumeEntry]) -> set[int]:
+def unused_records(view: ClusterView, forgotten: Iterable[VolumeEntry]) -> set[int]:
     """Return the `volume_id` of each forgotten volume whose failover record serves no other."""
     volumes = (*view.catalogue.live, *view.catalogue.strays.values())
     used = {each.volume_id for each in volumes}

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from repl.cluster.catalogue.entries import NodeState, VolumeEntry
-from repl.cluster.catalogue.reports import View
+from repl.cluster.catalogue.reports import ClusterView
 
 #: The holder's node must be ready for this long. Each attempt doubles that, up to the maximum.
 STEADY_S: Final = 30.0
@@ -33,7 +33,7 @@ class Sight:
     is_ready: bool
 
 
-def may_take(view: View, volume: VolumeEntry, node: str) -> bool:
+def may_take(view: ClusterView, volume: VolumeEntry, node: str) -> bool:
     """Return whether the catalogue lets that node become the primary unasked."""
     return (
         node in volume.nodes
@@ -47,7 +47,7 @@ def may_take(view: View, volume: VolumeEntry, node: str) -> bool:
 
 
 class Homing:
-    """What one node remembers of one volume for that."""
+    """One node's decision on when to switch a held volume to its holder's node."""
 
     def __init__(self) -> None:
         self._first: Sight | None = None
@@ -71,6 +71,6 @@ class Homing:
         return now_s - self._ready_s >= self._wait_s
 
     def on_attempt(self, now_s: float) -> None:
-        """Make the next return wait longer, whether this one succeeds or not."""
+        """Double the wait before the next switch to the holder, even if this one succeeds."""
         self._ready_s, self._tried_s = math.inf, now_s
         self._wait_s = min(2 * self._wait_s, STEADY_MAX_S)

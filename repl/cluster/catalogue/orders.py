@@ -18,12 +18,12 @@ from repl.cluster.catalogue.entries import (
     Move,
     NodeEntry,
     NodeState,
-    Replica,
+    PlacedReplica,
     Trial,
     VolumeEntry,
 )
 from repl.cluster.catalogue.placement import RandomId
-from repl.cluster.catalogue.reports import View
+from repl.cluster.catalogue.reports import ClusterView
 from repl.cluster.catalogue.wastebasket import order_for
 from repl.messages import pvc, units
 from repl.messages.errors import NoSuchThing, Refused, UsageError
@@ -47,7 +47,7 @@ class NewVolume:
     pvc: str = ""
 
 
-def find(view: View, name: str, entry_id: int = 0) -> VolumeEntry:
+def find(view: ClusterView, name: str, entry_id: int = 0) -> VolumeEntry:
     """Return the entry of a volume. With `entry_id`, a later volume of that name will not do."""
     volume = view.catalogue.volumes.get(entry_id) if entry_id else view.catalogue.named(name)
     if volume is not None and volume.name == name and not volume.is_deleted:
@@ -62,13 +62,13 @@ def find(view: View, name: str, entry_id: int = 0) -> VolumeEntry:
     raise NoSuchThing(f"The cluster has no volume {name}.", "", "replctl list")
 
 
-def in_files(view: View, name: str) -> list[str]:
+def in_files(view: ClusterView, name: str) -> list[str]:
     """Return the nodes whose files define a volume of this name."""
     nodes = [node for node, report in view.reports.items() if name in report.files]
     return sorted(node for node in nodes if view.state_of(node) is not NodeState.REMOVED)
 
 
-def create(view: View, order: NewVolume, asked: str, random_id: RandomId) -> VolumeEntry:
+def create(view: ClusterView, order: NewVolume, asked: str, random_id: RandomId) -> VolumeEntry:
     """Place a new volume. If it can, the node that was `asked` becomes its first primary."""
     name, wanted = order.name, list(dict.fromkeys([*order.nodes, *order.devices]))
     if len(wanted) > 2 or len(set(order.nodes)) < len(order.nodes):
@@ -104,7 +104,7 @@ def create(view: View, order: NewVolume, asked: str, random_id: RandomId) -> Vol
 
 
 def _degraded_pair(
-    view: View, order: NewVolume, volume: VolumeEntry, wanted: list[str], refusal: Refused
+    view: ClusterView, order: NewVolume, volume: VolumeEntry, wanted: list[str], refusal: Refused
 ) -> list[str]:
     """Return the node on which a volume starts, and one that is away. Otherwise raise `refusal`."""
     for first, second in degraded.pairs(view, volume, wanted, order.devices):
@@ -121,7 +121,7 @@ def _degraded_pair(
     raise refusal
 
 
-def _with_source(view: View, order: NewVolume, volume: VolumeEntry) -> list[str]:
+def _with_source(view: ClusterView, order: NewVolume, volume: VolumeEntry) -> list[str]:
     """Return the nodes that a copy needs. The first has the snapshot, and makes the data."""
     able = placement.candidates(view, volume, "")
     firsts = [node for node in (*order.nodes, *able) if node in order.source_nodes]
@@ -153,8 +153,8 @@ def _created_again(old: VolumeEntry, order: NewVolume, wanted: list[str]) -> Vol
 
 
 def _replica(
-    view: View, name: str, node: str, device: str, random_id: RandomId, disk: str = ""
-) -> Replica:
+    view: ClusterView, name: str, node: str, device: str, random_id: RandomId, disk: str = ""
+) -> PlacedReplica:
     if device and not (os.path.isabs(device) and device.isprintable()):
         raise UsageError(f"{device!r} cannot be a backing.", "it is no absolute path")
     users = [n for n, each in view.reports[node].files.items() if each.backing == device]
@@ -173,7 +173,7 @@ def _replica(
     return placement.new_replica(view, name, node, device, random_id, disk)
 
 
-def checked(view: View, volume: VolumeEntry) -> VolumeEntry:
+def checked(view: ClusterView, volume: VolumeEntry) -> VolumeEntry:
     """Return the entry if its settings are valid, and its nodes accept them."""
     keys.check(volume, view.catalogue.live)
     for node in (each.node for each in volume.placed if each.node in view.reports):
@@ -184,7 +184,7 @@ def checked(view: View, volume: VolumeEntry) -> VolumeEntry:
     return volume
 
 
-def change(view: View, volume: VolumeEntry, changes: Sequence[str]) -> VolumeEntry:
+def change(view: ClusterView, volume: VolumeEntry, changes: Sequence[str]) -> VolumeEntry:
     """Edit a volume's settings. Services that it adds are on trial."""
     name = volume.name
     changed = checked(view, replace(volume, settings=keys.edited(name, volume.settings, changes)))
@@ -208,7 +208,7 @@ def with_pvc(volume: VolumeEntry, text: str) -> VolumeEntry:
     return volume if new == volume.pvc else replace(volume, pvc=new, pvc_counter=volume.counter + 1)
 
 
-def to_delete(view: View, name: str, entry_id: int, *, must_be_unique: bool) -> VolumeEntry:
+def to_delete(view: ClusterView, name: str, entry_id: int, *, must_be_unique: bool) -> VolumeEntry:
     """Return the volume that `delete` means: by its id, by its name, or else the last deleted."""
     if (stray := view.catalogue.strays.get(entry_id)) is not None and stray.name == name:
         return stray
@@ -223,7 +223,7 @@ def to_delete(view: View, name: str, entry_id: int, *, must_be_unique: bool) -> 
     return last
 
 
-def former_id(view: View, name: str, entry_id: int, node: str) -> int:
+def former_id(view: ClusterView, name: str, entry_id: int, node: str) -> int:
     """Return the id of the volume whose former replica on `node` is meant."""
     kept = {each.entry_id for place, each in view.kept() if (place, each.name) == (node, name)}
     if entry_id in kept:
@@ -263,7 +263,7 @@ def tombstone(volume: VolumeEntry, deletion: Deletion) -> VolumeEntry:
 
 
 def move(
-    view: View,
+    view: ClusterView,
     volume: VolumeEntry,
     leaving: str,
     to: str,
@@ -329,14 +329,14 @@ def cancel_move(volume: VolumeEntry) -> VolumeEntry:
     return rebuilding.set_back(volume, "")
 
 
-def without_setbacks(view: View, volume: VolumeEntry, node: str) -> VolumeEntry | None:
+def without_setbacks(view: ClusterView, volume: VolumeEntry, node: str) -> VolumeEntry | None:
     """Let the primary try again to take the volume's replica from `node`."""
     if (volume := view.catalogue.current(volume)).is_deleted:
         return None
     return replace(volume, setbacks=tuple(s for s in volume.setbacks if s.leaving != node))
 
 
-def set_state(view: View, node: str, state: NodeState) -> NodeEntry:
+def set_state(view: ClusterView, node: str, state: NodeState) -> NodeEntry:
     """Drain, resume or remove a node."""
     placement.require_node(view, node)
     entry = view.catalogue.nodes[node]
@@ -353,7 +353,7 @@ def set_state(view: View, node: str, state: NodeState) -> NodeEntry:
     return replace(entry, state=state)
 
 
-def set_disk(view: View, node: str, path: str, drain: DrainedDisk | None) -> NodeEntry:
+def set_disk(view: ClusterView, node: str, path: str, drain: DrainedDisk | None) -> NodeEntry:
     """Drain a disk, or resume it if `drain` is None."""
     if view.drain_of(node, path) is None:
         placement.require_disk(view, node, path)
@@ -373,7 +373,7 @@ def set_disk(view: View, node: str, path: str, drain: DrainedDisk | None) -> Nod
     return replace(entry, drained_disks=tuple(sorted(drains, key=lambda each: each.path)))
 
 
-def take_over(view: View, name: str, random_id: RandomId) -> VolumeEntry:
+def take_over(view: ClusterView, name: str, random_id: RandomId) -> VolumeEntry:
     """Describe a volume of the files as an entry, so that the nodes keep it as it is."""
     if (volume := view.catalogue.named(name)) is not None:
         return volume
@@ -392,7 +392,7 @@ def take_over(view: View, name: str, random_id: RandomId) -> VolumeEntry:
         advice = "give both the same values, then on each:  replctl config reload"
         raise Refused(what, why, advice, code="SETTING_REFUSED")
     replicas = tuple(
-        Replica(node, random_id(), each.backing, each.is_device, is_imported=True)
+        PlacedReplica(node, random_id(), each.backing, each.is_device, is_imported=True)
         for node, each in zip(nodes, files, strict=True)
     )
     size_bytes, volume_id = ready[0].size_bytes, ready[0].volume_id

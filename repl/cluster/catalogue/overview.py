@@ -6,13 +6,13 @@ from typing import Any, Final
 
 from repl.cluster.catalogue import forgetting, rebuilding
 from repl.cluster.catalogue.entries import NodeState, VolumeEntry
-from repl.cluster.catalogue.reports import LATE_AFTER_S, ReplicaReport, View, primaries_among
+from repl.cluster.catalogue.reports import LATE_AFTER_S, ClusterView, ReplicaReport, primaries_among
 from repl.messages import pvc
 
 _LEVELS: Final = ("critical", "degraded", "ok")
 
 
-def of_cluster(view: View) -> dict[str, Any]:
+def of_cluster(view: ClusterView) -> dict[str, Any]:
     """Return `nodes`, `volumes`, `deleted` and `strays`. Volumes that need attention come first."""
     volumes = [of_volume(view, entry) for entry in view.catalogue.live] + _of_files(view)
     volumes.sort(key=lambda each: (_LEVELS.index(each["level"]), not each["why"], each["name"]))
@@ -39,7 +39,7 @@ def _of_stray(entry: VolumeEntry) -> dict[str, Any]:
     }
 
 
-def _of_wastebaskets(view: View) -> list[dict[str, Any]]:
+def _of_wastebaskets(view: ClusterView) -> list[dict[str, Any]]:
     found = [
         {
             "name": each.kept.name,
@@ -64,7 +64,7 @@ def _of_wastebaskets(view: View) -> list[dict[str, Any]]:
     return sorted(found, key=lambda each: (each["name"], each["id"], each["node"]))
 
 
-def of_node(view: View, node: str, volumes: list[dict[str, Any]]) -> dict[str, Any]:
+def of_node(view: ClusterView, node: str, volumes: list[dict[str, Any]]) -> dict[str, Any]:
     """Return one element of `nodes`."""
     entry, report = view.catalogue.nodes[node], view.reports.get(node)
     problem = report.problem if report and view.is_up(node) else None
@@ -84,7 +84,7 @@ def of_node(view: View, node: str, volumes: list[dict[str, Any]]) -> dict[str, A
     }
 
 
-def _of_disks(view: View, node: str) -> list[dict[str, Any]]:
+def _of_disks(view: ClusterView, node: str) -> list[dict[str, Any]]:
     live = (each for each in view.catalogue.volumes.values() if not each.is_deleted)
     folders = [replica.folder for each in live if (replica := each.replica_on(node))]
     found = []
@@ -105,7 +105,7 @@ def _of_disks(view: View, node: str) -> list[dict[str, Any]]:
     return found
 
 
-def of_volume(view: View, entry: VolumeEntry) -> dict[str, Any]:
+def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
     """Return one element of `volumes`."""
     reports = {each.node: view.report_of(entry.name, each) for each in entry.replicas}
     primaries = view.primaries_of(entry)
@@ -166,7 +166,7 @@ def _two_primaries(name: str, nodes: list[str]) -> dict[str, Any]:
     }
 
 
-def _of_files(view: View) -> list[dict[str, Any]]:
+def _of_files(view: ClusterView) -> list[dict[str, Any]]:
     holders: dict[str, dict[str, ReplicaReport | None]] = {}
     for node, report in view.reports.items():
         for name, replica in (
@@ -189,7 +189,7 @@ def _step_of(node: str, report: ReplicaReport) -> str:
     return report.next and f"on {node}:  {report.next}"
 
 
-def _doubt(view: View, reports: dict[str, ReplicaReport]) -> tuple[str, str] | None:
+def _doubt(view: ClusterView, reports: dict[str, ReplicaReport]) -> tuple[str, str] | None:
     """Return why a primary's "ok" may be untrue, as its last report is, and the next step."""
     for node, report in reports.items():
         if report.level != "ok":
@@ -201,7 +201,7 @@ def _doubt(view: View, reports: dict[str, ReplicaReport]) -> tuple[str, str] | N
 
 
 def _summary(
-    view: View, name: str, reports: dict[str, ReplicaReport | None], primaries: list[str]
+    view: ClusterView, name: str, reports: dict[str, ReplicaReport | None], primaries: list[str]
 ) -> dict[str, Any]:
     known = {node: each for node, each in reports.items() if each is not None}
     primary = next((node for node in primaries if node in known), None)

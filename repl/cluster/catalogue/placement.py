@@ -6,8 +6,8 @@ import os
 from collections.abc import Callable, Sequence
 
 from repl.cluster.catalogue import keys
-from repl.cluster.catalogue.entries import NodeState, Replica, VolumeEntry
-from repl.cluster.catalogue.reports import DiskReport, View
+from repl.cluster.catalogue.entries import NodeState, PlacedReplica, VolumeEntry
+from repl.cluster.catalogue.reports import ClusterView, DiskReport
 from repl.cluster.catalogue.wastebasket import file_suffix
 from repl.config import disk_marks
 from repl.messages import units
@@ -18,7 +18,7 @@ RandomId = Callable[[], int]
 _NAMED_MAX = 8
 
 
-def require_node(view: View, node: str) -> None:
+def require_node(view: ClusterView, node: str) -> None:
     """Raise NoSuchThing unless the catalogue has the node."""
     if node not in view.catalogue.nodes:
         known = [n for n in sorted(view.catalogue.nodes) if view.state_of(n) != NodeState.REMOVED]
@@ -29,7 +29,7 @@ def require_node(view: View, node: str) -> None:
 
 
 def obstacle(
-    view: View, volume: VolumeEntry, node: str, beside: str, *, is_device: bool = False
+    view: ClusterView, volume: VolumeEntry, node: str, beside: str, *, is_device: bool = False
 ) -> str:
     """Return why a node cannot take a new replica whose peer is on `beside`; "" if it can."""
     if node == beside or volume.replica_on(node) is not None:
@@ -42,7 +42,7 @@ def obstacle(
 
 
 def misfit(
-    view: View, volume: VolumeEntry, node: str, beside: str, *, is_device: bool = False
+    view: ClusterView, volume: VolumeEntry, node: str, beside: str, *, is_device: bool = False
 ) -> str:
     """Return the obstacle that a node's last report shows, even if it were up and active."""
     nodes = view.catalogue.nodes
@@ -60,7 +60,7 @@ def misfit(
     return next(iter(keys.refused_by(report, volume.name, volume.settings).values()), "")
 
 
-def _lack_of_room(view: View, node: str, disk: DiskReport) -> str:
+def _lack_of_room(view: ClusterView, node: str, disk: DiskReport) -> str:
     if disk.trouble is not None:
         return f"{disk.trouble.why} ({disk.trouble.next})"
     if not view.takes_replicas(node, disk):
@@ -68,7 +68,7 @@ def _lack_of_room(view: View, node: str, disk: DiskReport) -> str:
     return f"it has room for {units.format_size(view.room_on(node, disk))} in {disk.path}"
 
 
-def require_disk(view: View, node: str, path: str) -> DiskReport:
+def require_disk(view: ClusterView, node: str, path: str) -> DiskReport:
     """Return a disk as its node has last reported it. Raises ReplError."""
     require_node(view, node)
     if node in view.reports and not view.reports[node].disks and not view.are_upgraded([node]):
@@ -83,7 +83,7 @@ def require_disk(view: View, node: str, path: str) -> DiskReport:
     return disk
 
 
-def require_room_on(view: View, volume: VolumeEntry, node: str, path: str) -> None:
+def require_room_on(view: ClusterView, volume: VolumeEntry, node: str, path: str) -> None:
     """Raise ReplError unless this disk can take a new replica."""
     disk = require_disk(view, node, path)
     if view.room_on(node, disk) < volume.size_bytes:
@@ -94,7 +94,7 @@ def require_room_on(view: View, volume: VolumeEntry, node: str, path: str) -> No
         raise Refused(what, why, "choose another disk:  replctl list", code="NO_PLACE")
 
 
-def disk_in_place(view: View, volume: VolumeEntry, replica: Replica) -> str:
+def disk_in_place(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica) -> str:
     """Return the disk on which the replica's own node could build it anew; "" if there is none."""
     node, report = replica.node, view.report_of(volume.name, replica)
     if (
@@ -116,7 +116,7 @@ def disk_in_place(view: View, volume: VolumeEntry, replica: Replica) -> str:
     return max(fitting, key=rooms.__getitem__, default="")
 
 
-def candidates(view: View, volume: VolumeEntry, beside: str) -> list[str]:
+def candidates(view: ClusterView, volume: VolumeEntry, beside: str) -> list[str]:
     """Return the nodes that can take a new replica, the best first."""
     failed = {each.newcomer for each in volume.setbacks if each.why}
     able = [node for node in view.catalogue.nodes if not obstacle(view, volume, node, beside)]
@@ -124,7 +124,7 @@ def candidates(view: View, volume: VolumeEntry, beside: str) -> list[str]:
 
 
 def choose_pair(
-    view: View, volume: VolumeEntry, wanted: Sequence[str], devices: Sequence[str]
+    view: ClusterView, volume: VolumeEntry, wanted: Sequence[str], devices: Sequence[str]
 ) -> tuple[str, str]:
     """Return two nodes for a new volume, beginning with those that are wanted. Raises ReplError."""
     for node, beside in zip(wanted, ("", *wanted), strict=False):
@@ -139,7 +139,7 @@ def choose_pair(
 
 
 def require_able(
-    view: View, volume: VolumeEntry, node: str, beside: str, *, is_device: bool
+    view: ClusterView, volume: VolumeEntry, node: str, beside: str, *, is_device: bool
 ) -> None:
     """Raise ReplError unless this node can take a new replica."""
     require_node(view, node)
@@ -150,7 +150,7 @@ def require_able(
         )
 
 
-def require_room(view: View, volume: VolumeEntry, size_bytes: int) -> None:
+def require_room(view: ClusterView, volume: VolumeEntry, size_bytes: int) -> None:
     """Raise Refused unless each node that is up has room for its replica at a larger size."""
     for replica in volume.placed:
         if replica.is_device or not view.is_up(replica.node):
@@ -173,7 +173,7 @@ def require_room(view: View, volume: VolumeEntry, size_bytes: int) -> None:
             )
 
 
-def stranded_by(view: View, volume: VolumeEntry, leaving: str) -> Refused | None:
+def stranded_by(view: ClusterView, volume: VolumeEntry, leaving: str) -> Refused | None:
     """Return the refusal to take a replica from a node that forwards its clients' requests."""
     replica = volume.replica_on(leaving)
     report = replica and view.report_of(volume.name, replica)
@@ -187,7 +187,7 @@ def stranded_by(view: View, volume: VolumeEntry, leaving: str) -> Refused | None
     )
 
 
-def no_place(view: View, volume: VolumeEntry, beside: str) -> Refused:
+def no_place(view: ClusterView, volume: VolumeEntry, beside: str) -> Refused:
     """Return the error that says why each node cannot take a new replica."""
     others = [node for node in sorted(view.catalogue.nodes) if node != beside]
     lines = [f"{node}: {obstacle(view, volume, node, beside)}" for node in others[:_NAMED_MAX]]
@@ -201,12 +201,12 @@ def no_place(view: View, volume: VolumeEntry, beside: str) -> Refused:
 
 
 def new_replica(
-    view: View, name: str, node: str, device: str, random_id: RandomId, disk: str = ""
-) -> Replica:
+    view: ClusterView, name: str, node: str, device: str, random_id: RandomId, disk: str = ""
+) -> PlacedReplica:
     """Return a replica on a device, or else in a file whose name no earlier replica has had.
 
     Without `disk`, the file lies on the disk with the most room.
     """
     replica_id = random_id()
     file = os.path.join(disk or view.best_disk(node).path, name + file_suffix(replica_id))
-    return Replica(node, replica_id, device or file, is_device=bool(device))
+    return PlacedReplica(node, replica_id, device or file, is_device=bool(device))

@@ -14,18 +14,18 @@ from repl.cluster.catalogue import keys, placement
 from repl.cluster.catalogue.entries import (
     Move,
     NodeState,
-    Replica,
+    PlacedReplica,
     Retired,
     Setback,
     Trouble,
     VolumeEntry,
 )
 from repl.cluster.catalogue.placement import RandomId
-from repl.cluster.catalogue.reports import DOWN_AFTER_S, ReplicaReport, View
+from repl.cluster.catalogue.reports import DOWN_AFTER_S, ClusterView, ReplicaReport
 from repl.cluster.catalogue.stalls import Stall
 from repl.messages.errors import ReplError
 
-#: A node sends, and receives, at most so many replicas at a time for healing and draining.
+#: A node sends, and receives, at most so many replicas at a time for rebuilding and draining.
 MOVES_PER_NODE_MAX: Final = 2
 #: If more than one node and more than this share of them are down, an operator must decide.
 DOWN_SHARE_MAX: Final = 0.2
@@ -61,7 +61,7 @@ class Primary:
 
 
 def decide(
-    view: View, volume: VolumeEntry, primary: Primary, random_id: RandomId
+    view: ClusterView, volume: VolumeEntry, primary: Primary, random_id: RandomId
 ) -> VolumeEntry | Trouble | None:
     """Return the next entry, or what holds a move or a rebuild up, or None if nothing is due."""
     report = primary.report
@@ -98,18 +98,18 @@ def decide(
     return _awaits_peer(view, volume, other, primary) if leaving else None
 
 
-def _has_rival(view: View, volume: VolumeEntry, primary: Primary) -> bool:
+def _has_rival(view: ClusterView, volume: VolumeEntry, primary: Primary) -> bool:
     rivals = set(view.primaries_of(volume)) - {primary.node}
     return bool(rivals - {primary.report.peer} if primary.report.is_in_sync else rivals)
 
 
-def _has_not_joined(view: View, move: Move, primary: Primary) -> bool:
+def _has_not_joined(view: ClusterView, move: Move, primary: Primary) -> bool:
     """Return whether a serving newcomer has its data from an adoption, and not from the move."""
     return primary.is_solitary and view.state_of(move.leaving) is not NodeState.REMOVED
 
 
 def _go_on(
-    view: View, volume: VolumeEntry, move: Move, primary: Primary
+    view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary
 ) -> VolumeEntry | Trouble | None:
     node, report = primary.node, primary.report
     leaving, staying = volume.replica_on(move.leaving), volume.replica_on(volume.staying)
@@ -139,7 +139,7 @@ def _go_on(
 
 
 def _watch_relocation(
-    view: View, volume: VolumeEntry, relocation: Move, primary: Primary
+    view: ClusterView, volume: VolumeEntry, relocation: Move, primary: Primary
 ) -> VolumeEntry | Trouble | None:
     """Call off a relocation that has lost its purpose or its place. Its own node carries it out."""
     node, (old,) = relocation.leaving, [r for r in volume.replicas if r.node == relocation.leaving]
@@ -156,7 +156,7 @@ def _watch_relocation(
     return _awaits_peer(view, volume, other, primary)
 
 
-def relocated(view: View, ordered: VolumeEntry) -> VolumeEntry | None:
+def relocated(view: ClusterView, ordered: VolumeEntry) -> VolumeEntry | None:
     """Return the entry with the new replica in place of the old; None if that is called off."""
     volume, relocation = view.catalogue.current(ordered), ordered.relocation
     if relocation is None or (volume.relocation, volume.replicas) != (relocation, ordered.replicas):
@@ -178,9 +178,9 @@ def relocated(view: View, ordered: VolumeEntry) -> VolumeEntry | None:
 
 
 def _hand_over(
-    view: View, volume: VolumeEntry, move: Move, staying: Replica, primary: Primary
+    view: ClusterView, volume: VolumeEntry, move: Move, staying: PlacedReplica, primary: Primary
 ) -> VolumeEntry | Trouble | None:
-    """Decide on the node that is to leave, and is still the primary."""
+    """Return the result of `decide` for a move whose leaving node is still the primary."""
     if primary.report.is_in_sync:
         # The staying node has this very entry, and its worker says that the newcomer never joins.
         theirs = view.report_of(volume.name, staying)
@@ -202,7 +202,7 @@ def set_back(volume: VolumeEntry, why: str) -> VolumeEntry:
     return replace(volume, move=cancelled, relocation=None, setbacks=setbacks)
 
 
-def _why_given_up(view: View, volume: VolumeEntry, move: Move, primary: Primary) -> str:
+def _why_given_up(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary) -> str:
     """Return why another newcomer should be tried; "" while this one may still join."""
     report, node = view.report_of(volume.name, move.newcomer), move.newcomer.node
     if report is not None and report.trouble and report.trouble.is_final:
@@ -235,7 +235,7 @@ def _blocked(volume: VolumeEntry, move: Move, primary: Primary) -> Trouble | Non
     return Trouble("MOVE_BLOCKED", f"{name} does not move to {move.newcomer.node}: {why}", advice)
 
 
-def _retire(volume: VolumeEntry, replica: Replica, primary: Primary) -> VolumeEntry:
+def _retire(volume: VolumeEntry, replica: PlacedReplica, primary: Primary) -> VolumeEntry:
     assert replica.node != primary.node, "the serving replica is never retired"
     settings = {k: v for k, v in volume.settings.items() if (k, v) != ("prefer", replica.node)}
     # A member may have the only good copy of what is damaged here. A newcomer has it from here.
@@ -245,7 +245,7 @@ def _retire(volume: VolumeEntry, replica: Replica, primary: Primary) -> VolumeEn
 
 
 def left_alone(
-    view: View, volume: VolumeEntry, replica: Replica, own: ReplicaReport
+    view: ClusterView, volume: VolumeEntry, replica: PlacedReplica, own: ReplicaReport
 ) -> Trouble | None:
     """Return why a replica is not rebuilt, even on an order. `own` is the other's report."""
     name, node, theirs = volume.name, replica.node, view.report_of(volume.name, replica)
@@ -262,7 +262,9 @@ def left_alone(
     return Trouble("HEALING_WAITS", f"an operator has disconnected {name}", advice)
 
 
-def _is_lost(view: View, volume: VolumeEntry, replica: Replica, primary: Primary) -> bool:
+def _is_lost(
+    view: ClusterView, volume: VolumeEntry, replica: PlacedReplica, primary: Primary
+) -> bool:
     """Return whether the peer's replica should be rebuilt elsewhere."""
     if primary.report.is_in_sync or not primary.is_degraded or not primary.peer.still_s:
         return False
@@ -278,7 +280,7 @@ def _is_lost(view: View, volume: VolumeEntry, replica: Replica, primary: Primary
 
 
 def _awaits_peer(
-    view: View, volume: VolumeEntry, peer: Replica, primary: Primary
+    view: ClusterView, volume: VolumeEntry, peer: PlacedReplica, primary: Primary
 ) -> Trouble | None:
     """Return what keeps the peer from being in sync, unless it is or catches up."""
     name = volume.name
@@ -296,9 +298,16 @@ def _awaits_peer(
 
 
 def _find_second(
-    view: View, volume: VolumeEntry, blank: Replica, primary: Primary, random_id: RandomId
+    view: ClusterView,
+    volume: VolumeEntry,
+    blank: PlacedReplica,
+    primary: Primary,
+    random_id: RandomId,
 ) -> VolumeEntry | Trouble | None:
-    """Take any node in place of one that is down. That has no data which is worth a wait."""
+    """Begin to replace a blank replica whose node is down, or return why that must wait.
+
+    A blank replica has no data, so its node is not given time to return.
+    """
     waits = f"{volume.name} was created on one replica, and waits for {blank.node}"
     if not placement.candidates(view, volume, primary.node):
         advice = f"bring back {blank.node}, or add a node:  replctl cluster add NODE=IP --dir DIR"
@@ -309,7 +318,11 @@ def _find_second(
 
 
 def _replace(
-    view: View, volume: VolumeEntry, lost: Replica, primary: Primary, random_id: RandomId
+    view: ClusterView,
+    volume: VolumeEntry,
+    lost: PlacedReplica,
+    primary: Primary,
+    random_id: RandomId,
 ) -> VolumeEntry | Trouble | None:
     is_ordered = view.is_unwanted(lost)
     waits = f"the replica of {volume.name} on {lost.node} is not replaced"
@@ -325,7 +338,12 @@ def _replace(
 
 
 def _begin(
-    view: View, volume: VolumeEntry, leaving: str, random_id: RandomId, *, is_replacement: bool
+    view: ClusterView,
+    volume: VolumeEntry,
+    leaving: str,
+    random_id: RandomId,
+    *,
+    is_replacement: bool,
 ) -> VolumeEntry | Trouble | None:
     staying = next(node for node in volume.nodes if node != leaving)
     if (trouble := _attempts_ended(volume, leaving, is_replacement)) is not None:
@@ -368,7 +386,7 @@ def _trouble_of(error: ReplError) -> Trouble:
     return Trouble(error.code, why[0].lower() + why[1:], error.next_step)
 
 
-def _count_filling(view: View, node: str) -> int:
+def _count_filling(view: ClusterView, node: str) -> int:
     """Return how many replicas the node builds anew, or is about to."""
     count = 0
     for volume in view.catalogue.live:
@@ -398,7 +416,7 @@ def _attempts_ended(volume: VolumeEntry, leaving: str, is_replacement: bool) -> 
     )
 
 
-def stranded(view: View, volume: VolumeEntry) -> Trouble | None:
+def stranded(view: ClusterView, volume: VolumeEntry) -> Trouble | None:
     """Return which node to promote, if the primary has died in a move and none has taken over."""
     if (move := volume.move) is None or view.is_up(volume.staying) or view.primaries_of(volume):
         return None
@@ -420,7 +438,7 @@ def stranded(view: View, volume: VolumeEntry) -> Trouble | None:
     return Trouble("MOVE_BLOCKED", why, advice)
 
 
-def should_give_way(view: View, volume: VolumeEntry | None, node: str, peer: str) -> bool:
+def should_give_way(view: ClusterView, volume: VolumeEntry | None, node: str, peer: str) -> bool:
     """Return whether a primary should switch to its peer. `volume` is None for one of the files."""
     if volume is not None and volume.creation is not None:
         return False

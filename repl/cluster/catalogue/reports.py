@@ -11,7 +11,7 @@ from repl.cluster.catalogue.entries import (
     Catalogue,
     DrainedDisk,
     NodeState,
-    Replica,
+    PlacedReplica,
     Trouble,
     VolumeEntry,
 )
@@ -31,7 +31,7 @@ class ReplicaReport:
     """The state of one volume on one node."""
 
     name: str
-    #: `Replica.id`, or 0 for a volume of the node's files.
+    #: `PlacedReplica.id`, or 0 for a volume of the node's files.
     replica_id: int = 0
     #: The counter of the entry that is in effect.
     counter: int = 0
@@ -89,12 +89,12 @@ class ReplicaReport:
 
     @property
     def is_held_back(self) -> bool:
-        """Whether an operator keeps it from getting in sync."""
+        """Whether an operator keeps the replica from getting in sync."""
         return self.is_stopped or self.is_disconnected
 
     @property
     def is_unusable(self) -> bool:
-        """Whether it is certain not to get in sync as it is."""
+        """Whether the replica is certain not to get in sync as it is."""
         return self.has_failed or self.is_closed
 
 
@@ -175,7 +175,7 @@ def primaries_among(reports: Mapping[str, ReplicaReport | None]) -> list[str]:
 
 
 @dataclass(frozen=True)
-class View:
+class ClusterView:
     """The catalogue, the last reports, and for how long each node's heartbeat has stood still."""
 
     catalogue: Catalogue
@@ -186,7 +186,7 @@ class View:
         """Return whether the node's report is current."""
         return node in self.reports and self.silent_s.get(node, DOWN_AFTER_S) < DOWN_AFTER_S
 
-    def with_down(self, nodes: Iterable[str]) -> View:
+    def with_down(self, nodes: Iterable[str]) -> ClusterView:
         """Return the view in which these nodes are down too."""
         return replace(self, silent_s={**self.silent_s, **dict.fromkeys(nodes, DOWN_AFTER_S)})
 
@@ -194,7 +194,7 @@ class View:
         entry = self.catalogue.nodes.get(node)
         return NodeState.ACTIVE if entry is None else entry.state
 
-    def is_unwanted(self, replica: Replica) -> bool:
+    def is_unwanted(self, replica: PlacedReplica) -> bool:
         """Return whether an operator has ordered that the replica's place be emptied."""
         is_node = self.state_of(replica.node) in (NodeState.EVACUATED, NodeState.REMOVED)
         return is_node or self.drain_of(replica.node, replica.folder) is not None
@@ -203,7 +203,7 @@ class View:
         entry = self.catalogue.nodes.get(node)
         return next((d for d in (entry.drained_disks if entry else ()) if d.path == path), None)
 
-    def report_of(self, name: str, replica: Replica) -> ReplicaReport | None:
+    def report_of(self, name: str, replica: PlacedReplica) -> ReplicaReport | None:
         """Return the current state of a replica; None if its node is down or does not have it."""
         found = self.reports[replica.node].replicas.get(name) if self.is_up(replica.node) else None
         return found if found is not None and found.replica_id == replica.id else None

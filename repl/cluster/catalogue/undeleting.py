@@ -7,9 +7,9 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from repl.cluster.catalogue import keys, orders, placement
-from repl.cluster.catalogue.entries import NodeState, Replica, Revival, VolumeEntry
+from repl.cluster.catalogue.entries import NodeState, PlacedReplica, Revival, VolumeEntry
 from repl.cluster.catalogue.placement import RandomId
-from repl.cluster.catalogue.reports import View
+from repl.cluster.catalogue.reports import ClusterView
 from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth, file_suffix
 from repl.messages.errors import NoSuchThing, Refused, UsageError
 
@@ -27,7 +27,7 @@ class Undelete:
     loses_data: bool = False
 
 
-def _source_id(view: View, order: Undelete) -> int:
+def _source_id(view: ClusterView, order: Undelete) -> int:
     """Return the id of the volume to bring back; 0 if none is known."""
     volumes = view.catalogue.volumes.values()
     times = {e.id: e.deletion.at_s for e in volumes if e.name == order.name and e.deletion}
@@ -36,7 +36,7 @@ def _source_id(view: View, order: Undelete) -> int:
     return order.entry_id or max(times, key=lambda each: (times[each], each), default=0)
 
 
-def already_back(view: View, order: Undelete) -> VolumeEntry | None:
+def already_back(view: ClusterView, order: Undelete) -> VolumeEntry | None:
     """Return the volume that this order has made before. Refuse a name that another one has."""
     what, live = f"Cannot undelete {order.name}.", view.catalogue.named(order.new_name)
     if live is not None and live.origin and _source_id(view, order) in (0, live.origin):
@@ -48,7 +48,7 @@ def already_back(view: View, order: Undelete) -> VolumeEntry | None:
     return None
 
 
-def taken_back(view: View, order: Undelete) -> VolumeEntry:
+def taken_back(view: ClusterView, order: Undelete) -> VolumeEntry:
     """Return a stray entry as it is. Writing it makes it a volume of the cluster again."""
     stray = view.catalogue.strays.get(order.entry_id)
     if stray is None or stray.name != order.name:
@@ -64,7 +64,7 @@ def taken_back(view: View, order: Undelete) -> VolumeEntry:
     raise Refused(f"Cannot undelete {stray.name}.", why, advice, code="STRAY_ENTRY")
 
 
-def _why_displaced(view: View, stray: VolumeEntry) -> str:
+def _why_displaced(view: ClusterView, stray: VolumeEntry) -> str:
     """Return which backing or service of a stray a later volume has taken, or ""."""
     used = {(r.node, r.backing): e.name for e in view.catalogue.live for r in e.named_replicas}
     used |= {(n, f.backing): k for n, each in view.reports.items() for k, f in each.files.items()}
@@ -78,7 +78,7 @@ def _why_displaced(view: View, stray: VolumeEntry) -> str:
     return ""
 
 
-def choose(view: View, order: Undelete) -> tuple[str, Kept]:
+def choose(view: ClusterView, order: Undelete) -> tuple[str, Kept]:
     """Return the best kept replica, and its node."""
     name, what, listing = order.name, f"Cannot undelete {order.name}.", "replctl list --deleted"
     if order.node:
@@ -118,12 +118,14 @@ def choose(view: View, order: Undelete) -> tuple[str, Kept]:
 
 
 def revive(
-    view: View, order: Undelete, node: str, kept: Kept, random_id: RandomId
+    view: ClusterView, order: Undelete, node: str, kept: Kept, random_id: RandomId
 ) -> tuple[VolumeEntry, list[str]]:
     """Return the new volume, and a note for each setting that it does not get."""
     name, replica_id = order.new_name, random_id()
     file = os.path.join(os.path.dirname(kept.backing), name + file_suffix(replica_id))
-    first = Replica(node, replica_id, kept.backing if kept.is_device else file, kept.is_device)
+    first = PlacedReplica(
+        node, replica_id, kept.backing if kept.is_device else file, kept.is_device
+    )
     for other in view.catalogue.live:
         if other.revival == Revival(node, kept.id) or any(
             (each.node, each.backing) == (node, first.backing) for each in other.placed
@@ -151,10 +153,11 @@ def revive(
 
 
 def _second_replica(
-    view: View, volume: VolumeEntry, kept: Kept, random_id: RandomId
-) -> tuple[Replica, list[str]]:
-    """Prefer a former node, which is set up for the services, and its former device.
+    view: ClusterView, volume: VolumeEntry, kept: Kept, random_id: RandomId
+) -> tuple[PlacedReplica, list[str]]:
+    """Return the second replica of an undeleted volume, and notes for the operator.
 
+    Prefer a former node, which is set up for the services, and its former device.
     The data comes back even if no node is fit for it, and a note then says so.
     """
     name, first, old = volume.name, volume.nodes[0], view.catalogue.volumes.get(kept.entry_id)
@@ -182,7 +185,7 @@ def _second_replica(
 
 
 def _usable_settings(
-    view: View, volume: VolumeEntry, kept: Kept
+    view: ClusterView, volume: VolumeEntry, kept: Kept
 ) -> tuple[dict[str, Any], list[str]]:
     settings, notes = dict(kept.settings), []
     services = settings.pop("start", [])

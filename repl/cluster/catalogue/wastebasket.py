@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from repl.cluster.catalogue.entries import Catalogue, Replica, VolumeEntry
+from repl.cluster.catalogue.entries import Catalogue, PlacedReplica, VolumeEntry
 
 #: After a restart nothing expires sooner than this, because the wall clock may be wrong.
 RESTART_GRACE_S: Final = 3600.0
@@ -115,7 +115,7 @@ def is_purged(kept: Kept, catalogue: Catalogue) -> bool:
 
 
 def is_needless(kept: Kept, catalogue: Catalogue) -> bool:
-    """Return whether it is of a creation that was undone before any client could write."""
+    """Return whether a kept replica's creation was undone before any client could write."""
     entry = catalogue.volumes.get(kept.entry_id)
     return entry is not None and entry.deletion is not None and entry.deletion.is_undo
 
@@ -136,7 +136,7 @@ def is_wanted_back(kept: Kept, node: str, catalogue: Catalogue) -> bool:
     return any(each and (each.node, each.kept_id) == (node, kept.id) for each in revivals)
 
 
-def former_files(catalogue: Catalogue, node: str) -> dict[str, tuple[VolumeEntry, Replica]]:
+def former_files(catalogue: Catalogue, node: str) -> dict[str, tuple[VolumeEntry, PlacedReplica]]:
     """Return, by path, the node's replicas that are deleted or retired."""
     return {
         replica.backing: (entry, replica)

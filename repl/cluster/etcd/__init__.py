@@ -1,1 +1,1 @@
-"""The client for etcd, which is the arbiter of `[failover] engine = "etcd"`."""
+"""The client for etcd, which holds the catalogue and is the arbiter of automatic failover."""

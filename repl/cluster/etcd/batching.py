@@ -30,7 +30,7 @@ class SharedReads(Generic[Read]):
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, read: Read, volumes: int) -> None:
-        """Take a read. The node has so many `volumes`."""
+        """Add a read to the next batch. The more `volumes` the node has, the longer that waits."""
         if not self._reads:
             loop = asyncio.get_running_loop()
             self._began_s = loop.time()

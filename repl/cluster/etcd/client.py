@@ -159,7 +159,10 @@ class EtcdClient:
         return values, revision
 
     async def _read_page_at(self, body: dict[str, str], endpoint: str) -> _Read:
-        """The value of the result is the page's values, and the next page's first key or ""."""
+        """Read one page of a range of keys from one voter. Raises EtcdError.
+
+        The result's value holds the page's values, and the next page's first key or "".
+        """
         answer = await self.post(endpoint, "/v3/kv/range", body, SWAP_TIMEOUT_S)
         with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError):
             pairs = answer.get("kvs", ())

@@ -133,7 +133,10 @@ class VoterWatch:
         return is_new and self._settings.user is None and moved_votes.are_usable(urls)
 
     async def _follow_members(self) -> None:
-        """Use the voters that etcd lists, if it has the mark or if they are the configured ones."""
+        """Use the voters that etcd lists, if a vote has moved or they are the configured ones.
+
+        The key `moved_votes.MARK_KEY` in etcd shows that a vote has moved.
+        """
         for endpoint in [e for e, view in self._views.items() if self._lists_other_voters(view)]:
             try:
                 # After a linearizable read, the voter's list of members is current.

@@ -112,7 +112,10 @@ class InitialVolume:
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """Its first two machines are the pair: data nodes that name each other in their files."""
+    """The machines, the lease and the first volumes of a cluster.
+
+    Its first two machines are the pair: data nodes that name each other in their files.
+    """
 
     id: str
     #: Rises with every change, so that a machine can refuse an outdated bundle.

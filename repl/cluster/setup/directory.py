@@ -227,7 +227,10 @@ def rotate(folder: Path, *, finish: bool) -> Cluster:
 
 
 def _check_hosts(cluster: Cluster, hosts: Sequence[str]) -> None:
-    """All nodes get these names, so with a machine's name one node could pose as another."""
+    """Refuse a `--host` that is no address or host name, or that is a machine's name.
+
+    All nodes get these names, so with a machine's name one node could pose as another.
+    """
     taken = {each.name for each in cluster.machines}
     with _arguments():
         for host in hosts:

@@ -29,7 +29,7 @@ _DAEMON_UNITS = (files.DAEMON_UNIT, "repl-mount@.service", "repl-mounts.target")
 
 @dataclass(slots=True)
 class JoinPlan:
-    """All paths are relative to `root`."""
+    """What a join changes on one machine. All paths are relative to `root`."""
 
     bundle: Bundle
     root: Path

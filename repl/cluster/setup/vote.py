@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from repl.cluster.catalogue.entries import Catalogue
-from repl.cluster.catalogue.reports import View
+from repl.cluster.catalogue.reports import ClusterView
 from repl.cluster.etcd import moved_votes
 from repl.cluster.etcd.catalogue import EtcdCatalogue
 from repl.cluster.etcd.causes import EtcdError
@@ -94,7 +94,7 @@ async def _take(plan: JoinPlan, leaving: str, tell: Callable[[str], object]) -> 
 
 
 class _Move:
-    """One run of the command. `known` has the client URLs at which a voter may answer."""
+    """One run of `take_vote`. `known` has the client URLs at which a voter may answer."""
 
     def __init__(
         self,
@@ -246,7 +246,7 @@ class _Move:
         etcd = EtcdCatalogue(self._client, self._prefix)
         await etcd.poll()
         await etcd.read_reports()
-        view = View(Catalogue(), etcd.reports, etcd.silent_s(()))
+        view = ClusterView(Catalogue(), etcd.reports, etcd.silent_s(()))
         return [n for n in sorted(etcd.reports) if view.is_up(n) and not view.are_upgraded([n])]
 
     async def _change(self, staying: list[Machine], verb: str, **body: object) -> None:

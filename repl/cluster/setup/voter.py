@@ -80,7 +80,7 @@ def member_list(voters: Iterable[Machine]) -> str:
 
 
 def start_script(cluster: Cluster, machine: Machine, prefix: str = "", etcd: str = "etcd") -> str:
-    """Return the script. `prefix` goes before every absolute path."""
+    """Return the script that starts a machine's voter. `prefix` goes before each absolute path."""
     certificate, key, authority = (
         f"{prefix}/{name}" for name in files.tls_names(files.VOTER_TLS, machine.name)
     )

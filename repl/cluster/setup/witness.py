@@ -52,7 +52,10 @@ def find_witness(socket_path: str) -> Witness | None:
 
 
 async def _find_problem(cluster: Cluster, machine: Machine, tls: TlsFiles) -> ProblemStatus | None:
-    """Rely only on this machine's voter, because a firewall may keep a witness from the others."""
+    """Return what keeps a witness from voting, or soon will; None if nothing does.
+
+    Rely only on this machine's voter, because a firewall may keep a witness from the others.
+    """
     from repl.cluster.etcd import voter_state
     from repl.cluster.etcd.causes import EtcdError
     from repl.cluster.setup.membership import ANSWER_TIMEOUT_S, connected, moved_listing

@@ -35,12 +35,12 @@ from repl.disk.delta.format import (
     ZERO_BLOCK,
     ZERO_SUM,
     ZEROES,
+    AppendNotice,
     Batch,
     Checkpoint,
     Damaged,
     Gone,
     Layout,
-    Notice,
     Spoiled,
 )
 
@@ -141,7 +141,7 @@ class Delta:
         return is_inside and bool(self._directory[page_no >> 3] >> (page_no & 7) & 1)
 
     def next_page(self, page_no: int) -> int | None:
-        """Return the first such page from `page_no` on, or None."""
+        """Return the first page from `page_no` on of which the delta has a block, or None."""
         for start in range(page_no >> 3, len(self._directory), PAGE_BYTES):
             skipped = max(0, page_no - start * 8)
             if (
@@ -213,7 +213,7 @@ class Delta:
         return lacking
 
     def lacking_of(self, other: Delta, start: int) -> tuple[list[Saved], int]:
-        """Return the same for the batch at `start` in another delta's log, and the batch's end.
+        """Return the blocks that this delta lacks of `other`'s batch at `start`, and its end.
 
         A damaged block keeps its checksum, so that it stays recognisable. Raises Damaged.
         """
@@ -283,10 +283,10 @@ class Delta:
     def _give_notice(self, blocks: list[Saved], end: int) -> None:
         """Record an append outside the log, so that `open` notices if the log loses its end."""
         if len(blocks) <= NOTICED_BLOCKS_MAX:
-            notice = Notice(self.length, end, [(saved[0], saved[1]) for saved in blocks])
+            notice = AppendNotice(self.length, end, [(saved[0], saved[1]) for saved in blocks])
         else:
             sync_or_fail(self._file)  # a durable length needs no list of blocks
-            notice = Notice(end, end, [])
+            notice = AppendNotice(end, end, [])
         self._file.write([formats.encode_notices(self._salt, notice)], 0)
 
     def sync(self) -> None:
@@ -436,7 +436,7 @@ class Delta:
         if read_backing is not None and self._layout.notices_bytes and self.length > durable_length:
             self._confirm()
 
-    def _dropped(self, batches: list[Batch], notices: list[Notice]) -> list[tuple[int, int]]:
+    def _dropped(self, batches: list[Batch], notices: list[AppendNotice]) -> list[tuple[int, int]]:
         """Return (block, checksum) for the blocks whose saves the recovered log lacks."""
         dropped = [
             (block, ZERO_SUM if entry == ZEROES else entry & SUM_MASK)
@@ -452,7 +452,7 @@ class Delta:
 
     def _confirm(self) -> None:
         """Record the log's length as durable, because a crash may have kept a batch unnoticed."""
-        notice = Notice(self.length, self.length, [])
+        notice = AppendNotice(self.length, self.length, [])
         try:
             self._file.write([formats.encode_notices(self._salt, notice)], 0)
         except OSError as error:

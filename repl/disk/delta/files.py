@@ -1,4 +1,4 @@
-"""The file operations that deltas and their catalogue need, and those of a real directory.
+"""The file operations that deltas and their snapshot index need, and those of a real directory.
 
 The simulator and the tests of power cuts supply their own `Folder`. Every call blocks, and raises
 OSError.
@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from nbdserver.linux.transfers import Buffer
+from repl.system.files import opened_folder
 
 
 class File(Protocol):
@@ -162,8 +163,5 @@ class DiskFolder:
             os.unlink(os.path.join(self.path, name))
 
     def sync(self) -> None:
-        fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
+        with opened_folder(self.path) as fd:
             os.fsync(fd)
-        finally:
-            os.close(fd)

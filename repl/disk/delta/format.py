@@ -106,7 +106,7 @@ class Batch(NamedTuple):
     entries: tuple[int, ...]
 
 
-class Notice(NamedTuple):
+class AppendNotice(NamedTuple):
     """A second record of an append, far from the log. It has (block, checksum) for some blocks."""
 
     durable_length: int
@@ -185,7 +185,7 @@ def decode_header(raw: bytes) -> Batch | None:
     return Batch(start, end, durable_length, blocks, entries)
 
 
-def encode_notices(salt: int, notice: Notice) -> bytes:
+def encode_notices(salt: int, notice: AppendNotice) -> bytes:
     """Return as many sectors as the blocks need, and at least one. Each is a whole notice."""
     numbers = [block << SUM_BITS | checksum for block, checksum in notice.blocks]
     sectors = []
@@ -197,7 +197,7 @@ def encode_notices(salt: int, notice: Notice) -> bytes:
     return b"".join(sectors)
 
 
-def decode_notices(salt: int, raw: bytes) -> list[Notice]:
+def decode_notices(salt: int, raw: bytes) -> list[AppendNotice]:
     """Return the intact notices of this delta among some sectors."""
     notices = []
     for at in range(0, len(raw) - SECTOR_BYTES + 1, SECTOR_BYTES):
@@ -205,7 +205,7 @@ def decode_notices(salt: int, raw: bytes) -> list[Notice]:
         if its_salt == salt and count <= NOTICE_BLOCKS and _is_sealed(raw[at : at + SECTOR_BYTES]):
             numbers = struct.unpack_from(f"<{count}Q", raw, at + _SUM.size + _NOTICE.size)
             blocks = [(number >> SUM_BITS, number & SUM_MASK) for number in numbers]
-            notices.append(Notice(durable_length, end, blocks))
+            notices.append(AppendNotice(durable_length, end, blocks))
     return notices
 
 

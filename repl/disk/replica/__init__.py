@@ -1,1 +1,1 @@
-"""The files of one replica: its backing, metadata, digests and snapshots."""
+"""The files of one replica: its backing, metadata, digests, snapshots and undo versions."""

@@ -1,4 +1,4 @@
-"""The store's errors: what failed, why, and the exact command to run next.
+"""A replica's errors: what failed, why, and the exact command to run next.
 
 Each cause has one function, so that it is worded in one place. The callers decide when to raise. In
 the advice, two spaces precede a command, and three spaces separate it from the next alternative.

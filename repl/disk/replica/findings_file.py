@@ -18,7 +18,7 @@ VERSION = 1
 
 
 class FindingsFile:
-    """One replica's file. Both methods block."""
+    """The file with the findings of one replica's verifies. Both methods block."""
 
     def __init__(self, state_dir: str, node_id: int) -> None:
         self._state_dir = state_dir

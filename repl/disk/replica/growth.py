@@ -62,9 +62,9 @@ class NotBlank(Exception):
         super().__init__(self.why)
 
 
-def check_room(store: ReplicaFiles, size_bytes: int) -> None:
+def check_room(files: ReplicaFiles, size_bytes: int) -> None:
     """Raise NoRoom unless the replica can have this size. Changes nothing. Raises OSError."""
-    backing = store.backing
+    backing = files.backing
     if not kinds.SIZE_BYTES_MIN <= size_bytes <= kinds.SIZE_BYTES_MAX:
         raise NoRoom(f"a volume has 1 MiB to 64 TiB, not {size_bytes} bytes", "give such a size")
     if size_bytes % kinds.BLOCK_BYTES:
@@ -79,7 +79,7 @@ def check_room(store: ReplicaFiles, size_bytes: int) -> None:
     elif size_bytes > backing.size_bytes:
         _check_file(backing, size_bytes)
     needed_bytes = min(Layout.for_volume(size_bytes).used_bytes(1), RESERVE_BYTES_MAX)
-    folder = os.path.dirname(store.metadata_path)
+    folder = os.path.dirname(files.metadata_path)
     _check_free(folder, os.statvfs(folder), needed_bytes)
 
 
@@ -117,14 +117,14 @@ def check_blank(
 
 
 def check_no_data_is_cut(
-    store: ReplicaFiles, name: str, size_bytes: int, progress: Progress
+    files: ReplicaFiles, name: str, size_bytes: int, progress: Progress
 ) -> None:
     """Raise NoRoom if a replica whose size is still open may have data beyond `size_bytes`.
 
     Content that does not state its length counts as reaching the end. Raises OSError.
     """
-    path, end = store.backing.path, store.backing.size_bytes
-    if size_bytes >= end or store.metadata.record.fresh:
+    path, end = files.backing.path, files.backing.size_bytes
+    if size_bytes >= end or files.metadata.record.fresh:
         return
     advice = (
         f"to keep this data, give the peer a backing of {end} bytes, and overwrite that there: "
@@ -136,7 +136,7 @@ def check_no_data_is_cut(
     if content.end_bytes:
         return
     for start, stop in ((0, _SCAN_BYTES), (size_bytes, end)):
-        if _first_data(store.backing, start, stop, progress) is not None:
+        if _first_data(files.backing, start, stop, progress) is not None:
             raise NoRoom(
                 f"{path} holds data that may reach beyond the peer's {size_bytes} bytes",
                 f"{advice}; or, to lose this data instead, run that command here",
@@ -219,15 +219,15 @@ def _check_free(path: str, filesystem: os.statvfs_result, needed_bytes: int) -> 
 
 
 def prepare(
-    store: ReplicaFiles, size_bytes: int, progress: Progress, *, needs_zeroes: bool
+    files: ReplicaFiles, size_bytes: int, progress: Progress, *, needs_zeroes: bool
 ) -> None:
     """Make the space up to `size_bytes` exist and read as zeroes, durably. Raises OSError.
 
     Without `needs_zeroes`, `check_blank` must have passed, and nothing is overwritten.
     After a failure, a file has its former length again.
     """
-    backing = store.backing
-    store.prepare_metadata(size_bytes)
+    backing = files.backing
+    files.prepare_metadata(size_bytes)
     if size_bytes <= backing.size_bytes:
         return
     # Extending a file that was cut short would hide the loss.

@@ -1,4 +1,4 @@
-"""Opening, creating and adopting a volume's store: its metadata file and its backing.
+"""Opening, creating and adopting a replica's files: its metadata file and its backing.
 
 This module decides what happens when either one is missing or the two do not match (see
 docs/internals/metadata-format.md). The main rule: a backing is created only if the volume has no
@@ -207,12 +207,12 @@ def open_replica(
         if file is None:
             file = _create_metadata(request, _creating_stamp(request), known_zeroes=True)
         undo.callback(file.close)
-        store = _open_with(request, file, undo)
+        files = _open_with(request, file, undo)
         if former:
             text = f"{name} has the backing of {former}, and has taken over its metadata"
-            store.warnings.append(("VOLUME_RENAMED", text))
+            files.warnings.append(("VOLUME_RENAMED", text))
         undo.pop_all()
-        return store
+        return files
 
 
 def adopt_replica(
@@ -244,11 +244,11 @@ def adopt_replica(
         if file is not None:
             undo.callback(file.close)
             if not discard:
-                store = _open_with(request, file, undo)
-                if not store.record.fresh:
+                files = _open_with(request, file, undo)
+                if not files.record.fresh:
                     raise errors.adopt_not_needed(name)
                 undo.pop_all()
-                return store
+                return files
         if not os.path.lexists(backing_path):
             if not discard:
                 raise _missing(request)
@@ -262,16 +262,16 @@ def adopt_replica(
         file = _create_metadata(request, stamp, known_zeroes=False)
         with contextlib.ExitStack() as undo_new:
             undo_new.callback(file.close)
-            store = _open_with(request, file, undo_new)
+            files = _open_with(request, file, undo_new)
             undo_new.pop_all()
         found_bytes = backing_checks.size_of(backing_path) or 0
         is_larger = found_bytes > size_bytes > 0
-        if not discard and is_larger and "BACKING_DRBD" not in dict(store.warnings):
+        if not discard and is_larger and "BACKING_DRBD" not in dict(files.warnings):
             text = errors.larger_backing(
                 name, backing_path, request.metadata_path, found_bytes, size_bytes
             )
-            store.warnings.append(("BACKING_LARGER", text))
-        return store
+            files.warnings.append(("BACKING_LARGER", text))
+        return files
 
 
 def _creating_stamp(request: _Request) -> Stamp:
@@ -421,7 +421,7 @@ def _open_with(
 
 
 def _make_room_for_changes(file: metafile.DiskMetadataFile, size_bytes: int) -> None:
-    """The change map and the maps of the digests end the file. An older format lacks some."""
+    """Extend a metadata file of an older format by the change map and the maps of the digests."""
     layout = Layout.for_volume(size_bytes)
     file.extend(layout.region(CHANGED_ID).offset, layout.file_bytes)
 

@@ -17,14 +17,14 @@ from repl.disk.replica.metadata.commit import OPENING_COMMIT
 from repl.disk.replica.open import ReplicaFiles
 
 
-def list_damage(store: ReplicaFiles, name: str, now_s: int) -> None:
+def list_damage(files: ReplicaFiles, name: str, now_s: int) -> None:
     """Give the damaged blocks their right digests, and list them. Blocks. Raises OSError."""
-    if not store.damaged:
+    if not files.damaged:
         return
-    node_id, size_bytes = store.record.node_id, store.record.size_bytes
-    spans = [(at, min(BLOCK_BYTES, size_bytes - at)) for at in sorted(store.damaged)]
-    _store_digests(store, name, spans)
-    file = FindingsFile(store.state_dir, node_id)
+    node_id, size_bytes = files.record.node_id, files.record.size_bytes
+    spans = [(at, min(BLOCK_BYTES, size_bytes - at)) for at in sorted(files.damaged)]
+    _store_digests(files, name, spans)
+    file = FindingsFile(files.state_dir, node_id)
     findings, _problem = file.load()
     for span in spans:
         seen = Seen(span[0], sum(span), (node_id,), damaged={node_id: [span]})
@@ -32,13 +32,13 @@ def list_damage(store: ReplicaFiles, name: str, now_s: int) -> None:
     file.store(findings)
 
 
-def _store_digests(store: ReplicaFiles, name: str, spans: list[Span]) -> None:
+def _store_digests(files: ReplicaFiles, name: str, spans: list[Span]) -> None:
     """Store a batch as `Digests` does. The core's first commit stores that its blocks are covered.
 
     That commit also drops the samples, after its pages are durable.
     """
-    record, maps = store.metadata.record, store.maps
-    file = digests.in_state_dir(store.state_dir, name)
+    record, maps = files.metadata.record, files.maps
+    file = digests.in_state_dir(files.state_dir, name)
     if not (record.digests_id and file.open(record.digests_id, record.digests_serial)):
         return
     coverage = Coverage(maps.uncovered, maps.tabled, record.digests_id)
@@ -48,7 +48,7 @@ def _store_digests(store: ReplicaFiles, name: str, spans: list[Span]) -> None:
         offset, start = span[0], span[0] - span[0] % EXTENT_BYTES
         is_stale = not record.clean and maps.intents.any_in(*span)
         if is_stale or not file.expected(coverage.cover(*span)).valid:
-            entries.append(Entry(Offer(*span, b"", store.damaged[offset]), [span]))
+            entries.append(Entry(Offer(*span, b"", files.damaged[offset]), [span]))
             length = min(EXTENT_BYTES, record.size_bytes - start)
             extents[offset >> EXTENT_SHIFT] = coverage.cover(start, length)
     if not entries:
@@ -61,5 +61,5 @@ def _store_digests(store: ReplicaFiles, name: str, spans: list[Span]) -> None:
         MapPage(MapName.TABLED, "", n, maps.tabled.page(n)) for n in maps.tabled.take_changed()
     ]
     commit = Commit(OPENING_COMMIT, record.with_digests(record.digests_id, serial), pages)
-    store.metadata.carry_out(store.metadata.prepare(commit))
-    store.record = store.record.with_digests(record.digests_id, serial)
+    files.metadata.carry_out(files.metadata.prepare(commit))
+    files.record = files.record.with_digests(record.digests_id, serial)

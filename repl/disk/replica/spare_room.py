@@ -39,7 +39,10 @@ def publish(control: str, spare_bytes: Mapping[int, int]) -> None:
 
 
 class SpareRoom:
-    """One volume's view of that room. Without `run_dir` there is none. Any thread may use it."""
+    """The room that the wastebasket would yield, as one volume's worker sees it.
+
+    Without `run_dir` there is no such room. Any thread may use this object.
+    """
 
     def __init__(self, run_dir: str = "", volume: str = "") -> None:
         self._run_dir, self._volume = run_dir, volume

@@ -38,7 +38,7 @@ class UncachedReader:
     """A second, read-only descriptor of an open backing."""
 
     def __init__(self, backing: Backing) -> None:
-        """Raises OSError."""
+        """Open the backing again, with direct I/O if it allows that. Raises OSError."""
         self._backing = backing
         self._fd = os.open(f"/proc/self/fd/{backing.fileno()}", os.O_RDONLY | os.O_CLOEXEC)
         self._buffers = threading.local()

@@ -1,1 +1,1 @@
-"""The daemon's main process: listeners, one worker process per volume, and the event log."""
+"""The daemon's main process: listeners, workers, services, schedules and the node's duties."""

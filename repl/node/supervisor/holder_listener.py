@@ -36,7 +36,10 @@ TICKET_BYTES_MAX: Final = 100
 
 
 class HolderListener:
-    """`proxy_lost` is called with a message when a TLS proxy ends unexpectedly."""
+    """The admission of holders' devices, whose connections it passes to the workers.
+
+    `proxy_lost` is called with a message when a TLS proxy ends unexpectedly.
+    """
 
     def __init__(
         self,

@@ -66,7 +66,7 @@ from repl.node.supervisor.sockets import listen_unix
 from repl.node.supervisor.state_dir import StateDirLock
 from repl.node.supervisor.status_group import OWNER_MODE, StatusGroup
 from repl.node.supervisor.tcp_listener import Serve
-from repl.node.supervisor.volumes import Volumes
+from repl.node.supervisor.volumes import SupervisedVolumes
 from repl.node.supervisor.waiting_clients import with_waiting_clients
 from repl.node.supervisor.watchdog import Holding, Watchdog
 from repl.node.supervisor.worker_process import WorkerProcess, WorkerTimes
@@ -87,7 +87,9 @@ class Supervisor:
         worker_command: Sequence[str] = WORKER_COMMAND,
         worker_times: WorkerTimes | None = None,
     ) -> None:
-        self._volumes = Volumes(config, self._record, worker_command, worker_times, self._run_on)
+        self._volumes = SupervisedVolumes(
+            config, self._record, worker_command, worker_times, self._run_on
+        )
         self.workers = self._volumes.workers
         self._listeners = Listeners(self._emit)
         self.reloader = Reloader(config, self._volumes, self._listeners, self._emit)

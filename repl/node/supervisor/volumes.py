@@ -30,7 +30,7 @@ from repl.node.supervisor.peer_calls import PeerHandlers
 from repl.node.supervisor.sentinels import Sentinels
 from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.snapshots.holder_freezes import HolderFreezes, RunOn
-from repl.node.supervisor.snapshots.snapshots import Snapshots
+from repl.node.supervisor.snapshots.snapshots import NodeSnapshots
 from repl.node.supervisor.snapshots.taking import Subject
 from repl.node.supervisor.worker_process import WorkerProcess, WorkerTimes
 from repl.node.worker_settings import WorkerSettings
@@ -50,7 +50,7 @@ class SupervisedVolume:
     backups: Backups
 
 
-class Volumes:
+class SupervisedVolumes:
     """All volumes. `record` takes a volume's name and an event or log line."""
 
     def __init__(
@@ -74,7 +74,7 @@ class Volumes:
         #: Returns the configuration with which the named volume starts now.
         self.config_for_start: Callable[[str], Config] = lambda _name: config
         self._config = config
-        self.snapshots = Snapshots(self._volumes, self._subject_of, run_on)
+        self.snapshots = NodeSnapshots(self._volumes, self._subject_of, run_on)
         self.holder_freezes = HolderFreezes(self._run, self.emit)
         self.sentinels = Sentinels(self.workers, self._run_on_peer)
         self._backup_turns = asyncio.Semaphore(SCHEDULED_MAX)

@@ -78,7 +78,10 @@ class Watchdog:
         self._feeding.start(self._run(), "feed watchdog", essential=True)
 
     def close(self) -> None:
-        """Disarm it, unless a service is left that the peer will start too. Call it last."""
+        """Disarm the watchdog, unless a service is left that the peer will start too.
+
+        Call it after the volumes have stopped.
+        """
         self._feeding.cancel()
         if self._device is None:
             return

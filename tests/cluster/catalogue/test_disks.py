@@ -8,7 +8,7 @@ import pytest
 
 from repl.cluster.catalogue import encoding, orders, placement, rebuilding
 from repl.cluster.catalogue.entries import DrainedDisk, Trouble
-from repl.cluster.catalogue.reports import DiskReport, View
+from repl.cluster.catalogue.reports import ClusterView, DiskReport
 from repl.cluster.catalogue.stalls import Stall
 from repl.messages.errors import Refused
 from repl.node.supervisor.catalogue.reporting import with_one_disk
@@ -54,7 +54,7 @@ def test_room_is_counted_for_each_filesystem(disks, rooms_mib):
     assert [view.room_on("b", each) // MIB for each in disks] == rooms_mib
     # Release 0.3 takes all of the node's files off the one capacity that it reads.
     old = with_one_disk(view, "b", replace(view.reports["b"], capacity_bytes=0))
-    old_view = View(view.catalogue, {"b": replace(old, disks=())}, view.silent_s)
+    old_view = ClusterView(view.catalogue, {"b": replace(old, disks=())}, view.silent_s)
     assert old_view.room_bytes("b") == max(rooms_mib) * MIB
     assert old.backings == view.best_disk("b").path
 

@@ -11,11 +11,11 @@ from repl.cluster.catalogue.entries import (
     Horizon,
     NodeEntry,
     NodeState,
-    Replica,
+    PlacedReplica,
     VolumeEntry,
 )
 from repl.cluster.catalogue.forgetting import TOMBSTONES_KEPT
-from repl.cluster.catalogue.reports import KeptReport, NodeReport, ReplicaReport, View
+from repl.cluster.catalogue.reports import ClusterView, KeptReport, NodeReport, ReplicaReport
 from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth
 from repl.messages.errors import Refused
 
@@ -25,7 +25,7 @@ NOW_S = 1000
 
 
 def volume(number, **fields):
-    replicas = Replica("alpha", number, "/a"), Replica("beta", -number, "/b")
+    replicas = PlacedReplica("alpha", number, "/a"), PlacedReplica("beta", -number, "/b")
     return VolumeEntry(number, f"v{number}", 4096, replicas, counter=1, **fields)
 
 
@@ -40,7 +40,7 @@ def catalogue(state=NodeState.ACTIVE):
 def view_of(known, silent_s=0, **gammas):
     report = NodeReport(stored_digest=forgetting.digest_of(known))
     reports = dict.fromkeys(NODES, report) | {"gamma": replace(report, **gammas)}
-    return View(known, reports, {"alpha": 0, "beta": 0, "gamma": silent_s})
+    return ClusterView(known, reports, {"alpha": 0, "beta": 0, "gamma": silent_s})
 
 
 def after(view):
@@ -121,7 +121,7 @@ def test_no_copy_from_behind_the_horizon_overrules_the_order_on_a_stray(old, is_
     ],
 )
 def test_a_stray_does_not_return_to_what_a_later_volume_has_taken(theirs, why):
-    own = Replica("alpha", 7, "/c"), Replica("beta", 8, "/d")
+    own = PlacedReplica("alpha", 7, "/c"), PlacedReplica("beta", 8, "/d")
     later = replace(replace(volume(9999, born_s=500), replicas=own), **theirs)
     stray = volume(OLDEST, settings={"start": ["mount:/srv/db"]})
     known = after(view_of(catalogue()))

@@ -1,4 +1,4 @@
-"""Placement and healing as pure decisions, also for 50 nodes and 2,000 volumes."""
+"""Placement and rebuilding as pure decisions, also for 50 nodes and 2,000 volumes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from repl.cluster.catalogue import orders, rebuilding
 from repl.cluster.catalogue.entries import Catalogue, Creation, NodeEntry, NodeState, Trouble
 from repl.cluster.catalogue.rebuilding import Primary
-from repl.cluster.catalogue.reports import NodeReport, ReplicaReport, View
+from repl.cluster.catalogue.reports import ClusterView, NodeReport, ReplicaReport
 from repl.cluster.catalogue.stalls import Stall
 from repl.messages.errors import Refused
 
@@ -37,13 +37,13 @@ class Cluster:
 
     @property
     def view(self):
-        return View(self.catalogue, self.reports, self.silent_s)
+        return ClusterView(self.catalogue, self.reports, self.silent_s)
 
     def write(self, entry):
         self.catalogue = self.catalogue.merged([replace(entry, counter=entry.counter + 1)])
 
     def play_round(self):
-        """Let each primary decide once. Return the codes of what holds healing up."""
+        """Let each primary decide once. Return the codes of what holds rebuilding up."""
         codes, view = set(), self.view
         for volume in self.catalogue.live:
             up = [node for node in volume.nodes if view.is_up(node)]
@@ -85,7 +85,7 @@ class Cluster:
 
 
 @pytest.mark.parametrize(
-    ("dead", "silent_s", "is_paused", "is_removed", "is_healed", "codes"),
+    ("dead", "silent_s", "is_paused", "is_removed", "is_rebuilt", "codes"),
     [
         (["n0"], REPLACE_AFTER_S, False, False, True, set()),
         (["n0"], REPLACE_AFTER_S - 1, False, False, False, set()),
@@ -94,14 +94,14 @@ class Cluster:
         (["n0", "n3"], 60, True, True, True, set()),
     ],
 )
-def test_when_a_dead_node_is_replaced(dead, silent_s, is_paused, is_removed, is_healed, codes):
+def test_when_a_dead_node_is_replaced(dead, silent_s, is_paused, is_removed, is_rebuilt, codes):
     cluster = Cluster(nodes=6, volumes=24, zones=3)
     cluster.silent_s |= dict.fromkeys(dead, silent_s)
     cluster.is_paused = is_paused
     for node in dead if is_removed else ():
         cluster.write(orders.set_state(cluster.view, node, NodeState.REMOVED))
     assert cluster.settle() == codes
-    assert all(not cluster.replicas()[node] for node in dead) == is_healed
+    assert all(not cluster.replicas()[node] for node in dead) == is_rebuilt
 
 
 @pytest.mark.parametrize(("export", "is_refused"), [("any", True), ("primary", False)])
@@ -129,7 +129,7 @@ def test_no_replica_goes_to_a_node_that_lacks_the_snapshot_dir():
 
 
 @pytest.mark.slow
-def test_fifty_nodes_share_two_thousand_volumes_and_heal_after_three_deaths():
+def test_fifty_nodes_share_two_thousand_volumes_and_rebuild_after_three_deaths():
     cluster = Cluster(nodes=50, volumes=2000, zones=5)
     promised = list(map(cluster.view.promised_bytes, cluster.catalogue.nodes))
     assert max(promised) - min(promised) <= 14 * GIB

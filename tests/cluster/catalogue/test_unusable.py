@@ -13,12 +13,12 @@ from repl.cluster.catalogue.entries import (
     Catalogue,
     NodeEntry,
     NodeState,
-    Replica,
+    PlacedReplica,
     Trouble,
     VolumeEntry,
 )
 from repl.cluster.catalogue.rebuilding import Primary
-from repl.cluster.catalogue.reports import NodeReport, ReplicaReport, View
+from repl.cluster.catalogue.reports import ClusterView, NodeReport, ReplicaReport
 from repl.cluster.catalogue.stalls import Stall
 from repl.core.model.lineage import LINEAGE_KEPT, Generation, Origin, extend
 from repl.core.model.record import VolumeRecord
@@ -34,7 +34,10 @@ class Scene:
     """The volume v on a and b, beside the spare nodes c and d. The primary is on a."""
 
     def __init__(self):
-        replicas = Replica("a", 1, "/srv/v.00000001.img"), Replica("b", 2, "/srv/v.00000002.img")
+        replicas = (
+            PlacedReplica("a", 1, "/srv/v.00000001.img"),
+            PlacedReplica("b", 2, "/srv/v.00000002.img"),
+        )
         self.volume = VolumeEntry(9, "v", 1 << 20, replicas, volume_id=7)
         self.nodes = {name: NodeEntry(name, f"{name}:7790") for name in "abcd"}
         #: By node: the fields of its replica's report. None: it reports none.
@@ -56,7 +59,7 @@ class Scene:
             for node in self.nodes
         }
         silent_s = {node: 60.0 * (node in self.down) for node in self.nodes}
-        return View(Catalogue(self.nodes, {9: self.volume}), reports, silent_s)
+        return ClusterView(Catalogue(self.nodes, {9: self.volume}), reports, silent_s)
 
     def decide(self, peer=LATE, **fields):
         """Let the primary decide once. Return the code of a trouble, or whether it has acted."""

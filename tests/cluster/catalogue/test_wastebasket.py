@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 
 from repl.cluster.catalogue import wastebasket
-from repl.cluster.catalogue.entries import Catalogue, Deletion, Replica, VolumeEntry, newer
+from repl.cluster.catalogue.entries import Catalogue, Deletion, PlacedReplica, VolumeEntry, newer
 from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth
 
-ENTRY = VolumeEntry(1, "db", 1 << 20, (Replica("a", 2, "/a"), Replica("b", 3, "/b")))
+ENTRY = VolumeEntry(1, "db", 1 << 20, (PlacedReplica("a", 2, "/a"), PlacedReplica("b", 3, "/b")))
 DELETED = replace(ENTRY, is_deleted=True, deletion=Deletion())
 PURGED = replace(DELETED, deletion=Deletion(is_purged=True))
 KEPT = Kept(2, 1, "db", DiscardCause.DELETED, Worth.CURRENT, "/srv/db.00000002.img", 1 << 20)

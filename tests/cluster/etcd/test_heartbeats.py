@@ -6,7 +6,7 @@ from repl.cluster.catalogue.reports import NodeReport
 from repl.cluster.etcd.catalogue import EtcdCatalogue
 
 
-class Store:
+class FakeClient:
     def __init__(self):
         self.values = {}
 
@@ -21,13 +21,13 @@ class Store:
 
 def test_no_heartbeat_outlives_its_report_when_etcd_goes_back():
     async def scenario():
-        store = Store()
-        etcd = EtcdCatalogue(store, "/repl")
+        client = FakeClient()
+        etcd = EtcdCatalogue(client, "/repl")
         await etcd.publish("alpha", "old", NodeReport("1"))
-        for former in (store.values, {}):
+        for former in (client.values, {}):
             await etcd.publish("alpha", "new", NodeReport("2"))
             assert await etcd.beat("alpha") and await etcd.beat("alpha")
-            store.values = former
-            assert not await etcd.beat("alpha") and store.values == former
+            client.values = former
+            assert not await etcd.beat("alpha") and client.values == former
 
     asyncio.run(scenario())

@@ -87,7 +87,7 @@ class PowerLossFolder:
     # Recording.
 
     def install(self, monkeypatch: pytest.MonkeyPatch, *, killed_after: int = 0) -> None:
-        """Record the system calls by which the store changes files and folders from now on.
+        """Record the system calls by which a replica changes files and folders from now on.
 
         After so many steps the process is killed: `Killed` is raised, once.
         """

@@ -1,4 +1,4 @@
-"""A new size in the store: what is refused, what is kept, and what a power cut leaves."""
+"""A new size of a replica: what is refused, what is kept, and what a power cut leaves."""
 
 import fcntl
 import os
@@ -41,27 +41,27 @@ def changed_pages(bitmap):
 
 def open_with_dirty_block(site):
     site.use()
-    store = site.open()
-    store.maps.dirty["beta"].mark(DIRTY_AT, 4096)
-    store.maps.changed.mark(CHANGED_AT, 1)
-    record = replace(store.record, peers=(PeerRecord("beta"),)).with_snapshots(*AREA)
-    pages = dirty_pages(store.maps.dirty["beta"]) + changed_pages(store.maps.changed)
-    store.commit(Commit(1, record, pages=pages))
-    return store
+    files = site.open()
+    files.maps.dirty["beta"].mark(DIRTY_AT, 4096)
+    files.maps.changed.mark(CHANGED_AT, 1)
+    record = replace(files.record, peers=(PeerRecord("beta"),)).with_snapshots(*AREA)
+    pages = dirty_pages(files.maps.dirty["beta"]) + changed_pages(files.maps.changed)
+    files.commit(Commit(1, record, pages=pages))
+    return files
 
 
-def grow(store, size_bytes):
-    """Do what the core has the store do."""
-    growth.prepare(store, size_bytes, lambda _remaining: None, needs_zeroes=True)
-    commit = Commit(2, store.metadata.record.resize(size_bytes))
+def grow(files, size_bytes):
+    """Do what the core has the replica's files do."""
+    growth.prepare(files, size_bytes, lambda _remaining: None, needs_zeroes=True)
+    commit = Commit(2, files.metadata.record.resize(size_bytes))
     commit.emptied += [(MapName.INTENTS, ""), (MapName.REMAINING, ""), (MapName.CHANGED, "")]
-    store.maps.changed.resize(size_bytes, block_shift_for(size_bytes) + CHANGE_SHIFT)
-    commit.pages += changed_pages(store.maps.changed)
-    for peer, bitmap in store.maps.dirty.items():
+    files.maps.changed.resize(size_bytes, block_shift_for(size_bytes) + CHANGE_SHIFT)
+    commit.pages += changed_pages(files.maps.changed)
+    for peer, bitmap in files.maps.dirty.items():
         bitmap.resize(size_bytes, block_shift_for(size_bytes))
         commit.emptied.append((MapName.DIRTY, peer))
         commit.pages += dirty_pages(bitmap)
-    store.commit(commit)
+    files.commit(commit)
 
 
 def size_in(root, monkeypatch):
@@ -70,12 +70,12 @@ def size_in(root, monkeypatch):
     with monkeypatch.context() as unsynced:
         for name in ("fsync", "fdatasync"):
             unsynced.setattr(os, name, lambda fd: None)
-        store = site.open()
-    size_bytes = store.record.size_bytes
-    assert store.reports == []
-    assert list(store.maps.dirty["beta"].runs()) == [(3, 4)]
-    assert list(store.maps.changed.runs()) == [(5, 6)]
-    record = store.record
+        files = site.open()
+    size_bytes = files.record.size_bytes
+    assert files.reports == []
+    assert list(files.maps.dirty["beta"].runs()) == [(3, 4)]
+    assert list(files.maps.changed.runs()) == [(5, 6)]
+    record = files.record
     assert (record.snapshots_id, record.snapshots_serial, record.snapshots_length) == AREA
     assert site.image.read_bytes()[:size_bytes] == (bytes(4096) + b"data").ljust(size_bytes, b"\0")
     assert os.listdir(site.meta.parent) == ["r0.meta"]
@@ -86,7 +86,7 @@ def size_in(root, monkeypatch):
 @pytest.mark.covers("field/reset-after-grow")
 @pytest.mark.parametrize("old_bytes", [b"", b"old" * 1000], ids=["exact", "longer"])
 def test_a_power_cut_leaves_the_old_or_the_new_size(site, tmp_path, monkeypatch, old_bytes):
-    store = open_with_dirty_block(site)
+    files = open_with_dirty_block(site)
     with site.image.open("ab") as image:
         image.write(old_bytes)
     folder = PowerLossFolder(site.root)
@@ -96,7 +96,7 @@ def test_a_power_cut_leaves_the_old_or_the_new_size(site, tmp_path, monkeypatch,
         recording.setattr(
             Backing, "zero_new_space", lambda file, at, n: os.pwrite(file.fileno(), bytes(n), at)
         )
-        grow(store, GROWN_BYTES)
+        grow(files, GROWN_BYTES)
     site.close()
     sizes = {size_in(left, monkeypatch) for left in folder.cuts(tmp_path)}
     assert sizes == {SIZE_BYTES, GROWN_BYTES}
@@ -130,10 +130,10 @@ def test_a_peer_that_is_not_configured_keeps_its_dirty_bits(site):
 @pytest.mark.slow
 def test_the_change_map_keeps_its_bits_when_a_bit_comes_to_cover_more(site):
     site.size_bytes = TIB
-    store = open_with_dirty_block(site)
-    shift = store.maps.changed.block_shift
-    store.maps.changed.mark(TIB - 1, 1)
-    grow(store, 2 * TIB)
+    files = open_with_dirty_block(site)
+    shift = files.maps.changed.block_shift
+    files.maps.changed.mark(TIB - 1, 1)
+    grow(files, 2 * TIB)
     site.close()
     changed = site.open().maps.changed
     assert (changed.block_shift, changed.count) == (shift + 1, 2)
@@ -147,24 +147,24 @@ def test_an_impossible_size_is_refused(site, size_bytes):
 
 
 def test_a_limit_on_file_sizes_is_named(site, monkeypatch):
-    store = site.open()
+    files = site.open()
     monkeypatch.setattr(resource, "getrlimit", lambda _which: (SIZE_BYTES, SIZE_BYTES))
     with pytest.raises(growth.NoRoom) as caught:
-        growth.check_room(store, GROWN_BYTES)
+        growth.check_room(files, GROWN_BYTES)
     assert "LimitFSIZE" in caught.value.next_step
 
 
 def test_a_file_has_its_former_length_after_a_failure(site, monkeypatch):
-    store = open_with_dirty_block(site)
-    monkeypatch.setattr(store.backing, "keeps_space", True)
+    files = open_with_dirty_block(site)
+    monkeypatch.setattr(files.backing, "keeps_space", True)
 
     def reserve(fd, _offset, _length):
-        if fd == store.backing.fileno():
+        if fd == files.backing.fileno():
             raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(fallocate, "reserve", reserve)
     with pytest.raises(OSError, match="No space"):
-        grow(store, GROWN_BYTES)
+        grow(files, GROWN_BYTES)
     site.close()
     assert site.image.stat().st_size == size_in(site.root, monkeypatch) == SIZE_BYTES
 
@@ -174,9 +174,9 @@ def test_unknown_data_of_an_adopted_image_is_never_cut_off(site, offset):
     site.size_bytes = 0
     with site.image.open("wb") as image:
         image.truncate(4 * SIZE_BYTES)
-    store = site.adopt(discard=False)
-    store.commit(Commit(1, replace(store.record, lineage=(GENERATION,))))
-    growth.check_no_data_is_cut(store, "r0", 2 * SIZE_BYTES, lambda _remaining: None)
-    store.backing.pwritev([b"x"], offset)
+    files = site.adopt(discard=False)
+    files.commit(Commit(1, replace(files.record, lineage=(GENERATION,))))
+    growth.check_no_data_is_cut(files, "r0", 2 * SIZE_BYTES, lambda _remaining: None)
+    files.backing.pwritev([b"x"], offset)
     with pytest.raises(growth.NoRoom, match=str(site.image)):
-        growth.check_no_data_is_cut(store, "r0", 2 * SIZE_BYTES, lambda _remaining: None)
+        growth.check_no_data_is_cut(files, "r0", 2 * SIZE_BYTES, lambda _remaining: None)

@@ -61,9 +61,9 @@ def remove(value, path):
 def store_as(site, version):
     """Leave a file of this format with a dirty bitmap, and return its volume record."""
     site.use()
-    store = site.open()
-    record = replace(store.record, lineage=(GENERATION,), peers=(PeerRecord("beta"),), clean=False)
-    store.commit(Commit(1, record, [MapPage(MapName.DIRTY, "beta", 0, PAGE)]))
+    files = site.open()
+    record = replace(files.record, lineage=(GENERATION,), peers=(PeerRecord("beta"),), clean=False)
+    files.commit(Commit(1, record, [MapPage(MapName.DIRTY, "beta", 0, PAGE)]))
     site.close()
     with site.meta.open("r+b") as file:
         for offset in map(formats.superblock_offset, (0, 1)):
@@ -84,20 +84,20 @@ def store_as(site, version):
 def test_an_older_file_opens_whole_and_takes_the_later_maps(site, version):
     record = store_as(site, version)
     assert dump_json(site.state_dir, "r0")["facts"] == to_json(record)
-    store = site.open()
-    assert (store.record, store.reports, store.maps.changed.count) == (record, [], 0)
-    assert store.maps.dirty["beta"].page(0) == PAGE
+    files = site.open()
+    assert (files.record, files.reports, files.maps.changed.count) == (record, [], 0)
+    assert files.maps.dirty["beta"].page(0) == PAGE
     record = replace(record, lineage=(replace(GENERATION, rollback_to=3),)).with_snapshots(7, 8, 9)
     record = record.with_digests(10, 11)
     pages = [MapPage(name, "", 0, bits) for name, bits in LATER_MAPS.items()]
-    store.commit(Commit(1, record, pages, emptied=[(name, "") for name in LATER_MAPS]))
+    files.commit(Commit(1, record, pages, emptied=[(name, "") for name in LATER_MAPS]))
     site.close()
-    store = site.open()
-    assert (store.record, store.reports) == (record, [])
-    assert store.maps.dirty["beta"].page(0) == store.maps.changed.page(0) == PAGE
+    files = site.open()
+    assert (files.record, files.reports) == (record, [])
+    assert files.maps.dirty["beta"].page(0) == files.maps.changed.page(0) == PAGE
     dumped = dump_json(site.state_dir, "r0")["maps"]
     assert [dumped[name]["set_bytes"] for name in ("changed", "uncovered")] == [2 << 16, 2 << 12]
-    assert store.maps.uncovered.page(0) == PAGE and store.maps.tabled.is_set(0)
+    assert files.maps.uncovered.page(0) == PAGE and files.maps.tabled.is_set(0)
     assert f"{3:016x}" in dump_text(site.state_dir, "r0")
 
 
@@ -114,8 +114,8 @@ def test_the_file_is_long_enough_before_a_record_needs_a_map(site, tmp_path, mon
     ids = set()
     for left in (*folder.cuts(tmp_path / "cuts"), *folder.cuts_at_the_end(tmp_path / "cuts")):
         after = Site(left, size_bytes=SIZE_BYTES)
-        store = after.open()
-        assert store.maps.dirty["beta"].page(0) == PAGE
-        ids.add(store.record.snapshots_id)
+        files = after.open()
+        assert files.maps.dirty["beta"].page(0) == PAGE
+        ids.add(files.record.snapshots_id)
         after.close()
     assert ids == {0, 7}

@@ -71,9 +71,9 @@ class Site:
     def _id(self) -> int:
         return next(self.numbers)
 
-    def _kept(self, store: ReplicaFiles) -> ReplicaFiles:
-        self.stores.append(store)
-        return store
+    def _kept(self, files: ReplicaFiles) -> ReplicaFiles:
+        self.stores.append(files)
+        return files
 
     def close(self) -> None:
         while self.stores:
@@ -95,11 +95,11 @@ class Site:
 
     def use(self) -> None:
         """Open, make a first generation as the core does, write something, and close."""
-        store = self.open()
-        record = replace(store.record, lineage=(GENERATION,), known_zeroes=False)
-        store.metadata.carry_out(store.metadata.prepare(Commit(1, record)))
-        store.backing.pwritev([b"data"], 4096)
-        store.backing.sync()
+        files = self.open()
+        record = replace(files.record, lineage=(GENERATION,), known_zeroes=False)
+        files.metadata.carry_out(files.metadata.prepare(Commit(1, record)))
+        files.backing.pwritev([b"data"], 4096)
+        files.backing.sync()
         self.close()
 
 
@@ -113,11 +113,11 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 
 def test_a_new_volume_gets_metadata_and_a_sparse_backing(site: Site) -> None:
-    store = site.open()
-    assert store.record.fresh
-    assert store.record.known_zeroes
-    assert [peer.name for peer in store.record.peers] == ["beta"]
-    assert store.reports == []
+    files = site.open()
+    assert files.record.fresh
+    assert files.record.known_zeroes
+    assert [peer.name for peer in files.record.peers] == ["beta"]
+    assert files.reports == []
     status = site.image.stat()
     assert (status.st_size, status.st_blocks) == (SIZE_BYTES, 0)
     assert stat.S_IMODE(site.meta.stat().st_mode) == 0o600
@@ -129,12 +129,12 @@ def test_a_closed_volume_opens_again_as_it_was(site: Site) -> None:
     node_id = site.open().record.node_id
     site.close()
     site.use()
-    store = site.open()
-    assert store.record.node_id == node_id
-    assert store.record.lineage == (GENERATION,)
-    assert not store.record.known_zeroes
+    files = site.open()
+    assert files.record.node_id == node_id
+    assert files.record.lineage == (GENERATION,)
+    assert not files.record.known_zeroes
     buffer = bytearray(4)
-    store.backing.preadv([buffer], 4096)
+    files.backing.preadv([buffer], 4096)
     assert buffer == b"data"
 
 
@@ -166,9 +166,9 @@ def test_a_larger_file_serves_at_the_volumes_size_and_keeps_its_tail(site: Site,
     with site.image.open("ab") as image:
         image.truncate(SIZE_BYTES + 4096)
         image.write(b"tail" * 1000)
-    store = site.adopt(discard=False) if adopted else site.open()
-    assert ("BACKING_LARGER" in dict(store.warnings)) == adopted
-    backing = store.backing
+    files = site.adopt(discard=False) if adopted else site.open()
+    assert ("BACKING_LARGER" in dict(files.warnings)) == adopted
+    backing = files.backing
     assert backing.size_bytes == SIZE_BYTES
     assert backing.zeroes_fast()
     backing.punch(0, SIZE_BYTES)
@@ -217,9 +217,9 @@ def test_a_backing_moved_with_its_attribute_is_recognised_and_remembered(site: S
     moved.write_bytes(site.image.read_bytes())
     os.setxattr(moved, TAG_ATTRIBUTE, tag)
     os.replace(moved, site.image)
-    store = site.open()
-    assert store.metadata.stamp.inode == site.image.stat().st_ino
-    assert store.metadata.stamp.tag == tag.decode()
+    files = site.open()
+    assert files.metadata.stamp.inode == site.image.stat().st_ino
+    assert files.metadata.stamp.tag == tag.decode()
 
 
 @pytest.mark.covers("drbd/pre-existing-data", "hazards/metadata-lost")
@@ -238,9 +238,9 @@ def test_a_backing_without_metadata_is_unknown_whatever_it_holds(site: Site, con
 def test_the_stored_size_wins_over_the_configured_one(site: Site, factor: float) -> None:
     site.use()
     stored_bytes, site.size_bytes = site.size_bytes, int(site.size_bytes * factor)
-    store = site.open()
-    assert store.record.size_bytes == site.image.stat().st_size == stored_bytes
-    assert ("SIZE_DIFFERS" in dict(store.warnings)) == (factor in (0.5, 2))
+    files = site.open()
+    assert files.record.size_bytes == site.image.stat().st_size == stored_bytes
+    assert ("SIZE_DIFFERS" in dict(files.warnings)) == (factor in (0.5, 2))
 
 
 def test_without_a_size_no_backing_is_made(site: Site) -> None:
@@ -304,8 +304,8 @@ def test_truncated_metadata_is_refused(
 ) -> None:
     """The last three pages are maps that count only with a snapshot area, or with digests."""
     site.use()
-    store = site.open()
-    store.commit(Commit(1, store.record.with_snapshots(area_id, 0, 0).with_digests(digests_id, 0)))
+    files = site.open()
+    files.commit(Commit(1, files.record.with_snapshots(area_id, 0, 0).with_digests(digests_id, 0)))
     site.close()
     os.truncate(site.meta, site.meta.stat().st_size - lost_pages * 4096)
     refusal = site.refusal(site.open)
@@ -316,16 +316,16 @@ def test_truncated_metadata_is_refused(
 def test_a_new_peer_gets_a_record_and_a_former_one_keeps_its_own(site: Site) -> None:
     site.use()
     site.peers = ("gamma",)
-    store = site.open()
-    assert [peer.name for peer in store.record.peers] == ["beta", "gamma"]
-    assert set(store.maps.dirty) == {"beta", "gamma"}
+    files = site.open()
+    assert [peer.name for peer in files.record.peers] == ["beta", "gamma"]
+    assert set(files.maps.dirty) == {"beta", "gamma"}
     bits = b"\x01" + bytes(4031)
     page = MapPage(MapName.DIRTY, "gamma", 0, bits)
-    store.metadata.carry_out(store.metadata.prepare(Commit(1, store.record, [page])))
+    files.metadata.carry_out(files.metadata.prepare(Commit(1, files.record, [page])))
     site.close()
-    store = site.open()
-    assert [peer.name for peer in store.record.peers] == ["beta", "gamma"]
-    assert store.maps.dirty["gamma"].count == 1
+    files = site.open()
+    assert [peer.name for peer in files.record.peers] == ["beta", "gamma"]
+    assert files.maps.dirty["gamma"].count == 1
 
 
 @pytest.mark.covers("field/fixed-peer-count")
@@ -333,14 +333,14 @@ def test_a_new_peer_gets_a_record_and_a_former_one_keeps_its_own(site: Site) -> 
 def test_a_fifth_peer_gets_a_retired_slot_without_its_bits(site: Site) -> None:
     for name in "abcde":
         site.peers = (name,)
-        store = site.open()
-        assert store.maps.dirty[name].count == 0
+        files = site.open()
+        assert files.maps.dirty[name].count == 0
         page = MapPage(MapName.DIRTY, name, 0, b"\x01" + bytes(4031))
-        store.commit(Commit(1, store.record, [page] if name != "e" else []))
+        files.commit(Commit(1, files.record, [page] if name != "e" else []))
         site.close()
-    store = site.open()
-    assert [peer.name for peer in store.record.peers] == list("bcde")
-    assert [store.maps.dirty[name].count for name in "bcde"] == [1, 1, 1, 0]
+    files = site.open()
+    assert [peer.name for peer in files.record.peers] == list("bcde")
+    assert [files.maps.dirty[name].count for name in "bcde"] == [1, 1, 1, 0]
     site.close()
     site.peers = tuple("abcde")
     assert site.refusal(site.open).code == "METADATA_MISMATCH"
@@ -381,10 +381,10 @@ def test_a_making_that_was_interrupted_is_finished_by_the_next_opening(
     with pytest.raises(Crash):
         site.open()
     monkeypatch.undo()
-    store = site.open()
-    assert store.record.known_zeroes
+    files = site.open()
+    assert files.record.known_zeroes
     assert site.image.stat().st_size == SIZE_BYTES
-    assert not store.metadata.stamp.creating
+    assert not files.metadata.stamp.creating
     site.close()
     site.image.unlink()
     assert site.refusal(site.open).code == "BACKING_MISSING"
@@ -410,9 +410,9 @@ def test_a_foreign_file_that_turned_up_during_the_making_is_not_taken(
 
 def test_an_unknown_backing_is_adopted_with_its_data(site: Site) -> None:
     site.image.write_bytes(b"precious" * (SIZE_BYTES // 8))
-    store = site.adopt(discard=False)
-    assert store.record.fresh
-    assert not store.record.known_zeroes
+    files = site.adopt(discard=False)
+    assert files.record.fresh
+    assert not files.record.known_zeroes
     site.close()
     assert site.image.read_bytes()[:8] == b"precious"
     site.open()
@@ -454,10 +454,10 @@ def test_discarding_retires_the_metadata_and_makes_a_new_node_id(site: Site) -> 
     old = site.meta.read_bytes()
     node_ids = set()
     for _ in range(2):
-        store = site.adopt(discard=True)
-        assert store.record.fresh
-        assert not store.record.known_zeroes
-        node_ids.add(store.record.node_id)
+        files = site.adopt(discard=True)
+        assert files.record.fresh
+        assert not files.record.known_zeroes
+        node_ids.add(files.record.node_id)
         site.close()
     assert len(node_ids) == 2
     assert site.meta.with_name("r0.meta.retired-1").read_bytes() == old
@@ -471,9 +471,9 @@ def test_discarding_retires_the_metadata_and_makes_a_new_node_id(site: Site) -> 
 def test_a_new_disk_under_old_metadata_is_made_by_discarding(site: Site) -> None:
     site.use()
     site.image.unlink()
-    store = site.adopt(discard=True)
-    assert store.record.fresh
-    assert not store.record.known_zeroes
+    files = site.adopt(discard=True)
+    assert files.record.fresh
+    assert not files.record.known_zeroes
     assert site.image.stat().st_size == SIZE_BYTES
 
 

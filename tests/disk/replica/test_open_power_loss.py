@@ -27,11 +27,11 @@ def node_id_in(root: Path, monkeypatch: pytest.MonkeyPatch) -> int:
     with monkeypatch.context() as unsynced:
         for name in ("fsync", "fdatasync"):
             unsynced.setattr(os, name, lambda fd: None)  # it is only looked at
-        store = site.open()
-    assert store.record.fresh and not store.metadata.stamp.creating
+        files = site.open()
+    assert files.record.fresh and not files.metadata.stamp.creating
     assert site.image.stat().st_size == SIZE_BYTES
     site.close()
-    return store.record.node_id
+    return files.record.node_id
 
 
 def test_a_volume_opens_by_itself_after_power_was_lost_while_it_was_made(

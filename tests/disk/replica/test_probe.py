@@ -13,7 +13,7 @@ MIB = 1 << 20
 
 
 @pytest.fixture
-def store(tmp_path):
+def files(tmp_path):
     opened = open_replica(str(tmp_path), "r0", MIB, str(tmp_path / "r0.img"), (), lambda: 7)
     with contextlib.closing(opened):
         yield opened
@@ -30,14 +30,14 @@ def fail(monkeypatch, call, offsets=None):
     monkeypatch.setattr(os, call, failing)
 
 
-def test_probe_changes_neither_file(store):
+def test_probe_changes_neither_file(files):
     def facts():
-        found = map(os.stat, (store.backing.path, store.metadata_path))
+        found = map(os.stat, (files.backing.path, files.metadata_path))
         return [(each.st_mtime_ns, each.st_blocks, each.st_size) for each in found]
 
     before = facts()
-    store.probe_metadata()
-    probe_backing(store.backing, True)
+    files.probe_metadata()
+    probe_backing(files.backing, True)
     assert facts() == before
 
 
@@ -51,19 +51,19 @@ def test_probe_changes_neither_file(store):
         ("preadv", {0}, False, False),
     ],
 )
-def test_probe_of_the_backing(store, monkeypatch, call, offsets, syncs, fails):
+def test_probe_of_the_backing(files, monkeypatch, call, offsets, syncs, fails):
     fail(monkeypatch, call, offsets)
     with pytest.raises(OSError, match="said no") if fails else contextlib.nullcontext():
-        probe_backing(store.backing, syncs)
+        probe_backing(files.backing, syncs)
     monkeypatch.undo()
-    store.backing.sync()  # a probe's failure is not the replica's
+    files.backing.sync()  # a probe's failure is not the replica's
 
 
 @pytest.mark.parametrize("call", ["pwrite", "fdatasync"])
-def test_probe_of_the_metadata(store, monkeypatch, call):
+def test_probe_of_the_metadata(files, monkeypatch, call):
     fail(monkeypatch, call)
     with pytest.raises(OSError, match="said no"):
-        store.probe_metadata()
+        files.probe_metadata()
 
 
 @pytest.mark.parametrize(("number", "counts"), [(errno.EROFS, True), (errno.EMFILE, False)])

@@ -24,17 +24,17 @@ def opened(root: Path, name: str, image: str = "r0.img") -> contextlib.closing[R
 def node_id(tmp_path: Path) -> int:
     """Make the volumes `r0`, with an undo version, and `other`. Return the node id in `r0`."""
     (tmp_path / "state").mkdir()
-    with opened(tmp_path, "other", "other.img"), opened(tmp_path, "r0") as store:
-        store.undo.bytes_max = 1 << 20
-        store.undo.begin("repair")
-        return store.record.node_id
+    with opened(tmp_path, "other", "other.img"), opened(tmp_path, "r0") as files:
+        files.undo.bytes_max = 1 << 20
+        files.undo.begin("repair")
+        return files.record.node_id
 
 
 def test_metadata_and_undo_versions_follow_the_name(tmp_path: Path, node_id: int) -> None:
     for name in ("data", "r0"):
-        with opened(tmp_path, name) as store:
-            assert store.record.node_id == node_id and store.undo.has_whole_version
-            assert "VOLUME_RENAMED" in dict(store.warnings)
+        with opened(tmp_path, name) as files:
+            assert files.record.node_id == node_id and files.undo.has_whole_version
+            assert "VOLUME_RENAMED" in dict(files.warnings)
         assert sorted(os.listdir(tmp_path / "state/volumes")) == sorted(
             [f"{name}.meta", "other.meta"]
         )
@@ -45,8 +45,8 @@ def test_copy_of_a_backing_is_not_taken_for_the_volume(tmp_path: Path, node_id: 
     with pytest.raises(ReplError) as refusal, opened(tmp_path, "data", "copy.img"):
         pass
     assert refusal.value.code == "BACKING_UNKNOWN"
-    with opened(tmp_path, "r0") as store:
-        assert store.record.node_id == node_id
+    with opened(tmp_path, "r0") as files:
+        assert files.record.node_id == node_id
 
 
 @pytest.mark.parametrize("renames_done", [0, 1])
@@ -63,8 +63,8 @@ def test_interrupted_rename_is_completed(
     monkeypatch.setattr(os, "rename", dying)
     with pytest.raises(KeyboardInterrupt), opened(tmp_path, "data"):
         pass
-    with opened(tmp_path, "data") as store:
-        assert store.record.node_id == node_id and store.undo.has_whole_version
+    with opened(tmp_path, "data") as files:
+        assert files.record.node_id == node_id and files.undo.has_whole_version
 
 
 def test_undo_versions_keep_the_new_name_in_a_power_loss(

@@ -68,9 +68,9 @@ def used(image, peers=()):
 
 
 def damage_found(replica):
-    with contextlib.closing(open_replica(*replica.arguments)) as store:
-        assert store.trust is not Trust.REFUTED
-        return store.damaged
+    with contextlib.closing(open_replica(*replica.arguments)) as files:
+        assert files.trust is not Trust.REFUTED
+        return files.damaged
 
 
 def make_unreadable(monkeypatch, bad):
@@ -232,8 +232,8 @@ def test_a_flipped_pin_under_an_intent_is_damage_and_no_evidence(image):
     replica.mark_everything()
     replica.end(clean=False)
     flip(image, LAST)
-    with contextlib.closing(open_replica(*replica.arguments)) as store:
-        assert (store.trust, list(store.damaged)) == (Trust.DATED, [LAST])
+    with contextlib.closing(open_replica(*replica.arguments)) as files:
+        assert (files.trust, list(files.damaged)) == (Trust.DATED, [LAST])
 
 
 def test_a_sample_of_an_older_format_shows_only_a_flipped_bit():
@@ -264,19 +264,19 @@ def test_no_power_loss_separates_found_damage_from_its_proof(tmp_path, monkeypat
     monkeypatch.setattr("tests.disk.replica.test_samples.SIZE_BYTES", 1 << 16)
     replica = Replica(root, image)
     replica.write(BLOCK, data(1))
-    store = replica.store
-    record = replace(store.metadata.record, clean=True).with_digests(7, 0)
-    store.maps.uncovered.mark(BLOCK, BLOCK)
-    page = MapPage(MapName.UNCOVERED, "", 0, store.maps.uncovered.page(0))
-    store.commit(Commit(99, record, [page]), idle=True)
-    store.close()
+    files = replica.files
+    record = replace(files.metadata.record, clean=True).with_digests(7, 0)
+    files.maps.uncovered.mark(BLOCK, BLOCK)
+    page = MapPage(MapName.UNCOVERED, "", 0, files.maps.uncovered.page(0))
+    files.commit(Commit(99, record, [page]), idle=True)
+    files.close()
     flip(image, BLOCK)
 
     def start(folder):
-        store = open_replica(str(folder), "r0", 0, str(folder / "r0.img"), (), lambda: 1)
-        with contextlib.closing(store):
-            list_damage(store, "r0", 1000)
-        return store
+        files = open_replica(str(folder), "r0", 0, str(folder / "r0.img"), (), lambda: 1)
+        with contextlib.closing(files):
+            list_damage(files, "r0", 1000)
+        return files
 
     folder = PowerLossFolder(root)
     with monkeypatch.context() as recording:
@@ -286,11 +286,11 @@ def test_no_power_loss_separates_found_damage_from_its_proof(tmp_path, monkeypat
     for name in ("fsync", "fdatasync"):
         monkeypatch.setattr(os, name, lambda _fd: None)
     for left in (*folder.cuts(tmp_path / "cuts"), *folder.cuts_at_the_end(tmp_path / "cuts")):
-        store = start(left)
+        files = start(left)
         damage = FindingsFile(str(left), 1).load()[0].damage_of(1)
         assert (damage.ranges, damage.found_bytes) == (((BLOCK, 2 * BLOCK, BLOCK),), BLOCK)
         file = digests.in_state_dir(str(left), "r0")
-        assert file.open(7, store.record.digests_serial)
-        store.maps.uncovered.clear(BLOCK, BLOCK)
-        cover = Coverage(store.maps.uncovered, store.maps.tabled, 7).cover(0, 1 << 16)
+        assert file.open(7, files.record.digests_serial)
+        files.maps.uncovered.clear(BLOCK, BLOCK)
+        cover = Coverage(files.maps.uncovered, files.maps.tabled, 7).cover(0, 1 << 16)
         assert file.expected(cover).damaged(image.read_bytes()) == [(BLOCK, BLOCK)]

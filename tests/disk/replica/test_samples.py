@@ -31,53 +31,53 @@ def new_pins():
 
 
 class Replica:
-    """Uses a store as the core does: an intent before each write, a sync before it is cleared."""
+    """Acts as the core does: an intent before each write, a sync before it is cleared."""
 
     def __init__(self, folder, path, peers=()):
         self.arguments = (str(folder), "r0", SIZE_BYTES, str(path), peers, lambda: 1)
         self.pins = new_pins()
-        self.store = adopt_replica(*self.arguments, discard=False)
+        self.files = adopt_replica(*self.arguments, discard=False)
         self.numbers = itertools.count(1)
         self.commit(clean=False)
         self.commit(lineage=(replace(GENERATION, members=(1, 2) if peers else (1,)),))
 
     def commit(self, *, idle=False, **changes):
-        intents = self.store.maps.intents
+        intents = self.files.maps.intents
         pages = [MapPage(MapName.INTENTS, "", n, intents.page(n)) for n in intents.take_changed()]
-        record = replace(self.store.metadata.record, **changes) if changes else None
+        record = replace(self.files.metadata.record, **changes) if changes else None
         commit = Commit(next(self.numbers), record, pages, pins=self.pins.on_commit_begins())
-        self.pins.on_commit_done(self.store.commit(commit, idle))
+        self.pins.on_commit_done(self.files.commit(commit, idle))
 
     def write(self, offset, data):
-        if self.store.maps.intents.mark(offset, len(data)):
+        if self.files.maps.intents.mark(offset, len(data)):
             self.commit()
         while not self.pins.admits(offset, len(data), data):
             self.commit()
-        self.store.backing.pwrite(data, offset)
+        self.files.backing.pwrite(data, offset)
         self.pins.note(offset)
 
     def pin(self):
         self.pins.begin_round(lambda _start, _end: False)
-        self.store.backing.sync()
+        self.files.backing.sync()
         self.pins.end_round()
         self.commit()
 
     def mark_everything(self):
-        self.store.maps.intents.mark_all()
+        self.files.maps.intents.mark_all()
         self.commit()
 
     def rest(self, offset=0, length=SIZE_BYTES):
-        self.store.backing.sync()
-        self.store.maps.intents.clear(offset, length)
+        self.files.backing.sync()
+        self.files.maps.intents.clear(offset, length)
         self.commit()
 
     def end(self, *, clean):
         if clean:
             self.commit(clean=True, idle=True)
-        self.store.close()
+        self.files.close()
 
     def start(self):
-        self.store, self.pins = open_replica(*self.arguments), new_pins()
+        self.files, self.pins = open_replica(*self.arguments), new_pins()
         self.commit(clean=False)
 
     def assert_refused(self):
@@ -148,8 +148,8 @@ def test_another_device_without_a_serial_is_refused(tmp_path, monkeypatch, use, 
     with attached(right):
         replica.start()
         replica.end(clean=True)
-        assert replica.store.reports == []
-        assert "BACKING_UNVERIFIED" not in dict(replica.store.warnings)
+        assert replica.files.reports == []
+        assert "BACKING_UNVERIFIED" not in dict(replica.files.warnings)
 
 
 @needs_loop
@@ -201,7 +201,7 @@ def test_no_power_loss_makes_the_right_disk_fail(tmp_path, monkeypatch, seed):
             unsynced.clear()
         elif step < 0.6:
             old = bytearray(4096)
-            replica.store.backing.preadv([old], offset)
+            replica.files.backing.preadv([old], offset)
             unsynced.append((offset, old))
             replica.write(offset, choice.choice((bytes(4096), choice.randbytes(4096))))
         elif step < 0.8:
@@ -221,7 +221,7 @@ def pinned_twice(replica):
     """Return the image from between two rounds of pinning."""
     replica.write(3 * MIB, b"a" * 4096)
     replica.pin()
-    older = Path(replica.store.backing.path).read_bytes()
+    older = Path(replica.files.backing.path).read_bytes()
     replica.write(7 * MIB, b"b" * 4096)
     replica.pin()
     return older
@@ -268,22 +268,22 @@ def test_a_crash_with_everything_marked_leaves_evidence(tmp_path, found, use, ri
     if expected is Trust.REFUTED and not peers:
         replica.assert_refused()
     else:
-        with contextlib.closing(open_replica(*replica.arguments)) as store:
-            assert store.trust is expected
+        with contextlib.closing(open_replica(*replica.arguments)) as files:
+            assert files.trust is expected
 
 
 def test_a_refuted_backing_ends_its_whole_undo_version(tmp_path):
     image = blank(tmp_path / "r0.img")
     replica = Replica(tmp_path, image, ("beta",))
-    replica.store.undo.bytes_max = MIB
-    replica.store.undo.begin("full-resync")
+    replica.files.undo.bytes_max = MIB
+    replica.files.undo.begin("full-resync")
     pinned_twice(replica)
-    assert replica.store.undo.has_whole_version
+    assert replica.files.undo.has_whole_version
     replica.mark_everything()
     replica.end(clean=False)
     overwrite(image, 0, bytes(SIZE_BYTES))
-    with contextlib.closing(open_replica(*replica.arguments)) as store:
-        assert store.trust is Trust.REFUTED and not store.undo.has_whole_version
+    with contextlib.closing(open_replica(*replica.arguments)) as files:
+        assert files.trust is Trust.REFUTED and not files.undo.has_whole_version
 
 
 def test_a_close_with_a_write_in_flight_does_not_clear_its_intent(tmp_path):
@@ -291,7 +291,7 @@ def test_a_close_with_a_write_in_flight_does_not_clear_its_intent(tmp_path):
     replica.write(0, b"first")
     replica.commit(clean=True, idle=False)
     replica.write(0, b"late")
-    replica.store.close()
+    replica.files.close()
     replica.start()
     replica.end(clean=True)
 
@@ -303,7 +303,7 @@ def test_a_failed_disk_with_damage_opens_for_its_full_comparison(tmp_path):
     replica.end(clean=False)
     overwrite(image, 0, b"rot")
     replica.start()
-    assert not replica.store.record.digests_id, "it may be another image"
+    assert not replica.files.record.digests_id, "it may be another image"
     replica.commit(inconsistent=False, everything_suspect=False)
     replica.end(clean=True)
     replica.start()

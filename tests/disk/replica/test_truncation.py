@@ -1,4 +1,4 @@
-"""The marker in an open file tells a truncation from everything that the store does itself."""
+"""The marker in an open file tells a truncation from everything that the replica does itself."""
 
 import contextlib
 import os

@@ -10,7 +10,7 @@ import pytest
 
 from repl.config.disk_marks import MARK_NAME
 from tests.e2e.cluster.test_commands import DATA, start, transfer
-from tests.e2e.cluster.test_healing import boot_without_disk, wait_rebuilt
+from tests.e2e.cluster.test_rebuilding import boot_without_disk, wait_rebuilt
 from tests.e2e.cluster.test_safe_orders import as_root
 from tests.e2e.cluster.test_wastebasket import create, fill
 from tests.support.attached import own_mounts

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.e2e.cluster.test_commands import DATA, names_on, start, transfer
-from tests.e2e.cluster.test_healing import wait_rebuilt
+from tests.e2e.cluster.test_rebuilding import wait_rebuilt
 from tests.e2e.cluster.test_safe_orders import as_root, calls, mounting, programs
 from tests.e2e.cluster.test_wastebasket import create, wait_down
 from tests.support.daemon import wait_for

@@ -279,7 +279,7 @@ def _stored_ids(node: Node) -> set[int]:
     record, place = node.stored_facts(), node.snapshots.place
     failing, place.failing = place.failing, set()
     try:
-        stored = records.read_catalogue(place.find(record.snapshots_id), record.snapshots_id)
+        stored = records.read_index(place.find(record.snapshots_id), record.snapshots_id)
     except OSError:
         return set()
     finally:

@@ -52,7 +52,7 @@ from repl.disk.replica.stamp import Stamp
 
 #: Adjacent pages are written together up to this many bytes.
 WRITE_BYTES_MAX = 1 << 20
-#: The number of the one commit that opening a store may make. The core's numbers are 0 or above.
+#: The number of the one commit that opening a replica may make. The core's numbers are 0 or above.
 OPENING_COMMIT = -1
 
 #: The id of each bitmap that belongs to no peer, and its title in a report.

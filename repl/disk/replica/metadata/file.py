@@ -16,6 +16,7 @@ from collections.abc import Callable
 
 from nbdserver.linux import fallocate
 from repl.disk.replica.errors import in_use, open_failure
+from repl.system.files import opened_folder
 
 #: The used part of a metadata file is preallocated if it is at most this large. A full filesystem
 #: is then noticed when the volume is created, rather than when a peer is lost.
@@ -213,11 +214,8 @@ def make_volumes_dir(state_dir: str) -> None:
 
 def sync_dir(folder: str) -> None:
     """Make a directory's entries durable. Raises OSError."""
-    fd = os.open(folder or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with opened_folder(folder or ".") as fd:
         os.fsync(fd)
-    finally:
-        os.close(fd)
 
 
 def _lock(fd: int, path: str, name: str) -> None:

@@ -1,7 +1,7 @@
-"""A snapshot area: the jobs that change its deltas, its change maps and its catalogue.
+"""A snapshot area: the jobs that change its deltas, its change maps and its snapshot index.
 
-Files are made durable before the catalogue names them, and removed after it has ceased to. So each
-job takes effect at the one moment at which the catalogue is renamed.
+Files are made durable before the snapshot index names them, and removed after it has ceased to.
+So each job takes effect at the one moment at which the snapshot index is renamed.
 
 One thread calls the methods, which block. Any thread may use `view`. After an OSError other than
 `Declined`, what the files hold is unknown, and the caller must give the area up.
@@ -61,8 +61,8 @@ class Declined(OSError):
 
 
 @dataclass(frozen=True, slots=True)
-class View:
-    """A catalogue with its open deltas.
+class AreaView:
+    """A snapshot index with its open deltas.
 
     They stay readable after a newer view has dropped them, unless their space is needed.
     """
@@ -90,7 +90,7 @@ class Area:
     def __init__(self, place: AreaDirectory, area_id: int, backing: Image) -> None:
         self.id = area_id
         self.backing = backing
-        self.view = View(SnapshotIndex(), {})
+        self.view = AreaView(SnapshotIndex(), {})
         #: Set once the core has given the area up. The backing then changes unsaved.
         self.is_void = False
         #: The limit, and the snapshot that is exempt from it, as of the present job.
@@ -123,7 +123,10 @@ class Area:
     # Results.
 
     def holdings(self, *, looks: bool = True) -> Holdings:
-        """Without `looks`, the free space is that which the last save has reckoned with."""
+        """Return the area's snapshots, its used and free space, and whether it has work left.
+
+        Without `looks`, the free space is that which the last save has reckoned with.
+        """
         if looks:
             self._free_bytes = self._place.free_bytes()
         length = 0 if self._live is None else self._live.length
@@ -131,12 +134,12 @@ class Area:
         return Holdings(self.view.catalogue, self._used_bytes, free_bytes, length, self._has_work)
 
     def take_given_up(self) -> tuple[tuple[Snapshot, str], ...]:
-        """Return what `Result.given_up` is to have."""
+        """Return each snapshot that was given up since the last call, with its damage or ""."""
         given_up, self._given_up = tuple(self._given_up), []
         return given_up
 
     def take_damaged(self) -> tuple[tuple[int, str], ...]:
-        """Return what `Result.damaged` is to have."""
+        """Return (snapshot id, reason) for the damage that was found since the last call."""
         damaged, self._damaged = tuple(self._damaged.items()), {}
         return damaged
 
@@ -150,23 +153,23 @@ class Area:
     def load(self, job: jobs.Load) -> None:
         """Open the files. A damaged delta costs the snapshots that depend on it."""
         folder = self._folder = self._place.find(self.id)
-        folder.sync()  # a killed process may have left a new catalogue only in the cache
-        catalogue = records.read_catalogue(folder, self.id)
-        if catalogue.serial < job.serial:
-            raise Damaged("the catalogue is older than the volume's metadata")
-        stored, (last_cut, earlier_cut) = catalogue, catalogue.cut_serials
+        folder.sync()  # a killed process may have left a new snapshot index only in the cache
+        index = records.read_index(folder, self.id)
+        if index.serial < job.serial:
+            raise Damaged("the snapshot index is older than the volume's metadata")
+        stored, (last_cut, earlier_cut) = index, index.cut_serials
         if last_cut > job.serial:
             # The backing is synced, and does not change, until the metadata has the cut's serial.
-            if last_cut != catalogue.serial or earlier_cut > job.serial:
+            if last_cut != index.serial or earlier_cut > job.serial:
                 raise Damaged("the volume's metadata is older than the snapshots")
-            catalogue = catalogue.without_last_cut()
-        if catalogue.is_fleeting:
-            catalogue = catalogue.without({each.id for each in catalogue.snapshots})
+            index = index.without_last_cut()
+        if index.is_fleeting:
+            index = index.without({each.id for each in index.snapshots})
         deltas: dict[int, Delta] = {}
         lost: dict[int, str] = {}
-        for link in catalogue.links:
+        for link in index.links:
             length = link.length
-            if not link.base and catalogue.serial == job.serial:
+            if not link.base and index.serial == job.serial:
                 length = max(length, job.length)
             try:
                 file = folder.open(records.delta_name(link.number))
@@ -174,14 +177,14 @@ class Area:
                 salt = self._salt(link.number)
                 deltas[link.number] = Delta.open(file, salt, link.size_bytes, length, read_backing)
             except (Damaged, FileNotFoundError) as error:
-                lost |= dict.fromkeys(catalogue.readers_of(link.number), str(error.strerror))
+                lost |= dict.fromkeys(index.readers_of(link.number), str(error.strerror))
         self._last_number = max((link.number for link in stored.links), default=0)
-        self._given_up += [(each, lost[each.id]) for each in catalogue.snapshots if each.id in lost]
-        kept = catalogue.without(lost)
+        self._given_up += [(each, lost[each.id]) for each in index.snapshots if each.id in lost]
+        kept = index.without(lost)
         if job.is_doubted:
             kept = kept.with_doubted(each.id for each in kept.snapshots)
         if kept == stored:
-            self._show(catalogue, deltas)
+            self._show(index, deltas)
         else:
             self._store_in_any_case(kept, deltas)
         self._sweep()
@@ -192,35 +195,35 @@ class Area:
     def _read_block(self, block: int) -> Buffer:
         return read_blocks(self.backing, block * BLOCK_BYTES, BLOCK_BYTES)
 
-    # The catalogue.
+    # The snapshot index.
 
-    def _store(self, catalogue: SnapshotIndex, added: Mapping[int, Delta] | None = None) -> None:
-        """Make a catalogue durable and current, and remove the files that it does not name.
+    def _store(self, index: SnapshotIndex, added: Mapping[int, Delta] | None = None) -> None:
+        """Make a snapshot index durable and current, and remove the files that it does not name.
 
-        After an error that `_is_full`, the old catalogue is still both.
+        After an error that `_is_full`, the old snapshot index is still both.
         """
         deltas = {**self.view.deltas, **(added or {})}
-        links = tuple(replace(link, length=deltas[link.number].length) for link in catalogue.links)
+        links = tuple(replace(link, length=deltas[link.number].length) for link in index.links)
         live = self._live if self._unsynced_bytes else None
         if live is not None and any(deltas[link.number] is live for link in links):
-            live.sync()  # a start may keep the new catalogue's snapshots
-        catalogue = replace(catalogue, serial=catalogue.serial + 1, links=links)
-        records.write_catalogue(self.folder, self.id, catalogue)
+            live.sync()  # a start may keep the new snapshot index's snapshots
+        index = replace(index, serial=index.serial + 1, links=links)
+        records.write_index(self.folder, self.id, index)
         self._unsynced_bytes = 0
-        self._show(catalogue, deltas)
+        self._show(index, deltas)
         self._sweep()
 
     def _store_in_any_case(
-        self, catalogue: SnapshotIndex, added: Mapping[int, Delta] | None = None
+        self, index: SnapshotIndex, added: Mapping[int, Delta] | None = None
     ) -> None:
-        """Like `_store`. If not even the catalogue finds space, make room for it."""
+        """Like `_store`. If not even the snapshot index finds space, make room for it."""
         deltas = {**self.view.deltas, **(added or {})}
         while True:
             try:
-                self._store(catalogue, deltas)
+                self._store(index, deltas)
             except OSError as error:
-                dropped = sorted(deltas.keys() - {link.number for link in catalogue.links})
-                if not (_is_full(error) and (self._fetch or dropped or catalogue.snapshots)):
+                dropped = sorted(deltas.keys() - {link.number for link in index.links})
+                if not (_is_full(error) and (self._fetch or dropped or index.snapshots)):
                     raise
             else:
                 return
@@ -234,8 +237,8 @@ class Area:
                 for number in dropped:
                     deltas.pop(number).discard()
             else:
-                oldest = self._oldest(catalogue)
-                catalogue = catalogue.without({oldest.id})
+                oldest = self._oldest(index)
+                index = index.without({oldest.id})
                 self._given_up.append((oldest, ""))
 
     @contextlib.contextmanager
@@ -249,30 +252,30 @@ class Area:
             self._sweep()
             raise Declined(error.errno, _NO_ROOM) from error
 
-    def _show(self, catalogue: SnapshotIndex, deltas: Mapping[int, Delta]) -> None:
-        self.view = View(catalogue, {link.number: deltas[link.number] for link in catalogue.links})
-        live, merges = catalogue.live, catalogue.merges()
+    def _show(self, index: SnapshotIndex, deltas: Mapping[int, Delta]) -> None:
+        self.view = AreaView(index, {link.number: deltas[link.number] for link in index.links})
+        live, merges = index.live, index.merges()
         self._live = None if live is None else deltas[live.number]
-        self._is_fleeting = catalogue.is_fleeting
+        self._is_fleeting = index.is_fleeting
         kept = self._merges.keys() & merges
         self._merges = {pair: state for pair, state in self._merges.items() if pair in kept}
         self._merges |= {pair: (0, 0) for pair in merges if pair not in kept}
         # Deleting a snapshot must not cost an older one, although its merge first takes more room.
         leaving = {base for base, _child in merges}
         self._is_live_counted = live is not None and live.number not in leaving
-        settled = [link for link in catalogue.links if link.base and link.number not in leaving]
+        settled = [link for link in index.links if link.base and link.number not in leaving]
         self._settled_bytes = sum(deltas[link.number].used_bytes for link in settled)
-        self._has_work = bool(merges or catalogue.spare_bookmark() or self._unindexed())
+        self._has_work = bool(merges or index.spare_bookmark() or self._unindexed())
 
     def _unindexed(self) -> Delta | None:
         closed = (each for each in self.view.deltas.values() if each is not self._live)
         return next((each for each in closed if not each.is_indexed), None)
 
     def _sweep(self) -> None:
-        catalogue = self.view.catalogue
+        index = self.view.catalogue
         numbers = [*self.view.deltas, *([self._fetch.number] if self._fetch else [])]
-        kept = {records.CATALOGUE, *map(records.delta_name, numbers)}
-        kept |= {records.changes_name(each.snapshot.id) for each in catalogue.bookmarks}
+        kept = {records.INDEX_NAME, *map(records.delta_name, numbers)}
+        kept |= {records.changes_name(each.snapshot.id) for each in index.bookmarks}
         for name in sorted(set(self.folder.names()) - kept):
             try:
                 self.folder.remove(name)
@@ -293,17 +296,17 @@ class Area:
         if self._folder is None:
             self._folder = self._place.create(self.id)
             self._store(self.view.catalogue)
-        catalogue, snapshot = self.view.catalogue, job.snapshot
+        index, snapshot = self.view.catalogue, job.snapshot
         if self._place.free_bytes() <= 0:
             raise Declined(errno.ENOSPC, _NO_ROOM)
-        if catalogue.find(snapshot.id) is not None:
+        if index.find(snapshot.id) is not None:
             # After a success, the core would empty the change map, which no file has taken over.
             raise Declined(errno.EEXIST, "the snapshot was already copied from the peer")
         with self._declining_without_room():
             number, delta = self._new_delta(snapshot.size_bytes)
-            if snapshot.kind != IMAGE and (newest := catalogue.newest_bookmark) is not None:
+            if snapshot.kind != IMAGE and (newest := index.newest_bookmark) is not None:
                 records.write_changes(self.folder, self.id, newest.snapshot.id, job.changes)
-            self._store(catalogue.with_cut(snapshot, number), {number: delta})
+            self._store(index.with_cut(snapshot, number), {number: delta})
 
     def save(
         self, pieces: list[Piece], checker: Checker | None = None, unread: Iterable[Span] = ()
@@ -345,7 +348,9 @@ class Area:
         """Record the snapshots that read one of these blocks from the live delta."""
         for snapshot in self.view.catalogue.snapshots:
             for block in blocks:
-                with contextlib.suppress(Damaged):  # a read or a check reports a damaged index
+                with contextlib.suppress(
+                    Damaged
+                ):  # a read or a check reports a delta's damaged index
                     (found,) = self.view.look_up(snapshot.id, block, 1)
                     if found and found[0] is live and block * BLOCK_BYTES < snapshot.size_bytes:
                         text = f"the replica was damaged at byte {block * BLOCK_BYTES}"
@@ -393,29 +398,29 @@ class Area:
         for number in sorted(deltas.keys() - self.view.deltas.keys()):
             deltas[number].discard()
 
-    def _oldest(self, catalogue: SnapshotIndex) -> Snapshot:
-        snapshots = catalogue.snapshots
+    def _oldest(self, index: SnapshotIndex) -> Snapshot:
+        snapshots = index.snapshots
         return next((each for each in snapshots if each.id != self.pinned_id), snapshots[0])
 
     def _give_up(self, ids: Iterable[int], damage: str) -> None:
-        catalogue, ids = self.view.catalogue, set(ids)
-        self._given_up += [(each, damage) for each in catalogue.snapshots if each.id in ids]
-        self._store_in_any_case(catalogue.without(ids))
+        index, ids = self.view.catalogue, set(ids)
+        self._given_up += [(each, damage) for each in index.snapshots if each.id in ids]
+        self._store_in_any_case(index.without(ids))
 
     def edit(self, job: jobs.Edit) -> None:
-        catalogue = self.view.catalogue.without(job.dropped).with_doubted(job.doubted, job.trusted)
+        index = self.view.catalogue.without(job.dropped).with_doubted(job.doubted, job.trusted)
         for snapshot_id, name in job.renamed:
-            catalogue = catalogue.renamed(snapshot_id, name)
-        self._store_in_any_case(replace(catalogue, deleted=job.deleted))
+            index = index.renamed(snapshot_id, name)
+        self._store_in_any_case(replace(index, deleted=job.deleted))
 
     def tidy(self, job: jobs.Tidy) -> None:
         """Keep the limit, and do one step of the first background work that there is."""
-        catalogue, live = self.view.catalogue, self._live
+        index, live = self.view.catalogue, self._live
         if self._fetch is not None and not job.is_fetching:
             self._end_fetch()
         is_over = self._used_bytes > self.bytes_max and not self.pinned_id
         is_in_the_way = job.is_backing_full and self._place.shares_backing()
-        if catalogue.snapshots and (is_over or (is_in_the_way and self._place.free_bytes() < 0)):
+        if index.snapshots and (is_over or (is_in_the_way and self._place.free_bytes() < 0)):
             self._make_room()
             self._has_work = True
             return
@@ -423,7 +428,7 @@ class Area:
         try:
             if self._merges:
                 self._merge_step(*next(iter(self._merges)))
-            elif (spare := catalogue.spare_bookmark()) is not None:
+            elif (spare := index.spare_bookmark()) is not None:
                 self._forget(spare)
             elif (closed := self._unindexed()) is not None:
                 closed.checkpoint()
@@ -439,7 +444,7 @@ class Area:
 
     def _merge_step(self, base_number: int, child_number: int) -> None:
         """Copy blocks that a child lacks from its base, and drop the base once it has all."""
-        catalogue, deltas = self.view.catalogue, self.view.deltas
+        index, deltas = self.view.catalogue, self.view.deltas
         base, child = deltas[base_number], deltas[child_number]
         pair = base_number, child_number
         start, length = self._merges[pair]
@@ -459,7 +464,7 @@ class Area:
                     if position > start + grown_bytes:
                         break  # blocks of zeroes take time, but hardly any of the log
         except Damaged as error:
-            self._give_up(catalogue.readers_of(child_number), str(error.strerror))
+            self._give_up(index.readers_of(child_number), str(error.strerror))
             return
         except OSError:
             # Another merge goes first now, because it may free the room.
@@ -468,13 +473,13 @@ class Area:
             raise
         self._merges[pair] = position, base.length
         if position == base.length:
-            self._store(catalogue.merged(base_number, child_number))
+            self._store(index.merged(base_number, child_number))
 
     def _forget(self, gone: Bookmark) -> None:
         """Add a bookmark's change map to those of its children, and remove it."""
-        folder, catalogue = self.folder, self.view.catalogue
+        folder, index = self.folder, self.view.catalogue
         for child in (
-            each.snapshot.id for each in catalogue.bookmarks if each.base == gone.snapshot.id
+            each.snapshot.id for each in index.bookmarks if each.base == gone.snapshot.id
         ):
             own = records.read_changes(folder, self.id, child)
             more = records.read_changes(folder, self.id, gone.snapshot.id)
@@ -482,7 +487,7 @@ class Area:
                 folder.remove(records.changes_name(child))
             else:
                 records.write_changes(folder, self.id, child, records.joined(own, more))
-        self._store(catalogue.without_bookmark(gone))
+        self._store(index.without_bookmark(gone))
 
     def receive(self, job: jobs.Receive) -> None:
         """Store blocks of a snapshot that is being fetched. Declined ends the fetch."""
@@ -493,10 +498,10 @@ class Area:
             self._sweep()
             raise Declined(error.errno, error.strerror) from error
         if job.is_last:
-            catalogue, self._fetch = self.view.catalogue, None
-            fetched = catalogue.with_fetched(job.snapshot, fetch.number, job.base_id)
+            index, self._fetch = self.view.catalogue, None
+            fetched = index.with_fetched(job.snapshot, fetch.number, job.base_id)
             with self._declining_without_room():
-                if all(each.snapshot.id != job.snapshot.id for each in catalogue.bookmarks):
+                if all(each.snapshot.id != job.snapshot.id for each in index.bookmarks):
                     records.write_changes(self.folder, self.id, job.snapshot.id, fetch.changes)
                 self._store(fetched, {fetch.number: fetch.delta})
 

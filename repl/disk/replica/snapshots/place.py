@@ -13,7 +13,7 @@ from repl.disk.replica.metadata.file import sync_dir
 from repl.disk.replica.space import LOW_PART, space_of
 from repl.disk.replica.spare_room import free_bytes
 
-#: This much stays free on any filesystem, so that the catalogue can still be changed.
+#: This much stays free on any filesystem, so that the snapshot index can still be changed.
 RESERVE_BYTES: Final = 8 << 20
 #: On the filesystem of `state_dir`, which is often the system's, a tenth stays free, within these.
 STATE_RESERVE_BYTES: Final = (256 << 20, 16 << 30)

@@ -21,7 +21,7 @@ from repl.disk.delta import format as formats
 from repl.disk.delta.delta import Delta
 from repl.disk.delta.format import ABSENT, BLOCK_BYTES, PAGE_BLOCKS, ZEROES, Spoiled
 from repl.disk.replica.snapshots import records, transfer
-from repl.disk.replica.snapshots.area import Area, View, read_readable
+from repl.disk.replica.snapshots.area import Area, AreaView, read_readable
 from repl.disk.replica.snapshots.checking import Checker, Contradicted, blocks_of
 from repl.disk.replica.uncached import digest_of
 
@@ -36,7 +36,7 @@ Write = tuple[int, int, bytes | None]
 Gone = formats.Gone
 
 
-def _held(area: Area, snapshot_id: int) -> tuple[View, Snapshot]:
+def _held(area: Area, snapshot_id: int) -> tuple[AreaView, Snapshot]:
     view = area.view
     if area.is_void or (snapshot := view.catalogue.find(snapshot_id)) is None:
         raise Gone
@@ -276,7 +276,7 @@ def check(area: Area, cursor: int) -> tuple[dict[int, str], int, int | None]:
     return damaged, read_bytes, None
 
 
-def _damage_in(view: View, snapshot_id: int, delta: Delta, page_no: int) -> str:
+def _damage_in(view: AreaView, snapshot_id: int, delta: Delta, page_no: int) -> str:
     """Return why a snapshot cannot read the blocks of a page that it takes from a delta, or ""."""
     snapshot, first = view.catalogue.find(snapshot_id), page_no * PAGE_BLOCKS
     assert snapshot is not None
@@ -309,14 +309,14 @@ def changes(area: Area, older_id: int, newer_id: int) -> Bitmap | None:
     The map may be shorter than the volume, and says nothing of what lies behind the smaller one.
     """
     while not area.is_void:
-        catalogue = area.view.catalogue
-        ids = catalogue.bookmarks_between(older_id, newer_id)
+        index = area.view.catalogue
+        ids = index.bookmarks_between(older_id, newer_id)
         union: Bitmap | None = None if ids is None else Bitmap(1, 0, 1)
         for each in sorted(ids or ()):
             found = records.read_changes(area.folder, area.id, each)
             union = None if union is None or found is None else records.joined(union, found)
         # A bookmark that is forgotten meanwhile takes its file along.
-        if area.view.catalogue.bookmarks == catalogue.bookmarks:
+        if area.view.catalogue.bookmarks == index.bookmarks:
             return union
     return None
 

@@ -1,4 +1,4 @@
-"""The small files of an area: its catalogue and its change maps. Each is replaced as a whole."""
+"""The small files of an area: its snapshot index and its change maps. Each is replaced whole."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from repl.disk.delta.format import Damaged
 from repl.disk.replica.metadata.record_json import from_json, to_json
 
 FORMAT_VERSION: Final = 1
-CATALOGUE: Final = "catalogue"
+#: The file of the snapshot index. Its name is part of the format.
+INDEX_NAME: Final = "catalogue"
 
 _MAGIC: Final = b"REPLSNAP"
 _HEAD: Final = struct.Struct("<8sI")  # magic, crc32c of the rest
@@ -33,29 +34,29 @@ def changes_name(bookmark_id: int) -> str:
     return f"{bookmark_id:016x}.changes"
 
 
-def write_catalogue(folder: Folder, area_id: int, catalogue: SnapshotIndex) -> None:
-    """Replace the catalogue durably, after the names of the files that were made for it.
+def write_index(folder: Folder, area_id: int, index: SnapshotIndex) -> None:
+    """Replace the snapshot index durably, after the names of the files that were made for it.
 
-    After an OSError other than SyncFailed, the old catalogue still counts.
+    After an OSError other than SyncFailed, the old snapshot index still counts.
     """
-    body = json.dumps(to_json(catalogue), separators=(",", ":")).encode("ascii")
+    body = json.dumps(to_json(index), separators=(",", ":")).encode("ascii")
     _write_new(folder, area_id, 0, body)
     sync_or_fail(folder)
-    folder.rename("new", CATALOGUE)
+    folder.rename("new", INDEX_NAME)
     sync_or_fail(folder)
 
 
-def read_catalogue(folder: Folder, area_id: int) -> SnapshotIndex:
-    """Raises OSError, such as Damaged."""
-    body = _read(folder, CATALOGUE, area_id, 0)
+def read_index(folder: Folder, area_id: int) -> SnapshotIndex:
+    """Return the area's stored snapshot index. Raises OSError, such as Damaged."""
+    body = _read(folder, INDEX_NAME, area_id, 0)
     try:
-        return from_json(SnapshotIndex, json.loads(body), "catalogue")
+        return from_json(SnapshotIndex, json.loads(body), "index")
     except ValueError as error:
-        raise Damaged(f"the catalogue is not understood: {error}") from error
+        raise Damaged(f"the snapshot index is not understood: {error}") from error
 
 
 def write_changes(folder: Folder, area_id: int, bookmark_id: int, changes: Bitmap) -> None:
-    """Replace a bookmark's change map. The next catalogue makes that durable."""
+    """Replace a bookmark's change map. The next snapshot index makes that durable."""
     parts = [_MAP.pack(changes.size_bytes, changes.block_shift, changes.page_bytes)]
     for page_no in changes.set_pages():
         parts += [_PAGE_NO.pack(page_no), changes.page(page_no)]

@@ -33,7 +33,10 @@ def encode(first: int, data: bytes) -> bytes:
 
 
 def decode(payload: bytes, block_count: int) -> list[Piece]:
-    """Raises OSError if the payload is invalid, or reaches beyond `block_count`."""
+    """Return the pieces (first block, data) in a payload from the peer.
+
+    Raises OSError if the payload is invalid, or reaches beyond `block_count`.
+    """
     pieces: list[Piece] = []
     view, at, total = memoryview(payload), 0, 0
     while at + _RUN.size <= len(view):

@@ -79,7 +79,10 @@ class _Order:
 
 
 class Backups:
-    """`subject` and `config` return the present ones. All volumes share `turns`."""
+    """The backups of one volume on this node, from `open` to `close`.
+
+    `subject` and `config` return the present ones. All volumes share `turns`.
+    """
 
     def __init__(
         self,
@@ -135,7 +138,10 @@ class Backups:
         return self.tracker.status()
 
     def _schedule(self) -> BackupSettings | None:
-        """A standby has none, because its backups would pass for its source's."""
+        """Return the volume's schedule of backups, or None.
+
+        A standby has none, because its backups would pass for its source's.
+        """
         settings = self._config().volumes.get(self._volume)
         if settings is None or self._subject().worker.last_volume().get("standby"):
             return None
@@ -306,7 +312,10 @@ class Backups:
         return True
 
     async def _on_scheduled(self, command: TakeTurn) -> Message:
-        """Use this node's own store and rules, so that the peer cannot have backups deleted."""
+        """Take the turn that the leading peer asks for, and return this node's report.
+
+        Use this node's own store and rules, so that the peer cannot have backups deleted.
+        """
         own = self._schedule()
         if own and own.store == command.store and not self._work:
             schedule = replace(own, every_s=command.every_s or own.every_s)

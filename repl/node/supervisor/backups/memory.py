@@ -25,7 +25,10 @@ WAIT_S: Final = 1.0
 
 
 class Memory:
-    """The file of one volume. One that cannot be read or written is passed over."""
+    """The file that keeps what is known of one volume's backups across a restart.
+
+    A failure to read or write the file is ignored.
+    """
 
     def __init__(self, state_dir: str, volume: str, entry_id: int, tracker: Tracker) -> None:
         self._entry_id = entry_id

@@ -35,7 +35,10 @@ class _Follower:
 
 
 class Standbys:
-    """`workers` are this node's at any time. `emit` takes a volume's name and an event."""
+    """The updates of this node's standbys from their stores.
+
+    `workers` are this node's at any time. `emit` takes a volume's name and an event.
+    """
 
     def __init__(
         self, control: Path, workers: Mapping[str, WorkerProcess], emit: Callable[..., None]

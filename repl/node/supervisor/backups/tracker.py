@@ -23,7 +23,7 @@ EXAMPLES_MAX: Final = 3
 
 
 class Tracker:
-    """`schedule` returns the volume's present one."""
+    """What this node knows of one volume's backups. `schedule` returns the present schedule."""
 
     def __init__(
         self, volume: str, node: str, schedule: Callable[[], BackupSettings | None]

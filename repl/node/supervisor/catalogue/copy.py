@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 
 from repl.cluster.catalogue import encoding, forgetting
 from repl.cluster.catalogue.entries import Catalogue, Horizon, NodeEntry, VolumeEntry, newer
-from repl.cluster.catalogue.reports import DOWN_AFTER_S, NodeReport, View
+from repl.cluster.catalogue.reports import DOWN_AFTER_S, ClusterView, NodeReport
 from repl.cluster.etcd.catalogue import WRITES_MAX, EtcdCatalogue
 from repl.cluster.etcd.causes import EtcdError
 from repl.messages.errors import Refused, TimedOut, UsageError
@@ -60,29 +60,29 @@ class Copy:
         """Whether etcd has answered lately."""
         return self._etcd is not None and time.monotonic() - self._etcd.polled_s < DOWN_AFTER_S
 
-    def view(self) -> View:
+    def view(self) -> ClusterView:
         """Return the cluster as last read. Without etcd, every other node counts as down."""
         reports, silent_s = {}, {}
         if self._etcd is not None:
             reports = self._etcd.reports
             silent_s = self._etcd.silent_s(list(self.catalogue.nodes)) if self.is_fresh else {}
-        return View(
+        return ClusterView(
             self.catalogue, reports | {self._node: self.own_report}, silent_s | {self._node: 0.0}
         )
 
-    async def refresh(self, *, with_reports: bool) -> View:
+    async def refresh(self, *, with_reports: bool) -> ClusterView:
         """Read what has changed, and publish the entries that etcd lacks. Raises Refused."""
         async with self._using_etcd():
             await self._refresh(with_reports)
         return self.view()
 
-    async def settled(self) -> View:
+    async def settled(self) -> ClusterView:
         """Like `refresh`, once etcd has all of this node's entries. Raises Refused."""
         await self.change(lambda _view: None)
         return self.view()
 
     async def _refresh(self, with_reports: bool) -> bool:
-        """Return whether etcd had all entries."""
+        """Exchange entries with etcd once. Return whether etcd already had all of this node's."""
         etcd = self.etcd
         await etcd.poll()
         if with_reports:
@@ -107,7 +107,7 @@ class Copy:
             self.catalogue, self._compared = catalogue, None
             self._on_change()
 
-    async def change(self, decide: Callable[[View], _Decided]) -> _Decided:
+    async def change(self, decide: Callable[[ClusterView], _Decided]) -> _Decided:
         """Write the entry that `decide` returns for the current view, and return it as written.
 
         `decide` may run several times. Raises its ReplError, or Refused if etcd cannot be used.

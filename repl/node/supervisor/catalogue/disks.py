@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Final
 
-from repl.cluster.catalogue.entries import Replica, Trouble
+from repl.cluster.catalogue.entries import PlacedReplica, Trouble
 from repl.cluster.catalogue.reports import UNLISTED, DiskReport
 from repl.config import disk_marks
 from repl.config.settings import Config
@@ -133,7 +133,7 @@ def _unusable(node: str, folder: str, state: str, why: str) -> DiskReport:
     return DiskReport(folder, state, trouble=Trouble("DISK_UNUSABLE", why, advice))
 
 
-async def require_place(config: Config, name: str, replica: Replica) -> None:
+async def require_place(config: Config, name: str, replica: PlacedReplica) -> None:
     """Raise Refused if starting this replica would make a new file on a disk that is unusable."""
     assert config.cluster is not None
     node, state_dir, folder = config.node.name, config.node.state_dir, replica.folder

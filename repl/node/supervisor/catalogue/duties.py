@@ -30,7 +30,7 @@ from repl.api.status import (
 from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue.entries import Trouble, VolumeEntry
 from repl.cluster.catalogue.homing import Homing, Sight, may_take
-from repl.cluster.catalogue.reports import View
+from repl.cluster.catalogue.reports import ClusterView
 from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor import file_work
 from repl.node.supervisor.catalogue.inquiry import Inquiry
@@ -38,7 +38,7 @@ from repl.node.supervisor.catalogue.reconciler import BY, Reconciler
 from repl.node.supervisor.catalogue.relocation import relocate
 from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.services import local_device
-from repl.node.supervisor.volumes import Volumes
+from repl.node.supervisor.volumes import SupervisedVolumes
 from repl.node.supervisor.wastebasket.keeper import Wastebasket
 from repl.node.tasks import Tasks
 
@@ -71,7 +71,7 @@ class Duties:
         self,
         reconciler: Reconciler,
         reloader: Reloader,
-        volumes: Volumes,
+        volumes: SupervisedVolumes,
         wastebasket: Wastebasket,
         inquiry: Inquiry,
         run: Run,
@@ -155,7 +155,7 @@ class Duties:
         return sum(verb in SWITCHES for verb in self.running.values()) < SWITCHES_MAX
 
     def return_if_due(
-        self, view: View, entry: VolumeEntry, status: VolumeStatus, homing: Homing
+        self, view: ClusterView, entry: VolumeEntry, status: VolumeStatus, homing: Homing
     ) -> None:
         """Begin to switch a held volume to its holder's node, if `homing` says so."""
         name, now_s, sight = entry.name, time.monotonic(), None
@@ -275,7 +275,7 @@ class Duties:
         status = await self._volumes.workers[name].ask_volume()
         volume_id = int(status.get("volume_id") or "0", 16)
 
-        def created(view: View) -> VolumeEntry | None:
+        def created(view: ClusterView) -> VolumeEntry | None:
             current = view.catalogue.current(entry)
             is_due = volume_id and current.creation and current.volume_id in (0, volume_id)
             return replace(current, creation=None, volume_id=volume_id) if is_due else None
@@ -286,7 +286,10 @@ class Duties:
                 await self._run(commands.SnapshotDelete(name=COPY_SNAPSHOT), name)
 
     async def _make_filesystem(self, name: str, kind: str) -> None:
-        """Mount it meanwhile where no user looks, because the creation may still be undone."""
+        """Make a new volume's filesystem. Raises ReplError.
+
+        It is mounted meanwhile where no user looks, because the creation may still be undone.
+        """
         site = self._volumes[name].lifecycle.services.site
         directory = str(site.run / f"mkfs-{name}")
         try:
@@ -316,7 +319,7 @@ class Duties:
 
 
 def _is_ready(status: VolumeStatus, entry: VolumeEntry) -> bool:
-    """Return whether it is served, and its peer is either in sync or has been left behind."""
+    """Return whether the volume is served, and its peer is in sync or has been left behind."""
     is_alone = not any(is_connected(peer) or peer.get("member", True) for peer in status["peers"])
     may_go_on = is_alone and (entry.lacks_second or not status.get("is_solitary"))
     return status["serving"] and (is_in_sync(status) or may_go_on)

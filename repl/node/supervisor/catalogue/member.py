@@ -1,4 +1,4 @@
-"""This node as a member of the cluster: it reads the catalogue, follows it, reports and heals.
+"""This node as a member of the cluster: it follows the catalogue, reports, and rebuilds replicas.
 
 Two loops run. One talks to etcd and may wait for it. The other works on this node, and never does.
 """
@@ -21,7 +21,13 @@ from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue import degraded, forgetting, rebuilding
 from repl.cluster.catalogue.entries import NodeEntry, Trouble, VolumeEntry
 from repl.cluster.catalogue.rebuilding import Primary
-from repl.cluster.catalogue.reports import DiskReport, FileVolume, NodeReport, ReplicaReport, View
+from repl.cluster.catalogue.reports import (
+    ClusterView,
+    DiskReport,
+    FileVolume,
+    NodeReport,
+    ReplicaReport,
+)
 from repl.cluster.catalogue.wastebasket import HealthProof, is_purged
 from repl.cluster.etcd.catalogue import EtcdCatalogue
 from repl.cluster.etcd.causes import EtcdError
@@ -38,7 +44,7 @@ from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.reconciler import Reconciler
 from repl.node.supervisor.catalogue.watch import Watch
 from repl.node.supervisor.reload.reloader import Reloader
-from repl.node.supervisor.volumes import Volumes
+from repl.node.supervisor.volumes import SupervisedVolumes
 from repl.node.supervisor.wastebasket.keeper import Surroundings, Wastebasket
 from repl.node.tasks import Tasks, set_within
 
@@ -56,12 +62,15 @@ LOOK_TIMEOUT_S: Final = 0.5
 
 
 class Member:
-    """`complete` adds the supervisor's part to a worker's status. Call `load`, `open`, `close`."""
+    """This node's part in the cluster's catalogue.
+
+    `complete` adds the supervisor's part to a worker's status. Call `load`, `open`, `close`.
+    """
 
     def __init__(
         self,
         reloader: Reloader,
-        volumes: Volumes,
+        volumes: SupervisedVolumes,
         complete: Callable[[VolumeStatus], VolumeStatus],
         run: Run,
         inquiry: Inquiry,
@@ -94,10 +103,10 @@ class Member:
             self._reconciler, reloader, volumes, wastebasket, inquiry, run, self._wake
         )
         self._tasks = Tasks()
-        #: By volume: what was seen of it over time, and why it is not healed.
+        #: By volume: what was seen of it over time, and what holds its move or rebuild up.
         self._watches: defaultdict[str, Watch] = defaultdict(Watch)
-        self._unhealed: dict[str, Trouble] = {}
-        #: The primaries for which healing may have work, as of the last look.
+        self._rebuild_troubles: dict[str, Trouble] = {}
+        #: The primaries for which `rebuilding` may have work, as of the last look.
         self._primaries: dict[str, Primary] = {}
         self._disks = Disks()
         self._disk_reports: tuple[DiskReport, ...] = ()
@@ -192,7 +201,7 @@ class Member:
                     await asyncio.sleep(BUSY_PAUSE_S / 2)
                 for name in self._watches.keys() & names:
                     self._duties.try_again(name)
-                    self._unhealed.pop(name, None)
+                    self._rebuild_troubles.pop(name, None)
                     self._watches[name].try_again()
                 self._busy_until_s = time.monotonic() + BUSY_S
                 self._look()
@@ -220,7 +229,7 @@ class Member:
         }
 
     def _troubles(self, report: NodeReport) -> list[Trouble]:
-        found = [*self._reconciler.troubles.values(), *self._unhealed.values()]
+        found = [*self._reconciler.troubles.values(), *self._rebuild_troubles.values()]
         found += [t for n, t in self._duties.troubles.items() if n in self._duties.failed_switches]
         found += [k.trouble for k in report.wastebasket if k.trouble and k.trouble.is_final]
         if not self._reconciler.is_informed:
@@ -340,7 +349,9 @@ class Member:
             )
         for name in self._watches.keys() - replicas.keys():
             del self._watches[name]
-        self._unhealed = {n: each for n, each in self._unhealed.items() if n in self._primaries}
+        self._rebuild_troubles = {
+            n: each for n, each in self._rebuild_troubles.items() if n in self._primaries
+        }
         own = view.catalogue.nodes.get(self.node)
         unreadable = [
             Trouble("CATALOGUE_DAMAGED", f"the entry {key} is ignored: {why}", "upgrade this node")
@@ -384,7 +395,7 @@ class Member:
             why, advice = f"the snapshot_dir of {name} is missing", f"on {self.node}, {problem}"
             report = replace(report, trouble=Trouble("SETTING_REFUSED", why, advice, is_final=True))
         is_checked = entry is not None and (not folder or problem is not None)
-        found = (self._duties.troubles, reconciler.troubles, self._unhealed)
+        found = (self._duties.troubles, reconciler.troubles, self._rebuild_troubles)
         trouble = next((each[name] for each in found if name in each), None)
         is_switching = self._duties.running.get(name) in SWITCHES
         is_unserved = not (report.is_serving or report.is_peer_primary or is_switching)
@@ -441,12 +452,14 @@ class Member:
         for volume in view.catalogue.live:
             if any(each.replica.node == self.node for each in volume.retired):
                 await self._forget_retired(volume)
-        due = [name for name in self._primaries if self._may_need_healing(view, name)]
-        self._unhealed = {name: each for name, each in self._unhealed.items() if name in due}
+        due = [name for name in self._primaries if self._may_need_rebuilding(view, name)]
+        self._rebuild_troubles = {
+            name: each for name, each in self._rebuild_troubles.items() if name in due
+        }
         if due:
             view = await copy.refresh(with_reports=True)
         for name in due:
-            await self._heal(view, name)
+            await self._advance_rebuilding(view, name)
             await self._publish()
         if forgetting.is_in_charge(view.catalogue, self.node):
             await self._forget_deleted()
@@ -459,7 +472,7 @@ class Member:
             if forgetting.may_be_due(self.copy.catalogue):
                 await self.copy.move_horizon()
 
-    def _own_entry(self, view: View) -> NodeEntry:
+    def _own_entry(self, view: ClusterView) -> NodeEntry:
         config = self._reloader.config
         assert config.cluster is not None
         entry = view.catalogue.nodes.get(self.node) or NodeEntry(self.node, "")
@@ -492,7 +505,7 @@ class Member:
         """Take this node's retired replicas out of an entry once they are put away."""
         reconciler = self._reconciler
 
-        def without(view: View) -> VolumeEntry | None:
+        def without(view: ClusterView) -> VolumeEntry | None:
             entry, held = view.catalogue.current(volume), reconciler.held.get(volume.name)
             if not reconciler.is_settled:
                 return None
@@ -510,8 +523,11 @@ class Member:
         if without(self.copy.view()) is not None:
             await self.copy.change(without)
 
-    def _may_need_healing(self, view: View, name: str) -> bool:
-        """Return False for a volume at rest, so that an idle node reads no reports."""
+    def _may_need_rebuilding(self, view: ClusterView, name: str) -> bool:
+        """Return whether `rebuilding.decide` may have work for a volume that this node serves.
+
+        It has none for a volume at rest, so an idle node reads no reports.
+        """
         entry, report = self._entry_of(view, name), self._primaries[name].report
         return entry is not None and (
             not report.is_in_sync
@@ -522,22 +538,22 @@ class Member:
             or any(view.is_unwanted(each) for each in entry.replicas)
         )
 
-    def _entry_of(self, view: View, name: str) -> VolumeEntry | None:
+    def _entry_of(self, view: ClusterView, name: str) -> VolumeEntry | None:
         held = self._reconciler.held.get(name)
         return None if held is None else view.catalogue.volumes.get(held.id)
 
-    def _decide(self, view: View, name: str, primary: Primary | None) -> VolumeEntry | None:
+    def _decide(self, view: ClusterView, name: str, primary: Primary | None) -> VolumeEntry | None:
         entry = self._entry_of(view, name)
         if entry is None or primary is None or not primary.report.is_serving:
             return None
         decided = rebuilding.decide(view, entry, primary, random_id)
-        self._unhealed.pop(name, None)
+        self._rebuild_troubles.pop(name, None)
         if not isinstance(decided, Trouble):
             return decided
-        self._unhealed[name] = decided
+        self._rebuild_troubles[name] = decided
         return None
 
-    async def _heal(self, view: View, name: str) -> None:
+    async def _advance_rebuilding(self, view: ClusterView, name: str) -> None:
         if self._decide(view, name, self._primaries.get(name)) is None:
             return
         # The worker answers after it has taken the settings, so it speaks of this very entry.

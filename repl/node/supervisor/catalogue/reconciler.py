@@ -18,7 +18,7 @@ from typing import Final
 
 from repl.cluster.catalogue import degraded, forgetting, keys
 from repl.cluster.catalogue.encoding import Unreadable
-from repl.cluster.catalogue.entries import Catalogue, Replica, Trouble, VolumeEntry
+from repl.cluster.catalogue.entries import Catalogue, PlacedReplica, Trouble, VolumeEntry
 from repl.config.addresses import parse_address
 from repl.config.settings import PeerSettings, VolumeSettings
 from repl.messages.errors import ReplError
@@ -28,7 +28,7 @@ from repl.node.supervisor.catalogue.copy import Copy
 from repl.node.supervisor.catalogue.reporting import accepting
 from repl.node.supervisor.catalogue.stored import Stored
 from repl.node.supervisor.reload.reloader import Reloader
-from repl.node.supervisor.volumes import Volumes
+from repl.node.supervisor.volumes import SupervisedVolumes
 from repl.node.supervisor.wastebasket.keeper import Wastebasket
 from repl.node.tasks import Tasks
 
@@ -47,7 +47,7 @@ class Reconciler:
     def __init__(
         self,
         reloader: Reloader,
-        volumes: Volumes,
+        volumes: SupervisedVolumes,
         wastebasket: Wastebasket,
         on_change: Callable[[], None],
     ) -> None:
@@ -106,7 +106,7 @@ class Reconciler:
         """Whether `held` follows the newest catalogue that this node knows."""
         return self._followed is self.copy.catalogue
 
-    def replica_of(self, held: VolumeEntry) -> Replica:
+    def replica_of(self, held: VolumeEntry) -> PlacedReplica:
         """Return this node's replica in an entry that it holds."""
         replica = held.replica_on(self._node)
         assert replica is not None
@@ -323,7 +323,7 @@ class Reconciler:
         self._on_change()
 
 
-def _is_imported(replica: Replica, volume: VolumeSettings) -> bool:
+def _is_imported(replica: PlacedReplica, volume: VolumeSettings) -> bool:
     return replica.is_imported and replica.backing == volume.backing
 
 

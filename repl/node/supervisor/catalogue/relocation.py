@@ -18,7 +18,7 @@ from repl.cluster.catalogue.entries import VolumeEntry
 from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.reconciler import BY, Reconciler
-from repl.node.supervisor.volumes import Volumes
+from repl.node.supervisor.volumes import SupervisedVolumes
 
 #: How long the primary may take to continue without the stopped replica.
 ALONE_TIMEOUT_S: Final = 20.0
@@ -26,7 +26,7 @@ POLL_PAUSE_S: Final = 0.2
 
 
 async def relocate(
-    entry: VolumeEntry, reconciler: Reconciler, volumes: Volumes, inquiry: Inquiry
+    entry: VolumeEntry, reconciler: Reconciler, volumes: SupervisedVolumes, inquiry: Inquiry
 ) -> None:
     """Carry out the entry's `relocation`. Raises ReplError, with the old replica running again."""
     assert entry.relocation is not None
@@ -54,7 +54,7 @@ async def relocate(
 
 
 async def _start_again(
-    entry: VolumeEntry, reconciler: Reconciler, volumes: Volumes, was_started: bool
+    entry: VolumeEntry, reconciler: Reconciler, volumes: SupervisedVolumes, was_started: bool
 ) -> None:
     if was_started and not reconciler.is_doomed(entry):
         with contextlib.suppress(ReplError):  # its status says why it is not open

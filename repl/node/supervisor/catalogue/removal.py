@@ -8,11 +8,11 @@ from collections.abc import AsyncIterator
 from repl.api.usage import local_use
 from repl.cluster.catalogue.entries import Trouble
 from repl.messages.errors import ReplError
-from repl.node.supervisor.volumes import Volumes
+from repl.node.supervisor.volumes import SupervisedVolumes
 
 
 @contextlib.asynccontextmanager
-async def vacated(volumes: Volumes, name: str) -> AsyncIterator[None]:
+async def vacated(volumes: SupervisedVolumes, name: str) -> AsyncIterator[None]:
     """Keep new clients out, and stop the services. Raises ReplError if one does not stop.
 
     After an error, also of the block, clients are admitted and the services start again.
@@ -27,7 +27,7 @@ async def vacated(volumes: Volumes, name: str) -> AsyncIterator[None]:
         raise
 
 
-async def stop(volumes: Volumes, name: str, by: str, *, is_retired: bool) -> None:
+async def stop(volumes: SupervisedVolumes, name: str, by: str, *, is_retired: bool) -> None:
     """Stop the services and the volume. Raises ReplError while anything else uses it.
 
     The NBD clients of a retired replica are closed, because no primary answers them any more.

@@ -23,7 +23,7 @@ from repl.api.status import (
 from repl.cluster.catalogue.answers import Answer
 from repl.cluster.catalogue.entries import Trouble, VolumeEntry
 from repl.cluster.catalogue.keys import of_table
-from repl.cluster.catalogue.reports import FileVolume, NodeReport, ReplicaReport, View
+from repl.cluster.catalogue.reports import ClusterView, FileVolume, NodeReport, ReplicaReport
 from repl.config import backing_checks
 from repl.config.settings import Config
 from repl.messages.fences import describe_hold
@@ -40,7 +40,7 @@ def accepting(config: Config) -> NodeReport:
     return replace(report, keep_s=int(cluster.keep_deleted_s))
 
 
-def with_one_disk(view: View, node: str, report: NodeReport) -> NodeReport:
+def with_one_disk(view: ClusterView, node: str, report: NodeReport) -> NodeReport:
     """Add the fields by which release 0.3 chooses the best disk, and finds its room."""
     view = replace(view, reports={node: report})
     if not (room_bytes := view.room_bytes(node)):

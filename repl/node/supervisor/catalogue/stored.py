@@ -29,7 +29,7 @@ def path_of(state_dir: str) -> Path:
 
 
 def load(state_dir: str) -> Stored | None:
-    """Return None if there is no file. Raises OSError and Unreadable."""
+    """Return the stored catalogue, or None without a file. Raises OSError and Unreadable."""
     with contextlib.suppress(FileNotFoundError):
         return encoding.decode(Stored, path_of(state_dir).read_bytes().decode("latin-1"))
     return None

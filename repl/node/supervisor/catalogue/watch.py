@@ -7,9 +7,9 @@ from typing import Final
 
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.api.status import is_connected, is_in_sync
-from repl.cluster.catalogue.entries import Replica, VolumeEntry
+from repl.cluster.catalogue.entries import PlacedReplica, VolumeEntry
 from repl.cluster.catalogue.homing import Homing
-from repl.cluster.catalogue.reports import ReplicaReport, View
+from repl.cluster.catalogue.reports import ClusterView, ReplicaReport
 from repl.cluster.catalogue.stalls import Stall
 
 #: A move goes on if one of its figures has changed within this time. Reports are that old at most.
@@ -20,19 +20,19 @@ TRANSITION_S: Final = 30.0
 
 
 class Watch:
-    """Call `observe` at each look at the volume."""
+    """What this node has seen of one volume over time. Call `observe` at each look at it."""
 
     def __init__(self) -> None:
         self.peer, self.move = Stall(), Stall()
         self.homing = Homing()
-        self._replicas: tuple[Replica, ...] = ()
+        self._replicas: tuple[PlacedReplica, ...] = ()
         self._newcomer_id = 0
         #: The sum of the move's figures, and when that has last changed.
         self._figures, self._changed_s = 0, 0.0
         self._hindrance, self._hindered_s = "", 0.0
 
     def observe(
-        self, view: View, entry: VolumeEntry, status: VolumeStatus, report: ReplicaReport
+        self, view: ClusterView, entry: VolumeEntry, status: VolumeStatus, report: ReplicaReport
     ) -> None:
         now_s, peer = time.monotonic(), status["peers"][0]
         reports = {each.node: view.report_of(entry.name, each) for each in entry.placed}

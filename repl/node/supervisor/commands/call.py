@@ -20,7 +20,7 @@ from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.lifecycle import Lifecycle
 from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.remote_nodes import RemoteNodes
-from repl.node.supervisor.volumes import Volumes
+from repl.node.supervisor.volumes import SupervisedVolumes
 from repl.node.supervisor.worker_process import WorkerProcess
 
 
@@ -31,7 +31,7 @@ class Call:
     name: str
     #: The caller's connection, if the command needs its caller.
     caller_fd: int | None
-    volumes: Volumes
+    volumes: SupervisedVolumes
     reloader: Reloader
     #: False while the daemon starts or stops.
     is_up: bool

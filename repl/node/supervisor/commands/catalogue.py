@@ -16,7 +16,7 @@ from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue import consequences, effects, keys, orders, overview, placement
 from repl.cluster.catalogue.effects import Lag
 from repl.cluster.catalogue.entries import Creation, Deletion, NodeState, VolumeEntry
-from repl.cluster.catalogue.reports import View
+from repl.cluster.catalogue.reports import ClusterView
 from repl.cluster.etcd.voters import leaving_notes
 from repl.config import kinds
 from repl.config.constants import NAME_PATTERN
@@ -32,7 +32,7 @@ UNDO_S: Final = 10
 
 
 async def _ordered(
-    member: Member, command: commands.VolumeOrder, decide: Callable[[View], VolumeEntry]
+    member: Member, command: commands.VolumeOrder, decide: Callable[[ClusterView], VolumeEntry]
 ) -> tuple[VolumeEntry, bool]:
     """Return the entry of an order that may make a volume, and whether it has changed."""
     if command.only_wait:
@@ -45,7 +45,7 @@ async def _changed(
     member: Member,
     command: commands.VolumeOrder,
     target: VolumeEntry,
-    decide: Callable[[View, VolumeEntry], VolumeEntry],
+    decide: Callable[[ClusterView, VolumeEntry], VolumeEntry],
 ) -> tuple[VolumeEntry, bool]:
     """Return the entry of an order on a volume that exists, and whether it has changed."""
     if command.only_wait:
@@ -72,7 +72,7 @@ async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
     member = ordering.member_of(call, f"replctl volume create {command.name} --size SIZE")
     snapshot = await _snapshot(member, command) if command.source else None
 
-    def decide(view: View) -> VolumeEntry:
+    def decide(view: ClusterView) -> VolumeEntry:
         return orders.create(view, _new_volume(command, snapshot), member.node, random_id)
 
     silent: set[str] = set()
@@ -81,7 +81,7 @@ async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
         silent = await _silent_nodes(member, decide)
     entry, is_changed = await _ordered(member, command, lambda it: decide(it.with_down(silent)))
 
-    def lags_of(view: View) -> list[Lag]:
+    def lags_of(view: ClusterView) -> list[Lag]:
         current = view.catalogue.current(entry)
         lags = [] if current.is_deleted else list(effects.of_creation(view, current))
         return list(filter(ordering.is_stuck, lags)) or lags
@@ -96,7 +96,7 @@ async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
     return ordering.result(member.copy.view(), entry, lags, is_changed, [note] * entry.lacks_second)
 
 
-async def _silent_nodes(member: Member, decide: Callable[[View], VolumeEntry]) -> set[str]:
+async def _silent_nodes(member: Member, decide: Callable[[ClusterView], VolumeEntry]) -> set[str]:
     """Return the nodes that would get a replica, and do not answer. Raises ReplError.
 
     A node that has just died still counts as up, and the creation would wait for its return.
@@ -166,7 +166,7 @@ async def _undo_creation(member: Member, entry: VolumeEntry, lag: Lag) -> None:
         return
     answers = await member.inquiry.answers(entry)
 
-    def undone(view: View) -> VolumeEntry | None:
+    def undone(view: ClusterView) -> VolumeEntry | None:
         current, deletion = (
             view.catalogue.current(entry),
             Deletion(int(time.time()), is_undo=True),
@@ -201,7 +201,7 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
         found = await asyncio.gather(*(member.inquiry.snapshots(old, node) for node in old.nodes))
         listings = dict(zip(old.nodes, found, strict=True))
 
-    def decide(view: View, volume: VolumeEntry) -> VolumeEntry:
+    def decide(view: ClusterView, volume: VolumeEntry) -> VolumeEntry:
         changed = orders.change(view, volume, changes)
         if not command.confirm:
             consequences.require_harmless(volume, changed, listings)
@@ -224,7 +224,7 @@ async def _settle(
 ) -> JsonObject:
     """Wait until both nodes run with an entry. Raises Refused if its services were taken out."""
 
-    def lags_of(view: View) -> list[Lag]:
+    def lags_of(view: ClusterView) -> list[Lag]:
         current = view.catalogue.current(entry)
         counter = current.counter if current.rejection else entry.counter
         return list(effects.of_settings(view, current, counter))
@@ -253,7 +253,7 @@ async def move(call: Call, command: commands.ClusterMove) -> JsonObject:
     name, leaving = command.name, command.leaving
     disk = command.disk and os.path.normpath(command.disk)
 
-    def decide(view: View, volume: VolumeEntry) -> VolumeEntry:
+    def decide(view: ClusterView, volume: VolumeEntry) -> VolumeEntry:
         if command.cancel:
             return orders.cancel_move(volume)
         if (
@@ -272,7 +272,7 @@ async def move(call: Call, command: commands.ClusterMove) -> JsonObject:
     if not command.only_wait:
         await ordering.try_again(member, [name])
 
-    def lags_of(view: View) -> list[Lag]:
+    def lags_of(view: ClusterView) -> list[Lag]:
         current = view.catalogue.current(entry)
         return [] if current.is_deleted else list(effects.of_move(view, current))
 

@@ -16,7 +16,7 @@ from repl.cluster.catalogue import effects, encoding, orders, placement, undelet
 from repl.cluster.catalogue.answers import Answers
 from repl.cluster.catalogue.effects import Lag
 from repl.cluster.catalogue.entries import Deletion, VolumeEntry
-from repl.cluster.catalogue.reports import View
+from repl.cluster.catalogue.reports import ClusterView
 from repl.cluster.catalogue.wastebasket import Kept
 from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
 from repl.node.supervisor.catalogue import removal
@@ -52,7 +52,7 @@ async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
             member, lambda view: orders.tombstone(view.catalogue.current(deleted), purge)
         )
 
-    def lags_of(view: View) -> Iterable[Lag]:
+    def lags_of(view: ClusterView) -> Iterable[Lag]:
         current = view.catalogue.current(entry)
         return effects.of_deletion(view, current) if current.is_deleted else ()
 
@@ -83,7 +83,10 @@ async def _await_unused(
 async def _delete_on(
     primary: str, call: Call, member: Member, command: commands.ClusterDelete, entry: VolumeEntry
 ) -> JsonObject:
-    """Have the primary do the work. If it dies meanwhile, its services are not left stopped."""
+    """Have the primary run a deletion, and return its result. Raises ReplError.
+
+    If the primary dies meanwhile, its services are not left stopped.
+    """
     given: JsonObject = {**vars(command), "id": f"{entry.id:016x}", "here": True}
     order = commands.ClusterDelete(**given)
     try:
@@ -98,7 +101,10 @@ async def _delete_on(
 async def _commit(
     call: Call, member: Member, entry: VolumeEntry, answers: Answers, is_purged: bool
 ) -> tuple[VolumeEntry, bool]:
-    """Stop the services first, so that a volume which stays in use gets no tombstone."""
+    """Write a volume's tombstone. Return the entry, and whether it has changed.
+
+    Stop the services first, so that a volume which stays in use gets no tombstone.
+    """
     primary = next(iter(live.serving(answers)), "")
     async with contextlib.AsyncExitStack() as stack:
         if primary:
@@ -108,7 +114,7 @@ async def _commit(
             raise caller_gone(commands.ClusterDelete.verb)
         deletion = Deletion(int(time.time()), live.final_generation(answers), is_purged)
 
-        def deleted(view: View) -> VolumeEntry:
+        def deleted(view: ClusterView) -> VolumeEntry:
             stray = view.catalogue.strays.get(entry.id)
             return orders.tombstone(stray or view.catalogue.current(entry), deletion)
 
@@ -148,14 +154,14 @@ async def _vacated_on(member: Member, entry: VolumeEntry, primary: str) -> Async
 
 
 async def _erase_former(
-    member: Member, view: View, command: commands.ClusterDelete, entry_id: int
+    member: Member, view: ClusterView, command: commands.ClusterDelete, entry_id: int
 ) -> JsonObject:
     """Erase what one node keeps of a volume. One that is not put away yet goes when it is."""
     node, is_changed, note = command.former_on, False, ""
     placement.require_node(view, node)
     entry_id = orders.former_id(view, command.name, entry_id, node)
 
-    def given_up(view: View) -> VolumeEntry:
+    def given_up(view: ClusterView) -> VolumeEntry:
         assert named is not None
         entry = view.catalogue.current(named)
         retired = [
@@ -163,7 +169,7 @@ async def _erase_former(
         ]
         return replace(entry, retired=tuple(retired))
 
-    def lags_of(view: View) -> list[Lag]:
+    def lags_of(view: ClusterView) -> list[Lag]:
         entry = view.catalogue.volumes.get(entry_id)
         nodes = [each.replica.node for each in (entry.retired if entry else ()) if each.is_given_up]
         is_kept = is_changed and any((n, k.entry_id) == (node, entry_id) for n, k in view.kept())
@@ -210,7 +216,7 @@ async def undelete(call: Call, command: commands.ClusterUndelete) -> JsonObject:
         reserved = await member.inquiry.run(node, commands.KeptReserve(kept_id=listed.id))
         kept = encoding.decode(Kept, reserved["kept"])
 
-        def decide(view: View) -> VolumeEntry:
+        def decide(view: ClusterView) -> VolumeEntry:
             if (made := undeleting.already_back(view, order)) is not None:
                 return made
             entry, notes[:] = undeleting.revive(view, order, node, kept, random_id)
@@ -218,7 +224,7 @@ async def undelete(call: Call, command: commands.ClusterUndelete) -> JsonObject:
 
         entry, is_changed = await ordering.change(member, decide)
 
-    def lags_of(view: View) -> Iterable[Lag]:
+    def lags_of(view: ClusterView) -> Iterable[Lag]:
         current = view.catalogue.current(entry)
         return () if current.is_deleted else effects.of_revival(view, current)
 

@@ -115,7 +115,10 @@ async def route(call: Call, command: Route) -> JsonObject:
 
 
 def _self_as_peer(config: Config) -> PeerSettings:
-    """A move may bring a replica to the holder's own node."""
+    """Return the settings with which a device connects to this very node.
+
+    A move may bring a replica to the holder's own node.
+    """
     if (listen := config.node.listen) is None:
         return PeerSettings(name=config.node.name)
     if listen.is_wildcard:

@@ -15,7 +15,7 @@ from repl.api.commands import JsonObject
 from repl.cluster.catalogue import orders, overview
 from repl.cluster.catalogue.effects import Lag
 from repl.cluster.catalogue.entries import NodeEntry, Trouble, VolumeEntry
-from repl.cluster.catalogue.reports import View
+from repl.cluster.catalogue.reports import ClusterView
 from repl.config.constants import NAME_PATTERN, NAME_RULE
 from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
 from repl.node.supervisor.catalogue.member import Member
@@ -61,14 +61,14 @@ async def target_of(member: Member, command: commands.VolumeOrder) -> VolumeEntr
     return orders.find(await member.copy.settled(), command.name, entry_id)
 
 
-async def change(member: Member, decide: Callable[[View], _Entry]) -> tuple[_Entry, bool]:
+async def change(member: Member, decide: Callable[[ClusterView], _Entry]) -> tuple[_Entry, bool]:
     """Write an entry. Return it, and whether it has changed.
 
     A report may still name a client that has just left, so a refusal for that is outwaited.
     """
     until_s, is_new = time.monotonic() + REPORT_AGE_S, False
 
-    def deciding(view: View) -> _Entry:
+    def deciding(view: ClusterView) -> _Entry:
         nonlocal is_new
         entry = decide(view)
         is_new = entry != member.copy.etcd.entries.get(entry.key)
@@ -109,8 +109,8 @@ async def try_again_on(member: Member, node: str) -> None:
 
 
 async def wait(
-    member: Member, wait_s: int, lags_of: Callable[[View], Iterable[Lag]]
-) -> tuple[View, list[Lag]]:
+    member: Member, wait_s: int, lags_of: Callable[[ClusterView], Iterable[Lag]]
+) -> tuple[ClusterView, list[Lag]]:
     """Wait until nothing lags, or only what will not pass by itself.
 
     The order is recorded by now. So a failure of etcd ends the wait, but refuses nothing.
@@ -150,7 +150,11 @@ def progress(lags: list[Lag], is_changed: bool) -> JsonObject:
 
 
 def result(
-    view: View, volume: VolumeEntry, lags: list[Lag], is_changed: bool, notes: Sequence[str] = ()
+    view: ClusterView,
+    volume: VolumeEntry,
+    lags: list[Lag],
+    is_changed: bool,
+    notes: Sequence[str] = (),
 ) -> JsonObject:
     """Return the result of an order that leaves a volume in the catalogue."""
     entry = view.catalogue.current(volume)

@@ -7,12 +7,12 @@ from repl.api.status import is_connected
 from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue.answers import Answers
 from repl.cluster.catalogue.entries import NodeState, VolumeEntry
-from repl.cluster.catalogue.reports import View
+from repl.cluster.catalogue.reports import ClusterView
 from repl.messages.errors import NoSuchThing
 from repl.node.supervisor.commands.call import Call, handles
 
 
-async def _ask_others(call: Call) -> tuple[View, VolumeEntry, Answers, list[str]] | None:
+async def _ask_others(call: Call) -> tuple[ClusterView, VolumeEntry, Answers, list[str]] | None:
     """Return the cluster, the entry, the answers and the warnings; None for a volume of the files.
 
     Without etcd the stored entry may be old, so every node is asked.

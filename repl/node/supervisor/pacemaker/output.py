@@ -27,7 +27,7 @@ class PacemakerError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class History:
+class FenceHistory:
     """The fence history of one node."""
 
     successes: tuple[Fencing, ...]
@@ -71,7 +71,7 @@ class Summary:
     fencing_option: str = "stonith-enabled"
 
 
-def parse_history(text: str, node: str) -> History:
+def parse_history(text: str, node: str) -> FenceHistory:
     """Read `stonith_admin --history NODE --verbose --output-as=xml`."""
     events = [
         event
@@ -79,7 +79,7 @@ def parse_history(text: str, node: str) -> History:
         if event.get("target") == node and event.get("action") in _FENCING_ACTIONS
     ]
     keys = ("action", "origin", "client", "delegate", "completed")
-    return History(
+    return FenceHistory(
         tuple(
             tuple(event.get(key, "") for key in keys)
             for event in events

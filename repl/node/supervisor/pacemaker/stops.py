@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
-from repl.node.supervisor.pacemaker.output import Fencing, History, NodeState
+from repl.node.supervisor.pacemaker.output import FenceHistory, Fencing, NodeState
 
 #: How long a new entry of the history waits for the CIB to show the node as down. If the fenced
 #: node was the DC, that takes an election.
@@ -36,7 +36,7 @@ class FencingCount:
         """Whether a new entry waits for `on_node_state`. Until then, the count may still rise."""
         return self._unconfirmed_since_s is not None
 
-    def on_history(self, history: History, now_s: float) -> None:
+    def on_history(self, history: FenceHistory, now_s: float) -> None:
         """Take a reading of the history."""
         listed = Counter(history.successes)
         if self._seen is None:

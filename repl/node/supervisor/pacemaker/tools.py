@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Final
 
 from repl.node.supervisor.pacemaker import output
-from repl.node.supervisor.pacemaker.output import History, NodeState, PacemakerError, Summary
+from repl.node.supervisor.pacemaker.output import FenceHistory, NodeState, PacemakerError, Summary
 from repl.system.background import in_thread
 
 #: Three calls in a row end before the core gives up on its request.
@@ -27,7 +27,7 @@ FENCE_TIMEOUT_S: Final = 600.0
 _NO_SUCH_ATTRIBUTE: Final = (78, 105)
 
 
-async def read_history(node: str) -> History:
+async def read_history(node: str) -> FenceHistory:
     """Return the fence history of `node`. Without `--verbose`, the tool shows one entry only."""
     command = ["stonith_admin", f"--history={node}", "--verbose", "--output-as=xml"]
     return output.parse_history(await run(command), node)

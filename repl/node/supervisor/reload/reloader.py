@@ -30,7 +30,7 @@ from repl.node.supervisor.reload import reading
 from repl.node.supervisor.reload.listeners import Listeners
 from repl.node.supervisor.reload.plan import ReloadPlan
 from repl.node.supervisor.reload_steps import Prepare
-from repl.node.supervisor.volumes import Volumes
+from repl.node.supervisor.volumes import SupervisedVolumes
 
 #: The time for reading the files, and again for the parts to prepare.
 FILES_TIMEOUT_S = 10.0
@@ -41,7 +41,11 @@ class Reloader:
     """The configuration in use, and its reloads. `emit` takes an event's code, text and fields."""
 
     def __init__(
-        self, config: Config, volumes: Volumes, listeners: Listeners, emit: Callable[..., None]
+        self,
+        config: Config,
+        volumes: SupervisedVolumes,
+        listeners: Listeners,
+        emit: Callable[..., None],
     ) -> None:
         #: What is in effect. It lacks the changes of `_wanted` that wait for a volume's start.
         self.config = config

@@ -16,7 +16,7 @@ from repl.system.boot import boot_id
 
 
 class Leftovers:
-    """One volume's record."""
+    """The record of one volume's started services, which a daemon reads after a crash."""
 
     def __init__(self, run: Path, volume: str) -> None:
         self._path = run / "services" / f"{volume}.json"

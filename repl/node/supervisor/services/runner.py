@@ -284,8 +284,11 @@ class Runner:
             self._ordered, self.former, self.trial_outcome = list(settings), former, False
             self.change(settings)
 
-    def _is_rejected(self, service: Service, error: ReplError) -> bool:
-        """Return to the former list, if the failure may be due to a service on trial."""
+    def _reject_if_on_trial(self, service: Service, error: ReplError) -> bool:
+        """Restore the former `start` list if the failure may be due to a service on trial.
+
+        Return whether the list was restored.
+        """
         former, earlier = self.former, self.services[: self.services.index(service) + 1]
         if former is None or self.trial_outcome or all(e.settings in former for e in earlier):
             return False
@@ -461,7 +464,7 @@ class Runner:
                 self._enter(service, State.STOPPED)
             elif service in self._started:
                 self._enter(service, State.FAILED)
-            if service in self.services and not self._is_rejected(service, error):
+            if service in self.services and not self._reject_if_on_trial(service, error):
                 self._give_up(service, error)
             return False
         self._enter(service, State.RUNNING)
@@ -587,7 +590,7 @@ class Runner:
         self._restarts_s = [at for at in self._restarts_s if now_s - at < RESTARTS_SPAN_S]
         self._restarts_s.append(now_s)
         error = service.failure("keep running", why)
-        if self._is_rejected(service, error):
+        if self._reject_if_on_trial(service, error):
             self._restarts_s.pop()
         elif len(self._restarts_s) > RESTARTS_MAX:
             self._give_up(service, error)

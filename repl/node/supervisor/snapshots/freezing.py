@@ -37,7 +37,7 @@ _marker_of = lru_cache(maxsize=1024)(thawing.marker_of)
 
 
 @dataclass(slots=True)
-class Outcome:
+class FreezeOutcome:
     """What is known of a freeze. It is complete after the thaw."""
 
     has_filesystem: bool = False
@@ -50,7 +50,7 @@ class Outcome:
 
 
 @contextlib.asynccontextmanager
-async def frozen(run: Path, volume: str, emit: Callable[..., None]) -> AsyncIterator[Outcome]:
+async def frozen(run: Path, volume: str, emit: Callable[..., None]) -> AsyncIterator[FreezeOutcome]:
     """Keep the volume's filesystems frozen. The caller limits the time. Raises OSError."""
     device = _device_of(run, volume)
     # A filesystem in a file of another one goes first, because its freeze writes to that one.
@@ -59,7 +59,7 @@ async def frozen(run: Path, volume: str, emit: Callable[..., None]) -> AsyncIter
     # awaited between this loop and the new marker, so a volume has one freezer at a time.
     while not await thaw_leftovers(run, volume, emit):
         await asyncio.sleep(POLL_PAUSE_S)
-    outcome = Outcome(has_filesystem=bool(mounts))
+    outcome = FreezeOutcome(has_filesystem=bool(mounts))
     if not mounts:
         yield outcome
         return

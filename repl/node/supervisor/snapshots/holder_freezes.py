@@ -26,7 +26,7 @@ from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor.attachment_status import current_record
 from repl.node.supervisor.services import local_device
 from repl.node.supervisor.snapshots import freezing
-from repl.node.supervisor.snapshots.freezing import FREEZE_S, Outcome
+from repl.node.supervisor.snapshots.freezing import FREEZE_S, FreezeOutcome
 from repl.node.tasks import Tasks, set_within
 
 #: How often the primary repeats its request, and for how long one keeps the filesystems frozen.
@@ -39,9 +39,11 @@ RunOn = Callable[[str, Command], Awaitable[JsonObject]]
 
 
 @contextlib.asynccontextmanager
-async def frozen_on(holder: HolderStatus, volume: str, run_on: RunOn) -> AsyncIterator[Outcome]:
+async def frozen_on(
+    holder: HolderStatus, volume: str, run_on: RunOn
+) -> AsyncIterator[FreezeOutcome]:
     """Have the holder keep the volume's filesystems frozen. A failure becomes a doubt."""
-    node, cut, outcome, repeats = holder["node"], secrets.token_hex(8), Outcome(), Tasks()
+    node, cut, outcome, repeats = holder["node"], secrets.token_hex(8), FreezeOutcome(), Tasks()
     request = partial(HolderFreeze, volume=volume, cut=cut, number=holder["number"])
 
     async def repeat() -> None:
@@ -82,7 +84,7 @@ class _Freeze:
 
     timer: asyncio.TimerHandle | None = None
     work: Tasks = field(default_factory=Tasks)
-    outcome: Outcome = field(default_factory=Outcome)
+    outcome: FreezeOutcome = field(default_factory=FreezeOutcome)
     is_ready: asyncio.Event = field(default_factory=asyncio.Event)
     may_end: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -153,7 +155,10 @@ class HolderFreezes:
             freeze.is_ready.set()
 
     async def _thaw_leftovers(self) -> None:
-        """A monitor does this too, unless it is dead or of release 0.3."""
+        """Thaw what dead freezers have left frozen on holders' devices, until cancelled.
+
+        A device's monitor does this too, unless it is dead or of release 0.3.
+        """
         while True:
             for marker in list(self._run.glob(f"{MARKER_STEM}*")):
                 volume = marker.name.removeprefix(MARKER_STEM)

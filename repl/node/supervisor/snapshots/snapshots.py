@@ -52,8 +52,11 @@ class _Failure:
     problem: ProblemStatus | None
 
 
-class Snapshots:
-    """`names` are this node's volumes at any time, and `subject_of` describes one of them."""
+class NodeSnapshots:
+    """The snapshots and rollbacks of all volumes on this node, from `open` to `close`.
+
+    `names` are this node's volumes at any time, and `subject_of` describes one of them.
+    """
 
     def __init__(
         self, names: Collection[str], subject_of: Callable[[str], Subject], run_on: RunOn
@@ -148,7 +151,10 @@ class Snapshots:
         return [self._subject_of(name) for name in names]
 
     async def _take(self, subjects: list[Subject], name: str, kind: str) -> Message:
-        """Run to the end even if the caller leaves, so that the programs afterwards run."""
+        """Take a snapshot on this node, and return the command's result. Raises ReplError.
+
+        The work goes on if the caller leaves, so that `snapshot_after` still runs.
+        """
         outcome: asyncio.Future[Taken | ReplError] = asyncio.get_running_loop().create_future()
 
         async def work() -> None:

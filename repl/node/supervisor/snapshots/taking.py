@@ -21,7 +21,7 @@ from repl.node.ipc import Message
 from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.volume_services import VolumeServices
 from repl.node.supervisor.snapshots import freezing
-from repl.node.supervisor.snapshots.freezing import FREEZE_S, Outcome
+from repl.node.supervisor.snapshots.freezing import FREEZE_S, FreezeOutcome
 from repl.node.supervisor.snapshots.holder_freezes import RunOn, frozen_on
 from repl.node.supervisor.worker_process import WorkerProcess
 
@@ -86,14 +86,16 @@ async def take(
     return Taken(all(each.is_proven for each in outcomes), doubts, reasons + doubts + remarks)
 
 
-async def _freeze(subject: Subject, thaws: contextlib.AsyncExitStack, run_on: RunOn) -> Outcome:
+async def _freeze(
+    subject: Subject, thaws: contextlib.AsyncExitStack, run_on: RunOn
+) -> FreezeOutcome:
     site, holder = subject.services.site, (await subject.worker.await_volume()).get("holder")
     if holder is not None and (fenced := fenced_node(holder["node"])):
-        outcome = Outcome(doubts=[f"{fenced} was fenced off it"])
+        outcome = FreezeOutcome(doubts=[f"{fenced} was fenced off it"])
     elif holder is not None:
         outcome = await thaws.enter_async_context(frozen_on(holder, site.volume, run_on))
     elif site.attachment() is None:
-        outcome = Outcome()
+        outcome = FreezeOutcome()
     else:
         try:
             async with asyncio.timeout(FREEZE_S):
@@ -128,7 +130,7 @@ async def _all(calls: Iterable[Awaitable[Message]]) -> None:
 
 
 async def _run(subject: Subject, command: Sequence[str], name: str) -> str:
-    """Run one of the two programs, if it is configured. Return why it has failed, or ""."""
+    """Run `snapshot_before` or `snapshot_after`, if it is set. Return why it has failed, or ""."""
     if not command:
         return ""
     site = subject.services.site

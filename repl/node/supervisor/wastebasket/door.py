@@ -72,18 +72,21 @@ def erase(state_dir: str, kept: Kept, warrant: Warrant) -> None:
 
 
 def _locked_backing(folder: str, kept: Kept, locks: contextlib.ExitStack) -> Backing | None:
-    """Return None if the path leads to nothing, or to something else. A scan then finds that."""
+    """Open a kept replica's file, and keep it locked until `locks` closes.
+
+    Return None for a device, a missing file or another file. A scan then finds that other file.
+    """
     if kept.is_device or not os.path.exists(kept.backing):
         return None
     if kept.cause is DiscardCause.FOUND:
         return locks.enter_context(contextlib.closing(Backing.open(kept.backing, kept.name)))
     try:
-        store = files.open_identified(folder, kept.name, kept.backing)
+        opened = files.open_identified(folder, kept.name, kept.backing)
     except ReplError as error:
         if error.code in ("BACKING_FOREIGN", "BACKING_SIZE", "METADATA_CORRUPT"):
             return None
         raise
-    return locks.enter_context(contextlib.closing(store)).backing
+    return locks.enter_context(contextlib.closing(opened)).backing
 
 
 def _unlink(backing: Backing) -> None:
@@ -130,17 +133,17 @@ def erase_file_volume(state_dir: str, volume: VolumeSettings, node: str, volume_
     if not os.path.exists(path):
         return f"Nothing was deleted: {name} has no metadata that identifies {volume.backing}."
     try:
-        store = files.open_identified(state_dir, name, volume.backing)
+        opened = files.open_identified(state_dir, name, volume.backing)
     except ReplError as error:
         return f"Nothing was deleted: {error.what} {error.why}"
-    with contextlib.closing(store):
-        if volume_id not in (0, store.record.volume_id):
+    with contextlib.closing(opened):
+        if volume_id not in (0, opened.record.volume_id):
             return f"Nothing was deleted: {volume.backing} holds another volume."
-        _unlink(store.backing)
+        _unlink(opened.backing)
         folder = volume.snapshot_dir or os.path.join(state_dir, "snapshots")
         _erase_named(state_dir, name, files.areas_in(folder, f"{name}@{node}@"))
         os.unlink(path)
-    Path(FindingsFile(state_dir, store.record.node_id).path).unlink(missing_ok=True)
-    if store.backing.kind is BackingKind.FILE:
+    Path(FindingsFile(state_dir, opened.record.node_id).path).unlink(missing_ok=True)
+    if opened.backing.kind is BackingKind.FILE:
         return f"Deleted {volume.backing} and the metadata of {name}."
     return f"Deleted the metadata of {name}. The device {volume.backing} was not overwritten."

@@ -24,7 +24,7 @@ from typing import Final
 
 from repl.cluster.catalogue import encoding
 from repl.cluster.catalogue.encoding import Unreadable
-from repl.cluster.catalogue.entries import Replica, VolumeEntry
+from repl.cluster.catalogue.entries import PlacedReplica, VolumeEntry
 from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth, worth_of
 from repl.config import kinds
 from repl.config.constants import NAME_PATTERN
@@ -38,7 +38,7 @@ from repl.disk.replica.digests import digests_path
 from repl.disk.replica.metadata import file as metafile
 from repl.disk.replica.metadata.commit import OPENING_COMMIT, read_body
 from repl.disk.replica.open import ReplicaFiles, adopt_replica, open_replica
-from repl.disk.replica.snapshots.records import read_catalogue
+from repl.disk.replica.snapshots.records import read_index
 from repl.disk.undo.file import folder_of as undo_folder_of
 from repl.messages.errors import ReplError
 from repl.system.boot import boot_id
@@ -70,7 +70,7 @@ def root_of(state_dir: str) -> str:
 
 
 def folder_of(state_dir: str, kept_id: int) -> str:
-    """Return the folder of a kept replica. To the store it is a state directory."""
+    """Return the folder of a kept replica. `open_replica` takes it as a state directory."""
     return os.path.join(root_of(state_dir), f"{kept_id:016x}")
 
 
@@ -216,7 +216,7 @@ def read_item(state_dir: str, kept: Kept) -> Item:
     areas, area_id = areas_of(state_dir, kept), record.snapshots_id if record else 0
     for area in (each for each in areas if each.endswith(f"@{area_id:016x}")):
         with contextlib.suppress(OSError):
-            listed = read_catalogue(DiskFolder(area), area_id).snapshots
+            listed = read_index(DiskFolder(area), area_id).snapshots
             snapshots = tuple(each for each in listed if each.kind not in (ANCHOR, BACKUP, IMAGE))
     used_bytes: dict[int, int] = {}
     for path in (kept.backing, *(os.path.join(a, n) for a in areas for n in _names_in(a))):
@@ -242,7 +242,7 @@ def read_all(state_dir: str, known: Mapping[int, Item]) -> dict[int, Item]:
 
 def find_strays(
     directories: Iterable[str],
-    former: Mapping[str, tuple[VolumeEntry, Replica]],
+    former: Mapping[str, tuple[VolumeEntry, PlacedReplica]],
     used: Iterable[str],
 ) -> list[Item]:
     """Return the replicas' files that are none of those `used`.
@@ -320,7 +320,7 @@ def bring_back(state_dir: str, node: str, kept_id: int, entry: VolumeEntry) -> b
 def _give_identity(folder: str, name: str, backing: str, entry: VolumeEntry) -> None:
     if (record := read_record(folder, name)) is not None and record.volume_id == entry.volume_id:
         return
-    with contextlib.closing(open_identified(folder, name, backing)) as store:
-        record = as_new_volume(store.record, entry.volume_id, _random_id(), int(time.time()))
-        store.metadata.set_volume(entry.name)
-        store.commit(Commit(OPENING_COMMIT, record), idle=record.clean)
+    with contextlib.closing(open_identified(folder, name, backing)) as opened:
+        record = as_new_volume(opened.record, entry.volume_id, _random_id(), int(time.time()))
+        opened.metadata.set_volume(entry.name)
+        opened.commit(Commit(OPENING_COMMIT, record), idle=record.clean)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from repl.cluster.catalogue import wastebasket as rules
-from repl.cluster.catalogue.entries import Catalogue, Replica, Trouble, VolumeEntry
+from repl.cluster.catalogue.entries import Catalogue, PlacedReplica, Trouble, VolumeEntry
 from repl.cluster.catalogue.reports import KeptReport
 from repl.cluster.catalogue.wastebasket import (
     DiscardCause,
@@ -50,7 +50,7 @@ class Surroundings:
     #: Reads the catalogue again, if etcd answers soon.
     refresh: Callable[[], Awaitable[object]]
     #: The replicas that run here, or are being put away.
-    held: Callable[[], Iterable[Replica]]
+    held: Callable[[], Iterable[PlacedReplica]]
     #: Asks a volume's primary. Returns the proof, or why there is none.
     prove: Callable[[VolumeEntry], Awaitable[HealthProof | Trouble]]
     #: Takes a volume's name, and an event's code, text and fields.
@@ -59,7 +59,10 @@ class Surroundings:
 
 
 class Wastebasket:
-    """Run `tend` as a task. All changes of the files happen one at a time."""
+    """The replicas that this node keeps after a deletion or a move.
+
+    Run `tend` as a task. All changes of the files happen one at a time.
+    """
 
     def __init__(self, node: Surroundings) -> None:
         self._node = node
@@ -319,7 +322,10 @@ class Wastebasket:
             await self._publish()
 
     def _is_expired(self, item: Item) -> bool:
-        """Count by the monotonic clock, so that a wall clock that jumps erases nothing."""
+        """Return whether a replica has been kept for `[cluster] keep_deleted`.
+
+        Count by the monotonic clock, so that a wall clock that jumps erases nothing.
+        """
         kept, keep_s, now_s = item.kept, self._keep_s, time.monotonic()
         # A retired replica gets the whole time again when its volume is deleted.
         entry = self._catalogue.volumes.get(kept.entry_id)

@@ -22,7 +22,7 @@ GENERATION = Generation(3, 77, 9, (9, 12), True, Origin.PEER_DEAD, 1_700_000_000
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Iterator[ReplicaFiles]:
+def files(tmp_path: Path) -> Iterator[ReplicaFiles]:
     ids = itertools.count(50)
     opened = open_replica(
         str(tmp_path), "r0", SIZE_BYTES, str(tmp_path / "r0.img"), ("beta",), lambda: next(ids)
@@ -37,8 +37,8 @@ def store(tmp_path: Path) -> Iterator[ReplicaFiles]:
     opened.close()
 
 
-def test_the_object_holds_everything_while_the_store_is_open(
-    store: ReplicaFiles, tmp_path: Path
+def test_the_object_holds_everything_while_the_replica_is_open(
+    files: ReplicaFiles, tmp_path: Path
 ) -> None:
     before = Path(tmp_path / "volumes" / "r0.meta").read_bytes()
     found = dump_json(str(tmp_path), "r0")
@@ -54,7 +54,7 @@ def test_the_object_holds_everything_while_the_store_is_open(
     assert Path(tmp_path / "volumes" / "r0.meta").read_bytes() == before
 
 
-def test_damage_is_in_the_reports(store: ReplicaFiles, tmp_path: Path) -> None:
+def test_damage_is_in_the_reports(files: ReplicaFiles, tmp_path: Path) -> None:
     path = tmp_path / "volumes" / "r0.meta"
     found = bytearray(path.read_bytes())
     found[found.index(b"REPLPAGE") + 100] ^= 1
@@ -69,7 +69,7 @@ def test_a_volume_without_metadata_is_named(tmp_path: Path) -> None:
     assert caught.value.code == "NO_SUCH_VOLUME"
 
 
-def test_metadata_that_cannot_be_trusted_is_refused(store: ReplicaFiles, tmp_path: Path) -> None:
+def test_metadata_that_cannot_be_trusted_is_refused(files: ReplicaFiles, tmp_path: Path) -> None:
     os.truncate(tmp_path / "volumes" / "r0.meta", 100 << 10)
     with pytest.raises(Refused) as caught:
         dump_text(str(tmp_path), "r0")

@@ -116,13 +116,13 @@ class Node:
         self.given_up: list[tuple[int, str]] = []
 
     @property
-    def catalogue(self):
+    def index(self):
         return self.area.view.catalogue
 
     @property
     def held(self):
         """The ids, oldest first."""
-        return [each.id for each in self.catalogue.snapshots]
+        return [each.id for each in self.index.snapshots]
 
     @property
     def files(self):
@@ -146,7 +146,7 @@ class Node:
     def record(self):
         """Store in the volume record how far the area has come."""
         self.place.step()
-        self.recorded = self.catalogue.serial, self.area.holdings().length
+        self.recorded = self.index.serial, self.area.holdings().length
 
     def cut(self, kind=OPERATOR, snapshot=None):
         snapshot = snapshot or self._new_snapshot(
@@ -320,7 +320,7 @@ class Node:
 
     def check_changes(self):
         """Assert that no change map omits a change. Return how many answers were "unknown"."""
-        ids, unknown = [each.snapshot.id for each in self.catalogue.bookmarks], 0
+        ids, unknown = [each.snapshot.id for each in self.index.bookmarks], 0
         for one, other in itertools.combinations(ids, 2):
             changes = reading.changes(self.area, one, other)
             if changes is None:
@@ -328,16 +328,16 @@ class Node:
                 continue
             differing = self.contents[one].differing(self.contents[other])
             assert [at for at in differing if not changes.any_in(at, 1)] == [], (one, other)
-        if (newest := self.catalogue.newest_bookmark) is not None:
+        if (newest := self.index.newest_bookmark) is not None:
             differing = self.contents[newest.snapshot.id].differing(self.backing)
             assert all(self.changed.any_in(at, 1) for at in differing)
         return unknown
 
     def check_files(self):
-        """Assert that the folder has no file that the catalogue does not need."""
-        needed = {records.delta_name(link.number) for link in self.catalogue.links}
-        needed |= {records.changes_name(each.snapshot.id) for each in self.catalogue.bookmarks}
-        assert set(self.files) <= needed | {records.CATALOGUE}
+        """Assert that the folder has no file that the snapshot index does not need."""
+        needed = {records.delta_name(link.number) for link in self.index.links}
+        needed |= {records.changes_name(each.snapshot.id) for each in self.index.bookmarks}
+        assert set(self.files) <= needed | {records.INDEX_NAME}
 
 
 def node_with(count, seed=0, place=None):

@@ -132,7 +132,7 @@ def test_a_check_names_the_snapshots_that_read_the_damage(part, monkeypatch):
         node.fill(first)
     node.settle()
     assert checked(node) == set()
-    data = node.files[records.delta_name(node.catalogue.chain(3)[0])].data
+    data = node.files[records.delta_name(node.index.chain(3)[0])].data
     index_offset = Layout(SIZE_BYTES).index_offset + BLOCK_BYTES
     data[-1 if part == "block" else index_offset] ^= 1
     assert checked(node) == ({2, 3} if part == "block" else {1, 2, 3})

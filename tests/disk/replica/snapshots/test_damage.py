@@ -94,7 +94,7 @@ def test_damage_anywhere_gives_no_wrong_bytes(harm, reopens, stride):
             node.record()
             harm(node.files[name].data, at)
             noticed += use(node, reopens=reopens)
-        assert noticed or (name == records.CATALOGUE and not reopens), name
+        assert noticed or (name == records.INDEX_NAME and not reopens), name
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_a_flipped_bit_in_the_last_save_before_a_crash_is_noticed(blocks, offset
         node = Node()
         node.cut()
         node.fill(0, blocks)
-        flip(node.files[records.delta_name(node.catalogue.live.number)].data, LOG_OFFSET + at)
+        flip(node.files[records.delta_name(node.index.live.number)].data, LOG_OFFSET + at)
         node.reopen()
         assert node.held == [], at
 
@@ -120,7 +120,7 @@ def test_a_truncation_in_the_data_of_the_last_save_before_a_crash_is_noticed(at)
     node = Node()
     node.cut()
     node.fill(0)
-    truncate(node.files[records.delta_name(node.catalogue.live.number)].data, LOG_OFFSET + at)
+    truncate(node.files[records.delta_name(node.index.live.number)].data, LOG_OFFSET + at)
     node.reopen()
     assert node.held == []
 
@@ -147,7 +147,7 @@ def test_the_loss_of_the_last_saves_at_a_crash_is_noticed(harm, saves):
 
 
 def live_file(node):
-    return node.files[records.delta_name(node.catalogue.live.number)]
+    return node.files[records.delta_name(node.index.live.number)]
 
 
 def crash_in_a_save(node, first, count, *, keeps):
@@ -186,7 +186,7 @@ def test_the_loss_of_a_save_that_a_crash_has_kept_without_its_notice_is_noticed(
 @pytest.mark.parametrize("lost", [1, 2, 3])
 def test_a_missing_delta_costs_its_snapshot_and_the_older_ones(lost):
     node = node_with(3)
-    del node.files[records.delta_name(node.catalogue.chain(lost)[0])]
+    del node.files[records.delta_name(node.index.chain(lost)[0])]
     node.reopen()
     assert [each for each, damage in node.given_up if damage] == list(range(1, lost + 1))
     assert node.held == list(range(lost + 1, 4))
@@ -195,7 +195,7 @@ def test_a_missing_delta_costs_its_snapshot_and_the_older_ones(lost):
 
 def test_a_delta_under_the_name_of_another_is_not_accepted():
     node = node_with(3)
-    oldest, middle = (records.delta_name(number) for number in node.catalogue.chain(1)[:2])
+    oldest, middle = (records.delta_name(number) for number in node.index.chain(1)[:2])
     node.files[oldest] = node.files[middle]
     node.reopen()
     assert node.held == [2, 3]
@@ -231,9 +231,9 @@ def test_metadata_from_before_two_cuts_is_not_accepted():
         node.reopen()
 
 
-def test_a_catalogue_of_another_area_is_not_accepted():
+def test_an_index_of_another_area_is_not_accepted():
     node = node_with(1)
-    records.write_catalogue(node.area.folder, AREA_ID + 1, node.catalogue)
+    records.write_index(node.area.folder, AREA_ID + 1, node.index)
     with pytest.raises(Damaged):
         node.reopen()
 

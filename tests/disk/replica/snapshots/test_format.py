@@ -122,10 +122,10 @@ def blocks_of(raw, link):
 
 
 def test_the_manual_is_enough_to_read_the_snapshots(golden):
-    node, catalogue = sample(), json.loads(body_of(golden["catalogue"], 0))
-    links = {link["number"]: link for link in catalogue["links"]}
-    assert [each["id"] for each in catalogue["snapshots"]] == [1, 3]
-    for snapshot in catalogue["snapshots"]:
+    node, index = sample(), json.loads(body_of(golden["catalogue"], 0))
+    links = {link["number"]: link for link in index["links"]}
+    assert [each["id"] for each in index["snapshots"]] == [1, 3]
+    for snapshot in index["snapshots"]:
         link, blocks = next(k for k in links.values() if k["snapshot_id"] == snapshot["id"]), {}
         while link is not None:
             blocks = blocks_of(golden[f"{link['number']}.delta"], link) | blocks

@@ -35,7 +35,7 @@ def delete(node):
 
 def fetch(node):
     """Fetch a new snapshot or one that is held, while other work goes on."""
-    named = [each.id for each in node.catalogue.snapshots if each.name]
+    named = [each.id for each in node.index.snapshots if each.name]
     if not named or len(node.held) >= 6:
         return
     index = node.dice.randrange(len(named))
@@ -117,7 +117,7 @@ def test_a_step_of_a_merge_is_short(fill, monkeypatch):
     for first in range(0, 80, 4):
         node.fill(first, 4)
     node.delete(2)
-    older = node.area.view.deltas[node.catalogue.chain(1)[0]]
+    older = node.area.view.deltas[node.index.chain(1)[0]]
     node.tidy()
     assert older.count_from(0) == 8
     node.settle()

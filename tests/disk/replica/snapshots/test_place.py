@@ -28,34 +28,34 @@ GIB = 1 << 30
 
 
 @pytest.fixture
-def store(tmp_path):
+def files(tmp_path):
     site = new_site(tmp_path / "site")
     yield site.open()
     site.close()
 
 
-def place_of(store, path="", volume="r0", node="alpha"):
-    return DiskPlace(str(path), volume, node, store.state_dir, store.backing)
+def place_of(files, path="", volume="r0", node="alpha"):
+    return DiskPlace(str(path), volume, node, files.state_dir, files.backing)
 
 
-def test_a_new_area_and_its_catalogue_outlive_a_power_loss(store, tmp_path, monkeypatch):
+def test_a_new_area_and_its_index_outlive_a_power_loss(files, tmp_path, monkeypatch):
     state_dir = tmp_path / "state"
     state_dir.mkdir()
     recorded = PowerLossFolder(state_dir)
     with monkeypatch.context() as recording:
         recorded.install(recording)
         recording.setattr(os, "pwritev", lambda fd, parts, at: os.pwrite(fd, b"".join(parts), at))
-        folder = DiskPlace("", "r0", "alpha", str(state_dir), store.backing).create(AREA_ID)
-        records.write_catalogue(folder, AREA_ID, SnapshotIndex(serial=7))
+        folder = DiskPlace("", "r0", "alpha", str(state_dir), files.backing).create(AREA_ID)
+        records.write_index(folder, AREA_ID, SnapshotIndex(serial=7))
     found = [
-        DiskPlace("", "r0", "alpha", str(left), store.backing).find(AREA_ID)
+        DiskPlace("", "r0", "alpha", str(left), files.backing).find(AREA_ID)
         for left in recorded.cuts_at_the_end(tmp_path / "cuts")
     ]
-    assert {records.read_catalogue(each, AREA_ID).serial for each in found} == {7}
+    assert {records.read_index(each, AREA_ID).serial for each in found} == {7}
 
 
-def test_a_configured_directory_that_is_missing_is_not_made(store, tmp_path):
-    place = place_of(store, tmp_path / "unmounted")
+def test_a_configured_directory_that_is_missing_is_not_made(files, tmp_path):
+    place = place_of(files, tmp_path / "unmounted")
     place.purge()
     with pytest.raises(FileNotFoundError):
         place.create(AREA_ID)
@@ -63,18 +63,18 @@ def test_a_configured_directory_that_is_missing_is_not_made(store, tmp_path):
 
 
 @pytest.mark.parametrize(("volume", "node"), [("r1", "alpha"), ("r0", "gamma")])
-def test_an_area_follows_a_new_name(store, volume, node):
-    place_of(store).create(AREA_ID).create("file")
-    assert place_of(store, "", volume, node).find(AREA_ID).names() == ["file"]
-    assert os.listdir(place_of(store).path) == [f"{volume}@{node}@{AREA_ID:016x}"]
+def test_an_area_follows_a_new_name(files, volume, node):
+    place_of(files).create(AREA_ID).create("file")
+    assert place_of(files, "", volume, node).find(AREA_ID).names() == ["file"]
+    assert os.listdir(place_of(files).path) == [f"{volume}@{node}@{AREA_ID:016x}"]
 
 
-def test_a_purge_spares_other_volumes_and_nodes(store):
+def test_a_purge_spares_other_volumes_and_nodes(files):
     owners = [("r0", "alpha"), ("r0", "alpha"), ("r0", "alpha2"), ("r01", "alpha")]
     for area_id, owner in enumerate(owners, 1):
-        place_of(store, "", *owner).create(area_id).create("file")
-    place_of(store).purge()
-    assert sorted(int(name[-1]) for name in os.listdir(place_of(store).path)) == [3, 4]
+        place_of(files, "", *owner).create(area_id).create("file")
+    place_of(files).purge()
+    assert sorted(int(name[-1]) for name in os.listdir(place_of(files).path)) == [3, 4]
 
 
 @pytest.mark.parametrize(
@@ -82,13 +82,13 @@ def test_a_purge_spares_other_volumes_and_nodes(store):
     [(GIB, 256 * MIB), (100 * GIB, 10 * GIB), (1000 * GIB, 16 * GIB)],
 )
 def test_the_filesystem_of_state_dir_keeps_a_reserve_and_room_for_a_sparse_backing(
-    store, monkeypatch, filesystem_bytes, reserve_bytes
+    files, monkeypatch, filesystem_bytes, reserve_bytes
 ):
-    place = place_of(store)
+    place = place_of(files)
     place.create(AREA_ID)
     figures = SimpleNamespace(f_frsize=1, f_blocks=filesystem_bytes, f_bavail=GIB)
     monkeypatch.setattr(os, "statvfs", lambda _path: figures)
-    assert place.free_bytes() == GIB - reserve_bytes - store.backing.size_bytes // 10
+    assert place.free_bytes() == GIB - reserve_bytes - files.backing.size_bytes // 10
     # A backing that is far larger than its filesystem leaves room for snapshots.
     monkeypatch.setattr(places, "space_of", lambda _backing: Space(GIB, 1 << 50, 1 << 50))
     assert place.free_bytes() >= GIB - 2 * reserve_bytes
@@ -97,10 +97,10 @@ def test_the_filesystem_of_state_dir_keeps_a_reserve_and_room_for_a_sparse_backi
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to mount")
 @pytest.mark.parametrize("left_bytes", [places.RESERVE_BYTES, 0], ids=["reserve", "nothing"])
-def test_a_write_costs_only_the_oldest_snapshot_on_a_full_ext4(store, tmp_path, left_bytes):
+def test_a_write_costs_only_the_oldest_snapshot_on_a_full_ext4(files, tmp_path, left_bytes):
     blocks = 10 * MIB // BLOCK_BYTES
     with OwnFilesystem.make(tmp_path / "small", 64 * MIB) as filesystem:
-        node = Node(content=Backing(64 * MIB, {}), place=place_of(store, filesystem.mount))
+        node = Node(content=Backing(64 * MIB, {}), place=place_of(files, filesystem.mount))
         node.place.step = lambda: None
         node.fill(0, 4 * blocks)
         for number in range(3):
@@ -118,7 +118,7 @@ def test_a_write_costs_only_the_oldest_snapshot_on_a_full_ext4(store, tmp_path, 
 
 
 @pytest.mark.slow
-def test_memory_does_not_grow_with_the_size_of_a_merge(store, monkeypatch):
+def test_memory_does_not_grow_with_the_size_of_a_merge(files, monkeypatch):
     monkeypatch.setattr(delta, "CHANGED_PAGES_MAX", 8)
     monkeypatch.setattr(areas, "MERGE_BYTES", 16 * BLOCK_BYTES)
     for kind in (DiskFile, DiskFolder):
@@ -126,7 +126,7 @@ def test_memory_does_not_grow_with_the_size_of_a_merge(store, monkeypatch):
     monkeypatch.setattr(DiskPlace, "free_bytes", lambda _self: NO_LIMIT)
 
     def peak_bytes(count):
-        area = Area(place_of(store), count, Backing(8 * GIB, {}))
+        area = Area(place_of(files), count, Backing(8 * GIB, {}))
         area.bytes_max, changes = NO_LIMIT, Bitmaps.empty(8 * GIB, ()).changed
         for number in (1, 2):
             area.cut(jobs.Cut(Snapshot(number, number, "s", OPERATOR, 0, 8 * GIB), changes))

@@ -95,7 +95,7 @@ def give_up_on_a_full_filesystem(node):
     return lambda: [node.fill(first, RUN_BLOCKS) for first in RUNS[:2]]
 
 
-def give_up_without_room_for_the_catalogue(node):
+def give_up_without_room_for_the_index(node):
     give_back_allocated_space(node)
     node.place.size_bytes -= node.place.room_bytes()
     return lambda: node.fill(2, 4)
@@ -108,7 +108,7 @@ def grow(node):
 CASES = (
     *(cut, cut_an_image, save, save_for_a_zeroing, checkpoint, delete_the_oldest, merge),
     *(merge_the_live_delta, forget_a_bookmark, fetch, fetch_again, give_up_at_the_limit),
-    *(give_up_on_a_full_filesystem, give_up_without_room_for_the_catalogue, grow),
+    *(give_up_on_a_full_filesystem, give_up_without_room_for_the_index, grow),
 )
 
 
@@ -174,7 +174,7 @@ def test_a_power_cut_at_any_step_of_the_recovery_loses_nothing(case):
 
 
 @pytest.mark.slow
-def test_the_files_of_a_cut_are_durable_before_the_catalogue_names_them():
+def test_the_files_of_a_cut_are_durable_before_the_index_names_them():
     for seed in range(24):
         for steps in itertools.count():
             node = Node(seed * 1000 + steps)
@@ -207,16 +207,14 @@ def test_the_snapshot_of_a_backup_is_dropped_or_whole_after_a_power_cut(is_follo
 
 
 @pytest.mark.interpreted
-def test_a_delta_that_makes_room_for_the_catalogue_never_returns_shorter(monkeypatch):
+def test_a_delta_that_makes_room_for_the_index_never_returns_shorter(monkeypatch):
     monkeypatch.setattr(delta, "DISCARD_BYTES", SECTOR_BYTES + BLOCK_BYTES)
     for seed in range(4):
         for steps in itertools.count():
             node = Node(seed * 1000 + steps)
             node.cut()
             node.fill(0)
-            is_stopped = node.place.is_stopped_in(
-                give_up_without_room_for_the_catalogue(node), steps
-            )
+            is_stopped = node.place.is_stopped_in(give_up_without_room_for_the_index(node), steps)
             node.lose_power()
             node.place.size_bytes = 1 << 40
             node.reopen()
@@ -257,7 +255,7 @@ def test_a_cut_that_the_record_lacks_is_undone_at_any_step():
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_no_file_goes_for_a_catalogue_that_a_killed_process_left_unsynced(seed):
+def test_no_file_goes_for_an_index_that_a_killed_process_left_unsynced(seed):
     for steps in itertools.count():
         node = node_with(1, seed)
         node.cut()

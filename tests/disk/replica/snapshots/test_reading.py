@@ -151,11 +151,11 @@ def test_names_doubts_and_deletions_are_stored_and_a_fetch_ends_a_doubt():
     node.area.edit(jobs.Edit(frozenset(), frozenset({1}), (77,), ((2, "other"),)))
     node.lose_power()
     node.reopen()
-    found = node.catalogue
+    found = node.index
     assert (found.doubted, found.deleted, found.find(2).name) == ((1,), (77,), "other")
     node.reopen(is_doubted=True)
     node.fetch(3, 1)
-    assert node.catalogue.doubted == (2, 3)
+    assert node.index.doubted == (2, 3)
 
 
 def test_a_payload_has_the_bytes_of_the_protocol():
@@ -185,8 +185,8 @@ def run(first, count, has_data):
 )
 def test_an_invalid_payload_ends_the_fetch_and_changes_nothing(payload):
     node = node_with(1)
-    before, snapshot = node.catalogue, node.receives(1)[0].snapshot
+    before, snapshot = node.index, node.receives(1)[0].snapshot
     with pytest.raises(Declined) as caught:
         node.receive(jobs.Receive(snapshot, 1, payload, True, True))
-    assert (caught.value.errno, node.catalogue) == (errno.EPROTO, before)
+    assert (caught.value.errno, node.index) == (errno.EPROTO, before)
     node.check_files()

@@ -63,7 +63,7 @@ def test_a_write_costs_only_the_oldest_snapshot(run_short):
     run_short(node)
     node.fill(4 * BLOCKS, 4)
     assert (node.given_up, node.held) == ([(1, "")], [2, 3, 4])
-    assert len(node.catalogue.bookmarks) == 4
+    assert len(node.index.bookmarks) == 4
     check_after_a_power_cut(node)
 
 
@@ -72,8 +72,8 @@ def test_a_write_that_is_larger_than_the_area_costs_all_snapshots_and_no_bookmar
     node = stocked(2)
     run_short(node)
     node.fill(2 * BLOCKS, 4 * BLOCKS)
-    assert (node.given_up, node.catalogue.links) == ([(1, ""), (2, "")], ())
-    assert len(node.catalogue.bookmarks) == 2
+    assert (node.given_up, node.index.links) == ([(1, ""), (2, "")], ())
+    assert len(node.index.bookmarks) == 2
     node.check()
 
 
@@ -83,13 +83,13 @@ def test_deleting_costs_no_other_snapshot(run_short, deleted):
     node = stocked()
     run_short(node)
     if deleted != 1:
-        node.place.size_bytes += BLOCK_BYTES  # for the catalogue
+        node.place.size_bytes += BLOCK_BYTES  # for the snapshot index
     node.delete(deleted)
     node.settle()
     assert node.given_up == []
     node.place.size_bytes = NO_LIMIT
     node.settle()
-    assert len(node.catalogue.links) == 3
+    assert len(node.index.links) == 3
     check_after_a_power_cut(node)
 
 
@@ -123,7 +123,7 @@ def test_a_merge_without_room_does_not_hold_up_one_that_frees_room():
     node.place.size_bytes += BLOCK_BYTES - node.place.free_bytes()
     for _ in range(3):
         node.settle()
-    assert (node.given_up, len(node.catalogue.links)) == ([], 3)
+    assert (node.given_up, len(node.index.links)) == ([], 3)
     node.check_whole()
 
 
@@ -144,10 +144,10 @@ def test_a_cut_without_room_is_declined_and_changes_nothing(run_short, room_byte
     node = stocked(2)
     run_short(node)
     node.place.size_bytes += room_bytes
-    before = node.catalogue
+    before = node.index
     with pytest.raises(Declined) as caught:
         node.cut()
-    assert (caught.value.errno, node.catalogue) == (errno.ENOSPC, before)
+    assert (caught.value.errno, node.index) == (errno.ENOSPC, before)
     node.check_files()
     node.place.size_bytes = NO_LIMIT
     node.scribble(3)
@@ -160,7 +160,7 @@ def test_a_cut_without_room_is_declined_and_changes_nothing(run_short, room_byte
 def test_a_fetch_without_room_is_declined_and_costs_no_snapshot(run_short, is_last):
     node = stocked(2)
     *first, last = node.receives(2)
-    # With `is_last`, only the change map and the catalogue are left to be stored.
+    # With `is_last`, only the change map and the snapshot index are left to be stored.
     for job in (*first, replace(last, is_last=False)) if is_last else ():
         node.receive(job)
     run_short(node)
@@ -218,7 +218,7 @@ def test_a_full_backing_gets_room_only_from_snapshots_on_its_filesystem(is_share
 def test_a_reader_of_a_snapshot_that_goes_for_room_is_told_so():
     node = stocked(2)
     reach_the_reserve(node)
-    oldest = node.area.view.deltas[node.catalogue.chain(1)[0]]
+    oldest = node.area.view.deltas[node.index.chain(1)[0]]
     entries = oldest.page(0)[:1]
     node.fill(2 * BLOCKS)
     with pytest.raises(reading.Gone):

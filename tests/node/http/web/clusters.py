@@ -1,8 +1,8 @@
 """A cluster of four nodes and 200 volumes, as `GET /v1/cluster` gives it."""
 
 from repl.cluster.catalogue import overview
-from repl.cluster.catalogue.entries import Catalogue, NodeEntry, Replica, VolumeEntry
-from repl.cluster.catalogue.reports import NodeReport, ReplicaReport, View
+from repl.cluster.catalogue.entries import Catalogue, NodeEntry, PlacedReplica, VolumeEntry
+from repl.cluster.catalogue.reports import ClusterView, NodeReport, ReplicaReport
 
 NODES = ("alpha", "beta", "gamma", "delta")
 COUNT = 200
@@ -15,7 +15,7 @@ def listed(down=()):
     reports = {name: {} for name in NODES}
     for number in range(COUNT):
         name, pair = f"vol{number:03}", (NODES[number % 4], NODES[(number + 1) % 4])
-        replicas = tuple(Replica(node, number + 1, f"/srv/repl/{name}.img") for node in pair)
+        replicas = tuple(PlacedReplica(node, number + 1, f"/srv/repl/{name}.img") for node in pair)
         entries.append(VolumeEntry(number + 1, name, GIB, replicas, {}))
         up = [node for node in pair if node not in down]
         lost = ", ".join(node for node in pair if node in down)
@@ -29,7 +29,7 @@ def listed(down=()):
                 level="degraded" if lost else "ok",
                 sentence=f"not connected to {lost}" if lost else "",
             )
-    view = View(
+    view = ClusterView(
         Catalogue().merged(entries),
         {name: NodeReport(capacity_bytes=500 * GIB, replicas=reports[name]) for name in NODES},
         {name: 60.0 * (name in down) for name in NODES},

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from repl.cluster.catalogue.entries import Deletion, Replica, Retired, Revival, VolumeEntry
+from repl.cluster.catalogue.entries import Deletion, PlacedReplica, Retired, Revival, VolumeEntry
 from repl.cluster.catalogue.wastebasket import HealthProof, PurgeOrder, Worth
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.outbox import Commit
@@ -33,14 +33,14 @@ class Site:
         (root / "disk").mkdir(parents=True)
         self.root, self.state_dir = root, str(root / "state")
         (root / "state").mkdir()
-        self.replica = Replica("alpha", 5, str(root / "disk/db.00000005.img"))
-        replicas = self.replica, Replica("beta", 6, "/other")
+        self.replica = PlacedReplica("alpha", 5, str(root / "disk/db.00000005.img"))
+        replicas = self.replica, PlacedReplica("beta", 6, "/other")
         self.held = VolumeEntry(ENTRY_ID, "db", SIZE_BYTES, replicas, volume_id=VOLUME_ID)
-        with contextlib.closing(self.open("db", self.replica.backing)) as store:
+        with contextlib.closing(self.open("db", self.replica.backing)) as opened:
             first = Generation(
-                1, GENERATION_ID, 9, (9, store.record.node_id), True, Origin.JOINED, 0
+                1, GENERATION_ID, 9, (9, opened.record.node_id), True, Origin.JOINED, 0
             )
-            store.commit(Commit(1, replace(store.record.create(VOLUME_ID, first), **changes)))
+            opened.commit(Commit(1, replace(opened.record.create(VOLUME_ID, first), **changes)))
         with open(self.replica.backing, "r+b") as backing:
             os.pwrite(backing.fileno(), b"data", AT)
         for name in ("snapshots/db@alpha@07/delta", "digests/db", "undo/db/1.whole"):
@@ -59,7 +59,7 @@ class Site:
         files.put_away(self.state_dir, "alpha", self.held, entry)
 
     def bring_back(self):
-        replica = Replica("alpha", 7, str(self.root / "disk/new.00000007.img"))
+        replica = PlacedReplica("alpha", 7, str(self.root / "disk/new.00000007.img"))
         entry = VolumeEntry(12, "new", SIZE_BYTES, (replica,), volume_id=23)
         files.bring_back(self.state_dir, "alpha", 5, replace(entry, revival=Revival("alpha", 5)))
 
@@ -107,9 +107,9 @@ def test_a_replica_comes_back_whole_whichever_step_is_interrupted(tmp_path, monk
         ]
         with contextlib.closing(
             site.open("new", str(site.root / "disk/new.00000007.img"))
-        ) as store:
-            assert (store.record.volume_id, store.record.alone) == (23, True)
-            assert os.pread(store.backing.fileno(), 4, AT) == b"data"
+        ) as opened:
+            assert (opened.record.volume_id, opened.record.alone) == (23, True)
+            assert os.pread(opened.backing.fileno(), 4, AT) == b"data"
 
 
 def test_an_interrupted_erasure_leaves_no_file(tmp_path, monkeypatch):

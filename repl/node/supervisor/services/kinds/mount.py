@@ -223,7 +223,10 @@ class MountService(AttachedService):
         return "ro" in self.settings.options.split(",")
 
     async def _is_shut_down(self, mount: Mount) -> bool:
-        """Ask the filesystem itself. A device that hangs keeps at most one thread."""
+        """Return whether the filesystem has shut down; False if it does not answer in time.
+
+        A device that hangs keeps at most one thread.
+        """
         if self._probe is None or self._probe.done():
             self._probe = in_thread(partial(_answers_with_eio, mount.point), f"probe {self.name}")
         probe = self._probe

@@ -1,4 +1,4 @@
-"""What the store says of a backing or of metadata that it cannot trust."""
+"""What a replica says of a backing or of metadata that it cannot trust."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from repl.disk.replica.metadata.dump import dump_text
 from repl.disk.replica.stamp import difference
 from repl.messages.errors import Refused
-from tests.disk.replica.metadata.test_dump import store  # noqa: F401  (a fixture)
+from tests.disk.replica.metadata.test_dump import files  # noqa: F401  (a fixture)
 from tests.disk.replica.test_open import Site
 from tests.disk.replica.test_samples import Replica, blank, one_block
 from tests.disk.replica.test_stamp import BLOCK, FILE, PLAIN
@@ -51,13 +51,13 @@ def test_backing_with_other_content_may_be_a_restored_backup(tmp_path: Path) -> 
     assert "restored from a backup" in refused.value.why
 
 
-def test_backing_that_was_cut_short_is_called_so(store) -> None:  # noqa: F811
-    os.truncate(store.backing.path, 0)
+def test_backing_that_was_cut_short_is_called_so(files) -> None:  # noqa: F811
+    os.truncate(files.backing.path, 0)
     with pytest.raises(OSError, match="cut short"):
-        store.backing.sync()
+        files.backing.sync()
 
 
-@pytest.mark.usefixtures("store")
+@pytest.mark.usefixtures("files")
 def test_dump_names_history_maps_and_damage(tmp_path: Path) -> None:
     text = dump_text(str(tmp_path), "r0")
     for words in (
