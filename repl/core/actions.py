@@ -20,11 +20,11 @@ from repl.core.model.states import AGREED
 from repl.core.model.throttle import ThrottleSettings
 from repl.core.model.undo import UndoCause
 from repl.core.model.verdict import granted, refused
+from repl.core.model.verify_jobs import VerifyOrder
 from repl.core.parts import Parts
 from repl.core.resync import throttling
 from repl.core.snapshots import cuts
 from repl.core.state import undo
-from repl.core.verify.orders import VerifyOrder
 
 #: The first version of the peer protocol that carries notices.
 _NOTICES_SINCE: Final = 3
@@ -45,7 +45,7 @@ class Promote:
     request: PromoteRequest
 
     def apply(self, parts: Parts, number: int) -> None:
-        if not parts.giving_way.ask_to_withdraw(number, self.request):
+        if not parts.fitness.giving_way.ask_to_withdraw(number, self.request):
             (parts.failover or parts.roles).promote(number, self.request)
 
 
@@ -60,7 +60,7 @@ class Demote:
     def apply(self, parts: Parts, number: int) -> None:
         if parts.failover is not None:
             parts.failover.on_demotion_ordered()
-        parts.giving_way.demote(
+        parts.fitness.giving_way.demote(
             number, drop_clients=self.drop_clients, hand_over_by=self.hand_over_by
         )
 
@@ -74,8 +74,8 @@ class Leave:
 
     def apply(self, parts: Parts, number: int) -> None:
         volume = parts.state
-        is_used = bool(volume.client_names or volume.record.hold.node)
-        is_needed = volume.is_primary and (is_used or volume.is_standby)
+        is_used = bool(parts.writes.client_names or volume.record.hold.node)
+        is_needed = volume.is_primary and (is_used or parts.snapshots.state.is_standby)
         parts.roles.leave(number, resume=is_needed or volume.resume_pending)
 
 

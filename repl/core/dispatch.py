@@ -2,6 +2,7 @@
 
 Frames of the ordered stream go to `Receiver`, which processes them strictly in order and may hold
 them back. All other frames take effect at once. A protocol violation raises `PeerError`.
+This module names only the frames of replication itself. A `Feature` declares its own.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import Any, Final
 from repl.core.membership.connect import Session
 from repl.core.model.states import Phase
 from repl.core.parts import Parts
-from repl.core.wire import Fields, Frame, PeerError, Type, decode_body
+from repl.core.wire import JSON_TYPES, Fields, Frame, PeerError, Type, decode_body
 
 _STREAM: Final = frozenset(
     {
@@ -27,13 +28,7 @@ _STREAM: Final = frozenset(
         Type.START,
         Type.PROMOTE_ASK,
         Type.LEAVE,
-        Type.CUT,
-        Type.RETIRE,
     }
-)
-#: The stream frames whose payload is a JSON object.
-_STREAM_OBJECTS: Final = frozenset(
-    {Type.START, Type.GENERATION, Type.PROMOTE_ASK, Type.LEAVE, Type.CUT}
 )
 
 
@@ -63,8 +58,8 @@ def _route(parts: Parts, session: Session, frame: Frame) -> None:
     kind, seq, offset, length, generation, flags, payload = frame
     if kind is Type.ACK:
         parts.writes.on_ack(session.peer, seq, offset, length)
-    elif kind in _STREAM:
-        if kind in _STREAM_OBJECTS:
+    elif kind in _STREAM or kind in parts.stream_owners:
+        if kind in JSON_TYPES:
             payload = decode_body(kind, payload)  # type: ignore[arg-type]
         session.receiver.frame((kind, seq, offset, length, generation, flags, payload))
     elif kind is Type.MAP:
@@ -78,15 +73,10 @@ def _route(parts: Parts, session: Session, frame: Frame) -> None:
         if session.source is None:
             raise PeerError("DIFFERENT: nothing is being compared")
         session.source.different(seq, bytes(payload))  # type: ignore[call-overload]
-    elif kind in _VERIFY:
-        if not session.peer.is_guest:
-            parts.verification.on_frame(frame)
-    elif kind in _SNAPSHOTS:
-        parts.snapshots.on_frame(session.peer, frame)
+    elif kind in parts.frame_owners:
+        parts.frame_owners[kind].on_frame(session.peer, frame)
     elif kind is Type.PINNED:
         session.on_pinned(seq, offset, flags)
-    elif kind is Type.RESIZED:
-        session.on_peer_resized(offset)
     elif kind in _BARE:
         _bare(parts, session, kind, seq)
     elif kind in _SPLIT_BARE or kind in _SPLIT_OBJECTS:
@@ -95,11 +85,7 @@ def _route(parts: Parts, session: Session, frame: Frame) -> None:
         _object(parts, session, kind, decode_body(kind, payload))  # type: ignore[arg-type]
 
 
-_VERIFY = frozenset({Type.VERIFY_STATE, Type.VERIFY_ASK, Type.VERIFY_ANSWER, Type.VERIFY_CANCEL})
-_SNAPSHOTS = frozenset({Type.SNAPSHOTS, Type.CUT_ANSWER, Type.SNAPSHOT_ASK, Type.SNAPSHOT_DATA})
-_BARE = frozenset(
-    {Type.PING, Type.PONG, Type.GENERATION_STORED, Type.LEAVE_STORED, Type.RETIRE_STORED}
-)
+_BARE = frozenset({Type.PING, Type.PONG, Type.GENERATION_STORED, Type.LEAVE_STORED})
 #: These frames are valid only while both nodes know that they are in a split-brain.
 _SPLIT_BARE = frozenset({Type.DISCARD, Type.DISCARDED})
 _SPLIT_OBJECTS = frozenset({Type.FORK, Type.RESOLVE_ASK, Type.RESOLVE_ANSWER})
@@ -118,8 +104,6 @@ def _bare(parts: Parts, session: Session, kind: Type, seq: int) -> None:
         parts.generations.confirmed(peer, seq)
     elif kind is Type.LEAVE_STORED:
         parts.roles.on_leave_stored(peer)
-    elif kind is Type.RETIRE_STORED:
-        parts.moves.on_retire_stored(peer)
 
 
 def _split(session: Session, kind: Type, seq: int, payload: object) -> None:
@@ -156,12 +140,7 @@ def _object(parts: Parts, session: Session, kind: Type, body: dict[str, Any]) ->
         session.on_status(fields)
         if parts.readiness is not None:
             parts.readiness.on_status(session.peer, fields)
-        parts.examination.on_status(session.peer, fields)
-        if not session.peer.is_guest:
-            parts.giving_way.on_status(fields)
-    elif kind is Type.GROW:
-        parts.growth.on_ask(session.peer, fields)
-    elif kind is Type.GROW_ANSWER:
-        parts.growth.on_answer(session.peer, fields)
+        for feature in parts.features:
+            feature.on_status(session.peer, fields)
     elif kind is Type.GOODBYE:
         session.on_goodbye(fields)

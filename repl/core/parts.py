@@ -2,6 +2,7 @@
 
 Each part gets the shared `VolumeState` and the parts below it that it calls. `Parts` implements
 `Hooks`, so this module also shows every call that goes from a lower layer to a higher one.
+`Parts.features` is the one list through which the features get their rare events.
 """
 
 from __future__ import annotations
@@ -11,21 +12,19 @@ from repl.core.failover.controller import Failover
 from repl.core.failover.lease import Lease
 from repl.core.failover.managed import ManagedFailover
 from repl.core.failover.readiness import Readiness
-from repl.core.fitness.examination import Examination
-from repl.core.fitness.giving_way import GivingWay
-from repl.core.fitness.slow_peers import SlowPeers
-from repl.core.holding import Holding
-from repl.core.membership import newcomers
-from repl.core.membership.connect import Session
+from repl.core.fitness.fitness import Fitness
+from repl.core.growth.growth import Growth
+from repl.core.holder.holding import Holding
+from repl.core.holder.state import HolderState
+from repl.core.membership.connect import Introduction, Session
 from repl.core.membership.generations import Generations
-from repl.core.membership.growth import Growth
 from repl.core.membership.permits import AskOperator, Permits, Provider
 from repl.core.membership.process_pause import ProcessPause
 from repl.core.membership.roles import Roles
 from repl.core.membership.splitbrain import SplitBrain
 from repl.core.model.failover import PACEMAKER, Arming, FailoverPolicy
 from repl.core.model.record import VolumeRecord
-from repl.core.moves import Moves
+from repl.core.moves.moves import Moves
 from repl.core.replication.checkpoint import Checkpoints
 from repl.core.replication.eager import Eagerness
 from repl.core.replication.pinning import Pinning
@@ -33,6 +32,7 @@ from repl.core.replication.receiver import Receiver
 from repl.core.replication.writes import ClientWrites
 from repl.core.snapshots.snapshots import Snapshots
 from repl.core.state import events
+from repl.core.state.feature import Feature, PollTime
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify.verification import Verification
 from repl.core.wire import Fields, Frame, PeerError, Type
@@ -42,33 +42,29 @@ class Parts:
     """The state of one volume and the parts that work on it, from the lowest layer up."""
 
     def __init__(
-        self, state: VolumeState, provider: Provider, policy: FailoverPolicy, arming: Arming | None
+        self,
+        state: VolumeState,
+        introduction: Introduction,
+        provider: Provider,
+        policy: FailoverPolicy,
+        arming: Arming | None,
     ) -> None:
         self.state = state
+        self.introduction = introduction
         self.writes = ClientWrites(state)
         self.checkpoints = Checkpoints(state, self.writes)
-        self.eagerness = Eagerness(state)
-        self.verification = Verification(state, self.writes)
+        self.eagerness = Eagerness(state, self.writes)
         self.process_pause = ProcessPause(state, self.writes)
         self.permits = Permits(state, provider, self.writes)
         self.generations = Generations(state, self.writes, self.permits)
         self.roles = Roles(
             state, self.writes, self.checkpoints, self.process_pause, self.generations
         )
-        self.growth = Growth(state, self.writes)
         #: Those of the peer and of the guest, by name.
         self.sessions: dict[str, Session] = {}
         #: The same, for each turn. Compiled code walks a list much faster.
         self.session_list: list[Session] = []
-        self.on_guest_changed()
-        self.verification.digests.in_flight = self._changes_in_flight
         self.pinning = Pinning(state, self.writes, self._receiver_of)
-        self.snapshots = Snapshots(
-            state, self.writes, self.generations, self._receiver_of, self.verification
-        )
-        self.verification.awaits_snapshots = self.snapshots.check.is_awaited
-        self.writes.peer_saves = lambda: bool(self.snapshots.exchange.theirs.snapshots)
-        self.holding = Holding(state, self.writes, self.generations, self.snapshots.rollback)
         self.lease = Lease(state, self.writes, always=isinstance(provider, AskOperator))
         #: Both are None for manual failover.
         self.failover: Failover | None = None
@@ -86,9 +82,27 @@ class Parts:
                 self.roles,
             )
             self.readiness = Readiness(state, self.failover)
-        self.examination = Examination(state)
-        self.giving_way = GivingWay(state, self.roles, self.readiness)
-        self.slow_peers = SlowPeers(state, self.permits, self.failover)
+
+        holder = HolderState()
+        self.verification = Verification(state, self.writes)
+        self.verification.digests.in_flight = self._changes_in_flight
+        self.growth = Growth(state, self.writes, self.sessions)
+        verify, sizes = self.verification.state, self.growth.state
+        self.snapshots = Snapshots(
+            state,
+            self.writes,
+            self.generations,
+            self._receiver_of,
+            self.verification,
+            sizes,
+            holder,
+        )
+        self.holding = Holding(
+            state, holder, self.writes, self.generations, self.snapshots.rollback
+        )
+        self.fitness = Fitness(
+            state, self.roles, self.permits, verify.sectors, self.failover, self.readiness
+        )
         self.moves = Moves(
             state,
             self.writes,
@@ -96,9 +110,33 @@ class Parts:
             self.roles,
             self.process_pause,
             self.snapshots,
+            verify,
+            sizes,
+            holder,
             self,
         )
-        state.hooks = self
+        #: Each rare event goes to these, in this order.
+        self.features: list[Feature] = [
+            self.fitness,
+            self.verification,
+            self.permits,
+            self.moves,  # a swap waits until `permits` has ended its question
+            self.growth,
+            self.holding,
+            self.snapshots,
+        ]
+        #: The feature that handles each kind of frame at once, and in the ordered stream.
+        self.frame_owners = {kind: each for each in self.features for kind in each.frames}
+        self.stream_owners = {kind: each for each in self.features for kind in each.ordered_frames}
+        self.polled_before_peers = self._polled_at(PollTime.BEFORE_PEERS)
+        self.polled_after_peers = self._polled_at(PollTime.AFTER_PEERS)
+        #: Whether a feature may need a poll. While it is false, a turn asks none of them.
+        self.has_rare_work = True
+        self.on_guest_changed()
+        state.hooks, state.health = self, self.fitness.state
+
+    def _polled_at(self, time: PollTime) -> list[Feature]:
+        return [feature for feature in self.features if feature.poll_time is time]
 
     def _receiver_of(self, peer: Peer) -> Receiver:
         return self.sessions[peer.name].receiver
@@ -124,13 +162,19 @@ class Parts:
         for name, peer in peers.items():
             if name not in self.sessions:
                 self.sessions[name] = Session(
-                    peer, self.writes, self.process_pause, self.generations, self.roles, self.growth
+                    peer,
+                    self.writes,
+                    self.process_pause,
+                    self.generations,
+                    self.roles,
+                    self.introduction,
+                    self.features,
                 )
         self.session_list = list(self.sessions.values())
 
     def on_peer_changed(self, peer: Peer) -> None:
-        self.verification.on_peer_changed(peer)
-        self.snapshots.on_peer_changed(peer)
+        for feature in self.features:
+            feature.on_peer_changed(peer)
         self.state.limit_width()
 
     def awaits_permit(self) -> bool:
@@ -141,12 +185,8 @@ class Parts:
 
     def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
         events.stored(self.state, old, new)
-        self.moves.on_record_stored(old, new)
-        if new.size_bytes != old.size_bytes:
-            for session in self.sessions.values():
-                session.on_resized()
-        self.growth.update()
-        self.snapshots.on_record_stored()
+        for feature in self.features:
+            feature.on_record_stored(old, new)
         self.lease.update()
         if self.failover is not None and new.released:
             # LEAVE follows this commit. The peer then continues without asking the arbiter.
@@ -158,11 +198,11 @@ class Parts:
         if peer.is_guest:
             self.lease.ping(peer)
             return
-        self.verification.on_handshake_agreed(peer)
-        self.snapshots.on_handshake_agreed(peer)
+        for feature in self.features:
+            feature.on_handshake_agreed(peer)
         self.lease.ping(peer)
         self.lease.update()
-        if self.failover is not None and not peer.shares_arbiter:
+        if self.failover is not None and not peer.terms.shares_arbiter:
             self.failover.arbiter.disarm(f"{peer.name} does not use the same arbiter")
 
     def on_control_frame(self, peer: Peer, frame: Frame) -> None:
@@ -179,10 +219,8 @@ class Parts:
             self.roles.on_ask(peer, _fields(frame))
         elif kind is Type.LEAVE:
             self.roles.handover.on_leave(peer, _fields(frame))
-        elif kind is Type.RETIRE:
-            newcomers.on_retire(peer)
-        elif kind is Type.CUT:
-            self.snapshots.on_frame(peer, frame)
+        elif kind in self.stream_owners:
+            self.stream_owners[kind].on_frame(peer, frame)
         else:
             raise PeerError(f"{kind.name}: not a frame of the stream")
 
@@ -190,14 +228,16 @@ class Parts:
         self.roles.try_resume(peer)
 
     def on_becoming_target(self) -> None:
-        self.snapshots.keep_image()
+        for feature in self.features:
+            feature.on_becoming_target()
 
     def on_resync_done(self, peer: Peer) -> None:
         if not peer.is_guest:
             self.generations.join(peer)
 
     def on_peer_in_sync(self, peer: Peer) -> None:
-        self.verification.on_peer_in_sync(peer)
+        for feature in self.features:
+            feature.on_peer_in_sync(peer)
         self.sessions[peer.name].established()
         if self.failover is not None and self.state.placement.volume_id:
             self.failover.arbiter.refresh()  # after a move, no other node could take over
@@ -213,8 +253,14 @@ class Parts:
         if self.failover is not None:
             self.failover.arbiter.disarm("it has given the volume up to its peer")
 
-    def on_aloof_hello(self, peer: Peer, is_trusted: bool) -> None:
-        self.giving_way.on_hello(peer, is_trusted)
+    def may_join(self, peer: Peer) -> bool:
+        return not any(feature.prevents_join(peer) for feature in self.features)
+
+    def image_id(self) -> int:
+        return self.snapshots.state.image_id
+
+    def ask_for_polls(self) -> None:
+        self.has_rare_work = True
 
     def on_checkpoint_aborted(self) -> None:
         self.checkpoints.abort()

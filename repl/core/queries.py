@@ -17,7 +17,9 @@ from repl.core.verify.report import PARTS_MAX
 
 def lease_s(parts: Parts) -> float:
     """Return the longest read lease that this node gives to a peer; 0 if it gives none."""
-    return parts.state.lease_s or max((p.lease_s for p in parts.state.peers.values()), default=0)
+    return parts.state.lease.length_s or max(
+        (p.terms.lease_s for p in parts.state.peers.values()), default=0
+    )
 
 
 def forced_wait_s(parts: Parts) -> float:
@@ -26,7 +28,7 @@ def forced_wait_s(parts: Parts) -> float:
 
 
 def handshakes_decided(parts: Parts) -> int:
-    return parts.state.handshakes_decided
+    return parts.state.contact.handshakes_decided
 
 
 def awaits_handshake(parts: Parts, code: str) -> bool:
@@ -66,7 +68,7 @@ def has_lost_split_brain(parts: Parts) -> bool:
 
 def refusal_code(parts: Parts, peer: str) -> str:
     """Return the code with which the peer refuses connections; "" if it does not."""
-    return parts.sessions[peer].peer.refusal_code if peer in parts.sessions else ""
+    return parts.sessions[peer].peer.absence.refusal_code if peer in parts.sessions else ""
 
 
 def wanted_peers(parts: Parts) -> list[str]:
@@ -98,9 +100,9 @@ def move(parts: Parts, link_why: str) -> dict[str, Any] | None:
 
 
 def findings(parts: Parts) -> dict[str, Any] | None:
-    return status.verify_status(parts, PARTS_MAX)
+    return parts.verification.status(PARTS_MAX)
 
 
 def undo_rooms(parts: Parts) -> dict[str, Room | None]:
     """Return the room in each peer's undo area; None if the peer has reported none."""
-    return {name: peer.undo_room for name, peer in parts.state.peers.items()}
+    return {name: peer.status.undo_room for name, peer in parts.state.peers.items()}

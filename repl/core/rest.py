@@ -72,7 +72,7 @@ class Rest:
         """Wake, because the peer may have been dead for this long."""
         self.wake()
         volume = self._volume
-        if volume.is_lease_excused and self._peer.live.received_s < self._woke_s:
+        if volume.lease.is_excused and self._peer.live.received_s < self._woke_s:
             live, earliest_s = self._peer.live, self._woke_s - self._lease_s
             live.presumed_s = min(live.presumed_s, max(earliest_s, volume.now - silent_s))
 
@@ -102,7 +102,7 @@ class Rest:
         volume, live, failover = self._volume, self._peer.live, self._parts.failover
         assert isinstance(failover, AutomaticFailover)
         is_silent = live.is_ping_open and volume.now - live.pinged_s > OVERDUE_S
-        self._parts.examination.on_supervisor_heard(failover.arbiter.waited_s)
+        self._parts.fitness.examination.on_supervisor_heard(failover.arbiter.waited_s)
         if is_silent or failover.arbiter.waited_s > OVERDUE_S or not self._is_calm():
             self.wake()
             return False
@@ -119,10 +119,10 @@ class Rest:
     def tick(self) -> None:
         """Offer to rest, withdraw the offer, or begin the rest. Call it before the other timers."""
         volume = self._volume
-        if not isinstance(self._parts.failover, AutomaticFailover) or volume.is_resting:
+        if not isinstance(self._parts.failover, AutomaticFailover) or volume.lease.is_resting:
             return
-        if volume.is_lease_excused and not self._is_lease_excused():
-            volume.is_lease_excused, volume.outbox.changed = False, True
+        if volume.lease.is_excused and not self._is_lease_excused():
+            volume.lease.is_excused, volume.outbox.changed = False, True
         if self._is_sound() != self.is_sound:
             self.is_sound, volume.outbox.changed = not self.is_sound, True
         if not (self._is_allowed and self.is_sound and self._is_unused() and self._is_calm()):
@@ -135,9 +135,9 @@ class Rest:
         if self._offered_on != peer.connection_number:
             self._offered_on = peer.connection_number
             peer.send_status({"rests": True})
-        elif self._is_agreed() and not volume.reads_wait:
-            volume.is_resting = volume.is_lease_excused = True
-            volume.ask_for_polls()
+        elif self._is_agreed() and not volume.lease.reads_wait:
+            volume.lease.is_resting = volume.lease.is_excused = True
+            volume.hooks.ask_for_polls()
             volume.outbox.changed, self._round_s = True, volume.now
 
     def wake(self) -> None:
@@ -147,8 +147,8 @@ class Rest:
         offered_on, self._offered_on = self._offered_on, 0
         if offered_on and offered_on == self._peer.connection_number:
             self._peer.send_status({"rests": False})
-        if volume.is_resting:
-            volume.is_resting, volume.outbox.changed = False, True
+        if volume.lease.is_resting:
+            volume.lease.is_resting, volume.outbox.changed = False, True
             self._woke_s = volume.now
             self._parts.lease.ping(self._peer)
 
@@ -156,29 +156,34 @@ class Rest:
 
     @property
     def _lease_s(self) -> float:
-        return min(self._volume.lease_s, self._parts.lease.length_s(self._peer))
+        return min(self._volume.lease.length_s, self._parts.lease.length_s(self._peer))
 
     def _is_lease_excused(self) -> bool:
         """Whether the lease that has lapsed at rest would still hold if the pings had gone on."""
         volume, peer = self._volume, self._peer
-        if peer.live.received_s > self._woke_s and not volume.reads_wait:
+        if peer.live.received_s > self._woke_s and not volume.lease.reads_wait:
             return False
         ends_s = min(peer.heard_s, self._woke_s) + self._parts.lease.length_s(peer)
         return volume.now < max(ends_s, self._woke_s + ANSWER_S)
 
     def _is_agreed(self) -> bool:
         peer = self._peer
-        return peer.offers_rest and self._offered_on == peer.connection_number
+        return peer.status.offers_rest and self._offered_on == peer.connection_number
 
     def _is_unused(self) -> bool:
         return self._requests == self._count_requests() and not self._parts.writes.pending
 
     def _is_sound(self) -> bool:
         volume = self._volume
-        if len(volume.peers) != 1 or volume.guest is not None or volume.forwards or volume.failed:
+        forwards = self._parts.introduction.forwards
+        if len(volume.peers) != 1 or volume.guest is not None or forwards or volume.failed:
             return False
-        peer, fitness = self._peer, volume.fitness
-        if not (peer.is_established and peer.shares_arbiter) or fitness.ailments or fitness.wait_s:
+        peer, fitness = self._peer, volume.health.report
+        if (
+            not (peer.is_established and peer.terms.shares_arbiter)
+            or fitness.ailments
+            or fitness.wait_s
+        ):
             return False
         lease_s = self._lease_s
         return lease_s >= LEASE_S_MIN and volume.now - peer.heard_s < lease_s / 2
@@ -188,15 +193,11 @@ class Rest:
         parts, volume, peer = self._parts, self._volume, self._peer
         assert isinstance(parts.failover, AutomaticFailover)
         is_changing = volume.is_changing_role or volume.is_changing_generation
-        is_held = volume.is_withheld or volume.has_holder_command or volume.unconfirmed_peers
-        keeper, verification = parts.snapshots.keeper, parts.verification
-        is_verifying = verification.is_active or verification.findings.running is not None
-        is_tidying = keeper.is_busy or keeper.is_fetching or keeper.catalogue.doubted
-        is_working = is_verifying or is_tidying or parts.snapshots.is_working
+        is_held = volume.is_withheld or volume.unconfirmed_peers
+        is_working = any(feature.prevents_rest for feature in parts.features)
         is_writing = volume.syncs.is_running or not volume.commits.idle or volume.full
-        is_awaited = peer.acked_seq < peer.sent_seq or not peer.confirmed or parts.growth.status()
-        is_served = volume.is_primary or peer.peer_status.get("role") == "primary"
+        is_awaited = peer.acked_seq < peer.sent_seq or not peer.confirmed
+        is_served = volume.is_primary or peer.status.role == "primary"
         if is_changing or is_held or is_working or is_writing or is_awaited or not is_served:
             return False
-        is_probing = volume.is_resting and parts.examination.is_probing
-        return parts.failover.arbiter.is_settled and not is_probing
+        return parts.failover.arbiter.is_settled

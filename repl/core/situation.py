@@ -7,6 +7,7 @@ state.
 from __future__ import annotations
 
 from repl.core.failover.controller import ClaimWait, Failover
+from repl.core.fitness.advice import serve_on_peer
 from repl.core.handshake.decision import Action
 from repl.core.membership import identity, promotion, replacement
 from repl.core.membership.promotion import PromoteRequest, judge, last_resort, peer_dead
@@ -22,14 +23,6 @@ from repl.messages.wording.reasons import Reason, reason
 #: Phases in which the peer counts as unreachable. HANDSHAKE is one of them, because the kernel of a
 #: hung node still accepts connections.
 _AWAY = (Phase.DOWN, Phase.HANDSHAKE)
-#: The ailments that the status of the services does not explain, the worst first.
-_OF_THE_WORKER = (
-    fitness.DISK_STUCK,
-    fitness.DISK_ERRORS,
-    fitness.DISK_FULL,
-    fitness.SUPERVISOR_SILENT,
-    fitness.DISK_SLOW,
-)
 #: The steps that are only a wait.
 _IDLE = ("nothing-to-do", "wait-for-resync")
 
@@ -50,7 +43,9 @@ def situation(parts: Parts, cut_by: str, link: LinkAdvice) -> list[Reason]:
 
 def is_refused(peer: Peer) -> bool:
     """Return whether either node refuses the other before the handshake."""
-    return peer.phase in _AWAY and (bool(peer.refusal) or replacement.awaits_confirmation(peer))
+    return peer.phase in _AWAY and (
+        bool(peer.absence.refusal) or replacement.awaits_confirmation(peer)
+    )
 
 
 def is_in_split_brain(peer: Peer) -> bool:
@@ -95,16 +90,16 @@ def _of_this_node(parts: Parts, link: LinkAdvice) -> list[Reason]:
         return [reason("full-secondary", reason=volume.full)]
     if volume.full:
         full = reason("full-primary", reason=volume.full, pending=parts.writes.pending)
-        return [full] if volume.record.alone else [full, *_serve_on_peer(volume)]
+        return [full] if volume.record.alone else [full, *serve_on_peer(volume)]
     if (question := parts.permits.question) is not None:
         peer = volume.peers[question.peer]
         found = [peer.reason("awaits-permit", for_s=volume.now - parts.permits.since_s)]
         if peer.connected:
             found.append(peer.reason("connected-again", phase=peer.phase.value))
-        if peer.refusal and is_refused(peer):
+        if peer.absence.refusal and is_refused(peer):
             found += [*identity.refusal(peer, _check(link)), reason("otherwise")]
         return [*found, peer.reason("permit-or-peer")]
-    return _unfit(parts)
+    return parts.fitness.situation()
 
 
 def _awaiting_grant(peer: Peer, failover: Failover) -> list[Reason]:
@@ -127,38 +122,6 @@ def _unblock_takeover(volume: VolumeState, failover: Failover) -> list[Reason]:
     return [reason("unblock-takeover", steps=steps)] if steps else []
 
 
-def _unfit(parts: Parts) -> list[Reason]:
-    """Return the worst ailment of either node, and how to move the volume if that would help."""
-    volume = parts.state
-    reports, withdrawal = volume.fitness_reports(), volume.withdrawal
-    found = [(node, ailment) for node, report in reports for ailment in report.ailments]
-    found = [(node, ailment) for node, ailment in found if ailment.code in _OF_THE_WORKER]
-    if withdrawal is not None:
-        why = [_ailing(found[0][1])] if found else [reason("was-unfit"), reason("nothing-to-do")]
-        if withdrawal.successor:
-            return [volume.reason("succeeded"), *why]
-        return [volume.reason("gave-up"), *why, volume.reason("promote-heir")]
-    if not found:
-        return []
-    node, ailment = min(found, key=lambda each: _OF_THE_WORKER.index(each[1].code))
-    primaries = [p.name for p in volume.peers.values() if p.peer_status.get("role") == "primary"]
-    is_primary = node in primaries or (node == volume.node and volume.is_primary)
-    has_heir = bool(volume.established_members() or parts.giving_way.heir_on_order())
-    is_alone_unfit = {each for each, _ in found} == {node} and has_heir
-    if is_primary and is_alone_unfit and ailment.code in fitness.DISK_UNFIT:
-        return [_ailing(ailment), *_serve_on_peer(volume)]
-    return [_ailing(ailment)]
-
-
-def _serve_on_peer(volume: VolumeState) -> list[Reason]:
-    """Return the step that switches. Under Pacemaker, a switch would be refused."""
-    return [] if volume.arbiter_id == PACEMAKER else [volume.reason("serve-on-peer")]
-
-
-def _ailing(ailment: fitness.Ailment) -> Reason:
-    return reason("quoted", code=ailment.code, why=ailment.why, next_step=ailment.next_step)
-
-
 def _of_the_pair(parts: Parts, cut_by: str, link: LinkAdvice) -> list[Reason]:
     volume = parts.state
     if not volume.is_primary and identity.removed_members(volume):
@@ -168,7 +131,7 @@ def _of_the_pair(parts: Parts, cut_by: str, link: LinkAdvice) -> list[Reason]:
     for peer in volume.peers.values():
         if replacement.awaits_confirmation(peer):
             return [peer.reason("peer-replaced")]
-        if peer.refusal and (is_refused(peer) or peer.phase is Phase.REFUSED):
+        if peer.absence.refusal and (is_refused(peer) or peer.phase is Phase.REFUSED):
             serve = _serve_here(volume) or _serve_instead(peer)
             return [*identity.refusal(peer, _check(link)), *serve]
         if (split := parts.sessions[peer.name].split) is not None:
@@ -213,7 +176,7 @@ def _long_recovery(peer: Peer, action: Action) -> Reason | None:
 
 
 def _resuming(volume: VolumeState, away: Peer | None, cut_by: str) -> list[Reason]:
-    if volume.is_sole_survivor and not volume.superseded:
+    if volume.is_sole_survivor and not volume.contact.superseded:
         return [volume.reason("resumes-alone"), reason("nothing-to-do")]
     resumes = volume.reason("resumes")
     if away is None:
@@ -264,7 +227,7 @@ def _reach(peer: Peer, link: LinkAdvice) -> Reason:
         return peer.reason("start-grant-holder", start=start)
     if not link.may_be_down:
         return check
-    if peer.has_stopped:
+    if peer.absence.has_stopped:
         check = peer.reason("ask-peer")
     return peer.reason("check-resource" if is_managed else "start-peer", check=check)
 
@@ -275,7 +238,7 @@ def _serve_here(volume: VolumeState) -> list[Reason]:
         return []
     if volume.arbiter_id == PACEMAKER:
         return []  # Pacemaker promotes it, and would take a promotion by hand for a failure
-    is_unsure = volume.record.holds_release and volume.peers and not volume.had_contact
+    is_unsure = volume.record.holds_release and volume.peers and not volume.contact.was_made
     return [volume.reason("serve-here-unless" if is_unsure else "serve-here")]
 
 
@@ -286,9 +249,12 @@ def _serve_instead(peer: Peer) -> list[Reason]:
     down.
     """
     volume = peer.volume
-    if volume.is_primary or peer.refusal_code not in (fitness.DISK_FULL, fitness.DISK_STUCK):
+    if volume.is_primary or peer.absence.refusal_code not in (
+        fitness.DISK_FULL,
+        fitness.DISK_STUCK,
+    ):
         return []
-    if volume.superseded or not promotion.peer_dead_would_help(volume):
+    if volume.contact.superseded or not promotion.peer_dead_would_help(volume):
         return []
     return [peer.reason("serve-instead", peer_dead=peer_dead(volume, peer.name))]
 

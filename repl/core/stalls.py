@@ -28,7 +28,7 @@ def pause_reason(peer: Peer) -> Reason | None:
     if not (node := paused_on(peer)):
         return None
     throttle_settings = (
-        peer.volume.throttle.own if node == peer.volume.node else peer.their_throttle
+        peer.volume.throttle.own if node == peer.volume.node else peer.status.throttle
     )
     return reason("paused-by", by=throttle_settings.by, where=node)
 
@@ -44,7 +44,7 @@ def paused_on(peer: Peer) -> str:
         return ""
     if volume.throttle.own.paused:
         return volume.node
-    return peer.name if peer.their_throttle.paused else ""
+    return peer.name if peer.status.throttle.paused else ""
 
 
 def _missing(peer: Peer) -> Reason:
@@ -70,7 +70,7 @@ def _missing(peer: Peer) -> Reason:
         return peer.reason("awaits-rejoin")
     if volume.is_changing_generation and volume.generation_change is not None:
         return reason("awaits-change", change=volume.generation_change.value)
-    limit = volume.throttle.limit(peer.their_throttle)
+    limit = volume.throttle.limit(peer.status.throttle)
     if limit:
         return reason("rate-limited", limit=limit)
     return reason("stall-unknown")

@@ -5,7 +5,8 @@ from __future__ import annotations
 from itertools import pairwise
 from typing import Any
 
-from repl.core.membership import identity, permits
+from repl.core.membership import identity
+from repl.core.membership.connect import Session
 from repl.core.membership.promotion import (
     PromoteRequest,
     judge,
@@ -27,7 +28,6 @@ from repl.core.situation import (
 )
 from repl.core.stalls import pause_reason, paused_on, why_stalled
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.core.verify.report import STATUS_RANGES
 from repl.messages.wording.reasons import several
 
 _CONNECTION: dict[Phase, ConnectionState] = {
@@ -44,14 +44,13 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
     """
     volume, stored = parts.state, parts.state.commits.stored
     promotable = _promotable(volume)
+    snapshots = parts.snapshots.state
     serving = volume.is_primary and not (
-        volume.failed or volume.is_rolling_back or volume.is_standby
+        volume.failed or snapshots.is_rolling_back or snapshots.is_standby
     )
     why, next_step = several(*situation(parts, cut_by, link or LinkAdvice())).words
-    return {
+    status = {
         "name": volume.name,
-        "size_bytes": volume.served_bytes,
-        "growth": parts.growth.status(),
         "role": volume.role_text,
         "disk_state": volume.disk_state_text,
         "generation": _generation(volume),
@@ -60,10 +59,8 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         "line": _line(stored),
         "is_solitary": is_solitary(stored),
         "is_forced": is_forced(stored),
-        "move": parts.moves.status(),
         "serving": serving,
-        "frozen": serving and (parts.writes.frozen or volume.lacks_lease or bool(volume.full)),
-        "repaired_sectors": volume.sectors.status(),
+        "frozen": serving and (parts.writes.frozen or volume.lease.is_lacking or bool(volume.full)),
         "disk_full": volume.full,
         "resume_pending": volume.resume_pending,
         "pending_requests": parts.writes.pending,
@@ -83,35 +80,16 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         "released": volume.record.released,
         "frozen_s_total": round(_frozen_s_total(parts), 1),
         "failover": None if parts.readiness is None else parts.readiness.status(),
-        "fitness": _fitness(parts),
-        "verify": verify_status(parts),
-        "digests": parts.verification.digests_status(),
-        "permits": permits.standing(volume),
         "takeover": _takeover(volume),
         "removed_members": [
             {"name": known.name, "contact_lost_time_s": known.contact_lost_s or None}
             for known in identity.removed_members(volume)
         ],
-        "peers": [_peer_status(peer) for peer in volume.peers.values()],
+        "peers": [_peer_status(parts.sessions[name]) for name in volume.peers],
     }
-
-
-def _fitness(parts: Parts) -> dict[str, Any]:
-    volume, withdrawal = parts.state, parts.state.withdrawal
-    return {
-        "fit": not volume.fitness.ailments,
-        "ailments": [
-            {"node": node, **ailment.to_json()}
-            for node, report in volume.fitness_reports()
-            for ailment in report.ailments
-        ],
-        "gives_way": parts.giving_way.is_due,
-        "can_hand_over": parts.giving_way.heir_on_order() is not None,
-        "withdrawn": withdrawal is not None,
-        "successor": (withdrawal.successor or None) if withdrawal else None,
-        "in_doubt": parts.failover is not None and parts.failover.is_in_doubt,
-        "disk_wait_s": round(volume.disk.wait_s, 1),
-    }
+    for feature in parts.features:
+        status |= feature.status_fields()
+    return status
 
 
 def _generation(volume: VolumeState) -> dict[str, Any]:
@@ -146,12 +124,6 @@ def _takeover(volume: VolumeState) -> dict[str, Any] | None:
             primary, former = names[entry.primary], names[before.primary]
             return {"primary": primary, "former": former, "at_s": entry.made_at_s}
     return None
-
-
-def verify_status(parts: Parts, listed_max: int = STATUS_RANGES) -> dict[str, Any] | None:
-    """Return the `verify` object, with at most so many ranges and damaged snapshots."""
-    found = parts.verification.status(listed_max)
-    return found and found | {"damaged_snapshots": parts.snapshots.damaged()[:listed_max]}
 
 
 def split_brain_status(parts: Parts, cut_by: str = "") -> dict[str, Any]:
@@ -195,9 +167,7 @@ def _promotable(volume: VolumeState) -> Verdict:
     if volume.is_primary:
         return granted(volume.reason("already-primary"))
     verdict = judge(volume, PromoteRequest()).verdict
-    primary = next(
-        (s.name for s in volume.peers.values() if s.peer_status.get("role") == "primary"), ""
-    )
+    primary = next((s.name for s in volume.peers.values() if s.status.role == "primary"), "")
     if verdict.ok and primary:
         # The peer would refuse. Its reported role may be stale, so only the status relies on it: a
         # real `promote` asks the peer.
@@ -236,7 +206,8 @@ def out_of_sync(volume: VolumeState, peer_name: str) -> Bitmap:
     return volume.maps.remaining if peer.phase is Phase.TARGET else volume.maps.dirty[peer_name]
 
 
-def _peer_status(peer: Peer) -> dict[str, Any]:
+def _peer_status(session: Session) -> dict[str, Any]:
+    peer, last_away = session.peer, session.contact_times.last_away
     volume = peer.volume
     behind = out_of_sync(volume, peer.name)
     decision = peer.decision
@@ -245,27 +216,27 @@ def _peer_status(peer: Peer) -> dict[str, Any]:
     return {
         "name": peer.name,
         "connection_state": connection_state(peer).value,
-        "disk_state": peer.peer_status.get("disk_state", "unknown"),
+        "disk_state": peer.status.disk_state,
         "replication_state": replication_state(peer).value,
-        "role": peer.peer_status.get("role", "unknown"),
+        "role": peer.status.role,
         "phase": peer.phase.value,
-        "refusal": peer.refusal,
-        "refusal_code": peer.refusal_code,
+        "refusal": peer.absence.refusal,
+        "refusal_code": peer.absence.refusal_code,
         "in_sync": peer.is_established,
         "split_brain": is_in_split_brain(peer),
         "member": peer.is_member,
-        "stopped": peer.has_stopped,
+        "stopped": peer.absence.has_stopped,
         "slow_s": None if slow is None else round(slow.for_s, 1),
         "slow_why": "" if slow is None else slow.what.why,
         "dropped_after_s": None if slow is None else slow.limit_s,
         "round_trip_s": peer.live.round_trip_s,
         "contact_lost_time_s": lost_s,
         "contact_lost_before_s": lost_before_s,
-        "last_away": peer.last_away and {"from_s": peer.last_away[0], "to_s": peer.last_away[1]},
+        "last_away": last_away and {"from_s": last_away[0], "to_s": last_away[1]},
         "out_of_sync_bytes": behind.set_bytes,
         "resync": _resync(peer, behind.set_bytes),
-        "resync_sent_bytes_total": peer.resync_sent_bytes,
-        "broken_connections_total": peer.broken_connections,
+        "resync_sent_bytes_total": session.resync_sent_bytes,
+        "broken_connections_total": session.broken_connections,
         "last_handshake": None
         if decision is None
         else {
@@ -284,7 +255,7 @@ def _resync(peer: Peer, behind_bytes: int) -> dict[str, Any] | None:
     volume, stall = peer.volume, pause_reason(peer) or why_stalled(peer)
     return peer.progress.forecast(behind_bytes, volume.now) | {
         "stalled": stall.why if stall else "",
-        "rate_limit_bytes_per_s": volume.throttle.limit(peer.their_throttle),
+        "rate_limit_bytes_per_s": volume.throttle.limit(peer.status.throttle),
     }
 
 

@@ -44,14 +44,14 @@ class Timers:
         self.is_dozing = is_quiet and self._may_doze()
         keeps_house = not self.is_dozing or now - self._housekept_s >= HOUSEKEEPING_INTERVAL_S
         parts.process_pause.tick()
-        parts.examination.tick()
-        parts.giving_way.tick()
-        parts.slow_peers.tick()
+        for feature in parts.features:
+            feature.watch()
         parts.lease.tick()
         for session in parts.sessions.values():
             self._tick_peer(session)
         if keeps_house:
-            parts.growth.tick()
+            for feature in parts.features:
+                feature.tick_before_losses()
         parts.generations.look_for_losses()
         if parts.failover is not None:
             parts.failover.tick()
@@ -62,12 +62,12 @@ class Timers:
     def _may_doze(self) -> bool:
         parts, volume = self._parts, self._volume
         fresh_s = 1.5 * volume.timeouts.ping_interval_s
-        if volume.timeouts.ping_interval_s < DOZING_PING_S_MIN or volume.guest is not None:
+        if volume.timeouts.ping_interval_s < DOZING_PING_S_MIN:
             return False
-        if volume.is_changing_role or parts.verification.is_active or parts.snapshots.is_due:
+        if volume.is_changing_role or any(feature.prevents_dozing for feature in parts.features):
             return False
         for peer in volume.peers.values():
-            lease_s = min(volume.lease_s or math.inf, peer.lease_s or math.inf)
+            lease_s = min(volume.lease.length_s or math.inf, peer.terms.lease_s or math.inf)
             is_fresh = volume.now - peer.heard_s < min(fresh_s, lease_s / 2)
             if not (peer.is_established and is_fresh and lease_s >= DOZING_LEASE_S_MIN):
                 return False
@@ -80,8 +80,8 @@ class Timers:
         parts.checkpoints.tick()
         parts.pinning.tick()
         parts.eagerness.tick()
-        parts.verification.tick()
-        parts.snapshots.tick()
+        for feature in parts.features:
+            feature.tick()
 
     def _tick_peer(self, session: Session) -> None:
         peer = session.peer
@@ -96,7 +96,10 @@ class Timers:
         if peer.live.slowness_changed(now, outstanding):
             self._volume.outbox.changed = True
             events.slowness_changed(peer, outstanding)
-        if now - peer.live.pinged_s >= timeouts.ping_interval_s and not self._volume.is_resting:
+        if (
+            now - peer.live.pinged_s >= timeouts.ping_interval_s
+            and not self._volume.lease.is_resting
+        ):
             peer.ping()
         if paused_on(peer):
             peer.progress.begin(now)

@@ -2,14 +2,14 @@
 
 The data path calls methods to report what happened, and takes one `Outbox` of effects per turn. The
 core is pure: `turn` supplies the time, the constructor supplies randomness, and no payload is ever
-inspected. `docs/internals/replication.md` describes this contract and the layers of the core.
+inspected. `docs/internals/replication.md` describes this contract.
 
 `Volume` is a facade. The state is in `VolumeState`, and `Parts` lists the parts that work on it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence, Sized
+from collections.abc import Callable, Collection, Iterable, Sequence, Sized
 from typing import Any, Final, TypeVar
 
 from repl.core import dispatch
@@ -18,21 +18,19 @@ from repl.core.failover.automatic import AutomaticFailover
 from repl.core.failover.managed import ManagedFailover
 from repl.core.forwarding.view import View
 from repl.core.handshake.hello import Hello
-from repl.core.membership import dismissal
+from repl.core.membership.connect import Introduction
 from repl.core.membership.permits import AskOperator, Manual, Provider
 from repl.core.membership.placement import create_if_alone
 from repl.core.model.bitmap import Bitmap, runs_of
 from repl.core.model.budget import Budget
 from repl.core.model.coverage import Coverage
-from repl.core.model.differences import Span, overlapping
+from repl.core.model.differences import Differences, Span, overlapping
 from repl.core.model.failover import (
     Arming,
     FailoverPolicy,
     PacemakerView,
     RegisterResult,
 )
-from repl.core.model.fitness import Ailment
-from repl.core.model.holder import Ticket
 from repl.core.model.liveness import LinkAdvice
 from repl.core.model.outbox import Op, Outbox, WriteKind
 from repl.core.model.pins import PinTable, Trust
@@ -42,16 +40,14 @@ from repl.core.model.states import Ending, Phase, Task
 from repl.core.model.throttle import ThrottleSettings
 from repl.core.model.timeouts import PAUSE_S, Timeouts
 from repl.core.model.undo import Room
-from repl.core.model.verdict import Verdict
 from repl.core.parts import Parts
 from repl.core.rest import Rest
 from repl.core.resync.source import Source
 from repl.core.state import invariants, undo
+from repl.core.state.feature import Opening
 from repl.core.state.volume_state import VolumeState
 from repl.core.status import out_of_sync, volume_status
 from repl.core.timers import Timers
-from repl.core.verify.failed_reads import FailedReads
-from repl.core.verify.urgent import Fetched
 from repl.core.wire import Frame, PeerError, Type
 
 #: An alias for use in every turn: looking up an enum member is several times slower.
@@ -107,20 +103,19 @@ class Volume:
             wall_clock_s=wall_clock_s,
             timeouts=timeouts or Timeouts(),
             throttle_settings=throttle_settings or ThrottleSettings(),
-            discarded_id=discarded_id,
             arbiter_id=policy.arbiter_id,
             lease_s=policy.lease_s if uses_lease else 0.0,
             wide_intents=wide_intents,
-            trust=trust,
             placement=placement,
             budget=budget,
         )
-        self.parts = Parts(self.state, provider or Manual(), policy, arming)
+        self.parts = Parts(
+            self.state, Introduction(discarded_id, trust), provider or Manual(), policy, arming
+        )
         self._timers = Timers(self.parts)
         self.rest = Rest(self.parts, lambda: self.requests)
         self._writes = self.parts.writes
         self._sessions = self.parts.sessions
-        self._failed_reads = FailedReads(self.state, self.parts.verification)
         self._is_closing = False  # a clean stop waits for its sync
         self.name = name
         #: The budget for background work. The data path tells it of the clients.
@@ -131,15 +126,22 @@ class Volume:
         self.now = now_s
         #: The client writes in flight, for counting.
         self.writes_in_flight: Sized = self._writes.in_flight
-        #: Verify and repair. The data path gives it the results of their jobs.
+        # The data path gives the features their settings and the results of their jobs. It uses
+        # only the methods of these objects, never their parts.
+        self.fitness = self.parts.fitness
+        self.growth = self.parts.growth
+        self.holding = self.parts.holding
+        self.snapshots = self.parts.snapshots
         self.verification = self.parts.verification
+        # Requests and turns read these. The way through an uncompiled feature would be slower.
+        self._sizes = self.growth.state
+        self._holder = self.holding.state
+        self._verify = self.verification.state
         self.verification.count_client_reads = lambda: self._client_reads
         self._client_reads = 0
         self._spare_outbox: Outbox | None = None
         #: The last stored record under which replies have left. A record is immutable.
         self._judged_record: VolumeRecord | None = None
-        #: Snapshots. The data path gives it the limit, and the results of its jobs.
-        self.snapshots = self.parts.snapshots
         self._open(boot_id, trust, damaged)
 
     def _open(self, boot_id: str, trust: Trust, damaged: Collection[int]) -> None:
@@ -152,11 +154,12 @@ class Volume:
         is_few_and_dated = is_few and trust is Trust.DATED
         # The snapshots share the blocks that a resync will compare. Only a peer can end a doubt.
         is_doubted = bool(state.peers) and (trust is Trust.UNPROVEN or is_few_and_dated)
-        self.snapshots.keeper.open(has_crashed=has_crashed, is_doubted=is_doubted)
-        self.verification.digests.on_opened(has_crashed=has_crashed, trust=trust)
-        self.verification.digests.on_damage_found(damaged)
+        opening = Opening(has_crashed, trust, is_doubted, damaged)
+        for feature in self.parts.features:
+            feature.on_opening(opening)
         state.change_record(state.record.open(boot_id, state.maps.dirty))
-        self.parts.moves.on_opened()
+        for feature in self.parts.features:
+            feature.on_opened()
         if state.placement.excludes(state.record.volume_id):
             state.cancel_resume()
         # After an unclean close, the remaining write intents become dirty bits for every peer
@@ -188,9 +191,9 @@ class Volume:
         pause_s = now_s - state.now
         self.now = state.now = now_s
         state.wall_clock_s = wall_clock_s
-        if state.is_resting:
+        if state.lease.is_resting:
             pause_s = self.rest.on_turn(pause_s)
-        if now_s > state.lease_ends_s:
+        if now_s > state.lease.ends_s:
             self.parts.lease.update()
         if pause_s > PAUSE_S:
             self.parts.process_pause.on_pause_ended(pause_s)
@@ -198,15 +201,13 @@ class Volume:
     def take(self) -> Outbox:
         """End the turn: run the steps that waited for its inputs, and return all effects.
 
-        An empty outbox stays `state.outbox`, so the caller must not keep it.
+        An empty outbox stays `open_outbox`, so the caller must not keep it.
         """
         state = self.state
         self.parts.generations.poll()
         self.parts.roles.poll()
-        if state.has_rare_work:
+        if self.parts.has_rare_work:
             self._poll_before_peers()
-        if state.guest is not None:
-            self.parts.moves.poll()
         for session in self.parts.session_list:
             if session.source is not None:
                 session.source.advance()
@@ -215,7 +216,7 @@ class Volume:
             if session.peer.phase is not _DOWN and not state.failed:
                 # A failed replica sends no ACK: its last writes and syncs cannot be trusted.
                 session.receiver.acknowledge()
-        if state.has_rare_work:
+        if self.parts.has_rare_work:
             self._poll_after_peers()
         if state.gate.is_wanted:
             self.snapshots.keeper.start_save()
@@ -245,26 +246,26 @@ class Volume:
         return box
 
     def _poll_before_peers(self) -> None:
-        if self.state.is_resting:
+        if self.state.lease.is_resting:
             self.rest.poll()
-        if self.verification.is_active:
-            self.verification.poll()
-        if self.parts.permits.question is not None:
-            self.parts.permits.poll()
+        for feature in self.parts.polled_before_peers:
+            if feature.needs_poll:
+                feature.poll()
 
     def _poll_after_peers(self) -> None:
-        if self.state.has_holder_command:
-            self.parts.holding.poll()
-        if self.snapshots.is_due:
-            self.snapshots.poll()
-        if not self._needs_poll:
-            self.state.end_polls()
+        for feature in self.parts.polled_after_peers:
+            if feature.needs_poll:
+                feature.poll()
+        self.parts.has_rare_work = self._needs_poll
 
     @property
     def _needs_poll(self) -> bool:
-        is_asking = self.parts.permits.question is not None or self.state.has_holder_command
-        is_working = self.verification.is_active or self.snapshots.is_due
-        return is_asking or is_working or self.state.is_resting
+        return self.is_resting or any(feature.needs_poll for feature in self.parts.features)
+
+    @property
+    def open_outbox(self) -> Outbox:
+        """The outbox that collects the effects now. If `take` returns this one, it is empty."""
+        return self.state.outbox
 
     def give_back(self, box: Outbox) -> None:
         """Take an outbox that has been carried out, to use it again."""
@@ -276,26 +277,26 @@ class Volume:
 
         is_quiet: no client uses the volume, and its disk is idle. It may then tick less often.
         """
-        assert self.state.has_rare_work or not self._needs_poll, "a feature is not polled"
+        assert self.parts.has_rare_work or not self._needs_poll, "a feature is not polled"
         self.rest.tick()
         self._timers.tick(is_quiet)
 
     def light_tick(self) -> bool:
         """Run the few timers of a resting volume. Return False if `tick` is needed instead."""
-        return self.state.is_resting and self.rest.light_tick()
+        return self.state.lease.is_resting and self.rest.light_tick()
 
     @property
     def tick_s(self) -> float:
         """The time until the next tick. When a rest ends, one is due at once."""
         state = self.state
-        if state.is_resting:
+        if state.lease.is_resting:
             return self.rest.tick_s
         if self._timers.is_dozing:
             return DOZING_TICK_S
-        if not state.lease_s:
+        if not state.lease.length_s:
             return TICK_S
-        leases = [peer.lease_s for peer in state.peers.values() if peer.lease_s]
-        return min(TICK_S, min([state.lease_s, *leases]) / TICKS_PER_LEASE)
+        leases = [peer.terms.lease_s for peer in state.peers.values() if peer.terms.lease_s]
+        return min(TICK_S, min([state.lease.length_s, *leases]) / TICKS_PER_LEASE)
 
     @property
     def requests(self) -> int:
@@ -317,11 +318,7 @@ class Volume:
     @property
     def is_changing_holder(self) -> bool:
         """Whether the holder changes. The data path must then submit what it has kept back."""
-        return self.state.is_changing_holder
-
-    def judge_client(self, ticket: Ticket | None) -> Verdict:
-        """Return whether the holder rule admits a new connection. The data path must ask."""
-        return self.parts.holding.judge_client(ticket)
+        return self._holder.is_changing
 
     def client_write(self, op: Op, kind: WriteKind, offset: int, length: int, fua: bool) -> None:
         """Accept a write, trim or zeroing. It must be in bounds and have its whole payload."""
@@ -367,11 +364,11 @@ class Volume:
 
     def set_zeroes_test(self, is_zeroes: Callable[[object, int, int], bool]) -> None:
         """Tell the core how to find out whether a write zeroes a pinned block (`Pins.admits`)."""
-        self.state.pins.is_zeroes = is_zeroes
+        self.state.commits.pins.is_zeroes = is_zeroes
 
     def set_clients(self, names: list[str]) -> None:
         """Report the export's current clients."""
-        self.state.client_names = names
+        self._writes.client_names = names
 
     def disk_done(self, op: Op) -> None:
         """Record that the write of `op` has reached the local backing."""
@@ -394,14 +391,6 @@ class Volume:
     def metadata_done(self, number: int, pins: PinTable | None = None) -> None:
         """Record that commit `number` is durable. `pins` are those that the store holds now."""
         self.state.commits.done(number, pins)
-
-    def growth_done(self, number: int, verdict: Verdict) -> None:
-        """Report the end of the `GrowthJob` with this number."""
-        self.parts.growth.local.on_done(number, verdict)
-
-    def growth_progress(self, remaining_bytes: int) -> bool:
-        """Report how much the running `GrowthJob` has left. Return whether it is to go on."""
-        return self.parts.growth.local.on_progress(remaining_bytes)
 
     def disk_failed(self, reason: str) -> None:
         """Mark the replica as failed, permanently, after a read, write or sync error.
@@ -428,7 +417,7 @@ class Volume:
 
         If the result is False, the caller must call `disk_failed` and `forget` instead.
         """
-        return self.state.is_primary and self._failed_reads.on_error(
+        return self.state.is_primary and self.verification.failed_reads.on_error(
             op, offset, length, lambda: self.client_read(op)
         )
 
@@ -443,7 +432,7 @@ class Volume:
             return True
         offset, length, retry = failed
         read = (self._sessions[peer].peer.connection_number, offset)
-        return self._failed_reads.on_error(read, offset, length, retry)
+        return self.verification.failed_reads.on_error(read, offset, length, retry)
 
     def _source_for(self, peer: str) -> Source | None:
         # A result of the disk may come after a move has ended.
@@ -457,35 +446,15 @@ class Volume:
 
     def has_damage(self, offset: int, length: int) -> bool:
         """Return whether a range has a block that is listed as damaged on this replica."""
-        return bool(overlapping(self.state.damaged, offset, offset + length))
-
-    def fetch_damaged(self, offset: int, length: int, then: Callable[[Fetched], None]) -> bool:
-        """Get what a read of a range needs beside the backing. False if it meets no known damage.
-
-        Call it only while `state.damaged` has a range. `then` may be called at once.
-        """
-        end = offset + length
-        found = overlapping(self.state.damaged, offset, end)
-        cut = [(max(each.start, offset), min(each.end, end)) for each in found]
-        if cut:
-            self.verification.urgent.fetch([(start, stop - start) for start, stop in cut], then)
-        return bool(cut)
+        return bool(overlapping(self.damaged, offset, offset + length))
 
     def may_rewrite(self, offset: int, length: int) -> bool:
-        """Report a bad sector under a DIGEST. Return whether the range may count as different.
-
-        The source overwrites such a range in any case. An inconsistent replica has nothing to lose,
-        and failing it again would keep it from ever rejoining. So its errors have no limit.
-        """
-        state = self.state
-        return state.record.inconsistent or (
-            state.verifies and state.sectors.may_repair(offset, length)
-        )
+        """Report a bad sector under a DIGEST. Return whether the range may count as different."""
+        return self.verification.may_rewrite(offset, length)
 
     def on_rewritten(self, peer: str, offset: int, length: int) -> None:
         """Report that a frame of the peer has overwritten a range that could not be read."""
-        if self.state.verifies:
-            self.state.sectors.on_repaired(offset, length, peer)
+        self.verification.on_rewritten(peer, offset, length)
 
     def _failure_stored(self) -> None:
         for peer in self.state.peers.values():
@@ -506,10 +475,8 @@ class Volume:
             return
         state.mark_full(reason)
         state.emit("DISK_FULL", reason=reason)
-        if not state.is_primary:
-            for peer in state.peers.values():
-                if peer.connected:
-                    dismissal.dismiss(peer)
+        for feature in self.parts.features:
+            feature.on_disk_full()
         state.outbox.changed = True
 
     def space_back(self) -> None:
@@ -544,38 +511,11 @@ class Volume:
             if not differs:
                 session.receiver.on_resynced(seq, start, size)
 
-    # Fitness.
-
-    def watch_disk(self, running: Mapping[Hashable, str], ended: int) -> None:
-        """Report, before each tick, the reads and writes on the disk, each with its description.
-
-        `ended` counts all that have ended, syncs included.
-        """
-        self.parts.examination.on_sample(running, ended)
-
-    def probe_done(self, error: str) -> None:
-        """Report the end of `Outbox.probe`, with "" if it has succeeded."""
-        self.parts.examination.on_probe_done(error)
-
-    def set_ailments(self, ailments: Sequence[Ailment]) -> None:
-        """Report what the supervisor has found. After the first call, one is due every second."""
-        self.parts.examination.on_supervisor(ailments)
-
     # Peers.
 
     def peer_up(self, peer: str) -> None:
         """Report a new connection. The data path must hold nothing from an earlier one."""
-        state = self.state
-        if peer not in state.peers:
-            if peer == self.guest_name and self.parts.moves.wants_guest:
-                self._sessions[peer].up()
-            else:
-                state.outbox.drop.append((peer, "it is not the peer now", Ending.CHOSEN))
-            return
-        is_shunned = state.is_primary and state.now < state.peers[peer].shunned_until_s
-        if state.failed or is_shunned or (state.full and not state.is_primary):
-            dismissal.dismiss(state.peers[peer])
-        else:
+        if not any(feature.refuse_connection(peer) for feature in self.parts.features):
             self._sessions[peer].up()
 
     def peer_unheard(self, peer: str) -> None:
@@ -649,7 +589,8 @@ class Volume:
 
     def command(self, number: int, action: Action) -> None:
         """Begin an action. Its verdict appears in `Outbox.answers` under `number`, unless 0."""
-        self.snapshots.is_due = True
+        for feature in self.parts.features:
+            feature.on_command()
         if not isinstance(action, SendNotice):
             self.rest.wake()
         action.apply(self.parts, number)
@@ -673,7 +614,7 @@ class Volume:
 
     def enable_forwarding(self) -> None:
         """Tell the peer, in each hello from now on, that this node has a gateway."""
-        self.state.forwards = True
+        self.parts.introduction.forwards = True
 
     def close(self) -> None:
         """Finish a clean stop: sync, and commit the record as closed. `Outbox.closed` follows."""
@@ -692,7 +633,8 @@ class Volume:
         # The next start reads `is_primary` as after a crash: it resumes if the peer agrees.
         resume = state.record.is_primary or state.resume_pending
         self._writes.mark_unwritten()
-        self.snapshots.keeper.note_progress()
+        for feature in self.parts.features:
+            feature.on_closing()
         # A connection's logs become dirty bits only when it ends.
         exact = [name for name, p in state.peers.items() if p.is_exact and not p.connected]
         state.change_record(state.record.close(resume=resume, exact_peers=exact))
@@ -727,7 +669,7 @@ class Volume:
     @property
     def served_bytes(self) -> int:
         """The size that clients get. Every member has stored it."""
-        return self.state.served_bytes
+        return self._sizes.served_bytes
 
     @property
     def stored_record(self) -> VolumeRecord:
@@ -743,6 +685,21 @@ class Volume:
     def coverage(self) -> Coverage:
         """The blocks that have a valid stored digest."""
         return self.state.coverage
+
+    @property
+    def damaged(self) -> Differences:
+        """The ranges in which this replica is known to be damaged. No read may trust it there."""
+        return self._verify.damaged
+
+    @property
+    def is_resting(self) -> bool:
+        """Whether both nodes have agreed to stop their pings, and tick seldom."""
+        return self.state.lease.is_resting
+
+    @property
+    def forwards(self) -> bool:
+        """Whether this node has a gateway."""
+        return self.parts.introduction.forwards
 
     @property
     def timeouts(self) -> Timeouts:
@@ -789,7 +746,12 @@ class Volume:
         serving = serving and not state.record.hold.node  # its device uses no gateway
         forwards = None if hello is None and state.peers else bool(hello and hello.forwards)
         return View(
-            serving, stored.node_id, stored.volume_id, state.served_bytes, stored.lineage, forwards
+            serving,
+            stored.node_id,
+            stored.volume_id,
+            self._sizes.served_bytes,
+            stored.lineage,
+            forwards,
         )
 
     def out_of_sync(self, peer: str) -> Bitmap:

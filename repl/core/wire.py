@@ -107,7 +107,8 @@ class Type(enum.IntEnum):
     RETIRE_STORED = 49
 
 
-_JSON_TYPES = frozenset(
+#: The frames whose payload is a JSON object.
+JSON_TYPES: Final = frozenset(
     {
         Type.HELLO,
         Type.DECISION,
@@ -299,7 +300,7 @@ def encode_body(body: dict[str, Any]) -> bytes:
 
 def decode_body(kind: Type, payload: bytes | memoryview) -> dict[str, Any]:
     """Parse a control frame's payload into an object, or raise `PeerError`."""
-    assert kind in _JSON_TYPES, kind
+    assert kind in JSON_TYPES, kind
     try:
         body = json.loads(bytes(payload))
     except (ValueError, RecursionError) as error:

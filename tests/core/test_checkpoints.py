@@ -59,7 +59,7 @@ def test_what_was_sent_on_an_ended_connection_is_told_on_no_other() -> None:
     pair = established_pair()
     pair.alpha.write(0, data(1))
     pair.advance(2.5)
-    clear = pair.alpha.peer_state.begin_checkpoint()
+    clear = pair.alpha.volume.parts.checkpoints.begin_on(pair.alpha.peer_state)
     pair.cut()
     pair.connect()
     pair.run()

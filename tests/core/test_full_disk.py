@@ -88,7 +88,7 @@ def test_full_secondary_lets_go_and_refuses_until_there_is_room() -> None:
     pair.beta.begin_turn().no_space("No space left")
     pair.run()
     assert not pair.beta.connected
-    assert pair.alpha.peer_state.refusal_code == "DISK_FULL"
+    assert pair.alpha.peer_state.absence.refusal_code == "DISK_FULL"
     op = pair.alpha.write(BLOCK, data(2))
     pair.advance(3)
     assert op in pair.alpha.replies, "the primary goes on without it"

@@ -40,8 +40,10 @@ class Pair:
 
     def judge(self, node, ticket):
         """Return the first verdict's code that is not a passing one."""
-        self.wait(lambda: node.serving and node.core.judge_client(ticket).code != "VOLUME_BUSY")
-        return node.core.judge_client(ticket).code
+        self.wait(
+            lambda: node.serving and node.core.holding.judge_client(ticket).code != "VOLUME_BUSY"
+        )
+        return node.core.holding.judge_client(ticket).code
 
     def promote(self, node, request=None):
         node.promote(request or PromoteRequest(), lambda _verdict: None)

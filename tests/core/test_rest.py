@@ -21,7 +21,7 @@ def test_a_rest_takes_few_turns_and_the_status_stays_healthy(resting):
     turns, said = alpha.turns, len(resting.world.log)
     resting.play("run 120s", "expect ready")
     status = alpha.core.status()
-    assert alpha.core.state.reads_wait
+    assert alpha.core.state.lease.reads_wait
     assert (status["failover"]["has_lease"], status["frozen"]) == (True, False)
     assert alpha.turns - turns < 1.5 * 120
     assert not [line for line in resting.world.log[said:] if "NODE_" in line or "PEER_" in line]
@@ -78,8 +78,8 @@ def test_a_resting_primary_admits_its_holder_and_gives_no_other_a_final_answer(r
     ready.play("run 1s", "rest alpha beta", "expect alpha rests yes", "run 9s")
     record = alpha.core.record
     ticket = Ticket(record.hold, record.volume_id, record.generation.counter)
-    assert alpha.core.state.reads_wait and alpha.core.judge_client(ticket).ok
+    assert alpha.core.state.lease.reads_wait and alpha.core.holding.judge_client(ticket).ok
     for other in (replace(ticket, hold=Hold("delta", 1)), replace(ticket, counter=99)):
-        assert alpha.core.judge_client(other).code == "VOLUME_BUSY"
+        assert alpha.core.holding.judge_client(other).code == "VOLUME_BUSY"
     ready.play("etcd silent alpha", "power beta", "hint alpha 60s", "run 1.5s")
-    assert alpha.core.judge_client(ticket).code == "VOLUME_BUSY"
+    assert alpha.core.holding.judge_client(ticket).code == "VOLUME_BUSY"

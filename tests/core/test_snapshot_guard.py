@@ -19,7 +19,7 @@ def volume():
     maps = Bitmaps.empty(SIZE_BYTES, ())
     coverage = Coverage(maps.uncovered, maps.tabled, 7)
     coverage.track_outgoing(True)
-    return SimpleNamespace(now=0.0, coverage=coverage, damaged=())
+    return SimpleNamespace(now=0.0, coverage=coverage)
 
 
 def checked(guard, spans, kind=OPERATOR):
@@ -42,14 +42,18 @@ def test_a_digest_outlives_only_the_change_that_waits_for_the_save(volume, since
     volume.coverage.uncovered.mark(0, BLOCK)
     volume.coverage.on_change(0, 2 * BLOCK)
     since(volume.coverage)
-    assert checked(Guard(volume), [(0, 2 * BLOCK)]) == [(BLOCK, BLOCK)] * is_valid
+    assert (
+        checked(Guard(volume, SimpleNamespace(damaged=())), [(0, 2 * BLOCK)])
+        == [(BLOCK, BLOCK)] * is_valid
+    )
 
 
 def test_beyond_the_budget_only_known_damage_and_a_backups_blocks_are_checked(volume):
-    guard, span = Guard(volume), (0, 4 * BLOCK)
+    verify = SimpleNamespace(damaged=())
+    guard, span = Guard(volume, verify), (0, 4 * BLOCK)
     assert len(checked(guard, [span] * (CHECKS_MAX + 9))) == CHECKS_MAX
     assert checked(guard, [span], BACKUP) == [span]
-    volume.damaged = (Difference(3 * BLOCK, 5 * BLOCK, 2 * BLOCK),)
+    verify.damaged = (Difference(3 * BLOCK, 5 * BLOCK, 2 * BLOCK),)
     assert checked(guard, [span]) == [(3 * BLOCK, BLOCK)]
     volume.now += 1
     assert checked(guard, [span]) == [span]

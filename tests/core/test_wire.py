@@ -405,7 +405,7 @@ def test_no_control_frame_raises_anything_but_peer_error(
 ) -> None:
     node = at(stage)
     for each in (node, node.other):
-        each.volume.state.keeps_snapshots = True
+        each.volume.snapshots.state.keeps_snapshots = True
     for kind, payload in frames:
         feed_or_drop(node, (kind, 0, 0, 0, 0, 0, payload))
     survives(node)

@@ -2,6 +2,8 @@
 
 The owners are the "Owner" lines in `repl/core/state/volume_state.py`. The writers are derived from
 the source of the core. A change is an assignment, a `del`, or a call that changes a container.
+
+A feature owns the fields in its `state.py`, and the worker sees only the object at its front.
 """
 
 from __future__ import annotations
@@ -16,6 +18,9 @@ from typing import NamedTuple
 
 import pytest
 
+from repl.core.state.feature import Feature
+from tests.core.pair_of_cores import Pair
+
 ROOT = Path(__file__).resolve().parents[2]
 CORE = ROOT / "repl/core"
 STATE = "state/volume_state.py"
@@ -28,6 +33,8 @@ CHANGING_CALLS = re.compile(
 VOLUMES = {"volume", "_volume", "state"}
 #: Names of other objects that have a field named like one of the state's.
 STRANGERS = {"box", "command", "commit", "outbox", "reported", "seen"}
+#: The core's names for the object that a feature's `state.py` declares.
+FEATURE_STATES = {"state", "sizes", "holder", "verify", "snapshots", "health"}
 
 
 class Change(NamedTuple):
@@ -167,12 +174,53 @@ def test_the_record_is_assigned_in_one_place() -> None:
     assert len([change for change in changes() if change.target == "VolumeState.record"]) == 1
 
 
+def paths_in(source: Path) -> Iterator[tuple[list[str], ast.AST]]:
+    """Yield each attribute in a module's functions, as names without leading underscores."""
+    for function in ast.walk(ast.parse(source.read_text())):
+        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
+            aliases = aliases_in(function)
+            for node in ast.walk(function):
+                if isinstance(node, ast.Attribute | ast.Subscript):
+                    yield [name.lstrip("_") for name in dotted(node, aliases) if name != "[]"], node
+
+
+def test_one_module_of_its_folder_changes_a_field_of_a_feature() -> None:
+    folders = {
+        field: source.parent
+        for source in CORE.glob("*/state.py")
+        for field in re.findall(r"^(?: {8}self\.| {4})(\w+)(?:: .+)? = ", source.read_text(), re.M)
+    }
+    writers = defaultdict(set)
+    for source in CORE.rglob("*.py"):
+        for path, node in paths_in(source):
+            if is_stored(node) and path[-1] in folders and FEATURE_STATES.intersection(path[-2:-1]):
+                writers[path[-1]].add(source)
+    assert {folders[field] for field in writers} == set(folders.values())
+    for field, sources in writers.items():
+        assert [source.parent for source in sources] == [folders[field]], (field, sources)
+
+
+def test_the_worker_uses_only_the_methods_and_properties_of_a_feature() -> None:
+    volume = Pair().alpha.volume
+    fronts = [name for name in dir(volume) if isinstance(getattr(volume, name), Feature)]
+    assert "snapshots" in fronts
+    inside = {(name, field) for name in fronts for field in vars(getattr(volume, name))}
+    inside |= {(name, field) for name in ("volume", "core") for field in ("state", "parts")}
+    wrong = [
+        f"{source.relative_to(ROOT)}:{node.lineno} uses {'.'.join(path)}"
+        for source in sorted((ROOT / "repl/node/worker").rglob("*.py"))
+        for path, node in paths_in(source)
+        if tuple(path[-2:]) in inside
+    ]
+    assert not wrong, "\n".join(wrong)
+
+
 @pytest.mark.parametrize(
     ("statement", "target"),
     [
         ("volume.record = new", "VolumeState.record"),
-        ("a, self._volume.fitness = 1, 2", "VolumeState.fitness"),
-        ("heir.fitness = None", "Peer.fitness"),
+        ("a, self._volume.name = 1, 2", "VolumeState.name"),
+        ("heir.name = None", "Peer.name"),
         ("volume.peers[name].sent_seq += 1", "Peer.sent_seq"),
         ("del volume.unconfirmed_peers[name]", "VolumeState.unconfirmed_peers"),
         ("peer.recent.append(1)", "Peer.recent"),

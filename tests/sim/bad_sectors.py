@@ -14,8 +14,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from repl.core.model.outbox import CopyJob
-from repl.core.state.sectors import ERRORS_MAX
 from repl.core.verify.failed_reads import ATTEMPTS_MAX
+from repl.core.verify.sectors import ERRORS_MAX
 from tests.sim.client import Client
 from tests.sim.disk import SECTOR_BYTES
 from tests.sim.ledger import Op, OpKind
@@ -75,7 +75,7 @@ class BadSectors:
             node.say(f"a resync cannot read byte {bad[0]}")
             if node.core.mend_chunk(peer, number):
                 return False
-            if self.must_mend and not node.core.state.sectors.is_exhausted:
+            if self.must_mend and not node.core.verification.state.sectors.is_exhausted:
                 raise Violation(Rule.BAD_SECTOR, f"{node.name} loses its replica for byte {bad[0]}")
             self._heal(node, bad)
             node.core.drop_peer(peer, "the sector has recovered, and the resync begins anew")
@@ -85,7 +85,7 @@ class BadSectors:
             self._heal(node, self._bad(node, offset, length))
 
         def failed(reason: str) -> None:
-            if "a bad sector" in reason and not node.core.state.sectors.is_exhausted:
+            if "a bad sector" in reason and not node.core.verification.state.sectors.is_exhausted:
                 raise Violation(Rule.BAD_SECTOR, f"{node.name} loses its replica: {reason}")
             node.disk_failed(reason)
 
@@ -98,7 +98,7 @@ class BadSectors:
         self._errors[op] += 1
         has_peer = (peer.is_established and peer.is_member) or peer.source is not None
         may = core.serving and (has_peer or not peer.is_member)
-        may = may and not core.state.sectors.is_exhausted
+        may = may and not core.verification.state.sectors.is_exhausted
         must = may and self._errors[op] == 1
         is_mended = core.mend_read(op, op.offset, op.length)
         node.say(f"{op} has error {self._errors[op]}; mended: {is_mended}")
@@ -135,7 +135,9 @@ class BadSectors:
                 raise Violation(Rule.BAD_SECTOR, f"{node.name} has not repaired byte {place}")
             # A long read may have used up its attempts on the sectors of earlier rounds.
             is_worn = any(n <= ATTEMPTS_MAX < self._errors[op] for op, n in earlier.items())
-            has_reason = on_both or is_slow or is_worn or node.core.state.sectors.is_exhausted
+            has_reason = (
+                on_both or is_slow or is_worn or node.core.verification.state.sectors.is_exhausted
+            )
             if self.given_up > given_up and not has_reason:
                 raise Violation(Rule.BAD_SECTOR, f"{node.name} loses its replica for byte {place}")
             if on_both and self.given_up == given_up:
@@ -143,7 +145,7 @@ class BadSectors:
         if rounds > ERRORS_MAX and self.given_up == given_up:
             raise Violation(Rule.BAD_SECTOR, f"{node.name} survives {rounds} bad sectors")
         for each in world.nodes.values():
-            each.core.state.sectors._error_times_s.clear()  # an hour passes
+            each.core.verification.state.sectors._error_times_s.clear()  # an hour passes
 
     def _read(self, node: Node, place: int) -> float:
         """Read a sector as a new client, and return the seconds that this took."""

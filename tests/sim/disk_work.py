@@ -380,7 +380,7 @@ class DiskWork:
 
     def watch(self, volume: Volume) -> None:
         """As the engine does before each tick."""
-        volume.watch_disk(self.disk.running(), self.disk.ended)
+        volume.fitness.watch_disk(self.disk.running(), self.disk.ended)
 
     def look_for_room(self) -> None:
         """As the engine does at its ticks."""

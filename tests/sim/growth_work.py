@@ -40,11 +40,11 @@ def carry_out(node: Node, job: GrowthJob) -> None:
             _zero(node.data, start, job.size_bytes)
             if job.overwrites:
                 _take(node, job.size_bytes)
-        elif not node.core.growth_progress(0):
+        elif not node.core.growth.job_moved(0):
             verdict = refused("GROW_INCOMPLETE", "the check was stopped")
         elif not job.overwrites and any(at < job.size_bytes for at in node.data.old_sectors):
             verdict = refused(NOT_BLANK, "data in the simulated disk")
-        node.core.growth_done(job.number, verdict)
+        node.core.growth.job_done(job.number, verdict)
 
     is_long = job.step is (Step.PREPARE if job.overwrites else Step.CHECK)
     delay_s = world.dice.disks.choice(WORK_S) if is_long else 0.0

@@ -47,8 +47,8 @@ class Health:
         node.work.watch(core)
         if self.is_supervisor_stopped:
             return
-        core.set_ailments([SERVICE_FAILED] if self.has_failed_service else [])
-        if self.has_failed_service and core.parts.giving_way.is_due and not node.unanswered:
+        core.fitness.set_ailments([SERVICE_FAILED] if self.has_failed_service else [])
+        if self.has_failed_service and core.parts.fitness.giving_way.is_due and not node.unanswered:
             node.say("its supervisor hands the volume over")
             node.world.clock.after(0.0, self._hand_over)
 
@@ -66,7 +66,7 @@ class Health:
             if kinds:
                 node.unless_held(kinds.pop(0), step)
             else:
-                node.core.probe_done("the disk said no" if self.fails_probes else "")
+                node.core.fitness.probe_done("the disk said no" if self.fails_probes else "")
 
         node.later(self.delay_s + node.world.disk_delay_s(node), step)
 

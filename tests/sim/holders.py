@@ -46,7 +46,7 @@ class Device(Client):
     def _is_taken_by(self, node: Node) -> bool:
         if self.has_failed or not node.serving:
             return False
-        verdict = node.core.judge_client(self.ticket)
+        verdict = node.core.holding.judge_client(self.ticket)
         if verdict.code == "HOLD_LOST":
             self.world.say(self.ticket.hold.node, f"fails: {verdict.reason}")
             self.has_failed = True

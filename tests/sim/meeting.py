@@ -56,7 +56,9 @@ class Meeting:
             plot = self._talk()
             if plot is not None:
                 return plot
-            refused = any(each.state.peers[_peer(each)].shows_replacement for each in self._volumes)
+            refused = any(
+                each.state.peers[_peer(each)].absence.shows_replacement for each in self._volumes
+            )
             if refused or not self._broken:
                 return None
             for volume in self._volumes:
@@ -91,7 +93,7 @@ class Meeting:
                 if box.sync:
                     volume.sync_done(box.sync)
                 for step in box.growth or ():
-                    volume.growth_done(step.number, granted(""))
+                    volume.growth.job_done(step.number, granted(""))
                 for job in box.send.get(_peer(volume), ()):
                     self._frames.append((self._other(volume), job))
                 self._broken |= bool(box.drop)

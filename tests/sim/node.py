@@ -317,7 +317,7 @@ class Node:
     def _tick(self) -> None:
         if self.volume is None:
             return
-        self._was_resting = self.volume.state.is_resting
+        self._was_resting = self.volume.is_resting
         if self.volume.light_tick():
             self._tick_after(self.volume.tick_s)
             return
@@ -599,7 +599,7 @@ class Node:
             self.world.mover.on_swap_created(self)
         if box.closed:
             self.later(0.0, self._on_closed)
-        if box.changed and self._was_resting != self.core.state.is_resting:
+        if box.changed and self._was_resting != self.core.is_resting:
             self._was_resting = not self._was_resting
             self._tick_after(self.core.tick_s if self._was_resting else 0.0)
         for message in box.messages or ():

@@ -30,7 +30,7 @@ CONDITIONS: dict[str, Callable[[Node], object]] = {
     "disk full": lambda node: node.full,
     "disk failed": lambda node: node.core.failed,
     "arbiter away": lambda node: node.world.register.paths[node.name] is not Path.UP,
-    "unfit": lambda node: node.core.state.fitness.ailments,
+    "unfit": lambda node: node.core.state.health.report.ailments,
     "tampered": lambda node: node.is_tampered,
     "split-brain": lambda node: _phase(node) is Phase.SPLIT_BRAIN,
     "resync": lambda node: _phase(node) is Phase.SOURCE,
@@ -40,10 +40,10 @@ CONDITIONS: dict[str, Callable[[Node], object]] = {
     "damage": lambda node: node.core.state.listed,
     "snapshot": lambda node: node.core.snapshots.keeper.catalogue.snapshots,
     "doubt": lambda node: node.core.snapshots.keeper.catalogue.doubted,
-    "rollback": lambda node: node.core.state.is_rolling_back,
+    "rollback": lambda node: node.core.snapshots.state.is_rolling_back,
     "move": lambda node: node.core.state.guest,
     "holder": lambda node: node.core.record.hold.node,
-    "rest": lambda node: node.core.state.is_resting,
+    "rest": lambda node: node.core.is_resting,
 }
 PAIRS = frozenset(itertools.combinations(CONDITIONS, 2))
 

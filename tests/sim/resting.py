@@ -48,7 +48,7 @@ def soon(plan: Plan) -> Iterator[None]:
 
 
 def _rests(world: World) -> bool:
-    return all(node.volume and node.core.state.is_resting for node in world.nodes.values())
+    return all(node.volume and node.core.is_resting for node in world.nodes.values())
 
 
 @action("doze-off", lambda choice: (choice.uniform(0.0, 8.0),), own_seeds=True)
@@ -90,7 +90,7 @@ class Supervisors:
         is_late = silent_s >= node.policy.lease_s / 2 or _is_sick(node)
         if not self._world.sheltered and self._choice.random() < (0.9 if is_late else 0.02):
             is_late, silent_s = not is_late, self._choice.uniform(0.0, 5.0)
-        if is_late and node.core.state.is_lease_excused:
+        if is_late and node.core.state.lease.is_excused:
             node.later(0.0, lambda: node.core.rest.on_hint(silent_s))
 
 

@@ -335,7 +335,7 @@ class Scenario:
         return not any(
             node.stopping
             or node.unanswered
-            or node.core.state.fitness.ailments
+            or node.core.state.health.report.ailments
             or node.core.state.is_changing_role
             or (node.core.state.is_withheld and node.core.is_primary)
             or node.core.state.is_changing_generation

@@ -504,8 +504,10 @@ def _members(node: Node) -> str:
 _VALUES: dict[str, Callable[[Node], str]] = {
     "role": lambda node: node.core.state.role_text,
     "disk": lambda node: node.core.state.disk_state_text,
-    "ails": lambda node: ",".join(each.code for each in node.core.state.fitness.ailments) or "no",
-    "rests": lambda node: "yes" if node.core.state.is_resting else "no",
+    "ails": lambda node: (
+        ",".join(each.code for each in node.core.state.health.report.ailments) or "no"
+    ),
+    "rests": lambda node: "yes" if node.core.is_resting else "no",
     "in-doubt": lambda node: "yes" if node.core.status()["fitness"]["in_doubt"] else "no",
     "phase": lambda node: node.core.state.peers[node.peer].phase.value,
     "members": _members,

@@ -12,7 +12,7 @@ import random
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from repl.core.verify.orders import VerifyOrder
+from repl.core.model.verify_jobs import VerifyOrder
 from tests.sim.client import Client
 from tests.sim.disk import BLOCK_BYTES, Loss
 from tests.sim.ledger import Op, OpKind

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from repl.core.state.sectors import Sectors
 from repl.core.verify.failed_reads import FailedReads
+from repl.core.verify.sectors import Sectors
 from repl.core.verify.urgent import Urgent
 from repl.core.volume import Volume
 from tests.sim.scenario import run_seed

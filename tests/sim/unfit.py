@@ -237,7 +237,11 @@ def _secondary_crawls(scenario: Scenario, primary: Node, secondary: Node) -> Non
     secondary.health.delay_s = SLOW_DISK_S
     if world.timeouts.peer_timeout_s < 3 * SLOW_DISK_S:
         return  # the connection times out first
-    if world.alone_asks or state.listed or state.sectors.has_recent_errors:
+    if (
+        world.alone_asks
+        or state.listed
+        or primary.core.verification.state.sectors.has_recent_errors
+    ):
         _expect_no_change(scenario, primary, LEFT_BEHIND_S, "it must not continue alone")
         if not state.peers[secondary.name].is_established:
             raise Violation(Rule.FITNESS, f"{primary.name} refuses its only other replica")

@@ -12,6 +12,7 @@ from repl.core.failover.register import RegisterArbiter
 from repl.core.membership import promotion
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import Arming, Blocker
+from repl.core.model.peer_facts import UNKNOWN
 from repl.core.model.states import Task
 from repl.core.model.verdict import Verdict
 from repl.messages.wording.reasons import Reason
@@ -98,7 +99,7 @@ class AutomaticFailover(Failover):
             return
         volume, request = self._volume, self._outage.request(self.policy)
         record = volume.record
-        assert not volume.disk_trouble, "unfit-disk rule: this node cannot use a claim"
+        assert not volume.health.disk_trouble, "unfit-disk rule: this node cannot use a claim"
         assert not (record.inconsistent or record.outdated), "outage rule: the replica is stale"
         assert not (self.arbiter.shows_peer_ahead or self.arbiter.is_paused), "outage rule: barred"
         for peer in volume.peers.values():
@@ -136,17 +137,17 @@ class AutomaticFailover(Failover):
         if volume.is_primary or self.stands_back or self._has_other_primary():
             return False
         for peer in volume.peers.values():
-            if peer.shares_arbiter is False or peer.is_leaving:
+            if peer.terms.shares_arbiter is False or peer.is_leaving:
                 return False
-            if peer.is_established and not peer.peer_status:
+            if peer.is_established and peer.status.role == UNKNOWN:
                 return False
-            if peer.will_resume and not self._is_silent(peer):
+            if peer.absence.will_resume and not self._is_silent(peer):
                 return False
         return promotion.judge(volume, PromoteRequest()).verdict.ok
 
     def _has_other_primary(self) -> bool:
         peers = self._volume.peers.values()
-        return any(peer.peer_status.get("role") == "primary" for peer in peers)
+        return any(peer.status.role == "primary" for peer in peers)
 
     def _turn_s(self) -> float:
         """Return how long this node leaves the vacancy to its peer."""
@@ -154,8 +155,9 @@ class AutomaticFailover(Failover):
         rivals = [p for p in volume.established_members() if p.name not in self.peers_standing_back]
         if not rivals:
             return 0.0
-        is_fit = not volume.fitness.ailments
-        if all(is_fit == bool(peer.fitness and peer.fitness.ailments) for peer in rivals):
+        is_fit = not volume.health.report.ailments
+        reports = map(volume.health.report_of, rivals)
+        if all(is_fit == bool(report and report.ailments) for report in reports):
             return VACANCY_S if is_fit else LONG_VACANCY_S
         last_primary = volume.record.generation.primary
         names = {peer.node_id: peer.name for peer in rivals} | {volume.record.node_id: volume.node}

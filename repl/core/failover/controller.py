@@ -88,7 +88,7 @@ class Failover:
     def tick(self) -> None:
         """Run everything that is due."""
         volume = self._volume
-        if not volume.lacks_lease:
+        if not volume.lease.is_lacking:
             self._lapsed_since_s = None
         elif self._lapsed_since_s is None:
             self._lapsed_since_s = volume.now
@@ -127,10 +127,10 @@ class Failover:
         volume = self._volume
         if volume.failed or volume.is_changing_generation:
             return None
-        if volume.disk_trouble or (volume.full and volume.is_watched):
+        if volume.health.disk_trouble or (volume.full and volume.is_watched):
             return None  # a claim that this node cannot use would only bar the peer
         if volume.is_primary:
-            if volume.is_disk_lagging:
+            if volume.health.is_disk_lagging:
                 return None  # it could not continue before that operation ends, if it ever does
             if self._process_pause.may_be_replaced:
                 # A claimed generation is never rolled back, so the peer gets time to report first.
@@ -142,14 +142,14 @@ class Failover:
         """Whether the disks have worked since the primary fell silent, and hold nothing older."""
         volume = self._volume
         heard_s = max((peer.heard_s for peer in volume.peers.values()), default=-math.inf)
-        is_drained = volume.disk.wait_s < (volume.now - heard_s) / 2
-        return not volume.is_watched or (heard_s < volume.disk_proven_s and is_drained)
+        is_drained = volume.health.disk_wait_s < (volume.now - heard_s) / 2
+        return not volume.is_watched or (heard_s < volume.health.disk_proven_s and is_drained)
 
     @property
     def is_in_doubt(self) -> bool:
         """Whether this primary has been without its lease for so long that it may be replaced."""
         volume, since_s = self._volume, self._lapsed_since_s
-        if not (volume.is_primary and volume.lacks_lease) or since_s is None:
+        if not (volume.is_primary and volume.lease.is_lacking) or since_s is None:
             return False
         return volume.now - since_s >= DOUBT_S
 
@@ -164,7 +164,7 @@ class Failover:
         ]
 
     def _has_lost_lease(self, peer: Peer) -> bool:
-        if not self._lease.has_lapsed(peer) or self._volume.is_lease_excused:
+        if not self._lease.has_lapsed(peer) or self._volume.lease.is_excused:
             return False
         # The lease also lapses when this node was too busy to ping. A peer that was heard lately
         # gets a moment to renew it, within this node's head start.
@@ -186,11 +186,11 @@ class Failover:
     def _needs_grant_to_serve(self) -> bool:
         """Whether a grant would let this secondary serve, and nothing less would."""
         volume, peers = self._volume, self._volume.peers.values()
-        if volume.superseded or promotion.takeover_refusal(volume) is not None:
+        if volume.contact.superseded or promotion.takeover_refusal(volume) is not None:
             return False
         if volume.is_sole_survivor or volume.record.holds_release or not peers:
             return False  # a plain promotion needs no claim
-        return all(peer.shares_arbiter is not False for peer in peers)
+        return all(peer.terms.shares_arbiter is not False for peer in peers)
 
     @property
     def is_stranded(self) -> bool:
@@ -200,7 +200,7 @@ class Failover:
             return False
         limit_s = self.takeover_wait_s + volume.timeouts.meeting_s
         return bool(volume.peers) and all(
-            peer.shares_arbiter is not False
+            peer.terms.shares_arbiter is not False
             and self._peer_claimed_s < peer.heard_s <= volume.now - limit_s
             for peer in volume.peers.values()
         )
@@ -224,7 +224,7 @@ class Failover:
 
     def on_claim_granted(self, claim: Claim, grant: Reason, number: int = 0) -> None:
         volume = self._volume
-        assert not volume.disk_trouble, "unfit-disk rule: this node cannot use a claim"
+        assert not volume.health.disk_trouble, "unfit-disk rule: this node cannot use a claim"
         is_takeover = claim is Claim.TAKE_OVER
         permit = volume.reason("takes-over" if is_takeover else "continues", grant=grant)
         told = volume.reason("may-take-over" if is_takeover else "may-continue")

@@ -120,7 +120,7 @@ class FenceArbiter:
 
     def _interval_s(self, peer: Peer) -> float:
         must_allow = _agreed_connection(peer) not in (0, self._allowed_on)
-        if not (must_allow and peer.shares_arbiter) and self._is_in_touch(peer):
+        if not (must_allow and peer.terms.shares_arbiter) and self._is_in_touch(peer):
             return SETTLED_INTERVAL_S
         is_eager = self._volume.now < self._eager_until_s and not self._error
         return EAGER_INTERVAL_S if is_eager or self._token else APART_INTERVAL_S
@@ -240,7 +240,7 @@ class FenceArbiter:
         self._remember()
         # A fencing under way may have cut the power already, and would be counted later. An answer
         # to an open question would be taken for evidence too.
-        may_allow = not (probe.view.is_fencing or self._token) and peer.shares_arbiter
+        may_allow = not (probe.view.is_fencing or self._token) and peer.terms.shares_arbiter
         if may_allow and self._allowed_on != peer.connection_number:
             self._allowed_on = peer.connection_number
             peer.send_status({"may_arm": True})

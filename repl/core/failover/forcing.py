@@ -40,7 +40,7 @@ class Forcing:
         return self._volume.now - self._asked_s <= REPEAT_S_MAX
 
     def tick(self) -> None:
-        if not self.is_under_way or self._volume.handshakes_decided != self._handshakes:
+        if not self.is_under_way or self._volume.contact.handshakes_decided != self._handshakes:
             self._arbiter.end_forced_claim()
 
     def refusal(self, *, is_allowed: bool) -> Verdict | None:
@@ -51,9 +51,9 @@ class Forcing:
         volume = self._volume
         if not self.is_under_way:
             self._end()
-            self._since_s, self._handshakes = volume.now, volume.handshakes_decided
+            self._since_s, self._handshakes = volume.now, volume.contact.handshakes_decided
         self._asked_s = volume.now
-        if volume.handshakes_decided != self._handshakes:
+        if volume.contact.handshakes_decided != self._handshakes:
             self._end()
             return refused("PEER_IS_CONNECTED", volume.reason("connected-meanwhile"))
         if not is_allowed:
@@ -70,7 +70,7 @@ class Forcing:
 
     def _may_peer_be_armed(self) -> bool:
         volume = self._volume
-        is_manual = [peer.shares_arbiter is False for peer in volume.peers.values()]
+        is_manual = [peer.terms.shares_arbiter is False for peer in volume.peers.values()]
         return bool(identity.possibly_newer(volume.record)) and not any(is_manual)
 
     def _end(self) -> None:

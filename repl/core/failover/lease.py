@@ -50,7 +50,7 @@ class Lease:
 
     def length_s(self, peer: Peer) -> float:
         """Return the length of the lease that this peer gives."""
-        return peer.lease_s or self._volume.lease_s
+        return peer.terms.lease_s or self._volume.lease.length_s
 
     def has_lapsed(self, peer: Peer) -> bool:
         """Return whether reads need a lease from this peer, and have none."""
@@ -59,7 +59,7 @@ class Lease:
     def tick(self) -> None:
         """Send the pings that are due, and start the peer-loss rule for reads that wait."""
         volume = self._volume
-        for peer in () if volume.is_resting else volume.peers_and_guest():
+        for peer in () if volume.lease.is_resting else volume.peers_and_guest():
             if volume.now - self._pinged_s[peer.name] >= self.length_s(peer) / PINGS_PER_LEASE:
                 self.ping(peer)
         self.update()
@@ -82,10 +82,10 @@ class Lease:
             self._renew(peer)
         givers = [peer for peer in volume.members() if self._needs(peer)]
         ends_s = min((self._ends_s[peer.name] for peer in givers), default=math.inf)
-        waited, volume.reads_wait = volume.reads_wait, volume.now > ends_s
-        volume.lease_ends_s = math.inf if volume.reads_wait else ends_s
-        volume.outbox.changed |= waited != volume.reads_wait and not volume.is_resting
-        if waited and not volume.reads_wait:
+        waited, volume.lease.reads_wait = volume.lease.reads_wait, volume.now > ends_s
+        volume.lease.ends_s = math.inf if volume.lease.reads_wait else ends_s
+        volume.outbox.changed |= waited != volume.lease.reads_wait and not volume.lease.is_resting
+        if waited and not volume.lease.reads_wait:
             self._writes.on_lease_renewed()
 
     def _renew(self, peer: Peer) -> None:
@@ -99,4 +99,4 @@ class Lease:
             pings.popleft()
 
     def _needs(self, peer: Peer) -> bool:
-        return self._always or bool(peer.shares_arbiter)
+        return self._always or bool(peer.terms.shares_arbiter)

@@ -74,8 +74,8 @@ class ManagedFailover(Failover):
         (peer,) = volume.peers.values()
         if peer.phase not in (Phase.DOWN, Phase.HANDSHAKE) and not self._is_silent(peer):
             super().promote(number, request)
-        elif volume.disk_trouble:
-            cause = reason("disk-trouble", cause=volume.disk_trouble)
+        elif volume.health.disk_trouble:
+            cause = reason("disk-trouble", cause=volume.health.disk_trouble)
             volume.answer(number, refused("VOLUME_BUSY", cause))
         elif self._is_silent(peer) and self.arbiter.is_peer_stopped:
             self.on_claim_granted(Claim.TAKE_OVER, reason("peer-stopped"), number)
@@ -105,11 +105,11 @@ class ManagedFailover(Failover):
         if volume.is_primary or volume.resume_pending:
             return SCORE_CURRENT
         is_split = any(peer.phase is Phase.SPLIT_BRAIN for peer in volume.peers.values())
-        if is_split or volume.full or volume.superseded or promotion.join_refusal(volume):
+        if is_split or volume.full or volume.contact.superseded or promotion.join_refusal(volume):
             return None
-        if volume.disk_trouble:
+        if volume.health.disk_trouble:
             return None
         is_alone = volume.is_sole_survivor or record.holds_release or not volume.peers
         if is_alone or volume.established_members():
-            return SCORE_UNFIT if volume.fitness.ailments else SCORE_CURRENT
+            return SCORE_UNFIT if volume.health.report.ailments else SCORE_CURRENT
         return SCORE_IF_FENCED if self.arbiter.is_armed else None

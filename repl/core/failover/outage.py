@@ -31,8 +31,8 @@ class Outage:
 
     def tick(self) -> None:
         volume = self._volume
-        if volume.handshakes_decided != self._handshakes or not self._may_serve():
-            self._since_s, self._handshakes = math.inf, volume.handshakes_decided
+        if volume.contact.handshakes_decided != self._handshakes or not self._may_serve():
+            self._since_s, self._handshakes = math.inf, volume.contact.handshakes_decided
         else:
             self._since_s = min(self._since_s, volume.now)
 
@@ -40,7 +40,7 @@ class Outage:
         """Whether the node should claim the volume now, and then give up what it may lack."""
         if not policy.serve_after_outage_s or self._left_s(policy) > 0:
             return False
-        is_same_outage = self._volume.handshakes_decided == self._handshakes
+        is_same_outage = self._volume.contact.handshakes_decided == self._handshakes
         return is_same_outage and self._may_serve() and self._judge(policy)
 
     def request(self, policy: FailoverPolicy) -> PromoteRequest:
@@ -63,7 +63,7 @@ class Outage:
         volume, delay_s = self._volume, policy.serve_after_outage_s
         timeouts = volume.timeouts
         since_s = volume.now - timeouts.meeting_s - REDIAL_S
-        if any(peer.offer_waited_s >= since_s for peer in volume.peers.values()):
+        if any(peer.absence.offer_waited_s >= since_s for peer in volume.peers.values()):
             return delay_s and max(delay_s, PEER_TIMEOUT_S_MAX + REDIAL_S)
         return delay_s and max(delay_s, max(timeouts.peer_timeout_s, timeouts.meeting_s) + REDIAL_S)
 
@@ -73,7 +73,7 @@ class Outage:
     def _lacks_proof(self) -> bool:
         """Whether the replica may have every acknowledged write, and nothing can prove that."""
         volume, record = self._volume, self._volume.record
-        if volume.is_primary or volume.failed or volume.superseded or not volume.peers:
+        if volume.is_primary or volume.failed or volume.contact.superseded or not volume.peers:
             return False
         if record.fresh or record.inconsistent or record.outdated:
             return False
@@ -93,7 +93,7 @@ class Outage:
             return reason("handed-over")
         if identity.removed_members(volume):
             return reason("member-missing")
-        if any(peer.shares_arbiter is False for peer in volume.peers.values()):
+        if any(peer.terms.shares_arbiter is False for peer in volume.peers.values()):
             return reason("arbiter-differs")
         return self._arbiter.why_no_outage_claim()
 
@@ -125,6 +125,6 @@ class Outage:
 
 def _is_in_contact(peer: Peer) -> bool:
     """Whether the peer's daemon answers, if only with a refusal."""
-    if peer.refusal or peer.shows_replacement:
+    if peer.absence.refusal or peer.absence.shows_replacement:
         return True
     return peer.connected and (peer.their_hello is not None or peer.live.answers)

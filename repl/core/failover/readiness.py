@@ -43,7 +43,11 @@ class Readiness:
         }
         for peer in self._volume.peers.values():
             news = (peer.connection_number, report)
-            if peer.phase in AGREED and peer.shares_arbiter and self._sent.get(peer.name) != news:
+            if (
+                peer.phase in AGREED
+                and peer.terms.shares_arbiter
+                and self._sent.get(peer.name) != news
+            ):
                 self._sent[peer.name] = news
                 peer.send_status(report)
 
@@ -67,11 +71,11 @@ class Readiness:
     def would_serve(self, peer: Peer) -> bool:
         """Return whether the engine would promote this in-sync peer if this node gave way."""
         number, blockers = self._received.get(peer.name, (0, []))
-        if number != peer.connection_number or not peer.shares_arbiter:
+        if number != peer.connection_number or not peer.terms.shares_arbiter:
             return False
         if self._failover.arbiter.is_paused or peer.name in self._paused_on:
             return False
-        if peer.fitness is None:
+        if self._volume.health.report_of(peer) is None:
             return not blockers  # release 0.2.0 takes no grant from a GOODBYE, and must claim
         return not any(blocker.code in ("NOT_PROMOTABLE", "DEMOTED") for blocker in blockers)
 
@@ -84,7 +88,7 @@ class Readiness:
             if number == peer.connection_number:
                 found += [(peer.name, each) for each in blockers]
         # The ailments come first, because they cause most of the rest.
-        reports = volume.fitness_reports()
+        reports = volume.health.reports()
         found[:0] = [(node, each) for node, report in reports for each in report.ailments]
         return {
             "engine": failover.policy.engine,
@@ -95,7 +99,7 @@ class Readiness:
             "armed": failover.arbiter.is_armed,
             "stranded": failover.is_stranded,
             "score": failover.score(),
-            "has_lease": not volume.lacks_lease,
+            "has_lease": not volume.lease.is_lacking,
             "blockers": [{"node": node, **blocker.to_json()} for node, blocker in found],
         }
 
@@ -110,7 +114,7 @@ class Readiness:
         for peer in volume.peers.values():
             if not peer.is_established:
                 found.append(Blocker("PEER_NOT_IN_SYNC", *_why_not_in_sync(peer).words))
-            if peer.shares_arbiter is False:
+            if peer.terms.shares_arbiter is False:
                 cause = peer.reason("other-arbiter", engine=failover.policy.engine)
                 found.append(Blocker("PEER_WITHOUT_ARBITER", *cause.words))
         return found

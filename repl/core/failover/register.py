@@ -355,7 +355,7 @@ class RegisterArbiter:
         assert not any(peer.connected for peer in volume.members()), "claim rule: still connected"
         # A claim of this node that is in the record already grants nothing. It may be older than a
         # handshake, and the peer may be about to clear it. So it is written again.
-        handshakes = volume.handshakes_decided
+        handshakes = volume.contact.handshakes_decided
         claimed = replace(record, claimed_by=volume.record.node_id)
         seen = self._position
         self._swap(claimed, lambda result: self._on_claimed(result, claim, handshakes, seen))
@@ -374,7 +374,7 @@ class RegisterArbiter:
             return
         self._blind_claims = 0
         # After a handshake the primary may clear the claim, and the peer may then get one.
-        is_void = volume.handshakes_decided != handshakes
+        is_void = volume.contact.handshakes_decided != handshakes
         is_allowed = self.is_armed or claim is Claim.AFTER_OUTAGE
         if not is_void and is_allowed and self._claimant.wanted_claim() is claim:
             assert not sign_of_restore(seen, result.position), "restore rule: another log"
@@ -528,7 +528,7 @@ class RegisterArbiter:
             return
         if volume.record.released or volume.is_handing_over:
             return  # the peer got a LEAVE, or is about to get one
-        if any(peer.shares_arbiter is False for peer in volume.peers.values()):
+        if any(peer.terms.shares_arbiter is False for peer in volume.peers.values()):
             return
         self.is_armed, self._has_seen_restore, self._rearms_from_s = True, False, None
         self._remember()
@@ -612,7 +612,7 @@ class RegisterArbiter:
         if not members or volume.is_changing_generation:
             return False
         return all(
-            peer.is_established and peer.confirmed and peer.shares_arbiter for peer in members
+            peer.is_established and peer.confirmed and peer.terms.shares_arbiter for peer in members
         )
 
     def _is_in_lineage(self, record: ArbiterRecord) -> bool:

@@ -10,6 +10,7 @@ import math
 from collections.abc import Hashable, Mapping, Sequence
 from typing import Final
 
+from repl.core.fitness.state import FitnessState
 from repl.core.model import fitness
 from repl.core.model.fitness import Ailment, FitnessReport, Probe
 from repl.core.model.states import AGREED
@@ -31,11 +32,12 @@ WAIT_STEP_S: Final = 0.25
 
 
 class Examination:
-    """The source of `VolumeState.fitness`, `VolumeState.disk_trouble` and `Peer.fitness`."""
+    """The source of both nodes' reports in `FitnessState`, and of what it says about the disks."""
 
-    def __init__(self, volume: VolumeState) -> None:
+    def __init__(self, volume: VolumeState, state: FitnessState) -> None:
         self._volume = volume
-        self._disk = volume.disk
+        self._state = state
+        self._disk = self._state.disk
         #: What the supervisor has found, and when it last spoke; None before it has.
         self._told: tuple[Ailment, ...] = ()
         self._told_s: float | None = None
@@ -84,14 +86,15 @@ class Examination:
         """Take the end of the running probe."""
         assert self._probing_since_s is not None, "no probe runs"
         if not error and self._probing_since_s == self._synced_s:
-            self._volume.disk_proven_s = self._probing_since_s
+            self._state.disk_proven_s = self._probing_since_s
         self._probing_since_s, self._probe_error = None, error
         self._update()
 
     def on_status(self, peer: Peer, fields: Fields) -> None:
         """Take the peer's report from a STATUS frame, if it has one. Raises `PeerError`."""
         if fields.has("ailments"):
-            peer.fitness = FitnessReport.from_fields(fields)
+            report = FitnessReport.from_fields(fields)
+            self._state.received[peer.name] = peer.connection_number, report
 
     def tick(self) -> None:
         """Judge this node, tell the peers of any change, and order a probe if one is due."""
@@ -110,9 +113,12 @@ class Examination:
             wait_s = math.floor(disk.recent_wait_s / WAIT_STEP_S) * WAIT_STEP_S
             slow_s = None if disk.slow_s is None else math.floor(disk.slow_s)
             report = FitnessReport(report.ailments, wait_s, slow_s)
-        self._emit_changes(volume.fitness, report)
-        volume.outbox.changed |= report.ailments != volume.fitness.ailments
-        volume.fitness, volume.disk_trouble = report, "" if trouble is None else trouble.why
+        self._emit_changes(self._state.report, report)
+        volume.outbox.changed |= report.ailments != self._state.report.ailments
+        self._state.report, self._state.disk_trouble = (
+            report,
+            "" if trouble is None else trouble.why,
+        )
         for peer in volume.peers.values():
             news, sent = (peer.connection_number, report), self._sent.get(peer.name)
             has_news = news != sent and (volume.is_watched or bool(ailments) or sent is not None)
@@ -175,7 +181,7 @@ class Examination:
         """Whether the primary has fallen silent since the disks were last proven."""
         volume = self._volume
         return not volume.is_primary and any(
-            volume.disk_proven_s <= peer.heard_s < volume.now - volume.lease_s / 2
+            self._state.disk_proven_s <= peer.heard_s < volume.now - volume.lease.length_s / 2
             for peer in volume.peers.values()
             if volume.arbiter_id
         )

@@ -10,7 +10,9 @@ from functools import partial
 from typing import Final
 
 from repl.core.failover.readiness import Readiness
-from repl.core.membership import dismissal, identity
+from repl.core.fitness import dismissal
+from repl.core.fitness.state import FitnessState
+from repl.core.membership import identity
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.membership.roles import Roles
 from repl.core.model.failover import PACEMAKER
@@ -40,8 +42,11 @@ KNOCK_S: Final = 10.0
 class GivingWay:
     """The decision that this primary gives way. `readiness` is None without an engine."""
 
-    def __init__(self, volume: VolumeState, roles: Roles, readiness: Readiness | None) -> None:
+    def __init__(
+        self, volume: VolumeState, state: FitnessState, roles: Roles, readiness: Readiness | None
+    ) -> None:
         self._volume = volume
+        self._state = state
         self._roles = roles
         self._readiness = readiness
         #: Since when the disks have been full or have failed their probes, on the watch's clock.
@@ -54,37 +59,38 @@ class GivingWay:
     def tick(self) -> None:
         """Run everything that is due."""
         volume = self._volume
-        if not (volume.full or volume.disk_trouble):
+        if not (volume.full or self._state.disk_trouble):
             self._troubled_s = None
         elif self._troubled_s is None:
-            self._troubled_s = volume.disk.clock_s
+            self._troubled_s = self._state.disk.clock_s
         self._end_withdrawal_if_over()
-        is_ordered = volume.role_task is Task.DEMOTING and bool(volume.disk_trouble)
+        is_ordered = volume.role_task is Task.DEMOTING and bool(self._state.disk_trouble)
         if is_ordered and (heir := self.heir_on_order()) is not None:
             self._withdraw(heir, self._hand_over_by)
         elif self.is_due and not volume.is_changing_role and (heir := self._heir()) is not None:
             self._give_way(heir)
         for peer in volume.peers.values():
-            if peer.phase not in (Phase.DOWN, Phase.HANDSHAKE) and dismissal.is_aloof(peer):
-                dismissal.dismiss(peer)
+            if peer.phase not in (Phase.DOWN, Phase.HANDSHAKE) and dismissal.is_aloof(
+                self._state, peer
+            ):
+                dismissal.dismiss(self._state, peer)
 
     # The decision.
 
     @property
     def is_due(self) -> bool:
         """Whether this node is an unfit primary, and the engine could move the volume now."""
-        volume = self._volume
-        if not any(self._counts(ailment.code) for ailment in volume.fitness.ailments):
+        if not any(self._counts(ailment.code) for ailment in self._state.report.ailments):
             return False
         heir = self._heir()
         if heir is None or self._readiness is None or not self._readiness.would_serve(heir):
             return False
-        theirs = heir.fitness
+        theirs = self._state.report_of(heir)
         if theirs is None:
             return True  # a release that reports nothing; it is in sync, and has no blocker
-        if volume.fitness.has(DISK_STUCK):
+        if self._state.report.has(DISK_STUCK):
             is_only_slow = all(ailment.code == DISK_SLOW for ailment in theirs.ailments)
-            return is_only_slow and volume.disk.wait_s >= WAIT_RATIO * theirs.wait_s
+            return is_only_slow and self._state.disk.wait_s >= WAIT_RATIO * theirs.wait_s
         return not theirs.ailments
 
     def _counts(self, code: str) -> bool:
@@ -94,7 +100,7 @@ class GivingWay:
         # A full filesystem often has room again at once, and a probe may fail only once.
         volume, since_s = self._volume, self._troubled_s
         grace_s = volume.timeouts.disk_timeout_s / 2
-        return since_s is not None and volume.disk.clock_s - since_s >= grace_s
+        return since_s is not None and self._state.disk.clock_s - since_s >= grace_s
 
     def _heir(self) -> Peer | None:
         """Return the peer of this primary if it has every write, and was heard lately."""
@@ -113,7 +119,7 @@ class GivingWay:
         That includes a member whose connections it refuses: nothing is acknowledged without one.
         """
         volume = self._volume
-        if self._knock is None or not volume.disk_trouble or self._knock[0].is_established:
+        if self._knock is None or not self._state.disk_trouble or self._knock[0].is_established:
             return self._heir()
         peer, generation_id, heard_s = self._knock
         is_steady = not (volume.is_changing_generation or volume.unconfirmed_peers)
@@ -121,7 +127,7 @@ class GivingWay:
         return peer if volume.is_primary and is_steady and is_current else None
 
     def _give_way(self, heir: Peer) -> None:
-        volume, ailments = self._volume, self._volume.fitness
+        volume, ailments = self._volume, self._state.report
         is_managed = volume.arbiter_id == PACEMAKER
         if any(each.code in DISK_UNFIT and self._counts(each.code) for each in ailments.ailments):
             self._withdraw(heir, "" if is_managed else f"the unfit disk of {volume.node}")
@@ -132,11 +138,11 @@ class GivingWay:
 
     def _announce(self, heir: Peer) -> None:
         volume = self._volume
-        ailments = volume.fitness.ailments
+        ailments = self._state.report.ailments
         why = ailments[0].why if ailments else volume.reason("disk-full")
         told = heir.reason("gives-way", cause=why)
         volume.emit("GAVE_WAY", told, peer=heir.name, ailments=[each.code for each in ailments])
-        volume.outbox.cut_device_off |= volume.fitness.has(SUPERVISOR_SILENT)
+        volume.outbox.cut_device_off |= self._state.report.has(SUPERVISOR_SILENT)
 
     # The withdrawal rule.
 
@@ -147,21 +153,21 @@ class GivingWay:
         assert heir.node_id in stored.generation.members, "withdrawal rule: the peer is no member"
         self._announce(heir)
         volume.hooks.on_withdrawing()
-        volume.withdrawal = Withdrawal(stored.generation.id, volume.now, by)
+        self._state.withdrawal = Withdrawal(stored.generation.id, volume.now, by)
         # A peer without a connection gets the grant in answer to its next HELLO.
         self._roles.withdraw(
-            partial(dismissal.dismiss, heir) if heir.is_established else lambda: None
+            partial(dismissal.dismiss, self._state, heir) if heir.is_established else lambda: None
         )
 
     def _end_withdrawal_if_over(self) -> None:
-        volume, withdrawal = self._volume, self._volume.withdrawal
+        volume, withdrawal = self._volume, self._state.withdrawal
         if withdrawal is None:
             return
         # A handshake would void the grant, so the peer first gets time to use it.
         is_settled = bool(withdrawal.successor) or volume.now - withdrawal.since_s > OFFER_S
         is_forced = volume.is_primary or volume.record.generation.id != withdrawal.generation_id
-        if is_forced or (is_settled and not (volume.disk_trouble or volume.full)):
-            volume.withdrawal = None
+        if is_forced or (is_settled and not (self._state.disk_trouble or volume.full)):
+            self._state.withdrawal = None
             volume.outbox.changed = True
             volume.hooks.on_handshakes_unblocked()
 
@@ -171,10 +177,10 @@ class GivingWay:
         """Demote, by a withdrawal if the disks would not let writes drain."""
         volume = self._volume
         is_full = bool(volume.full) and (volume.is_watched or bool(hand_over_by))
-        heir = self.heir_on_order() if is_full or volume.disk_trouble else None
+        heir = self.heir_on_order() if is_full or self._state.disk_trouble else None
         if heir is not None and not volume.is_changing_role:
             self._withdraw(heir, hand_over_by)
-        if volume.withdrawal is not None and not volume.is_changing_role:
+        if self._state.withdrawal is not None and not volume.is_changing_role:
             volume.answer(number, granted(volume.reason("withdrawn")))
             return
         if not volume.is_changing_role:
@@ -184,9 +190,10 @@ class GivingWay:
     def ask_to_withdraw(self, number: int, request: PromoteRequest) -> bool:
         """Ask a stuck primary that an operator calls dead to withdraw. Return whether it is one."""
         peer = self._volume.peers.get(request.peer_dead)
-        if peer is None or peer.fitness is None or not peer.fitness.has(DISK_STUCK):
+        theirs = None if peer is None else self._state.report_of(peer)
+        if peer is None or theirs is None or not theirs.has(DISK_STUCK):
             return False
-        if not peer.is_established or peer.peer_status.get("role") != "primary":
+        if not peer.is_established or peer.status.role != "primary":
             return False
         peer.send_status({"withdraw": True})
         self._volume.answer(number, refused("PROMOTE_HANDSHAKE", peer.reason("asked-to-withdraw")))
@@ -197,9 +204,17 @@ class GivingWay:
     def on_status(self, fields: Fields) -> None:
         """Handle the peer's request of `ask_to_withdraw`. Raises `PeerError`."""
         volume = self._volume
-        is_asked = fields.has("withdraw") and fields.flag("withdraw") and bool(volume.disk_trouble)
+        is_asked = (
+            fields.has("withdraw") and fields.flag("withdraw") and bool(self._state.disk_trouble)
+        )
         if is_asked and not volume.is_changing_role and (heir := self._heir()) is not None:
             self._withdraw(heir, "")
+
+    def after_goodbye(self, peer: Peer, fields: Fields) -> None:
+        """Take the grant of a peer that has withdrawn, and use it if the peer asks for that."""
+        by = fields.text("by") if fields.has("by") else ""
+        if dismissal.take_grant(peer, fields) and by and not self._state.disk_trouble:
+            self._roles.promote(0, PromoteRequest(by=by))
 
     def on_hello(self, peer: Peer, is_trusted: bool) -> None:
         """Refuse the connection on which an aloof node has received the peer's HELLO.
@@ -215,7 +230,7 @@ class GivingWay:
         is_member = not theirs.fresh and peer.is_member and theirs.node_id == peer.node_id
         if is_trusted and is_member and not (may_lack_writes or theirs.is_primary):
             self._knock = (peer, theirs.lineage[0].id, volume.now)
-        dismissal.on_hello(peer)
+        dismissal.on_hello(self._state, peer)
         if volume.is_primary and identity.has_newer_generation(peer):
             self._roles.step_down(f"{peer.name} has continued without it")
-        dismissal.dismiss(peer, may_grant=is_trusted)
+        dismissal.dismiss(self._state, peer, may_grant=is_trusted)

@@ -9,9 +9,11 @@ from __future__ import annotations
 from typing import Final
 
 from repl.core.failover.controller import Failover
-from repl.core.membership import dismissal
+from repl.core.fitness import dismissal
+from repl.core.fitness.state import FitnessState
 from repl.core.membership.permits import AskOperator, Permits
 from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.verify.sectors import Sectors
 
 #: For this long the peer's disks must have kept stalling, and this node's must have been prompt.
 PATIENCE_S: Final = 15.0
@@ -22,8 +24,17 @@ SHUN_S: Final = 10.0
 class SlowPeers:
     """The decision to continue without a slow peer. `failover` is None without an engine."""
 
-    def __init__(self, volume: VolumeState, permits: Permits, failover: Failover | None) -> None:
+    def __init__(
+        self,
+        volume: VolumeState,
+        state: FitnessState,
+        sectors: Sectors,
+        permits: Permits,
+        failover: Failover | None,
+    ) -> None:
         self._volume = volume
+        self._state = state
+        self._sectors = sectors
         self._permits = permits
         self._failover = failover
         #: The peers that were left behind, and have not been in sync since.
@@ -39,8 +50,8 @@ class SlowPeers:
                 self._leave_behind(peer)
 
     def _is_too_slow(self, peer: Peer) -> bool:
-        disk = self._volume.disk
-        slow_s = None if peer.fitness is None else peer.fitness.slow_s
+        disk, theirs = self._state.disk, self._state.report_of(peer)
+        slow_s = None if theirs is None else theirs.slow_s
         if slow_s is None or disk.clock_s - disk.lagged_s < PATIENCE_S:
             return False
         # Each new attempt holds up the clients, so it ends at the first stall.
@@ -52,10 +63,10 @@ class SlowPeers:
             return False
         if isinstance(self._permits.provider, AskOperator) or not volume.is_watched:
             return False
-        has_damage = bool(volume.listed) or volume.sectors.has_recent_errors
-        if has_damage or volume.fitness.ailments:
+        has_damage = bool(volume.listed) or self._sectors.has_recent_errors
+        if has_damage or self._state.report.ailments:
             return False
-        needs_claim = peer.is_member and peer.shares_arbiter and failover is not None
+        needs_claim = peer.is_member and peer.terms.shares_arbiter and failover is not None
         return not (needs_claim and failover is not None and failover.arbiter.blockers())
 
     def _leave_behind(self, peer: Peer) -> None:
@@ -64,5 +75,5 @@ class SlowPeers:
         if peer.name not in self._left:
             volume.emit("PEER_LEFT_BEHIND", peer=peer.name)
         self._left.add(peer.name)
-        peer.shunned_until_s = volume.now + SHUN_S
-        dismissal.dismiss(peer)
+        self._state.shunned, self._state.shunned_until_s = peer, volume.now + SHUN_S
+        dismissal.dismiss(self._state, peer)

@@ -91,6 +91,8 @@ class Hello:
     moves: bool = False
     #: Whether the sender knows the request to save blocks before a repair.
     saves: bool = False
+    #: Whether the sender keeps the blank-space rule. Release 0.2 zeroes new space without a check.
+    checks_blank: bool = False
 
     @property
     def fresh(self) -> bool:
@@ -116,6 +118,7 @@ def build(
     is_exact: bool = False,
     doubt: int = 0,
     snapshots: bool = False,
+    checks_blank: bool = False,
     placement: Placement = _ANYWHERE,
 ) -> Hello:
     """Build this node's hello for `peer`. `primary` is the active role, not the stored one."""
@@ -154,6 +157,7 @@ def build(
         snapshots=snapshots,
         standbys=snapshots,
         moves=True,
+        checks_blank=checks_blank,
         saves=snapshots and digests,
         voided_holder=record.voided_holder,
         may_create=placement.may_create or not record.fresh,
@@ -289,7 +293,11 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["may_create"] = False
     if hello.wanted_volume_id:
         body["wanted_volume_id"] = hello.wanted_volume_id
-    return body if hello.crashed is None else body | {"crashed": hello.crashed}
+    if hello.crashed is not None:
+        body["crashed"] = hello.crashed
+    if hello.checks_blank:
+        body["checks_blank"] = True
+    return body
 
 
 def from_json(body: dict[str, Any]) -> Hello:
@@ -330,6 +338,7 @@ def from_json(body: dict[str, Any]) -> Hello:
         standbys=fields.has("standbys") and fields.flag("standbys"),
         moves=fields.has("moves") and fields.flag("moves"),
         saves=fields.has("saves") and fields.flag("saves"),
+        checks_blank=fields.has("checks_blank") and fields.flag("checks_blank"),
         voided_holder=_holder_number(fields, "voided_holder"),
         may_create=not fields.has("may_create") or fields.flag("may_create"),
         wanted_volume_id=fields.number("wanted_volume_id") if fields.has("wanted_volume_id") else 0,

@@ -38,7 +38,7 @@ def _refusal(volume: VolumeState) -> Verdict | None:
     if not volume.record.fresh:
         return refused("ADOPT_NOT_NEEDED", volume.reason("has-history"))
     for peer in volume.peers.values():
-        if peer.refusal_code == replacement.REFUSAL_CODE:
+        if peer.absence.refusal_code == replacement.REFUSAL_CODE:
             return refused("ADOPT_NOT_NEEDED", several(*identity.refusal(peer)))
         if peer.shows_data:
             return refused("ADOPT_NOT_NEEDED", peer.reason("peer-holds-data"))

@@ -21,17 +21,15 @@ from repl.core.handshake.decision import (
     decide,
 )
 from repl.core.handshake.hello import Hello
-from repl.core.membership import dismissal, identity, newcomers, peer_names, replacement
+from repl.core.membership import identity, peer_names, replacement
 from repl.core.membership.generations import Generations
-from repl.core.membership.growth import HELLO_FIELDS, Growth
 from repl.core.membership.process_pause import ProcessPause
-from repl.core.membership.promotion import PromoteRequest
 from repl.core.membership.rewind import discard_unacknowledged
 from repl.core.membership.roles import Roles
 from repl.core.membership.splitbrain import SplitBrain
 from repl.core.membership.token_renewal import TokenRenewal
-from repl.core.model import throttle, undo
 from repl.core.model.failover import NOTICE_CHARACTERS_MAX, Notice
+from repl.core.model.peer_facts import HandshakeTerms
 from repl.core.model.pins import Trust
 from repl.core.model.record import block_shift_for
 from repl.core.model.states import Phase
@@ -41,8 +39,21 @@ from repl.core.resync import recovery
 from repl.core.resync.source import Source
 from repl.core.resync.target import Target
 from repl.core.state import events
+from repl.core.state.feature import Feature
 from repl.core.state.volume_state import Peer
 from repl.core.wire import FLAG_UNLOGGED, Fields, PeerError, Type
+
+
+class Introduction:
+    """What this node's hello says beyond the volume's state and the features' abilities."""
+
+    def __init__(self, discarded_id: int, trust: Trust) -> None:
+        #: The node id of the replica that an operator has just discarded in favour of the peer's.
+        self.discarded_id = discarded_id
+        #: What the check at the start has shown of the backing, until the replicas are in sync.
+        self.trust = trust
+        #: Whether this node has a gateway (`export = "any"`).
+        self.forwards = False
 
 
 class Session:
@@ -55,7 +66,8 @@ class Session:
         process_pause: ProcessPause,
         generations: Generations,
         roles: Roles,
-        growth: Growth,
+        introduction: Introduction,
+        features: list[Feature],
     ) -> None:
         self.peer = peer
         self._volume = peer.volume
@@ -63,12 +75,19 @@ class Session:
         self._process_pause = process_pause
         self._generations = generations
         self._roles = roles
-        self._growth = growth
+        self._introduction = introduction
+        self._features = features
+        self.contact_times = identity.ContactTimes(peer)
+        #: Connections that ended because the peer's bytes were damaged or broke the protocol.
+        self.broken_connections = 0
+        self._sent_before_bytes = 0
         self._create_parts()
 
     def _create_parts(self) -> None:
         self._decided = False
         self._decision_sent = False
+        #: While the handshake waits for both replicas to have the same size: that size. Else 0.
+        self.common_bytes = 0
         #: False while the peer has a write pending that this connection has not carried.
         self._is_log_complete = True
         self._their_decision: tuple[str, int] | None = None
@@ -83,8 +102,14 @@ class Session:
         self.split: SplitBrain | None = None
 
     def _reset_connection(self) -> None:
+        self._sent_before_bytes = self.resync_sent_bytes
         self.peer.reset_connection()
         self._create_parts()
+
+    @property
+    def resync_sent_bytes(self) -> int:
+        """Resync and digest payload bytes sent since the start, excluding mirrored writes."""
+        return self._sent_before_bytes + self.peer.progress.sent_bytes
 
     # Connection life cycle.
 
@@ -107,9 +132,9 @@ class Session:
         volume = self._volume
         if peer.phase is not Phase.HANDSHAKE or peer.my_hello or volume.is_changing_generation:
             return
-        if dismissal.is_aloof(peer):
+        if self._is_hello_withheld():
             return  # the peer's HELLO is answered with a GOODBYE
-        if peer.shows_replacement:
+        if peer.absence.shows_replacement:
             # Wait for the peer's HELLO, or the peer would report a handshake at every attempt.
             return
         if volume.abandoned_writes:
@@ -118,7 +143,7 @@ class Session:
             volume.commits.request(self.send_hello)
             return
         peer.my_hello = self._build_hello()
-        peer.send_control(Type.HELLO, hellos.to_json(peer.my_hello) | HELLO_FIELDS)
+        peer.send_control(Type.HELLO, hellos.to_json(peer.my_hello))
         self._try_decide()
 
     def down(self, reason: str, *, broken: bool = False) -> None:
@@ -139,24 +164,25 @@ class Session:
         if not peer.is_guest:
             self._writes.lost(peer)
         if returns:
-            peer.down_since_s = volume.now
+            peer.absence.since_s = volume.now
         # Discard the frames that the data path has not been given yet. They were not acknowledged.
         volume.outbox.apply = [job for job in volume.outbox.apply if job.peer != peer.name]
         peer.keep_outstanding()
-        identity.on_disconnected(peer)
+        self.contact_times.on_disconnected()
         self.receiver.ended()
         if self.source is not None:
             self.source.ended()
         if self.split is not None:
             self.split.ended()
         self._reset_connection()
-        peer.broken_connections += broken
+        self.broken_connections += broken
         events.connection_ended(peer, was, reason, progress, broken=broken)
         # The peer stays a member. The peer-loss rule applies only when an acknowledgement needs it.
         self._roles.connection_ended(peer)
         self._process_pause.connection_ended(peer)
         if not peer.is_guest:
-            self._growth.connection_ended(peer)
+            for feature in self._features:
+                feature.on_connection_ended(peer)
 
     def established(self) -> None:
         """Enter ESTABLISHED: the replicas are equal, and this node has stored that.
@@ -168,8 +194,8 @@ class Session:
         events.in_sync(peer)
         self.source = None
         peer.source = None
-        volume.trust = Trust.PROVEN
-        identity.on_in_sync(peer)
+        self._introduction.trust = Trust.PROVEN
+        self.contact_times.on_in_sync()
         self._writes.release_waiting(peer)
         volume.end_agreement(peer)
         volume.send_status()
@@ -178,15 +204,8 @@ class Session:
 
     def on_status(self, fields: Fields) -> None:
         """Handle STATUS: record the peer's role, disk state and resync settings."""
-        self.peer.peer_status = {
-            "role": fields.text("role", 40),
-            "disk_state": fields.text("disk_state", 40),
-        }
-        self.peer.their_throttle = throttle.settings_from(fields)
-        self.peer.undo_room = undo.room_from(fields)
+        self.peer.status = self.peer.status.updated(fields)
         self.token_renewal.on_status(fields)
-        if fields.has("rests"):
-            self.peer.offers_rest = fields.flag("rests")
         if fields.has("notice") and not self.peer.is_guest:
             text = fields.text("notice", NOTICE_CHARACTERS_MAX)
             self._volume.outbox.add_message(Notice(self.peer.name, text))
@@ -198,7 +217,7 @@ class Session:
         if not peer.keeps_log or received_seq > peer.sent_seq:
             raise PeerError("PINNED: not expected now, or it names a frame that was not sent")
         self.receiver.on_pinned(sent_seq)
-        peer.on_pinned(received_seq)
+        peer.unpinned.forget(received_seq)
         if flags & FLAG_UNLOGGED:
             self._is_log_complete = False
         elif sent_seq and not self._is_log_complete:
@@ -208,34 +227,42 @@ class Session:
 
     def on_unreachable(self, refusal: str, code: str) -> None:
         """Record the peer's reason for a failed attempt to connect. An earlier one is stale."""
-        self.peer.refusal, self.peer.refusal_code = refusal, code
+        self.peer.absence.refusal, self.peer.absence.refusal_code = refusal, code
 
     def on_offer_waits(self) -> None:
         """Record that the peer may still hold a connection that this node has lost."""
-        self.peer.offer_waited_s = self._volume.now
+        self.peer.absence.offer_waited_s = self._volume.now
 
     def on_goodbye(self, fields: Fields) -> None:
         """Handle GOODBYE: record why the peer refuses the connection, and close it."""
         peer = self.peer
-        peer.refusal, peer.refusal_code = fields.text("sentence"), fields.text("code", 40)
+        peer.absence.refusal, peer.absence.refusal_code = (
+            fields.text("sentence"),
+            fields.text("code", 40),
+        )
         if fields.has("ailment"):
-            peer.refusal_code = fields.text("ailment", 40)
-        by = fields.text("by") if fields.has("by") else ""
+            peer.absence.refusal_code = fields.text("ailment", 40)
         has_gone_on = any(fields.has(key) and fields.flag(key) for key in ("alone", "primary"))
         if has_gone_on and not peer.is_guest:
             identity.mark_superseded(self._volume)
-        if peer.refusal_code == newcomers.RETIRED:
-            newcomers.on_retired(self._volume)
+        for feature in self._features:
+            feature.on_goodbye(peer)
         events.refused(peer)
-        peer.drop(f"{peer.name} refused: {peer.refusal}")
-        if dismissal.take_grant(peer, fields) and by and not self._volume.disk_trouble:
-            self._roles.promote(0, PromoteRequest(by=by))
+        peer.drop(f"{peer.name} refused: {peer.absence.refusal}")
+        for feature in self._features:
+            feature.after_goodbye(peer, fields)
 
     # Handshake.
+
+    def _is_hello_withheld(self) -> bool:
+        return any(feature.withholds_hello(self.peer) for feature in self._features)
 
     def _build_hello(self) -> Hello:
         volume = self._volume
         dirt = volume.maps.dirty[self.peer.name].count + volume.maps.remaining.count
+        abilities: dict[str, Any] = {}
+        for feature in self._features:
+            abilities.update(feature.hello_fields())
         return hellos.build(
             node=volume.node,
             volume=volume.name,
@@ -244,16 +271,14 @@ class Session:
             block_shift=volume.maps.remaining.block_shift,
             primary=volume.is_primary,
             has_dirt=bool(dirt or volume.intents.suspect.count),
-            discarded_id=volume.discarded_id,
+            discarded_id=self._introduction.discarded_id,
             arbiter=volume.arbiter_id,
-            lease_s=volume.lease_s,
-            forwards=volume.forwards,
-            verifies=volume.verifies,
-            digests=volume.knows_digests,
+            lease_s=volume.lease.length_s,
+            forwards=self._introduction.forwards,
             is_exact=self.peer.is_exact,
-            doubt=volume.trust.doubt,
-            snapshots=volume.keeps_snapshots,
+            doubt=self._introduction.trust.doubt,
             placement=volume.placement,
+            **abilities,
         )
 
     def on_hello(self, body: dict[str, Any]) -> None:
@@ -261,19 +286,20 @@ class Session:
         peer = self.peer
         if peer.phase is not Phase.HANDSHAKE or peer.their_hello is not None:
             raise PeerError("HELLO: not expected now")
-        peer.refusal = peer.refusal_code = ""
+        peer.absence.refusal = peer.absence.refusal_code = ""
         self._roles.handover.on_hello(peer)
         peer.their_hello = hellos.from_json(body)
         if peer.their_hello.volume != self._volume.name:
             raise PeerError(f"HELLO: it is about the volume {peer.their_hello.volume!r}")
-        if peer.my_hello is None and dismissal.is_aloof(peer):
+        if peer.my_hello is None and self._is_hello_withheld():
             is_trusted = decide(self._build_hello(), peer.their_hello).action is not Action.REFUSE
-            self._volume.hooks.on_aloof_hello(peer, is_trusted)
+            for feature in self._features:
+                feature.on_unwanted_hello(peer, is_trusted)
             return
         theirs = peer.their_hello
         peer_names.on_hello(peer, theirs.node_id)
-        peer.cannot_grow = not theirs.can_grow
-        self._growth.on_hello(peer, Fields("HELLO", body))
+        for feature in self._features:
+            feature.on_hello(peer, theirs)
         # A promotion that is being stored lifts the rule; `_try_decide` checks again after it.
         if not self._volume.is_changing_generation and replacement.needs_confirmation(
             peer, theirs, decide(self._build_hello(), theirs)
@@ -293,9 +319,7 @@ class Session:
             peer.drop("this side's facts changed during the handshake")
             return
         decision = decide(mine, theirs)
-        peer.objection = newcomers.objection(peer, decision) if peer.is_guest else None
-        if peer.objection is not None:
-            newcomers.refuse(peer, peer.objection)
+        if any(feature.refuse_decision(peer, decision) for feature in self._features):
             return
         if replacement.needs_confirmation(peer, theirs, decision):
             # This node's role or promotion grant may have ended since the peer's hello arrived.
@@ -304,54 +328,48 @@ class Session:
         if self._retires_member(decision):
             return
         waits = decision.action is not Action.REFUSE and mine.size_bytes != theirs.size_bytes
-        peer.common_bytes = common_size(mine, theirs) if waits else 0
+        self.common_bytes = common_size(mine, theirs) if waits else 0
         if waits:
             self._await_common_size(decision.action)
             return
         peer.decision = decision
         self._decided = True
         if decision.action not in (Action.SETTLE_SOURCE, Action.RESYNC_SOURCE):
-            peer.forget_missed()  # the peer may have written by itself, or has other data
+            peer.missed.forget()  # the peer may have written by itself, or has other data
         volume = self._volume
         events.decided(peer, decision)
         token = identity.record_handshake(peer, decision, theirs)
         if decision.action not in identity.UNRECORDED:
             volume.change_record(volume.record.fix_size())
-            self._growth.on_peer_size(peer, theirs.size_bytes)
+            for feature in self._features:
+                feature.on_handshake_recorded(peer, theirs)
         body = {"action": decision.action.value, "rule": decision.rule, "token": token}
         volume.commits.when_stored(volume.record, lambda: self._send_decision(mine, body))
 
     def _await_common_size(self, action: Action) -> None:
-        """Put off the decision until both replicas have the size `Peer.common_bytes`.
+        """Put off the decision until both replicas have the size `common_bytes`.
 
         That may take long or fail, so a primary that the peer has replaced steps down first.
         """
         peer, volume = self.peer, self._volume
         if volume.is_primary and (action in TARGET_ACTIONS or action is Action.YIELD):
             self._roles.step_down(f"{peer.name} has newer writes; this node becomes its target")
-        elif peer.common_bytes != volume.size_bytes:
-            self._growth.follow(peer, peer.common_bytes)
+        elif self.common_bytes != volume.size_bytes:
+            for feature in self._features:
+                feature.on_size_needed(peer, self.common_bytes)
 
-    def on_resized(self) -> None:
-        """Tell the peer of this replica's new stored size, which amends a HELLO."""
-        peer, volume = self.peer, self._volume
-        if peer.my_hello is None:
-            return  # the HELLO will show it
-        peer.send(Type.RESIZED, offset=volume.size_bytes)
-        if peer.phase is Phase.HANDSHAKE:
-            peer.my_hello = _resized(peer.my_hello, volume.size_bytes)
+    def amend_own_size(self) -> None:
+        """Go on with a handshake after this node has told the peer of its new stored size."""
+        peer = self.peer
+        if peer.phase is Phase.HANDSHAKE and peer.my_hello is not None:
+            peer.my_hello = _resized(peer.my_hello, self._volume.size_bytes)
             self._try_decide()
 
-    def on_peer_resized(self, size_bytes: int) -> None:
-        """Handle RESIZED: the peer has stored a new size."""
+    def amend_peer_size(self, size_bytes: int) -> None:
+        """Take the new stored size of a peer that has sent its HELLO, and is not in sync."""
         peer, theirs = self.peer, self.peer.their_hello
-        if theirs is None or not theirs.can_grow or not size_bytes:
-            raise PeerError("RESIZED: not expected now")
-        if peer.is_established:
-            if size_bytes <= peer.size_bytes:
-                raise PeerError("RESIZED: a replica in sync only grows")
-            self._growth.on_peer_size(peer, size_bytes)
-        elif self._decided:
+        assert theirs is not None
+        if self._decided:
             peer.drop("its size has changed: the handshake begins anew")
         else:
             peer.their_hello = _resized(theirs, size_bytes)
@@ -411,14 +429,14 @@ class Session:
         if action in identity.WAITS_AT:
             peer.move(identity.WAITS_AT[action])
             if action is Action.SPLIT_BRAIN:
-                self.split = SplitBrain(peer)
+                self.split = SplitBrain(peer, self._writes)
                 self.split.begin()
         elif action is Action.YIELD:
             discard_unacknowledged(peer, self._roles)
         elif action is Action.PART:
             self._generations.part(peer)
         elif action in SOURCE_ACTIONS:
-            identity.on_handshake_agreed(peer, action)
+            self.contact_times.on_handshake_agreed(action)
             peer.move(Phase.SOURCE_STARTING)
             self._take_terms()
             form = recovery.Form.ORDINARY
@@ -432,7 +450,7 @@ class Session:
             # acknowledged nothing that the peer lacks, and can safely step down.
             self._roles.step_down(f"{peer.name} has newer writes; this node becomes its target")
         else:
-            identity.on_handshake_agreed(peer, action)
+            self.contact_times.on_handshake_agreed(action)
             peer.move(Phase.TARGET_STARTING)
             self._take_terms()
         # This can release client replies, so it comes last: a step-down must happen before it.
@@ -443,10 +461,12 @@ class Session:
         """Take the peer's abilities and settings, now that the handshake is agreed."""
         peer, volume, theirs = self.peer, self._volume, self.peer.their_hello
         assert theirs is not None
-        peer.shares_arbiter = bool(volume.arbiter_id) and theirs.arbiter == volume.arbiter_id
-        peer.lease_s = theirs.lease_ms / 1000
+        peer.terms = HandshakeTerms(
+            shares_arbiter=bool(volume.arbiter_id) and theirs.arbiter == volume.arbiter_id,
+            lease_s=theirs.lease_ms / 1000,
+            allows_wide=self._their_bytes is not None,
+        )
         self._roles.handover.on_handshake_agreed(peer)
-        peer.allows_wide = self._their_bytes is not None
         volume.limit_width()
         peer.keeps_log = theirs.is_exact is not None
         if not peer.keeps_log:

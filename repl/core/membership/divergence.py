@@ -14,6 +14,7 @@ from repl.core.handshake.decision import base_covers
 from repl.core.model import lineage
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.lineage import Generation, Lineage
+from repl.core.replication.writes import ClientWrites
 from repl.core.state.volume_state import Peer
 from repl.core.wire import Fields, PeerError, Type
 
@@ -29,8 +30,9 @@ GENERATIONS_SHOWN = 24
 class Divergence:
     """The split-brain details sent to the peer and received from it on one connection."""
 
-    def __init__(self, peer: Peer) -> None:
+    def __init__(self, peer: Peer, writes: ClientWrites) -> None:
         self._peer = peer
+        self._writes = writes
         self._volume = peer.volume
         self._sent_at_s = 0.0
         #: Hashes of the bitmap pages as last sent, by page number. `_sent` is the last FORK body.
@@ -61,9 +63,9 @@ class Divergence:
                 self._pages_sent[page_no] = hash(bits)
                 peer.send(Type.MAP, offset=page_no, source=bits)
                 news = True
-        names = [name[:CLIENT_NAME_MAX] for name in volume.client_names[:CLIENTS_SENT]]
+        names = [name[:CLIENT_NAME_MAX] for name in self._writes.client_names[:CLIENTS_SENT]]
         body = {
-            "clients": len(volume.client_names),
+            "clients": len(self._writes.client_names),
             "client_names": names,
             "kept": kept,
             "agreed": agreed,
@@ -102,18 +104,18 @@ class Divergence:
             "node": volume.node,
             "role": volume.role_text,
             "disk_state": volume.disk_state_text,
-            "clients": len(volume.client_names),
-            "client_names": list(volume.client_names[:CLIENTS_SENT]),
+            "clients": len(self._writes.client_names),
+            "client_names": list(self._writes.client_names[:CLIENTS_SENT]),
             "kept": kept,
             "agreed": agreed,
             "changed_bytes_at_most": None,
             **self._history_of(volume.record.lineage, ancestor),
         }
-        status, heard = peer.peer_status, self._received or {}
+        status, heard = peer.status, self._received or {}
         there = {
             "node": peer.name,
-            "role": status.get("role", "unknown"),
-            "disk_state": status.get("disk_state", "unknown"),
+            "role": status.role,
+            "disk_state": status.disk_state,
             "clients": heard.get("clients"),
             "client_names": heard.get("client_names", []),
             "kept": heard.get("kept", False),

@@ -88,7 +88,7 @@ def _source_refusal(volume: VolumeState, peer: Peer) -> Verdict | None:
         return refused("VOLUME_BUSY", peer.reason("handshaking"))
     if peer.phase is Phase.SPLIT_BRAIN:
         return refused("SPLIT_BRAIN", peer.reason("diverged"))
-    state = peer.peer_status.get("disk_state", "")
+    state = peer.status.disk_state
     # The hello predates any resync. Once established, only the peer's current status counts.
     if peer.phase is not Phase.ESTABLISHED and (theirs.fresh or theirs.inconsistent):
         state = "inconsistent"

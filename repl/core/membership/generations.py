@@ -63,7 +63,7 @@ class Generations:
         volume = self._volume
         if not volume.is_primary or volume.is_changing_generation or volume.failed:
             return
-        if volume.unconfirmed_peers or volume.is_disk_lagging:
+        if volume.unconfirmed_peers or volume.health.is_disk_lagging:
             return
         for peer in volume.members():
             if self.is_overdue(peer):
@@ -85,7 +85,7 @@ class Generations:
             if peer.source is None or not peer.source.target_is_inconsistent:
                 limit += timeouts.peer_timeout_s
             return now - peer.needed_since_s >= limit
-        return now - peer.down_since_s >= timeouts.reconnect_grace_s
+        return now - peer.absence.since_s >= timeouts.reconnect_grace_s
 
     def _lose_unresponsive(self, peer: Peer) -> None:
         """Drop a member that timed out from the in-sync set, if a permit allows it.
@@ -183,12 +183,8 @@ class Generations:
             return
         if not volume.is_primary and promotion.join_refusal(volume) is not None:
             return  # an operator must first confirm, by promoting, that no newer replica is left
-        if volume.is_rolling_back and not (peer.their_hello and peer.their_hello.snapshots):
-            return  # its release would ignore the mark, and serve the unfinished rollback
-        if volume.is_standby and not peer.knows_standbys:
-            return  # its release would let clients write
-        if volume.record.hold.node and not peer.knows_holders:
-            return  # its release would drop the holder
+        if not volume.hooks.may_join(peer):
+            return
         if volume.full:
             return  # disk full: writes cannot drain, and a freeze would block all other requests
         self._begin(ChangeKind.JOIN)

@@ -37,8 +37,8 @@ class Handover:
             raise PeerError("LEAVE: the replicas are not established")
         peer.is_leaving = True
         # A peer whose disk has failed leaves too, and omits `compares`.
-        peer.has_stopped = fields.has("compares") and not compares
-        peer.will_resume = fields.has("resumes") and fields.flag("resumes")
+        peer.absence.has_stopped = fields.has("compares") and not compares
+        peer.absence.will_resume = fields.has("resumes") and fields.flag("resumes")
         leaves = peer.on_this_connection(lambda: self._leaves(peer, outdated, compares))
         if self._volume.role_task is Task.PROMOTING:
             # Defer until our promotion ends. A grant taken now would be consumed by the promotion,
@@ -49,11 +49,11 @@ class Handover:
 
     def on_hello(self, peer: Peer) -> None:
         """Note that the peer runs again, whatever the handshake decides."""
-        peer.has_stopped = False
+        peer.absence.has_stopped = False
 
     def on_handshake_agreed(self, peer: Peer) -> None:
         """Forget what the peer announced when it stopped, because it is back."""
-        peer.will_resume = False
+        peer.absence.will_resume = False
 
     def poll(self) -> None:
         """Handle a LEAVE that was deferred until this node's promotion ended."""

@@ -35,9 +35,9 @@ _PEER_IS_NEWER = frozenset({Relation.ANCESTOR, Relation.FORKED, Relation.UNRELAT
 
 def refusal(peer: Peer, fix: Reason | None = None) -> list[Reason]:
     """Return the peer's refusal to connect, and `fix` or else the one for the refusal's code."""
-    if fix is None and f"fix-{peer.refusal_code}" in TEMPLATES:
-        fix = peer.reason(f"fix-{peer.refusal_code}", size_bytes=peer.volume.size_bytes)
-    told = peer.reason("peer-refuses", refusal=peer.refusal)
+    if fix is None and f"fix-{peer.absence.refusal_code}" in TEMPLATES:
+        fix = peer.reason(f"fix-{peer.absence.refusal_code}", size_bytes=peer.volume.size_bytes)
+    told = peer.reason("peer-refuses", refusal=peer.absence.refusal)
     return [told, fix or peer.reason("compare-configurations")]
 
 
@@ -116,7 +116,7 @@ def void_grant(volume: VolumeState) -> None:
 
 def mark_superseded(volume: VolumeState) -> None:
     """Note that the peer is primary or continued without us, though no handshake completed."""
-    volume.superseded = True
+    volume.contact.superseded = True
     void_grant(volume)
 
 
@@ -144,8 +144,8 @@ def record_handshake(peer: Peer, decision: Decision, theirs: Hello) -> int:
     # A primary peer that is due to discard its generation may acknowledge a write before it acts on
     # the decision. It then keeps the generation and continues without this node.
     if not peer.is_guest:
-        volume.superseded = decision.action in AWAITED and theirs.is_primary
-        volume.handshakes_decided += 1
+        volume.contact.superseded = decision.action in AWAITED and theirs.is_primary
+        volume.contact.handshakes_decided += 1
     if decision.action in UNRECORDED:
         if not (theirs.fresh or record.fresh):
             relation = relate(record.lineage, theirs.lineage)
@@ -154,7 +154,7 @@ def record_handshake(peer: Peer, decision: Decision, theirs: Hello) -> int:
                 if not volume.is_primary:
                     # Otherwise it could be restarted out of the peer's reach, and resume.
                     volume.give_up_stored_role()
-                volume.superseded = (
+                volume.contact.superseded = (
                     suggests_restore(decision) or decision.action is Action.SPLIT_BRAIN
                 )
             older = relation is Relation.ANCESTOR and not theirs.inconsistent
@@ -194,41 +194,58 @@ def is_about_to_yield(peer: Peer) -> bool:
     return peer.phase is Phase.IDLE and decision is not None and decision.action in AWAITED
 
 
-def on_handshake_agreed(peer: Peer, action: Action) -> None:
-    """Record the contact when both nodes act on the handshake. Nothing waits for the commit."""
-    known = peer.volume.record.peer(peer.name)
-    if known.contact_lost_s:
-        peer.last_away = (known.contact_lost_s, peer.volume.wall_clock_s)
-    # A resync target still lacks writes that the source acknowledged, and has not yet stored that
-    # fact. Its time of last contact must stay as it is.
-    if action not in (Action.RESYNC_TARGET, Action.FULL_TARGET):
-        _record_contact(peer)
+class ContactTimes:
+    """The times at which this node has lost and regained contact with one peer."""
 
+    def __init__(self, peer: Peer) -> None:
+        self._peer = peer
+        #: This connection's handshake reached an agreement that both nodes recorded.
+        self._in_contact = False
+        #: Wall-clock start and end of the peer's last disconnection, or None. For display only.
+        self.last_away: tuple[int, int] | None = None
 
-def _record_contact(peer: Peer) -> None:
-    """Record contact with the peer: this replica has every write that the peer acknowledged."""
-    peer.in_contact = True
-    if not peer.is_guest:
-        peer.volume.note_contact()
-    known = peer.volume.record.peer(peer.name)
-    if known.contact_lost_s:
-        peer.volume.update_peer(replace(known, contact_lost_s=0))
+    def on_handshake_agreed(self, action: Action) -> None:
+        """Record the contact when both nodes act on the handshake. Nothing awaits the commit."""
+        peer = self._peer
+        known = peer.volume.record.peer(peer.name)
+        if known.contact_lost_s:
+            self.last_away = (known.contact_lost_s, peer.volume.wall_clock_s)
+        # A resync target still lacks writes that the source acknowledged, and has not yet stored
+        # that fact. Its time of last contact must stay as it is.
+        if action not in (Action.RESYNC_TARGET, Action.FULL_TARGET):
+            self._record_contact()
 
+    def on_in_sync(self) -> None:
+        """Record that both replicas have every write and that both nodes have stored this."""
+        self._record_contact()
+        self._peer.trust_newest_only()
 
-def on_disconnected(peer: Peer) -> None:
-    """Store the time of last contact when a connection ends.
+    def _record_contact(self) -> None:
+        """Record contact: this replica has every write that the peer acknowledged."""
+        peer = self._peer
+        self._in_contact = True
+        if not peer.is_guest:
+            peer.volume.contact.was_made = True
+        known = peer.volume.record.peer(peer.name)
+        if known.contact_lost_s:
+            peer.volume.update_peer(replace(known, contact_lost_s=0))
 
-    The time stored is when this node sent the last ping that the peer answered. The peer may have
-    continued degraded at any point after that, long before this node noticed.
+    def on_disconnected(self) -> None:
+        """Store the time of last contact when a connection ends.
 
-    A connection that never reached `Peer.in_contact` is ignored, because it says nothing about
-    when the peer's data was last known.
-    """
-    volume = peer.volume
-    if peer.in_contact:
-        known = volume.record.peer(peer.name)
-        volume.update_peer(replace(known, contact_lost_s=peer.live.answered_wall_s))
-        volume.commits.request()
+        The time stored is when this node sent the last ping that the peer answered. The peer may
+        have continued degraded at any point after that, long before this node noticed.
+
+        A connection that never counted as contact is ignored, because it says nothing about
+        when the peer's data was last known.
+        """
+        peer = self._peer
+        volume = peer.volume
+        if self._in_contact:
+            self._in_contact = False
+            known = volume.record.peer(peer.name)
+            volume.update_peer(replace(known, contact_lost_s=peer.live.answered_wall_s))
+            volume.commits.request()
 
 
 def lost_at(peer: Peer) -> tuple[int | None, int | None]:
@@ -243,13 +260,7 @@ def lost_at(peer: Peer) -> tuple[int | None, int | None]:
         return None, None
     if known.contact_lost_s:
         return known.contact_lost_s, None
-    return None, peer.volume.opened_wall_s
-
-
-def on_in_sync(peer: Peer) -> None:
-    """Record that both replicas have every write and that both nodes have stored this."""
-    _record_contact(peer)
-    peer.trust_newest_only()
+    return None, peer.volume.contact.opened_wall_s
 
 
 def on_peer_decision(peer: Peer, action: Action, token: int) -> None:

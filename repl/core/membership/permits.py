@@ -21,6 +21,7 @@ from repl.core.model.states import Task
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.durability import Waiter
+from repl.core.state.feature import Feature, PollTime
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.messages.wording.reasons import reason
 
@@ -85,8 +86,10 @@ class AskOperator:
         self._given = (question, reason("no-answer-permitted", by=by, peer=question.peer).why)
 
 
-class Permits:
+class Permits(Feature):
     """The open request for a permit, if any, and the freeze that lasts while it is open."""
+
+    poll_time = PollTime.BEFORE_PEERS
 
     def __init__(self, volume: VolumeState, provider: Provider, writes: ClientWrites) -> None:
         self._writes = writes
@@ -109,7 +112,7 @@ class Permits:
     def permit(self, peer: Peer) -> str:
         """Return the permit to drop a member that timed out, or freeze the volume and return ""."""
         permit = self._without_asking(peer)
-        if permit or peer.shares_arbiter:
+        if permit or peer.terms.shares_arbiter:
             return permit
         volume = self._volume
         generation = volume.record.generation
@@ -119,12 +122,12 @@ class Permits:
             if self.question is None:
                 self._begin(question)
             self.question = question
-            self._volume.ask_for_polls()
+            self._volume.hooks.ask_for_polls()
         return permit
 
     def needs_claim(self, peer: Peer) -> bool:
         """Return whether only the arbiter's grant allows dropping this member."""
-        return bool(peer.shares_arbiter) and not self._without_asking(peer)
+        return bool(peer.terms.shares_arbiter) and not self._without_asking(peer)
 
     def _without_asking(self, peer: Peer) -> str:
         """Return the permit if dropping the member cannot lead to two primaries, else ""."""
@@ -133,7 +136,7 @@ class Permits:
         has_stopped_serving = demotes and (self._writes.replies_suppressed or self._writes.drained)
         # With a lease, the member may be overdue although no write waits. A primary that can still
         # reply to any request must ask, because it needs neither lease nor ACK without the member.
-        must_ask = bool(volume.lease_s) and not has_stopped_serving
+        must_ask = bool(volume.lease.length_s) and not has_stopped_serving
         if not must_ask and not self._writes.has_client_waiting(peer, Waiter.WRITE, Waiter.FLUSH):
             return peer.reason("no-answer-needed").why
         if peer.source is not None and peer.source.target_is_inconsistent:
@@ -143,11 +146,18 @@ class Permits:
     def _begin(self, question: PermitRequest) -> None:
         volume = self._volume
         self.question = question
-        self._volume.ask_for_polls()
+        self._volume.hooks.ask_for_polls()
         self.since_s, self.since_wall_s = volume.now, volume.wall_clock_s
         self._writes.freeze(_FREEZE)
         volume.emit("FROZEN", peer=question.peer, generation=question.counter)
         volume.outbox.changed = True
+
+    def status_fields(self) -> dict[str, Any]:
+        return {"permits": standing(self._volume)}
+
+    @property
+    def needs_poll(self) -> bool:
+        return self.question is not None
 
     def poll(self) -> None:
         """End the freeze once no request waits for an absent member. Called once a turn."""
@@ -199,7 +209,7 @@ class Permits:
         volume = self._volume
         if self.question is None:
             asks = isinstance(self.provider, AskOperator)
-            if any(peer.shares_arbiter for peer in volume.peers.values()):
+            if any(peer.terms.shares_arbiter for peer in volume.peers.values()):
                 return refused("CONTINUE_NOT_NEEDED", volume.reason("arbiter-decides"))
             why = volume.reason("nothing-waits" if asks or not volume.is_primary else "never-asks")
             return refused("CONTINUE_NOT_NEEDED", why)

@@ -56,7 +56,8 @@ class ProcessPause:
             # The peer only seemed silent or slow, because this node was not listening.
             peer.live.excuse(pause_s)
             peer.progress.excuse(pause_s)
-        volume.note_pause(pause_s)
+        generation_id = volume.record.generation.id if volume.record.lineage else 0
+        volume.contact.on_pause_ended(pause_s, volume.now, generation_id)
         box = volume.outbox
         replies, reads = box.replies, box.reads
         if replies or reads:

@@ -63,8 +63,7 @@ def judge_data_loss(volume: VolumeState) -> Verdict:
     stale, so the caller probes the peers before it asks.
     """
     for peer in volume.peers.values():
-        status = peer.peer_status
-        served = (status.get("role"), status.get("disk_state")) == ("primary", "up-to-date")
+        served = (peer.status.role, peer.status.disk_state) == ("primary", "up-to-date")
         if peer.connected and served:
             return refused("PROMOTE_PEER_REFUSED", peer.reason("peer-serves"))
     return granted()
@@ -99,7 +98,7 @@ def _judge(volume: VolumeState, request: PromoteRequest) -> Evidence:
 def after_objection(volume: VolumeState) -> Reason:
     """Return the advice after the peer did not agree to a promotion."""
     for peer in volume.peers.values():
-        if peer.peer_status.get("role") == "primary":
+        if peer.status.role == "primary":
             return peer.reason("peer-is-primary")
     verdict = judge(volume, PromoteRequest()).verdict
     return volume.reason("promote") if verdict.ok else verdict.cause
@@ -111,7 +110,7 @@ def awaits_handshake(volume: VolumeState, code: str) -> bool:
     That holds for a new volume until its first contact, and for any volume just after its start.
     """
     peers = volume.peers.values()
-    if any(s.refusal or s.shows_replacement or s.phase in _STUCK for s in peers):
+    if any(s.absence.refusal or s.absence.shows_replacement or s.phase in _STUCK for s in peers):
         return False
     if code == "PROMOTE_FRESH":
         return volume.record.known_zeroes
@@ -123,7 +122,7 @@ def _busy_or_unusable(volume: VolumeState) -> Verdict | None:
         return refused("DISK_FAILED", failure(volume))
     if volume.record.fresh:
         for peer in volume.peers.values():
-            if peer.refusal_code == replacement.REFUSAL_CODE:
+            if peer.absence.refusal_code == replacement.REFUSAL_CODE:
                 return refused("PROMOTE_FRESH", several(*identity.refusal(peer)))
         return refused("PROMOTE_FRESH", volume.reason("fresh", resort=last_resort(volume)))
     if volume.placement.excludes(volume.record.volume_id):
@@ -152,14 +151,14 @@ def last_resort(volume: VolumeState) -> Reason | None:
     record = volume.record
     if record.fresh:
         return volume.reason("adopt-anew" if record.inconsistent else "adopt")
-    if record.inconsistent and not volume.image_id:
+    if record.inconsistent and not volume.hooks.image_id():
         return volume.reason("lose-data-half-copied")
     lacks = record.inconsistent or record.outdated or (record.cache_lost and not record.alone)
     return volume.reason("lose-data") if lacks else None
 
 
 def _lost_data_refusal(volume: VolumeState, request: PromoteRequest) -> Verdict | None:
-    if volume.record.inconsistent and not (request.accept_half_copied or volume.image_id):
+    if volume.record.inconsistent and not (request.accept_half_copied or volume.hooks.image_id()):
         return refused("PROMOTE_INCONSISTENT", reason("half-copied", resort=last_resort(volume)))
     return None
 
@@ -186,7 +185,7 @@ def _replica_refusal(volume: VolumeState) -> Verdict | None:
 
 def _may_not_be(volume: VolumeState, decision: Decision) -> bool:
     """Whether the refused peer's replica may be the authoritative one instead of ours."""
-    has_newer_generation = identity.suggests_restore(decision) and volume.superseded
+    has_newer_generation = identity.suggests_restore(decision) and volume.contact.superseded
     return has_newer_generation or decision.rule in _NO_RELATION
 
 
@@ -279,7 +278,7 @@ def _refuses_alive(peer: Peer) -> bool:
     continued without this node. A stopped volume counts as a daemon that is down.
     """
     excluded = ("DISK_FAILED", "DISK_FULL", "DISK_STUCK", "stopped")
-    return bool(peer.refusal) and peer.refusal_code not in excluded
+    return bool(peer.absence.refusal) and peer.absence.refusal_code not in excluded
 
 
 def _evidence(volume: VolumeState) -> Evidence:
@@ -291,7 +290,7 @@ def _evidence(volume: VolumeState) -> Evidence:
         if peer.phase in (Phase.ESTABLISHED, Phase.SOURCE, Phase.SOURCE_STARTING):
             # Provisional: `Roles.promote` still has to ask this peer.
             return Evidence(granted(peer.reason("peer-agreed")), peer)
-    survives = volume.is_sole_survivor and not volume.superseded
+    survives = volume.is_sole_survivor and not volume.contact.superseded
     if (survives or record.holds_release) and revalidation.has_to_wait(volume):
         return Evidence(refused("PROMOTE_HANDSHAKE", volume.reason("just-started")))
     if survives:
@@ -299,7 +298,7 @@ def _evidence(volume: VolumeState) -> Evidence:
     alive = next((s for s in volume.peers.values() if _refuses_alive(s)), None)
     if record.holds_release and alive is not None:
         advice = peer_dead(volume, alive.name)
-        cause = alive.reason("releaser-alive", refusal=alive.refusal, peer_dead=advice)
+        cause = alive.reason("releaser-alive", refusal=alive.absence.refusal, peer_dead=advice)
         return Evidence(refused("PROMOTE_PEER_REFUSED", cause))
     if record.holds_release:
         return Evidence(granted(reason("holds-release")))

@@ -41,14 +41,14 @@ def needs_confirmation(peer: Peer, theirs: Hello, decision: Decision) -> bool:
 
 def awaits_confirmation(peer: Peer) -> bool:
     """Whether the peer's last connection was refused by this rule, and the reason still holds."""
-    return peer.shows_replacement and former_may_be_newer(peer)
+    return peer.absence.shows_replacement and former_may_be_newer(peer)
 
 
 def refuse(peer: Peer) -> None:
     """Close the connection and tell the peer why. Emit an event the first time only."""
     volume = peer.volume
-    if not peer.shows_replacement:
-        peer.shows_replacement = True
+    if not peer.absence.shows_replacement:
+        peer.absence.shows_replacement = True
         told = peer.reason("peer-replaced")
         volume.emit("PEER_REFUSED", told, peer=peer.name, rule="replica-replaced")
     peer.drop("its replica was replaced, and no operator has confirmed that")
@@ -58,5 +58,5 @@ def refuse(peer: Peer) -> None:
 
 def end_refusal(peer: Peer) -> bool:
     """Record that the peer's hello needs no confirmation. Return whether its last one did."""
-    was_refused, peer.shows_replacement = peer.shows_replacement, False
+    was_refused, peer.absence.shows_replacement = peer.absence.shows_replacement, False
     return was_refused

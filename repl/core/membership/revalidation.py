@@ -21,7 +21,7 @@ _HEARD = frozenset(
 
 def may_resume_alone(volume: VolumeState) -> bool:
     """Whether this node is the sole survivor and may resume as primary without an operator."""
-    return volume.is_sole_survivor and not (volume.superseded or has_to_wait(volume))
+    return volume.is_sole_survivor and not (volume.contact.superseded or has_to_wait(volume))
 
 
 def has_to_wait(volume: VolumeState) -> bool:
@@ -29,7 +29,7 @@ def has_to_wait(volume: VolumeState) -> bool:
 
     Two nodes that can reach each other connect within `meeting_s`.
     """
-    if volume.record.generation.id != volume.generation_at_start:
+    if volume.record.generation.id != volume.contact.generation_at_start:
         return False
     in_time = expects_contact(volume)
     return any(_may_report(peer, in_time) for peer in volume.peers.values())
@@ -37,16 +37,16 @@ def has_to_wait(volume: VolumeState) -> bool:
 
 def expects_contact(volume: VolumeState) -> bool:
     """Whether a reachable peer may still connect for the first time since a start or pause."""
-    in_time = volume.now - volume.running_since_s < volume.timeouts.meeting_s
-    return in_time and not volume.had_contact
+    in_time = volume.now - volume.contact.running_since_s < volume.timeouts.meeting_s
+    return in_time and not volume.contact.was_made
 
 
 def _may_report(peer: Peer, in_time: bool) -> bool:
     if peer.phase is Phase.DOWN:
-        return in_time and not peer.refusal
+        return in_time and not peer.absence.refusal
     if peer.phase is Phase.HANDSHAKE:
         # Once the peer's hello is here, the decision waits only for our own hello, which is sent
         # when the volume record is stored.
         undecided = in_time if peer.their_hello is None else peer.my_hello is None
-        return undecided or identity.may_still_report(peer, peer.volume.running_since_s)
+        return undecided or identity.may_still_report(peer, peer.volume.contact.running_since_s)
     return peer.phase not in _HEARD or identity.is_about_to_yield(peer)

@@ -204,7 +204,7 @@ class Roles:
         self._step = None
         restores = volume.record.inconsistent and not self._request.accept_half_copied
         self._restores_image = restores
-        image_id = volume.image_id if restores else 0
+        image_id = volume.hooks.image_id() if restores else 0
         if restores and not image_id:
             self.fail_task("its image from before the resync was given up")
             return
@@ -415,7 +415,7 @@ class Roles:
             self._left()
             return
         peer, since_s = members[0], volume.now
-        if peer.shares_arbiter and volume.arbiter_id != PACEMAKER:
+        if peer.terms.shares_arbiter and volume.arbiter_id != PACEMAKER:
             peer.ping()
             self._step = lambda: self._await_sign_of_life(peer, since_s)
         else:
@@ -428,7 +428,7 @@ class Roles:
             self._left()
         elif peer.live.received_s > since_s:
             self._hand_over_to(peer)
-        elif volume.now > since_s + volume.lease_s:
+        elif volume.now > since_s + volume.lease.length_s:
             self._left()
 
     def _hand_over_to(self, peer: Peer) -> None:
@@ -442,7 +442,7 @@ class Roles:
         """
         volume = self._volume
         volume.is_handing_over |= compares
-        behind_primary = peer.peer_status.get("role") == "primary"
+        behind_primary = peer.status.role == "primary"
         volume.change_record(volume.record.give_grant(outdated=behind_primary))
         body = {"outdated": behind_primary, "compares": compares}
         if volume.resume_pending and volume.arbiter_id:

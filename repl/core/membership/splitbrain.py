@@ -29,6 +29,7 @@ from repl.core.membership.divergence import Divergence
 from repl.core.membership.rewind import roll_back
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
+from repl.core.replication.writes import ClientWrites
 from repl.core.state.undo import UndoCause, keep_version
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, PeerError, Type
@@ -86,11 +87,12 @@ class SplitBrain:
     The object ends with the connection. State that must outlive it is in the volume record.
     """
 
-    def __init__(self, peer: Peer) -> None:
+    def __init__(self, peer: Peer, writes: ClientWrites) -> None:
         self._peer = peer
+        self._writes = writes
         self._volume = peer.volume
         self._connection_number = peer.connection_number
-        self.divergence = Divergence(peer)
+        self.divergence = Divergence(peer, writes)
         self.step = Step.NONE
         #: The peer's reason for refusing a DISCARD, if it did.
         self.discard_refusal: Verdict | None = None
@@ -131,7 +133,7 @@ class SplitBrain:
             return [peer.reason("peer-discarding"), reason("nothing-to-do")]
         if self.agreed:
             return [peer.reason("choice-unstored")]
-        if self._volume.is_primary and peer.peer_status.get("role") == "primary":
+        if self._volume.is_primary and peer.status.role == "primary":
             return [peer.decision.cause, reason("both-primary")]
         return [peer.decision.cause]
 
@@ -248,7 +250,7 @@ class SplitBrain:
         if self.kept:
             return refused("RESOLVE_DECIDED", peer.reason("kept-already"))
         if volume.is_primary:
-            count = len(volume.client_names)
+            count = len(self._writes.client_names)
             held = reason("clients" if count > 1 else "one-client", count=count)
             clients = held if count else ""
             return refused("RESOLVE_PRIMARY", peer.reason("loser-is-primary", clients=clients))
@@ -413,7 +415,7 @@ def not_split(volume: VolumeState, peers: list[Peer], cut_by: str = "") -> Verdi
         return refused("VOLUME_BUSY", peer.reason("handshaking"))
     if peer.phase is Phase.DOWN:
         away = [peer.reason("away"), peer.reason("start-peer", check=reason("check-network"))]
-        if cut_by or peer.refusal:
+        if cut_by or peer.absence.refusal:
             away = [peer.reason("cut", by=cut_by)] if cut_by else identity.refusal(peer)
         return refused("NOT_SPLIT", several(*away, peer.reason("split-unknown")))
     if peer.phase is Phase.ESTABLISHED:

@@ -54,7 +54,7 @@ class FitnessReport:
 class Probe(NamedTuple):
     """An order to try the backing and the metadata file, which changes neither.
 
-    The caller reports its end with `Volume.probe_done`. At most one runs at a time.
+    The caller reports its end with `Fitness.probe_done`. At most one runs at a time.
     """
 
     #: Sync the backing too. False while the volume's own syncs show that they work.

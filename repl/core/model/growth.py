@@ -34,7 +34,7 @@ class Step(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class GrowthJob:
-    """One step to carry out. The caller reports its end with `Volume.growth_done`.
+    """One step to carry out. The caller reports its end with `Growth.job_done`.
 
     At most one CHECK or PREPARE runs at a time, and the replica's size does not change meanwhile.
     """

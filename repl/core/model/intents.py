@@ -66,6 +66,8 @@ class Intents:
         #: The number of regions cleared in memory whose commit is still running. They still use
         #: slots.
         self.clearing = 0
+        #: Whether this node's settings allow wide regions, and long recoveries.
+        self.allows_wide = True
         #: Whether regions may be wider than an extent; see `VolumeState.limit_width`.
         self.may_widen = True
         #: The next commit marks a region for a write that continues no stream.

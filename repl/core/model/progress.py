@@ -37,10 +37,13 @@ class Progress:
         "differing_bytes",
         "done_bytes",
         "rate_bytes_per_s",
+        "sent_bytes",
     )
 
     def __init__(self, now_s: float) -> None:
         self.done_bytes = 0
+        #: The payload that the source has sent for blocks and digests.
+        self.sent_bytes = 0
         #: The bytes that were compared by digest, those that differed, and the first such ranges.
         self.compared_bytes = self.differing_bytes = 0
         self.differences: tuple[Difference, ...] = ()

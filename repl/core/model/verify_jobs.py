@@ -1,4 +1,4 @@
-"""The effects that verifying asks of the engine, in `Outbox.verify`.
+"""What verifying and its engine pass each other: orders, blocks, and the jobs in `Outbox.verify`.
 
 The engine reports each job that has a `number` with `Verification.job_done`, unless the job fails
 the replica. The core passes digests and data along, and looks only at whether digests are equal.
@@ -6,7 +6,7 @@ the replica. The core passes digests and data along, and looks only at whether d
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from repl.core.model.coverage import Cover
 from repl.core.model.differences import Span
@@ -15,6 +15,45 @@ from repl.core.wire import DIGEST_BYTES
 
 #: Stands for the digest of a unit that the disk cannot read.
 UNREADABLE = bytes(DIGEST_BYTES)
+#: The chunks that a sweep reads at once.
+READS_MAX = 4
+
+
+@dataclass(frozen=True, slots=True)
+class VerifyOrder:
+    """The arguments of a verify or a repair. For each number, 0 means that it was not given."""
+
+    #: For a repair, the name of the node whose replica is kept.
+    source: str = ""
+    offset: int = 0
+    length: int = 0
+    rate_bytes_per_s: int = 0
+    duration_s: int = 0
+    #: Do nothing if a verify of the whole volume has ended within this time.
+    older_than_s: int = 0
+    #: Continue the last verify if it was stopped.
+    resumes: bool = False
+    #: Also overwrite the blocks that are proven to be damaged.
+    heals: bool = False
+    #: Check this replica against its stored digests, without the peer.
+    is_alone: bool = False
+    #: Only decide whether the order would be accepted.
+    is_trial: bool = False
+    by: str = ""
+
+
+@dataclass(slots=True)
+class Fetched:
+    """What a reader needs beside the local replica's content."""
+
+    #: (offset, data) of the blocks that the peer has supplied.
+    patches: list[tuple[int, bytes]] = field(default_factory=list)
+    #: The blocks that are damaged here, and that no replica could supply.
+    lost: list[Span] = field(default_factory=list)
+    #: After a heal: the blocks for which a client's read would fail.
+    unreadable: list[Span] = field(default_factory=list)
+    #: The node has failed or changed its role, so a block may be damaged and in neither list.
+    is_interrupted: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,6 +23,8 @@ class WriteLog:
         self._folded = Bitmap(like.size_bytes, like.block_shift, like.page_bytes)
         #: The number of the last frame in `_folded`.
         self._folded_seq = 0
+        #: The highest frame number that `forget` has been given.
+        self.forgotten_seq = 0
 
     def bound(self) -> None:
         """Fold the entries beyond `ENTRIES_MAX` into the bitmap. Call it after appending."""
@@ -35,6 +37,7 @@ class WriteLog:
 
     def forget(self, seq: int) -> None:
         """Forget the writes up to frame `seq`. Folded writes go only all at once."""
+        self.forgotten_seq = max(seq, self.forgotten_seq)
         if seq >= self._folded_seq:
             self._folded.clear_all()
         entries = self.entries

@@ -33,6 +33,8 @@ class Checkpoints:
         #: The number of the last write when the previous checkpoint was due. An extent that has not
         #: been written since is idle.
         self._idle_number = 0
+        #: By peer: the connection and its last frame at that time.
+        self._idle_frames: dict[str, tuple[int, int]] = {}
         self._skipped = 0
 
     def tick(self) -> None:
@@ -79,7 +81,7 @@ class Checkpoints:
                 [(w.number, w.intent_offset, w.intent_bytes) for w in writes if w.intent_bytes]
             )
         number, self._idle_number = self._idle_number, self._writes.written_number
-        clear_on_peers = [peer.begin_checkpoint() for peer in volume.members()]
+        clear_on_peers = [self.begin_on(peer) for peer in volume.members()]
         if not (intents.suspect.count or intents.any_ended(number)):
             return
         self._checkpointing = True
@@ -98,6 +100,17 @@ class Checkpoints:
             peer.is_established if peer.is_member else peer.phase in (Phase.DOWN, Phase.SPLIT_BRAIN)
             for peer in self._volume.peers.values()
         )
+
+    def begin_on(self, peer: Peer) -> Callable[[], None]:
+        """Mark a checkpoint in the peer's stream, and return a callback that sends CLEAR_INTENTS.
+
+        The callback covers the frames sent before the previous checkpoint. It does nothing once
+        this connection has ended.
+        """
+        connection, seq = self._idle_frames.get(peer.name, (0, 0))
+        idle_seq = seq if connection == peer.connection_number else 0
+        self._idle_frames[peer.name] = peer.connection_number, peer.sent_seq
+        return peer.on_this_connection(lambda: peer.send_clear_intents(idle_seq))
 
     def _checkpoint_durable(
         self, number: int, generation: int, clear_on_peers: list[Callable[[], None]]
@@ -131,7 +144,7 @@ class Checkpoints:
             for peer in self._volume.peers.values():
                 # Both nodes sample the last writes when they clear these intents.
                 if peer.keeps_log:
-                    peer.on_pinned(peer.sent_seq)
+                    peer.unpinned.forget(peer.sent_seq)
                     peer.begin_report(peer.sent_seq, 0)()
 
     # Freeing intent slots.

@@ -8,6 +8,7 @@ stored dirty bits.** See "Exact recovery" in `docs/internals/replication.md`.
 
 from __future__ import annotations
 
+from repl.core.replication.writes import ClientWrites
 from repl.core.state.volume_state import VolumeState
 
 #: The most that may be under write intents. The primary becomes eager again at half of this.
@@ -15,10 +16,11 @@ EAGER_BYTES_MAX = 256 << 20
 
 
 class Eagerness:
-    """The changes of `VolumeState.is_eager` and of its flag in the volume record."""
+    """The changes of `ClientWrites.is_eager` and of its flag in the volume record."""
 
-    def __init__(self, volume: VolumeState) -> None:
+    def __init__(self, volume: VolumeState, writes: ClientWrites) -> None:
         self._volume = volume
+        self._writes = writes
         #: By peer: the connection and its last frame at the moment when eager writing ended.
         self._last_frames: dict[str, tuple[int, int]] = {}
 
@@ -38,17 +40,17 @@ class Eagerness:
 
     def _on_stored(self) -> None:
         volume = self._volume
-        volume.is_eager = volume.record.is_eager and volume.commits.stored.is_eager
+        self._writes.is_eager = volume.record.is_eager and volume.commits.stored.is_eager
 
     def check(self) -> None:
         """End eager writing if too much is marked. Call it before a commit takes new intents."""
         volume, peers = self._volume, self._volume.peers.values()
         if not volume.record.is_eager or volume.record.clean:
             return
-        if volume.is_eager:
+        if self._writes.is_eager:
             if self._suits(EAGER_BYTES_MAX):
                 return
-            volume.is_eager = False
+            self._writes.is_eager = False
             self._last_frames = {p.name: (p.connection_number, p.sent_seq) for p in peers}
         for peer in peers:
             connection, seq = self._last_frames.get(peer.name, (0, 0))

@@ -41,8 +41,8 @@ class Pinning:
     def tick(self) -> None:
         """Request a sync if a round is due, and clients have gone quiet or written much."""
         volume = self._volume
-        if volume.pins.writes != self._seen:
-            self._seen, self._seen_s = volume.pins.writes, volume.now
+        if volume.commits.pins.writes != self._seen:
+            self._seen, self._seen_s = volume.commits.pins.writes, volume.now
         is_quiet = volume.now - self._seen_s >= ROUND_INTERVAL_S / 2
         if self._is_due() and (is_quiet or self._has_many_writes()) and not volume.syncs.is_running:
             volume.syncs.request_background()
@@ -53,10 +53,10 @@ class Pinning:
     def _has_many_writes(self) -> bool:
         volume, intents = self._volume, self._volume.intents
         is_wide = intents.doublings > 0 or len(intents.hot) << intents.shift > SPREAD_BYTES
-        return is_wide and volume.is_primary and volume.pins.writes >= ROUND_WRITES
+        return is_wide and volume.is_primary and volume.commits.pins.writes >= ROUND_WRITES
 
     def _is_due(self) -> bool:
-        volume, pins = self._volume, self._volume.pins
+        volume, pins = self._volume, self._volume.commits.pins
         if not pins.writes or volume.abandoned_writes or volume.record.clean:
             return False
         waited_s = volume.now - self._began_s
@@ -72,7 +72,7 @@ class Pinning:
     def _begin(self) -> None:
         volume = self._volume
         self._began_s = volume.now
-        volume.pins.begin_round(self._writes.applying)
+        volume.commits.pins.begin_round(self._writes.applying)
         reports = [
             peer.begin_report(self._writes.written_seq(peer), self._receiver_of(peer).queued_seq)
             for peer in volume.peers.values()
@@ -82,10 +82,10 @@ class Pinning:
 
     def _on_synced(self, reports: list[Callable[[], None]]) -> None:
         volume = self._volume
-        blocks = volume.pins.end_round()
+        blocks = volume.commits.pins.end_round()
 
         def on_stored() -> None:
-            for report in reports if volume.pins.is_any_stored(blocks) else ():
+            for report in reports if volume.commits.pins.is_any_stored(blocks) else ():
                 report()
 
         if blocks and not volume.record.clean:

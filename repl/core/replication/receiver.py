@@ -120,7 +120,7 @@ class Receiver:
         generation, size_bytes, name = self._generation(), volume.size_bytes, peer.name
         intents, pins, jobs, log = (
             volume.intents,
-            volume.pins,
+            volume.commits.pins,
             volume.outbox.apply,
             self._log.entries,
         )
@@ -466,7 +466,7 @@ class Receiver:
         if kind is not Type.DIGEST:
             if self._volume.gate.is_on and not self._passes_gate(job):
                 return False
-            pins = self._volume.pins
+            pins = self._volume.commits.pins
             if not pins.admits(offset, length, payload if kind is _WRITE else None):
                 self._hold_for_pin(job)
                 return False

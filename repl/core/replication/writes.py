@@ -139,6 +139,10 @@ class ClientWrites:
         #: Trims that have claimed their range, and wait to learn where it has holes.
         self._surveyed: dict[Op, Write] = {}
         self._zeroings = Zeroings()
+        #: The export's clients, as the data path last reported them.
+        self.client_names: list[str] = []
+        #: Whether local writes start without a receipt. `Eagerness` decides that.
+        self.is_eager = False
         #: Whether the peer has snapshots, for which it saves blocks.
         self.peer_saves: Callable[[], bool] = lambda: False
         #: The number of the last admitted write. Each hot region records that of its last write.
@@ -295,10 +299,10 @@ class ClientWrites:
         volume = self._volume
         if self.frozen:
             self._held.append((self.read, (op,)))
-        elif volume.reads_wait:
+        elif volume.lease.reads_wait:
             self._awaiting_lease.append((self.read, op))
         else:
-            assert volume.now <= volume.lease_ends_s, "lease rule: a read without a lease"
+            assert volume.now <= volume.lease.ends_s, "lease rule: a read without a lease"
             volume.outbox.reads.append(op)
 
     @property
@@ -316,7 +320,7 @@ class ClientWrites:
         """Accept a flush. Its reply waits until all writes acknowledged before it are durable."""
         if self.frozen:
             self._held.append((self.flush, (op,)))
-        elif self._volume.reads_wait:
+        elif self._volume.lease.reads_wait:
             # A flush with nothing to sync asks no member. It would not cover a successor's writes.
             self._awaiting_lease.append((self.flush, op))
         else:
@@ -459,7 +463,7 @@ class ClientWrites:
         self._applying.pop(op, None)
         syncs = self._volume.syncs
         syncs.unsynced.add(write.offset, write.length)
-        self._volume.pins.note(write.intent_offset)
+        self._volume.commits.pins.note(write.intent_offset)
         if write.syncs_early:
             syncs.request_background()
         self.one_done(write)
@@ -678,7 +682,7 @@ class ClientWrites:
         write.waiting = 1
         for peer in volume.peers.values():
             write.after_seq = peer.sent_seq
-            must_know = not volume.is_eager and peer.is_member
+            must_know = not self.is_eager and peer.is_member
             replicate(peer, write, FLAG_RECEIPT if must_know else 0)
             if must_know and not peer.mirroring:
                 write.holds += 1
@@ -732,7 +736,7 @@ class ClientWrites:
         """Send a launched write to the local disk, once it touches no pin."""
         assert not write.holds, "receipt rule: a member does not know of this write"
         volume = self._volume
-        if volume.pins.admits(
+        if volume.commits.pins.admits(
             write.offset, write.length, write.op if write.kind is _WRITE else None
         ):
             write.is_issued = True

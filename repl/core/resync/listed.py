@@ -19,7 +19,7 @@ def _touches(volume: VolumeState, blocks: Bitmap) -> bool:
 
 def _written(target: Peer) -> Bitmap | None:
     """Return the only blocks in which the target can lack an acknowledged write, if known."""
-    return target.missed if target.missed_is_all else None
+    return target.missed.blocks if target.missed.is_all else None
 
 
 def to_json(target: Peer, owed: list[Bitmap]) -> dict[str, bool]:

@@ -41,7 +41,7 @@ def terms_to_json(peer: Peer) -> dict[str, Any]:
     Release 0.2 would widen its intents on them, but cannot recover exactly, so it gets none.
     """
     volume, theirs = peer.volume, peer.their_hello
-    if not volume.wide_intents or theirs is None or theirs.is_exact is None:
+    if not volume.intents.allows_wide or theirs is None or theirs.is_exact is None:
         return {}
     marked = [volume.maps.remaining, *owed_by_target(peer)]
     return {"suspect_bytes": max(each.set_bytes for each in marked)}
@@ -84,7 +84,7 @@ def choose(target: Peer, their_bytes: int | None) -> Form:
     assert theirs is not None
     if (
         their_bytes is None
-        or not volume.wide_intents
+        or not volume.intents.allows_wide
         or volume.is_primary
         or volume.record.outdated
     ):

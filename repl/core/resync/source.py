@@ -162,13 +162,13 @@ class Source:
         """Start the resync, at once or after a sync."""
         peer, theirs = self._peer, self._peer.their_hello
         assert theirs is not None
-        peer.check_missed(has_kept_data=not (theirs.cache_lost or theirs.inconsistent))
+        peer.missed.check(has_kept_data=not (theirs.cache_lost or theirs.inconsistent))
         is_known = (
             peer.is_exact and not theirs.inconsistent and self.action is not Action.FULL_SOURCE
         )
-        if peer.missed is None and (self._is_recovery or is_known):
+        if peer.missed.blocks is None and (self._is_recovery or is_known):
             is_all = is_known or self._volume.record.cache_lost or not theirs.cache_lost
-            peer.track_missed(is_all=is_all)
+            peer.missed.track(self._volume.maps.dirty[peer.name], is_all=is_all)
         if self._form is Form.AS_RESYNC:
             # Only the target may have a write on stable storage, and it becomes inconsistent next.
             self._volume.syncs.request(self._peer.on_this_connection(self._send_start))
@@ -299,7 +299,7 @@ class Source:
     def _may_read(self) -> bool:
         if not self.target_is_inconsistent:
             return True
-        return self._volume.throttle.may_read(self._peer.their_throttle, self._volume.now)
+        return self._volume.throttle.may_read(self._peer.status.throttle, self._volume.now)
 
     def _comparing_pays(self) -> bool:
         if self._differing_share <= DIFFERING_SHARE_MAX:
@@ -494,7 +494,7 @@ class Source:
             return False
         if not self._dirty.any_in(offset, length):
             return True
-        return peer.missed is not None and not peer.missed.any_in(offset, length)
+        return peer.missed.blocks is not None and not peer.missed.blocks.any_in(offset, length)
 
     def _again(self, chunk: _Chunk) -> None:
         """Retry a stale chunk at a smaller size. For a single block, reserve its range first."""
@@ -544,7 +544,7 @@ class Source:
 
     def _sent(self, seq: int, window_bytes: int, payload_bytes: int) -> None:
         self._window.append((seq, window_bytes))
-        self._peer.resync_sent_bytes += payload_bytes
+        self._peer.progress.sent_bytes += payload_bytes
         self._persist_bytes += window_bytes
 
     def different(self, seq: int, bits: bytes) -> None:

@@ -30,7 +30,7 @@ def _stricter(volume: VolumeState) -> Iterator[Reason]:
     """Yield the peers' settings that are stricter than ours, for the command's result."""
     own = volume.throttle.own
     for peer in volume.peers.values():
-        theirs = peer.their_throttle
+        theirs = peer.status.throttle
         if theirs.paused and not own.paused:
             yield peer.reason("peer-pauses")
         if (limit := volume.throttle.limit(theirs)) != own.rate_bytes_per_s:

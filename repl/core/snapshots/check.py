@@ -10,10 +10,10 @@ from typing import Final
 
 from repl.core.model import snapshot_jobs as jobs
 from repl.core.model.findings import Run
+from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.snapshot_jobs import Result
 from repl.core.snapshots.exchange import Exchange
 from repl.core.snapshots.keeper import Keeper
-from repl.core.snapshots.procedure import Awaited, Procedure, Steps
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify.verification import Verification
 

@@ -11,8 +11,10 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import Final
 
+from repl.core.growth.state import GrowthState
 from repl.core.membership import revalidation
 from repl.core.model import snapshot_index
+from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.snapshot_index import ANCHOR, NAME, RESTORED, ROLLBACK, Snapshot
 from repl.core.model.states import DiskState, Phase
 from repl.core.model.verdict import Verdict, granted, refused
@@ -21,7 +23,7 @@ from repl.core.replication.writes import ClientWrites
 from repl.core.snapshots.exchange import Exchange
 from repl.core.snapshots.keeper import Keeper
 from repl.core.snapshots.listing import snapshot_from
-from repl.core.snapshots.procedure import Awaited, Procedure, Steps
+from repl.core.snapshots.state import SnapshotState
 from repl.core.state.durability import Waiter
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.wire import Fields, Type
@@ -53,12 +55,16 @@ class Cuts:
     def __init__(
         self,
         volume: VolumeState,
+        state: SnapshotState,
+        sizes: GrowthState,
         writes: ClientWrites,
         keeper: Keeper,
         exchange: Exchange,
         receiver_of: Callable[[Peer], Receiver],
     ) -> None:
         self._volume = volume
+        self._state = state
+        self._sizes = sizes
         self._writes = writes
         self._keeper = keeper
         self._exchange = exchange
@@ -110,7 +116,7 @@ class Cuts:
             return refused("SNAPSHOT_FAILED", volume.reason("area-stuck"))
         if volume.full:
             return refused("SNAPSHOT_FAILED", volume.reason("full", reason=volume.full))
-        if volume.is_rolling_back and kind not in (ROLLBACK, RESTORED, ANCHOR):
+        if self._state.is_rolling_back and kind not in (ROLLBACK, RESTORED, ANCHOR):
             return refused("ROLLBACK_UNFINISHED", volume.reason("rolling-back"))
         return None
 
@@ -118,7 +124,7 @@ class Cuts:
         """A secondary leads only while its replica is current and no node can write."""
         volume = self._volume
         for peer in volume.peers.values():
-            if peer.peer_status.get("role") == "primary":
+            if peer.status.role == "primary":
                 return refused("NOT_PRIMARY", peer.reason("snapshot-on-primary"))
             is_settling = peer.phase in (Phase.HANDSHAKE, Phase.TARGET_STARTING, Phase.TARGET)
             if is_settling or not self._receiver_of(peer).is_idle:
@@ -128,7 +134,9 @@ class Cuts:
         is_alone = not volume.members() and bool(volume.peers)
         if volume.resume_pending or (is_alone and revalidation.has_to_wait(volume)):
             return refused("VOLUME_BUSY", reason("changing"))
-        is_current = volume.disk_state_text == DiskState.UP_TO_DATE.value and not volume.superseded
+        is_current = (
+            volume.disk_state_text == DiskState.UP_TO_DATE.value and not volume.contact.superseded
+        )
         is_proven = not is_alone or volume.is_sole_survivor
         if not (is_current and is_proven) or volume.record.size_is_open or volume.abandoned_writes:
             return refused("NOT_PRIMARY", volume.reason("snapshot-not-current"))
@@ -176,7 +184,7 @@ class Cuts:
             order.name,
             order.kind,
             volume.wall_clock_s,
-            volume.served_bytes,
+            self._sizes.served_bytes,
         )
         answered, connection = self._ask_peer(snapshot)
         stored: Awaited[str] = Awaited()

@@ -16,13 +16,15 @@ from dataclasses import replace
 from typing import Any, Final
 
 from repl.core import wire
+from repl.core.growth.state import GrowthState
 from repl.core.model import snapshot_jobs as jobs
+from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.snapshot_index import ANCHOR, BACKUP, DELETED_MAX, IMAGE, Snapshot
 from repl.core.model.snapshot_jobs import Result
 from repl.core.model.states import AGREED, Phase
 from repl.core.snapshots.keeper import Keeper
 from repl.core.snapshots.listing import DAMAGED_MAX, LISTED_MAX, Listing, listing_from
-from repl.core.snapshots.procedure import Awaited, Procedure, Steps
+from repl.core.snapshots.state import SnapshotState
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify.urgent import Urgent
 from repl.core.wire import Fields, Frame, PeerError, Type
@@ -47,8 +49,17 @@ class Answer(enum.IntEnum):
 class Exchange:
     """This node's knowledge of its peer's snapshots, and what follows from it."""
 
-    def __init__(self, volume: VolumeState, keeper: Keeper, urgent: Urgent) -> None:
+    def __init__(
+        self,
+        volume: VolumeState,
+        state: SnapshotState,
+        sizes: GrowthState,
+        keeper: Keeper,
+        urgent: Urgent,
+    ) -> None:
         self._volume = volume
+        self._state = state
+        self._sizes = sizes
         self._keeper = keeper
         self._urgent = urgent
         self.peer: Peer | None = next(iter(volume.peers.values()), None)
@@ -95,7 +106,7 @@ class Exchange:
     def is_expected(self) -> bool:
         """Whether a peer is connected that sends listings."""
         is_agreed = self.peer is not None and self.peer.phase in AGREED
-        return is_agreed and self._volume.keeps_snapshots and not self.is_peer_old
+        return is_agreed and self._state.keeps_snapshots and not self.is_peer_old
 
     @property
     def is_current(self) -> bool:
@@ -333,7 +344,7 @@ class Exchange:
             self._doubts_all = False
         if not keeper.has_area or keeper.is_running(jobs.Edit):
             return
-        deleted, unnamed = {*self._deleted, *self.theirs.deleted}, {volume.image_id}
+        deleted, unnamed = {*self._deleted, *self.theirs.deleted}, {self._state.image_id}
         is_fetched = self.is_current and (keeper.is_fetching or self.theirs.is_fetching)
         if is_fetched or (self.of_guest is not None and self.of_guest.is_fetching):
             anchors = [each.id for each in catalogue.snapshots if each.kind == ANCHOR]
@@ -380,7 +391,7 @@ class Exchange:
         guest = self._volume.guest
         if self.peer is not None and self.is_expected:
             self._told = self._tell_one(self.peer, self._told)
-        if guest is not None and guest.phase is Phase.SOURCE and self._volume.keeps_snapshots:
+        if guest is not None and guest.phase is Phase.SOURCE and self._state.keeps_snapshots:
             self._guest_told = self._tell_one(guest, self._guest_told)
 
     def _tell_one(self, peer: Peer, before: tuple[int, Listing, int]) -> tuple[int, Listing, int]:
@@ -521,7 +532,7 @@ class Exchange:
 
     def _wanted(self) -> Snapshot | None:
         """Return the snapshot to fetch next: the target of a rollback, or else the newest."""
-        volume, keeper, catalogue = self._volume, self._keeper, self._keeper.catalogue
+        keeper, catalogue = self._keeper, self._keeper.catalogue
         if not self._may_fetch():
             return None
         ids = {each.name: each.id for each in catalogue.snapshots}
@@ -529,7 +540,7 @@ class Exchange:
         wanted = [
             each
             for each in self._clean(self.theirs.snapshots)
-            if each.name and each.id not in good and each.size_bytes <= volume.served_bytes
+            if each.name and each.id not in good and each.size_bytes <= self._sizes.served_bytes
             if ids.get(each.name, each.id) == each.id
         ]
         pinned = [each for each in wanted if each.id == keeper.pinned_id]

@@ -14,6 +14,7 @@ from repl.core.model.differences import overlapping
 from repl.core.model.snapshot_index import BACKUP, SnapshotIndex
 from repl.core.model.snapshot_jobs import Save
 from repl.core.state.volume_state import VolumeState
+from repl.core.verify.state import VerifyState
 
 #: The budget: so many checks a second, of which so many can be saved up.
 CHECKS_PER_S: Final = 500
@@ -25,8 +26,9 @@ CHECK_BYTES: Final = 256 << 10
 class Guard:
     """The budget of one volume."""
 
-    def __init__(self, volume: VolumeState) -> None:
+    def __init__(self, volume: VolumeState, verify: VerifyState) -> None:
         self._volume = volume
+        self._verify = verify
         self._checks: float = CHECKS_MAX
         self._counted_s = volume.now
 
@@ -42,8 +44,8 @@ class Guard:
         for offset, length in save.writes:
             if is_backing_up or self._affords(1 + length // CHECK_BYTES):
                 covers += coverage.covers_of_unsaved(offset, length)
-            elif volume.damaged:
-                for start, end, _ in overlapping(volume.damaged, offset, offset + length):
+            elif self._verify.damaged:
+                for start, end, _ in overlapping(self._verify.damaged, offset, offset + length):
                     start, end = max(start, offset), min(end, offset + length)
                     covers += coverage.covers_of_unsaved(start, end - start)
         return replace(save, covers=tuple(covers)) if covers else save

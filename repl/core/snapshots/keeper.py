@@ -15,11 +15,12 @@ from typing import Final
 
 from repl.core.model import snapshot_jobs as jobs
 from repl.core.model.outbox import MapName
+from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.snapshot_index import IMAGE, Snapshot, SnapshotIndex
 from repl.core.model.snapshot_jobs import Holdings, Result, SnapshotJob, Work
 from repl.core.model.timeouts import PAUSE_S
 from repl.core.snapshots.guard import Guard
-from repl.core.snapshots.procedure import Awaited, Procedure, Steps
+from repl.core.snapshots.state import SnapshotState
 from repl.core.state.volume_state import VolumeState
 from repl.messages.wording.reasons import Reason, quoted, reason
 
@@ -38,10 +39,11 @@ Then = Callable[[Result], None]
 class Keeper:
     """The area of one volume on this node."""
 
-    def __init__(self, volume: VolumeState) -> None:
+    def __init__(self, volume: VolumeState, state: SnapshotState, guard: Guard) -> None:
         self._volume = volume
+        self._state = state
+        self._guard = guard
         self._gate = volume.gate
-        self._guard = Guard(volume)
         #: The limit on the area's space. With 0, this node keeps no snapshots.
         self.bytes_max = 0
         #: The target of a rollback, or 0.
@@ -86,15 +88,15 @@ class Keeper:
         yield loaded
         self.is_loading = False
         images = [each.id for each in self.catalogue.snapshots if each.kind == IMAGE]
-        self._volume.image_id = images[-1] if images and was_inconsistent else 0
+        self._state.image_id = images[-1] if images and was_inconsistent else 0
 
     def configure(self, bytes_max: int) -> None:
         """Take the limit. The first call also removes the files of an area that was given up."""
         self.bytes_max = bytes_max
         # A fresh record may only stand in for one on a disk that is not mounted.
-        if not (self._volume.keeps_snapshots or self._area_id or self._volume.record.fresh):
+        if not (self._state.keeps_snapshots or self._area_id or self._volume.record.fresh):
             self.submit(jobs.Purge())
-        self._volume.keeps_snapshots = True
+        self._state.keeps_snapshots = True
 
     # Queries.
 
@@ -182,10 +184,10 @@ class Keeper:
             if snapshot.name:
                 self._note_loss(volume.reason("SNAPSHOT_GIVEN_UP", name=snapshot.name, why=cause))
                 volume.emit("SNAPSHOT_GIVEN_UP", name=snapshot.name, why=cause.why)
-            elif snapshot.id == volume.image_id:
+            elif snapshot.id == self._state.image_id:
                 volume.emit("RESYNC_IMAGE_LOST", why=cause.why)
-        if holdings.catalogue.find(volume.image_id) is None:
-            volume.image_id = 0
+        if holdings.catalogue.find(self._state.image_id) is None:
+            self._state.image_id = 0
 
     def _no_room(self) -> Reason:
         if self.limit_bytes < self.bytes_max:
@@ -233,11 +235,11 @@ class Keeper:
         )
 
         def kept(error: str) -> None:
-            volume.image_id = 0 if error else image.id
+            self._state.image_id = 0 if error else image.id
             if error:
                 volume.emit("RESYNC_IMAGE_LOST", why=error)
 
-        volume.image_id = 0
+        self._state.image_id = 0
         self.cut(image, kept)
 
     def _cut(self, snapshot: Snapshot) -> Steps:
@@ -281,11 +283,11 @@ class Keeper:
         if cause is not None and (count or self.catalogue.bookmarks or self.is_loading):
             self._note_loss(volume.reason("SNAPSHOTS_LOST", why=cause))
             volume.emit("SNAPSHOTS_LOST", why=cause.why, count=count)
-        elif cause is not None and volume.image_id:
+        elif cause is not None and self._state.image_id:
             volume.emit("RESYNC_IMAGE_LOST", why=cause.why)
         self._gate.close()
         self._area_id, self.holdings, self.is_loading = 0, Holdings(), False
-        volume.image_id, volume.outbox.changed = 0, True
+        self._state.image_id, volume.outbox.changed = 0, True
         self._update_record()
         self._procedure.abort()
         self._procedure.start(self._forget())
@@ -328,7 +330,7 @@ class Keeper:
         if volume.coverage.has_outgoing and self.catalogue.live is None:
             volume.coverage.track_outgoing(False)
         if not volume.record.inconsistent:
-            volume.image_id = 0
+            self._state.image_id = 0
         if self._area_id and not (self.catalogue.links or self.catalogue.bookmarks):
             self.give_up(None)
             self._procedure.advance()
@@ -352,7 +354,7 @@ class Keeper:
             is_awaited = self._gate.is_closed or self._gate.is_saving
             # A disk that the volume shares is a matter of its fitness, and may recover.
             self._waited_s += passed_s if is_awaited else 0.0
-            self._waited_s = 0.0 if volume.is_disk_lagging else self._waited_s
+            self._waited_s = 0.0 if volume.health.is_disk_lagging else self._waited_s
         if self._waited_s >= HANG_S:
             self.give_up(reason("area-hangs", waited_s=HANG_S))
         if self._area_id and not self.is_busy and volume.now - self._tidied_s >= TIDY_INTERVAL_S:

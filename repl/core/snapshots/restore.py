@@ -14,15 +14,16 @@ from typing import Final
 
 from repl.core.membership.generations import Generations
 from repl.core.model.outbox import Op, WriteKind
+from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.snapshot_index import RESTORED, ROLLBACK
 from repl.core.model.states import ChangeKind
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.writes import ClientWrites
 from repl.core.snapshots.cuts import CutOrder, Cuts
 from repl.core.snapshots.exchange import Exchange
-from repl.core.snapshots.procedure import Awaited, Procedure, Steps
 from repl.core.snapshots.rollback import Rollback
-from repl.core.state.volume_state import VolumeState
+from repl.core.snapshots.state import SnapshotState
+from repl.core.state.volume_state import Peer, VolumeState
 from repl.messages.wording.reasons import Reason, reason
 
 #: How long a restore that has begun waits for its writer to connect.
@@ -35,6 +36,7 @@ class Restore:
     def __init__(
         self,
         volume: VolumeState,
+        state: SnapshotState,
         writes: ClientWrites,
         generations: Generations,
         exchange: Exchange,
@@ -42,6 +44,7 @@ class Restore:
         rollback: Rollback,
     ) -> None:
         self._volume = volume
+        self._state = state
         self._writes = writes
         self._generations = generations
         self._exchange = exchange
@@ -75,7 +78,7 @@ class Restore:
         volume, verdict = self._volume, self._rollback.judge()
         undo_name = self._rollback.unused(undo_name)
         if verdict.ok and standby != self._rollback.standby:
-            verdict = standby_refusal(volume)
+            verdict = standby_refusal(volume, self._state)
         if verdict.ok:
             verdict = self._cuts.judge(undo_name, ROLLBACK)
         if not verdict.ok:
@@ -144,7 +147,7 @@ class Restore:
         if not self._is_next(number, ticket, self._may_write):
             return
         peers = self._volume.established_members()
-        if old := [peer for peer in peers if standby and not peer.knows_standbys]:
+        if old := [peer for peer in peers if standby and not knows_standbys(peer)]:
             self._number = number
             self._end(refused("PEER_TOO_OLD", old[0].reason("keeps-no-standbys")))
             return
@@ -177,12 +180,12 @@ class Restore:
         It begins a new line, whose parent is `followed_line`.
         """
         volume = self._volume
-        if self.ticket and volume.is_standby and not self._is_ending:
+        if self.ticket and self._state.is_standby and not self._is_ending:
             self._interrupt(reason("restore-activated"))
         verdict = self._rollback.judge()
-        if verdict.ok and not volume.is_standby:
-            verdict = standby_refusal(volume)
-        if verdict.ok and volume.is_rolling_back:
+        if verdict.ok and not self._state.is_standby:
+            verdict = standby_refusal(volume, self._state)
+        if verdict.ok and self._state.is_rolling_back:
             verdict = self._rollback.refusal_of_mixture()
         if not verdict.ok:
             volume.answer(number, verdict)
@@ -255,8 +258,13 @@ class Restore:
             self._end(refused("RESTORE_INTERRUPTED", cause))
 
 
-def standby_refusal(volume: VolumeState) -> Verdict:
-    """Return the refusal of a command that has taken the volume for what it is not."""
-    if volume.is_standby:
+def standby_refusal(volume: VolumeState, state: SnapshotState) -> Verdict:
+    """Refuse a command that takes a standby for an ordinary volume, or the reverse."""
+    if state.is_standby:
         return refused("IS_STANDBY", volume.reason("is-standby"))
     return refused("NOT_STANDBY", volume.reason("not-standby"))
+
+
+def knows_standbys(peer: Peer) -> bool:
+    """Return whether the peer's release keeps clients away from a standby."""
+    return peer.their_hello is not None and peer.their_hello.standbys

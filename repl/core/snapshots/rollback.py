@@ -9,9 +9,11 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from repl.core.holder.state import HolderState
 from repl.core.membership.generations import Generations
 from repl.core.model import snapshot_jobs as jobs
 from repl.core.model.outbox import WriteKind
+from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.record import VolumeRecord
 from repl.core.model.snapshot_index import BACKUP, ROLLBACK, Snapshot
 from repl.core.model.snapshot_jobs import Result
@@ -20,7 +22,7 @@ from repl.core.replication.writes import ClientWrites
 from repl.core.snapshots.cuts import CutOrder, Cuts
 from repl.core.snapshots.exchange import Exchange
 from repl.core.snapshots.keeper import Keeper
-from repl.core.snapshots.procedure import Awaited, Procedure, Steps
+from repl.core.snapshots.state import SnapshotState
 from repl.core.state.durability import Waiter
 from repl.core.state.volume_state import VolumeState
 from repl.messages.wording.reasons import Reason, reason
@@ -37,6 +39,8 @@ class Rollback:
     def __init__(
         self,
         volume: VolumeState,
+        state: SnapshotState,
+        holder: HolderState,
         writes: ClientWrites,
         generations: Generations,
         keeper: Keeper,
@@ -44,6 +48,8 @@ class Rollback:
         cuts: Cuts,
     ) -> None:
         self._volume = volume
+        self._state = state
+        self._holder = holder
         self._writes = writes
         self._generations = generations
         self._keeper = keeper
@@ -66,6 +72,16 @@ class Rollback:
         return self._procedure.is_running
 
     @property
+    def is_unfinished(self) -> bool:
+        """Whether a rollback or a restore has begun, and has not taken its last step."""
+        return self._state.is_rolling_back or self.is_running
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether the record in memory or the stored one marks the volume as a standby."""
+        return self._state.is_standby
+
+    @property
     def standby(self) -> str:
         """The text of a standby, or "" for an ordinary volume."""
         return _standby(self._volume.record)
@@ -77,16 +93,16 @@ class Rollback:
         self._keeper.pinned_id = target_id
         is_rolling_back = bool(target_id) or self._is_held
         is_standby = bool(_standby(volume.record) or _standby(volume.commits.stored))
-        volume.is_withheld = is_rolling_back or is_standby or volume.is_changing_holder
-        if volume.is_standby != is_standby:
-            volume.is_standby, volume.outbox.changed = is_standby, True
-        if volume.is_rolling_back != is_rolling_back:
-            volume.is_rolling_back, volume.outbox.changed = is_rolling_back, True
+        volume.is_withheld = is_rolling_back or is_standby or self._holder.is_changing
+        if self._state.is_standby != is_standby:
+            self._state.is_standby, volume.outbox.changed = is_standby, True
+        if self._state.is_rolling_back != is_rolling_back:
+            self._state.is_rolling_back, volume.outbox.changed = is_rolling_back, True
             self._problem, self._retry_at_s = None, 0.0
             self._done_bytes = self._total_bytes = 0
 
     def status(self) -> dict[str, Any] | None:
-        if not self._volume.is_rolling_back:
+        if not self._state.is_rolling_back:
             return None
         problem = self._problem if self._volume.is_primary else None
         return {
@@ -104,7 +120,7 @@ class Rollback:
         self.update()
 
     def release(self) -> None:
-        """Roll back if the mark is still there."""
+        """End `hold`. If the generation still has `rollback_to`, roll back to that snapshot."""
         self._is_held, self._retry_at_s = False, 0.0
         self._stop(granted())
 
@@ -121,7 +137,7 @@ class Rollback:
         """
         volume, snapshot = self._volume, self._exchange.find(name)
         verdict = self.judge()
-        if verdict.ok and volume.is_standby:
+        if verdict.ok and self._state.is_standby:
             verdict = refused("IS_STANDBY", volume.reason("is-standby"))
         if verdict.ok:
             verdict = self._cuts.judge(self.unused(undo_name), ROLLBACK)
@@ -140,7 +156,7 @@ class Rollback:
     def abandon(self, number: int) -> None:
         """Serve the volume as a rollback that cannot go on has left it."""
         volume, verdict = self._volume, self.judge()
-        if verdict.ok and not volume.is_rolling_back:
+        if verdict.ok and not self._state.is_rolling_back:
             verdict = refused("NO_SUCH_SNAPSHOT", volume.reason("not-rolling-back"))
         if verdict.ok:
             self._number = number
@@ -156,7 +172,7 @@ class Rollback:
         if self.is_running or self._is_held:
             return refused("VOLUME_BUSY", volume.reason("other-rollback"))
         is_changing = volume.is_changing_role or volume.is_changing_generation
-        if is_changing or volume.has_holder_command or self._writes.pending:
+        if is_changing or self._holder.has_command or self._writes.pending:
             return refused("VOLUME_BUSY", reason("changing"))
         return granted()
 
@@ -200,7 +216,7 @@ class Rollback:
         yield from self._restore(snapshot.id, undo_name)
 
     def refusal_of_members(self, snapshot: Snapshot, changed_bytes: int) -> Verdict | None:
-        """Every member must be able to finish the rollback by itself, and to keep the undo."""
+        """Return a refusal if a member lacks the snapshot, or room for the blocks that change."""
         volume, keeper, exchange = self._volume, self._keeper, self._exchange
         rooms = {volume.node: keeper.limit_bytes - keeper.holdings.used_bytes}
         rooms |= {peer.name: exchange.their_room_bytes for peer in volume.established_members()}
@@ -248,7 +264,7 @@ class Rollback:
         yield from self._finish(name or reason("image-before-resync").why, undo_name)
 
     def _finish(self, name: str | None, undo_name: str = "") -> Steps:
-        """Remove the mark. `name` is None if the rollback is abandoned."""
+        """Store a generation without `rollback_to`. `name` is None if the rollback is abandoned."""
         volume = self._volume
         yield lambda: not self._writes.pending
         yield from self.renew(0)
@@ -260,7 +276,7 @@ class Rollback:
         self._stop(granted(reason("rolled-back", undo=undo_name)))
 
     def renew(self, target_id: int, standby: str | None = None) -> Steps:
-        """Store a generation with these marks, once all writes are durable on every member."""
+        """Store a generation with this `rollback_to` and `standby`, after a flush everywhere."""
         volume, generations = self._volume, self._generations
         marks = target_id, self.standby if standby is None else standby
         while (_mark(volume.commits.stored), _standby(volume.commits.stored)) != marks:
@@ -274,6 +290,7 @@ class Rollback:
                 yield lambda: volume.now > since_s  # noqa: B023
 
     def flush(self) -> Awaited[None]:
+        """Begin to make all acknowledged writes durable on every member."""
         flushed: Awaited[None] = Awaited()
         self._writes.barrier(Waiter.FLUSH, flushed.end)
         return flushed

@@ -5,8 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
+from repl.core.growth.state import GrowthState
+from repl.core.holder.state import HolderState
 from repl.core.membership.generations import Generations
-from repl.core.model.snapshot_index import Snapshot
+from repl.core.model.outbox import Op, WriteKind
+from repl.core.model.record import VolumeRecord
+from repl.core.model.snapshot_index import Snapshot, SnapshotIndex
 from repl.core.model.snapshot_jobs import Result, Span
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.receiver import Receiver
@@ -14,10 +18,13 @@ from repl.core.replication.writes import ClientWrites
 from repl.core.snapshots.check import Check
 from repl.core.snapshots.cuts import Cuts
 from repl.core.snapshots.exchange import Exchange
+from repl.core.snapshots.guard import Guard
 from repl.core.snapshots.keeper import Keeper
-from repl.core.snapshots.restore import Restore
+from repl.core.snapshots.restore import Restore, knows_standbys
 from repl.core.snapshots.rollback import Rollback, problem_status
+from repl.core.snapshots.state import SnapshotState
 from repl.core.snapshots.supply import Supply, Then
+from repl.core.state.feature import Feature, Opening, PollTime
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify.verification import Verification
 from repl.core.wire import Fields, Frame, PeerError, Type, decode_body
@@ -26,8 +33,12 @@ from repl.core.wire import Fields, Frame, PeerError, Type, decode_body
 DELETE_S: Final = 10.0
 
 
-class Snapshots:
+class Snapshots(Feature):
     """The parts of `repl.core.snapshots`, wired together."""
+
+    frames = (Type.SNAPSHOTS, Type.CUT_ANSWER, Type.SNAPSHOT_ASK, Type.SNAPSHOT_DATA)
+    ordered_frames = (Type.CUT,)
+    poll_time = PollTime.AFTER_PEERS
 
     def __init__(
         self,
@@ -36,15 +47,25 @@ class Snapshots:
         generations: Generations,
         receiver_of: Callable[[Peer], Receiver],
         verification: Verification,
+        sizes: GrowthState,
+        holder: HolderState,
     ) -> None:
         self._volume = volume
-        self.keeper = Keeper(volume)
-        self.exchange = Exchange(volume, self.keeper, verification.urgent)
+        state = self.state = SnapshotState()
+        self.keeper = Keeper(volume, state, Guard(volume, verification.state))
+        self.exchange = Exchange(volume, state, sizes, self.keeper, verification.urgent)
         self.check = Check(volume, self.keeper, self.exchange, verification)
         self._supply = Supply(volume, self.exchange, verification.urgent)
-        self.cuts = Cuts(volume, writes, self.keeper, self.exchange, receiver_of)
-        self.rollback = Rollback(volume, writes, generations, self.keeper, self.exchange, self.cuts)
-        self.restore = Restore(volume, writes, generations, self.exchange, self.cuts, self.rollback)
+        self.cuts = Cuts(volume, state, sizes, writes, self.keeper, self.exchange, receiver_of)
+        self.rollback = Rollback(
+            volume, state, holder, writes, generations, self.keeper, self.exchange, self.cuts
+        )
+        self.restore = Restore(
+            volume, state, writes, generations, self.exchange, self.cuts, self.rollback
+        )
+        verification.awaits_snapshots = self.check.is_awaited
+        verification.damaged_snapshots = self.damaged
+        writes.peer_saves = lambda: bool(self.exchange.theirs.snapshots)
         self._is_due = True
         #: The commands that wait until a snapshot is gone: (number, snapshot, deadline).
         self._deletions: list[tuple[int, Snapshot, float]] = []
@@ -58,7 +79,7 @@ class Snapshots:
     def is_due(self, is_due: bool) -> None:
         self._is_due = is_due
         if is_due:
-            self._volume.ask_for_polls()
+            self._volume.hooks.ask_for_polls()
 
     # For the data path.
 
@@ -99,6 +120,47 @@ class Snapshots:
         """Report that a snapshot shares damaged blocks with the backing, and get good ones."""
         self._supply.fetch(snapshot_id, spans, then, is_unreadable=is_unreadable)
 
+    @property
+    def index(self) -> SnapshotIndex:
+        """The snapshots and bookmarks that this node holds."""
+        return self.keeper.catalogue
+
+    @property
+    def is_area_stuck(self) -> bool:
+        """Whether the snapshots' disk has stopped answering, so that a read of it would hang."""
+        return self.keeper.is_stuck
+
+    @property
+    def standby(self) -> str:
+        """The text that says which backups a standby follows, or "" for an ordinary volume."""
+        return self.rollback.standby
+
+    def find(self, name: str) -> Snapshot | None:
+        """Return the snapshot with this name, whichever node holds it."""
+        return self.exchange.find(name)
+
+    # For the export through which a restore writes.
+
+    @property
+    def restore_id(self) -> int:
+        """The id of the restore that is under way, or 0."""
+        return self.restore.ticket
+
+    @property
+    def expects_writer(self) -> bool:
+        """Whether that restore waits for its writer to connect."""
+        return self.restore.expects_writer
+
+    def on_writer_connected(self) -> None:
+        """Report that the writer of a restore has connected."""
+        self.restore.on_connected()
+
+    def write_restored(
+        self, ticket: int, op: Op, kind: WriteKind, offset: int, length: int
+    ) -> None:
+        """Accept a write or a trim of that writer. It is refused if its restore has ended."""
+        self.restore.write(ticket, op, kind, offset, length)
+
     def on_writer_left(self, ticket: int) -> None:
         """Report that the writer of a restore has disconnected."""
         self.restore.on_disconnected(ticket)
@@ -106,8 +168,48 @@ class Snapshots:
 
     # For the core.
 
+    @property
+    def is_working(self) -> bool:
+        """Whether a cut, a rollback or a restore is under way, or the area is being loaded."""
+        is_running = self.cuts.is_running or self.rollback.is_running or self.restore.is_running
+        return is_running or self.state.is_rolling_back or not self.is_known
+
+    # `Feature`, where the methods without a docstring are described.
+
+    def on_opening(self, opening: Opening) -> None:
+        self.keeper.open(has_crashed=opening.has_crashed, is_doubted=opening.is_doubted)
+
+    def on_closing(self) -> None:
+        self.keeper.note_progress()
+
+    def on_command(self) -> None:
+        self.is_due = True
+
+    def status_fields(self) -> dict[str, Any]:
+        return {"snapshots": self.status()}
+
+    def hello_fields(self) -> dict[str, Any]:
+        return {"snapshots": self.state.keeps_snapshots}
+
+    def prevents_join(self, peer: Peer) -> bool:
+        if self.state.is_rolling_back and not (peer.their_hello and peer.their_hello.snapshots):
+            return True  # its release would ignore `rollback_to`, and serve the unfinished rollback
+        return self.state.is_standby and not knows_standbys(peer)
+
+    @property
+    def prevents_dozing(self) -> bool:
+        return self._is_due
+
+    @property
+    def prevents_rest(self) -> bool:
+        keeper = self.keeper
+        return keeper.is_busy or keeper.is_fetching or bool(self.index.doubted) or self.is_working
+
+    @property
+    def needs_poll(self) -> bool:
+        return self._is_due
+
     def poll(self) -> None:
-        """Run the steps that wait. Call it at the end of a turn, if `is_due`."""
         keeper, cuts, rollback = self.keeper, self.cuts, self.rollback
         self.is_due = False
         # A target is pinned from the moment at which the record names it, not only once stored.
@@ -130,9 +232,9 @@ class Snapshots:
         self.keeper.tick()
         self.is_due = True
 
-    def on_record_stored(self) -> None:
+    def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
         self.rollback.update()
-        self.is_due |= self._volume.is_rolling_back or self._volume.record.everything_suspect
+        self.is_due |= self.state.is_rolling_back or self._volume.record.everything_suspect
 
     def on_handshake_agreed(self, peer: Peer) -> None:
         self.exchange.on_handshake_agreed(peer)
@@ -142,20 +244,14 @@ class Snapshots:
         self.exchange.on_peer_changed(peer)
         self.is_due = True
 
-    @property
-    def is_working(self) -> bool:
-        """Whether a cut, a rollback or a restore is under way, or the area is being loaded."""
-        is_running = self.cuts.is_running or self.rollback.is_running or self.restore.is_running
-        return is_running or self._volume.is_rolling_back or not self.is_known
-
-    def keep_image(self) -> None:
+    def on_becoming_target(self) -> None:
         self.keeper.keep_image()
         self.is_due = True
 
     def on_frame(self, peer: Peer, frame: Frame) -> None:
         """Handle one of the frames of snapshots. Raises `PeerError`."""
         kind, seq, offset, _length, _generation, _flags, payload = frame
-        if not self._volume.keeps_snapshots:
+        if not self.state.keeps_snapshots:
             raise PeerError(f"{kind.name}: this node keeps no snapshots")
         self.is_due = True
         if kind is Type.SNAPSHOT_DATA:
@@ -282,6 +378,6 @@ class Snapshots:
             "damaged": sum(each.id in exchange.damaged for each in known),
             "doubted": sum(each.id in keeper.catalogue.doubted for each in known),
             "loss": problem_status(keeper.last_loss),
-            "has_image": bool(self._volume.image_id),
+            "has_image": bool(self.state.image_id),
             "rollback": self.rollback.status(),
         }

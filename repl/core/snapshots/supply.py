@@ -12,10 +12,11 @@ from collections.abc import Callable
 from repl.core import wire
 from repl.core.model.coverage import mask_of, spans_of
 from repl.core.model.differences import Span
+from repl.core.model.procedure import Procedure, Steps
+from repl.core.model.verify_jobs import Fetched
 from repl.core.snapshots.exchange import Exchange
-from repl.core.snapshots.procedure import Procedure, Steps
 from repl.core.state.volume_state import VolumeState
-from repl.core.verify.urgent import Fetched, Urgent
+from repl.core.verify.urgent import Urgent
 
 #: Gets (offset, data) for the blocks that could be supplied.
 Then = Callable[[list[tuple[int, bytes]]], None]

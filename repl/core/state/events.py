@@ -87,12 +87,12 @@ def decided(peer: Peer, decision: Decision) -> None:
 
 def refused(peer: Peer) -> None:
     """Report that the peer refused the connection with GOODBYE, unless the reason is unchanged."""
-    if peer.reported.refusal != peer.refusal:
-        peer.reported.refusal = peer.refusal
-        if peer.refusal_code == "stopped":  # the same as a daemon that is down
-            peer.volume.emit("PEER_UNREACHABLE", quoted(peer.refusal), peer=peer.name)
+    if peer.reported.refusal != peer.absence.refusal:
+        peer.reported.refusal = peer.absence.refusal
+        if peer.absence.refusal_code == "stopped":  # the same as a daemon that is down
+            peer.volume.emit("PEER_UNREACHABLE", quoted(peer.absence.refusal), peer=peer.name)
             return
-        told = peer.reason("peer-refuses", refusal=peer.refusal)
+        told = peer.reason("peer-refuses", refusal=peer.absence.refusal)
         peer.volume.emit("PEER_REFUSED", told, peer=peer.name, rule="goodbye")
 
 

@@ -3,7 +3,9 @@
 The state holds no part of the core. Any part may read a field, but only the module in the "Owner"
 line above it may change it. If several parts cause changes of a field, its class is the owner, and
 has a method for each transition. The few calls from a lower layer to a higher one go through
-`Hooks`.
+`Hooks` and `Health`.
+
+Only what replication itself needs belongs here. A `Feature` keeps its fields in its own folder.
 
 `VolumeState` and `Peer` refer to each other, which is why they share this module. A "member" is a
 node in the in-sync set. The rules that comments name are in `docs/internals/replication.md`.
@@ -23,18 +25,20 @@ from repl.core.handshake.hello import Hello
 from repl.core.model import guards, throttle
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.budget import Budget
+from repl.core.model.contact import Contact
 from repl.core.model.coverage import Coverage
 from repl.core.model.differences import Differences
-from repl.core.model.disk_watch import STALL_S, DiskWatch
-from repl.core.model.fitness import FitnessReport, Withdrawal
+from repl.core.model.fitness import FitnessReport
 from repl.core.model.gate import Gate
 from repl.core.model.intents import Intents
 from repl.core.model.lineage import sole_and_answered
 from repl.core.model.liveness import Liveness, RejoinBackoff
+from repl.core.model.missed import MissedWrites
 from repl.core.model.outbox import Op, Outbox, SendJob
-from repl.core.model.pins import Trust
+from repl.core.model.peer_facts import HandshakeTerms, PeerAbsence, ReportedStatus
 from repl.core.model.placement import Placement
 from repl.core.model.progress import Progress
+from repl.core.model.read_lease import ReadLease
 from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord
 from repl.core.model.states import (
     MIRRORING,
@@ -48,13 +52,12 @@ from repl.core.model.states import (
     check_transition,
 )
 from repl.core.model.throttle import Throttle, ThrottleSettings
-from repl.core.model.timeouts import SHORT_PAUSE_S, Timeouts
+from repl.core.model.timeouts import Timeouts
 from repl.core.model.undo import Room, room_to_json
 from repl.core.model.verdict import Verdict
 from repl.core.model.write import Write, WriteQueue
 from repl.core.model.write_log import WriteLog
 from repl.core.state.durability import Barrier, Commits, Syncs, Waiter
-from repl.core.state.sectors import Sectors
 from repl.core.wire import Frame, PeerError, Type
 from repl.messages.events import Note, event
 from repl.messages.wording.reasons import Reason
@@ -99,11 +102,47 @@ class Hooks(Protocol):
     def on_withdrawing(self) -> None:
         """This node is about to offer its peer a promotion grant that it has not stored."""
 
-    def on_aloof_hello(self, peer: Peer, is_trusted: bool) -> None:
-        """A HELLO has arrived on an unwanted connection. `is_trusted`: a handshake would pass."""
+    def may_join(self, peer: Peer) -> bool:
+        """Return whether every feature lets the resynced peer enter the in-sync set."""
+
+    def image_id(self) -> int:
+        """Return the id of the snapshot of this replica from before its resync, or 0."""
 
     def on_checkpoint_aborted(self) -> None:
         """The barrier of the running checkpoint will never complete."""
+
+    def ask_for_polls(self) -> None:
+        """Poll the features at the end of each turn, until none needs that any more."""
+
+
+class Health(Protocol):
+    """What the peer-loss rule and a failover ask about the nodes. `FitnessState` implements it."""
+
+    @property
+    def report(self) -> FitnessReport:
+        """This node's ailments, as its peers are told them."""
+
+    @property
+    def disk_trouble(self) -> str:
+        """Why the disks are stuck or fail their probes. Empty while they work."""
+
+    @property
+    def disk_proven_s(self) -> float:
+        """When the last probe that has succeeded began."""
+
+    @property
+    def disk_wait_s(self) -> float:
+        """The age of the oldest operation on the disks."""
+
+    @property
+    def is_disk_lagging(self) -> bool:
+        """Whether the disks are in trouble, or an operation has waited so long that they may be."""
+
+    def report_of(self, peer: Peer) -> FitnessReport | None:
+        """Return the peer's report on this connection, if any. Release 0.2.0 sends none."""
+
+    def reports(self) -> list[tuple[str, FitnessReport]]:
+        """Return the known reports with the names of their nodes, this node's first."""
 
 
 class ResyncObserver(Protocol):
@@ -135,8 +174,9 @@ class ResyncObserver(Protocol):
 class VolumeState:
     """The replication state of one volume on one node."""
 
-    #: Set by `Parts` before the first input.
+    #: `Parts` sets both before the first input.
     hooks: Hooks
+    health: Health
 
     def __init__(
         self,
@@ -150,11 +190,9 @@ class VolumeState:
         wall_clock_s: int,
         timeouts: Timeouts,
         throttle_settings: ThrottleSettings,
-        discarded_id: int,
         arbiter_id: str,
         lease_s: float,
         wide_intents: bool,
-        trust: Trust,
         placement: Placement,
         budget: Budget | None = None,
     ) -> None:
@@ -162,29 +200,21 @@ class VolumeState:
         self.name = name
         self.node = node
         self.random_id = random_id
-        self.opened_wall_s = wall_clock_s
-        #: The node id of the replica that an operator has just discarded in favour of the peer's.
-        self.discarded_id = discarded_id
-        #: Whether this node allows wide regions of write intents, and long recoveries.
-        self.wide_intents = wide_intents
         #: The id of this node's arbiter; empty for manual failover.
         self.arbiter_id = arbiter_id
-        #: The read lease that this node gives and expects; 0 if it uses none.
-        self.lease_s = lease_s
+        self.lease = ReadLease(lease_s)
         self.maps = maps
         self.coverage = Coverage(
             maps.uncovered, maps.tabled, record.digests_id, guards.ranges_of(record.guarded)
         )
         self.intents = Intents(maps.intents, self.coverage)
-        self.intents.may_widen = wide_intents
+        self.intents.allows_wide = self.intents.may_widen = wide_intents
         self.commits = Commits(record, maps, self.intents, self._on_record_stored)
-        self.pins = self.commits.pins
+        self.contact = Contact(now_s, wall_clock_s, self.commits.generation_id)
         self.gate = Gate(maps.changed, maps.remaining)
         self.syncs = Syncs()
         self.throttle = Throttle(throttle_settings, now_s)
         self.budget = budget or Budget()
-        self.sectors = Sectors(self)
-        self.disk = DiskWatch(now_s)
 
         # Owner: volume.py
         self.now = now_s
@@ -192,19 +222,12 @@ class VolumeState:
         #: The effects of the current turn. Every part adds to it.
         self.outbox = Outbox()
         self.timeouts = timeouts
-        #: The export's clients, as last reported by the data path. Shown here and on the peer;
-        #: a clean stop also checks whether there are any.
-        self.client_names: list[str] = []
-        #: Whether this node has a gateway (`export = "any"`). Its hello says so.
-        self.forwards = False
 
         # Owner: state/volume_state.py
         #: The volume record in memory. `commits.stored` is the durable one.
         self.record = record
         #: The replica's stored size.
         self.size_bytes = record.size_bytes
-        #: The size that clients get. It lags behind `size_bytes` until every member has grown.
-        self.served_bytes = record.size_bytes
         #: Why the local replica failed. Empty while it is healthy.
         self.failed = ""
         #: Describes the write that found the backing's filesystem full. Empty while none is
@@ -216,21 +239,14 @@ class VolumeState:
         was_primary = record.is_primary and not (record.fresh or record.inconsistent)
         #: This node was primary when it crashed or was stopped with clients, and waits to resume.
         self.resume_pending = was_primary and record.generation.primary == record.node_id
-        #: When this process started, or came back from its last long pause.
-        self.running_since_s = now_s
-        #: The current generation at that time. Any later one was made since, and is not stale.
-        self.generation_at_start = self.commits.generation_id
-        #: Whether this node has had contact with a peer (`Peer.in_contact`) since that time.
-        self.had_contact = False
         self._chunk_number = 0
         self.peers: dict[str, Peer] = {}
         #: The third node of a move. It is no member, and only `Moves` and a resync deal with it.
         self.guest: Peer | None = None
-        self._guests_added = 0
         guest_name = "" if placement.move is None else placement.move.guest_in(record)
         for peer_name in maps.dirty:
             if peer_name == guest_name:
-                self._make_guest(peer_name)
+                self._make_guest(peer_name, 1)
             else:
                 self.peers[peer_name] = Peer(self, peer_name, 0)
 
@@ -238,28 +254,9 @@ class VolumeState:
         #: The room in this node's undo area; None until the caller has reported it.
         self.undo_room: Room | None = None
 
-        # Owner: snapshots/keeper.py
-        #: Whether this node knows the frames of snapshots. Its hello says so.
-        self.keeps_snapshots = False
-        #: The id of the snapshot with this replica's content from before its resync, or 0.
-        self.image_id = 0
-
         # Owner: snapshots/rollback.py
-        #: No client may be served, because a rollback to a snapshot has not ended.
-        self.is_rolling_back = False
-        #: Whether the volume follows the backups of another one. Also set by `Rollback`.
-        self.is_standby = False
-        #: Either of the two, or the holder changes. No client may use the backing.
+        #: No client may use the backing: in a rollback, on a standby, or while the holder changes.
         self.is_withheld = False
-
-        # Owner: state/volume_state.py
-        #: Whether a feature needs a poll at the end of each turn.
-        self.has_rare_work = True
-
-        # Owner: holding.py
-        #: Whether a command acquires or releases the volume, and whether that changes the holder.
-        self.has_holder_command = False
-        self.is_changing_holder = False
 
         # Owner: replication/writes.py
         #: Abandoned writes that the local disk still works on. No handshake starts meanwhile,
@@ -270,32 +267,9 @@ class VolumeState:
         #: Grows with the client writes that peers send.
         self.received_writes = 0
 
-        # Owner: replication/eager.py
-        #: Whether local writes start without a receipt.
-        self.is_eager = False
-
         # Owner: verify/verification.py
-        #: Whether this node can verify and repair. Its hello says so.
-        self.verifies = False
-        #: The differences that a verify has listed. No resync overwrites them unasked.
+        #: The differences that a verify has listed. No write or resync overwrites them unasked.
         self.listed: Differences = ()
-        #: The ranges in which this replica is known to be damaged. No read trusts it there.
-        self.damaged: Differences = ()
-
-        # Owner: verify/digests.py
-        #: Whether this node knows the requests about stored digests. Its hello says so.
-        self.knows_digests = False
-
-        # Owner: membership/connect.py
-        #: What the check at the start has shown of the backing, until the replicas are in sync.
-        self.trust = trust
-
-        # Owner: membership/identity.py
-        #: A peer reported a newer generation, and no rollback or resync has resolved that yet.
-        self.superseded = False
-        #: The number of handshakes decided. A `--peer-dead` confirmation may be stale after
-        #: another.
-        self.handshakes_decided = 0
 
         # Owner: membership/placement.py
         self.placement = placement
@@ -316,46 +290,16 @@ class VolumeState:
         #: number of the ping whose reply confirms it, or to 0 if only a handshake can.
         self.unconfirmed_peers: dict[str, int] = {}
 
-        # Owner: failover/lease.py
-        #: When `Lease` must look again. Infinite while reads need no lease, or wait already.
-        self.lease_ends_s = math.inf
-        #: The read lease has lapsed.
-        self.reads_wait = False
-
-        # Owner: rest.py
-        self.is_resting = False
-        #: A lapse of the lease comes from a rest, and says nothing about the peer.
-        self.is_lease_excused = False
-
-        # Owner: fitness/examination.py
-        #: This node's ailments, as its peers are told them.
-        self.fitness = FitnessReport()
-        #: Why the disks are stuck or fail their probes. Empty while they work.
-        self.disk_trouble = ""
-        #: When the last probe that has succeeded began.
-        self.disk_proven_s = -math.inf
-
-        # Owner: fitness/giving_way.py
-        self.withdrawal: Withdrawal | None = None
-
     # The volume record and the replica.
 
     def _on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
         if new.size_bytes != old.size_bytes:
             self.size_bytes = new.size_bytes
             self.outbox.resized = self.outbox.changed = True
-            self.served_bytes = min(self.served_bytes, new.size_bytes)
             for peer in self.peers.values():
-                if peer.missed is not None:
-                    peer.missed.resize(new.size_bytes, self.maps.remaining.block_shift)
+                if peer.missed.blocks is not None:
+                    peer.missed.blocks.resize(new.size_bytes, self.maps.remaining.block_shift)
         self.hooks.on_record_stored(old, new)
-
-    def serve_whole_replica(self) -> None:
-        """Give clients the stored size. Every member must have stored it too."""
-        is_everywhere = all(peer.size_bytes >= self.size_bytes for peer in self.members())
-        assert is_everywhere, "served-size rule: a member is smaller"
-        self.served_bytes = self.size_bytes
-        self.outbox.changed = True
 
     def change_record(self, record: VolumeRecord) -> None:
         """Take the result of one of the record's transitions, and request a commit of it.
@@ -394,8 +338,8 @@ class VolumeState:
 
         A primary without its member has only its intents to tell what that peer lacks.
         """
-        self.intents.may_widen = self.wide_intents and all(
-            peer.allows_wide and (peer.is_member or not self.is_primary)
+        self.intents.may_widen = self.intents.allows_wide and all(
+            peer.terms.allows_wide and (peer.is_member or not self.is_primary)
             for peer in self.peers.values()
         )
 
@@ -417,33 +361,10 @@ class VolumeState:
         """Record that no write waits for free space."""
         self.full = ""
 
-    def ask_for_polls(self) -> None:
-        """Record that a feature has begun to need its poll."""
-        self.has_rare_work = True
-
-    def end_polls(self) -> None:
-        """Record that no feature needs its poll any more."""
-        self.has_rare_work = False
-
-    @property
-    def lacks_lease(self) -> bool:
-        """Whether the read lease has lapsed for another reason than a rest."""
-        return self.reads_wait and not self.is_lease_excused
-
     @property
     def is_watched(self) -> bool:
         """Whether disk operations have a deadline, and the disks are probed."""
         return self.timeouts.disk_timeout_s > 0
-
-    @property
-    def is_disk_lagging(self) -> bool:
-        """Whether the disks are in trouble, or an operation has waited so long that they may be."""
-        return bool(self.disk_trouble) or (self.is_watched and self.disk.wait_s >= STALL_S)
-
-    def fitness_reports(self) -> list[tuple[str, FitnessReport]]:
-        """Return the known reports with the names of their nodes, this node's first."""
-        peers = self.peers.items()
-        return [(self.node, self.fitness), *((n, p.fitness) for n, p in peers if p.fitness)]
 
     @property
     def is_sole_survivor(self) -> bool:
@@ -534,18 +455,17 @@ class VolumeState:
         peers = list(self.peers.values())
         return peers if self.guest is None else [*peers, self.guest]
 
-    def add_guest(self, name: str) -> None:
-        """Take a newcomer. The record must have an entry for it."""
+    def add_guest(self, name: str, ordinal: int) -> None:
+        """Take this process's guest number `ordinal`. The record must have an entry for it."""
         like = self.maps.remaining
         self.maps.dirty[name] = Bitmap(like.size_bytes, like.block_shift, like.page_bytes)
-        self._make_guest(name)
+        self._make_guest(name, ordinal)
         self.outbox.changed = True
 
-    def _make_guest(self, name: str) -> None:
+    def _make_guest(self, name: str, ordinal: int) -> None:
         assert self.guest is None and name not in self.peers
         # Parts that outlive a move tell connections apart by their numbers alone.
-        self._guests_added += 1
-        self.guest = Peer(self, name, self._guests_added << 32)
+        self.guest = Peer(self, name, ordinal << 32)
 
     def remove_guest(self) -> None:
         """Forget the guest, which must be disconnected and have no base."""
@@ -563,18 +483,6 @@ class VolumeState:
         assert not self.guest.connected
         self.peers[guest.name] = guest
         self.outbox.changed = True
-
-    def note_contact(self) -> None:
-        self.had_contact = True
-
-    def note_pause(self, pause_s: float) -> None:
-        """Treat a long process pause like a new start. Just discount the time of a short one."""
-        if pause_s < SHORT_PAUSE_S:
-            self.running_since_s += pause_s
-        else:
-            self.running_since_s = self.now
-            self.generation_at_start = self.record.generation.id if self.record.lineage else 0
-            self.had_contact = False
 
     # Output.
 
@@ -624,6 +532,8 @@ class Peer:
         self.rejoin_backoff = RejoinBackoff(volume.now)
         #: The events already emitted about this peer. A repetition only goes to the log.
         self.reported = Reported()
+        self.absence = PeerAbsence(volume.now)
+        self.missed = MissedWrites()
 
         # Owner: state/volume_state.py
         self.phase = Phase.DOWN
@@ -642,62 +552,10 @@ class Peer:
         self._waiting_barriers: list[Barrier] = []
         #: See `is_exact`.
         self._is_exact = any(known.is_exact for known in volume.record.peers if known.name == name)
-        #: From the start of a resync until the replicas are in sync: the dirty blocks that a write
-        #: is known to have changed. In the other ones, which are dirty only because of write
-        #: intents, the peer has every flushed write. None if this node cannot tell them apart.
-        self.missed: Bitmap | None = None
-        #: In those other blocks, the peer also has every acknowledged write that this node has.
-        self.missed_is_all = False
-        #: `missed` began while the peer was away. It holds only if the peer has kept its data.
-        self._is_missed_assumed = False
 
         # Owner: membership/connect.py
-        #: When the peer was last established or joining, or last showed a newer generation, on the
-        #: volume's monotonic clock. `reconnect_grace_s` counts from here.
-        self.down_since_s = volume.now
-        #: Connections that ended because the peer's bytes were damaged or broke the protocol.
-        self.broken_connections = 0
-        #: The reason and code of the peer's last refusal. Cleared when its HELLO arrives.
-        self.refusal = self.refusal_code = ""
-        #: When the peer's machine last held a connection of this node that it had not taken.
-        self.offer_waited_s = -math.inf
-        #: The peer's last HELLO was from a version that cannot change a replica's size.
-        self.cannot_grow = False
         self.decision: Decision | None = None
-        #: Why this node has refused the newcomer's last HELLO.
-        self.objection: Reason | None = None
-        #: Whether the peer named this node's arbiter in the last agreed handshake; None before one.
-        self.shares_arbiter: bool | None = None
-        #: The read lease that the peer announced in that handshake, or 0.
-        self.lease_s = 0.0
-        #: Whether the peer allowed wide intents in that handshake.
-        self.allows_wide = False
-
-        # Owner: membership/identity.py
-        #: Wall-clock start and end of the peer's last disconnection, or None. For display only.
-        self.last_away: tuple[int, int] | None = None
-
-        # Owner: membership/replacement.py
-        #: This node refused the peer's last hello, which showed a replica without history.
-        self.shows_replacement = False
-
-        # Owner: membership/handover.py
-        #: The peer was stopped as a primary with clients, and will ask for that role again.
-        self.will_resume = False
-        #: The peer has announced a clean stop, and sent no HELLO since. For display only.
-        self.has_stopped = False
-
-        # Owner: membership/growth.py
-        #: The stored size that the peer showed last, or 0 if this process has not met it.
-        self.size_bytes = 0
-
-        # Owner: resync/source.py
-        #: Resync and digest payload bytes sent since the start, excluding mirrored writes.
-        self.resync_sent_bytes = 0
-
-        # Owner: fitness/slow_peers.py
-        #: Until then, this primary refuses the peer's connections because of its slow disk.
-        self.shunned_until_s = -math.inf
+        self.terms = HandshakeTerms()
 
         self.reset_connection()
 
@@ -713,13 +571,10 @@ class Peer:
         self.acked_seq = 0
         self.durable_seq = 0
         self._sync_asked_seq = 0
-        #: The value of `sent_seq` when the last checkpoint was due.
-        self._checkpoint_seq = 0
         #: The ranges sent beyond the peer's durable watermark.
         self.recent: deque[tuple[int, int, int]] = deque()
         #: The writes that have left `recent`, until the peer reports evidence of them.
         self.unpinned = WriteLog(self.volume.maps.remaining)
-        self._pinned_seq = 0
         self._barriers: deque[tuple[int, Barrier]] = deque()
         #: The peer has stored the current generation: it showed it in HELLO, or confirmed it.
         self.confirmed = False
@@ -733,30 +588,15 @@ class Peer:
         # Owner: membership/connect.py
         self.my_hello: Hello | None = None
         self.their_hello: Hello | None = None
-        #: While the handshake waits for both replicas to have the same size: that size. Else 0.
-        self.common_bytes = 0
         #: Whether the peer sends receipts and reports, and expects them.
         self.keeps_log = False
         #: The resync from this node to the peer, if one is running.
         self.source: ResyncObserver | None = None
-        self.peer_status: dict[str, str] = {}
-        #: The peer's resync settings: pause and rate limit.
-        self.their_throttle = ThrottleSettings()
-        #: The room in the peer's undo area; None if the peer reports none.
-        self.undo_room: Room | None = None
-        self.offers_rest = False
-
-        # Owner: membership/identity.py
-        #: This connection's handshake reached an agreement that both nodes recorded.
-        self.in_contact = False
+        self.status = ReportedStatus()
 
         # Owner: membership/handover.py
         #: The peer has sent LEAVE on this connection.
         self.is_leaving = False
-
-        # Owner: fitness/examination.py
-        #: The peer's ailments; None until it reports them, which release 0.2.0 never does.
-        self.fitness: FitnessReport | None = None
 
     # Queries for the rest of the core.
 
@@ -820,32 +660,16 @@ class Peer:
         else:
             self.volume.intents.mark_suspects_in(blocks)
 
-    def track_missed(self, *, is_all: bool) -> None:
-        """Begin `missed` with the dirty bitmap, before a resync adds the write intents to that."""
-        assert self.missed is None, "the dirty bitmap may have such intents already"
-        self.missed, self.missed_is_all = self.volume.maps.dirty[self.name].copy(), is_all
-
     def assume_missed(self) -> None:
         """Begin `missed` for a member that is being left out. It has every acknowledged write."""
-        if self.missed is None and self.is_member and not self.is_exact:
-            self.track_missed(is_all=True)
-            self._is_missed_assumed = True
-
-    def check_missed(self, *, has_kept_data: bool) -> None:
-        """Confirm or drop what `assume_missed` has begun, now that the peer is back."""
-        if self._is_missed_assumed and not has_kept_data:
-            self.missed = None
-        self._is_missed_assumed = False
-
-    def forget_missed(self) -> None:
-        """Stop telling missed writes from other dirty blocks."""
-        self.missed = None
+        if self.is_member and not self.is_exact:
+            self.missed.assume(self.volume.maps.dirty[self.name])
 
     def mark_dirty(self, offset: int, length: int) -> None:
         """Record a write that the peer may lack."""
         self.volume.maps.dirty[self.name].mark(offset, length)
-        if self.missed is not None:
-            self.missed.mark(offset, length)
+        if self.missed.blocks is not None:
+            self.missed.blocks.mark(offset, length)
 
     @property
     def mirroring(self) -> bool:
@@ -863,16 +687,6 @@ class Peer:
         return self.phase is _ESTABLISHED
 
     @property
-    def knows_holders(self) -> bool:
-        """Whether the peer's release keeps the holder of a generation."""
-        return self.their_hello is not None and self.their_hello.voided_holder is not None
-
-    @property
-    def knows_standbys(self) -> bool:
-        """Whether the peer's release keeps clients away from a standby."""
-        return self.their_hello is not None and self.their_hello.standbys
-
-    @property
     def heard_s(self) -> float:
         """When a frame last arrived outside a handshake, or a later time."""
         is_past_handshake = self.phase not in (Phase.DOWN, Phase.HANDSHAKE)
@@ -881,7 +695,7 @@ class Peer:
     @property
     def promise_ends_s(self) -> float:
         """The time until which the peer may serve reads under a lease from this node."""
-        lease_s = self.volume.lease_s or self.lease_s
+        lease_s = self.volume.lease.length_s or self.terms.lease_s
         return self.heard_s + lease_s if lease_s else -math.inf
 
     def move(self, phase: Phase) -> None:
@@ -898,7 +712,8 @@ class Peer:
     def establish(self, *, is_exact: bool) -> None:
         """Enter ESTABLISHED: the peer has every write, and the current generation."""
         self.move(Phase.ESTABLISHED)
-        self.confirmed, self._is_exact, self.missed = True, is_exact, None
+        self.confirmed, self._is_exact = True, is_exact
+        self.missed.forget()
 
     def drop(self, reason: str, ending: Ending = Ending.CHOSEN) -> None:
         """Close the connection from this side."""
@@ -982,15 +797,6 @@ class Peer:
         """Send a PING and return its number."""
         self.send(Type.PING)
         return self.live.ping_sent(self.volume.now, self.volume.wall_clock_s)
-
-    def begin_checkpoint(self) -> Callable[[], None]:
-        """Mark a checkpoint, and return a callback that sends CLEAR_INTENTS to the peer.
-
-        The callback covers the frames sent before the previous call of this method. It does nothing
-        once this connection has ended.
-        """
-        seq, self._checkpoint_seq = self._checkpoint_seq, self.sent_seq
-        return self.on_this_connection(lambda: self.send_clear_intents(seq))
 
     def begin_report(self, sent_seq: int, received_seq: int) -> Callable[[], None]:
         """Return a callback that reports the writes up to these frames as durable and pinned here.
@@ -1110,15 +916,10 @@ class Peer:
         self.live.unsynced_since_s = None if ended else self.volume.now
         while self.recent and self.recent[0][0] <= durable:
             entry = self.recent.popleft()
-            if self.keeps_log and entry[0] > self._pinned_seq:
+            if self.keeps_log and entry[0] > self.unpinned.forgotten_seq:
                 self.unpinned.entries.append(entry)
         self.unpinned.bound()
         self._release_durable()
-
-    def on_pinned(self, seq: int) -> None:
-        """Forget the writes up to frame `seq`, of which the peer has stored evidence."""
-        self._pinned_seq = max(seq, self._pinned_seq)
-        self.unpinned.forget(seq)
 
     # The peer entered or left the set.
 

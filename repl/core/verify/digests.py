@@ -119,7 +119,6 @@ class Digests:
     def configure(self, is_wanted: bool) -> None:
         """Begin to keep digests, or drop them."""
         volume = self._volume
-        volume.knows_digests = True
         is_wanted = is_wanted and volume.maps.uncovered.block_shift <= EXTENT_SHIFT
         if is_wanted != self._coverage.is_on:
             self._restart(volume.random_id() if is_wanted else 0)

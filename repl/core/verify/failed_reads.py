@@ -16,7 +16,8 @@ from typing import Final
 
 from repl.core.model.outbox import Op
 from repl.core.state.volume_state import VolumeState
-from repl.core.verify.verification import Verification
+from repl.core.verify.state import VerifyState
+from repl.core.verify.urgent import Urgent
 
 #: A change of generation can interrupt a mend, so one failure proves nothing.
 ATTEMPTS_MAX: Final = 3
@@ -27,9 +28,10 @@ REMEMBERED_MAX: Final = 4096
 class FailedReads:
     """The reads that have failed."""
 
-    def __init__(self, volume: VolumeState, verification: Verification) -> None:
+    def __init__(self, volume: VolumeState, state: VerifyState, urgent: Urgent) -> None:
         self._volume = volume
-        self._verification = verification
+        self._state = state
+        self._urgent = urgent
         self._attempts: deque[Op] = deque(maxlen=REMEMBERED_MAX)
 
     def on_error(self, read: Op, offset: int, length: int, again: Callable[[], None]) -> bool:
@@ -37,9 +39,9 @@ class FailedReads:
 
         `read` identifies it across its attempts. `again` repeats it, and may be called at once.
         """
-        volume, sectors = self._volume, self._volume.sectors
+        volume, sectors = self._volume, self._state.sectors
         has_peer = self._has_peer_to_ask()
-        if not volume.verifies or (volume.members() and not has_peer):
+        if not self._state.verifies or (volume.members() and not has_peer):
             return False
         if sectors.is_exhausted or self._attempts.count(read) == ATTEMPTS_MAX:
             return False
@@ -56,11 +58,10 @@ class FailedReads:
             if is_readable or volume.failed:
                 read_again()
             else:
-                urgent.list_unreadable(offset, length, read_again)
+                self._urgent.list_unreadable(offset, length, read_again)
 
-        urgent = self._verification.urgent
         if has_peer:
-            urgent.mend(offset, length, on_mended)
+            self._urgent.mend(offset, length, on_mended)
         else:
             on_mended(False)
         return True

@@ -2,39 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from repl.core.model.differences import BLOCK_BYTES
 from repl.core.model.findings import TEXT_CHARACTERS_MAX, Findings, Run, RunState
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
+from repl.core.model.verify_jobs import VerifyOrder
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify.pair import Pair
 from repl.core.verify.report import healable
 from repl.messages.wording.reasons import reason
-
-
-@dataclass(frozen=True, slots=True)
-class VerifyOrder:
-    """The arguments of the command. For each number, 0 means that it was not given."""
-
-    #: For a repair, the name of the node whose replica is kept.
-    source: str = ""
-    offset: int = 0
-    length: int = 0
-    rate_bytes_per_s: int = 0
-    duration_s: int = 0
-    #: Do nothing if a verify of the whole volume has ended within this time.
-    older_than_s: int = 0
-    #: Continue the last verify if it was stopped.
-    resumes: bool = False
-    #: Also overwrite the blocks that are proven to be damaged.
-    heals: bool = False
-    #: Check this replica against its stored digests, without the peer.
-    is_alone: bool = False
-    #: Only decide whether the order would be accepted.
-    is_trial: bool = False
-    by: str = ""
 
 
 def refusal(volume: VolumeState, pair: Pair | None, order: VerifyOrder) -> Verdict | None:

@@ -61,7 +61,7 @@ class Pair(Replicas):
         """Whether this node leads: the primary does, and without one the lower node id."""
         if not self.peer.is_established:
             return self.peer.phase is Phase.SOURCE
-        if self.volume.is_primary or self.peer.peer_status.get("role") == "primary":
+        if self.volume.is_primary or self.peer.status.role == "primary":
             return self.volume.is_primary
         return self.volume.record.node_id < self.peer.node_id
 

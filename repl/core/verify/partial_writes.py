@@ -11,12 +11,15 @@ from collections.abc import Callable
 
 from repl.core.model.differences import BLOCK_BYTES, Differences, Span, overlapping
 from repl.core.model.findings import Findings
+from repl.core.model.verify_jobs import Fetched
 from repl.core.state.volume_state import VolumeState
-from repl.core.verify.urgent import Fetched, Urgent
+from repl.core.verify.state import VerifyState
+from repl.core.verify.urgent import Urgent
 
 
 def heal_before(
     volume: VolumeState,
+    state: VerifyState,
     findings: Findings,
     urgent: Urgent,
     span: Span,
@@ -31,12 +34,12 @@ def heal_before(
         (end, min(end + -end % unit_bytes, volume.size_bytes)),
     ]
     theirs = [findings.damage_of(peer.node_id).ranges for peer in volume.established_members()]
-    spans = [part for each in (volume.damaged, *theirs) for part in _within(each, rests)]
+    spans = [part for each in (state.damaged, *theirs) for part in _within(each, rests)]
     if not (spans and volume.coverage.is_on):
         return False
 
     def on_healed(healed: Fetched) -> None:
-        lost = _within(volume.damaged, rests) if healed.is_interrupted else healed.unreadable
+        lost = _within(state.damaged, rests) if healed.is_interrupted else healed.unreadable
         then(not any(_shares_a_block(each, offset, end) for each in lost))
 
     urgent.heal_for_write(spans, on_healed)

@@ -129,7 +129,7 @@ class _Check:
 
     def _compare(self) -> None:
         if not self.is_over:
-            step = Step.EXAMINE if self._replicas.volume.knows_digests else Step.DIGEST
+            step = Step.EXAMINE if self._replicas.replica.state.knows_digests else Step.DIGEST
             self._replicas.ask_both(self._request(step, BLOCK_BYTES), self._on_compared)
 
     def _goes_on(self, *results: Result) -> bool:

@@ -22,13 +22,15 @@ from repl.core.state.undo import UndoCause, keep_version
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify.digests import Digests
 from repl.core.verify.requests import DECLINED, Request, Step, Then
+from repl.core.verify.state import VerifyState
 
 
 class Replica:
     """The jobs of this node's disk for comparisons."""
 
-    def __init__(self, volume: VolumeState) -> None:
+    def __init__(self, volume: VolumeState, state: VerifyState) -> None:
         self._volume = volume
+        self.state = state
         self.digests = Digests(volume, self._number)
         self._jobs: dict[int, Then] = {}
         #: The spans that are about to be written, or written and not yet durable.
@@ -98,7 +100,7 @@ class Replica:
             stored()
 
     def _is_damaged(self, span: Span) -> bool:
-        return bool(overlapping(self._volume.damaged, span[0], sum(span)))
+        return bool(overlapping(self.state.damaged, span[0], sum(span)))
 
     def _copy_to_guest_again(self, spans: list[Span]) -> None:
         """No repair reaches a newcomer. Its next connection compares all that it has."""
@@ -130,7 +132,7 @@ class Replica:
 
     def _prepare_write(self, request: Request, is_valid: Callable[[], bool], then: Then) -> None:
         volume, spans, is_mend = self._volume, request.spans, request.step is Step.MEND
-        if is_mend and not all(volume.sectors.may_repair(*span) for span in spans):
+        if is_mend and not all(self.state.sectors.may_repair(*span) for span in spans):
             volume.outbox.add_verify_job(jobs.Fail(f"read at {spans[0][0]}: too many bad sectors"))
             return
         if self.keeps_version and request.step is Step.REPAIR:
@@ -152,7 +154,7 @@ class Replica:
 
         def on_durable(result: Result) -> None:
             for offset, length in spans if is_mend and not result.error else ():
-                volume.sectors.on_repaired(offset, length, next(iter(volume.peers)))
+                self.state.sectors.on_repaired(offset, length, next(iter(volume.peers)))
             end(result)
 
         def end(result: Result) -> None:
@@ -171,7 +173,7 @@ class Replica:
             volume.gate.mark_only(offset, length)
             if request.step is not Step.REPAIR:
                 # A pin may be of damaged content, or of a write that the peer has lost.
-                volume.pins.admits(offset, length, None)
+                volume.commits.pins.admits(offset, length, None)
             elif volume.coverage.is_on:
                 volume.coverage.on_repair(offset, length)
         volume.commits.request(write, with_maps=volume.gate.is_on or volume.coverage.is_on)

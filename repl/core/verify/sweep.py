@@ -21,7 +21,7 @@ from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Differences, Span, first_behind
 from repl.core.model.findings import Run
 from repl.core.model.throttle import BURST_S, Throttle, ThrottleSettings
-from repl.core.model.verify_jobs import Result
+from repl.core.model.verify_jobs import READS_MAX, Result
 from repl.core.verify import pieces, requests
 from repl.core.verify.pieces import Aim, Outcome, Pieces
 from repl.core.verify.proof import compare
@@ -31,8 +31,7 @@ from repl.core.wire import DIGEST_BYTES
 #: One request covers a chunk, and gets a digest for each unit of it.
 UNIT_BYTES = UNIT_BYTES_MAX
 CHUNK_UNITS = 4
-#: The chunks that are read at once, and the pieces that are checked at once.
-READS_MAX = 4
+#: The pieces that are checked at once.
 CHECKS_MAX = 4
 #: The chunks that may wait for an earlier one.
 CHUNKS_MAX = 16
@@ -135,7 +134,7 @@ class Sweep:
             self._read(*span_to_read)
         if not (self.is_over or self._is_ending or self._chunks) and self._next() is None:
             self._is_ending = True
-            if self._volume.knows_digests:
+            if self._replicas.replica.state.knows_digests:
                 self._replicas.ask_both(Request(Step.STORE), self._on_stored)
             else:
                 self._on_stored(Result(), Result())
@@ -172,7 +171,7 @@ class Sweep:
         self._position = end
         self._reads += 1
         self._throttle.spent(end - start)
-        step = Step.SCAN if self._volume.knows_digests else Step.DIGEST
+        step = Step.SCAN if self._replicas.replica.state.knows_digests else Step.DIGEST
         request = Request(step, start, end - start, UNIT_BYTES)
         self._replicas.ask_both(request, partial(self._on_read, chunk, request, self._volume.now))
 

@@ -7,29 +7,15 @@ can be asked within `peer_timeout_s`.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
 
 from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Span
+from repl.core.model.verify_jobs import Fetched
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify import pieces
 from repl.core.verify.pair import Pair
 from repl.core.verify.pieces import Aim, Outcome, Pieces
 from repl.core.verify.requests import span_bytes
-
-
-@dataclass(slots=True)
-class Fetched:
-    """What a reader needs beside the local replica's content."""
-
-    #: (offset, data) of the blocks that the peer has supplied.
-    patches: list[tuple[int, bytes]] = field(default_factory=list)
-    #: The blocks that are damaged here, and that no replica could supply.
-    lost: list[Span] = field(default_factory=list)
-    #: After a heal: the blocks for which a client's read would fail.
-    unreadable: list[Span] = field(default_factory=list)
-    #: The node has failed or changed its role, so a block may be damaged and in neither list.
-    is_interrupted: bool = False
 
 
 class Urgent:

@@ -15,22 +15,25 @@ from typing import Any
 from repl.core.handshake.decision import Action
 from repl.core.model import findings as stored_form
 from repl.core.model.damage import Seen
-from repl.core.model.differences import union
+from repl.core.model.differences import overlapping, union
 from repl.core.model.findings import Findings, Run, merge
 from repl.core.model.progress import Progress
 from repl.core.model.states import AGREED
 from repl.core.model.verdict import Verdict, granted, refused
-from repl.core.model.verify_jobs import Keep, Result
+from repl.core.model.verify_jobs import Fetched, Keep, Result, VerifyOrder
 from repl.core.replication.writes import ClientWrites
+from repl.core.state.feature import Feature, Opening, PollTime
 from repl.core.state.undo import keep_listed
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify import orders, partial_writes, report
 from repl.core.verify.background import Background
-from repl.core.verify.orders import VerifyOrder
+from repl.core.verify.failed_reads import FailedReads
 from repl.core.verify.pair import Pair
 from repl.core.verify.pieces import Pieces
 from repl.core.verify.replica import Replica
 from repl.core.verify.replicas import Replicas
+from repl.core.verify.sectors import Sectors
+from repl.core.verify.state import VerifyState
 from repl.core.verify.sweep import Sweep
 from repl.core.verify.urgent import Urgent
 from repl.core.wire import Frame, PeerError, Type, decode_body
@@ -41,17 +44,23 @@ SEND_INTERVAL_S = 0.5
 KEEP_INTERVAL_S = 5.0
 
 
-class Verification:
+class Verification(Feature):
     """The comparisons of one volume with its peer."""
+
+    frames = (Type.VERIFY_STATE, Type.VERIFY_ASK, Type.VERIFY_ANSWER, Type.VERIFY_CANCEL)
+    poll_time = PollTime.BEFORE_PEERS
 
     def __init__(self, volume: VolumeState, writes: ClientWrites) -> None:
         self._volume = volume
         self._writes = writes
+        self.state = VerifyState(Sectors(volume))
         self.findings = Findings()
         self._is_active = False
         self.count_client_reads: Callable[[], int] = lambda: 0
         #: Whether a node has yet to check its snapshots for a run whose cursor is at its end.
         self.awaits_snapshots: Callable[[Run], bool] = lambda _run: False
+        #: Returns the status of each damaged copy of a snapshot.
+        self.damaged_snapshots: Callable[[], list[dict[str, Any]]] = list
         self._sweep: Sweep | None = None
         self._progress = Progress(volume.now)
         #: The repaired bytes of the pieces beyond the cursor, by offset.
@@ -64,7 +73,7 @@ class Verification:
         #: The findings whose damage was last told in events, and when.
         self._told, self._told_s = self.findings, -KEEP_INTERVAL_S
         self._listed = self.findings.differences, self.findings.damage
-        self.replica = Replica(volume)
+        self.replica = Replica(volume, self.state)
         self.replica.on_seen = self._note
         self.digests = self.replica.digests
         #: The checks of this replica alone.
@@ -79,8 +88,9 @@ class Verification:
         for checks in self._all_checks:
             checks.replicas.on_term_ended = partial(self._on_term_ended, checks)
         self.urgent = Urgent(volume, self._paired, self._alone, self._activate, self._note)
+        self.failed_reads = FailedReads(volume, self.state, self.urgent)
         writes.heal_before = lambda span, then: partial_writes.heal_before(
-            volume, self.findings, self.urgent, span, then
+            volume, self.state, self.findings, self.urgent, span, then
         )
         self._background = Background(volume, self.count_client_requests, self._note)
 
@@ -93,14 +103,58 @@ class Verification:
     def is_active(self, is_active: bool) -> None:
         self._is_active = is_active
         if is_active:
-            self._volume.ask_for_polls()
+            self._volume.hooks.ask_for_polls()
+
+    # For the data path.
 
     def open(self, findings: Findings) -> None:
         """Offer comparisons to the peer, and continue with the findings of the last process."""
-        self._volume.verifies = True
+        self.state.verifies = True
         self.findings = self._kept = self._told = findings
         self._list(findings)
         self._on_new_run()
+
+    def configure_digests(self, is_wanted: bool) -> None:
+        """Begin to keep digests, or drop them. Until the first call, the peer sees no support."""
+        self.state.knows_digests = True
+        self.digests.configure(is_wanted)
+
+    def on_digest_file_lost(self) -> None:
+        """Report that the digest file is missing, damaged, or older than the record."""
+        self.digests.on_file_lost()
+
+    def job_done(self, number: int, result: Result) -> None:
+        """Report the end of a job of `Outbox.verify`."""
+        if not self._volume.failed:
+            self.replica.on_job_done(number, result)
+
+    def fetch_damaged(self, offset: int, length: int, then: Callable[[Fetched], None]) -> bool:
+        """Get what a read of a range needs beside the backing. False if it meets no known damage.
+
+        Call it only while `Volume.damaged` has a range. `then` may be called at once.
+        """
+        end = offset + length
+        found = overlapping(self.state.damaged, offset, end)
+        cut = [(max(each.start, offset), min(each.end, end)) for each in found]
+        if cut:
+            self.urgent.fetch([(start, stop - start) for start, stop in cut], then)
+        return bool(cut)
+
+    def may_rewrite(self, offset: int, length: int) -> bool:
+        """Report a bad sector under a DIGEST. Return whether the range may count as different.
+
+        The source overwrites such a range in any case. An inconsistent replica has nothing to lose,
+        and failing it again would keep it from ever rejoining. So its errors have no limit.
+        """
+        state = self.state
+        return self._volume.record.inconsistent or (
+            state.verifies and state.sectors.may_repair(offset, length)
+        )
+
+    def on_rewritten(self, peer: str, offset: int, length: int) -> None:
+        """Report that a frame of the peer has overwritten a range that could not be read."""
+        if self.state.verifies:
+            self.state.sectors.on_repaired(offset, length, peer)
 
     # Commands.
 
@@ -135,15 +189,31 @@ class Verification:
         cause = volume.reason("run-stopped", kind=run.kind) if run else volume.reason("no-run")
         volume.answer(number, granted(cause))
 
-    # Inputs.
+    # `Feature`, where the methods without a docstring are described.
 
-    def job_done(self, number: int, result: Result) -> None:
-        """Report the end of a job of `Outbox.verify`."""
-        if not self._volume.failed:
-            self.replica.on_job_done(number, result)
+    def on_opening(self, opening: Opening) -> None:
+        self.digests.on_opened(has_crashed=opening.has_crashed, trust=opening.trust)
+        self.digests.on_damage_found(opening.damaged)
 
-    def on_frame(self, frame: Frame) -> None:
+    def hello_fields(self) -> dict[str, Any]:
+        return {"verifies": self.state.verifies, "digests": self.state.knows_digests}
+
+    @property
+    def needs_poll(self) -> bool:
+        return self._is_active
+
+    @property
+    def prevents_dozing(self) -> bool:
+        return self._is_active
+
+    @property
+    def prevents_rest(self) -> bool:
+        return self._is_active or self.findings.running is not None
+
+    def on_frame(self, peer: Peer, frame: Frame) -> None:
         """Handle a frame of a comparison. Raises `PeerError` if it breaks the protocol."""
+        if peer.is_guest:
+            return
         kind, pair = frame[0], self._pair
         if pair is None or not (pair.peer.phase in AGREED and pair.peer_verifies):
             raise PeerError(f"{kind.name}: not expected now")
@@ -222,7 +292,7 @@ class Verification:
     def _work(self) -> None:
         run = self.findings.running
         checks = self._checks_for(run)
-        self._background.work(checks if run is None and self._volume.knows_digests else None)
+        self._background.work(checks if run is None and self.state.knows_digests else None)
         self.is_active |= self._background.checks is not None
         if run is None:
             return
@@ -249,7 +319,7 @@ class Verification:
     def _checks_for(self, run: Run | None) -> Pieces | None:
         """Return the checks with which this node may lead a run now; without one, a pass."""
         volume, pair = self._volume, self._pair
-        if run is None and not volume.knows_digests:
+        if run is None and not self.state.knows_digests:
             return None
         if run is not None and run.alone_id:
             is_alone = run.alone_id == volume.record.node_id
@@ -353,13 +423,13 @@ class Verification:
     def _list(self, findings: Findings) -> None:
         """Guard the differences against resyncs. Known damage must not refute the backing."""
         volume = self._volume
-        volume.damaged = findings.damage_of(volume.record.node_id).ranges
+        self.state.damaged = findings.damage_of(volume.record.node_id).ranges
         if (findings.differences, findings.damage) != self._listed or not findings.damage:
             self.digests.guard(union(*(each.ranges for each in findings.damage)))
         if (findings.differences, findings.damage) != self._listed:
             volume.listed, self._listed = findings.ranges, (findings.differences, findings.damage)
             for start, end, _ in volume.listed:
-                volume.pins.admits(start, end - start, None)
+                volume.commits.pins.admits(start, end - start, None)
             self.replica.exempt()
             if volume.listed:
                 volume.commits.request()
@@ -410,11 +480,15 @@ class Verification:
         if self.findings.is_blank:
             return None
         obstacle = self._obstacle()
-        return report.status(self._volume, self.findings, self._progress, obstacle, ranges_max)
+        found = report.status(self._volume, self.findings, self._progress, obstacle, ranges_max)
+        return found | {"damaged_snapshots": self.damaged_snapshots()[:ranges_max]}
 
-    def digests_status(self) -> dict[str, Any] | None:
-        """Return the `digests` object of the status; None if the replica keeps none."""
-        return report.digests_status(self._volume, self.digests.error)
+    def status_fields(self) -> dict[str, Any]:
+        return {
+            "verify": self.status(),
+            "digests": report.digests_status(self._volume, self.digests.error),
+            "repaired_sectors": self.state.sectors.status(),
+        }
 
 
 def _is_same_run(old: Findings, new: Findings) -> bool:

@@ -23,8 +23,8 @@ def name_of(ticket: int) -> str:
 
 def is_expected(engine: DataPath, name: str) -> bool:
     """Return whether a restore waits for the client of this export."""
-    restore = engine.volume.snapshots.restore
-    return name == name_of(restore.ticket) and restore.expects_writer
+    snapshots = engine.volume.snapshots
+    return name == name_of(snapshots.restore_id) and snapshots.expects_writer
 
 
 class RestoreExport:
@@ -33,10 +33,10 @@ class RestoreExport:
     def __init__(self, engine: DataPath) -> None:
         self._engine = engine
         self._snapshots = engine.volume.snapshots
-        self._ticket = self._snapshots.restore.ticket
+        self._ticket = self._snapshots.restore_id
 
     def start(self, connection: Connection) -> None:
-        self._snapshots.restore.on_connected()
+        self._snapshots.on_writer_connected()
         connection.start()
 
     def submit(self, connection: Connection, requests: Sequence[Request]) -> None:
@@ -47,7 +47,7 @@ class RestoreExport:
     def _feed(self, connection: Connection, requests: Sequence[Request]) -> None:
         for each in requests:
             if (kind := _KINDS.get(each.command)) is not None:
-                self._snapshots.restore.write(self._ticket, each, kind, each.offset, each.length)
+                self._snapshots.write_restored(self._ticket, each, kind, each.offset, each.length)
             else:
                 connection.reply(each, NBD_EINVAL, text="a restore only writes and trims")
                 connection.send_replies()

@@ -54,7 +54,7 @@ class SnapshotExports:
     def open(self, name: str) -> SnapshotExport | None:
         """Return the backend for one client, or None if this node does not hold the snapshot."""
         snapshots, area = self.engine.volume.snapshots, self.engine.snapshot_jobs.area
-        snapshot = snapshots.exchange.find(name)
+        snapshot = snapshots.find(name)
         if snapshot is None or area is None or area.view.catalogue.find(snapshot.id) is None:
             return None
         return SnapshotExport(self, area, snapshot)

@@ -22,4 +22,6 @@ def judge(volume: Volume, node: str, text: str) -> Verdict:
     """Return whether a device of this node, which shows this text, may be served."""
     found = _TICKET.fullmatch(text)
     volume_id, number, counter = found.groups() if found else "000"
-    return volume.judge_client(Ticket(Hold(node, int(number)), int(volume_id, 16), int(counter)))
+    return volume.holding.judge_client(
+        Ticket(Hold(node, int(number)), int(volume_id, 16), int(counter))
+    )

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, cast
 from nbdserver.connection import Connection
 from repl.api import standby
 from repl.api.placeholders import closed_volume
-from repl.api.schema import SnapshotsStatus, SpaceStatus, UndoStatus, VolumeStatus
+from repl.api.schema import SpaceStatus, UndoStatus, VolumeStatus
 from repl.config.snapshots import default_limit_bytes
 from repl.core import actions, queries
 from repl.core.membership.permits import AskOperator, Manual
@@ -375,7 +375,7 @@ class ServedVolume:
             return {}
         core, disk = self._engine.volume, self._engine.store.backing.filesystem
         group = [*core.peer_names, disk] if core.rest.is_sound and disk is not None else None
-        is_resting = core.state.is_resting
+        is_resting = core.is_resting
         return {"group": group, "peer_silent_s": core.rest.silent_s, "is_resting": is_resting}
 
     def _cut_device_off(self) -> None:
@@ -403,7 +403,9 @@ class ServedVolume:
                 self._take_reader(client, snapshot)
             return
         core, holder = engine.volume, client.holder
-        if not (core.judge_client(None) if holder is None else tickets.judge(core, *holder)).ok:
+        if not (
+            core.holding.judge_client(None) if holder is None else tickets.judge(core, *holder)
+        ).ok:
             client.close()  # the holder has changed since the handshake
             return
         backend = None if self.forwarding is None or holder else self.forwarding.backend
@@ -545,8 +547,8 @@ class ServedVolume:
             if peer["role"] == "primary":
                 primary = peer["name"]
         names, forwarding = self.client_names(), self.forwarding
-        followed = standby.decode(core.snapshots.rollback.standby)
-        hold, stored = core.record.hold, core.state.commits.stored
+        followed = standby.decode(core.snapshots.standby)
+        stored = core.stored_record
         is_awaited = core.is_primary and not core.serving and followed is None
         return status | {
             "clients": len(names),
@@ -564,10 +566,8 @@ class ServedVolume:
             "space": None if space is None else cast(SpaceStatus, space.to_json()),
             "worker_pid": os.getpid(),
             "undo": cast(UndoStatus, self._engine.store.undo.summary()),
-            "snapshots": cast(SnapshotsStatus, core.snapshots.status()),
             "standby": followed,
             "unmarked": standby.decode(stored.generation.followed) if stored.lineage else None,
-            "holder": {"node": hold.node, "number": hold.number} if hold.node else None,
             "disk_io": {
                 "cache": self._engine.cache,
                 "engine": self._engine.disk.engine,

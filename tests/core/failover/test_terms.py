@@ -73,7 +73,7 @@ def test_an_impossible_report_is_the_peers_error(ready, change):
 def test_a_pause_of_failover_is_no_pause_of_resyncs(ready):
     ready.play("beta pause", "expect granted", "run 3s")
     for node in ready.world.nodes.values():
-        assert not node.core.state.peers[node.peer].their_throttle.paused
+        assert not node.core.state.peers[node.peer].status.throttle.paused
 
 
 @pytest.mark.parametrize(("alpha_s", "beta_s"), [(0.5, 3.0), (3.0, 0.5)])

@@ -356,7 +356,7 @@ def test_a_source_must_be_connected_and_whole() -> None:
 
 def test_a_failed_source_is_no_source() -> None:
     pair = established_pair()
-    pair.beta.peer_state.peer_status["disk_state"] = "failed"
+    pair.beta.peer_state.status = pair.beta.peer_state.status._replace(disk_state="failed")
     assert refused(pair.beta) == "RESYNC_SOURCE"
 
 

@@ -171,7 +171,7 @@ def test_a_node_that_went_down_in_contact_says_that_it_does_not_know() -> None:
     pair.advance(10.0)
     pair.restart(pair.beta, power_loss=True)
     pair.run()
-    opened_s = pair.beta.volume.state.opened_wall_s
+    opened_s = pair.beta.volume.state.contact.opened_wall_s
     assert lost(pair.beta) == (None, opened_s)
 
 

@@ -91,7 +91,7 @@ def test_renamed_peer_gets_only_what_it_lacks(names: tuple[str, ...], is_behind:
     rename(pair.beta, *names[1:])
     assert meet(pair) == ("ancestor" if is_behind else "equal")
     assert pair.equal() and pair.alpha.peer_state.is_established
-    assert pair.alpha.peer_state.resync_sent_bytes < (3 * BLOCK if is_behind else 1)
+    assert pair.alpha.session.resync_sent_bytes < (3 * BLOCK if is_behind else 1)
     known = [peer.name for peer in pair.alpha.metadata.record.peers if peer.node_id]
     assert known == [names[-1]] and "PEER_REFUSED" not in pair.beta.codes
     assert promote(pair.alpha) in ("", "ALREADY")

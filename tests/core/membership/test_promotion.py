@@ -343,7 +343,10 @@ def test_a_release_does_not_count_against_a_peer_that_runs_and_refuses_to_connec
     pair.restart(pair.beta)
     pair.run()
     session = pair.beta.peer_state
-    session.refusal, session.refusal_code = "an operator disconnected it", "disconnected"
+    session.absence.refusal, session.absence.refusal_code = (
+        "an operator disconnected it",
+        "disconnected",
+    )
     pair.advance(10.0)
     assert promote(pair.beta) == "PROMOTE_PEER_REFUSED"
     # That may be old news: on the side that does not dial, nothing tells that the peer is gone.

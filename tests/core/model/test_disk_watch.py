@@ -2,7 +2,7 @@
 
 import pytest
 
-from repl.core.model.disk_watch import MEMORY_S, DiskWatch
+from repl.core.fitness.disk_watch import MEMORY_S, DiskWatch
 
 TICK_S = 0.25
 

@@ -295,7 +295,7 @@ def test_either_node_can_refuse_wide_intents_and_the_pair_then_stays_redundant(
     refusing: str,
 ) -> None:
     pair = established_pair()
-    getattr(pair, refusing).volume.state.wide_intents = False
+    getattr(pair, refusing).volume.state.intents.allows_wide = False
     pair.cut()
     meet(pair)
     for offset in (3 * EXTENT, 0):
@@ -304,7 +304,7 @@ def test_either_node_can_refuse_wide_intents_and_the_pair_then_stays_redundant(
     assert [node.volume.maps.intents.count for node in pair.nodes] == [2, 2]
     for node in pair.nodes:
         pair.restart(node)
-    getattr(pair, refusing).volume.state.wide_intents = False
+    getattr(pair, refusing).volume.state.intents.allows_wide = False
     pair.alpha.hold_copies = True
     meet(pair)
     assert pair.alpha.peer_state.phase is Phase.SOURCE

@@ -49,7 +49,7 @@ def test_a_finished_copy_leaves_two_equal_members_and_an_empty_map() -> None:
 def test_only_what_changed_is_looked_at() -> None:
     node = resyncing()
     finish(node)
-    assert node.peer_state.resync_sent_bytes <= EXTENT
+    assert node.session.resync_sent_bytes <= EXTENT
 
 
 def test_what_differs_everywhere_is_copied_and_hardly_compared(

@@ -10,7 +10,7 @@ import pytest
 from repl.core import actions
 from repl.core.model.findings import RunState
 from repl.core.model.verdict import Verdict
-from repl.core.verify.orders import VerifyOrder
+from repl.core.model.verify_jobs import VerifyOrder
 from repl.core.wire import PeerError, Type
 from tests.sim.client import Client, Load
 from tests.sim.geometry import Geometry, applied

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from repl.core.state.sectors import ERRORS_MAX
+from repl.core.verify.sectors import ERRORS_MAX
 from tests.e2e.disks.test_disk_errors import LOAD, Faulty, faulty, has_failed, read_somewhere
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.support import libnbd

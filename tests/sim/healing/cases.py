@@ -13,9 +13,8 @@ from dataclasses import replace
 from unittest import mock
 
 from repl.core.model.timeouts import Timeouts
+from repl.core.model.verify_jobs import Fetched, VerifyOrder
 from repl.core.verify import background
-from repl.core.verify.orders import VerifyOrder
-from repl.core.verify.urgent import Fetched
 from tests.sim.disk import BLOCK_BYTES
 from tests.sim.features import plan_of
 from tests.sim.geometry import MIB, Geometry, applied
@@ -57,7 +56,10 @@ class Pair:
         found: list[Fetched] = []
         core = self.primary.core
         self.primary.turn(
-            lambda: core.fetch_damaged(AT, BLOCK_BYTES, found.append) or found.append(Fetched())
+            lambda: (
+                core.verification.fetch_damaged(AT, BLOCK_BYTES, found.append)
+                or found.append(Fetched())
+            )
         )
         self.until(lambda: found)
         return found[0]

@@ -13,8 +13,7 @@ from repl.core.model.coverage import STORED_BYTES
 from repl.core.model.differences import Differences, Span, overlapping
 from repl.core.model.findings import Findings, RunState
 from repl.core.model.states import Phase
-from repl.core.model.verify_jobs import StoreDigests
-from repl.core.verify.urgent import Fetched
+from repl.core.model.verify_jobs import Fetched, StoreDigests
 from repl.disk.replica.digests import stored_digests_of
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
 from tests.sim.healing.disk import TAG_AT, TAGS_MAX, Flaw, FlawedDisk, block_of
@@ -360,7 +359,9 @@ class Checker:
     def on_given_up(self, node: Node) -> None:
         """A bad sector fails a replica only for a member that takes over, or on a dying disk."""
         state = node.core.state
-        is_steady = node.core.serving and not (state.sectors.is_exhausted or node.held)
+        is_steady = node.core.serving and not (
+            node.core.verification.state.sectors.is_exhausted or node.held
+        )
         if is_steady and not (state.members() or state.peers[node.peer].connected):
             raise Violation(Rule.BAD_SECTOR, f"{node.name} gives up the only replica for a sector")
 
@@ -372,7 +373,7 @@ class Checker:
 
     def listed_flaws(self, node: Node) -> dict[int, Flaw]:
         """Return the flaws in the ranges that a node lists as its own damage."""
-        listed, flaws = node.core.state.damaged, disk_of(node).flaws
+        listed, flaws = node.core.damaged, disk_of(node).flaws
         return {at: flaw for at, flaw in flaws.items() if overlapping(listed, at, at + 1)}
 
     def on_request(self, node: Node, op: Op) -> None:

@@ -12,8 +12,8 @@ from unittest import mock
 
 from repl.core import actions
 from repl.core.model.findings import Findings
+from repl.core.model.verify_jobs import VerifyOrder
 from repl.core.verify import background, digests, sweep
-from repl.core.verify.orders import VerifyOrder
 from tests.sim.actions import ACTIONS, action
 from tests.sim.client import Client
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES
@@ -301,7 +301,7 @@ def drill(scenario: Scenario) -> None:
         stop_verify(scenario, node, ())
         work_of(node).place.failing.clear()
         disk_of(node).bad.clear()
-        node.core.state.sectors._error_times_s.clear()  # an hour passes
+        node.core.verification.state.sectors._error_times_s.clear()  # an hour passes
     _come_to_rest(scenario)
     if any(work_of(node).mode == OLDER for node in nodes):
         run_order(scenario, nodes[:1], VerifyOrder())

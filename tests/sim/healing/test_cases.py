@@ -10,9 +10,8 @@ import pytest
 from repl.core.model.growth import GrowOrder
 from repl.core.model.pins import Trust
 from repl.core.model.states import Phase
+from repl.core.model.verify_jobs import Fetched, VerifyOrder
 from repl.core.verify import digests
-from repl.core.verify.orders import VerifyOrder
-from repl.core.verify.urgent import Fetched
 from tests.sim import growth_work
 from tests.sim import node as nodes
 from tests.sim.client import Client
@@ -133,7 +132,7 @@ def test_a_resync_leaves_out_an_unreadable_block_that_its_target_lacks(
     findings = run_order(pair.scenario, [pair.primary], VerifyOrder(heals=True))
     assert blocks_in(findings.lost) == {AT} and pair.fetch().lost == [(AT, BLOCK_BYTES)]
     assert disk_of(pair.primary).bad == {AT}
-    assert blocks_in(pair.secondary.core.state.damaged) == {AT}
+    assert blocks_in(pair.secondary.core.damaged) == {AT}
 
 
 def test_a_read_of_damage_fails_beside_a_heal_that_hangs(pair: Pair) -> None:

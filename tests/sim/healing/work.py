@@ -11,8 +11,7 @@ from repl.core.model.differences import Span
 from repl.core.model.findings import Findings
 from repl.core.model.outbox import CopyJob, SendJob
 from repl.core.model.states import Phase
-from repl.core.model.verify_jobs import StoreDigests
-from repl.core.verify.urgent import Fetched
+from repl.core.model.verify_jobs import Fetched, StoreDigests
 from repl.core.wire import Type
 from repl.disk.replica.backing import Backing
 from repl.disk.replica.digests import DigestFile
@@ -65,10 +64,10 @@ class DigestWork:
         self.digests = _CheckedFile(self.folder, partial(self.checker.on_storing, node))
         verification.open(self._files.get(node.node_id, Findings()))
         if self.mode != OLDER:
-            verification.digests.configure(self.mode == KEEPS)
+            verification.configure_digests(self.mode == KEEPS)
             if not self.digests.open(core.record.digests_id, core.record.digests_serial):
                 self.checker.on_file_lost(node)
-                verification.digests.on_file_lost()
+                verification.on_digest_file_lost()
         self.place.step = node.effect
         self.jobs = VerifyJobs(self, backing, work.disk, verification.job_done, self._job_failed)
         self._reader = ResyncReader(self, backing, work.disk, self._failed, self.digests.expected)
@@ -260,7 +259,7 @@ class DigestWork:
             node.later(0.0, lambda: read(fetched))
 
         plain = Fetched()
-        if not (core.state.damaged and core.fetch_damaged(op.offset, op.length, on_fetched)):
+        if not (core.damaged and core.verification.fetch_damaged(op.offset, op.length, on_fetched)):
             read(plain)
 
 

@@ -344,7 +344,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "give-up-a-source-for-a-bad-sector",
         "Source.target_has",
-        "return peer.missed is not None and",
+        "return peer.missed.blocks is not None and",
         "return False and",
         Rule.BAD_SECTOR,
         features="verify,tampering",
@@ -623,8 +623,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "resume-alone-while-a-member-is-out-of-reach",
         "may_resume_alone",
-        "return volume.is_sole_survivor and not (volume.superseded or has_to_wait(volume))",
-        "return not (volume.superseded or has_to_wait(volume))",
+        "return volume.is_sole_survivor and not (volume.contact.superseded or has_to_wait(volume))",
+        "return not (volume.contact.superseded or has_to_wait(volume))",
         Rule.EXACT,
         Rule.TWO_PRIMARIES,
         Rule.KEPT,
@@ -743,8 +743,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "own-claim-reused",
         "RegisterArbiter._claim",
-        "handshakes = volume.handshakes_decided",
-        "handshakes = volume.handshakes_decided\n"
+        "handshakes = volume.contact.handshakes_decided",
+        "handshakes = volume.contact.handshakes_decided\n"
         "        if record.claimed_by:\n"
         "            return self._claimant.on_claim_granted(claim, self._name)",
         *_FORK,
@@ -753,7 +753,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "claim-outlives-a-handshake",
         "RegisterArbiter._on_claimed",
-        "is_void = volume.handshakes_decided != handshakes",
+        "is_void = volume.contact.handshakes_decided != handshakes",
         "is_void = False",
         *_FORK,
         script="failover-handshake-voids-a-claim",
@@ -786,7 +786,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "continue-without-a-claim",
         "Permits.permit",
-        "if permit or peer.shares_arbiter:",
+        "if permit or peer.terms.shares_arbiter:",
         "if permit:",
         *_FORK,
         features="etcd",
@@ -1016,7 +1016,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "claim-for-a-lease-that-lapsed-at-rest",
         "Failover._has_lost_lease",
-        " or self._volume.is_lease_excused",
+        " or self._volume.lease.is_excused",
         "",
         Rule.LIVENESS,
         script="failover-rest",
@@ -1033,7 +1033,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "read-without-a-lease",
         "ClientWrites.read",
-        "elif volume.reads_wait:",
+        "elif volume.lease.reads_wait:",
         "elif False:",
         Rule.LEASE,
         script="failover-primary-isolated",
@@ -1042,7 +1042,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "flush-without-a-lease",
         "ClientWrites.flush",
-        "elif self._volume.reads_wait:",
+        "elif self._volume.lease.reads_wait:",
         "elif False:",
         Rule.TWO_PRIMARIES,
         script="failover-primary-isolated",
@@ -1352,7 +1352,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "claim-beside-a-waiting-write",
         "Failover.wanted_claim",
-        "if volume.is_disk_lagging:",
+        "if volume.health.is_disk_lagging:",
         "if False:",
         Rule.LIVENESS,
         script="fitness-both-hang-and-the-secondary-recovers",
@@ -1392,7 +1392,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "give-way-to-a-stuck-peer",
         "GivingWay.is_due",
-        "is_only_slow and volume.disk.wait_s >= WAIT_RATIO * theirs.wait_s",
+        "is_only_slow and self._state.disk.wait_s >= WAIT_RATIO * theirs.wait_s",
         "True",
         Rule.LIVENESS,
         script="fitness-both-hang",
@@ -1625,7 +1625,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "serve-listed-damage",
-        "Volume.fetch_damaged",
+        "Verification.fetch_damaged",
         "found = overlapping(self.state.damaged, offset, end)",
         "found = ()",
         Rule.READ_DAMAGE,
@@ -1652,8 +1652,8 @@ MUTANTS: tuple[Mutant, ...] = (
             (
                 "grant-before-the-member-has-the-holder",
                 "Holding._change",
-                "yield self._rollback.flush()\n        yield self._is_final",
-                "yield self._is_final",
+                "yield self._rollback.flush()\n        yield self._try_to_make_final",
+                "yield self._try_to_make_final",
             ),
             (
                 "confirm-a-fence-that-leaves-the-hold",

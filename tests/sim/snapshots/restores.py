@@ -80,7 +80,7 @@ class Writer:
         if node.core.snapshots.restore.ticket != self._ticket:
             return
         node.core.snapshots.restore.on_connected()
-        size_bytes = node.core.state.served_bytes
+        size_bytes = node.core.served_bytes
         self._backup = self._backup[:size_bytes].ljust(size_bytes, b"\0")
         image = node.data.image
         spans = (slice(at, at + CHUNK_BYTES) for at in range(0, size_bytes, CHUNK_BYTES))
@@ -152,7 +152,10 @@ def restore(scenario: Scenario, node: Node, values) -> None:
 
 @action("activate", own_seeds=True)
 def activate(scenario: Scenario, node: Node, _values) -> None:
-    if can_be_told(node := scenario.world.primary() or node) and node.core.state.is_standby:
+    if (
+        can_be_told(node := scenario.world.primary() or node)
+        and node.core.snapshots.state.is_standby
+    ):
         node.say("backup activate")
         node.command(actions.Activate(), lambda _verdict: None)
 

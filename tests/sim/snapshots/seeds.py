@@ -229,7 +229,7 @@ def mend(world: World) -> None:
     if primary is None or not can_be_told(primary):
         return
     snapshots, other = primary.core.snapshots, world.other(primary)
-    if primary.core.state.is_standby:
+    if primary.core.snapshots.state.is_standby:
         primary.command(actions.Activate(), lambda _verdict: None)
     if (snapshots.rollback.status() or {}).get("problem") and not snapshots.rollback.is_running:
         theirs = (

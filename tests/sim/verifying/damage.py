@@ -126,7 +126,7 @@ class Damage:
         target, dirty = self._world.other(source), source.core.maps.dirty[source.peer]
         size_bytes = dirty.size_bytes
         spared = (
-            source.core.state.listed if source.core.state.peers[source.peer].missed_is_all else ()
+            source.core.state.listed if source.core.state.peers[source.peer].missed.is_all else ()
         )
         for start, end, _ in spared:
             start, end = start >> dirty.block_shift, -(-min(end, size_bytes) >> dirty.block_shift)
@@ -194,7 +194,7 @@ class _Disk:
         backing, done = cast(Backing, self), verification.job_done
         self.jobs = VerifyJobs(self, backing, node.work.disk, done, node.disk_failed)
         verification.open(self._damage.files.get(node.node_id, Findings()))
-        verification.digests.configure(False)
+        verification.configure_digests(False)
         self._is_preparing, self._exempt_spans = False, 0
         commit_step = node.work._commit_step
 

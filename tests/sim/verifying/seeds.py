@@ -11,8 +11,8 @@ from unittest import mock
 
 from repl.core import actions
 from repl.core.model.findings import Findings, RunState
+from repl.core.model.verify_jobs import VerifyOrder
 from repl.core.verify import pieces, sweep
-from repl.core.verify.orders import VerifyOrder
 from tests.sim.actions import ACTIONS, action
 from tests.sim.disk import SECTOR_BYTES
 from tests.sim.ledger import Op, OpKind

@@ -63,7 +63,7 @@ async def fence(call: Call, command: Fence) -> JsonObject:
 async def admit(call: Call, command: Admit) -> JsonObject:
     volume = call.volume
     verdict = tickets.judge(volume, command.node, command.ticket)
-    if verdict.code == "VOLUME_BUSY" and volume.state.is_resting:
+    if verdict.code == "VOLUME_BUSY" and volume.is_resting:
         call.data_path.run_turn(volume.rest.wake)  # the device asks again, and that needs a lease
     require_granted(f"{call.here} does not serve {command.node}", verdict)
     return {"size_bytes": volume.served_bytes, "ticket": tickets.issue(volume)}

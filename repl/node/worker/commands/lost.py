@@ -36,7 +36,7 @@ async def show(call: Call, _command: LostShow) -> JsonObject:
         if at < volume.size_bytes
     ]
     jobs = engine.snapshot_jobs
-    area = None if volume.snapshots.keeper.is_stuck else jobs.area
+    area = None if volume.snapshots.is_area_stuck else jobs.area
     read: asyncio.Future[list[JsonObject] | None] = asyncio.get_running_loop().create_future()
     jobs.read_threads.run(
         lambda: [_describe(engine, area, each) for each in covers], done=partial(take_result, read)

@@ -37,7 +37,7 @@ async def begin(call: Call, command: RestoreBegin) -> JsonObject:
     async def attempt() -> Verdict:
         require_no_clients(call, _what(call))
         # A later release may have added fields, which the caller has not seen.
-        text = call.volume.snapshots.rollback.standby
+        text = call.volume.snapshots.standby
         is_known = standby.decode(text) == standby.decode(command.standby)
         return await call.ask(
             actions.BeginRestore(undo_name, text if is_known else command.standby)
@@ -69,7 +69,7 @@ async def finish(call: Call, command: RestoreFinish) -> JsonObject:
 @handles(Activate)
 async def activate(call: Call, _command: Activate) -> JsonObject:
     async def attempt() -> Verdict:
-        followed = standby.decode(call.volume.snapshots.rollback.standby)
+        followed = standby.decode(call.volume.snapshots.standby)
         line = followed["line"] if followed else ""
         return await call.ask(actions.Activate(int(line, 16) if _LINE.fullmatch(line) else 0))
 

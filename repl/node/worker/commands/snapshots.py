@@ -48,12 +48,12 @@ async def list_snapshots(call: Call, _command: SnapshotList) -> JsonObject:
     await _settled(call)
     snapshots, jobs = call.volume.snapshots, call.data_path.snapshot_jobs
     measured: asyncio.Future[dict[int, Any] | None] = asyncio.get_running_loop().create_future()
-    if jobs.area is not None and not snapshots.keeper.is_stuck:
+    if jobs.area is not None and not snapshots.is_area_stuck:
         jobs.read_threads.run(reading.space, jobs.area, done=partial(take_result, measured))
         await asyncio.wait([measured], timeout=SIZES_S)
     sizes = (measured.done() and measured.result()) or {}
     unknown = {"used_bytes": None, "freed_bytes": None}
-    marks = (each.snapshot for each in snapshots.keeper.catalogue.bookmarks)
+    marks = (each.snapshot for each in snapshots.index.bookmarks)
     named = sorted((each for each in marks if each.name), key=lambda each: each.rank)
     return {
         "volume": call.served.name,
@@ -65,7 +65,7 @@ async def list_snapshots(call: Call, _command: SnapshotList) -> JsonObject:
         ],
         "bookmarks": {each.name: f"{each.id:016x}" for each in named},
         "restored": [f"{each.id:016x}" for each in named if each.kind == RESTORED],
-        "deleted": [f"{each:016x}" for each in snapshots.keeper.catalogue.deleted],
+        "deleted": [f"{each:016x}" for each in snapshots.index.deleted],
     }
 
 
@@ -83,14 +83,14 @@ async def describe_export(call: Call, command: SnapshotExport) -> JsonObject:
     await _settled(call)
     snapshots, names = call.volume.snapshots, {"volume": call.served.name, "name": command.name}
     what = f"Cannot serve {call.served.name}@{command.name} on {call.served.node}"
-    if (snapshot := snapshots.exchange.find(command.name)) is None:
+    if (snapshot := snapshots.find(command.name)) is None:
         return require_granted(
             what, refused("NO_SUCH_SNAPSHOT", reason("no-such-snapshot", **names))
         )
-    if snapshots.keeper.catalogue.find(snapshot.id) is None:
+    if snapshots.index.find(snapshot.id) is None:
         cause = reason("snapshot-not-there", lacking=call.served.node, **names)
         return require_granted(what, refused("SNAPSHOT_NOT_HELD", cause))
-    older = older_bookmarks(snapshots.keeper.catalogue, snapshot)
+    older = older_bookmarks(snapshots.index, snapshot)
     return {"id": f"{snapshot.id:016x}", "size_bytes": snapshot.size_bytes, "older": list(older)}
 
 
@@ -109,10 +109,10 @@ async def release(call: Call, command: SnapshotRelease) -> JsonObject:
 
 @handles(SnapshotDelete)
 async def delete(call: Call, command: SnapshotDelete) -> JsonObject:
-    followed = standby.decode(call.volume.snapshots.rollback.standby)
+    followed = standby.decode(call.volume.snapshots.standby)
     is_served = followed is not None and command.name == standby.snapshot_name(followed["backup"])
     # An update may replace it.
-    if is_served and not call.volume.snapshots.restore.ticket:
+    if is_served and not call.volume.snapshots.restore_id:
         raise Refused(
             f"Cannot delete {command.name}.",
             f"the standby {call.served.name} is served from it",
@@ -156,7 +156,7 @@ async def roll_back(call: Call, command: SnapshotRollback) -> JsonObject:
             "done": False,
             "undo": "",
             "reason": "",
-            "rollback": call.volume.snapshots.rollback.status(),
+            "rollback": call.volume.snapshots.status()["rollback"],
         }
     if verdict.code == "ROLLBACK_UNFINISHED":
         what = f"The rollback of {served.name} has not ended"

@@ -17,7 +17,7 @@ from repl.api.commands import (
 from repl.api.declaration import arguments_of
 from repl.core import actions, queries
 from repl.core.model.throttle import RATE_BYTES_PER_S_MAX
-from repl.core.verify.orders import VerifyOrder
+from repl.core.model.verify_jobs import VerifyOrder
 from repl.messages.errors import UsageError
 from repl.node.worker.commands.call import Call, handles, require_granted, retry
 

@@ -74,7 +74,7 @@ class BlockStatus:
 
         # Damage may have left a hole where the client must read data. The reply ends before it.
         offset, end = request.offset, request.offset + request.length
-        damaged = overlapping(self._volume.state.damaged, offset, end)
+        damaged = overlapping(self._volume.damaged, offset, end)
         if damaged and damaged[0].start <= offset:
             return statuses | {key: [(min(end, damaged[0].end) - offset, 0)] for key in holes_asked}
         length = (damaged[0].start if damaged else end) - offset

@@ -24,7 +24,7 @@ from nbdserver.protocol import NBD_CMD_CACHE, NBD_CMD_READ, NBD_CMD_TRIM
 from nbdserver.requests import Extents, Request, Responder, StatusRequest
 from nbdserver.wire.replies import reply_read
 from repl.core.model.timeouts import PAUSE_S
-from repl.core.verify.urgent import Fetched
+from repl.core.model.verify_jobs import Fetched
 from repl.core.volume import Volume
 from repl.disk.replica.backing import Backing, is_bad_sector
 from repl.node.clock import volume_now_s
@@ -89,7 +89,7 @@ class Reader:
         then send that connection's replies.
         """
         if request.command == NBD_CMD_READ:
-            if self._volume.state.damaged and self._reads_around_damage(request):
+            if self._volume.damaged and self._reads_around_damage(request):
                 return
             if not self._is_direct:
                 self._read(request, answered)
@@ -136,7 +136,7 @@ class Reader:
                 patch = partial(self._patch, fetched.patches)
                 self._disk.read(offset, length, bytearray(length), patch, (request, None, None))
 
-        return self._volume.fetch_damaged(offset, length, on_fetched)
+        return self._volume.verification.fetch_damaged(offset, length, on_fetched)
 
     def _patch(self, patches: list[tuple[int, bytes]], io: Io) -> None:
         request = cast("tuple[Request, None, None]", io.context)[0]

@@ -74,7 +74,7 @@ class Grower:
         self._loop.call_soon_threadsafe(self._report_progress, job, remaining_bytes)
 
     def _report_progress(self, job: GrowthJob, remaining_bytes: int) -> None:
-        if not self._volume.growth_progress(remaining_bytes):
+        if not self._volume.growth.job_moved(remaining_bytes):
             self._unwanted = job
 
     def _on_worked(self, job: GrowthJob, error: Exception | None) -> None:
@@ -114,4 +114,4 @@ class Grower:
             self._report(job, granted(text and f"On {node}, {text}"))
 
     def _report(self, job: GrowthJob, verdict: Verdict) -> None:
-        self._run_turn(lambda: self._volume.growth_done(job.number, verdict))
+        self._run_turn(lambda: self._volume.growth.job_done(job.number, verdict))

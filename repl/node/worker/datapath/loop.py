@@ -250,11 +250,11 @@ class DataPath:
     def _tick_after(self, delay_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._was_resting = self.volume.state.is_resting
+        self._was_resting = self.volume.is_resting
         self._timer = self._loop.call_later(delay_s, self._tick)
 
     def _full_tick(self) -> None:
-        self.volume.watch_disk(self.disk.running(), self.disk.ended)
+        self.volume.fitness.watch_disk(self.disk.running(), self.disk.ended)
         if self._applier.is_full:
             for name in self._peers:
                 self.volume.peer_unheard(name)
@@ -299,7 +299,7 @@ class DataPath:
         self._backing.refuse_if_disturbed()
 
     def _on_probed(self, error: str) -> None:
-        self.run_turn(lambda: self.volume.probe_done(error))
+        self.run_turn(lambda: self.volume.fitness.probe_done(error))
 
     def _on_watched(self, _result: object, error: Exception | None) -> None:
         self._watch_at_s = self.volume.now + WATCH_INTERVAL_S
@@ -345,7 +345,7 @@ class DataPath:
 
     def _sources(self) -> Sources:
         """Return what a request waits for; nothing if a gateway's link is among that."""
-        if self.closed or self.volume.state.forwards:
+        if self.closed or self.volume.forwards:
             return {}
         found = self.disk.sources()
         for peer in self._peers.values():
@@ -510,7 +510,7 @@ class DataPath:
 
     def set_ailments(self, ailments: list[Ailment]) -> None:
         """Run a turn for what the supervisor has found."""
-        self.run_turn(lambda: self.volume.set_ailments(ailments))
+        self.run_turn(lambda: self.volume.fitness.set_ailments(ailments))
 
     def register_done(self, result: RegisterResult) -> None:
         """Run a turn for the arbiter's answer."""
@@ -548,7 +548,7 @@ class DataPath:
         volume = self.volume
         try:
             self._after_outbox()  # a result of the disk may have ended either wait
-            while (box := volume.take()) is not volume.state.outbox:
+            while (box := volume.take()) is not volume.open_outbox:
                 self._carry_out(box)
                 volume.give_back(box)
                 self._after_outbox()
@@ -625,7 +625,7 @@ class DataPath:
             self._loop.call_later(box.wake_s + 0.001, self.run_turn, _nothing)
         if box.closed:
             self._on_closed()
-        if box.changed and self._was_resting and not self.volume.state.is_resting:
+        if box.changed and self._was_resting and not self.volume.is_resting:
             self._tick_after(0.0)
         if box.changed or box.answers or box.drop:
             self._on_change()

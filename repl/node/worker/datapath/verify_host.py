@@ -11,8 +11,7 @@ from nbdserver.disk.threads import Done, IoThreads
 from repl.core.model.coverage import Cover
 from repl.core.model.differences import Span
 from repl.core.model.findings import Findings
-from repl.core.model.verify_jobs import Result
-from repl.core.verify.sweep import READS_MAX
+from repl.core.model.verify_jobs import READS_MAX, Result
 from repl.core.volume import Volume
 from repl.disk.replica import digests
 from repl.disk.replica.digests import DigestFile, Expected
@@ -51,11 +50,11 @@ class VerifyHost:
             self._volume.note("warning", f"{self._file.path} is ignored: {problem}")
         verification = self._volume.verification
         verification.open(findings)
-        verification.digests.configure(keeps_digests)
+        verification.configure_digests(keeps_digests)
         self._digests = digests.in_state_dir(state_dir, self._volume.name)
         record = self._volume.record
         if not self._digests.open(record.digests_id, record.digests_serial):
-            verification.digests.on_file_lost()
+            verification.on_digest_file_lost()
 
     @property
     def digests(self) -> DigestFile:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from repl.core.fitness.state import FitnessState
 from repl.core.membership import identity
 from repl.core.model.fitness import DISK_FULL, DISK_STUCK
 from repl.core.model.outbox import SendJob
@@ -18,24 +19,28 @@ LEFT_BEHIND: Final = "LEFT_BEHIND"
 _REASON_CHARACTERS_MAX: Final = 400
 
 
-def is_aloof(peer: Peer) -> bool:
+def is_aloof(state: FitnessState, peer: Peer) -> bool:
     """Whether this node's disks would only hold the peer up on this connection.
 
     Without the connection, the peer can take over.
     """
     volume = peer.volume
-    if volume.withdrawal is not None:
+    if state.withdrawal is not None:
         return True
-    if not volume.disk_trouble or not peer.is_member or volume.record.inconsistent:
+    if not state.disk_trouble or not peer.is_member or volume.record.inconsistent:
         return False
-    has_primary = volume.is_primary or peer.peer_status.get("role") == "primary"
+    has_primary = volume.is_primary or peer.status.role == "primary"
     return not (peer.is_established and has_primary)
 
 
-def dismiss(peer: Peer, *, may_grant: bool = True) -> None:
+def dismiss(state: FitnessState, peer: Peer, *, may_grant: bool = True) -> None:
     """Tell the peer why this node wants no connection, and close it if the core knows of one."""
     volume = peer.volume
-    body = _why(peer) | (_grant(volume) if may_grant else {}) | {"alone": volume.record.alone}
+    body = (
+        _why(state, peer)
+        | (_grant(state, volume) if may_grant else {})
+        | {"alone": volume.record.alone}
+    )
     reason = f"this node refuses it: {body['sentence']}"
     if peer.connected:
         peer.drop(reason)
@@ -45,16 +50,16 @@ def dismiss(peer: Peer, *, may_grant: bool = True) -> None:
     volume.outbox.send.setdefault(peer.name, []).append(goodbye)
 
 
-def _why(peer: Peer) -> dict[str, Any]:
+def _why(state: FitnessState, peer: Peer) -> dict[str, Any]:
     volume = peer.volume
     if volume.failed:
         return _said("DISK_FAILED", peer.reason("goodbye-failed", error=volume.failed).why)
     if volume.full:
         return _said(DISK_FULL, peer.reason("goodbye-full", error=volume.full).why)
-    if volume.is_primary and volume.now < peer.shunned_until_s:
+    if state.is_shunned(peer):
         return _said(LEFT_BEHIND, peer.reason("goodbye-slow").why)
     # Release 0.2.0 knows no other code under which a living node gives up the volume.
-    why = volume.disk_trouble or peer.reason("goodbye-withdrawn").why
+    why = state.disk_trouble or peer.reason("goodbye-withdrawn").why
     return _said("DISK_FAILED", why) | {"ailment": DISK_STUCK}
 
 
@@ -62,8 +67,8 @@ def _said(code: str, sentence: str) -> dict[str, Any]:
     return {"code": code, "sentence": sentence[:_REASON_CHARACTERS_MAX]}
 
 
-def _grant(volume: VolumeState) -> dict[str, Any]:
-    withdrawal, record = volume.withdrawal, volume.record
+def _grant(state: FitnessState, volume: VolumeState) -> dict[str, Any]:
+    withdrawal, record = state.withdrawal, volume.record
     if withdrawal is None or volume.is_changing_role or volume.is_changing_generation:
         return {}
     if record.generation.id != withdrawal.generation_id:
@@ -86,10 +91,10 @@ def take_grant(peer: Peer, fields: Fields) -> bool:
     return True
 
 
-def on_hello(peer: Peer) -> None:
+def on_hello(state: FitnessState, peer: Peer) -> None:
     """Note what the HELLO on a connection that is about to be dismissed says of the peer."""
     volume, theirs = peer.volume, peer.their_hello
-    withdrawal, record = volume.withdrawal, volume.record
+    withdrawal, record = state.withdrawal, volume.record
     assert theirs is not None
     if withdrawal is not None and theirs.is_primary and identity.has_newer_generation(peer):
         withdrawal.successor = peer.name

@@ -13,19 +13,24 @@ has one. See docs/internals/growth.md.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Set
+from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
-from repl.core.membership.resizing import Resizing, Then
+from repl.core.growth.resizing import Resizing, Then
+from repl.core.growth.state import GrowthState
+from repl.core.handshake.hello import Hello
+from repl.core.membership.connect import Session
 from repl.core.model.growth import NOT_BLANK, GrowOrder, Step
+from repl.core.model.record import VolumeRecord
 from repl.core.model.states import AGREED, Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.durability import Waiter
+from repl.core.state.feature import Feature
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.core.wire import Fields, PeerError, Type
+from repl.core.wire import Fields, Frame, PeerError, Type, decode_body
 from repl.messages.wording.reasons import Reason, reason, several
 
 #: A handshake waits this long for the replica to grow. It is refused from then on, until the
@@ -33,8 +38,6 @@ from repl.messages.wording.reasons import Reason, reason, several
 FOLLOW_WAIT_S: Final = 1.0
 #: The codes with which a peer refuses a step. Any other is shown as the first.
 _PEER_CODES: Final = ("GROW_INCOMPLETE", "GROW_NO_ROOM", "VOLUME_BUSY", "DISK_FAILED", NOT_BLANK)
-#: What HELLO says about a node that keeps the blank-space rule. Release 0.2 zeroes without a check.
-HELLO_FIELDS: Final = {"checks_blank": True}
 _TEXT_CHARACTERS_MAX: Final = 2000
 
 
@@ -58,13 +61,21 @@ class _Command:
     remaining_bytes: dict[str, int] = field(default_factory=dict)
 
 
-class Growth:
+class Growth(Feature):
     """The size of one volume, as the nodes agree on it."""
 
-    def __init__(self, volume: VolumeState, writes: ClientWrites) -> None:
+    frames = (Type.GROW, Type.GROW_ANSWER, Type.RESIZED)
+
+    def __init__(
+        self, volume: VolumeState, writes: ClientWrites, sessions: Mapping[str, Session]
+    ) -> None:
         self._volume = volume
         self._writes = writes
-        self.local = Resizing(volume)
+        self._sessions = sessions
+        self.state = GrowthState(volume.size_bytes)
+        self.local = Resizing(volume, self._survives_resize)
+        #: The peers whose last HELLO was from a release that cannot change a replica's size.
+        self._fixed: set[str] = set()
         self._command: _Command | None = None
         #: For each peer that has been sent a GROW: what to do with its answer.
         self._asked: dict[str, Then] = {}
@@ -77,6 +88,65 @@ class Growth:
         self._following_since_s = 0.0
         #: The size that this replica last failed to take, and why.
         self._problem: tuple[int, Verdict] | None = None
+
+    # For the data path.
+
+    def job_done(self, number: int, verdict: Verdict) -> None:
+        """Report the end of the `GrowthJob` with this number."""
+        self.local.on_done(number, verdict)
+
+    def job_moved(self, remaining_bytes: int) -> bool:
+        """Report how much the running `GrowthJob` has left. Return whether it is to go on."""
+        return self.local.on_progress(remaining_bytes)
+
+    # `Feature`, where these methods are described.
+
+    def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
+        if new.size_bytes != old.size_bytes:
+            self.state.served_bytes = min(self.state.served_bytes, new.size_bytes)
+            for session in self._sessions.values():
+                if session.peer.my_hello is not None:  # otherwise the HELLO will show the size
+                    session.peer.send(Type.RESIZED, offset=new.size_bytes)
+                    session.amend_own_size()
+        self.update()
+
+    def status_fields(self) -> dict[str, Any]:
+        return {"size_bytes": self.state.served_bytes, "growth": self.status()}
+
+    @property
+    def prevents_rest(self) -> bool:
+        return self.status() is not None
+
+    def hello_fields(self) -> dict[str, Any]:
+        return {"checks_blank": True}
+
+    def on_hello(self, peer: Peer, theirs: Hello) -> None:
+        self._fixed.discard(peer.name)
+        self._unchecking.discard(peer.name)
+        if not theirs.can_grow:
+            self._fixed.add(peer.name)
+        elif not theirs.checks_blank:
+            self._unchecking.add(peer.name)
+
+    def on_size_needed(self, peer: Peer, size_bytes: int) -> None:
+        self._follow(peer, size_bytes)
+
+    def on_handshake_recorded(self, peer: Peer, theirs: Hello) -> None:
+        if self._command is None:  # a command may still ask about a node that a move has retired
+            for gone in self.state.peer_bytes.keys() - self._volume.peers_and_guest():
+                del self.state.peer_bytes[gone]
+        self._on_peer_size(peer, theirs.size_bytes)
+
+    def on_frame(self, peer: Peer, frame: Frame) -> None:
+        kind, _seq, offset, _length, _generation, _flags, payload = frame
+        if kind is Type.RESIZED:
+            self._on_peer_resized(peer, offset)
+            return
+        fields = Fields(kind.name, decode_body(kind, payload))  # type: ignore[arg-type]
+        if kind is Type.GROW:
+            self._on_ask(peer, fields)
+        else:
+            self._on_answer(peer, fields)
 
     # The command.
 
@@ -126,12 +196,24 @@ class Growth:
         if self._problem and self._problem[0] == size_bytes and self._problem[1].code == NOT_BLANK:
             return None  # the peer has this size, and this replica only waits for a confirmation
         for peer in volume.peers.values():
-            if (refusal := _refusal_by_peer(peer, size_bytes)) is not None:
+            if (refusal := self._refusal_by_peer(peer, size_bytes)) is not None:
                 return refusal
         is_connected = any(peer.phase in AGREED for peer in volume.peers.values())
         if record.fresh or not (volume.is_primary or is_connected or not volume.peers):
             cause = volume.reason("grow-without-data" if record.fresh else "grow-apart")
             return refused("PEER_NOT_IN_SYNC", cause)
+        return None
+
+    def _refusal_by_peer(self, peer: Peer, size_bytes: int) -> Verdict | None:
+        """Return why the state of this peer forbids growing to this size now, if it does."""
+        volume = peer.volume
+        if peer.name in self._fixed and size_bytes > volume.size_bytes:
+            return refused("PEER_TOO_OLD", peer.reason("cannot-grow"))
+        # A resync to an inconsistent replica may take hours, and can be interrupted without harm.
+        is_long = peer.source.target_is_inconsistent if peer.source else volume.record.inconsistent
+        is_settling = peer.phase in AGREED and not (peer.is_established or is_long)
+        if is_settling or (peer.phase is Phase.HANDSHAKE and peer.their_hello is not None):
+            return refused("VOLUME_BUSY", peer.reason("just-connected"))
         return None
 
     def _refusal_of_overwriting(self, order: GrowOrder) -> Verdict | None:
@@ -166,7 +248,7 @@ class Growth:
     def _everywhere(self, command: _Command, step: Step, then: Callable[[], None]) -> None:
         """Run a step here and on the connected peers. End the command unless all succeed."""
         node, size_bytes, command.step = self._volume.node, command.size_bytes, step
-        peers = [peer for peer in command.peers if peer.size_bytes < size_bytes]
+        peers = [peer for peer in command.peers if self.state.size_of(peer) < size_bytes]
         verdicts: dict[str, Verdict] = {}
 
         def done(name: str, verdict: Verdict) -> None:
@@ -216,7 +298,7 @@ class Growth:
         command.waits_since_s = None
         if volume.is_primary:
             self.local.run(Step.FINISH, command.size_bytes, self._on_finished)
-        elif command.peers and not command.peers[0].cannot_grow:
+        elif command.peers and command.peers[0].name not in self._fixed:
             self._ask(command.peers[0], Step.FINISH, command.size_bytes, self._on_finished)
         else:
             self._on_finished(granted())
@@ -224,10 +306,10 @@ class Growth:
     def _awaited(self, command: _Command) -> Peer | None:
         """Return a peer that must have the size before the command can finish."""
         volume, size_bytes = self._volume, command.size_bytes
-        if volume.served_bytes < size_bytes:
+        if self.state.served_bytes < size_bytes:
             return self._smaller_peer()
         for peer in () if volume.is_primary else command.peers:
-            if peer.size_bytes < size_bytes or peer.phase not in AGREED:
+            if self.state.size_of(peer) < size_bytes or peer.phase not in AGREED:
                 return peer
         return None
 
@@ -237,7 +319,7 @@ class Growth:
         parts, size_bytes = [verdict.cause], command.size_bytes
         for peer in volume.peers.values():
             is_unchecking = peer.name in self._unchecking
-            if peer not in command.peers and peer.size_bytes < size_bytes:
+            if peer not in command.peers and self.state.size_of(peer) < size_bytes:
                 need = reason("if-room" if is_unchecking else "if-blank", size_bytes=size_bytes)
                 is_split = peer.phase is Phase.SPLIT_BRAIN
                 parts.append(peer.reason("grows-apart" if is_split else "grows-later", need=need))
@@ -262,7 +344,7 @@ class Growth:
     # Steps on the peer.
 
     def _ask(self, peer: Peer, step: Step, size_bytes: int, then: Then) -> None:
-        if peer.phase not in AGREED or peer.cannot_grow:
+        if peer.phase not in AGREED or peer.name in self._fixed:
             then(self._incomplete(peer.reason("grow-cut")))
             return
         assert self._command is not None
@@ -271,14 +353,7 @@ class Growth:
         body = {"step": step.value, "size_bytes": size_bytes, "overwrite": overwrite}
         peer.send_control(Type.GROW, body)
 
-    def on_hello(self, peer: Peer, fields: Fields) -> None:
-        """Note whether the peer keeps the blank-space rule."""
-        if peer.cannot_grow or (fields.has("checks_blank") and fields.flag("checks_blank")):
-            self._unchecking.discard(peer.name)
-        else:
-            self._unchecking.add(peer.name)
-
-    def on_answer(self, peer: Peer, fields: Fields) -> None:
+    def _on_answer(self, peer: Peer, fields: Fields) -> None:
         """Handle GROW_ANSWER: the progress or the result of the step that the peer was asked."""
         if peer.name not in self._asked or self._command is None:
             raise PeerError("GROW_ANSWER: nothing was asked")
@@ -292,7 +367,7 @@ class Growth:
         verdict = refused(known_code, why, next_step) if code else granted(why)
         self._asked.pop(peer.name)(verdict)
 
-    def on_ask(self, peer: Peer, fields: Fields) -> None:
+    def _on_ask(self, peer: Peer, fields: Fields) -> None:
         """Handle GROW: carry out a step of the peer's command, and answer."""
         volume = self._volume
         name, size_bytes = fields.text("step", 40), fields.number("size_bytes")
@@ -318,14 +393,18 @@ class Growth:
                 body = {"code": verdict.code, "reason": why, "next": next_step}
                 peer.send_control(Type.GROW_ANSWER, body)
 
-        if step is Step.FINISH and not (volume.is_primary and size_bytes <= volume.served_bytes):
+        if step is Step.FINISH and not (
+            volume.is_primary and size_bytes <= self.state.served_bytes
+        ):
             answer(granted())
-        elif step is Step.CHECK and (refusal := _refusal_by_peer(peer, size_bytes)) is not None:
+        elif (
+            step is Step.CHECK and (refusal := self._refusal_by_peer(peer, size_bytes)) is not None
+        ):
             answer(refusal)
         else:
             self.local.run(step, size_bytes, answer, is_confirmed=is_confirmed)
 
-    def connection_ended(self, peer: Peer) -> None:
+    def on_connection_ended(self, peer: Peer) -> None:
         """Give up the steps that either node was asked, and what they have found."""
         self.local.forget()
         if peer.name in self._asking:
@@ -336,19 +415,30 @@ class Growth:
 
     # Following the peer.
 
-    def on_peer_size(self, peer: Peer, size_bytes: int) -> None:
+    def _on_peer_resized(self, peer: Peer, size_bytes: int) -> None:
+        """Handle RESIZED: the peer has stored a new size."""
+        if peer.their_hello is None or not peer.their_hello.can_grow or not size_bytes:
+            raise PeerError("RESIZED: not expected now")
+        if not peer.is_established:
+            self._sessions[peer.name].amend_peer_size(size_bytes)
+        elif size_bytes <= self.state.size_of(peer):
+            raise PeerError("RESIZED: a replica in sync only grows")
+        else:
+            self._on_peer_size(peer, size_bytes)
+
+    def _on_peer_size(self, peer: Peer, size_bytes: int) -> None:
         """Record the size that a peer of this volume has stored, and follow it if it is larger."""
-        peer.size_bytes = size_bytes
+        self.state.peer_bytes[peer] = size_bytes
         if size_bytes > self._volume.size_bytes:
-            self.follow(peer, size_bytes)
+            self._follow(peer, size_bytes)
         else:
             self._problem = None
         self.update()
 
-    def follow(self, peer: Peer, size_bytes: int) -> None:
+    def _follow(self, peer: Peer, size_bytes: int) -> None:
         """Give this replica the peer's size. If that fails, refuse the peer."""
         if self._following_bytes:
-            return  # `tick` looks at the peer's size again
+            return  # the next tick looks at the peer's size again
         self._following_bytes, self._following_since_s = size_bytes, self._volume.now
         self.local.store(size_bytes, lambda result: self._followed(peer, result), may_shrink=True)
 
@@ -370,16 +460,31 @@ class Growth:
         """Return the size that this replica must take for the connected peer, or 0."""
         size_bytes = self._volume.size_bytes
         if peer.is_established:
-            return peer.size_bytes if peer.size_bytes > size_bytes else 0
-        return peer.common_bytes if peer.common_bytes != size_bytes else 0
+            return self.state.size_of(peer) if self.state.size_of(peer) > size_bytes else 0
+        return self._common_bytes(peer) if self._common_bytes(peer) != size_bytes else 0
+
+    def _common_bytes(self, peer: Peer) -> int:
+        return self._sessions[peer.name].common_bytes if peer.connected else 0
+
+    def _survives_resize(self, peer: Peer) -> bool:
+        """Return whether the connection can go on while the bitmaps change their block size.
+
+        A resync and a split-brain exchange bitmaps and digests, which need equal sizes.
+        """
+        is_in_sync = peer.is_established and peer.name not in self._fixed
+        return peer.my_hello is None or bool(self._common_bytes(peer)) or is_in_sync
 
     # The size that clients get.
 
     def update(self) -> None:
         """Apply the served-size rule. Call it when a stored size or the in-sync set has changed."""
         volume = self._volume
-        if volume.served_bytes < volume.size_bytes and self._smaller_peer() is None:
-            volume.serve_whole_replica()
+        if self.state.served_bytes < volume.size_bytes and self._smaller_peer() is None:
+            is_everywhere = all(
+                self.state.size_of(peer) >= volume.size_bytes for peer in volume.members()
+            )
+            assert is_everywhere, "served-size rule: a member is smaller"
+            self.state.served_bytes, volume.outbox.changed = volume.size_bytes, True
             volume.emit("VOLUME_GROWN", size_bytes=volume.size_bytes)
         self._finish_if_served()
 
@@ -389,12 +494,12 @@ class Growth:
         On a secondary that is any smaller peer, because its gateway forwards to one.
         """
         volume = self._volume
-        if volume.served_bytes == volume.size_bytes:
+        if self.state.served_bytes == volume.size_bytes:
             return None
         peers = volume.members() if volume.commits.stored.is_primary else volume.peers.values()
-        return next((peer for peer in peers if peer.size_bytes < volume.size_bytes), None)
+        return next((peer for peer in peers if self.state.size_of(peer) < volume.size_bytes), None)
 
-    def tick(self) -> None:
+    def tick_before_losses(self) -> None:
         """Report progress, and stop waiting for what takes too long."""
         volume = self._volume
         if volume.failed:
@@ -430,7 +535,7 @@ class Growth:
         if not (wanted := self._wanted_by(peer)):
             return
         if not self._following_bytes:
-            self.follow(peer, wanted)
+            self._follow(peer, wanted)
         is_slow = local.running and volume.now - self._following_since_s > FOLLOW_WAIT_S
         if is_slow and peer.phase is Phase.HANDSHAKE:
             _refuse(peer, "VOLUME_BUSY", reason("goodbye-growing", size_bytes=wanted))
@@ -465,19 +570,6 @@ class Growth:
             "problem": problem
             and {"code": problem.code, "why": problem.reason, "next": problem.next_step},
         }
-
-
-def _refusal_by_peer(peer: Peer, size_bytes: int) -> Verdict | None:
-    """Return why the state of this peer forbids growing to this size now, if it does."""
-    volume = peer.volume
-    if peer.cannot_grow and size_bytes > volume.size_bytes:
-        return refused("PEER_TOO_OLD", peer.reason("cannot-grow"))
-    # A resync to an inconsistent replica may take hours, and can be interrupted without harm.
-    is_long = peer.source.target_is_inconsistent if peer.source else volume.record.inconsistent
-    is_settling = peer.phase in AGREED and not (peer.is_established or is_long)
-    if is_settling or (peer.phase is Phase.HANDSHAKE and peer.their_hello is not None):
-        return refused("VOLUME_BUSY", peer.reason("just-connected"))
-    return None
 
 
 def _refuse(peer: Peer, code: str, cause: Reason) -> None:

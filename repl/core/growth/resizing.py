@@ -27,8 +27,9 @@ class Resizing:
     A PREPARE may zero everything beyond the stored size, so it must never overlap a change of it.
     """
 
-    def __init__(self, volume: VolumeState) -> None:
+    def __init__(self, volume: VolumeState, survives_resize: Callable[[Peer], bool]) -> None:
         self._volume = volume
+        self._survives_resize = survives_resize
         self._waiting: deque[Callable[[], None]] = deque()
         self._is_busy = False
         self._number = 0
@@ -180,7 +181,7 @@ class Resizing:
         assert self._is_prepared(size_bytes), "zero-first rule: the new space is not prepared"
         self._blank = None
         for peer in volume.peers_and_guest():
-            if not _survives_resize(peer):
+            if not self._survives_resize(peer):
                 peer.drop("this replica's size changes: the handshake begins anew")
 
         def stored() -> None:
@@ -189,12 +190,3 @@ class Resizing:
 
         volume.change_record(volume.record.resize(size_bytes))
         volume.commits.request(stored)
-
-
-def _survives_resize(peer: Peer) -> bool:
-    """Return whether the connection can go on while the bitmaps change their block size.
-
-    A resync and a split-brain exchange bitmaps and digests, which need the same size on both nodes.
-    """
-    is_in_sync = peer.is_established and not peer.cannot_grow
-    return peer.my_hello is None or bool(peer.common_bytes) or is_in_sync

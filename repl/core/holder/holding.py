@@ -7,15 +7,16 @@ replica that can be promoted has it.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final, Protocol
 
+from repl.core.holder.state import HolderState
 from repl.core.membership.generations import Generations
 from repl.core.model.holder import Hold, Ticket
+from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.writes import ClientWrites
-from repl.core.snapshots.procedure import Awaited, Procedure, Steps
-from repl.core.snapshots.rollback import Rollback
-from repl.core.state.volume_state import VolumeState
+from repl.core.state.feature import Feature, PollTime
+from repl.core.state.volume_state import Peer, VolumeState
 from repl.messages.fences import FENCED
 from repl.messages.wording.reasons import reason
 
@@ -23,17 +24,32 @@ from repl.messages.wording.reasons import reason
 CHANGE_S_MAX: Final = 20.0
 
 
-class Holding:
+class Rollbacks(Protocol):
+    """What a change of holder needs of `Rollback`. The two exclude each other."""
+
+    @property
+    def is_unfinished(self) -> bool: ...
+    @property
+    def is_standby(self) -> bool: ...
+    def update(self) -> None: ...
+    def flush(self) -> Awaited[None]: ...
+
+
+class Holding(Feature):
     """The change of holder that is in progress, if any, and the admission of clients."""
+
+    poll_time = PollTime.AFTER_PEERS
 
     def __init__(
         self,
         volume: VolumeState,
+        state: HolderState,
         writes: ClientWrites,
         generations: Generations,
-        rollback: Rollback,
+        rollback: Rollbacks,
     ) -> None:
         self._volume = volume
+        self.state = state
         self._writes = writes
         self._generations = generations
         self._rollback = rollback
@@ -52,12 +68,12 @@ class Holding:
             return self._held() if hold.node else granted()
         if not volume.is_primary or volume.failed:
             return refused("NOT_PRIMARY", volume.reason("holder-on-primary"))
-        if volume.is_changing_holder or volume.is_changing_role:
+        if self.state.is_changing or volume.is_changing_role:
             return refused("VOLUME_BUSY", reason("changing"))
         is_older = record.generation.counter < ticket.counter or hold.number < ticket.hold.number
         # The lease lapses at rest. The holder may connect then, and its first read waits for one.
         is_current = hold == ticket.hold and record.volume_id == ticket.volume_id and not is_older
-        is_rested = not (volume.lacks_lease or volume.unconfirmed_peers)
+        is_rested = not (volume.lease.is_lacking or volume.unconfirmed_peers)
         if not (self._is_sure() or (is_current and is_rested)):
             return refused("VOLUME_BUSY", reason("changing"))
         if is_older or record.volume_id != ticket.volume_id:
@@ -74,7 +90,7 @@ class Holding:
         """Make a node the holder. It keeps a number that it has, unless that is `stale`."""
         volume, verdict = self._volume, self._judge()
         hold = volume.record.hold
-        if verdict.ok and volume.is_standby:
+        if verdict.ok and self._rollback.is_standby:
             verdict = refused("IS_STANDBY", volume.reason("is-standby"))
         if verdict.ok and hold.node not in ("", node) and not force:
             verdict = self._held()
@@ -117,9 +133,9 @@ class Holding:
         volume = self._volume
         if not volume.is_primary or volume.failed:
             return refused("NOT_PRIMARY", volume.reason("holder-on-primary"))
-        if volume.is_rolling_back or self._rollback.is_running:
+        if self._rollback.is_unfinished:
             return refused("ROLLBACK_UNFINISHED", volume.reason("rolling-back"))
-        if volume.has_holder_command or volume.is_changing_role:
+        if self.state.has_command or volume.is_changing_role:
             return refused("VOLUME_BUSY", reason("changing"))
         return granted()
 
@@ -133,20 +149,20 @@ class Holding:
 
     def _is_sure(self) -> bool:
         """Return whether no other node can have become primary unnoticed."""
-        return not (self._volume.unconfirmed_peers or self._volume.reads_wait)
+        return not (self._volume.unconfirmed_peers or self._volume.lease.reads_wait)
 
     def _start(self, number: int, wanted: Hold) -> None:
         volume = self._volume
         self._number, self._until_s = number, volume.now + CHANGE_S_MAX
-        volume.has_holder_command = True
-        volume.ask_for_polls()
+        self.state.has_command = True
+        volume.hooks.ask_for_polls()
         self._procedure.start(self._change(wanted))
         if wanted != volume.record.hold:
             self._keep_clients_out(True)
             volume.outbox.abandon_clients = True
 
     def _keep_clients_out(self, is_changing: bool) -> None:
-        self._volume.is_changing_holder, self._volume.outbox.changed = is_changing, True
+        self.state.is_changing, self._volume.outbox.changed = is_changing, True
         self._rollback.update()
 
     def _change(self, wanted: Hold) -> Steps:
@@ -160,7 +176,7 @@ class Holding:
             since_s = volume.now
             if not generations.may_renew:
                 yield lambda: volume.now > since_s  # noqa: B023
-            elif old := [peer for peer in volume.members() if not peer.knows_holders]:
+            elif old := [peer for peer in volume.members() if not _knows_holders(peer)]:
                 self._stop(refused("PEER_TOO_OLD", old[0].reason("keeps-no-holders")))
                 return
             else:
@@ -171,7 +187,7 @@ class Holding:
                 yield renewed
         # A flush ends when each member has stored the generation, or has been removed.
         yield self._rollback.flush()
-        yield self._is_final
+        yield self._try_to_make_final
         assert volume.commits.stored.hold == wanted, "holder rule: granted before it is stored"
         if wanted.node and wanted != former:
             volume.emit("HOLDER_CHANGED", holder=wanted.node, number=wanted.number)
@@ -179,8 +195,8 @@ class Holding:
             volume.emit("HOLDER_RELEASED", holder=former.node, number=former.number)
         self._stop(granted())
 
-    def _is_final(self) -> bool:
-        """Return whether the current generation can no longer be rewound, and see to that."""
+    def _try_to_make_final(self) -> bool:
+        """Take the next step that bars a rewind of the generation. Return whether it is barred."""
         volume, writes = self._volume, self._writes
         if volume.is_changing_generation or not self._is_sure() or writes.mark_removals_pending:
             return False
@@ -197,8 +213,24 @@ class Holding:
         number, self._number = self._number, 0
         self._volume.answer(number, verdict)
 
+    # `Feature`, where these methods are described.
+
+    def status_fields(self) -> dict[str, Any]:
+        hold = self._volume.record.hold
+        return {"holder": {"node": hold.node, "number": hold.number} if hold.node else None}
+
+    def prevents_join(self, peer: Peer) -> bool:
+        return bool(self._volume.record.hold.node) and not _knows_holders(peer)
+
+    @property
+    def prevents_rest(self) -> bool:
+        return self.state.has_command
+
+    @property
+    def needs_poll(self) -> bool:
+        return self.state.has_command
+
     def poll(self) -> None:
-        """Run the steps that wait. Call it at the end of a turn, if `has_holder_command`."""
         volume = self._volume
         may_go_on = volume.is_primary and not (volume.is_changing_role or volume.failed)
         if self._procedure.is_running and (not may_go_on or volume.now > self._until_s):
@@ -207,5 +239,10 @@ class Holding:
         self._procedure.advance()
         # An aborted change may still be storing its generation.
         if not (self._procedure.is_running or (volume.is_changing_generation and may_go_on)):
-            volume.has_holder_command = False
+            self.state.has_command = False
             self._keep_clients_out(False)
+
+
+def _knows_holders(peer: Peer) -> bool:
+    """Return whether the peer's release keeps the holder of a generation. An older one drops it."""
+    return peer.their_hello is not None and peer.their_hello.voided_holder is not None

@@ -9,21 +9,27 @@ from __future__ import annotations
 
 from typing import Any, Final, Protocol
 
-from repl.core.membership import identity, newcomers, peer_names
+from repl.core.growth.state import GrowthState
+from repl.core.handshake.decision import Decision
+from repl.core.holder.state import HolderState
+from repl.core.membership import identity, peer_names
 from repl.core.membership.generations import Generations
 from repl.core.membership.process_pause import ProcessPause
 from repl.core.membership.roles import Roles
 from repl.core.model import lineage
 from repl.core.model.failover import PACEMAKER
 from repl.core.model.placement import Move
+from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Ending, Phase
+from repl.core.moves import newcomers
 from repl.core.replication.writes import ClientWrites
-from repl.core.snapshots.procedure import Awaited, Procedure, Steps
 from repl.core.snapshots.snapshots import Snapshots
 from repl.core.state.durability import Waiter
+from repl.core.state.feature import Feature, PollTime
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.core.wire import PeerError, Type
+from repl.core.verify.state import VerifyState
+from repl.core.wire import Frame, PeerError, Type
 from repl.messages.wording.reasons import Reason, quoted, reason
 
 #: Clients wait this much longer for the newcomer than for the pair, or as long again.
@@ -48,8 +54,12 @@ class Wiring(Protocol):
         """Whether a wait for a permit or a claim still names the peer."""
 
 
-class Moves:
+class Moves(Feature):
     """The move in `Placement.move`, if any."""
+
+    frames = (Type.RETIRE_STORED,)
+    ordered_frames = (Type.RETIRE,)
+    poll_time = PollTime.BEFORE_PEERS
 
     def __init__(
         self,
@@ -59,6 +69,9 @@ class Moves:
         roles: Roles,
         process_pause: ProcessPause,
         snapshots: Snapshots,
+        verify: VerifyState,
+        sizes: GrowthState,
+        holder: HolderState,
         wiring: Wiring,
     ) -> None:
         self._volume = volume
@@ -67,7 +80,13 @@ class Moves:
         self._roles = roles
         self._process_pause = process_pause
         self._snapshots = snapshots
+        self._verify = verify
+        self._sizes = sizes
+        self._holder = holder
         self._wiring = wiring
+        self._guests_added = int(volume.guest is not None)
+        #: Why this node has refused the newcomer's last HELLO.
+        self._objection: Reason | None = None
         self._procedure = Procedure()
         self._is_frozen = False
         #: Set once the leaving node has been sent RETIRE.
@@ -97,7 +116,12 @@ class Moves:
         names = [None if each is None else (each.leaving, each.newcomer) for each in (before, move)]
         if names[0] == names[1]:
             guest, is_same = volume.guest, before == move
-            if guest is not None and guest.source is not None and volume.damaged and not is_same:
+            if (
+                guest is not None
+                and guest.source is not None
+                and self._verify.damaged
+                and not is_same
+            ):
                 # Only a replacement proves the loss of the blocks for which it sends zeroes.
                 guest.drop("the move has changed: the handshake begins anew")
             return
@@ -107,7 +131,9 @@ class Moves:
             self._dismiss(volume.guest)
         if move is not None and (name := move.guest_in(volume.record)):
             volume.change_record(peer_names.with_newcomer(volume.record, name, self._peer.name))
-            volume.add_guest(name)
+            self._guests_added, self._objection = self._guests_added + 1, None
+            volume.add_guest(name, self._guests_added)
+            volume.hooks.ask_for_polls()
             self._wiring.on_guest_changed()
 
     def _dismiss(self, guest: Peer) -> None:
@@ -138,7 +164,43 @@ class Moves:
             return self._peer.reason("cannot-move")
         return None
 
-    # Each turn, while there is a guest.
+    # `Feature`, where these methods are described.
+
+    def refuse_connection(self, name: str) -> bool:
+        volume, guest = self._volume, self._volume.guest
+        if name in volume.peers or (guest is not None and guest.name == name and self.wants_guest):
+            return False
+        volume.outbox.drop.append((name, "it is not the peer now", Ending.CHOSEN))
+        return True
+
+    def refuse_decision(self, peer: Peer, decision: Decision) -> bool:
+        if not peer.is_guest:
+            return False
+        self._objection = newcomers.objection(peer, decision)
+        if self._objection is not None:
+            newcomers.refuse(peer, self._objection)
+        return self._objection is not None
+
+    def on_frame(self, peer: Peer, frame: Frame) -> None:
+        if frame[0] is Type.RETIRE:
+            newcomers.on_retire(peer)
+        else:
+            self._on_retire_stored(peer)
+
+    def on_goodbye(self, peer: Peer) -> None:
+        if peer.absence.refusal_code == newcomers.RETIRED:
+            newcomers.on_retired(self._volume)
+
+    def status_fields(self) -> dict[str, Any]:
+        return {"move": self.status()}
+
+    @property
+    def prevents_dozing(self) -> bool:
+        return self.needs_poll
+
+    @property
+    def needs_poll(self) -> bool:
+        return self._volume.guest is not None
 
     def poll(self) -> None:
         volume, guest = self._volume, self._volume.guest
@@ -176,7 +238,7 @@ class Moves:
             return guest.reason("newcomer-behind")
         if move.is_replacement and not peer.is_established:
             is_rival = peer.phase is Phase.SPLIT_BRAIN or identity.has_newer_generation(peer)
-            if peer.is_member or is_rival or volume.superseded:
+            if peer.is_member or is_rival or volume.contact.superseded:
                 return volume.reason("not-alone-yet")
         elif not (peer.is_established and peer.confirmed) or peer.is_leaving:
             return peer.reason("move-needs-peer")
@@ -185,9 +247,12 @@ class Moves:
         elif lacking := self._snapshots.exchange.lacking_on_guest():
             return guest.reason("newcomer-lacks-snapshots", names=lacking)
         is_changing = volume.is_changing_generation and not self._is_frozen
-        is_changing = is_changing or volume.has_holder_command
-        is_held = volume.unconfirmed_peers or volume.reads_wait or self._wiring.awaits_permit()
-        is_growing = not volume.served_bytes == volume.record.size_bytes == guest.size_bytes
+        is_changing = is_changing or self._holder.has_command
+        is_held = (
+            volume.unconfirmed_peers or volume.lease.reads_wait or self._wiring.awaits_permit()
+        )
+        sizes = self._sizes
+        is_growing = not sizes.served_bytes == volume.record.size_bytes == sizes.size_of(guest)
         if is_changing or is_held or is_growing or volume.full or self._snapshots.is_working:
             return reason("changing")
         return None
@@ -236,7 +301,7 @@ class Moves:
             )
         )
 
-    def on_retire_stored(self, peer: Peer) -> None:
+    def _on_retire_stored(self, peer: Peer) -> None:
         """Handle RETIRE_STORED. Raises `PeerError`."""
         if self._retired is None or peer is not self._peer:
             raise PeerError("RETIRE_STORED: nothing was asked")
@@ -337,10 +402,10 @@ class Moves:
         elif (cause := self._why_no_copy()) is not None:
             why = cause
         elif guest.phase is not Phase.SOURCE or guest.source is None:
-            why = _why_away(guest, link_why)
+            why = self._objection or _why_away(guest, link_why)
         else:
             progress = guest.progress.forecast(guest.source.remaining_bytes, volume.now) | {
-                "rate_limit_bytes_per_s": volume.throttle.limit(guest.their_throttle)
+                "rate_limit_bytes_per_s": volume.throttle.limit(guest.status.throttle)
             }
             cause = self._why_no_swap(guest) if _is_copied(guest) else None
             if cause is None or cause.name == "newcomer-lacks-snapshots":
@@ -355,8 +420,6 @@ def _is_copied(guest: Peer) -> bool:
 
 
 def _why_away(guest: Peer, link_why: str) -> Reason:
-    if guest.objection is not None:
-        return guest.objection
-    if guest.refusal:
-        return guest.reason("peer-refuses", refusal=guest.refusal)
+    if guest.absence.refusal:
+        return guest.reason("peer-refuses", refusal=guest.absence.refusal)
     return quoted(link_why) if link_why else guest.reason("away")

@@ -1,0 +1,120 @@
+"""The fitness of one volume's nodes, as the rest of the core and the data path see it."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping, Sequence
+from typing import Any
+
+from repl.core.failover.controller import Failover
+from repl.core.failover.readiness import Readiness
+from repl.core.fitness import advice, dismissal
+from repl.core.fitness.examination import Examination
+from repl.core.fitness.giving_way import GivingWay
+from repl.core.fitness.slow_peers import SlowPeers
+from repl.core.fitness.state import FitnessState
+from repl.core.membership.permits import Permits
+from repl.core.membership.roles import Roles
+from repl.core.model.fitness import Ailment
+from repl.core.state.feature import Feature
+from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.verify.sectors import Sectors
+from repl.core.wire import Fields
+from repl.messages.wording.reasons import Reason
+
+
+class Fitness(Feature):
+    """The parts of `repl.core.fitness`, wired together."""
+
+    def __init__(
+        self,
+        volume: VolumeState,
+        roles: Roles,
+        permits: Permits,
+        sectors: Sectors,
+        failover: Failover | None,
+        readiness: Readiness | None,
+    ) -> None:
+        self._volume = volume
+        self._failover = failover
+        self.state = FitnessState(volume)
+        self.examination = Examination(volume, self.state)
+        self.giving_way = GivingWay(volume, self.state, roles, readiness)
+        self._slow_peers = SlowPeers(volume, self.state, sectors, permits, failover)
+
+    def situation(self) -> list[Reason]:
+        """Return the worst ailment of either node with its remedy; nothing if both are fit."""
+        return advice.situation(self._volume, self.state, self.giving_way)
+
+    # For the data path.
+
+    def watch_disk(self, running: Mapping[Hashable, str], ended: int) -> None:
+        """Report, before each tick, the reads and writes on the disk, each with its description.
+
+        `ended` counts all that have ended, syncs included.
+        """
+        self.examination.on_sample(running, ended)
+
+    def probe_done(self, error: str) -> None:
+        """Report the end of `Outbox.probe`, with "" if it has succeeded."""
+        self.examination.on_probe_done(error)
+
+    def set_ailments(self, ailments: Sequence[Ailment]) -> None:
+        """Report what the supervisor has found. After the first call, one is due every second."""
+        self.examination.on_supervisor(ailments)
+
+    # `Feature`, where these methods are described.
+
+    def watch(self) -> None:
+        self.examination.tick()
+        self.giving_way.tick()
+        self._slow_peers.tick()
+
+    @property
+    def prevents_rest(self) -> bool:
+        return self._volume.lease.is_resting and self.examination.is_probing
+
+    def on_disk_full(self) -> None:
+        if not self._volume.is_primary:
+            for peer in self._volume.peers.values():
+                if peer.connected:
+                    dismissal.dismiss(self.state, peer)
+
+    def refuse_connection(self, name: str) -> bool:
+        volume, peer = self._volume, self._volume.peers.get(name)
+        cannot_store = volume.failed or (volume.full and not volume.is_primary)
+        if peer is None or not (cannot_store or self.state.is_shunned(peer)):
+            return False
+        dismissal.dismiss(self.state, peer)
+        return True
+
+    def withholds_hello(self, peer: Peer) -> bool:
+        return dismissal.is_aloof(self.state, peer)
+
+    def on_unwanted_hello(self, peer: Peer, is_trusted: bool) -> None:
+        self.giving_way.on_hello(peer, is_trusted)
+
+    def on_status(self, peer: Peer, fields: Fields) -> None:
+        self.examination.on_status(peer, fields)
+        if not peer.is_guest:
+            self.giving_way.on_status(fields)
+
+    def after_goodbye(self, peer: Peer, fields: Fields) -> None:
+        self.giving_way.after_goodbye(peer, fields)
+
+    def status_fields(self) -> dict[str, Any]:
+        state, withdrawal = self.state, self.state.withdrawal
+        status = {
+            "fit": not state.report.ailments,
+            "ailments": [
+                {"node": node, **ailment.to_json()}
+                for node, report in state.reports()
+                for ailment in report.ailments
+            ],
+            "gives_way": self.giving_way.is_due,
+            "can_hand_over": self.giving_way.heir_on_order() is not None,
+            "withdrawn": withdrawal is not None,
+            "successor": (withdrawal.successor or None) if withdrawal else None,
+            "in_doubt": self._failover is not None and self._failover.is_in_doubt,
+            "disk_wait_s": round(state.disk.wait_s, 1),
+        }
+        return {"fitness": status}

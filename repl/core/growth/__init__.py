@@ -1,0 +1,1 @@
+"""Growing a volume while it is served."""

@@ -1,0 +1,1 @@
+"""The one node whose device may use the volume."""

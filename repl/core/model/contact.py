@@ -1,0 +1,32 @@
+"""What a process has learned from its peers. That tells how far its own record may be stale."""
+
+from __future__ import annotations
+
+from repl.core.model.timeouts import SHORT_PAUSE_S
+
+
+class Contact:
+    """This node's contact with its peers since its start, or since its last long pause."""
+
+    def __init__(self, now_s: float, wall_clock_s: int, generation_id: int) -> None:
+        #: A loss of contact that the record does not date was before this time.
+        self.opened_wall_s = wall_clock_s
+        #: When this process started, or came back from its last long pause.
+        self.running_since_s = now_s
+        #: The current generation at that time. Any later one was made since, and is not stale.
+        self.generation_at_start = generation_id
+        #: Whether this replica has had all of a peer's writes at some moment since that time.
+        self.was_made = False
+        #: A peer reported a newer generation, and no rewind or resync has resolved that yet.
+        self.superseded = False
+        #: The number of handshakes decided. A `--peer-dead` confirmation may be stale after
+        #: another.
+        self.handshakes_decided = 0
+
+    def on_pause_ended(self, pause_s: float, now_s: float, generation_id: int) -> None:
+        """Treat a long process pause like a new start. Just discount the time of a short one."""
+        if pause_s < SHORT_PAUSE_S:
+            self.running_since_s += pause_s
+        else:
+            self.running_since_s, self.generation_at_start = now_s, generation_id
+            self.was_made = False

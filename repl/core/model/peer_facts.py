@@ -1,0 +1,65 @@
+"""What a peer has made known of itself: in a handshake, in STATUS, and when it went away."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from repl.core.model.throttle import ThrottleSettings, settings_from
+from repl.core.model.undo import Room, room_from
+from repl.core.wire import Fields
+
+UNKNOWN: Final = "unknown"
+
+
+class HandshakeTerms(NamedTuple):
+    """The peer's settings in the last agreed handshake. They outlive its connection."""
+
+    #: Whether the peer named this node's arbiter; None before the first such handshake.
+    shares_arbiter: bool | None = None
+    #: The read lease that the peer announced, or 0.
+    lease_s: float = 0.0
+    #: Whether the peer allowed wide write intents.
+    allows_wide: bool = False
+
+
+class ReportedStatus(NamedTuple):
+    """What the STATUS frames of one connection have said."""
+
+    role: str = UNKNOWN
+    disk_state: str = UNKNOWN
+    throttle: ThrottleSettings = ThrottleSettings()
+    #: The room in the peer's undo area; None if the peer reports none.
+    undo_room: Room | None = None
+    offers_rest: bool = False
+
+    def updated(self, fields: Fields) -> ReportedStatus:
+        """Return the status after another STATUS frame. Raises `PeerError`."""
+        return ReportedStatus(
+            fields.text("role", 40),
+            fields.text("disk_state", 40),
+            settings_from(fields),
+            room_from(fields),
+            fields.flag("rests") if fields.has("rests") else self.offers_rest,
+        )
+
+
+@dataclass(slots=True)
+class PeerAbsence:
+    """Since when a peer is away, and the signs that tell whether it is alive meanwhile."""
+
+    #: When the peer was last established or joining, or last showed a newer generation, on the
+    #: volume's monotonic clock. `reconnect_grace_s` counts from here.
+    since_s: float
+    #: The reason and code of the peer's last refusal. Cleared when its HELLO arrives.
+    refusal: str = ""
+    refusal_code: str = ""
+    #: This node refused the peer's last HELLO, which showed a replica without history.
+    shows_replacement: bool = False
+    #: When the peer's machine last held a connection of this node that it had not taken.
+    offer_waited_s: float = -math.inf
+    #: The peer has announced a clean stop, and sent no HELLO since. For display only.
+    has_stopped: bool = False
+    #: The peer was stopped as a primary with clients, and will ask for that role again.
+    will_resume: bool = False

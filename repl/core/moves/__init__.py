@@ -1,0 +1,1 @@
+"""Moving a replica to a third node, or replacing a lost one."""

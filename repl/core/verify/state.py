@@ -1,0 +1,19 @@
+"""The fields of verify. Each read checks `damaged`, so this module is compiled."""
+
+from __future__ import annotations
+
+from repl.core.model.differences import Differences
+from repl.core.verify.sectors import Sectors
+
+
+class VerifyState:
+    """What this node can check, and which faults of its replica it knows."""
+
+    def __init__(self, sectors: Sectors) -> None:
+        #: Whether this node can verify and repair. Its hello says so.
+        self.verifies = False
+        #: Whether this node knows the requests about stored digests. Its hello says so.
+        self.knows_digests = False
+        #: The ranges in which this replica is known to be damaged. No read trusts it there.
+        self.damaged: Differences = ()
+        self.sectors = sectors
