@@ -34,10 +34,11 @@ from repl.attach.daemon_volumes import DaemonVolumes
 from repl.backup.create import Ranges, Source
 from repl.backup.manifest import Manifest
 from repl.backup.names import DIGEST_BYTES, ZEROES
-from repl.backup.restore import Salvaging, filled
+from repl.backup.restore import Salvaging
 from repl.backup.snapshot import connect, listed_damage
 from repl.backup.store import Damaged, Progress, Store, no_progress
 from repl.messages.errors import Refused, ReplError
+from repl.system.images import filled
 
 #: The most bytes that are sent and not yet acknowledged.
 WINDOW_BYTES: Final = 8 << 20

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-from typing import Final
 
 from repl.api.commands import (
     RestoreBegin,
@@ -14,13 +13,10 @@ from repl.api.commands import (
 )
 from repl.api.standby import COPY_ID
 from repl.attach.client.connect import NoConnection
-from repl.attach.client.export_image import ExportImage
-from repl.attach.client.extents import data_extents
+from repl.attach.client.export_image import ExportImage, Unreadable
 from repl.backup.apply import Target, Writer
-from repl.backup.restore import filled
 from repl.messages.errors import Refused
-
-CHUNK_BYTES: Final = 1 << 20
+from repl.system.images import filled
 
 
 def clone(target: Target, export: str, snapshot_id: str) -> None:
@@ -51,26 +47,19 @@ def _copy(target: Target, export: str, snapshot_id: str) -> None:
             writer = Writer(target.address, begun["export"])
             stack.callback(writer.close)
             client.run(RestoreWrite(ticket=begun["ticket"]), volume)
-            for offset, length in data_extents(target.address, export, image.size_bytes):
-                for at in range(offset, offset + length, CHUNK_BYTES):
-                    data = _read(image, at, min(CHUNK_BYTES, offset + length - at), source)
-                    for start, end in filled(data):
-                        part = memoryview(data)[start:end]
-                        writer.send(at + start, len(part), part)
+            for offset, data in image.pieces():
+                for start, end in filled(data):
+                    part = memoryview(data)[start:end]
+                    writer.send(offset + start, len(part), part)
             writer.drain()
             client.run(RestoreFinish(ticket=begun["ticket"], backup=COPY_ID), volume)
-    except (NoConnection, OSError) as error:
-        advice = "replctl status"
-        raise Refused(what, str(error), advice, code="RESTORE_INTERRUPTED") from error
-
-
-def _read(image: ExportImage, offset: int, length: int, source: str) -> bytes:
-    try:
-        return image.read(offset, length)
-    except OSError as error:
+    except Unreadable as error:
         raise Refused(
             f"The snapshot of {source} is not copied.",
-            f"byte {offset} cannot be read: it is damaged, or the snapshot is given up",
+            f"byte {error.offset} cannot be read: it is damaged, or the snapshot is given up",
             f"replctl verify {source} --heal",
             code="SNAPSHOT_FAILED",
         ) from error
+    except (NoConnection, OSError) as error:
+        advice = "replctl status"
+        raise Refused(what, str(error), advice, code="RESTORE_INTERRUPTED") from error

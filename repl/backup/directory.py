@@ -16,6 +16,7 @@ from typing import Final, TypeVar
 from repl.backup import filesystem
 from repl.backup.backend import failed, full
 from repl.messages.errors import PermissionRefused
+from repl.system.files import name_new_file
 
 #: The folder of files that are being written.
 UNFINISHED: Final = "tmp"
@@ -23,7 +24,6 @@ UNFINISHED: Final = "tmp"
 PAUSES_S: Final = (0.0, 0.05, 0.2, 0.5, 1.0, 2.0)
 #: The object that a store always has.
 _CONFIG: Final = "config"
-_NO_HARD_LINKS: Final = (errno.EPERM, errno.EACCES, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL)
 _CHECK_MOUNT: Final = "check the path, and that its disk is mounted and writable:  findmnt --real"
 
 Result = TypeVar("Result")
@@ -273,23 +273,3 @@ def _repeated(action: Callable[[], Result], may_pass: Callable[[OSError], bool])
                 raise
         time.sleep(pause_s)
     return action()
-
-
-def name_new_file(temporary: Path, path: Path, folder: int | None = None) -> bool:
-    """Give a file the name `path`, unless that is taken. The old name may stay. Raises OSError.
-
-    folder: the descriptor of the directory that both paths are relative to.
-    """
-    try:
-        os.link(temporary, path, src_dir_fd=folder, dst_dir_fd=folder)
-    except FileExistsError:
-        # NFS repeats a request whose reply was lost, and then finds its own link.
-        return os.path.samestat(*(os.lstat(each, dir_fd=folder) for each in (temporary, path)))
-    except OSError as error:
-        if error.errno not in _NO_HARD_LINKS:
-            raise
-        with contextlib.suppress(FileNotFoundError):
-            os.lstat(path, dir_fd=folder)
-            return False
-        os.rename(temporary, path, src_dir_fd=folder, dst_dir_fd=folder)
-    return True

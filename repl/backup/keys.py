@@ -16,9 +16,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from repl.backup.directory import name_new_file
 from repl.messages.errors import UsageError
-from repl.system.files import opened_folder
+from repl.system.files import name_new_file, opened_folder
 
 KEY_BYTES: Final = 32
 NONCE_BYTES: Final = 12

@@ -4,29 +4,22 @@ from __future__ import annotations
 
 import errno
 import functools
-import itertools
-import os
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from repl.backup.directory import name_new_file
 from repl.backup.manifest import Manifest
 from repl.backup.names import DIGEST_BYTES, ZEROES
 from repl.backup.store import Damaged, Progress, Store, no_progress
 from repl.messages.errors import Refused, ReplError
-from repl.system.files import opened_folder
+from repl.system.images import Image, Piece, write_image
 
 CACHED_CHUNKS: Final = 32
 CACHED_PAGES: Final = 16
-#: A restore hands its file to the disk in steps of this size.
-WRITEBACK_BYTES: Final = 16 << 20
-_HOLE: Final = bytes(4096)
 
 
-class BackupImage:
-    """A backup as the `Image` of an overlay. It fetches only the chunks that are read."""
+class BackupImage(Image):
+    """A backup as an image. It fetches only the chunks that are read."""
 
     def __init__(self, store: Store, manifest: Manifest) -> None:
         self._store = store
@@ -49,11 +42,9 @@ class BackupImage:
             raise OSError(errno.EIO, error.why) from error
         return b"".join(parts)
 
-    def on_tick(self) -> None:
-        """Do nothing: a store needs no connection."""
-
-    def close(self) -> None:
-        """Do nothing: a store needs no connection."""
+    def pieces(self) -> Iterator[Piece]:
+        """Yield the chunks with data, of which several are fetched at a time. Raises ReplError."""
+        return differences(self._store, self._manifest)
 
 
 class Salvaging(Store):
@@ -118,31 +109,8 @@ def restore(store: Store, manifest: Manifest, path: Path, progress: Progress = n
 
     Returns the bytes that were written.
     """
-    written_bytes = handed_bytes = 0
     try:
-        if os.path.lexists(path):
-            raise FileExistsError(errno.EEXIST, "it exists, and is not overwritten")
-        descriptor, temporary = tempfile.mkstemp(".partial", "restore-", path.parent)
-        try:
-            with open(descriptor, "wb") as file:
-                file.truncate(manifest.size_bytes)
-                for offset, data in differences(store, manifest):
-                    for start, end in filled(data):
-                        file.seek(offset + start)
-                        written_bytes += file.write(memoryview(data)[start:end])
-                    if written_bytes >= handed_bytes + WRITEBACK_BYTES:
-                        # This starts the writeback, and frees the cache of the earlier steps.
-                        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
-                        handed_bytes = written_bytes
-                    progress(offset + len(data), manifest.size_bytes)
-                file.flush()
-                os.fsync(descriptor)
-            if not name_new_file(Path(temporary), path):
-                raise FileExistsError(errno.EEXIST, "it was created meanwhile")
-        finally:
-            Path(temporary).unlink(missing_ok=True)
-        with opened_folder(path.parent) as folder:
-            os.fsync(folder)
+        return write_image(BackupImage(store, manifest), path, progress)
     except Damaged:
         store.require_backup(manifest.id)  # a prune may have deleted it meanwhile
         raise
@@ -153,13 +121,3 @@ def restore(store: Store, manifest: Manifest, path: Path, progress: Progress = n
             "name a new file in a directory that has room:  df -h",
             code="RESTORE_FILE",
         ) from error
-    return written_bytes
-
-
-def filled(data: bytes) -> Iterator[tuple[int, int]]:
-    """Yield the start and end of each run of blocks that are not zeroes."""
-    starts = range(0, len(data), len(_HOLE))
-    for is_hole, run in itertools.groupby(starts, lambda at: data.startswith(_HOLE, at)):
-        if not is_hole:
-            blocks = list(run)
-            yield blocks[0], blocks[-1] + len(_HOLE)

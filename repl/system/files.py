@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Final
+
+_NO_HARD_LINKS: Final = (errno.EPERM, errno.EACCES, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL)
 
 
 def replace_file(path: Path, data: bytes, mode: int, owner: tuple[int, int] | None = None) -> None:
@@ -27,6 +31,26 @@ def replace_file(path: Path, data: bytes, mode: int, owner: tuple[int, int] | No
         raise
     with opened_folder(path.parent) as folder:
         os.fsync(folder)
+
+
+def name_new_file(temporary: Path, path: Path, folder: int | None = None) -> bool:
+    """Give a file the name `path`, unless that is taken. The old name may stay. Raises OSError.
+
+    folder: the descriptor of the directory that both paths are relative to.
+    """
+    try:
+        os.link(temporary, path, src_dir_fd=folder, dst_dir_fd=folder)
+    except FileExistsError:
+        # NFS repeats a request whose reply was lost, and then finds its own link.
+        return os.path.samestat(*(os.lstat(each, dir_fd=folder) for each in (temporary, path)))
+    except OSError as error:
+        if error.errno not in _NO_HARD_LINKS:
+            raise
+        with contextlib.suppress(FileNotFoundError):
+            os.lstat(path, dir_fd=folder)
+            return False
+        os.rename(temporary, path, src_dir_fd=folder, dst_dir_fd=folder)
+    return True
 
 
 def opened_folder(folder: str | Path) -> contextlib.AbstractContextManager[int]:

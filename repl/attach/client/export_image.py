@@ -1,4 +1,4 @@
-"""A read-only NBD export as the `Image` of an overlay, through restarts of its server.
+"""A read-only NBD export as an `Image`, through restarts of its server.
 
 An export's name may pass to other bytes while no client is connected. So the export is recognised
 by its description, and every read fails once the name leads to another one.
@@ -11,6 +11,7 @@ import errno
 import select
 import socket
 import time
+from collections.abc import Iterator
 from typing import Final
 
 from nbdserver.protocol import (
@@ -22,16 +23,27 @@ from nbdserver.protocol import (
     SIMPLE_REPLY,
 )
 from repl.attach.client.connect import NoConnection, exactly, negotiated
+from repl.attach.client.extents import data_extents
 from repl.attach.client.handshake import ask_for_description
+from repl.system.images import Image, Piece
 
 #: How long reads wait for a server that is away or silent. Then they fail until it is back.
 AWAY_S: Final = 60.0
 HANDSHAKE_S: Final = 10.0
 RETRY_PAUSE_S: Final = 0.2
+PIECE_BYTES: Final = 1 << 20
 _COOKIE: Final = bytes(8)
 
 
-class ExportImage:
+class Unreadable(OSError):
+    """A read of the export has failed at `offset`."""
+
+    def __init__(self, name: str, offset: int) -> None:
+        super().__init__(errno.EIO, f"{name} cannot be read")
+        self.offset = offset
+
+
+class ExportImage(Image):
     """The export `name` with this description. The constructor connects, or raises NoConnection."""
 
     def __init__(self, address: str, name: str, description: str) -> None:
@@ -46,7 +58,7 @@ class ExportImage:
         self._connect()
 
     def read(self, offset: int, length: int) -> bytes:
-        """Return exactly these bytes. Raises OSError."""
+        """Return exactly these bytes. Raises Unreadable."""
         if self._ends_s is None:
             self._ends_s = time.monotonic() + AWAY_S
         while not self._is_replaced and time.monotonic() < self._ends_s:
@@ -60,7 +72,13 @@ class ExportImage:
             if data is not None:
                 return data
             break
-        raise OSError(errno.EIO, f"{self._name} cannot be read")
+        raise Unreadable(self._name, offset)
+
+    def pieces(self) -> Iterator[Piece]:
+        """Yield all that the server does not report as zeroes. Raises Unreadable."""
+        for start, length in data_extents(self._address, self._name, self.size_bytes):
+            for offset in range(start, start + length, PIECE_BYTES):
+                yield offset, self.read(offset, min(PIECE_BYTES, start + length - offset))
 
     def on_tick(self) -> None:
         """Replace a lost connection, because only a connection keeps a snapshot from deletion."""

@@ -11,7 +11,7 @@ import errno
 import os
 import select
 import time
-from typing import Final, Protocol
+from typing import Final
 
 from nbdserver.protocol import (
     NBD_CMD_FLUSH,
@@ -24,26 +24,10 @@ from nbdserver.protocol import (
 from repl.attach.client.fuse_file import REQUEST_BYTES_MAX, FuseFile
 from repl.attach.client.relay_loop import Ended, end_unless_passing
 from repl.attach.client.replay_buffer import Kept
+from repl.system.images import Image
 
 BLOCK_BYTES: Final = 4096
 TICK_S: Final = 0.5
-
-
-class Image(Protocol):
-    """Bytes that never change. The object must be usable after a fork, so it runs no thread yet."""
-
-    @property
-    def size_bytes(self) -> int: ...
-
-    def read(self, offset: int, length: int) -> bytes:
-        """Return exactly these bytes, in bounded time. Raises OSError."""
-        ...
-
-    def on_tick(self) -> None:
-        """Do what keeps the image available. Called between reads, every `TICK_S`."""
-        ...
-
-    def close(self) -> None: ...
 
 
 class Overlay:

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from repl.attach.client import overlay
-from repl.attach.client.overlay import Image, Overlay
+from repl.attach.client.overlay import Overlay
 from repl.attach.drivers.fuse import FuseDriver, create_filesystem
 from repl.attach.drivers.loop_device import binding_of, open_loop
 from repl.attach.drivers.loop_driver import FUSE_DEVICE
@@ -36,6 +36,7 @@ from repl.attach.mount.filesystems import Content
 from repl.messages.errors import Refused, ReplError
 from repl.messages.sanitize import one_line
 from repl.system.files import read_attribute
+from repl.system.images import Image
 
 #: `losetup` shows the file's name, which is this and the image's name.
 FILE_PREFIX: Final = "repl-overlay-"

@@ -125,18 +125,19 @@ def image(session: Session, volume: str, file: str, number: int | None, partial:
 
     With --partial, the blocks that were not saved are holes, and the output lists the others.
     """
-    from repl.disk.undo.image import write_image
+    from repl.system.images import write_image
+    from repl.system.lifetime import interruptible
 
     chosen, version = _open(session, volume, number, partial)
     shows_progress = sys.stderr.isatty() and not session.as_json
 
-    def show(offset: int) -> None:
+    def show(offset: int, size_bytes: int) -> None:
         if shows_progress:
-            sys.stderr.write(f"{offset * 100 // version.size_bytes} %\r")
+            sys.stderr.write(f"{offset * 100 // size_bytes} %\r")
 
-    with _explained(volume, f"Cannot write {file}."):
-        write_image(version, file, show)
-        ranges = [(0, version.size_bytes)] if version.is_whole else list(version.saved_ranges())
+    with _explained(volume, f"Cannot write {file}."), interruptible():
+        write_image(version, Path(file), show)
+        ranges = list(version.readable_ranges())
     listed = [{"offset": start, "length": end - start} for start, end in ranges]
     session.object({"file": file, "version": chosen, "ranges": listed})
     if version.is_whole:

@@ -23,9 +23,11 @@ from repl.disk.delta.delta import Delta
 from repl.disk.delta.files import DiskFile
 from repl.disk.delta.format import BLOCK_BYTES, Damaged
 from repl.disk.undo.file import CHECKPOINT_BYTES, Header, Mark, OldBlocks
+from repl.system.images import Image, Piece
 
 #: A sector that the worker is just writing can look damaged. It is read again after these pauses.
 RETRY_PAUSES_S: Final = (0.01, 0.1)
+PIECE_BYTES: Final = 4 << 20
 
 
 class VersionGone(OSError):
@@ -36,7 +38,7 @@ class NotSaved(OSError):
     """A partial version does not have this range."""
 
 
-class Version:
+class Version(Image):
     """One discarded version. Every method blocks, raises OSError, and may run in any thread."""
 
     def __init__(self, path: str, backing: str | None) -> None:
@@ -64,6 +66,19 @@ class Version:
         data = chain.read(self._look_up, self._read_backing, self.size_bytes, offset, length)
         self.check()
         return data
+
+    def pieces(self) -> Iterator[Piece]:
+        """Yield the data of a whole version, or the saved blocks of a partial one."""
+        for start, end in self.readable_ranges():
+            for offset in range(start, end, PIECE_BYTES):
+                length = min(PIECE_BYTES, end - offset)
+                if not (self.is_whole and self.is_hole(offset, length)):
+                    yield offset, self.read(offset, length)
+        self.check()
+
+    def readable_ranges(self) -> Iterator[tuple[int, int]]:
+        """Yield the ascending ranges (start, end) that `read` accepts."""
+        return iter([(0, self.size_bytes)]) if self.is_whole else self.saved_ranges()
 
     def check(self) -> None:
         """Raise VersionGone unless all that was read from the backing until now is valid."""

@@ -19,9 +19,9 @@ from repl.disk.replica import undo
 from repl.disk.undo import file as undo_file
 from repl.disk.undo import version as undo_version
 from repl.disk.undo.file import HEADER_BYTES, State
-from repl.disk.undo.image import write_image
 from repl.disk.undo.version import NotSaved, VersionGone
 from repl.node.worker.datapath.verify_jobs import VerifyJobs
+from repl.system.images import write_image
 from tests.disk.undo.area import BLOCK, Replica
 
 #: More than one page of the index, with zeroes in the middle and a short last block.
@@ -79,7 +79,7 @@ def test_version_is_whole_under_concurrent_changes_and_restarts(
     replica.backing.punch(0, len(CONTENT))
     assert replica.states == {1: State.WHOLE}
     assert opened_before.read(0, len(CONTENT)) == CONTENT
-    write_image(replica.version(), str(replica.root / "old.img"), lambda offset: None)
+    write_image(replica.version(), replica.root / "old.img", lambda *_: None)
     assert (replica.root / "old.img").read_bytes() == CONTENT
 
 
@@ -212,7 +212,7 @@ def test_version_becomes_partial_and_the_write_goes_on(
     with pytest.raises(VersionGone):
         opened_before.read(64 << 10, BLOCK)
     with pytest.raises(VersionGone):
-        write_image(opened_before, str(replica.root / "old.img"), lambda offset: None)
+        write_image(opened_before, replica.root / "old.img", lambda *_: None)
     assert not (replica.root / "old.img").exists()
     # Blocks that match their checksums count, although their sync has failed.
     unsynced = [(64 << 10, 320 << 10)] if end == "full at the sync" else []

@@ -13,7 +13,7 @@ import pytest
 
 from repl.disk.delta.files import DiskFile
 from repl.disk.undo.file import State
-from repl.disk.undo.image import write_image
+from repl.system.images import write_image
 from tests.disk.undo.area import BLOCK, Replica
 from tests.disk.undo.test_area import CONTENT, change_at_random, failing
 
@@ -59,7 +59,7 @@ def test_version_stays_whole_under_new_writes_and_restarts(replica: Replica) -> 
         assert opened_before.read(0, len(CONTENT)) == CONTENT
     replica.backing.punch(0, len(CONTENT))
     assert replica.states == {1: State.WHOLE}
-    write_image(replica.version(), str(replica.root / "old.img"), lambda offset: None)
+    write_image(replica.version(), replica.root / "old.img", lambda *_: None)
     assert (replica.root / "old.img").read_bytes() == CONTENT
 
 
