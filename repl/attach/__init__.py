@@ -11,6 +11,6 @@ daemon. The layers, from the top; each imports only those below it:
 - `registry`: the records under RUN/attached/.
 - `kernel_nbd`, then `keeper`: attach a remote export with the kernel driver, without a monitor.
 - `drivers`: create the block device, with the kernel's nbd driver or with FUSE and a loop device.
-- `client`: the NBD client handshake, the replay proxy, the FUSE relay and the overlay.
+- `client`: the NBD client handshake, the FUSE relay and the overlay.
 - `host`: this host's programs, mounts, processes and block devices.
 """

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from repl.attach.drivers.driver import CLIENTS, Driver
+from repl.attach.drivers.driver import CLIENTS, FORMER_NAMES, Driver
 from repl.attach.drivers.force_detach import force_detach
 from repl.attach.host import stack, systemd, usage
 from repl.attach.host.bounded import wait_until
@@ -95,19 +95,14 @@ class Leftover:
     works: bool
 
 
-def drivers_for(host: Host, folder: Folder, record: Record | None = None) -> list[Driver]:
+def drivers_for(folder: Folder, record: Record | None = None) -> list[Driver]:
     """Return all drivers, best first. Given a record, they can recognize its device."""
     # Imported here to keep the start of `replctl` fast: most commands need no driver.
     from repl.attach.drivers.fuse import FuseDriver
     from repl.attach.drivers.kernel import KernelDriver
-    from repl.attach.drivers.nbdfuse import NbdfuseDriver
 
     mark, program = (record.mark, record.program) if record is not None else ("", None)
-    return [
-        KernelDriver(mark),
-        FuseDriver(mark, program),
-        NbdfuseDriver(host, folder.path, mark, program),
-    ]
+    return [KernelDriver(mark), FuseDriver(folder.path, mark, program)]
 
 
 class Attachments:
@@ -181,8 +176,9 @@ class Attachments:
         return None
 
     def _driver_of(self, folder: Folder, record: Record) -> Driver:
-        drivers = drivers_for(self._host, folder, record)
-        return next(driver for driver in drivers if driver.name == record.way)
+        drivers = drivers_for(folder, record)
+        name = FORMER_NAMES.get(record.way, record.way)
+        return next(driver for driver in drivers if driver.name == name)
 
     def clear_leftovers(self, volume: str, *, force: bool = False) -> None:
         """Remove what a crashed monitor left of the volume's attachment.
@@ -194,7 +190,7 @@ class Attachments:
         if (record is not None and record.guardian.alive) or not folder.path.exists():
             return
         if record is None:
-            for driver in drivers_for(self._host, folder):
+            for driver in drivers_for(folder):
                 driver.force_detach(None)
         else:
             driver = self._driver_of(folder, record)

@@ -50,7 +50,7 @@ def main() -> int:
     )
     host = Host()
     try:
-        driver = choose(drivers_for(host, folder), fields["way"])
+        driver = choose(drivers_for(folder), fields["way"])
         client = Client(fields["control"])
         if "hold" in fields:
             hold = Hold(client, settings.volume, **fields["hold"])

@@ -121,7 +121,6 @@ class Folder:
         self.path = self._attached / volume
         self.log_path = self._attached / ".logs" / volume
         self._lost_path = self._attached / ".lost" / volume
-        self.proxy_socket = self.path / "relay.sock"
         self.growth_socket = self.path / "grow.sock"
         self.tunnel_socket = self.path / "hold.sock"
         #: The stable name of the device, whose number depends on what else is attached.
@@ -129,10 +128,10 @@ class Folder:
 
     def make(self) -> None:
         """Create the directories. Raises ReplError, or Refused if the socket path is too long."""
-        if len(os.fsencode(self.proxy_socket)) > UNIX_PATH_BYTES_MAX:
+        if len(os.fsencode(self.growth_socket)) > UNIX_PATH_BYTES_MAX:
             raise Refused(
                 f"{self.volume} cannot be attached: the path of its socket would be too long.",
-                f"{self.proxy_socket} has over {UNIX_PATH_BYTES_MAX} bytes",
+                f"{self.growth_socket} has over {UNIX_PATH_BYTES_MAX} bytes",
                 "use a control socket in a folder with a shorter path ([node] control)",
                 code="ATTACH_IMPOSSIBLE",
             )

@@ -13,7 +13,6 @@ from pathlib import Path
 from nbdserver import protocol as nbd
 from nbdserver.export import ExportInfo, Refusal
 from nbdserver.handshake import Agreed, ExportAsked, Handshake
-from nbdserver.terms import ReplyStyle
 from repl.attach.monitor.history import Generation, Lineage
 from repl.messages.errors import DaemonUnreachable
 
@@ -62,7 +61,7 @@ class FakeNbd:
             agreed = await self._negotiate(reader, writer)
             if agreed is not None:
                 assert agreed.leftover == b""
-                await self._transmit(reader, writer, agreed.terms.style is ReplyStyle.EXTENDED)
+                await self._transmit(reader, writer)
         self._open.discard(writer)
         writer.close()
 
@@ -88,13 +87,10 @@ class FakeNbd:
                 return None
             handshake.receive_data(received)
 
-    async def _transmit(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_extended: bool
-    ) -> None:
-        layout = nbd.EXTENDED_REQUEST if is_extended else nbd.REQUEST
+    async def _transmit(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while True:
-            header = await reader.readexactly(layout.size)
-            _, _, command, cookie, offset, length = layout.unpack(header)
+            header = await reader.readexactly(nbd.REQUEST.size)
+            _, _, command, cookie, offset, length = nbd.REQUEST.unpack(header)
             data = b""
             if command == nbd.NBD_CMD_WRITE:
                 data = await reader.readexactly(length)
@@ -107,11 +103,6 @@ class FakeNbd:
             elif command == nbd.NBD_CMD_READ:
                 body = bytes(self.content[offset : offset + length])
             reply = struct.pack(">II8s", nbd.NBD_SIMPLE_REPLY_MAGIC, 0, cookie) + body
-            if is_extended:  # as Debian 13's nbdfuse asks for
-                kind = nbd.NBD_REPLY_TYPE_OFFSET_DATA if body else nbd.NBD_REPLY_TYPE_NONE
-                payload = body and struct.pack(">Q", offset) + body
-                start = nbd.NBD_EXTENDED_REPLY_MAGIC, nbd.NBD_REPLY_FLAG_DONE, kind, cookie, offset
-                reply = nbd.EXTENDED_CHUNK.pack(*start, len(payload)) + payload
             if self.cut_reply and body:
                 self.cut_reply = False
                 writer.write(reply[: len(reply) // 2])

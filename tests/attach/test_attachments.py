@@ -173,7 +173,7 @@ def test_device_whose_monitor_is_killed_while_it_is_detached_is_cleared(
     here: Here, monkeypatch: pytest.MonkeyPatch, works: bool
 ) -> None:
     driver = FakeDriver(here.host.diary)
-    driver.name, driver.outlives_monitor = "nbdfuse", works
+    driver.name, driver.outlives_monitor = "fuse", works
     monkeypatch.setattr(attaching, "drivers_for", lambda *_: [driver])
     here.told |= {"killed": True}
     here.attachments.attach("r0", WHERE, "attach")
@@ -357,7 +357,7 @@ def test_used_device_that_outlived_its_monitor_is_taken_only_by_force(
 ) -> None:
     left_behind(here)
     driver = FakeDriver(here.host.diary)
-    driver.name, driver.outlives_monitor = "nbdfuse", works
+    driver.name, driver.outlives_monitor = "fuse", works
     monkeypatch.setattr(attaching, "drivers_for", lambda *_: [driver])
     here.host.table = [Mount("/mnt", "ext4", DEVICE, "7:99")]
     assert here.attachments.left_with(here.host.table[0]) == Leftover("r0", works)
@@ -381,7 +381,7 @@ def test_open_device_that_outlived_its_monitor_is_taken_only_by_force(
 ) -> None:
     left_behind(here)
     driver = FakeDriver(here.host.diary)
-    driver.name, driver.outlives_monitor = "nbdfuse", True
+    driver.name, driver.outlives_monitor = "fuse", True
     monkeypatch.setattr(attaching, "drivers_for", lambda *_: [driver])
     here.host.held_by = ["77 (dd)"]
     with raises_code("DEVICE_IN_USE", Refused) as refused:

@@ -61,7 +61,7 @@ def test_removed_folder_leaves_only_the_log(tmp_path: Path) -> None:
     folder.make()
     folder.save(record())
     (folder.path / "fuse").mkdir()
-    folder.proxy_socket.touch()
+    folder.growth_socket.touch()
     folder.log_path.write_text("first\nlast\n")
     folder.remove()
     folder.remove()

@@ -1,7 +1,7 @@
 """The relay of the `fuse` driver: one process and one thread between /dev/fuse and the daemon.
 
-It does the work of nbdfuse and of the replay proxy, and keeps the invariants of `ReplayBuffer`. It
-never connects by itself. The monitor validates each connection and passes it through `RelayLink`.
+It keeps the invariants of `ReplayBuffer`, and never connects by itself. The monitor validates each
+connection and passes it through `RelayLink`.
 
 The relay must not share a process with the monitor. The monitor holds the loop device, and closing
 that may wait for /dev/fuse. A killed process that held both could never end.
@@ -26,7 +26,7 @@ _log = logging.getLogger("repl.attach")
 
 
 class RelayLink:
-    """The monitor's end of the link to a relay. It stands in for a `ReplayProxy`."""
+    """The monitor's end of the link to a relay."""
 
     def __init__(self, *, spin: bool = False) -> None:
         self._serve = SPIN if spin else SERVE

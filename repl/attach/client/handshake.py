@@ -1,4 +1,4 @@
-"""An attachment's NBD handshakes, sans-IO: as the daemon's client, and as the proxy's server.
+"""An attachment's NBD handshakes as the daemon's client, sans-IO.
 
 Each handshake is a generator of steps: `Send` these bytes, or `Need` exactly this many. It returns
 when the transmission phase begins. Nothing past the handshake is read, so the socket can be handed
@@ -19,24 +19,19 @@ from typing import Final
 
 from nbdserver.protocol import (
     CLIENT_FLAGS,
-    EXPORT_NAME_REPLY,
-    EXPORT_NAME_ZEROES_BYTES,
     GREETING,
     INFO_BLOCK_SIZE,
     INFO_EXPORT,
     NBD_FLAG_C_FIXED_NEWSTYLE,
     NBD_FLAG_C_NO_ZEROES,
-    NBD_FLAG_CAN_MULTI_CONN,
     NBD_FLAG_FIXED_NEWSTYLE,
     NBD_FLAG_NO_ZEROES,
     NBD_FLAG_READ_ONLY,
-    NBD_FLAG_SEND_DF,
     NBD_MAGIC,
     NBD_OPTION_MAGIC,
     NBD_REP_MAGIC,
     OPTION_HEADER,
     OPTION_REPLY,
-    PAYLOAD_BYTES_MAX,
     U16,
     U32,
     Info,
@@ -47,9 +42,6 @@ from nbdserver.protocol import (
 #: No valid option reply is longer: names and messages have at most 4096 bytes.
 REPLY_BYTES_MAX: Final = 64 << 10
 REPLIES_MAX: Final = 100
-OPTION_BYTES_MAX: Final = 64 << 10
-OPTIONS_MAX: Final = 100
-PREFERRED_BLOCK_BYTES: Final = 4096
 
 
 class HandshakeCause(enum.Enum):
@@ -213,53 +205,3 @@ def _refusal(kind: int, data: bytes) -> HandshakeFailed:
     cause = HandshakeCause.UNKNOWN if kind == Reply.ERR_UNKNOWN else HandshakeCause.REFUSED
     text = data.decode(errors="replace").strip()
     return HandshakeFailed(cause, text or f"the NBD server refused with 0x{kind:08x}")
-
-
-def serve(offer: Offer) -> Steps:
-    """Run the server handshake for one trusted client, accepting any export name.
-
-    Structured replies and multiple connections are not offered, because the replay proxy supports
-    neither. Raises HandshakeFailed.
-    """
-    lacking = NBD_FLAG_SEND_DF | NBD_FLAG_CAN_MULTI_CONN
-    offered = Offer(offer.size_bytes, offer.flags & ~lacking)
-    yield Send(
-        GREETING.pack(NBD_MAGIC, NBD_OPTION_MAGIC, NBD_FLAG_FIXED_NEWSTYLE | NBD_FLAG_NO_ZEROES)
-    )
-    (client_flags,) = CLIENT_FLAGS.unpack((yield Need(CLIENT_FLAGS.size)))
-    for _ in range(OPTIONS_MAX):
-        magic, option, length = OPTION_HEADER.unpack((yield Need(OPTION_HEADER.size)))
-        if magic != NBD_OPTION_MAGIC or length > OPTION_BYTES_MAX:
-            raise HandshakeFailed(
-                HandshakeCause.NOT_NBD, "the proxy's client sent an invalid option"
-            )
-        if length:
-            yield Need(length)
-        if option in (Option.GO, Option.INFO):
-            yield Send(_infos(offered, option) + _reply(option, Reply.ACK))
-            if option == Option.GO:
-                return offered
-        elif option == Option.EXPORT_NAME:
-            padding = 0 if client_flags & NBD_FLAG_C_NO_ZEROES else EXPORT_NAME_ZEROES_BYTES
-            yield Send(EXPORT_NAME_REPLY.pack(offered.size_bytes, offered.flags) + bytes(padding))
-            return offered
-        elif option == Option.ABORT:
-            yield Send(_reply(option, Reply.ACK))
-            raise HandshakeFailed(
-                HandshakeCause.REFUSED, "the proxy's client aborted the handshake"
-            )
-        else:
-            yield Send(_reply(option, Reply.ERR_UNSUP))
-    raise HandshakeFailed(
-        HandshakeCause.NOT_NBD, f"the proxy's client sent over {OPTIONS_MAX} options"
-    )
-
-
-def _infos(offer: Offer, option: int) -> bytes:
-    size = INFO_EXPORT.pack(Info.EXPORT, offer.size_bytes, offer.flags)
-    blocks = INFO_BLOCK_SIZE.pack(Info.BLOCK_SIZE, 1, PREFERRED_BLOCK_BYTES, PAYLOAD_BYTES_MAX)
-    return _reply(option, Reply.INFO, size) + _reply(option, Reply.INFO, blocks)
-
-
-def _reply(option: int, kind: Reply, data: bytes = b"") -> bytes:
-    return OPTION_REPLY.pack(NBD_REP_MAGIC, option, kind, len(data)) + data

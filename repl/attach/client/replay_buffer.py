@@ -1,6 +1,17 @@
-"""The requests that a relay or a replay proxy keeps until their replies are complete. No I/O.
+"""The requests that the relay keeps until their replies are complete. No I/O.
 
-`repl/attach/client/replay_proxy.py` states the invariants.
+A restart of the daemon must block a filesystem's I/O, not fail it. So the relay resends the kept
+requests on the next connection. That is safe for three reasons: requests are idempotent; they are
+resent in their original order; and the server applies nothing from an abandoned connection once it
+has admitted the next one.
+
+Invariants:
+
+- A reply reaches the client completely or not at all.
+- Each request gets exactly one reply.
+- The server's I/O errors are passed on. No other failure is turned into one.
+
+Spec: proto.md, "Transmission phase", simple replies only.
 """
 
 from __future__ import annotations
@@ -9,17 +20,8 @@ from collections.abc import Callable
 from typing import Final
 
 from nbdserver.protocol import (
-    NBD_CMD_DISC,
-    NBD_CMD_READ,
-    NBD_CMD_TRIM,
-    NBD_CMD_WRITE,
-    NBD_CMD_WRITE_ZEROES,
     NBD_ESHUTDOWN,
-    NBD_REQUEST_MAGIC,
     NBD_SIMPLE_REPLY_MAGIC,
-    PAYLOAD_BYTES_MAX,
-    REQUEST,
-    REQUEST_BYTES,
     SIMPLE_REPLY,
     SIMPLE_REPLY_BYTES,
 )
@@ -30,10 +32,6 @@ PENDING_BYTES_MAX: Final = 64 << 20
 RECEIVE_BYTES: Final = 256 << 10
 
 _unpack_reply: Final[Callable[[memoryview, int], tuple[int, int, bytes]]] = SIMPLE_REPLY.unpack_from
-
-
-class ClientViolation(Exception):
-    """The client sent an invalid request."""
 
 
 class ServerViolation(Exception):
@@ -54,14 +52,13 @@ class Kept:
 
 
 class ReplayBuffer:
-    """One client's outstanding requests, and the partly received messages of both sides."""
+    """One client's outstanding requests, and the partly received reply."""
 
     def __init__(self) -> None:
         #: Complete requests by cookie, in order of arrival.
         self._pending: dict[bytes, Kept] = {}
         #: The memory that they and their replies need.
         self._pending_bytes = 0
-        self._from_client = bytearray()
         #: Its bytes from `_start` to `_end` are the beginning of a reply.
         self._from_server = memoryview(bytearray(RECEIVE_BYTES))
         self._usual_room = self._from_server
@@ -70,8 +67,6 @@ class ReplayBuffer:
         self._end = 0
         #: The length of that reply, or 0 until its header is complete.
         self._awaited_bytes = 0
-        #: The client has sent NBD_CMD_DISC. Anything after it is ignored.
-        self.left = False
 
     @property
     def full(self) -> bool:
@@ -83,55 +78,21 @@ class ReplayBuffer:
         """The number of requests without a reply."""
         return len(self._pending)
 
-    def requests_in(self, received: bytes) -> list[bytes]:
-        """Consume bytes from the client and return the completed requests, to be forwarded.
-
-        Raises ClientViolation. NBD_CMD_DISC sets `left`, and no later request is returned.
-        """
-        buffer = self._from_client
-        buffer += received
-        position, whole = 0, []
-        while not self.left and len(buffer) - position >= REQUEST_BYTES:
-            magic, flags, command, cookie, offset, length = REQUEST.unpack_from(buffer, position)
-            if magic != NBD_REQUEST_MAGIC:
-                raise ClientViolation(f"request magic 0x{magic:08x}")
-            if command == NBD_CMD_DISC:
-                self.left = True
-                break
-            payload_bytes = length if command == NBD_CMD_WRITE else 0
-            if payload_bytes > PAYLOAD_BYTES_MAX:
-                raise ClientViolation(f"a write of {payload_bytes} bytes")
-            end = position + REQUEST_BYTES + payload_bytes
-            if len(buffer) < end:
-                break
-            if cookie in self._pending:
-                raise ClientViolation(f"cookie {cookie.hex()} is in use")
-            if command == NBD_CMD_TRIM:
-                request = REQUEST.pack(magic, flags, NBD_CMD_WRITE_ZEROES, cookie, offset, length)
-            else:
-                with memoryview(buffer) as view:
-                    request = bytes(view[position:end])
-            self.keep(Kept(cookie, request, length if command == NBD_CMD_READ else 0))
-            whole.append(request)
-            position = end
-        del buffer[:position]
-        return whole
-
     def keep(self, kept: Kept) -> None:
         """Keep a complete and valid request, with an unused cookie, until its reply arrives."""
         self._pending[kept.cookie] = kept
         self._pending_bytes += len(kept.request) + kept.read_bytes
 
-    def room(self, at_least_bytes: int = 0) -> memoryview:
+    def room(self) -> memoryview:
         """Return the place for the server's next bytes. It reuses that of the former replies.
 
         The room for a large reply ends after the next header, so little has to move afterwards.
         """
         former, held = self._from_server, self._end - self._start
-        if not held and not at_least_bytes:
+        if not held:
             self._start = self._end = 0
             return self._usual_room
-        end = max(RECEIVE_BYTES, self._awaited_bytes + SIMPLE_REPLY_BYTES, held + at_least_bytes)
+        end = max(RECEIVE_BYTES, self._awaited_bytes + SIMPLE_REPLY_BYTES)
         if end > len(former):
             self._from_server = memoryview(bytearray(end))
             self._usual_room = self._from_server[:RECEIVE_BYTES]
@@ -167,15 +128,6 @@ class ReplayBuffer:
             self._pending_bytes -= len(kept.request) + kept.read_bytes
         self._start, self._end = position, filled
         return whole
-
-    def replies_in(self, received: bytes) -> list[bytes]:
-        """Do as `replies_in_room` for bytes from elsewhere, and return the replies."""
-        count = len(received)
-        self.room(count)[:count] = received
-        return [
-            SIMPLE_REPLY.pack(NBD_SIMPLE_REPLY_MAGIC, kept.error, kept.cookie) + kept.data
-            for kept in self.replies_in_room(count)
-        ]
 
     def _request_of(self, magic: int, error: int, cookie: bytes) -> Kept:
         """Return the request that a reply header answers. Raises ServerViolation."""

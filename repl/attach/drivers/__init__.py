@@ -1,1 +1,1 @@
-"""The drivers that create a block device: kernel nbd, and a loop device on FUSE or nbdfuse."""
+"""The drivers that create a block device: kernel nbd, and a loop device on FUSE."""

@@ -17,9 +17,11 @@ from repl.attach.host.processes import ProcessId
 from repl.messages.errors import Refused, ReplError
 
 #: The names of all drivers, best first.
-NAMES = ("kernel-nbd", "fuse", "nbdfuse")
+NAMES = ("kernel-nbd", "fuse")
+#: A driver of releases up to 0.3, which `--way` and records may still name, and its successor.
+FORMER_NAMES = {"nbdfuse": "fuse"}
 #: An attachment's connections to the daemon: the monitor's, and with kernel nbd the kernel's own.
-CLIENTS = {"kernel-nbd": 2, "fuse": 1, "nbdfuse": 1}
+CLIENTS = {"kernel-nbd": 2, "fuse": 1}
 DETACH_TIMEOUT_S = 15.0
 POLL_PAUSE_S = 0.02
 
@@ -94,7 +96,7 @@ def choose(drivers: Sequence[Driver], wanted: str = "") -> Driver:
     """
     lacks = []
     for driver in drivers:
-        if wanted in ("", driver.name):
+        if FORMER_NAMES.get(wanted, wanted) in ("", driver.name):
             if not (why := driver.why_unavailable()):
                 return driver
             lacks.append(f"{driver.name}: {why}")
@@ -103,6 +105,6 @@ def choose(drivers: Sequence[Driver], wanted: str = "") -> Driver:
         "; ".join(lacks),
         "leave out --way to use the best available driver"
         if wanted
-        else "install one:  apt-get install libnbd-bin fuse3",
+        else "load the kernel's modules:  modprobe nbd   or:  modprobe -a fuse loop",
         code="ATTACH_IMPOSSIBLE",
     )

@@ -1,19 +1,16 @@
 """The driver for a kernel without nbd: a loop device on a file that our own relay serves by FUSE.
 
-The file's filesystem is never attached to a directory, so no mount table shows it and nothing has
+The file's filesystem is attached to no directory, so no mount table shows it and nothing has
 to unmount it. It goes when the loop device releases the file, and the relay then exits. The kernel
 kills the relay when the monitor exits. Once the relay is dead, every request to the file fails.
-
-See fsopen(2), fsconfig(2) and fsmount(2), since Linux 5.2.
 """
 
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import os
-import stat
+import signal
 import subprocess
 from pathlib import Path
 from typing import Final
@@ -21,9 +18,18 @@ from typing import Final
 from nbdserver.linux.process import die_with_parent
 from repl.attach.client import fuse_relay
 from repl.attach.client.fuse_relay import RelayLink
-from repl.attach.drivers.driver import await_detach
-from repl.attach.drivers.loop_device import open_loop, take_file_size
-from repl.attach.drivers.loop_driver import FUSE_DEVICE, LEAVE_S, LoopDriver
+from repl.attach.drivers.driver import Driver, await_detach
+from repl.attach.drivers.fuse_mount import (
+    FUSE_DEVICE,
+    create_filesystem,
+    remove_mount_point,
+    why_no_fuse,
+)
+from repl.attach.drivers.loop_device import (
+    binding_of,
+    open_loop,
+    take_file_size,
+)
 from repl.attach.host.processes import ProcessId
 from repl.messages.errors import ReplError
 from repl.system import log_stream
@@ -31,46 +37,55 @@ from repl.system.spawn import own_environment, own_program
 
 #: `mount` and `losetup` show the file's name, and mkfs.btrfs tells loop devices apart by it.
 FILE_PREFIX: Final = "repl-volume-"
-#: System calls from this number on are the same on all architectures that we run on.
-_FSOPEN, _FSCONFIG, _FSMOUNT = 430, 431, 432
-_CLOEXEC: Final = 1
-_SET_STRING, _CREATE = 1, 6
-
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
-class FuseDriver(LoopDriver):
-    """The fuse driver. Its `program` is the relay."""
+#: How long the program may take to exit once the loop device is gone.
+LEAVE_S: Final = 2.0
+
+
+class FuseDriver(Driver):
+    """The fuse driver. Its `mark` identifies the loop binding, and its `program` is the relay.
+
+    `folder` is the attachment's.
+    """
 
     name = "fuse"
     #: The monitor sets this before `attach`.
     link: RelayLink | None = None
 
-    def why_unavailable(self) -> str:
-        if why := super().why_unavailable():
-            return why
-        try:
-            os.close(_call(_FSOPEN, b"fuse", _CLOEXEC))
-        except OSError as error:
-            return f"fsopen cannot create a FUSE filesystem: {error.strerror}"
-        return ""
+    def __init__(self, folder: Path, mark: str = "", program: ProcessId | None = None) -> None:
+        super().__init__(mark, program)
+        self._process: subprocess.Popen[bytes] | None = None
+        self._loop: int | None = None
+        self._mount_point = folder / "fuse"
 
-    def _open_loop(self, address: str, export: str) -> tuple[int, str]:
+    def why_unavailable(self) -> str:
+        return why_no_fuse()
+
+    def attach(self, address: str, export: str) -> Path:
+        try:
+            self._loop, device = self._open_loop(export)
+            self.mark = binding_of(device)
+        except BaseException as error:
+            self.force_detach(None)
+            if isinstance(error, OSError):
+                raise ReplError(
+                    f"{export} could not be attached through FUSE.",
+                    f"no loop device: {error.strerror or error}",
+                    "see what the kernel says:  dmesg | tail",
+                    code="ATTACH_FAILED",
+                ) from error
+            raise
+        return Path(device)
+
+    def _open_loop(self, export: str) -> tuple[int, str]:
         with contextlib.ExitStack() as stack:
             with open(FUSE_DEVICE, "r+b", buffering=0) as fuse:
-                mount = create_filesystem(fuse.fileno())
+                mount = create_filesystem(fuse.fileno(), self._mount_point)
                 stack.callback(os.close, mount)
                 self._start(fuse.fileno())
             # Only the relay holds /dev/fuse now, so this fails instead of hanging if it dies.
             return open_loop(Path(f"/proc/self/fd/{mount}/{FILE_PREFIX}{export}"))
-
-    def _failed(self, volume: str, why: str) -> ReplError:
-        return ReplError(
-            f"{volume} could not be attached through FUSE.",
-            why,
-            f"try the other driver:  replctl attach {volume} --way nbdfuse",
-            code="ATTACH_FAILED",
-        )
 
     def _start(self, fuse: int) -> None:
         assert self.link is not None and self.size_bytes
@@ -108,31 +123,30 @@ class FuseDriver(LoopDriver):
         if status or self.owns(device):
             raise OSError(errno.EIO, "the relay ended before the device was closed")
 
+    def force_detach(self, device: Path | None) -> None:
+        # Once the program is dead, the kernel fails all requests to its file, even those in flight.
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+        elif self.program is not None:
+            self.program.signal(signal.SIGKILL)
+        loop, self._loop = self._loop, None
+        if loop is not None:
+            os.close(loop)
+        # A killed monitor may have left a mount there, as may the nbdfuse of an older release.
+        remove_mount_point(self._mount_point)
 
-def create_filesystem(fuse: int) -> int:
-    """Create a FUSE filesystem, and return a descriptor of its mount."""
-    options = {
-        "source": "repl",
-        "fd": str(fuse),
-        "rootmode": f"{stat.S_IFDIR:o}",
-        "user_id": str(os.geteuid()),
-        "group_id": str(os.getegid()),
-    }
-    context = _call(_FSOPEN, b"fuse", _CLOEXEC)
-    try:
-        for key, value in options.items():
-            _call(_FSCONFIG, context, _SET_STRING, key.encode(), value.encode(), 0)
-        _call(_FSCONFIG, context, _CREATE, None, None, 0)
-        return _call(_FSMOUNT, context, _CLOEXEC, 0)
-    finally:
-        os.close(context)
+    def owns(self, device: Path) -> bool:
+        return bool(self.mark) and binding_of(str(device)) == self.mark
 
+    def _flush_and_close(self) -> None:
+        # Take the descriptor first: the device may be force-detached during the flush.
+        loop, self._loop = self._loop, None
+        if loop is not None:
+            try:
+                os.fsync(loop)
+            finally:
+                os.close(loop)
 
-def _call(number: int, *arguments: bytes | int | None) -> int:
-    """Make a system call. Raises OSError."""
-    words = [ctypes.c_long(each) if isinstance(each, int) else each for each in arguments]
-    result: int = _libc.syscall(ctypes.c_long(number), *words)
-    if result < 0:
-        error = ctypes.get_errno()
-        raise OSError(error, os.strerror(error))
-    return result
+    def _has_ended(self) -> bool:
+        return self._process is not None and self._process.poll() is not None

@@ -27,7 +27,6 @@ NO_DISKSEQ: Final = "it needs Linux 5.15 or later, to recognise its loop device 
 _CTL_GET_FREE: Final = 0x4C82
 _CONFIGURE: Final = 0x4C0A
 _CLEAR: Final = 0x4C01
-_SET_STATUS64: Final = 0x4C04
 _GET_STATUS64: Final = 0x4C05
 _SET_CAPACITY: Final = 0x4C07
 _FLAG_AUTOCLEAR: Final = 4
@@ -46,27 +45,25 @@ SECTOR_BYTES: Final = 512
 ATTEMPTS: Final = 64
 
 
-def open_loop(file: Path, limit_bytes: int = 0) -> tuple[int, str]:
+def open_loop(file: Path) -> tuple[int, str]:
     """Bind a free loop device to `file`; return its open descriptor and its path. Raises OSError.
 
     Closing the descriptor frees the device, as soon as it has no other user.
-
-    limit_bytes: the size of the device, if it is not to be that of the file.
     """
     with opened(file, os.O_RDWR) as backing, opened(CONTROL, os.O_RDWR) as control:
         for _ in range(ATTEMPTS):
             path = f"/dev/loop{fcntl.ioctl(control, _CTL_GET_FREE)}"
-            descriptor = _bind(path, backing, limit_bytes)
+            descriptor = _bind(path, backing)
             if descriptor is not None:
                 return descriptor, path
     raise OSError(errno.EBUSY, "other processes took every free loop device first")
 
 
-def _bind(path: str, backing: int, limit_bytes: int) -> int | None:
+def _bind(path: str, backing: int) -> int | None:
     """Open the device and bind it; None if another process was quicker."""
     descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     flags = _FLAG_AUTOCLEAR | _FLAG_PARTSCAN | _FLAG_DIRECT_IO
-    info = _INFO.pack(0, 0, 0, 0, limit_bytes, 0, 0, 0, flags, b"", b"", b"", 0, 0)
+    info = _INFO.pack(0, 0, 0, 0, 0, 0, 0, 0, flags, b"", b"", b"", 0, 0)
     try:
         fcntl.ioctl(descriptor, _CONFIGURE, _CONFIG.pack(backing, SECTOR_BYTES, info, b""))
     except OSError as error:
@@ -79,20 +76,9 @@ def _bind(path: str, backing: int, limit_bytes: int) -> int | None:
 
 def take_file_size(descriptor: int | None) -> None:
     """Give a loop device the current size of its file. Raises OSError."""
-    fcntl.ioctl(_open(descriptor), _SET_CAPACITY)
-
-
-def set_limit(descriptor: int | None, limit_bytes: int) -> None:
-    """Change the size of a loop device that was bound with a limit. Raises OSError."""
-    info = list(_INFO.unpack(fcntl.ioctl(_open(descriptor), _GET_STATUS64, bytes(_INFO.size))))
-    info[4] = limit_bytes
-    fcntl.ioctl(_open(descriptor), _SET_STATUS64, _INFO.pack(*info))
-
-
-def _open(descriptor: int | None) -> int:
     if descriptor is None:
         raise OSError(errno.ENXIO, "the device is being detached")
-    return descriptor
+    fcntl.ioctl(descriptor, _SET_CAPACITY)
 
 
 def clear_orphans_on(device: str) -> None:

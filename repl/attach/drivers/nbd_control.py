@@ -266,7 +266,7 @@ def open_control() -> NbdControl:
         raise Refused(
             "This kernel has no nbd driver.",
             "the nbd module could not be loaded",
-            "modprobe nbd, or attach through nbdfuse",
+            "modprobe nbd, or attach through FUSE",
             code="ATTACH_IMPOSSIBLE",
         ) from error
     except PermissionError as error:

@@ -1,7 +1,7 @@
 """Time limits: for polling, and for system calls that wait for a block device uninterruptibly.
 
-Opening a disk waits while the kernel reads its partition table. With nbdfuse that read passes
-through the attachment monitor, which would deadlock if it waited for the open without a limit.
+Opening a disk waits while the kernel reads its partition table. That read may need a new connection
+from the attachment monitor, which would deadlock if it waited for the open without a limit.
 """
 
 from __future__ import annotations

@@ -44,8 +44,6 @@ _WITHOUT_FLUSH = struct.pack("=I", 2)
 
 #: The Debian package of each program.
 PACKAGES = {
-    "nbdfuse": "libnbd-bin",
-    "fusermount3": "fuse3",
     "mkfs.ext4": "e2fsprogs",
     "e2fsck": "e2fsprogs",
     "mkfs.xfs": "xfsprogs",

@@ -21,7 +21,7 @@ from typing import Final
 from repl.system.files import read_attribute
 
 #: Asks a monitor to unmount and detach. systemd sends it to every process of the scope, so it has
-#: to be a signal that nbdfuse and umount ignore.
+#: to be a signal that the relay and umount ignore.
 RELEASE_SIGNAL: Final = signal.SIGWINCH
 SCOPE_PREFIX: Final = "repl-attachment-"
 MOUNT_PREFIX: Final = "repl-mount@"

@@ -17,7 +17,6 @@ import contextlib
 import logging
 import os
 import signal
-import socket
 import threading
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace
@@ -28,8 +27,7 @@ from typing import Any, Final
 from nbdserver.linux.process import become_io_flusher
 from repl.attach.client.fuse_relay import RelayLink
 from repl.attach.client.handshake import HandshakeCause, HandshakeFailed, Offer
-from repl.attach.client.replay_proxy import ReplayProxy
-from repl.attach.drivers import nbdfuse
+from repl.attach.client.idle_link import IdleLink
 from repl.attach.drivers.driver import Driver
 from repl.attach.drivers.force_detach import force_detach
 from repl.attach.drivers.fuse import FuseDriver
@@ -88,9 +86,9 @@ class Monitor:
         self._driver = driver
         self._host = host
         self._announce = announce
-        self._proxy: ReplayProxy | RelayLink = ReplayProxy()
+        self._link: IdleLink | RelayLink = IdleLink()
         if isinstance(driver, FuseDriver):
-            self._proxy = driver.link = RelayLink(spin=settings.spin)
+            self._link = driver.link = RelayLink(spin=settings.spin)
         #: The relay, from the time that it is about to start.
         self._relay: RelayLink | None = None
         self._liveness = DaemonLiveness(settings.dead_after_s)
@@ -98,7 +96,7 @@ class Monitor:
             settings.address,
             settings.volume,
             daemon,
-            self._proxy,
+            self._link,
             self._liveness,
             self._on_connection_change,
             daemon_process,
@@ -136,7 +134,8 @@ class Monitor:
             self._driver.permit = self._connection.why_rejected
             if self._tunnel is not None:
                 self._driver.connect = partial(self._tunnel.connect_from_thread, loop, "driver")
-            device = await self._attach(offer, reconnecting)
+            self._driver.size_bytes = offer.size_bytes
+            device = await self._make_device(reconnecting)
             try:
                 with contextlib.closing(await self._serve_growth(device)):
                     self._on_attached(device)
@@ -154,7 +153,7 @@ class Monitor:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             threading.excepthook = former_hook
-            self._proxy.drop_server()
+            self._link.drop_server()
             if self._tunnel is not None:
                 await self._tunnel.close()
             self._folder.remove(lost=self._is_force_detached)
@@ -225,8 +224,8 @@ class Monitor:
     async def _serve_growth(self, device: Path) -> asyncio.AbstractServer:
         async def enlarge(size_bytes: int) -> None:
             self._connection.require_size(size_bytes)
-            if isinstance(self._proxy, RelayLink):
-                await self._proxy.enlarge(size_bytes)
+            if isinstance(self._link, RelayLink):
+                await self._link.enlarge(size_bytes)
             await asyncio.to_thread(self._driver.enlarge, device, size_bytes)
 
         volume = self._settings.volume
@@ -274,7 +273,7 @@ class Monitor:
 
     async def _open_connection(self) -> Offer:
         volume, tunnel = self._settings.volume, self._tunnel
-        relay = self._proxy if isinstance(self._proxy, RelayLink) else None
+        relay = self._link if isinstance(self._link, RelayLink) else None
         try:
             if tunnel is not None:
                 await tunnel.open()
@@ -303,33 +302,10 @@ class Monitor:
             )
         return offer
 
-    async def _attach(self, offer: Offer, reconnecting: asyncio.Task[None]) -> Path:
-        """Create the device, through the replay proxy for nbdfuse, which never reconnects."""
-        self._driver.size_bytes = offer.size_bytes
-        if not isinstance(self._driver, nbdfuse.NbdfuseDriver):
-            return await self._make_device(self._settings.address, reconnecting)
-        offer = replace(offer, size_bytes=max(offer.size_bytes, nbdfuse.FILE_BYTES))
-        assert isinstance(self._proxy, ReplayProxy)
-        proxy_socket = self._folder.proxy_socket
-        proxy_socket.unlink(missing_ok=True)
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC) as listener:
-            listener.bind(str(proxy_socket))
-            listener.listen(1)
-            listener.setblocking(False)
-            accepting = asyncio.create_task(self._proxy.take_client(listener, offer))
-            try:
-                return await self._make_device(str(proxy_socket), reconnecting)
-            finally:
-                accepting.cancel()
-                (outcome,) = await asyncio.gather(accepting, return_exceptions=True)
-                if isinstance(outcome, Exception):
-                    _log.error("%s could not connect.", self._driver.name, exc_info=outcome)
-                proxy_socket.unlink(missing_ok=True)
-
-    async def _make_device(self, address: str, reconnecting: asyncio.Task[None]) -> Path:
+    async def _make_device(self, reconnecting: asyncio.Task[None]) -> Path:
         """Create the device. That reads from it, so give up if the attachment dies meanwhile."""
         making = asyncio.create_task(
-            asyncio.to_thread(self._driver.attach, address, self._settings.volume)
+            asyncio.to_thread(self._driver.attach, self._settings.address, self._settings.volume)
         )
         try:
             await _first_of([making, reconnecting], [self._force_requested])
@@ -344,12 +320,12 @@ class Monitor:
             raise self._failed(self._liveness.reason) from error
 
     async def _watch(self, device: Path, reconnecting: asyncio.Task[None]) -> int:
-        forcing = [self._force_requested, self._proxy.client_gone]
+        forcing = [self._force_requested, self._link.client_gone]
         await _first_of([reconnecting], [*forcing, self._detach_requested])
         while True:
             if reconnecting.done() or self._force_requested.is_set():
                 return await self._force_detach(device, self._why_forced(reconnecting))
-            if self._proxy.client_gone.is_set():
+            if self._link.client_gone.is_set():
                 return await self._force_detach(device, f"{self._driver.name} ended")
             if not self._in_use(device):
                 return await self._detach(device, reconnecting)
@@ -412,7 +388,8 @@ class Monitor:
         self._is_force_detached = True
         self._note(replace(self._record, phase=Phase.ENDING, frozen=reason))
         _log.error("%s is force-detached from %s: %s.", volume, device, reason)
-        self._proxy.drop_client()
+        if isinstance(self._link, RelayLink):
+            self._link.drop_client()
         await asyncio.to_thread(force_detach, self._driver, self._host, device)
         return FORCE_DETACH_EXIT_STATUS
 

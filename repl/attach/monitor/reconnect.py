@@ -14,12 +14,20 @@ import socket
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
 
 from repl.attach.client.connect import host_and_port
 from repl.attach.client.fuse_relay import RelayLink
-from repl.attach.client.handshake import HandshakeCause, HandshakeFailed, Offer, ask_for
-from repl.attach.client.replay_proxy import ReplayProxy, negotiate
+from repl.attach.client.handshake import (
+    HandshakeCause,
+    HandshakeFailed,
+    Need,
+    Offer,
+    Send,
+    Steps,
+    ask_for,
+)
+from repl.attach.client.idle_link import IdleLink
 from repl.attach.monitor.daemon_liveness import DaemonLiveness, DaemonProcess
 from repl.attach.monitor.history import Lineage, taken_over
 from repl.messages.errors import ReplError
@@ -51,7 +59,7 @@ class Daemon(Protocol):
 
 
 class DaemonConnection:
-    """One volume's connection to the daemon. Each validated socket is handed to the proxy.
+    """One volume's connection to the daemon. Each validated socket is handed to the link.
 
     `connect` supplies the sockets in place of `address`. It raises OSError or HandshakeFailed.
     """
@@ -61,7 +69,7 @@ class DaemonConnection:
         address: str,
         volume: str,
         daemon: Daemon,
-        proxy: ReplayProxy | RelayLink,
+        link: IdleLink | RelayLink,
         liveness: DaemonLiveness,
         on_change: Callable[[], None],
         process: DaemonProcess | None = None,
@@ -71,7 +79,7 @@ class DaemonConnection:
         self._address = address
         self._volume = volume
         self._daemon = daemon
-        self._proxy = proxy
+        self._link = link
         self.liveness = liveness
         self._on_change = on_change
         self._process = process
@@ -84,7 +92,7 @@ class DaemonConnection:
     async def open(self, is_provisional: Callable[[], bool] = bool) -> Offer:
         """Make the first connection. Raises OSError, HandshakeFailed, ReplError.
 
-        If it `is_provisional`, it only supplies the offer, and `keep` makes the proxy's at once.
+        If it `is_provisional`, it only supplies the offer, and `keep` makes the link's at once.
         """
         sock, offer = await self._connect()
         try:
@@ -98,7 +106,7 @@ class DaemonConnection:
         if self._owes_connection:
             sock.close()
         else:
-            await self._proxy.take_server(sock)
+            await self._link.take_server(sock)
         self.liveness.on_connected()
         return offer
 
@@ -134,7 +142,7 @@ class DaemonConnection:
 
     async def _watch_generation(self) -> None:
         """Track the current generation until the connection is lost."""
-        gone = self._proxy.server_gone
+        gone = self._link.server_gone
         while not gone.is_set():
             try:
                 async with asyncio.timeout(GENERATION_POLL_S):
@@ -148,7 +156,7 @@ class DaemonConnection:
         except ReplError:
             return  # The known generation is older but still valid.
         # The generation is known to be this node's only if the connection outlived the query.
-        if not self._proxy.server_gone.is_set():
+        if not self._link.server_gone.is_set():
             self._generation = generation or self._generation
 
     async def _reconnected(self) -> bool:
@@ -178,7 +186,7 @@ class DaemonConnection:
             sock.close()
             return False
         await self._identify_daemon()
-        await self._proxy.take_server(sock)
+        await self._link.take_server(sock)
         return True
 
     async def _identify_daemon(self) -> None:
@@ -245,7 +253,7 @@ class DaemonConnection:
         """Return a negotiated connection. Waits for as long as the daemon holds the handshake."""
         sock = await self._open_socket()
         try:
-            return sock, await negotiate(sock, ask_for(self._volume))
+            return sock, await _negotiate(sock, ask_for(self._volume))
         except BaseException:
             sock.close()
             raise
@@ -268,3 +276,23 @@ class DaemonConnection:
         except BaseException:
             sock.close()
             raise
+
+
+async def _negotiate(sock: socket.socket, steps: Steps) -> Offer:
+    """Run a handshake on a non-blocking socket. Raises OSError and HandshakeFailed."""
+    loop = asyncio.get_running_loop()
+    step = next(steps)
+    while True:
+        received = b""
+        if isinstance(step, Send):
+            await loop.sock_sendall(sock, step.data)
+        while isinstance(step, Need) and len(received) < step.count:
+            more = await loop.sock_recv(sock, step.count - len(received))
+            if not more:
+                why = "the other side closed the connection during the handshake"
+                raise ConnectionResetError(why)
+            received += more
+        try:
+            step = steps.send(received)
+        except StopIteration as end:
+            return cast(Offer, end.value)

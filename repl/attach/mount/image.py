@@ -20,9 +20,8 @@ from typing import Final, NoReturn
 
 from repl.attach.client import overlay
 from repl.attach.client.overlay import Overlay
-from repl.attach.drivers.fuse import FuseDriver, create_filesystem
+from repl.attach.drivers.fuse_mount import FUSE_DEVICE, create_filesystem, why_no_fuse
 from repl.attach.drivers.loop_device import binding_of, open_loop
-from repl.attach.drivers.loop_driver import FUSE_DEVICE
 from repl.attach.host import mounts, partitions, shell, stack
 from repl.attach.host.bounded import wait_until
 from repl.attach.host.host import Host
@@ -75,7 +74,7 @@ class UnmountedImage:
 
 def check_possible(name: str) -> None:
     """Raise Refused (ATTACH_IMPOSSIBLE) if this machine cannot mount an image."""
-    if why := FuseDriver().why_unavailable():
+    if why := why_no_fuse():
         raise Refused(
             f"{name} cannot be mounted on this machine.",
             why,

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import click
 
 from repl.attach import operations
-from repl.attach.drivers.driver import NAMES
+from repl.attach.drivers.driver import FORMER_NAMES, NAMES
 from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S
 from repl.cli import parameters
 from repl.cli.commands.wait import DURATION
@@ -55,8 +55,8 @@ keep_hold_option = click.option(
 driver_option = click.option(
     "--way",
     "driver",
-    type=click.Choice(NAMES),
-    help="The driver to use; by default the best available one.",
+    type=click.Choice([*NAMES, *FORMER_NAMES]),
+    help="The driver to use; by default the best available one. nbdfuse means fuse.",
 )
 
 
@@ -92,7 +92,7 @@ def attach(
         {
             "volume": volume,
             "device": found.device,
-            # `way` keeps its two released values: both FUSE drivers count as "nbdfuse".
+            # `way` keeps its two released values: the fuse driver counts as "nbdfuse".
             "way": "nbdfuse" if found.driver == "fuse" else found.driver,
             "driver": found.driver,
             "new": found.new,

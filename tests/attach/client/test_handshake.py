@@ -1,4 +1,4 @@
-"""The client and server handshakes against each other, our server, and protocol violations."""
+"""The client's handshake against our server, and against protocol violations."""
 
 from __future__ import annotations
 
@@ -17,9 +17,7 @@ from repl.attach.client.handshake import (
     Send,
     Steps,
     ask_for,
-    serve,
 )
-from tests.nbdserver.raw_client import go, option
 
 GREETING = struct.pack(">8s8sH", b"NBDMAGIC", b"IHAVEOPT", 3)
 
@@ -94,50 +92,6 @@ def test_refusal_keeps_the_servers_words(error: nbd.Reply, cause: HandshakeCause
     with pytest.raises(HandshakeFailed, match="its primary is beta") as refused:
         with_our_server(Refusal(error, "r0 is secondary on alpha; its primary is beta"))
     assert refused.value.cause is cause
-
-
-def test_client_and_proxy_agree_without_what_the_proxy_lacks() -> None:
-    flags = 0x1 | 0x4 | nbd.NBD_FLAG_SEND_DF | nbd.NBD_FLAG_CAN_MULTI_CONN
-    server, client = Driven(serve(Offer(4096, flags))), Driven(ask_for("any"))
-    for _ in range(4):
-        client.feed(server.taken())
-        server.feed(client.taken())
-    assert client.agreed == server.agreed == Offer(4096, 0x1 | 0x4)
-
-
-def test_proxy_refuses_other_options_and_goes_on() -> None:
-    server = Driven(serve(Offer(4096, 1)))
-    assert server.taken() == GREETING
-    server.feed(struct.pack(">I", 3) + option(nbd.Option.STRUCTURED_REPLY))
-    server.feed(option(nbd.Option.LIST_META_CONTEXT, b"12345678"))
-    answers = server.taken()
-    assert answers == reply(nbd.Reply.ERR_UNSUP, to=nbd.Option.STRUCTURED_REPLY) + reply(
-        nbd.Reply.ERR_UNSUP, to=nbd.Option.LIST_META_CONTEXT
-    )
-    server.feed(go(b"r0"))
-    assert server.agreed == Offer(4096, 1)
-
-
-def test_proxy_answers_the_old_way_of_asking() -> None:
-    server = Driven(serve(Offer(4096, 1)))
-    server.taken()
-    server.feed(struct.pack(">I", 1) + option(nbd.Option.EXPORT_NAME, b"r0"))
-    assert server.taken() == struct.pack(">QH", 4096, 1) + bytes(124)
-    assert server.agreed is not None
-
-
-@pytest.mark.parametrize(
-    "sent",
-    [
-        b"IHAVEOPS" + bytes(8),
-        struct.pack(">8sII", b"IHAVEOPT", 7, 1 << 30),
-        option(nbd.Option.ABORT),
-    ],
-)
-def test_proxy_disconnects_a_client_that_breaks_the_protocol(sent: bytes) -> None:
-    server = Driven(serve(Offer(4096, 1)))
-    with pytest.raises(HandshakeFailed):
-        server.feed(struct.pack(">I", 3) + sent)
 
 
 @pytest.mark.parametrize(

@@ -10,11 +10,10 @@ import pytest
 
 from repl.attach.attachments import drivers_for
 from repl.attach.drivers.driver import NAMES, choose
-from repl.attach.drivers.nbdfuse import NbdfuseDriver
 from repl.attach.host.host import Host, RunResult
 from repl.attach.registry import Folder
-from repl.messages.errors import Refused, ReplError
-from tests.attach.fakes import Diary, FakeDriver, FakeHost
+from repl.messages.errors import Refused
+from tests.attach.fakes import Diary, FakeDriver
 
 
 class LackingDriver(FakeDriver):
@@ -38,7 +37,7 @@ def test_requested_driver_is_used_or_none() -> None:
 
 
 def test_every_driver_has_the_name_that_selects_it(tmp_path: Path) -> None:
-    assert tuple(driver.name for driver in drivers_for(Host(), Folder(tmp_path, "r0"))) == NAMES
+    assert tuple(driver.name for driver in drivers_for(Folder(tmp_path, "r0"))) == NAMES
 
 
 def test_machine_without_a_driver_is_told_what_it_lacks() -> None:
@@ -48,27 +47,8 @@ def test_machine_without_a_driver_is_told_what_it_lacks() -> None:
     assert refused.value.why == f"fake: {LackingDriver(Diary()).why_unavailable()}"
 
 
-# nbdfuse.
-
-
-def fuse(host: Host, folder: Path) -> NbdfuseDriver:
-    return NbdfuseDriver(host, folder)
-
-
-def test_nbdfuse_names_what_is_missing(tmp_path: Path) -> None:
-    host = FakeHost()
-    assert not fuse(host, tmp_path).why_unavailable()
-    for program in ("nbdfuse", "fusermount3"):
-        host.lacks = {program}
-        assert program in fuse(host, tmp_path).why_unavailable()
-
-
-def test_failed_nbdfuse_is_reported_with_its_message_and_leaves_nothing(tmp_path: Path) -> None:
-    nowhere = str(tmp_path / "no such socket")
-    with pytest.raises(ReplError) as failed:
-        fuse(Host(), tmp_path).attach(nowhere, "r0")
-    assert failed.value.code == "ATTACH_FAILED" and "No such file" in failed.value.why
-    assert not (tmp_path / "fuse").exists()
+def test_nbdfuse_selects_fuse(tmp_path: Path) -> None:
+    assert choose(drivers_for(Folder(tmp_path, "r0")), "nbdfuse").name == "fuse"
 
 
 # The host.

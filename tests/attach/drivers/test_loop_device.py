@@ -13,8 +13,6 @@ import pytest
 from repl.attach.drivers import loop_device
 from repl.attach.drivers.fuse import FuseDriver
 from repl.attach.drivers.loop_device import SECTOR_BYTES, binding_of, open_loop
-from repl.attach.drivers.nbdfuse import NbdfuseDriver
-from repl.attach.host.host import Host
 from tests.support.daemon import MIB, ROOT, wait_for
 
 
@@ -80,10 +78,9 @@ def test_what_is_no_bound_loop_device_has_no_binding(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("has_diskseq", [True, False])
-def test_loop_drivers_refuse_a_kernel_without_diskseq(tmp_path, monkeypatch, has_diskseq) -> None:
+def test_fuse_refuses_a_kernel_without_diskseq(tmp_path, monkeypatch, has_diskseq) -> None:
     (tmp_path / "vda").mkdir()
     for name in ("dev", "diskseq")[: 1 + has_diskseq]:
         (tmp_path / "vda" / name).touch()
     monkeypatch.setattr(loop_device, "SYSFS", tmp_path)
-    for driver in (FuseDriver(), NbdfuseDriver(Host(), tmp_path)):
-        assert (driver.why_unavailable() == loop_device.NO_DISKSEQ) != has_diskseq
+    assert (FuseDriver(tmp_path).why_unavailable() == loop_device.NO_DISKSEQ) != has_diskseq

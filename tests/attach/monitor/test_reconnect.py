@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import struct
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
@@ -16,15 +15,18 @@ import pytest
 
 from nbdserver import protocol as nbd
 from nbdserver.export import ExportInfo, Refusal
-from repl.attach.client.handshake import HandshakeCause, HandshakeFailed, ask_for
-from repl.attach.client.replay_proxy import ReplayProxy, negotiate
+from repl.attach.client.fuse_file import IN_HEADER, OUT_HEADER, READ, TRANSFER_IN, WRITE
+from repl.attach.client.fuse_relay import RelayLink
+from repl.attach.client.handshake import HandshakeCause, HandshakeFailed
+from repl.attach.client.idle_link import IdleLink
+from repl.attach.client.relay_loop import Relay
 from repl.attach.monitor import reconnect
 from repl.attach.monitor.daemon_liveness import DaemonLiveness
 from repl.attach.monitor.history import TAKEN_OVER, Generation
 from repl.attach.monitor.reconnect import DaemonConnection
 from repl.messages.errors import ReplError
+from repl.system.background import in_thread
 from tests.attach.fake_nbd import ME, OTHER, SIZE_BYTES, FakeDaemon, FakeNbd
-from tests.nbdserver.raw_client import read, write
 from tests.support.patience import PATIENCE
 
 DEADLINE_S = 20.0 * PATIENCE
@@ -34,29 +36,34 @@ SECONDARY = Refusal(nbd.Reply.ERR_POLICY, "r0 is secondary on alpha")
 
 @dataclass
 class Scene:
-    """An open daemon connection, the client of its proxy, and the fake server."""
+    """An open daemon connection, the kernel's end of its relay, and the fake server."""
 
     server: FakeNbd
     daemon: FakeDaemon
-    proxy: ReplayProxy
     line: DaemonConnection
     liveness: DaemonLiveness
-    client: socket.socket
+    kernel: socket.socket
 
     async def ask(self, request: bytes) -> None:
-        await asyncio.get_running_loop().sock_sendall(self.client, request)
+        await asyncio.get_running_loop().sock_sendall(self.kernel, request)
 
     async def answer(self, payload_bytes: int = 0) -> bytes:
-        """Return the payload of the next reply, which must be no error."""
-        loop, wanted = asyncio.get_running_loop(), nbd.SIMPLE_REPLY_BYTES + payload_bytes
-        received = b""
-        while len(received) < wanted:
-            more = await loop.sock_recv(self.client, wanted - len(received))
-            assert more, "the proxy hung up"
-            received += more
-        _, error, _ = nbd.SIMPLE_REPLY.unpack_from(received)
-        assert error == 0
-        return received[nbd.SIMPLE_REPLY_BYTES :]
+        """Return the start of the next reply's payload. The reply must be no error."""
+        message = await asyncio.get_running_loop().sock_recv(self.kernel, SIZE_BYTES)
+        assert OUT_HEADER.unpack_from(message)[:2] == (len(message), 0)
+        return message[OUT_HEADER.size :][:payload_bytes]
+
+
+def read(offset: int, length: int, cookie: int) -> bytes:
+    return fuse_request(READ, cookie, TRANSFER_IN.pack(offset, length))
+
+
+def write(offset: int, data: bytes, cookie: int) -> bytes:
+    return fuse_request(WRITE, cookie, TRANSFER_IN.pack(offset, len(data)) + data)
+
+
+def fuse_request(opcode: int, number: int, body: bytes) -> bytes:
+    return IN_HEADER.pack(IN_HEADER.size + len(body), opcode, number) + body
 
 
 async def until(seen: Callable[[], object]) -> None:
@@ -68,30 +75,24 @@ async def until(seen: Callable[[], object]) -> None:
 @asynccontextmanager
 async def scene(process=None) -> AsyncIterator[Scene]:
     with tempfile.TemporaryDirectory() as folder:
-        server, daemon, proxy = FakeNbd(Path(folder) / "nbd"), FakeDaemon(), ReplayProxy()
+        server, daemon, link = FakeNbd(Path(folder) / "nbd"), FakeDaemon(), RelayLink()
         liveness = DaemonLiveness(DEAD_AFTER_S)
         address = str(server.path)
-        line = DaemonConnection(address, "r0", daemon, proxy, liveness, lambda: None, process)
+        line = DaemonConnection(address, "r0", daemon, link, liveness, lambda: None, process)
         await server.start()
         export = await line.open()
-        listener = socket.socket(socket.AF_UNIX)
-        client = socket.socket(socket.AF_UNIX)
+        kernel, fuse = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        kernel.setblocking(False)
+        relay = Relay(fuse.fileno(), link.relay_end, export.size_bytes)
+        relaying = in_thread(relay.run, "relay")
         try:
-            listener.bind(str(Path(folder) / "relay"))
-            listener.listen()
-            listener.setblocking(False)
-            client.setblocking(False)
-            client.connect(str(Path(folder) / "relay"))
-            taking = asyncio.create_task(proxy.take_client(listener, export))
-            agreed = await negotiate(client, ask_for("any"))
-            await taking
-            assert agreed.size_bytes == SIZE_BYTES
-            yield Scene(server, daemon, proxy, line, liveness, client)
+            assert export.size_bytes == SIZE_BYTES
+            yield Scene(server, daemon, line, liveness, kernel)
         finally:
-            proxy.drop_server()
-            proxy.drop_client()
-            listener.close()
-            client.close()
+            link.drop_client()
+            await relaying
+            for each in (relay, link.relay_end, kernel, fuse):
+                each.close()
             server.drop()
             await asyncio.sleep(0)
 
@@ -121,7 +122,8 @@ def test_request_of_a_lost_connection_is_answered_by_the_next() -> None:
         await on.ask(write(512, b"before", cookie=1))
         await on.answer()
         on.server.mute = True
-        await on.ask(write(512, b"during", cookie=2) + read(512, 6, cookie=3))
+        await on.ask(write(512, b"during", cookie=2))
+        await on.ask(read(512, 6, cookie=3))
         await until(lambda: len(on.server.commands) == 3)
         on.server.mute = False
         on.server.drop()
@@ -319,7 +321,7 @@ def test_first_connection_says_why_it_was_refused() -> None:
         with tempfile.TemporaryDirectory() as folder:
             server, daemon = FakeNbd(Path(folder) / "nbd"), FakeDaemon()
             line = DaemonConnection(
-                str(server.path), "r0", daemon, ReplayProxy(), DaemonLiveness(1.0), lambda: None
+                str(server.path), "r0", daemon, IdleLink(), DaemonLiveness(1.0), lambda: None
             )
             with pytest.raises(FileNotFoundError):
                 await line.open()
@@ -335,32 +337,3 @@ def test_first_connection_says_why_it_was_refused() -> None:
             await server.stop()
 
     asyncio.run(asyncio.wait_for(run(), DEADLINE_S))
-
-
-def test_client_that_does_not_read_stops_the_server_from_being_read() -> None:
-    async def story(on: Scene) -> None:
-        count = 400
-        on.client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-        asked = b"".join(read(0, SIZE_BYTES, cookie=n) for n in range(count))
-        await on.ask(asked)
-        await until(lambda: on.proxy._server is not None and not on.proxy._server.reading)
-        seen = set()
-        for _ in range(count):
-            loop, wanted = asyncio.get_running_loop(), nbd.SIMPLE_REPLY_BYTES + SIZE_BYTES
-            received = bytearray()
-            while len(received) < wanted:
-                received += await loop.sock_recv(on.client, wanted - len(received))
-            seen.add(struct.unpack_from(">Q", received, 8)[0])
-        assert seen == set(range(count))
-
-    play(story)
-
-
-def test_client_that_breaks_the_rules_is_dropped_and_the_line_stays() -> None:
-    async def story(on: Scene) -> None:
-        await on.ask(b"\0" * 28)
-        assert await asyncio.get_running_loop().sock_recv(on.client, 1) == b""
-        await until(on.proxy.client_gone.is_set)
-        assert on.liveness.connected
-
-    play(story)

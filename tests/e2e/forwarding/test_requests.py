@@ -8,7 +8,7 @@ import pytest
 from tests.e2e.failover_checks import events
 from tests.e2e.forwarding.riding import SIZE_BYTES, act, connected, forwarding, wait_route
 from tests.support import libnbd
-from tests.support.attached import BY_NBDFUSE, attaching_pair, mount_point
+from tests.support.attached import BY_FUSE, attaching_pair, mount_point
 from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.pair import Pair
 from tests.support.released import released_tree
@@ -124,11 +124,11 @@ def test_a_mount_is_cut_off_and_never_forwarded():
         alpha, beta = pair.nodes
         pair.start_in_sync()
         here = str(mount_point(alpha))
-        alpha.ctl_ok("mount", "r0", here, "--promote", "--mkfs", "ext4", *BY_NBDFUSE)
+        alpha.ctl_ok("mount", "r0", here, "--promote", "--mkfs", "ext4", *BY_FUSE)
         assert here in Path("/proc/thread-self/mounts").read_text()
         rider = connected(alpha.uri())
         assert "[DEMOTE_CLIENTS]" in alpha.ctl("demote", "r0").stderr
-        assert beta.ctl("attach", "r0", *BY_NBDFUSE).returncode
+        assert beta.ctl("attach", "r0", *BY_FUSE).returncode
         act(alpha, "demote", drop_clients=True)
         act(beta, "promote")
         assert rider.pread(2, 1080) == b"\x53\xef"  # ext4's magic number

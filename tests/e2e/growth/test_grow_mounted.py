@@ -28,13 +28,12 @@ def filesystem_bytes(folder):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("driver", ["fuse", "nbdfuse"])
-def test_a_mounted_xfs_grows_from_the_secondary_while_it_is_written(driver):
+def test_a_mounted_xfs_grows_from_the_secondary_while_it_is_written():
     with attaching_pair(SIZE_BYTES) as pair:
         alpha, beta = pair.nodes
         pair.start_in_sync(primary=alpha)
         folder = mount_point(alpha)
-        device = alpha.ctl_ok("attach", "r0", "--way", driver).strip()
+        device = alpha.ctl_ok("attach", "r0", "--way", "fuse").strip()
         alpha.ctl_ok("mount", "r0", str(folder), "--mkfs", "xfs")
         with FileWriter(folder, seed=1, count=100_000) as writer:
             writer.read(5)

@@ -78,22 +78,17 @@ def assert_zeroings_hold(pair, device):
 
 
 @pytest.mark.parametrize(
-    ("backing", "ways"),
+    "backing",
     [
-        ("preallocated", "fuse"),
-        pytest.param("preallocated", "nbdfuse", marks=pytest.mark.slow),
-        pytest.param("sparse", "fuse nbdfuse", marks=pytest.mark.slow),
-        pytest.param("no hole punching", "fuse nbdfuse", marks=pytest.mark.slow),
-        pytest.param("device without discard", "fuse nbdfuse", marks=pytest.mark.slow),
+        "preallocated",
+        pytest.param("sparse", marks=pytest.mark.slow),
+        pytest.param("no hole punching", marks=pytest.mark.slow),
+        pytest.param("device without discard", marks=pytest.mark.slow),
     ],
 )
-def test_zeroed_ranges_read_as_zeroes(backing, ways):
+def test_zeroed_ranges_read_as_zeroes(backing):
     with backed_by(backing) as pair:
-        for number, way in enumerate(ways.split()):
-            print("attached by", way)
-            if number:
-                pair.alpha.ctl_ok("detach", "r0")
-            assert_zeroings_hold(pair, pair.alpha.ctl_ok("attach", "r0", "--way", way).strip())
+        assert_zeroings_hold(pair, pair.alpha.ctl_ok("attach", "r0", *BY_FUSE).strip())
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ from tests.support.attached import (
 from tests.support.daemon import ROOT, wait_for
 from tests.support.pair import Pair
 from tests.support.rebooting import AS_BOOTED
-from tests.support.released import released_tree
+from tests.support.released import RELEASE_0_3, released_tree
 from tests.support.services import configure, wait_services
 
 CONTENT = os.urandom(5 << 20)
@@ -91,3 +91,26 @@ def test_monitor_of_the_last_release_can_be_force_detached():
         traces = traces_of(pair.alpha)
         pair.alpha.ctl_ok("umount", str(here), "--force")
         wait_for(lambda: not traces.left(), GONE_DEADLINE_S)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_mount_that_0_3_made_with_nbdfuse_is_listed_and_detached(is_killed):
+    with attaching_pair() as pair:
+        alpha, here = pair.alpha, mount_point(pair.alpha)
+        pair.start_in_sync(primary=alpha)
+        alpha.root = released_tree(RELEASE_0_3)
+        alpha.ctl_ok("mount", "r0", str(here), "--mkfs", "ext4", *BY_NBDFUSE)
+        alpha.root = ROOT
+        traces = traces_of(alpha)
+        assert alpha.volume()["attachment"]["mount_points"] == [str(here)]
+        assert json.loads(alpha.ctl_ok("--json", "attach", "r0"))["driver"] == "nbdfuse"
+        (here / "file").write_bytes(CONTENT)
+        if is_killed:
+            subprocess.run(["sync", "-f", here], check=True)
+            traces.record.guardian.signal(signal.SIGKILL)
+            wait_for(lambda: not traces.record.guardian.alive)
+        alpha.ctl_ok(*(("umount", str(here)) if is_killed else ("detach-all",)))
+        wait_for(lambda: not traces.left(), GONE_DEADLINE_S)
+        alpha.ctl_ok("mount", "r0", str(here), *BY_NBDFUSE)
+        assert traces_of(alpha).record.way == "fuse" and (here / "file").read_bytes() == CONTENT

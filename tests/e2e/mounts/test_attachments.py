@@ -34,8 +34,6 @@ from tests.support.attached import (
 from tests.support.daemon import Node, wait_for
 from tests.support.pair import Pair
 
-BOTH_WAYS = ["fuse", pytest.param("nbdfuse", marks=pytest.mark.slow)]
-
 
 def mounted_on_alpha(pair: Pair, *options: str) -> Path:
     """Start both nodes and mount a new ext4 on alpha."""
@@ -46,11 +44,10 @@ def mounted_on_alpha(pair: Pair, *options: str) -> Path:
     return here
 
 
-@pytest.mark.parametrize("way", BOTH_WAYS)
-def test_restarts_of_worker_and_daemon_are_only_a_pause(way: str) -> None:
+def test_restarts_of_worker_and_daemon_are_only_a_pause() -> None:
     with attaching_pair() as pair:
         alpha = pair.alpha
-        here = mounted_on_alpha(pair, "--way", way)
+        here = mounted_on_alpha(pair, *BY_NBDFUSE)
         with FileWriter(here, 1, 100_000) as writer:
             writer.read(10)
             alpha.signal_worker(signal.SIGKILL)
@@ -63,7 +60,7 @@ def test_restarts_of_worker_and_daemon_are_only_a_pause(way: str) -> None:
         device = traces_of(alpha).record.device
         assert alpha.ctl_ok("attach", "r0", *BY_FUSE) == f"{device}\n"
         shown = json.loads(alpha.ctl_ok("--json", "attach", "r0"))
-        assert (shown["way"], shown["driver"]) == ("nbdfuse", way)
+        assert (shown["way"], shown["driver"]) == ("nbdfuse", "fuse")
         assert refusal(alpha, "detach", "r0")["code"] == "DEVICE_IN_USE"
         assert refusal(alpha, "mount", "r0", str(here))["code"] == "ALREADY_MOUNTED"
         with (here / "held").open("w"):
@@ -104,11 +101,10 @@ def test_device_of_a_volume_taken_over_elsewhere_is_force_detached() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", BOTH_WAYS)
-def test_what_a_killed_monitor_or_program_leaves_is_cleared(way: str) -> None:
+def test_what_a_killed_monitor_or_program_leaves_is_cleared() -> None:
     with attaching_pair() as pair:
         alpha = pair.alpha
-        here = mounted_on_alpha(pair, "--way", way)
+        here = mounted_on_alpha(pair)
         (here / "kept").write_text("kept")
         subprocess.run(["sync", "-f", str(here)], check=True)
         first = traces_of(alpha)
@@ -138,12 +134,12 @@ def test_what_a_killed_monitor_or_program_leaves_is_cleared(way: str) -> None:
         assert third.left() == []
 
         # The end of the program takes everything down without a command.
-        alpha.ctl_ok("mount", "r0", "--way", way, str(here))
+        alpha.ctl_ok("mount", "r0", *BY_FUSE, str(here))
         traces = traces_of(pair.alpha)
         assert traces.record.program is not None
         traces.record.program.signal(signal.SIGKILL)
         wait_for(lambda: not traces.left(), GONE_DEADLINE_S, "nothing is left")
-        assert way in Folder(pair.alpha.folder, "r0").why_lost(traces.record.guardian)
+        assert "fuse" in Folder(pair.alpha.folder, "r0").why_lost(traces.record.guardian)
 
 
 @pytest.mark.slow
@@ -259,13 +255,16 @@ def assert_interrupted_mount_is_undone(alpha: Node, program: str, folder: Path) 
     begun, stand_in = folder / "begun", folder / program
     stand_in.write_text(f'#!/bin/sh\necho >"{begun}"\nexec sleep 600\n')
     stand_in.chmod(0o755)
+    # Python starts a module without a search of the PATH.
+    divert = f"if sys.orig_argv[3:4] == [{program!r}]: os.execl({str(stand_in)!r}, 'sh')"
+    (folder / "sitecustomize.py").write_text(f"import os, sys\n{divert}\n")
     command = [sys.executable, "-m", "repl.cli.main", "--socket", str(alpha.control), "mount"]
-    command += ["r0", str(mount_point(alpha)), "--promote", "--mkfs", "ext4", *BY_NBDFUSE]
+    command += ["r0", str(mount_point(alpha)), "--promote", "--mkfs", "ext4", *BY_FUSE]
     mounting = subprocess.Popen(
         command,
         stderr=subprocess.PIPE,
         text=True,
-        env={**os.environ, "PATH": f"{folder}:{os.environ['PATH']}"},
+        env={**os.environ, "PATH": f"{folder}:{os.environ['PATH']}", "PYTHONPATH": str(folder)},
     )
     wait_for(begun.exists, what=f"{program} runs")
     assert alpha.volume()["role"] == "primary"
@@ -282,7 +281,7 @@ def test_interrupted_mount_undoes_what_it_did(tmp_path: Path) -> None:
     with attaching_pair() as pair:
         pair.start()
         # Only the last one lets a filesystem come about.
-        for program in ("nbdfuse", "mkfs.ext4", "mount"):
+        for program in ("repl.attach.client.fuse_relay", "mkfs.ext4", "mount"):
             print("interrupted in", program)
             pair.wait_in_sync()
             assert_interrupted_mount_is_undone(pair.alpha, program, tmp_path / program)

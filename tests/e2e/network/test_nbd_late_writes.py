@@ -21,7 +21,7 @@ from tests.nbdserver.raw_client import RawClient, disc, go, request, write
 from tests.nbdserver.serving import ServerProcess
 from tests.nbdserver.tls_client import client_context, start_tls
 from tests.support import libnbd
-from tests.support.attached import BY_NBDFUSE, attaching_pair, mount_point
+from tests.support.attached import BY_FUSE, attaching_pair, mount_point
 from tests.support.certificates import make_certificates, make_client, server_folder
 from tests.support.daemon import MIB, Node, VolumeSpec, wait_for
 
@@ -251,7 +251,7 @@ def test_mount_with_one_writer_is_evicted_by_no_zero_check_and_no_nbdinfo():
             node.write_config()
         pair.start_in_sync(primary=pair.alpha)
         node, point = pair.alpha, mount_point(pair.alpha)
-        node.ctl_ok("mount", "r0", str(point), "--mkfs", "ext4", *BY_NBDFUSE)
+        node.ctl_ok("mount", "r0", str(point), "--mkfs", "ext4", *BY_FUSE)
         shown = subprocess.check_output(["nbdinfo", node.uri()], text=True)
         assert "can_multi_conn: false" in shown
         (point / "file").write_bytes(W1)

@@ -8,7 +8,7 @@ import urllib.request
 import nbd
 import pytest
 
-from tests.support.attached import BY_NBDFUSE, attaching_pair, mount_point
+from tests.support.attached import BY_FUSE, attaching_pair, mount_point
 from tests.support.daemon import PORTS, VolumeSpec, wait_for
 from tests.support.pair import Pair
 from tests.support.released import released_tree
@@ -90,7 +90,7 @@ def test_client_of_the_secondary_prevents_a_mount_and_no_demotion():
     with attaching_pair(options=ANY) as pair:
         alpha, beta = pair.nodes
         pair.start_in_sync(primary=alpha)
-        mount = ("mount", "r0", str(mount_point(alpha)), "--mkfs", "ext4", *BY_NBDFUSE)
+        mount = ("mount", "r0", str(mount_point(alpha)), "--mkfs", "ext4", *BY_FUSE)
         client = connected(beta)
         alpha.wait_volume(lambda v: v["forwarding"]["peer_clients"], "counts the client")
         refusal = alpha.ctl(*mount).stderr

@@ -11,7 +11,7 @@ import pytest
 
 from repl.api.headline import judge_node
 from repl.api.status import read_node
-from tests.support.attached import BY_NBDFUSE, attaching_pair, mount_point, traces_of
+from tests.support.attached import BY_FUSE, attaching_pair, mount_point, traces_of
 from tests.support.daemon import PORTS, wait_for
 from tests.support.failing_disk import FailingDisk
 
@@ -84,7 +84,7 @@ def test_mount_of_a_demoted_volume_is_critical_until_the_advice_is_followed():
         alpha = pair.alpha
         pair.start_in_sync()
         here = str(mount_point(alpha))
-        alpha.ctl_ok("mount", "r0", here, "--promote", "--mkfs", "ext4", *BY_NBDFUSE)
+        alpha.ctl_ok("mount", "r0", here, "--promote", "--mkfs", "ext4", *BY_FUSE)
         alpha.ctl_ok("demote", "r0", "--drop-clients")
         volume = wait_check(alpha, CRITICAL)
         assert volume["waiting_clients"]["device"] == traces_of(alpha).record.device
@@ -98,12 +98,12 @@ def test_dead_monitor_counts_only_while_its_device_is_left():
         alpha = pair.alpha
         pair.start_in_sync()
         here = str(mount_point(alpha))
-        alpha.ctl_ok("mount", "r0", here, "--promote", "--mkfs", "ext4", *BY_NBDFUSE)
+        alpha.ctl_ok("mount", "r0", here, "--promote", "--mkfs", "ext4", *BY_FUSE)
         traces_of(alpha).record.guardian.signal(signal.SIGKILL)
         run_advice(alpha, wait_check(alpha, DEGRADED)["next"].rpartition(":")[2])
         wait_check(alpha, OK)
 
-        alpha.ctl_ok("attach", "r0", *BY_NBDFUSE)
+        alpha.ctl_ok("attach", "r0", *BY_FUSE)
         traces = traces_of(alpha)
         traces.record.guardian.signal(signal.SIGKILL)
         wait_for(lambda: traces.record.device not in traces.left())

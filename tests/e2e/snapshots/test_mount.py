@@ -252,7 +252,7 @@ def test_partitions_and_bad_input():
     ("target", "value", "code"),
     [
         ("repl.attach.host.host.Host.is_root", lambda _host: False, "PERMISSION"),
-        ("repl.attach.drivers.loop_driver.FUSE_DEVICE", "/dev/absent", "ATTACH_IMPOSSIBLE"),
+        ("repl.attach.drivers.fuse_mount.FUSE_DEVICE", "/dev/absent", "ATTACH_IMPOSSIBLE"),
     ],
 )
 def test_machine_that_cannot_mount_says_so(target, value, code, tmp_path, monkeypatch, capsys):

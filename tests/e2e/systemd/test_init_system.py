@@ -4,7 +4,7 @@ Both nodes run in one emulated machine. alpha is `repld.service` and has three v
 
     r0  replicated, mounted by hand through the kernel's nbd driver
     r1  replicated, mounted by repl-mount@r1.service
-    r2  without a peer, mounted by hand through nbdfuse
+    r2  without a peer, mounted by hand through fuse
 
 The guest's periodic writeback is off, so a file is only whole if an unmount or a sync wrote it.
 """
@@ -137,7 +137,7 @@ def set_up(guest):
         guest,
         VOLUMES,
         f"""replctl wait $v --for promotable --timeout 300
-        [ $v = r2 ] && way=nbdfuse || way=kernel-nbd
+        [ $v = r2 ] && way=fuse || way=kernel-nbd
         {in_login("replctl mount $v /mnt/$v --promote --mkfs ext4 --way $way")}
         [ $v != r1 ] || replctl umount /mnt/$v""",
     )
@@ -180,7 +180,7 @@ def mount_all(guest, volumes=VOLUMES, login=in_login):
         case $v in
         r0) {login("replctl mount r0 /mnt/r0 --way kernel-nbd")};;
         r1) systemctl start repl-mount@r1;;
-        r2) {login("replctl mount r2 /mnt/r2 --way nbdfuse")};;
+        r2) {login("replctl mount r2 /mnt/r2 --way fuse")};;
         esac""",
     )
 

@@ -1,4 +1,4 @@
-"""Real nbdfuse and loop devices, against a server that records its requests."""
+"""A real relay and loop device, against a server that records its requests."""
 
 from __future__ import annotations
 
@@ -15,8 +15,12 @@ from pathlib import Path
 import pytest
 
 from nbdserver import protocol as nbd
-from repl.attach.drivers.nbdfuse import NbdfuseDriver
+from repl.attach.client.connect import dial
+from repl.attach.client.fuse_relay import RelayLink
+from repl.attach.drivers import fuse_mount
+from repl.attach.drivers.fuse import FuseDriver
 from repl.attach.host.host import Host
+from tests.attach.errors import raises_code
 from tests.attach.fake_nbd import SIZE_BYTES, FakeNbd
 from tests.support.daemon import wait_for
 from tests.support.patience import PATIENCE
@@ -25,21 +29,34 @@ DEADLINE_S = 60.0 * PATIENCE
 BLKDISCARD = 0x1277
 
 
-def with_device(use: Callable[[FakeNbd, NbdfuseDriver, Path, Path], None]) -> None:
+@pytest.fixture(autouse=True, params=["fsopen", "mount"])
+def system_call(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "mount":
+        monkeypatch.setattr(fuse_mount, "_FSOPEN", -1)  # the kernel answers ENOSYS
+
+
+def with_device(use: Callable[[FakeNbd, FuseDriver, Path, Path], None]) -> None:
     """Attach, call `use(server, driver, device, folder)` in a thread, and check the cleanup."""
 
     async def run() -> None:
         # Short, for the sake of the socket's path.
         with tempfile.TemporaryDirectory(prefix="repl-") as name:
             folder = Path(name)
-            server, driver = FakeNbd(folder / "nbd"), NbdfuseDriver(Host(), folder)
+            server, driver = FakeNbd(folder / "nbd"), FuseDriver(folder)
             await server.start()
+            sock, _ = await asyncio.to_thread(dial, str(server.path), "r0", DEADLINE_S)
+            driver.link, driver.size_bytes = RelayLink(), SIZE_BYTES
+            await driver.link.take_server(sock)
             device = await asyncio.to_thread(driver.attach, str(server.path), "r0")
             try:
+                assert not [each for each in Host().mounts() if each.point.startswith(name)]
+                file = Path("/sys/block", device.name, "loop/backing_file").read_text()
+                assert file == "/repl-volume-r0\n"
                 await asyncio.to_thread(use, server, driver, device, folder)
             finally:
                 if driver.owns(device):
                     await asyncio.to_thread(driver.force_detach, device)
+                driver.link.drop_server()
                 await server.stop()
             wait_for(lambda: not driver.owns(device), what="the device is cleared")
             assert not (folder / "fuse").exists()
@@ -49,7 +66,7 @@ def with_device(use: Callable[[FakeNbd, NbdfuseDriver, Path, Path], None]) -> No
 
 
 def test_what_is_written_and_synced_is_flushed_at_the_server() -> None:
-    def use(server: FakeNbd, driver: NbdfuseDriver, device: Path, folder: Path) -> None:
+    def use(server: FakeNbd, driver: FuseDriver, device: Path, folder: Path) -> None:
         descriptor = os.open(device, os.O_RDWR)
         try:
             assert os.lseek(descriptor, 0, os.SEEK_END) == SIZE_BYTES
@@ -60,7 +77,7 @@ def test_what_is_written_and_synced_is_flushed_at_the_server() -> None:
             assert server.content[8192:12288] == b"data" * 1024
             assert server.commands[-1] == nbd.NBD_CMD_FLUSH
             fcntl.ioctl(descriptor, BLKDISCARD, struct.pack("=QQ", 4096, 4096))
-            assert server.commands[-1] in (nbd.NBD_CMD_TRIM, nbd.NBD_CMD_WRITE_ZEROES)
+            assert server.commands[-1] == nbd.NBD_CMD_WRITE_ZEROES
         finally:
             os.close(descriptor)
         driver.detach(device)
@@ -69,7 +86,7 @@ def test_what_is_written_and_synced_is_flushed_at_the_server() -> None:
 
 
 def test_force_detached_device_fails_its_users_at_once() -> None:
-    def use(server: FakeNbd, driver: NbdfuseDriver, device: Path, folder: Path) -> None:
+    def use(server: FakeNbd, driver: FuseDriver, device: Path, folder: Path) -> None:
         with device.open("rb", buffering=0) as opened:
             server.mute = True
             driver.force_detach(device)
@@ -85,18 +102,35 @@ def test_force_detached_device_fails_its_users_at_once() -> None:
     with_device(use)
 
 
-def test_nbdfuse_that_ends_under_an_open_device_fails_its_detaching() -> None:
+def test_relay_that_ends_under_an_open_device_fails_its_detaching() -> None:
     """What is written to the device after it was synced is written out when it is closed."""
 
-    def use(server: FakeNbd, driver: NbdfuseDriver, device: Path, folder: Path) -> None:
+    def use(server: FakeNbd, driver: FuseDriver, device: Path, folder: Path) -> None:
         with device.open("rb", buffering=0):
             # The state after a first detach, which has synced the device and waited for its user.
             assert driver._loop is not None and driver.program is not None
             os.close(driver._loop)
             driver._loop = None
             driver.program.signal(signal.SIGKILL)
-            with pytest.raises(OSError, match=rf"Errno {errno.EIO}\] nbdfuse"):
+            with pytest.raises(OSError, match=rf"Errno {errno.EIO}\] the relay"):
                 driver.detach(device)
         driver.force_detach(device)
 
     with_device(use)
+
+
+def test_refused_filesystem_is_reported_and_leaves_nothing(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("repl.attach.drivers.fuse.FUSE_DEVICE", os.devnull)
+    with raises_code("ATTACH_FAILED") as failed:
+        FuseDriver(tmp_path).attach("unused", "r0")
+    assert os.strerror(errno.EINVAL) in failed.value.why
+    assert not list(tmp_path.iterdir())
+
+
+def test_filesystem_of_an_image_leaves_no_directory(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with open(fuse_mount.FUSE_DEVICE, "r+b", buffering=0) as fuse:
+        os.close(fuse_mount.create_filesystem(fuse.fileno()))
+        with pytest.raises(OSError, match=os.strerror(errno.ENODEV)):
+            fuse.read(1 << 20)
+    assert not list(tmp_path.iterdir())
