@@ -17,9 +17,9 @@ from tests.support.released import RELEASE_0_2, released_tree
 BLOCK = 4096
 _RELEASED_WORKER = """
 import sys
-from repl.disk.replica.backing import Backing
-from repl.disk.replica.undo import UndoArea
-from repl.disk.undo.file import FORMAT_VERSION
+from repl.store.backing import Backing
+from repl.store.undo import UndoArea
+from repl.undo.file import FORMAT_VERSION
 
 assert FORMAT_VERSION == 1
 backing = Backing.open(sys.argv[1], "r0")
