@@ -8,6 +8,9 @@ import sys
 import pytest
 
 from repl.api.commands import BackupFound, BackupProgress
+from repl.api.jobs import (
+    MakeBackup,
+)
 from repl.api.status import read_volume
 from repl.backup.schedule import is_of_period
 from repl.config.backups import BackupSettings
@@ -123,7 +126,7 @@ def test_a_child_that_hangs_is_ended(tmp_path, monkeypatch):
     monkeypatch.setattr(child, "STALL_S", 1.0)
     os.mkfifo(tmp_path / "config")
     with pytest.raises(ReplError) as raised:
-        asyncio.run(child.run(tmp_path / "absent.sock", ["backup", "list", str(tmp_path)]))
+        asyncio.run(child.run(tmp_path / "absent.sock", MakeBackup("r0", "run", str(tmp_path))))
     assert raised.value.code == "STORE_FAILED"
 
 

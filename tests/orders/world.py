@@ -13,7 +13,7 @@ from repl.cluster.catalogue import forgetting
 from repl.disk.replica import other_users, spare_room
 from repl.node.supervisor import file_work
 from repl.node.supervisor.catalogue import disks
-from repl.node.supervisor.services import local_device
+from repl.node.supervisor.services import host_jobs
 from repl.node.supervisor.wastebasket import door, files, keeper
 from tests.orders import rest, runtime
 from tests.orders.actors import Faults, Operator
@@ -149,7 +149,7 @@ class World:
                 runtime.step_done()
             return result
 
-        async def replctl(_site, *_words):
+        async def run_job(_site, _job):
             await asyncio.sleep(self.dice.uniform(0.2, 2))
             return {}
 
@@ -161,7 +161,7 @@ class World:
             return step
 
         yield file_work, "run", run
-        yield local_device, "replctl", replctl
+        yield host_jobs, "run", run_job
         yield files, "rename", stepping(files.rename)
         yield door, "_unlink", stepping(door._unlink)
         yield files, "boot_id", lambda: "the only boot"

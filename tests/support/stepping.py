@@ -42,7 +42,7 @@ def _install(folder):
     from repl.node.supervisor.catalogue import stored
     from repl.node.supervisor.catalogue.duties import Duties
     from repl.node.supervisor.reload.reloader import Reloader
-    from repl.node.supervisor.services import local_device
+    from repl.node.supervisor.services import host_jobs
     from repl.node.supervisor.volumes import SupervisedVolumes
     from repl.node.supervisor.wastebasket import files
 
@@ -58,7 +58,7 @@ def _install(folder):
         (Duties, "_promote"),
         (Duties, "_switch"),
         (Reloader, "forget_file_volume"),
-        (local_device, "replctl"),
+        (host_jobs, "run"),
     ):
         step = functools.partial(awaited, name, getattr(owner, name))
         setattr(owner, name, lambda *arguments, step=step, **options: step(*arguments, **options))

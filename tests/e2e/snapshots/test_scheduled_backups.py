@@ -75,7 +75,8 @@ def children(node):
     found = {}
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         with contextlib.suppress(OSError):
-            if f"repl.cli.background\0{node.groups[-1]}\0" in (words := path.read_text()):
+            words = path.read_text()
+            if "repl.node.job\0" in words and words.endswith(f"\0{node.groups[-1]}\0"):
                 found[int(path.parent.name)] = words
     return found
 

@@ -19,6 +19,9 @@ from typing import Annotated, Final, Self
 
 from repl.api.commands import BackupChecked, BackupFound, BackupOnPeer
 from repl.api.declaration import PeerCommand
+from repl.api.jobs import (
+    MakeBackup,
+)
 from repl.api.schema import BackupStatus, ProblemStatus, VolumeStatus, conform
 from repl.api.status import is_connected, is_in_sync, is_resuming
 from repl.config.backups import S3_URL, BackupSettings, StoreSettings
@@ -337,16 +340,18 @@ class Backups:
             nonlocal failure
             try:
                 async with self._turns:
-                    clock_s = int(now_s + volume_now_s() - began_s)
-                    options = [f"--period={schedule.every_s}", f"--now={clock_s}"]
-                    options += [f"--keep={rule}={count}" for rule, count in schedule.keep]
-                    options.append(f"--read-back={schedule.read_back_percent}")
                     known = self.tracker.findings()
-                    if known["store_id"] and known["place"] == _place(store.url):
-                        options.append(f"--known-store={known['store_id']}")
-                    await self._back_up(
-                        secrets.token_hex(8), store, schedule.rate_bytes_per_s, options
+                    known_id = known["store_id"] if known["place"] == _place(store.url) else ""
+                    job = replace(
+                        self._job(secrets.token_hex(8), store),
+                        rate_bytes_per_s=schedule.rate_bytes_per_s,
+                        known_store_id=known_id or None,
+                        every_s=schedule.every_s,
+                        keep=dict(schedule.keep),
+                        read_back_percent=schedule.read_back_percent,
+                        now_s=int(now_s + volume_now_s() - began_s),
                     )
+                    await self._back_up(job)
             except ReplError as error:
                 failure = error
             else:
@@ -358,21 +363,16 @@ class Backups:
 
     # The children.
 
-    async def _back_up(
-        self, run: str, store: StoreSettings, rate_bytes_per_s: int, options: list[str]
-    ) -> Message:
-        limit = [f"--rate={rate_bytes_per_s}"] if rate_bytes_per_s else []
-        try:
-            return await self._run(
-                "run", self._volume, f"--run={run}", *limit, *options, *_words(store)
-            )
-        finally:
-            self.tracker.forget(run)
+    def _job(self, run: str, store: StoreSettings) -> MakeBackup:
+        return MakeBackup(self._volume, run, store.url, store.key_file, store.credentials_file)
 
-    async def _run(self, *words: str) -> Message:
+    async def _back_up(self, job: MakeBackup) -> Message:
         if not self._is_open:
             raise self._stopping()
-        return await child.run(self._subject().services.site.control, ["backup", *words])
+        try:
+            return await child.run(self._subject().services.site.control, job)
+        finally:
+            self.tracker.forget(job.run)
 
     def _stopping(self) -> Refused:
         what, why = f"{self._node} makes no backup now.", "its daemon is starting or stopping"
@@ -428,10 +428,14 @@ class Backups:
     async def _obey(
         self, run: str, order: _Order, store: StoreSettings, command: BackupOnPeer
     ) -> None:
-        options = [f"--store-id={command.store_id}", *(["--full"] if command.full else [])]
-        rate_bytes_per_s = max(command.rate_bytes_per_s, 0)
+        job = replace(
+            self._job(run, store),
+            rate_bytes_per_s=max(command.rate_bytes_per_s, 0),
+            full=command.full,
+            callers_store_id=command.store_id,
+        )
         try:
-            done = await self._back_up(run, store, rate_bytes_per_s, options)
+            done = await self._back_up(job)
             warnings = [shortened({"": each})[""] for each in done["warnings"]]
             order.outcome = done | {"warnings": warnings}
         except ReplError as error:
@@ -454,11 +458,6 @@ def leads(node: str, volume: VolumeStatus, peer_has_schedule: bool) -> bool:
         return False
     is_first = all(peer["role"] != "primary" and node < peer["name"] for peer in volume["peers"])
     return is_first or not peer_has_schedule
-
-
-def _words(store: StoreSettings) -> list[str]:
-    files = {"--key-file": store.key_file, "--credentials-file": store.credentials_file}
-    return [store.url, *(f"{option}={path}" for option, path in files.items() if path)]
 
 
 def _gist(report: BackupReport) -> object:

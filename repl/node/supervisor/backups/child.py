@@ -1,4 +1,4 @@
-"""Run a `replctl` command as a child of the daemon, at low priority.
+"""Run a job of the backups in a child of the daemon, at low priority.
 
 Only such a child touches a store. So the daemon loads none of a store's libraries, and a store that
 hangs cannot block it.
@@ -11,17 +11,19 @@ import contextlib
 import json
 import os
 import signal
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from repl.api.jobs import (
+    Job,
+)
 from repl.api.schema import ErrorStatus, conform
 from repl.messages import errors
 from repl.messages.errors import ReplError
 from repl.node.ipc import Message
 from repl.node.supervisor.services import programs
 from repl.system import memory_files
-from repl.system.spawn import own_environment, own_program
+from repl.system.spawn import own_environment
 
 OUTPUT_BYTES_MAX: Final = 16 << 20
 #: A child whose main thread has not run for this long hangs. No request to S3 takes as long.
@@ -29,15 +31,13 @@ STALL_S = 600.0
 STALL_LOOKS: Final = 10
 
 
-async def run(control: Path, arguments: Sequence[str]) -> Message:
-    """Return the JSON of `replctl ARGUMENTS` for the daemon at `control`. Raises its ReplError.
+async def run(control: Path, job: Job) -> Message:
+    """Return the result of a job for the daemon at `control`. Raises its ReplError.
 
     Cancelling the call ends the child, and does not wait for one that cannot be killed. The child
-    also dies with the daemon, and is ended if it hangs. Every user can read `arguments`, so they
-    must hold no secret.
+    also dies with the daemon, and is ended if it hangs.
     """
-    command = [*own_program("repl.cli.background"), str(os.getpid())]
-    command += [f"--socket={control}", "--json", *arguments]
+    command = [*job.command(control), str(os.getpid())]
     try:
         with (
             open(memory_files.create("output"), "rb") as output,
@@ -62,13 +62,13 @@ async def run(control: Path, arguments: Sequence[str]) -> Message:
             last_line = programs.tail(messages.fileno()).strip().rpartition("\n")[2]
     except TimeoutError:
         raise ReplError(
-            f"The process of `replctl {' '.join(arguments[:2])}` was ended.",
+            f"The process that was to {job.task} was ended.",
             f"it has waited {STALL_S:g} s for its store or one of its files",
             "check that the store's disk or server answers:  findmnt --real",
             code="STORE_FAILED",
         ) from None
     except OSError as error:
-        raise _ended(arguments, f"it could not be started: {error.strerror}") from error
+        raise _ended(job, f"it could not be started: {error.strerror}") from error
     try:
         reply = json.loads(text)
     except ValueError:
@@ -78,8 +78,8 @@ async def run(control: Path, arguments: Sequence[str]) -> Message:
     if isinstance(reply, dict) and "error" in reply:
         raise errors.from_json(dict(conform(ErrorStatus, reply["error"])))
     if status < 0:
-        raise _ended(arguments, f"it was killed by signal {-status}")
-    raise _ended(arguments, f"its exit status is {status}, and its last line: {last_line[:300]}")
+        raise _ended(job, f"it was killed by signal {-status}")
+    raise _ended(job, f"its exit status is {status}, and its last line: {last_line[:300]}")
 
 
 async def _wait(pid: int) -> int:
@@ -104,9 +104,9 @@ def _context_switches(pid: int) -> list[str]:
     return []
 
 
-def _ended(arguments: Sequence[str], why: str) -> ReplError:
+def _ended(job: Job, why: str) -> ReplError:
     return ReplError(
-        f"The process of `replctl {' '.join(arguments[:2])}` has given no result.",
+        f"The process that was to {job.task} has given no result.",
         why,
         "see whether memory ran out:  dmesg | tail",
         code="BACKUP_INTERRUPTED",

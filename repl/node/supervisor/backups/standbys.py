@@ -1,6 +1,6 @@
-"""Run `replctl backup update` for each standby of which this node is primary.
+"""Run the job `UpdateStandby` for each standby of which this node is primary.
 
-After an activation, run `replctl backup mark` until the store knows of it.
+After an activation, run `MarkActivation` until the store knows of it.
 """
 
 from __future__ import annotations
@@ -12,6 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from repl.api.jobs import (
+    MarkActivation,
+    UpdateStandby,
+)
 from repl.api.schema import ProblemStatus, StandbyStatus, VolumeStatus
 from repl.api.standby import EVERY_S
 from repl.messages.errors import ReplError
@@ -92,7 +96,7 @@ class Standbys:
 
     async def _mark(self, name: str, follower: _Follower, pause_s: float) -> None:
         try:
-            await child.run(self._control, ["backup", "mark", name])
+            await child.run(self._control, MarkActivation(name))
         except ReplError as error:
             if not follower.failures:
                 why = (
@@ -105,7 +109,7 @@ class Standbys:
     async def _update(self, name: str, follower: _Follower, standby: StandbyStatus) -> None:
         held, pause_s = standby["backup"], float(standby["every_s"])
         try:
-            await child.run(self._control, ["backup", "update", name])
+            await child.run(self._control, UpdateStandby(name))
         except ReplError as error:
             if error.code != "NOT_STANDBY":
                 self._note_failure(name, follower, held, error)

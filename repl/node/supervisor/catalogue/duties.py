@@ -17,6 +17,12 @@ from typing import Any, Final
 from repl.api import commands
 from repl.api.commands import JsonObject
 from repl.api.declaration import Command
+from repl.api.jobs import (
+    CopySnapshot,
+    MountVolume,
+    RemoveTable,
+    UnmountVolume,
+)
 from repl.api.schema import VolumeStatus
 from repl.api.standby import COPY_SNAPSHOT
 from repl.api.status import (
@@ -37,7 +43,7 @@ from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.reconciler import BY, Reconciler
 from repl.node.supervisor.catalogue.relocation import relocate
 from repl.node.supervisor.reload.reloader import Reloader
-from repl.node.supervisor.services import local_device
+from repl.node.supervisor.services import host_jobs
 from repl.node.supervisor.volumes import SupervisedVolumes
 from repl.node.supervisor.wastebasket.keeper import Wastebasket
 from repl.node.tasks import Tasks
@@ -270,8 +276,7 @@ class Duties:
                 worker.is_formatting = False
         if source := entry.creation.source:
             site = self._volumes[name].lifecycle.services.site
-            copy = f"--from={source}", f"--only-copy={entry.creation.source_id}"
-            await local_device.replctl(site, "create", name, *copy)
+            await host_jobs.run(site, CopySnapshot(name, source, entry.creation.source_id))
         status = await self._volumes.workers[name].ask_volume()
         volume_id = int(status.get("volume_id") or "0", 16)
 
@@ -297,24 +302,23 @@ class Duties:
         except OSError as error:
             what = f"{directory} cannot be created on {self._node}."
             raise Refused(what, str(error.strerror), code="MOUNT_FAILED") from None
-        mount = ("mount", name, directory, "--if-needed", "--allow-nonempty")
         try:
-            await local_device.replctl(site, *mount, f"--mkfs={kind}")
+            await host_jobs.run(site, MountVolume(name, directory, mkfs=kind))
         except ReplError as error:
             if error.code != "HOLDS_DATA":
                 raise
             try:  # an interrupted attempt may have made it
-                await local_device.replctl(site, *mount)
+                await host_jobs.run(site, MountVolume(name, directory))
             except ReplError:
                 raise error from None
-        await local_device.replctl(site, "umount", directory)
+        await host_jobs.run(site, UnmountVolume(directory))
         with contextlib.suppress(OSError):
             await file_work.run(os.rmdir, directory)
 
     async def _leave_files(self, name: str) -> None:
         """Have an imported volume's table removed. The daemon's unit may not write the files."""
         site = self._volumes[name].lifecycle.services.site
-        await local_device.replctl(site, "import", name, "--only-edit-files")
+        await host_jobs.run(site, RemoveTable(name))
         await self._reloader.forget_file_volume(name)
 
 

@@ -8,47 +8,27 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
+from repl.api.jobs import (
+    DetachVolume,
+)
 from repl.api.schema import AttachmentStatus, VolumeStatus
 from repl.api.usage import dropping
 from repl.attach.attachments import FORCE_TIMEOUT_S, SYNC_TIMEOUT_S
 from repl.attach.host import shell, stack, thawing
 from repl.attach.host.host import Host
 from repl.attach.host.usage import listed, usage_of
-from repl.messages import errors
 from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import attachment_of
-from repl.node.supervisor.services import programs
+from repl.node.supervisor.services import host_jobs, programs
 from repl.node.supervisor.services.site import Site
-from repl.system.spawn import own_environment, own_program
 
 #: A program and not a thread, because a sync that hangs would keep the daemon from exiting.
 _SYNC: Final = ("sync",)
-BUSY_PAUSE_S: Final = 0.3
 THAW_TIMEOUT_S: Final = 5.0
-
-
-async def replctl(site: Site, *arguments: str) -> dict[str, Any]:
-    """Run a command and return its result. Waits while another one works on the device."""
-    command = [*own_program("repl.cli.main"), "--json", *arguments]
-    variables = site.variables | {"PYTHONPATH": own_environment()["PYTHONPATH"]}
-    while True:
-        ran = await programs.run_on_host(command, variables, site.run)
-        try:
-            # Progress lines may come before the object.
-            start = ("\n" + ran.output).rindex("\n{\n")
-            result: dict[str, Any] = json.JSONDecoder().raw_decode(ran.output, start)[0]
-        except ValueError:
-            raise ReplError(f"replctl {arguments[0]} failed.", ran.last_line) from None
-        if "error" not in result:
-            return result
-        if (error := errors.from_json(result["error"])).code != "ATTACH_BUSY":
-            raise error
-        await asyncio.sleep(BUSY_PAUSE_S)
 
 
 async def force_off(site: Site) -> None:
@@ -60,7 +40,7 @@ async def force_off(site: Site) -> None:
     elif attachment_of(site.run, site.volume) is not None:  # it has outlived its monitor
         with contextlib.suppress(ReplError, TimeoutError):
             async with asyncio.timeout(FORCE_TIMEOUT_S):
-                await replctl(site, "detach", site.volume, "--force")
+                await host_jobs.run(site, DetachVolume(site.volume, force=True))
 
 
 async def thaw(site: Site) -> None:

@@ -24,7 +24,7 @@ from repl.system.background import in_thread
 
 #: How much of a program's output is kept, counted from the end.
 OUTPUT_BYTES_MAX: Final = 16 << 10
-#: The time between SIGTERM and SIGKILL. `replctl mount` uses it to undo its steps.
+#: The time between SIGTERM and SIGKILL. A job that mounts uses it to undo its steps.
 TERMINATE_S: Final = 2.0
 #: The longest time that a cancelled call takes to end.
 CANCEL_S: Final = 4 * TERMINATE_S

@@ -1,12 +1,16 @@
-"""What `mount:DIR` and `device` share: both attach the volume, through `replctl`."""
+"""What `mount:DIR` and `device` share: both attach the volume, through jobs."""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
+from repl.api.jobs import (
+    DetachVolume,
+    Job,
+)
 from repl.config.services import ServiceSettings
 from repl.messages.errors import ReplError
-from repl.node.supervisor.services import local_device
+from repl.node.supervisor.services import host_jobs, local_device
 from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.site import Site
 
@@ -40,11 +44,11 @@ class AttachedService(Service):
         why = ""
         try:
             if site.is_closing():  # this gives the holders more time
-                await self._replctl("detach", site.volume, "--release")
+                await self._run_job(DetachVolume(site.volume, release=True))
             else:
                 if not self._is_cut_off:
                     await local_device.try_sync(site)
-                await self._replctl("detach", site.volume, "--force")
+                await self._run_job(DetachVolume(site.volume, force=True))
                 why = refusal.why
         except ReplError as error:
             if error.code == "WRITES_LOST":
@@ -58,8 +62,8 @@ class AttachedService(Service):
             what = site.directory or f"the device of {site.volume}"
             site.emit("MOUNT_FORCED_OFF", f"{what} was force-detached: {why}", service=self.name)
 
-    async def _replctl(self, *arguments: str) -> dict[str, Any]:
-        return await local_device.replctl(self._site, *arguments)
+    async def _run_job(self, job: Job) -> dict[str, Any]:
+        return await host_jobs.run(self._site, job)
 
     def _failed(self, verb: str, error: ReplError, next_step: str = "") -> ReplError:
         why = f"{error.what.rstrip('.')}: {error.why} [{error.code}]"

@@ -7,6 +7,10 @@ import os
 import time
 from functools import partial
 
+from repl.api.jobs import (
+    AttachVolume,
+    DetachVolume,
+)
 from repl.attach.host.host import Host
 from repl.attach.registry import Folder, Record
 from repl.messages.errors import Refused, ReplError
@@ -24,7 +28,7 @@ class DeviceService(AttachedService):
     async def start(self) -> None:
         self._is_cut_off = False
         try:
-            await self._replctl("attach", self._site.volume)
+            await self._run_job(AttachVolume(self._site.volume))
         except ReplError as error:
             raise self._failed("start", error) from None
         # A device that an older release has attached has no link.
@@ -36,10 +40,10 @@ class DeviceService(AttachedService):
             return
         try:
             if self._is_cut_off:
-                await self._replctl("detach", self._site.volume, "--force")
+                await self._run_job(DetachVolume(self._site.volume, force=True))
             else:
                 await self._await_closed(record)
-                await self._replctl("detach", self._site.volume)
+                await self._run_job(DetachVolume(self._site.volume))
         except ReplError as error:
             if error.code != "NOT_ATTACHED":
                 await self._force_or_fail(error)
@@ -51,7 +55,7 @@ class DeviceService(AttachedService):
     async def _await_closed(self, record: Record) -> None:
         """Raise Refused if a process keeps the device open.
 
-        `replctl detach` would wait for it, and could not be called off with the switch.
+        A detach would wait for it, and could not be called off with the switch.
         """
         deadline_s, monitor = time.monotonic() + BUSY_S, f"{record.guardian.pid} ("
         while record.device and record.guardian.alive:

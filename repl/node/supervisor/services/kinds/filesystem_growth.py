@@ -6,12 +6,16 @@ import asyncio
 from functools import partial
 from typing import Final
 
+from repl.api.jobs import (
+    AttachVolume,
+    DetachVolume,
+)
 from repl.attach.growth_request import grow_attachment
 from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
 from repl.attach.mount import filesystems
 from repl.messages.errors import ReplError
-from repl.node.supervisor.services import local_device, programs
+from repl.node.supervisor.services import host_jobs, programs
 from repl.node.supervisor.services.site import Site
 from repl.system.background import in_thread
 
@@ -43,10 +47,10 @@ async def grow_unmounted(site: Site) -> str:
 
     Raises ReplError if the device cannot be attached or detached.
     """
-    device = (await local_device.replctl(site, "attach", site.volume))["device"]
+    device = (await host_jobs.run(site, AttachVolume(site.volume)))["device"]
     ran = await programs.run_on_host(["e2fsck", "-f", "-p", device], {}, site.run)
     if ran.status in (0, 1):  # 1: it has corrected errors
         # An interrupted resize2fs would leave the filesystem damaged.
         ran = await asyncio.shield(programs.run_on_host(["resize2fs", device], {}, site.run))
-    await local_device.replctl(site, "detach", site.volume)
+    await host_jobs.run(site, DetachVolume(site.volume))
     return ran.last_line if ran.status else ""

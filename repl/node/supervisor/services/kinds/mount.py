@@ -1,4 +1,4 @@
-"""`mount:DIR`: the volume's filesystem, through `replctl mount` and `replctl umount`."""
+"""`mount:DIR`: the volume's filesystem, through the jobs that mount and unmount it."""
 
 from __future__ import annotations
 
@@ -14,6 +14,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from repl.api.jobs import (
+    DetachVolume,
+    MountVolume,
+    UnmountVolume,
+)
 from repl.attach.host import mounts, stack
 from repl.attach.host.host import Host
 from repl.attach.host.immutable import protect_if_bare, unprotect
@@ -111,10 +116,10 @@ class MountService(AttachedService):
         await self._grow()
 
     async def _mount(self) -> dict[str, Any]:
-        options = [f"--options={self.settings.options}"] if self.settings.options else []
-        options += ["--if-needed", "--allow-nonempty"]
         try:
-            return await self._replctl("mount", self._site.volume, self._directory, *options)
+            return await self._run_job(
+                MountVolume(self._site.volume, self._directory, self.settings.options)
+            )
         except ReplError as error:
             if error.code == "UNFORMATTED":
                 raise
@@ -188,9 +193,9 @@ class MountService(AttachedService):
         self.must_force |= not self._is_cut_off and (is_left or bool(await self._why_broken()))
         try:
             if self._is_cut_off:
-                await self._replctl("detach", self._site.volume, "--force")
+                await self._run_job(DetachVolume(self._site.volume, force=True))
             elif is_left or not (await self._unmount()).get("detached"):
-                await self._replctl("detach", self._site.volume)
+                await self._run_job(DetachVolume(self._site.volume))
         except ReplError as error:
             if error.code not in ("NOT_MOUNTED", "NOT_ATTACHED"):
                 await self._force_or_fail(error)
@@ -237,7 +242,7 @@ class MountService(AttachedService):
         deadline_s = time.monotonic() + BUSY_S
         while True:
             try:
-                return await self._replctl("umount", self._directory)
+                return await self._run_job(UnmountVolume(self._directory))
             except ReplError as error:
                 if error.code != "MOUNT_BUSY" or time.monotonic() > deadline_s:
                     raise

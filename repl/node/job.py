@@ -1,0 +1,97 @@
+"""The daemon's child for one job: `python -m repl.node.job CONTROL KIND FIELDS [DAEMON_PID]`.
+
+`repl/api/jobs.py` declares the jobs. The child prints one JSON object: the result, or `error`. With
+DAEMON_PID, it runs at low priority and dies with that daemon.
+
+A job imports only what it needs, because a failover waits for its mount.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import gc
+import json
+import os
+import signal
+import sys
+from functools import partial
+from typing import Any
+
+from repl.api import jobs
+from repl.api.client import Client
+from repl.messages.errors import ReplError
+from repl.system.lifetime import enter_background
+
+
+def perform(client: Client, job: jobs.Job) -> dict[str, Any]:
+    """Do a job, and return its result. Raises ReplError."""
+    match job:
+        case jobs.AttachVolume():
+            from repl.attach.operations import attach
+
+            return {"device": attach(client, job.volume).device}
+        case jobs.DetachVolume():
+            from repl.attach.operations import detach
+
+            return detach(client, job.volume, force=job.force, release=job.release)
+        case jobs.MountVolume():
+            from repl.attach.mount.request import MountRequest
+            from repl.attach.operations import mount
+
+            request = MountRequest(
+                job.volume,
+                os.path.abspath(job.directory),
+                mkfs=job.mkfs,
+                options=job.options,
+                if_needed=True,
+                allow_nonempty=True,
+            )
+            return dataclasses.asdict(mount(client, request, partial(print, file=sys.stderr)))
+        case jobs.UnmountVolume():
+            from repl.attach.operations import umount
+
+            return umount(client, os.path.abspath(job.directory))
+        case jobs.RemoveTable():
+            from repl.api.config_edits import remove_table
+
+            return {"files": remove_table(client, job.volume)}
+        case jobs.CopySnapshot():
+            from repl.backup.apply import Target
+            from repl.backup.clone import clone
+
+            clone(Target.of(client, job.volume), job.source, job.snapshot_id)
+            return {"source": job.source}
+        case jobs.MakeBackup():
+            from repl.backup.run import back_up_for_daemon
+
+            return back_up_for_daemon(client, job)
+        case jobs.UpdateStandby():
+            from repl.backup.following import update
+            from repl.backup.observer import Observer
+
+            return update(client, job.volume, Observer())
+        case jobs.MarkActivation():
+            from repl.backup.following import mark
+
+            return {"changed": mark(client, job.volume)}
+    raise AssertionError(f"{job} has no case")
+
+
+def main(control: str, kind: str, fields: str, daemon_pid: str = "") -> int:
+    """Do the job of a command line, print its outcome, and return the exit status."""
+    if daemon_pid:
+        enter_background(int(daemon_pid))
+    try:
+        result, exit_status = perform(Client(control), jobs.Job.parse(kind, fields)), 0
+    except ReplError as error:
+        result, exit_status = {"error": error.to_json()}, error.exit_status
+    except KeyboardInterrupt:
+        return 128 + signal.SIGINT
+    # Where stderr goes into the same file, the daemon finds the object by its line "{".
+    print(json.dumps(result, indent=2))
+    gc.freeze()  # so that the interpreter's exit does not search every object for cycles
+    return exit_status
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))
