@@ -33,6 +33,8 @@ TELL_S: Final = 15.0
 #: How long the secondary may take to open the store.
 OPEN_S: Final = 30.0
 DAMAGED_TOLD_MAX: Final = 1000
+#: The fields of `BackupFound` that a daemon of 0.3 takes. It refuses a request with any other.
+_FOUND_IN_0_3: Final = ("location", "id", "made_at_s", "age_s", "is_new")
 
 
 def back_up(
@@ -256,7 +258,13 @@ class Run:
         if backup is not None:
             more |= {"id": backup.id, "made_at_s": backup.made_at_s, "age_s": max(int(age_s), 0)}
             more["line"] = backup.line
-        self._tell(BackupFound(location=self.store.location, store_id=self.store.id, **more))
+        found = BackupFound(location=self.store.location, store_id=self.store.id, **more)
+        try:
+            self.client.run(found, self.volume, TELL_S)
+        except ReplError as error:  # it must not fail the backup
+            if error.code in ("USAGE", "DAEMON_TOO_OLD"):
+                known = {key: value for key, value in vars(found).items() if key in _FOUND_IN_0_3}
+                self._tell(BackupFound(**known))
 
     def _tell(self, command: Command) -> None:
         """Send a request whose failure must not fail the backup."""
