@@ -62,7 +62,7 @@ class NodeSettings:
     status_group: str | None = setting(
         kinds.GROUP,
         "The members of this group may [read the status and the events]"
-        "(../operations/status.md#let-a-group-read-the-status), and change nothing.",
+        "(../operations/security.md#let-a-group-read-the-status), and change nothing.",
         default=None,
     )
     listen: Address | None = setting(
@@ -83,8 +83,8 @@ class NodeSettings:
     )
     web: Address | None = setting(
         kinds.ADDRESS,
-        "The address of the read-only [web page](../operations/web.md). Beyond loopback it "
-        "needs the next three keys, or `web_public`.",
+        "The address of the read-only [web page](../operations/monitoring.md#the-web-page). "
+        "Beyond loopback it needs the next three keys, or `web_public`.",
         default=None,
     )
     web_certificate: str | None = setting(
@@ -286,8 +286,8 @@ class VolumeSettings:
     )
     export: str = setting(
         kinds.choice("primary", "any"),
-        'With `"any"`, [either node serves](../operations/either-node.md) NBD clients, which '
-        "stay connected when the primary changes. Set the same value on both nodes.",
+        'With `"any"`, [either node serves](../operations/mounting.md#either-node-serves) NBD '
+        "clients, which stay connected when the primary changes. Set the same value on both nodes.",
         default="primary",
     )
     spin: bool = setting(
@@ -301,7 +301,7 @@ class VolumeSettings:
         'With `"direct"`, the backing is read and written past the page cache. With '
         '`"writeback"`, the page cache holds its data. Flushes are equally safe in both modes, '
         "and the nodes may differ. See [Choose the cache mode]"
-        "(../operations/tuning.md#choose-the-cache-mode).",
+        "(../operations/disks.md#choose-the-cache-mode).",
         default="direct",
     )
     #: None if the key is absent.
@@ -338,7 +338,7 @@ class VolumeSettings:
         'With `engine = "etcd"`: after this time with a majority of etcd and without its peer, '
         "a node serves although it cannot prove that it has every acknowledged write. It acts "
         "as `--lose-data` does. See [One node after an outage]"
-        "(../operations/failover.md#one-node-after-an-outage).",
+        "(../operations/troubleshooting.md#only-one-node-is-back-after-an-outage).",
         default=0.0,
         default_text="off",
     )
@@ -408,8 +408,8 @@ class TimeoutSettings:
     disk_timeout_s: float = setting(
         kinds.seconds(1, 3600, or_off=True),
         "How long a disk may take for one operation before the node is "
-        "[unfit](../operations/sick-nodes.md). With 0, the disks and the supervisor are not "
-        "watched.",
+        "[unfit](../operations/troubleshooting.md#a-disk-hangs-or-is-slow). With 0, the disks "
+        "and the supervisor are not watched.",
         default=10.0,
     )
 
@@ -474,8 +474,8 @@ class Config:
     )
     watchdog: WatchdogSettings | None = setting(
         Table.of(WatchdogSettings),
-        "A [hardware watchdog](../operations/watchdog.md) that resets this machine if it has "
-        "to give up a volume and cannot.",
+        "A [hardware watchdog](../operations/services.md#the-hardware-watchdog) that resets this "
+        "machine if it has to give up a volume and cannot.",
         default=None,
     )
 

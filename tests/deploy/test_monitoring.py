@@ -249,6 +249,6 @@ def test_each_query_of_the_dashboard_gives_a_number(tmp_path):
 @pytest.mark.slow
 def test_promtool_accepts_the_metrics_and_the_manuals_configuration(tmp_path):
     promtool("check", "metrics", text=generate_latest(collector(healthy.status())).decode())
-    (fence,) = fences_of(PAGE, "yaml")
+    (fence,) = fences_of(PAGE, "Collect metrics", "yaml")
     (tmp_path / "prometheus.yml").write_text(fence.replace("/usr/share/repl", f"{ROOT}/deploy"))
     promtool("check", "config", "--lint-fatal", tmp_path / "prometheus.yml")

@@ -52,9 +52,8 @@ def test_config_check_accepts_all_recipes_on_one_node(engine, tmp_path):
     endpoints = f"endpoints = {VOTERS}" if engine == "etcd" else ""
     (tmp_path / "conf.d/engine.toml").write_text(f'[failover]\nengine = "{engine}"\n{endpoints}')
     for recipe in RECIPES:
-        for source in (EXAMPLES / recipe).glob("*.toml"):
-            if source.stem in ("volume", engine):
-                install(source, f"conf.d/{recipe}-{source.name}")
+        for source in (EXAMPLES / recipe).glob("volume.toml"):
+            install(source, f"conf.d/{recipe}.toml")
     assert main(["config", "check", str(tmp_path / "repld.toml")]) == 0
 
 

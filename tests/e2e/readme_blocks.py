@@ -26,20 +26,6 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 NODES = ("alpha", "beta")
 MACHINES = (*NODES, "witness")
-#: Each list runs on the README's cluster. A page leaves that cluster as it found it, with `r0`
-#: mounted on alpha and ready to fail over. Only the last page of a list need not.
-HOW_TOS = {
-    "daily": ("daily.md", "status.md", "etcd.md", "tls.md", "mounting.md", "services.md"),
-    "repair": ("verify.md", "split-brain.md", "undo.md"),
-}
-#: A page whose commands run on a cluster with automatic failover, apart from the others.
-FAILOVER_PAGE = "docs/operations/failover.md"
-#: These pages begin on three blank machines. Each starts where the previous one ended.
-CLUSTER_PAGES = (
-    "docs/getting-started.md",
-    "docs/operations/cluster.md",
-    "docs/operations/install.md",
-)
 _KINDS = "run|file|crash|power-off|boot|reinstall"
 _MARKER = re.compile(rf"<!--\s*(?P<kind>{_KINDS})\s*:\s*(?P<rest>.*?)\s*-->\s*")
 _RUN = re.compile(r"(?P<node>\w+)(?:\s*,\s*exit\s+(?P<exit>\d+))?")
@@ -76,10 +62,16 @@ def steps_of(markdown: str) -> list[Step]:
     return steps
 
 
+def section_of(markdown: str, heading: str) -> str:
+    """Return the text below a heading, with its subsections. The page must have it exactly once."""
+    (start,) = re.finditer(rf"^(##+) {re.escape(heading)}$", markdown, re.MULTILINE)
+    return re.split(rf"\n#{{2,{len(start[1])}}} ", markdown[start.end() :])[0]
+
+
 def steps_in(page: str, *headings: str) -> list[Step]:
     """Return the steps of a page of the repository, or of its sections with these headings."""
     text = (ROOT / page).read_text()
-    parts = [text.split(f"\n## {each}\n")[1].partition("\n## ")[0] for each in headings]
+    parts = [section_of(text, each) for each in headings]
     return [step for part in parts or [text] for step in steps_of(part)]
 
 

@@ -42,7 +42,7 @@ disk_timeout_s = 60
 SLOW_CLOCK = ("tsc_early_khz=7000000", "tsc=reliable", "clocksource=tsc", "no_timer_check")
 #: An empty disk for the test to use.
 SPARE_DISK, SPARE_DISK_BYTES = "/dev/vda", 64 << 20
-#: Where the units and rules of `deploy/` go, according to docs/operations/systemd.md.
+#: Where the units and rules of `deploy/` go, according to the manual.
 INSTALLED = {
     "systemd/*.service": "etc/systemd/system",
     "systemd/*.target": "etc/systemd/system",

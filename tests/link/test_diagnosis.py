@@ -78,7 +78,7 @@ def test_socket_errors_are_classified(number, code):
 
 
 def test_manual_lists_every_code_with_its_meaning():
-    page = (ROOT / "docs/operations/link-problems.md").read_text()
+    page = (ROOT / "docs/reference/errors.md").read_text()
     for code, kind in KINDS.items():
-        assert f"| `{code}` | {kind.meaning.rstrip('.')} |" in page
+        assert f"| `{code}` | {kind.meaning} |" in page
         assert "{" not in LinkCause(code, "").check("r0", "beta")

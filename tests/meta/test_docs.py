@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from itertools import chain
 from pathlib import Path
 
 import click
@@ -24,27 +23,19 @@ PAGES = pages_matching(
     "*.md", "docs/**/*.md", "tests/cases/*.md", *(f"{each}/**/README.md" for each in SOURCE_FOLDERS)
 )
 #: The pages from which an operator copies commands.
-OPERATOR_PAGES = pages_matching("README.md", "docs/*.md", "docs/operations/*.md")
-#: The how-tos whose marked commands a test in `tests/e2e/` runs apart from the other pages.
-OWN_TESTS = {
-    "backup.md": "manual/test_backup.py",
-    "bad-sectors.md": "manual/test_renaming_and_sector_pages.py",
-    "certificates.md": "network/test_certificates.py",
-    "far-site.md": "manual/test_far_site.py",
-    "grow.md": "manual/test_cluster_guide.py",
-    "reload.md": "manual/test_cluster_guide.py",
-    "renaming.md": "manual/test_cluster_guide.py",
-    "snapshots.md": "snapshots/test_page.py",
-    "volumes.md": "manual/test_cluster_guide.py",
-    "volumes-in-files.md": "manual/test_cluster_guide.py",
-}
-#: The page for a pair without `replctl cluster`, and the tests that each run some of its sections.
-PAIR_PAGE = "docs/operations/pair.md"
-PAIR_TESTS = (
-    "manual/test_readme_commands.py",
-    "network/test_certificates.py",
-    "manual/test_renaming_and_sector_pages.py",
+OPERATOR_PAGES = pages_matching(
+    "README.md", "docs/*.md", "docs/operations/*.md", "docs/recipes/*.md", "docs/*/status.md"
 )
+#: A test follows each of these from its top to its end. Of other pages, tests choose sections.
+FOLLOWED_WHOLE = {
+    "README.md",
+    "docs/getting-started.md",
+    "docs/operations/failover.md",
+    "docs/operations/install.md",
+    "docs/operations/mounting.md",
+    "docs/operations/services.md",
+    "docs/operations/snapshots.md",
+}
 
 FENCE = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
 
@@ -147,26 +138,14 @@ def test_replctl_has_every_command_and_option_that_is_shown(page):
     assert not [command for command in commands if unknown_words(command.split())]
 
 
-def test_every_page_with_marked_commands_is_executed():
-    marked = {page for page in PAGES if readme_blocks.steps_of(text_of(page))}
-    assert marked == {
-        "README.md",
-        "docs/two-nodes.md",
-        PAIR_PAGE,
-        *readme_blocks.CLUSTER_PAGES,
-        readme_blocks.FAILOVER_PAGE,
-        *(f"docs/operations/{name}" for name in chain(OWN_TESTS, *readme_blocks.HOW_TOS.values())),
-    }
-
-
-@pytest.mark.parametrize(("name", "test"), OWN_TESTS.items())
-def test_a_page_that_runs_by_itself_is_named_in_its_test(name, test):
-    assert f'operations/{name}"' in text_of(f"tests/e2e/{test}")
-
-
-def test_every_section_with_marked_commands_for_a_pair_is_named_in_a_test():
-    tests = "".join(text_of(f"tests/e2e/{name}") for name in PAIR_TESTS)
-    headings = re.findall(r"^## (.+)$", text_of(PAIR_PAGE), re.MULTILINE)
-    marked = [heading for heading in headings if readme_blocks.steps_in(PAIR_PAGE, heading)]
-    assert marked
-    assert not [heading for heading in marked if f'"{heading}"' not in tests]
+@pytest.mark.parametrize("page", [page for page in PAGES if readme_blocks.steps_in(page)])
+def test_a_test_names_each_page_and_section_with_marked_commands(page):
+    sources = map(text_of, pages_matching("tests/e2e/**/test_*.py"))
+    tests = "".join(source for source in sources if f'"{page}"' in source)
+    assert tests
+    if page not in FOLLOWED_WHOLE:
+        left = text = text_of(page)
+        for heading in re.findall(r"^##+ (.+)$", text, re.MULTILINE):
+            if f'"{heading}"' in tests:
+                left = left.replace(readme_blocks.section_of(text, heading), "")
+        assert not readme_blocks.steps_of(left)

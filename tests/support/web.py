@@ -6,6 +6,7 @@ import urllib.request
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from tests.e2e.readme_blocks import section_of
 from tests.support.daemon import PORTS, ROOT
 
 TIMEOUT_S = 30
@@ -45,6 +46,7 @@ def samples_of(text):
     }
 
 
-def fences_of(page, language):
-    """Return the code blocks of one language in a page of the manual."""
-    return re.findall(rf"^```{language}\n(.*?)^```$", (ROOT / page).read_text(), re.M | re.S)
+def fences_of(page, heading, language):
+    """Return the code blocks of one language in a section of the manual."""
+    text = section_of((ROOT / page).read_text(), heading)
+    return re.findall(rf"^```{language}\n(.*?)^```$", text, re.M | re.S)

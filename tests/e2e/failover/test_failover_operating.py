@@ -15,7 +15,7 @@ from tests.e2e.failover_checks import (
     events,
     failover_status,
 )
-from tests.e2e.readme_blocks import FAILOVER_PAGE, steps_of
+from tests.e2e.readme_blocks import steps_in
 from tests.support.daemon import ROOT, wait_for
 from tests.support.lab import VOLUME
 from tests.support.ledger_client import judge_over_nbd
@@ -34,7 +34,7 @@ def restart(node, failover, root=ROOT):
 def test_commands_of_the_manual_work(make_lab, tmp_path):
     lab, output = make_lab(lease_s=2.0), tmp_path / "said.txt"
     lab.start()
-    for step in steps_of((ROOT / FAILOVER_PAGE).read_text()):
+    for step in steps_in("docs/operations/failover.md"):
         node = getattr(lab, step.node)
         script = f"export PYTHONPATH={ROOT} REPL_SOCKET={node.control}\n{step.text}"
         # A reader takes longer to reach the next command than a change takes to reach the peer.

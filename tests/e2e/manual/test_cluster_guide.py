@@ -3,9 +3,31 @@
 import pytest
 
 from repl.api.cluster_commands import ClusterList
-from tests.e2e.readme_blocks import CLUSTER_PAGES, HOW_TOS, NODES
+from tests.e2e.readme_blocks import NODES, steps_in
 from tests.e2e.site import blank_site, readme_site
 from tests.support.daemon import ROOT, wait_for
+
+CLUSTER = "docs/operations/cluster.md"
+DAILY = "docs/operations/daily.md"
+DISKS = "docs/operations/disks.md"
+TROUBLESHOOTING = "docs/operations/troubleshooting.md"
+WITHOUT_ETCD = "docs/operations/without-etcd.md"
+#: Pages with the sections to follow, or alone for all of them. Each list runs on the README's
+#: cluster. Every entry but the last leaves `r0` mounted on alpha and ready to fail over.
+HOW_TOS = {
+    "daily": [
+        (DAILY, "Read the status", "Switch the primary", "Control a resync"),
+        ("docs/operations/security.md", "Let a group read the status", "TLS for NBD clients"),
+        ("docs/operations/mounting.md",),
+        ("docs/operations/services.md",),
+    ],
+    "repair": [
+        ("docs/operations/verify.md", "Check the replicas", "Heal damage"),
+        ("docs/operations/verify.md", "Overwrite a whole replica"),
+        (TROUBLESHOOTING, "The status says split-brain"),
+        (TROUBLESHOOTING, "The wrong replica was overwritten"),
+    ],
+}
 
 
 @pytest.fixture
@@ -24,8 +46,9 @@ def test_readme_leads_to_a_mounted_volume_that_fails_over(site):
 
 @pytest.mark.slow
 def test_manual_leads_through_the_life_of_a_cluster(site):
-    for page in CLUSTER_PAGES:
-        site.follow(page)
+    site.follow("docs/getting-started.md")
+    site.follow(CLUSTER, "Replace a lost machine", "The voters")
+    site.follow("docs/operations/install.md")
     site.run("alpha", "grep 'written on beta' /srv/data/file; touch /srv/data/last; sync /srv/data")
 
 
@@ -33,10 +56,34 @@ def test_manual_leads_through_the_life_of_a_cluster(site):
 @pytest.mark.parametrize("group", HOW_TOS)
 def test_how_tos_continue_from_the_readmes_cluster(group):
     with readme_site() as site:
-        for name in HOW_TOS[group]:
+        for page, *headings in HOW_TOS[group]:
             site.wait_as_in_readme()
-            site.follow(f"docs/operations/{name}")
+            site.follow(page, *headings)
         site.run("alpha", "mountpoint /srv/data; touch /srv/data/last; sync /srv/data")
+        site.wait_ready()
+
+
+@pytest.mark.slow
+def test_synced_file_is_read_with_no_daemon_and_the_replica_stays_usable():
+    copy, in_place = steps_in(TROUBLESHOOTING, "Read your data with no daemon")
+    with readme_site() as site:
+        # The unmount takes the first file out of the journal.
+        site.run("alpha", "echo old >/srv/data/old; replctl services stop r0")
+        site.run("alpha", "replctl services start r0; echo new >/srv/data/new; sync /srv/data/new")
+        # Without the witness, beta does not take over and replay the journal.
+        site.power_off("witness")
+        site.machines["alpha"].power_off()
+        site.run("beta", "cksum /srv/repl/r0.*.img >before")
+
+        site.run(copy.node, copy.text)
+        site.run("beta", "grep new /srv/rescue/new; umount /srv/rescue")
+        site.run(in_place.node, in_place.text.replace("ls /mnt", "grep old /mnt/old"))
+        site.run("beta", "replctl report; tar -xOf *.t*gz --wildcards '*metadata.txt' >metadata")
+        site.run("beta", "grep -i generation metadata; cksum /srv/repl/r0.*.img | cmp - before")
+
+        site.run("beta", "systemctl start repld")
+        for name in ("witness", "alpha"):
+            site.boot(name)
         site.wait_ready()
 
 
@@ -54,11 +101,12 @@ def assert_plan_is_shown(site, page):
 def test_manual_leads_through_the_life_of_a_volume():
     page = "docs/operations/volumes.md"
     with readme_site() as site:
-        site.follow(page, "Create a volume", "See the whole cluster", "Change its settings")
+        site.follow(page, "Create a volume", "Change its settings")
+        site.follow(DAILY, "See the whole cluster")
         assert listed(site, "volumes")["db"]["settings"]["cache"] == "writeback"
         site.follow(page, "Move a replica")
         assert listed(site, "volumes")["db"]["nodes"] == ["alpha", "witness"]
-        site.follow(page, "Drain a node")
+        site.follow(DAILY, "Reboot a machine")
         assert listed(site, "nodes")["alpha"]["primaries"] == 0
         site.run("witness", "replctl wait db --for services --timeout 60; grep first /srv/db/file")
 
@@ -73,7 +121,8 @@ def test_manual_leads_through_the_life_of_a_volume():
         assert list(listed(site, "volumes")) == ["r0"]
         for name in NODES:
             site.run(name, "! mountpoint /srv/db")
-        site.run("alpha", "replctl undelete db; replctl delete db --purge --confirm db")
+        site.follow(page, "Undo a deletion")
+        site.run("alpha", "replctl delete db --purge --confirm db")
         site.run("alpha", "! ls /srv/repl/db.*")
 
 
@@ -103,14 +152,13 @@ def test_replaced_machine_gets_no_twin_of_a_volume_that_was_imported_and_has_mov
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_manual_changes_the_files_and_imports_a_volume_from_them():
-    page, reload = "docs/operations/volumes-in-files.md", "docs/operations/reload.md"
     with readme_site() as site:
-        site.follow(reload)
-        assert_plan_is_shown(site, reload)
-        site.follow(page, "Add a volume", "Change a key", "Remove a volume")
-        assert_plan_is_shown(site, page)
+        site.follow(CLUSTER, "Change a node's configuration")
+        assert_plan_is_shown(site, CLUSTER)
+        site.follow(WITHOUT_ETCD, "Add a volume", "Change a key", "Remove a volume")
+        assert_plan_is_shown(site, WITHOUT_ETCD)
         site.run("alpha", "rm /srv/repl/r1.img /var/lib/repl/volumes/r1.meta")
-        site.follow(page, "Add a volume", "Import a volume into the catalogue")
+        site.follow(WITHOUT_ETCD, "Add a volume", "Import a volume into the catalogue")
         assert listed(site, "volumes")["r1"]["id"]
         for name in NODES:
             site.run(name, "test ! -e /etc/repl/conf.d/r1.toml")
@@ -120,9 +168,9 @@ def test_manual_changes_the_files_and_imports_a_volume_from_them():
 @pytest.mark.slow
 def test_manual_renames_a_volume_of_the_files():
     with readme_site() as site:
-        site.follow("docs/operations/volumes-in-files.md", "Add a volume")
+        site.follow(WITHOUT_ETCD, "Add a volume")
         site.wait_ready()
-        site.follow("docs/operations/renaming.md")
+        site.follow(DISKS, "Rename a volume")
         site.wait_as_in_readme()
 
 
@@ -131,7 +179,7 @@ def test_manual_grows_the_volume():
     with readme_site() as site:
         # The page's way for a machine without CAP_SYS_RESOURCE, as this one may be.
         site.run("alpha", "replctl services stop r0")
-        site.follow("docs/operations/grow.md")
+        site.follow(DISKS, "Grow a volume")
         site.run("alpha", "replctl services start r0")
         site.run("alpha", "test $(df --block-size=1M --output=size /srv/data | tail -1) -gt 2048")
 

@@ -18,7 +18,7 @@ from repl.config.backing_content import DrbdMetadata, read_content
 from tests.e2e.emulated import EmulatedMachine
 from tests.e2e.guest_image import Additions
 from tests.e2e.machines import ADDRESSES, Machine, two_machines
-from tests.e2e.readme_blocks import NODES, steps_of
+from tests.e2e.readme_blocks import NODES, steps_in
 from tests.support.attached import dead_devices, loop_devices
 from tests.support.daemon import MIB, ROOT, wait_for
 from tests.support.lab_packages import PACKAGES
@@ -129,7 +129,7 @@ def host(name, folder, machine, layout):
         made = Host(name, devices[0], guest, machine, folder / "said.txt")
         made.run_in_guest("mkdir -p /srv/data /var/lock /var/lib/drbd /var/run/drbd")
 
-        steps = steps_of((ROOT / "docs/two-nodes.md").read_text())
+        steps = steps_in("docs/operations/without-etcd.md", "Set up two nodes")
         (config,) = (step for step in steps if (step.kind, step.node) == ("file", name))
         machine.write_file(config.path, config.text.partition("[volumes.")[0])
         machine.write_file("/etc/systemd/system/repld.service", UNIT)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.readme_blocks import ReadmeMalformed, Step, steps_of
+from tests.e2e.readme_blocks import ReadmeMalformed, Step, section_of, steps_of
 
 
 def test_marked_fences_become_steps_in_order() -> None:
@@ -54,3 +54,9 @@ repld --config /etc/repl/repld.toml &
 def test_malformed_marker_is_an_error_not_ignored(text: str) -> None:
     with pytest.raises(ReadmeMalformed, match="line"):
         steps_of(text)
+
+
+def test_section_has_its_subsections_and_ends_at_a_heading_of_its_level_or_above() -> None:
+    text = "## A\n# a comment\n### B\nb\n### C\nc\n## D\nd"
+    assert section_of(text, "A") == "\n# a comment\n### B\nb\n### C\nc"
+    assert [section_of(text, each) for each in "BCD"] == ["\nb", "\nc", "\nd"]

@@ -13,7 +13,8 @@ from tests.support.attached import dead_devices, loop_devices
 from tests.support.daemon import wait_for
 from tests.support.probes import no_network_namespaces
 
-GUIDE, PAIR_PAGE = "docs/two-nodes.md", "docs/operations/pair.md"
+PAGE = "docs/operations/without-etcd.md"
+SECTIONS = ("Set up two nodes", "Fail over by hand", "Encrypt replication")
 #: What a crash and a reboot leave: no process of ours, no mount of a volume, and an empty /run.
 #: It runs in the machine's own process namespace. The brackets keep pkill from matching itself.
 CRASH = """
@@ -25,9 +26,9 @@ rm -rf /run/repl
 STARTS_DAEMON = re.compile(r"^\s*repld\b.*&\s*$", re.MULTILINE)
 
 
-def carry_out(page: str, step: Step, machine: Machine, output: Path) -> None:
+def carry_out(step: Step, machine: Machine, output: Path) -> None:
     with output.open("a") as said:
-        said.write(f"\n--- {page} line {step.line}: {step.kind} on {step.node}\n{step.text}\n---\n")
+        said.write(f"\n--- {step.kind} on {step.node}\n{step.text}\n---\n")
     if step.kind == "file":
         folder = Path(step.path).parent
         assert machine.run(f"test -d {folder}", output).returncode == 0, f"no step makes {folder}"
@@ -36,7 +37,7 @@ def carry_out(page: str, step: Step, machine: Machine, output: Path) -> None:
     script = step.text if step.kind == "run" else CRASH
     done = machine.run(script, output)
     assert done.returncode == step.exit_status, (
-        f"{page} line {step.line} on {step.node} ended with {done.returncode}, "
+        f"The last step on {step.node} ended with {done.returncode}, "
         f"not {step.exit_status}:\n{output.read_text()}"
     )
     if STARTS_DAEMON.search(step.text):
@@ -48,7 +49,7 @@ def carry_out(page: str, step: Step, machine: Machine, output: Path) -> None:
 
 
 def test_guide_for_two_nodes_shows_commands_for_both_nodes() -> None:
-    steps = steps_in(GUIDE)
+    steps = steps_in(PAGE, *SECTIONS)
     run_on = {step.node for step in steps if step.kind == "run"}
     assert run_on == set(NODES)
     commands = "\n".join(step.text for step in steps)
@@ -63,8 +64,7 @@ def test_readme_commands_work_on_two_nodes(tmp_path: Path) -> None:
     output = tmp_path / "said.txt"
     others = loop_devices()
     with two_machines() as machines:
-        for page, *headings in ((GUIDE,), (PAIR_PAGE, "Encrypt replication")):
-            for step in steps_in(page, *headings):
-                carry_out(page, step, machines[step.node], output)
+        for step in steps_in(PAGE, *SECTIONS):
+            carry_out(step, machines[step.node], output)
     # The devices belonged to machines that were switched off; the kernel clears them with those.
     wait_for(lambda: not dead_devices(others), what="no loop device is left")

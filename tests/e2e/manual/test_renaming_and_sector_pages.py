@@ -1,4 +1,4 @@
-"""The manual's pages on renaming and on unreadable sectors, run on a pair of real daemons."""
+"""The manual's sections on renaming and on unreadable sectors, run on a pair of real daemons."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_renaming_copies_nothing(small_pair: Pair) -> None:
     pair.start_in_sync(primary=pair.alpha)
     write(pair.alpha, 0, 8 * MIB)
     pair.alpha.ctl_ok("demote", "r0", "--drop-clients")
-    follow(steps_in("docs/operations/pair.md", "Rename a node"), pair)
+    follow(steps_in("docs/operations/without-etcd.md", "Rename a node"), pair)
     for node in (pair.beta, pair.alpha):
         text = node.config_path.read_text()
         node.config_path.write_text(text.replace("[volumes.r0]", "[volumes.data]"))
@@ -89,6 +89,6 @@ def test_verify_repairs_the_sectors_that_no_client_has_read(faulty: Faulty) -> N
     handle.connect_uri(pair.alpha.uri())
     handle.pread(512, 0)
     assert disk.bad_sectors == 1
-    follow(steps_in("docs/operations/bad-sectors.md"), pair)
+    follow(steps_in("docs/operations/verify.md", "Unreadable sectors"), pair)
     assert disk.bad_sectors == 0
     pair.assert_copies_equal()

@@ -17,7 +17,7 @@ from tests.support.certificates import (
 from tests.support.daemon import wait_for
 
 slow = pytest.mark.slow
-PAIR_PAGE = "docs/operations/pair.md"
+PAIR_PAGE = "docs/operations/without-etcd.md"
 
 
 def problems(node):
@@ -146,7 +146,7 @@ def set_up_pair(site, folder):
     """Install the pair of the manual, with certificates of the last release."""
     make_released_certificates(folder, *NODES)
     site.run("witness", f"cp -a {folder} /srv/pki")
-    for step in steps_in("docs/two-nodes.md"):
+    for step in steps_in(PAIR_PAGE, "Set up two nodes"):
         if step.kind == "file":
             name = step.node
             tls = f'certificate = "{name}.crt"\nkey = "{name}.key"\nauthority = "ca.crt"'
@@ -191,7 +191,7 @@ def test_manual_renews_and_changes_the_authorities_of_a_cluster(site):
     site.wait_as_in_readme()
     old = fingerprints(site)
     assert len(old) == 6
-    for step in steps_in("docs/operations/certificates.md"):
+    for step in steps_in("docs/operations/security.md", "Certificates"):
         run_without_a_disconnect(site, step)
         site.wait_renewed()
     assert not old & fingerprints(site)

@@ -33,9 +33,9 @@ _STEP = re.compile(
 )
 
 
-def steps_of(recipe, engine, folder="recipes"):
+def steps_of(recipe, engine):
     """Yield the place, whether it is marked `again`, and the script of each step."""
-    page, heading = (ROOT / f"docs/{folder}/{recipe}.md").read_text(), ""
+    page, heading = (ROOT / f"docs/recipes/{recipe}.md").read_text(), ""
     found = _STEP.findall(page)
     assert sum(bool(place) for _, place, _, _ in found) == page.count("<!--")
     for title, place, again, script in found:
@@ -55,15 +55,16 @@ class Cluster:
         for name, machine in site.machines.items():
             # The host's own database, if it has one.
             shutil.rmtree(machine.folder / "etc/postgresql", ignore_errors=True)
+            # The package's own scripts would make these two.
+            site.run(name, "install -D {/usr/share,/etc}/postgresql-common/createcluster.conf")
             site.run(name, "install -d -g postgres -m 1775 /var/log/postgresql")
             site.run(name, "printf '10.0.0.1 alpha\\n10.0.0.2 beta\\n' >>/etc/hosts")
 
-    def follow(self, recipe, *, again=False, continued_in=""):
-        """Follow a recipe's page, or else a page of `docs/operations/` that continues from it."""
+    def follow(self, recipe, *, again=False):
+        """Follow a recipe's page."""
         table = EXAMPLES / recipe / "volume.toml"
-        page = (continued_in, self.engine, "operations") if continued_in else (recipe, self.engine)
         (volume,) = tomllib.loads(table.read_text())["volumes"] if table.exists() else [""]
-        for place, is_repeated, script in steps_of(*page):
+        for place, is_repeated, script in steps_of(recipe, self.engine):
             for name in self._names(place, volume) if is_repeated or not again else ():
                 peer = NODES[name == NODES[0]]
                 self.site.run(name, f"apt() {{ :; }}; peer={peer}; cd {table.parent}\n{script}")

@@ -10,6 +10,11 @@ from tests.e2e.recipes.loads import Blocks, Commits, Files, linux_clients, ridin
 
 #: Debian starts it at boot.
 RPCBIND = "install -d -o _rpc /run/rpcbind; systemctl start rpcbind"
+#: The package asks the first question before it creates a database.
+POSTGRESQL_IS_CONFIGURED = """
+pg_conftool /etc/postgresql-common/createcluster.conf show -bs create_main_cluster | grep -x off
+pg_conftool 15 main show -s max_wal_size | grep -x 256MB
+"""
 
 on_each_engine = pytest.mark.parametrize(
     "kind", [EtcdCluster, PacemakerCluster], ids=["etcd", "pacemaker"]
@@ -74,6 +79,7 @@ def test_iscsi_initiator_gets_no_error_when_the_primary_loses_its_role_by_force(
 def test_every_commit_of_postgresql_is_there(kind):
     with kind.make() as cluster:
         cluster.follow("postgresql")
+        cluster.site.run("beta", POSTGRESQL_IS_CONFIGURED)
         fail_over(cluster, "db", Commits(cluster).started())
 
 
@@ -83,7 +89,7 @@ def test_postgresql_that_is_deleted_by_mistake_is_back_with_one_command():
         cluster.follow("postgresql")
         commits = Commits(cluster).started()
         with riding_through("deletion", commits):
-            cluster.follow("postgresql", continued_in="wastebasket")
+            cluster.site.follow("docs/operations/volumes.md", "Delete a volume", "Undo a deletion")
         fail_over(cluster, "db", commits)
 
 

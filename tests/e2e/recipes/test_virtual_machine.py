@@ -112,7 +112,8 @@ class Guest:
 
 def assert_replicas_hold_one_clean_filesystem(cluster, volume):
     cluster.wait_ready()
-    backings = [cluster.site.machines[name].folder / f"srv/repl/{volume}.img" for name in NODES]
+    folders = [cluster.site.machines[name].folder / "srv/repl" for name in NODES]
+    backings = [path for folder in folders for path in folder.glob(f"{volume}*.img")]
     assert filecmp.cmp(*backings, shallow=False)
     environment = {"PATH": f"{os.environ['PATH']}:/usr/sbin"}
     subprocess.run(["e2fsck", "-fn", backings[0]], check=True, env=environment)

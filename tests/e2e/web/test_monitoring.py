@@ -18,8 +18,7 @@ from tests.support.daemon import PORTS, wait_for
 from tests.support.ledger_client import LedgerClient
 from tests.support.web import configure, fences_of, first_view, get, samples_of, with_page
 
-WEB_PAGE = "docs/operations/web.md"
-MONITORING_PAGE = "docs/operations/monitoring.md"
+PAGE = "docs/operations/monitoring.md"
 
 
 def node_lines(fence, replacements):
@@ -29,8 +28,9 @@ def node_lines(fence, replacements):
 
 
 def test_requests_reach_the_histograms_the_charts_and_the_manuals_hook(pair, tmp_path):
-    metrics_fence, hook_fence = fences_of(MONITORING_PAGE, "toml")
-    (script,) = fences_of(MONITORING_PAGE, "sh")
+    (metrics_fence,) = fences_of(PAGE, "Collect metrics", "toml")
+    (hook_fence,) = fences_of(PAGE, "Run a command on events", "toml")
+    (script,) = fences_of(PAGE, "Run a command on events", "sh")
     mails, program, port = tmp_path / "mails", tmp_path / "notify", PORTS.take()
     program.write_text(script.replace("\n", f'\nmail() {{ echo "$2: $(cat)" >>{mails}; }}\n', 1))
     program.chmod(0o755)
@@ -98,8 +98,10 @@ def test_busy_port_is_named_and_a_reload_turns_the_page_on_protects_it_and_turns
     node, port = pair.alpha, PORTS.take()
     folder = make_certificates(pair.folder / "etc", "alpha")
     here = {"9791": port, "0.0.0.0": "127.0.0.1", "/tls/": "/", "/etc/repl": folder}
-    plain, protected = (node_lines(fence, here) for fence in fences_of(WEB_PAGE, "toml"))
-    (make_token,) = (node_lines(fence, here) for fence in fences_of(WEB_PAGE, "sh"))
+    plain, protected = (
+        node_lines(fence, here) for fence in fences_of(PAGE, "The web page", "toml")
+    )
+    (make_token,) = (node_lines(fence, here) for fence in fences_of(PAGE, "The web page", "sh"))
     node.start()
     worker = node.wait_open()["worker_pid"]
 
