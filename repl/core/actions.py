@@ -30,7 +30,7 @@ from repl.core.state import undo
 _NOTICES_SINCE: Final = 3
 
 
-class Action(Protocol):
+class VolumeAction(Protocol):
     def apply(self, parts: Parts, number: int) -> None:
         """Begin the action, and answer under `number`, now or in a later turn."""
 
@@ -137,7 +137,7 @@ class Adopt:
 
 @dataclass
 class Resolve:
-    """Resolve a split-brain: keep the replica on node `keep`, and roll back the other."""
+    """Resolve a split-brain: keep the replica on node `keep`, and rewind the other."""
 
     keep: str
     #: Describes the operator who disconnected this node, for a refusal.
@@ -291,21 +291,21 @@ class BeginRestore:
 
 @dataclass
 class AllowRestoreWrites:
-    ticket: int
+    restore_id: int
     replaced_bytes: int
 
     def apply(self, parts: Parts, number: int) -> None:
-        parts.snapshots.restore.allow_writes(number, self.ticket, self.replaced_bytes)
+        parts.snapshots.restore.allow_writes(number, self.restore_id, self.replaced_bytes)
 
 
 @dataclass
 class FinishRestore:
-    ticket: int
+    restore_id: int
     name: str
     standby: str = ""
 
     def apply(self, parts: Parts, number: int) -> None:
-        parts.snapshots.restore.finish(number, self.ticket, self.name, self.standby)
+        parts.snapshots.restore.finish(number, self.restore_id, self.name, self.standby)
 
 
 @dataclass

@@ -60,7 +60,7 @@ def split_brain(parts: Parts, cut_by: str = "") -> dict[str, Any]:
 
 
 def has_lost_split_brain(parts: Parts) -> bool:
-    """Return whether the last handshake found a split-brain, and this replica was rolled back."""
+    """Return whether the last handshake found a split-brain, and this replica was rewound."""
     decisions = (peer.decision for peer in parts.state.peers.values())
     was_split = any(each and each.action is Action.SPLIT_BRAIN for each in decisions)
     return was_split and parts.state.record.inconsistent

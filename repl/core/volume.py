@@ -13,10 +13,10 @@ from collections.abc import Callable, Collection, Iterable, Sequence, Sized
 from typing import Any, Final, TypeVar
 
 from repl.core import dispatch
-from repl.core.actions import Action, SendNotice
+from repl.core.actions import SendNotice, VolumeAction
 from repl.core.failover.automatic import AutomaticFailover
 from repl.core.failover.managed import ManagedFailover
-from repl.core.forwarding.view import View
+from repl.core.forwarding.view import GatewayView
 from repl.core.handshake.hello import Hello
 from repl.core.membership.connect import Introduction
 from repl.core.membership.permits import AskOperator, Manual, Provider
@@ -389,7 +389,7 @@ class Volume:
             self.state.syncs.done(number)
 
     def metadata_done(self, number: int, pins: PinTable | None = None) -> None:
-        """Record that commit `number` is durable. `pins` are those that the store holds now."""
+        """Record that commit `number` is durable. `pins` are those that the engine holds now."""
         self.state.commits.done(number, pins)
 
     def disk_failed(self, reason: str) -> None:
@@ -587,7 +587,7 @@ class Volume:
 
     # Commands and settings.
 
-    def command(self, number: int, action: Action) -> None:
+    def command(self, number: int, action: VolumeAction) -> None:
         """Begin an action. Its verdict appears in `Outbox.answers` under `number`, unless 0."""
         for feature in self.parts.features:
             feature.on_command()
@@ -738,14 +738,14 @@ class Volume:
             return peer.their_hello
         return None
 
-    def forwarding_view(self) -> View:
+    def forwarding_view(self) -> GatewayView:
         """Return all that this node's gateway knows of the volume."""
         state, stored, hello = self.state, self.stored_record, self.peer_hello
         task = state.role_task
         serving = self.serving and (task is None or task not in (Task.DEMOTING, Task.LEAVING))
         serving = serving and not state.record.hold.node  # its device uses no gateway
         forwards = None if hello is None and state.peers else bool(hello and hello.forwards)
-        return View(
+        return GatewayView(
             serving,
             stored.node_id,
             stored.volume_id,

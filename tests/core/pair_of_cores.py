@@ -209,7 +209,7 @@ class Node:
     def adopt(self) -> int:
         return self.ask(actions.Adopt())
 
-    def ask(self, action: actions.Action) -> int:
+    def ask(self, action: actions.VolumeAction) -> int:
         number = next(self._numbers)
         self.begin_turn().command(number, action)
         return number

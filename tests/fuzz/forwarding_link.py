@@ -16,7 +16,7 @@ from repl.core.forwarding import messages
 from repl.core.forwarding.messages import Account, Doubts, Forward, Heard, Reply
 from repl.node.worker.forwarding import frames
 from repl.node.worker.forwarding.link import ForwardingLink
-from repl.node.worker.forwarding.result import Result, block_status, failure
+from repl.node.worker.forwarding.result import RequestResult, block_status, failure
 from tests.core.forwarding.two_gateways import FIRST, SIZE_BYTES, Gateways
 from tests.fuzz.fake_loop import FakeLoop, FakeSocket
 from tests.fuzz.grammar import Grammar
@@ -113,9 +113,9 @@ def _conversations():
         *(messages.Ready(), messages.NewWriter(4), offer, messages.Decline(), messages.End()),
     ]
     of_host = [
-        *(Reply(2, None), Reply(3, failure(95, "slow", 0)), Reply(5, Result([data, 4064]))),
+        *(Reply(2, None), Reply(3, failure(95, "slow", 0)), Reply(5, RequestResult([data, 4064]))),
         *(messages.AskHeard(), messages.Generations((FIRST,)), messages.Settled(4), offer),
-        *(messages.Welcome(join.session, (FIRST,), account), Reply(4, Result([data]))),
+        *(messages.Welcome(join.session, (FIRST,), account), Reply(4, RequestResult([data]))),
         *(messages.End(), Reply(5, block_status({1: [(512, 3)]}))),
     ]
     return [[encoded(message) for message in each] for each in (of_host, of_guest)]

@@ -316,7 +316,7 @@ class RecordedPair:
         self._direct, self._shuffled = direct, shuffled
         self.rings: dict[str, ShuffledRing] = {}
         self.tape = tape
-        self.stores: dict[str, ReplicaFiles] = {}
+        self.files: dict[str, ReplicaFiles] = {}
         self.engines: dict[str, DataPath] = {}
         self.versions: dict[int, int] = {}
         self._cookies = itertools.count(1)
@@ -337,34 +337,34 @@ class RecordedPair:
             path = metadata_path(str(folder / name), VOLUME)
             metadata[name] = Path(path).read_bytes()
             tape.watch(path, name, metadata=True)
-            tape.watch(self.stores[name].backing.path, name, metadata=False)
+            tape.watch(self.files[name].backing.path, name, metadata=False)
         self.recording = Recording(VOLUME, SIZE_BYTES, BOOT_ID, metadata, tape.events)
 
     def open(self, name: str) -> None:
-        """Open a node's store, which the first time makes it, and give it an engine."""
+        """Open a node's files, which the first time makes them, and give it an engine."""
         random_id = partial(next, self._numbers)
         state_dir, backing = str(self._folder / name), str(self._folder / f"{name}.img")
-        store = open_replica(state_dir, VOLUME, SIZE_BYTES, backing, (_OTHER[name],), random_id)
-        self.stores[name] = store
-        self.engines[name] = self._engine(name, store, random_id)
+        files = open_replica(state_dir, VOLUME, SIZE_BYTES, backing, (_OTHER[name],), random_id)
+        self.files[name] = files
+        self.engines[name] = self._engine(name, files, random_id)
 
-    def _engine(self, name: str, store: ReplicaFiles, random_id: Callable[[], int]) -> DataPath:
+    def _engine(self, name: str, files: ReplicaFiles, random_id: Callable[[], int]) -> DataPath:
         volume = Volume(
             VOLUME,
             name,
-            store.record,
-            store.maps,
+            files.record,
+            files.maps,
             boot_id=BOOT_ID,
             random_id=random_id,
             now_s=time.monotonic(),
             wall_clock_s=int(time.time()),
         )
         if self._shuffled:
-            self.rings[name] = ShuffledRing(self._loop, self.tape, store.backing.fileno(), name)
+            self.rings[name] = ShuffledRing(self._loop, self.tape, files.backing.fileno(), name)
         return DataPath(
             self._loop,
             volume,
-            store,
+            files,
             on_note=lambda _note: None,
             on_change=lambda: None,
             on_lost=lambda _name, _reason: None,
@@ -421,7 +421,7 @@ class RecordedPair:
             f"the intents of {name} to be cleared",
         )
 
-    async def _granted(self, engine: DataPath, action: actions.Action) -> None:
+    async def _granted(self, engine: DataPath, action: actions.VolumeAction) -> None:
         answers: list[Verdict] = []
         engine.command(action, answers.append)
         await self.until(lambda: answers, "an operator's answer")
@@ -446,14 +446,14 @@ class RecordedPair:
 
     async def stop(self, name: str) -> None:
         """A clean stop of a secondary, in the steps of `ServedVolume.stop`."""
-        engine, store = self.engines.pop(name), self.stores.pop(name)
+        engine, files = self.engines.pop(name), self.files.pop(name)
         await self._granted(engine, actions.Leave())
         engine.drop_peer(_OTHER[name], "this node is stopping")
         closed: list[bool] = []
         engine.last_commit(lambda: closed.append(True))
         await self.until(lambda: closed, "the last commit")
         engine.close()
-        store.close()
+        files.close()
 
     def _replied(self) -> None:
         assert self._client is not None
@@ -514,4 +514,4 @@ class RecordedPair:
             shuffled.end_all()
         for name, engine in self.engines.items():
             engine.close()
-            self.stores[name].close()
+            self.files[name].close()

@@ -1,4 +1,4 @@
-"""An engine with a real store, primary and without its peer, and NBD clients on socket pairs."""
+"""An engine with real files, primary and without its peer, and NBD clients on socket pairs."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ class ServedEngine:
         numbers = itertools.count(1)
         arguments = (str(folder), "r0", SIZE_BYTES, str(folder / "r0.img"), ("beta",))
         open_replica(*arguments, lambda: next(numbers)).close()
-        self.store = adopt_replica(*arguments, lambda: next(numbers), discard=False)
+        self.files = adopt_replica(*arguments, lambda: next(numbers), discard=False)
         volume = Volume(
             "r0",
             "alpha",
-            self.store.record,
-            self.store.maps,
+            self.files.record,
+            self.files.maps,
             boot_id="test",
             random_id=lambda: next(numbers),
             now_s=time.monotonic(),
@@ -49,7 +49,7 @@ class ServedEngine:
         self.engine = DataPath(
             self.loop,
             volume,
-            self.store,
+            self.files,
             on_note=lambda _note: None,
             on_change=lambda: None,
             on_lost=lambda _name, _reason: None,
@@ -71,7 +71,7 @@ class ServedEngine:
         assert verdict.ok, verdict
         return served
 
-    async def ask(self, action: actions.Action) -> Verdict:
+    async def ask(self, action: actions.VolumeAction) -> Verdict:
         answered: asyncio.Future[Verdict] = self.loop.create_future()
         self.engine.command(action, answered.set_result)
         return await answered
@@ -86,4 +86,4 @@ class ServedEngine:
     async def close(self) -> None:
         await eventually(lambda: self.engine.volume.parts.writes.drained, "nothing is in flight")
         self.engine.close()
-        self.store.close()
+        self.files.close()

@@ -21,7 +21,7 @@ from repl.disk.replica.backing import Backing
 from repl.disk.replica.metadata.commit import Loaded, Metadata
 from repl.disk.replica.metadata.format import Layout, Samples
 from repl.disk.replica.pins import PinnedBlocks
-from repl.node.worker.datapath.client_writes import Writer
+from repl.node.worker.datapath.client_writes import ClientWriter
 from repl.node.worker.datapath.peer_writes import Applier, digests_of
 from tests.sim import growth_work
 from tests.sim.cells import Event
@@ -63,7 +63,7 @@ def judge_backing(node: Node, loaded: Loaded, read: Read) -> Trust:
         return Trust.DATED
     if trust is Trust.REFUTED and not node.is_tampered:
         raise Violation(Rule.IDENTITY, f"the right backing of {node.name} is refuted: {why}")
-    # The real store seals its samples at a clean close.
+    # The real engine seals its samples at a clean close.
     return Trust.PROVEN if loaded.record.clean and trust is not Trust.REFUTED else trust
 
 
@@ -199,7 +199,9 @@ class DiskWork:
         #: Number of a sync that waits until the frames before it are started, or 0.
         self._sync_waiting = 0
         background = cast(IoThreads, _Threads(node, "zeroings", 4))
-        self._writer = Writer(volume, backing, self.disk, cached, background, node.disk_failed)
+        self._writer = ClientWriter(
+            volume, backing, self.disk, cached, background, node.disk_failed
+        )
         #: Only what writes made hot was under an intent when the last commit began.
         self._bounded = False
         self._doublings = 0
@@ -281,7 +283,7 @@ class DiskWork:
         node.later(delay_s, lambda: node.unless_held("commits", rename))
 
     def _check_cleared_intents(self, commit: Commit) -> None:
-        """The store samples what a commit takes out of the intents, so that must be durable."""
+        """The engine samples what a commit takes out of the intents, so that must be durable."""
         node, intents = self._node, self._node.core.maps.intents
         for page in commit.pages:
             if page.map is not MapName.INTENTS:

@@ -1,6 +1,6 @@
 """Sizes of a simulated world, so small that a volume of a few MiB shows what a huge one does.
 
-The core and the store read their sizes from module constants; `applied` gives them these for as
+The core and the files read their sizes from module constants; `applied` gives them these for as
 long as a world lives. Pages of the dirty maps are made small enough for a map to span several.
 """
 
@@ -95,7 +95,7 @@ def random_geometry(choice: random.Random) -> Geometry:
 
 @contextlib.contextmanager
 def applied(geometry: Geometry) -> Iterator[None]:
-    """Give the core, the link and the store these sizes, and take them back at the end."""
+    """Give the core, the link and the files these sizes, and take them back at the end."""
 
     def extent_shift(size_bytes: int) -> int:
         return geometry.extent_shift + 2 * (size_bytes > geometry.coarse_from_bytes)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from repl.core import actions
-from repl.core.model.growth import NOT_BLANK, GrowOrder, GrowthJob, Step
+from repl.core.model.growth import NOT_BLANK, GrowOrder, GrowStep, GrowthJob
 from repl.core.model.states import AGREED
 from repl.core.model.verdict import Verdict, granted, refused
 from tests.sim.disk import BLOCK_BYTES, SECTOR_BYTES, DataDisk
@@ -30,12 +30,12 @@ def carry_out(node: Node, job: GrowthJob) -> None:
 
     def end() -> None:
         verdict = granted("")
-        if job.step is Step.FINISH:
+        if job.step is GrowStep.FINISH:
             if job.size_bytes > node.core.served_bytes:
                 raise Violation(Rule.SIZE, f"{node.name} grows its device beyond the export")
         elif node.has_no_room or node.data.failing:
             verdict = refused("GROW_NO_ROOM", "no room in the simulated disk")
-        elif job.step is Step.PREPARE:
+        elif job.step is GrowStep.PREPARE:
             node.effect()
             _zero(node.data, start, job.size_bytes)
             if job.overwrites:
@@ -46,7 +46,7 @@ def carry_out(node: Node, job: GrowthJob) -> None:
             verdict = refused(NOT_BLANK, "data in the simulated disk")
         node.core.growth.job_done(job.number, verdict)
 
-    is_long = job.step is (Step.PREPARE if job.overwrites else Step.CHECK)
+    is_long = job.step is (GrowStep.PREPARE if job.overwrites else GrowStep.CHECK)
     delay_s = world.dice.disks.choice(WORK_S) if is_long else 0.0
     node.later(delay_s + world.disk_delay_s(node), end)
 

@@ -229,8 +229,8 @@ class Mover:
         if node.snapshots is None or node.snapshots.jobs.area is None or not newcomer.running:
             return
         checker = self._world.snapshots
-        held = {each.id for each in newcomer.core.snapshots.keeper.catalogue.snapshots}
-        mine = {each.id for each in node.core.snapshots.keeper.catalogue.snapshots}
+        held = {each.id for each in newcomer.core.snapshots.keeper.index.snapshots}
+        mine = {each.id for each in node.core.snapshots.keeper.index.snapshots}
         lacking = [name for name, number in checker.taken.items() if number in mine - held]
         if lacking and not checker.excused:
             raise Violation(Rule.SNAPSHOT_KEPT, f"{newcomer.name} joins without {lacking}")
@@ -239,7 +239,7 @@ class Mover:
         """A snapshot or a deletion that only the replaced node has stored is lost with it."""
         if node.snapshots is not None:
             checker = self._world.snapshots
-            held = {each.id for each in node.core.snapshots.keeper.catalogue.snapshots}
+            held = {each.id for each in node.core.snapshots.keeper.index.snapshots}
             for name in [name for name, number in checker.deleted.items() if number in held]:
                 del checker.deleted[name]
             checker.taken = {name: k for name, k in checker.taken.items() if k in held}

@@ -728,7 +728,9 @@ class Node:
         self.backlog.unless_frozen(lambda: self.turn(lambda: ask(number)))
 
     def command(
-        self, action: actions.Action, answer: Callable[[Verdict], None] = lambda _verdict: None
+        self,
+        action: actions.VolumeAction,
+        answer: Callable[[Verdict], None] = lambda _verdict: None,
     ) -> None:
         """Give the core an action; the verdict comes to `answer`."""
         self.admin(lambda number: self.core.command(number, action), answer)

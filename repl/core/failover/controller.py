@@ -133,7 +133,7 @@ class Failover:
             if volume.health.is_disk_lagging:
                 return None  # it could not continue before that operation ends, if it ever does
             if self._process_pause.may_be_replaced:
-                # A claimed generation is never rolled back, so the peer gets time to report first.
+                # A claimed generation is never rewound, so the peer gets time to report first.
                 return None
             return Claim.CONTINUE if self._lost_members() else None
         return Claim.TAKE_OVER if self._may_take_over() and self._is_disk_proven() else None

@@ -8,7 +8,7 @@ from collections.abc import Hashable
 from repl.core.forwarding.messages import Message
 
 
-class Reason(enum.Enum):
+class CloseReason(enum.Enum):
     """Why a gateway closes a client. The values appear in the status and the metrics."""
 
     #: An operator promoted a replica with `--lose-data`.
@@ -27,7 +27,7 @@ class Reason(enum.Enum):
     NOT_PRIMARY = "not-primary"
 
 
-class Client:
+class GatewayClient:
     """One client of this node. `handle` is the caller's name for it."""
 
     __slots__ = ("gone", "handle", "pinned", "served", "token", "writer")
@@ -45,7 +45,7 @@ class Client:
         self.gone = False
 
 
-class Entry:
+class GatewayEntry:
     """A request from its arrival until its node has the reply. `client` is None for the peer's."""
 
     __slots__ = (
@@ -62,7 +62,13 @@ class Entry:
     )
 
     def __init__(
-        self, number: int, client: Client | None, op: object, writes: bool, offset: int, length: int
+        self,
+        number: int,
+        client: GatewayClient | None,
+        op: object,
+        writes: bool,
+        offset: int,
+        length: int,
     ) -> None:
         self.number = number
         self.client = client
@@ -88,7 +94,7 @@ class Job:
 
     __slots__ = ("entry", "op", "session", "term")
 
-    def __init__(self, entry: Entry | None, term: int, session: int) -> None:
+    def __init__(self, entry: GatewayEntry | None, term: int, session: int) -> None:
         self.entry = entry
         self.op = None if entry is None else entry.op
         self.term = term
@@ -114,7 +120,7 @@ class Effects:
         #: Close the link for this reason. The gateway already counts it as down.
         self.drop_link = ""
         #: Clients to disconnect without a further reply. The gateway has already forgotten them.
-        self.close: list[tuple[Hashable, Reason]] = []
+        self.close: list[tuple[Hashable, CloseReason]] = []
         #: Messages for the link.
         self.send: list[Message] = []
         #: (op, result): the replies for this node's clients.

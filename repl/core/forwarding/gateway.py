@@ -6,8 +6,8 @@ a local primary nor a session, requests wait. The rules that comments name are d
 docs/internals/forwarding.md.
 
 The gateway is pure. The caller reports what has happened, and then carries out `take()` until that
-is empty. Requests (`op`) and their results are opaque. The caller must report the current `View`
-before it reports a reply or a dropped request of the volume.
+is empty. Requests (`op`) and their results are opaque. The caller must report the current
+`GatewayView` before it reports a reply or a dropped request of the volume.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Hashable
 from typing import Final
 
 from repl.core.forwarding.absence import AbsenceLog
-from repl.core.forwarding.effects import Client, Effects, Entry, Job, Reason
+from repl.core.forwarding.effects import CloseReason, Effects, GatewayClient, GatewayEntry, Job
 from repl.core.forwarding.history import History
 from repl.core.forwarding.hosting import Hosting
 from repl.core.forwarding.messages import (
@@ -40,13 +40,13 @@ from repl.core.forwarding.messages import (
     Welcome,
 )
 from repl.core.forwarding.order import WriteOrder
-from repl.core.forwarding.view import View
+from repl.core.forwarding.view import GatewayView
 from repl.core.model.lineage import Lineage
 from repl.core.model.timeouts import SHORT_PAUSE_S, Timeouts
 from repl.core.wire import PeerError
 
 
-class Route(enum.Enum):
+class GatewayRoute(enum.Enum):
     """Where the requests of this node's clients go."""
 
     HERE = "here"
@@ -55,16 +55,16 @@ class Route(enum.Enum):
 
 
 #: Aliases for use in every request: looking up an enum member is several times slower.
-_HERE: Final = Route.HERE
-_PEER: Final = Route.PEER
-_WAITING: Final = Route.WAITING
+_HERE: Final = GatewayRoute.HERE
+_PEER: Final = GatewayRoute.PEER
+_WAITING: Final = GatewayRoute.WAITING
 
 
 class Gateway:
     """The gateway of one volume on one node. It lives as long as its clients' connections."""
 
     def __init__(
-        self, view: View, random_id: Callable[[], int], now_s: float, timeouts: Timeouts
+        self, view: GatewayView, random_id: Callable[[], int], now_s: float, timeouts: Timeouts
     ) -> None:
         self.view = view
         self._alone = view.alone
@@ -73,9 +73,9 @@ class Gateway:
         self._timeouts = timeouts
         self._effects = Effects()
         self.route = _WAITING
-        self._clients: dict[Hashable, Client] = {}
+        self._clients: dict[Hashable, GatewayClient] = {}
         #: The unanswered requests of this node's clients, by number, in arrival order.
-        self._kept: dict[int, Entry] = {}
+        self._kept: dict[int, GatewayEntry] = {}
         self._number = 0
         self._order = WriteOrder()
         self._history = History(view.lineage)
@@ -125,7 +125,7 @@ class Gateway:
 
     # The volume and the clock.
 
-    def observe(self, view: View) -> None:
+    def observe(self, view: GatewayView) -> None:
         """Take the current state of the local volume."""
         before = self.view
         if view == before:
@@ -183,7 +183,7 @@ class Gateway:
         """Take a new client. A `pinned` one is served only during this term as primary."""
         if not self._clients:
             self._history.skip(self.view.lineage)
-        self._clients[handle] = Client(handle, pinned)
+        self._clients[handle] = GatewayClient(handle, pinned)
         self._close_stranded()
         self._send_ping()
 
@@ -202,7 +202,7 @@ class Gateway:
             self._effects.released.append(op)
             return
         self._number += 1
-        entry = Entry(self._number, client, op, writes, offset, length)
+        entry = GatewayEntry(self._number, client, op, writes, offset, length)
         self._kept[self._number] = entry
         if writes and not client.writer:
             client.writer, client.token = True, self._random_id()
@@ -216,7 +216,7 @@ class Gateway:
         self._send(Settled(token))
 
     @property
-    def kept(self) -> Collection[Entry]:
+    def kept(self) -> Collection[GatewayEntry]:
         """The unanswered requests of this node's clients."""
         return self._kept.values()
 
@@ -247,13 +247,13 @@ class Gateway:
         entry = self._kept.get(number)
         return entry.op if entry is not None and entry.started and self.route is _PEER else None
 
-    def _try_start(self, entry: Entry) -> bool:
+    def _try_start(self, entry: GatewayEntry) -> bool:
         if entry.writes and not entry.claimed and not self._order.admit(entry):
             return False
         self._start(entry)
         return True
 
-    def _start(self, entry: Entry) -> None:
+    def _start(self, entry: GatewayEntry) -> None:
         """Give a request, which has its claim, to the primary."""
         assert not entry.started and entry.claimed == entry.writes, "claim rule: no claim"
         entry.started = True
@@ -295,7 +295,7 @@ class Gateway:
             for entry in self._order.take_admitted():
                 self._start(entry)
 
-    def _answer(self, entry: Entry, result: object) -> None:
+    def _answer(self, entry: GatewayEntry, result: object) -> None:
         del self._kept[entry.number]
         self._history.on_reply()
         self._effects.answers.append((entry.op, result))
@@ -312,7 +312,7 @@ class Gateway:
                 self._effects.released.append(entry.op)
         self._start_admitted()
 
-    def _close(self, clients: list[Client], reason: Reason) -> None:
+    def _close(self, clients: list[GatewayClient], reason: CloseReason) -> None:
         for client in clients:
             if not client.gone:
                 client.gone = True
@@ -325,10 +325,10 @@ class Gateway:
         """Close the clients that only this node could serve, unless it does."""
         if not self.term:
             self._close(
-                [each for each in self._clients.values() if each.pinned], Reason.NOT_PRIMARY
+                [each for each in self._clients.values() if each.pinned], CloseReason.NOT_PRIMARY
             )
             if self.view.peer_forwards is False:
-                self._close(list(self._clients.values()), Reason.CANNOT_FORWARD)
+                self._close(list(self._clients.values()), CloseReason.CANNOT_FORWARD)
 
     # Changes of the route.
 
@@ -366,19 +366,21 @@ class Gateway:
         accounted_after = None if account is None else account.after_counter
         is_superseded = account is not None and account.new_writer
         if is_superseded or self._history.has_gap(lineage, self.view.node_id, accounted_after):
-            self._close([each for each in clients if each.served or each.writer], Reason.SUPERSEDED)
+            self._close(
+                [each for each in clients if each.served or each.writer], CloseReason.SUPERSEDED
+            )
         self._history.learn(lineage)
         if account is not None:
             for entry in self._kept_among(account.unstarted):
                 entry.in_doubt = False
             owners = [entry.client for entry in self._kept_among(account.overwritten)]
-            self._close([owner for owner in owners if owner is not None], Reason.OVERWRITTEN)
+            self._close([owner for owner in owners if owner is not None], CloseReason.OVERWRITTEN)
         for entry in self._kept.values():
             if entry.in_doubt:
                 is_claimed = self._order.seize(entry)
                 assert is_claimed, "claim rule: two writes in doubt overlap"
 
-    def _kept_among(self, numbers: tuple[int, ...]) -> list[Entry]:
+    def _kept_among(self, numbers: tuple[int, ...]) -> list[GatewayEntry]:
         return [self._kept[number] for number in numbers if number in self._kept]
 
     def _doubts(self) -> Doubts:
@@ -456,7 +458,7 @@ class Gateway:
         self._announce_writers()
         self._start_kept()
 
-    def _hosted_done(self, job: Job, entry: Entry, result: object) -> None:
+    def _hosted_done(self, job: Job, entry: GatewayEntry, result: object) -> None:
         self._hosted_running -= 1
         hosting = self._hosting
         if not hosting.is_open:

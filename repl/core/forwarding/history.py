@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import takewhile
 
-from repl.core.forwarding.effects import Reason
+from repl.core.forwarding.effects import CloseReason
 from repl.core.model.lineage import Lineage, Origin
 
 
@@ -36,16 +36,16 @@ class History:
         """Record that a client has seen the data of the lineage that was learned last."""
         self._seen = self._current
 
-    def loss_in(self, lineage: Lineage) -> Reason | None:
+    def loss_in(self, lineage: Lineage) -> CloseReason | None:
         """Return why a primary with this lineage may lack data that a client has seen, or None."""
         if any(entry.origin is Origin.DATA_LOST for entry in self._news(lineage)):
-            return Reason.DATA_LOST
+            return CloseReason.DATA_LOST
         if any(entry.rollback_to for entry in self._news(lineage)):
-            return Reason.ROLLED_BACK
+            return CloseReason.ROLLED_BACK
         if any(entry.holder for entry in self._news(lineage)):
-            return Reason.SUPERSEDED
+            return CloseReason.SUPERSEDED
         if self._seen and all(entry.id != self._seen for entry in lineage):
-            return Reason.HISTORY_LOST
+            return CloseReason.HISTORY_LOST
         return None
 
     def has_gap(self, lineage: Lineage, node_id: int, accounted_after: int | None) -> bool:

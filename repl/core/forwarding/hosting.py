@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 
-from repl.core.forwarding.effects import Effects, Entry
+from repl.core.forwarding.effects import Effects, GatewayEntry
 from repl.core.forwarding.messages import Doubt, Doubts, Forward, Reply
 from repl.core.forwarding.order import WriteOrder
 from repl.core.wire import PeerError
@@ -23,14 +23,14 @@ class Hosting:
         self.is_open = session != 0
         self._order = order
         #: By number: the writes that were started or announced as replays, until they are heard.
-        self.writes: dict[int, Entry] = {}
-        self._answered: deque[Entry] = deque()
+        self.writes: dict[int, GatewayEntry] = {}
+        self._answered: deque[GatewayEntry] = deque()
         self._heard = 0
         #: A write was answered since the last `AskHeard`.
         self.has_unasked = False
         #: Replies that wait for the sync in progress, and for the one after it.
-        self._syncing: list[tuple[Entry, object]] = []
-        self._unsynced: list[tuple[Entry, object]] = []
+        self._syncing: list[tuple[GatewayEntry, object]] = []
+        self._unsynced: list[tuple[GatewayEntry, object]] = []
 
     def unstarted(self, doubts: Doubts) -> tuple[int, ...]:
         """Return the numbers of the peer's writes in doubt that are known to have had no effect."""
@@ -42,18 +42,18 @@ class Hosting:
         """Claim the ranges of the guest's replays. Return the numbers of those that are taken."""
         taken = []
         for number, offset, length in replays:
-            entry = Entry(number, None, None, True, offset, length)
+            entry = GatewayEntry(number, None, None, True, offset, length)
             if self._order.seize(entry):
                 self.writes[number] = entry
             else:
                 taken.append(number)
         return tuple(taken)
 
-    def accept(self, forward: Forward) -> Entry:
+    def accept(self, forward: Forward) -> GatewayEntry:
         """Return the entry for a request of the guest. Raises PeerError."""
         entry = self.writes.get(forward.number)
         if entry is None:
-            return Entry(
+            return GatewayEntry(
                 forward.number, None, forward.op, forward.writes, forward.offset, forward.length
             )
         is_same = forward.writes and (entry.offset, entry.length) == (
@@ -70,7 +70,7 @@ class Hosting:
         for entry in [entry for entry in self.writes.values() if not entry.started]:
             self._forget(entry)
 
-    def reply(self, entry: Entry, result: object, effects: Effects) -> None:
+    def reply(self, entry: GatewayEntry, result: object, effects: Effects) -> None:
         """Send a reply. A write keeps its claim until the guest has heard it."""
         entry.op = None  # frees the payload
         if entry.writes:
@@ -86,7 +86,7 @@ class Hosting:
             self._heard += 1
             self._forget(self._answered.popleft())
 
-    def _forget(self, entry: Entry) -> None:
+    def _forget(self, entry: GatewayEntry) -> None:
         self.writes.pop(entry.number, None)
         self._order.release(entry)
 
@@ -97,7 +97,7 @@ class Hosting:
         """Whether a reply waits for a sync that has not begun."""
         return bool(self._unsynced)
 
-    def hold(self, entry: Entry, result: object) -> None:
+    def hold(self, entry: GatewayEntry, result: object) -> None:
         """Keep a reply until a sync that begins after this call has ended."""
         self._unsynced.append((entry, result))
 

@@ -7,7 +7,7 @@ write to its range.
 
 from __future__ import annotations
 
-from repl.core.forwarding.effects import Entry
+from repl.core.forwarding.effects import GatewayEntry
 from repl.core.model.ranges import Ranges
 
 
@@ -16,9 +16,9 @@ class WriteOrder:
 
     def __init__(self) -> None:
         self._ranges = Ranges()
-        self.waiting: list[Entry] = []
+        self.waiting: list[GatewayEntry] = []
 
-    def admit(self, entry: Entry) -> bool:
+    def admit(self, entry: GatewayEntry) -> bool:
         """Claim a write's range, or else queue the write. Return whether it may start."""
         if self._has_earlier_overlap(entry) or not self.seize(entry):
             entry.queued = True
@@ -26,13 +26,13 @@ class WriteOrder:
             return False
         return True
 
-    def seize(self, entry: Entry) -> bool:
+    def seize(self, entry: GatewayEntry) -> bool:
         """Claim a write's range ahead of the queue. Return False if a part of it is claimed."""
         assert entry.writes and not entry.claimed and not entry.queued
         entry.claimed = self._ranges.claim(entry.offset, entry.offset + entry.length)
         return entry.claimed
 
-    def release(self, entry: Entry) -> None:
+    def release(self, entry: GatewayEntry) -> None:
         """End a write's claim or its wait, if it has either. Call `take_admitted` afterwards."""
         if entry.claimed:
             entry.claimed = False
@@ -41,7 +41,7 @@ class WriteOrder:
             entry.queued = False
             self.waiting.remove(entry)
 
-    def take_admitted(self) -> list[Entry]:
+    def take_admitted(self) -> list[GatewayEntry]:
         """Claim for the queued writes that can start now, and return them in arrival order."""
         queued, self.waiting = self.waiting, []
         admitted = []
@@ -51,7 +51,7 @@ class WriteOrder:
                 admitted.append(entry)
         return admitted
 
-    def _has_earlier_overlap(self, entry: Entry) -> bool:
+    def _has_earlier_overlap(self, entry: GatewayEntry) -> bool:
         start, end = entry.offset, entry.offset + entry.length
         for other in self.waiting:
             if other.offset < end and start < other.offset + other.length:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from repl.core.model.lineage import Lineage
 
 
-class View(NamedTuple):
+class GatewayView(NamedTuple):
     """The state of the local volume. Everything from the volume record is as it is stored."""
 
     #: The node is primary, and is not being demoted or stopped.

@@ -22,7 +22,7 @@ from repl.core.growth.resizing import Resizing, Then
 from repl.core.growth.state import GrowthState
 from repl.core.handshake.hello import Hello
 from repl.core.membership.connect import Session
-from repl.core.model.growth import NOT_BLANK, GrowOrder, Step
+from repl.core.model.growth import NOT_BLANK, GrowOrder, GrowStep
 from repl.core.model.record import VolumeRecord
 from repl.core.model.states import AGREED, Phase
 from repl.core.model.verdict import Verdict, granted, refused
@@ -52,7 +52,7 @@ class _Command:
     numbers: list[int]
     #: The peers that were connected at its start.
     peers: list[Peer]
-    step: Step = Step.CHECK
+    step: GrowStep = GrowStep.CHECK
     #: The first refusal of this step, or an operator's stop. The other checks then end early.
     refusal: Verdict | None = None
     #: Since when the size is stored here and the command waits for a peer; else None.
@@ -165,20 +165,20 @@ class Growth(Feature):
         volume.outbox.changed = True
 
         def prepare() -> None:
-            self._everywhere(command, Step.PREPARE, store)
+            self._everywhere(command, GrowStep.PREPARE, store)
 
         def store() -> None:
             self.local.store(size_bytes, self._on_stored)
 
-        self._everywhere(command, Step.CHECK, prepare)
+        self._everywhere(command, GrowStep.CHECK, prepare)
 
     def stop(self, number: int) -> None:
         """Stop a command of either node that is still in its check."""
         volume, command, job = self._volume, self._command, self.local.running
         verdict = granted(volume.reason("grow-stops"))
-        if command is not None and command.step is Step.CHECK:
+        if command is not None and command.step is GrowStep.CHECK:
             command.refusal = self._incomplete(reason("grow-stopped"))
-        elif self._asking and job is not None and job.step is Step.CHECK:
+        elif self._asking and job is not None and job.step is GrowStep.CHECK:
             self.local.stop_check()
         elif command is not None or job is not None:
             verdict = refused("VOLUME_BUSY", volume.reason("past-the-check"))
@@ -245,7 +245,7 @@ class Growth(Feature):
         cause = self._volume.reason("not-blank", found=verdict.cause, confirm=confirm)
         return refused(NOT_BLANK, cause)
 
-    def _everywhere(self, command: _Command, step: Step, then: Callable[[], None]) -> None:
+    def _everywhere(self, command: _Command, step: GrowStep, then: Callable[[], None]) -> None:
         """Run a step here and on the connected peers. End the command unless all succeed."""
         node, size_bytes, command.step = self._volume.node, command.size_bytes, step
         peers = [peer for peer in command.peers if self.state.size_of(peer) < size_bytes]
@@ -297,9 +297,9 @@ class Growth(Feature):
             return
         command.waits_since_s = None
         if volume.is_primary:
-            self.local.run(Step.FINISH, command.size_bytes, self._on_finished)
+            self.local.run(GrowStep.FINISH, command.size_bytes, self._on_finished)
         elif command.peers and command.peers[0].name not in self._fixed:
-            self._ask(command.peers[0], Step.FINISH, command.size_bytes, self._on_finished)
+            self._ask(command.peers[0], GrowStep.FINISH, command.size_bytes, self._on_finished)
         else:
             self._on_finished(granted())
 
@@ -343,7 +343,7 @@ class Growth(Feature):
 
     # Steps on the peer.
 
-    def _ask(self, peer: Peer, step: Step, size_bytes: int, then: Then) -> None:
+    def _ask(self, peer: Peer, step: GrowStep, size_bytes: int, then: Then) -> None:
         if peer.phase not in AGREED or peer.name in self._fixed:
             then(self._incomplete(peer.reason("grow-cut")))
             return
@@ -376,7 +376,7 @@ class Growth(Feature):
                 self.local.stop_check()
             return
         is_confirmed = fields.has("overwrite") and fields.flag("overwrite")
-        step = next((each for each in Step if each.value == name), None)
+        step = next((each for each in GrowStep if each.value == name), None)
         if step is None or peer.their_hello is None or peer.name in self._asking:
             raise PeerError("GROW: not expected now")
         self._asking.add(peer.name)
@@ -393,12 +393,13 @@ class Growth(Feature):
                 body = {"code": verdict.code, "reason": why, "next": next_step}
                 peer.send_control(Type.GROW_ANSWER, body)
 
-        if step is Step.FINISH and not (
+        if step is GrowStep.FINISH and not (
             volume.is_primary and size_bytes <= self.state.served_bytes
         ):
             answer(granted())
         elif (
-            step is Step.CHECK and (refusal := self._refusal_by_peer(peer, size_bytes)) is not None
+            step is GrowStep.CHECK
+            and (refusal := self._refusal_by_peer(peer, size_bytes)) is not None
         ):
             answer(refusal)
         else:
@@ -514,7 +515,7 @@ class Growth(Feature):
             # A flush needs the member too, and so starts the peer-loss rule.
             self._writes.barrier(Waiter.FLUSH, lambda: None)
         command, timeouts = self._command, volume.timeouts
-        if command is not None and command.refusal is not None and command.step is Step.CHECK:
+        if command is not None and command.refusal is not None and command.step is GrowStep.CHECK:
             self._stop_checks(command)
         if command is not None and command.waits_since_s is not None:
             awaited = self._awaited(command)
@@ -565,7 +566,7 @@ class Growth(Feature):
         return {
             "size_bytes": size_bytes,
             "remaining_bytes": max([self.local.remaining_bytes, *on_peers]),
-            "checking": work is not None and work.step is Step.CHECK,
+            "checking": work is not None and work.step is GrowStep.CHECK,
             "waits_for": None if member is None else member.name,
             "problem": problem
             and {"code": problem.code, "why": problem.reason, "next": problem.next_step},

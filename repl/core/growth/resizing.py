@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from repl.core.model.growth import GrowthJob, Step
+from repl.core.model.growth import GrowStep, GrowthJob
 from repl.core.model.states import Task
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.state.volume_state import Peer, VolumeState
@@ -35,18 +35,20 @@ class Resizing:
         self._number = 0
         self._jobs: dict[int, Then] = {}
         #: The size up to which the new space is known to be blank, and the step that showed it.
-        self._blank: tuple[int, Step] | None = None
+        self._blank: tuple[int, GrowStep] | None = None
         #: The CHECK or PREPARE that is running, and what it has left to do.
         self.running: GrowthJob | None = None
         self.remaining_bytes = 0
         self._is_stoppable = self._is_stopping = False
 
-    def run(self, step: Step, size_bytes: int, then: Then, *, is_confirmed: bool = False) -> None:
+    def run(
+        self, step: GrowStep, size_bytes: int, then: Then, *, is_confirmed: bool = False
+    ) -> None:
         """Carry out a step of a command, and call `then` with the result.
 
         `is_confirmed` means that an operator has given up what this node's new space holds.
         """
-        if step is Step.FINISH:
+        if step is GrowStep.FINISH:
             self._start(step, size_bytes, then)
         else:
             self._queue(lambda: self._grow_step(step, size_bytes, is_confirmed, self._ending(then)))
@@ -95,7 +97,7 @@ class Resizing:
         return end
 
     def _start(
-        self, step: Step, size_bytes: int, then: Then, overwrites: bool = False
+        self, step: GrowStep, size_bytes: int, then: Then, overwrites: bool = False
     ) -> GrowthJob:
         self._number += 1
         self._jobs[self._number] = then
@@ -104,12 +106,12 @@ class Resizing:
         self._volume.outbox.changed = True
         return job
 
-    def _grow_step(self, step: Step, size_bytes: int, is_confirmed: bool, then: Then) -> None:
+    def _grow_step(self, step: GrowStep, size_bytes: int, is_confirmed: bool, then: Then) -> None:
         if size_bytes <= self._volume.size_bytes:
             then(granted())
         elif (refusal := self._refusal()) is not None:
             then(refusal)
-        elif step is Step.CHECK:
+        elif step is GrowStep.CHECK:
             self._is_stoppable = True
             self._work(step, size_bytes, is_confirmed, then)
         else:
@@ -129,22 +131,22 @@ class Resizing:
         return is_blank or size_bytes < self._volume.size_bytes
 
     def _is_prepared(self, size_bytes: int) -> bool:
-        return self._blank == (size_bytes, Step.PREPARE)
+        return self._blank == (size_bytes, GrowStep.PREPARE)
 
     def _prepare(self, size_bytes: int, is_confirmed: bool, then: Then) -> None:
         def checked(verdict: Verdict) -> None:
             if verdict.ok:
-                self._grow_step(Step.PREPARE, size_bytes, False, then)
+                self._grow_step(GrowStep.PREPARE, size_bytes, False, then)
             else:
                 then(verdict)
 
         if is_confirmed or self._may_take(size_bytes):
-            self._work(Step.PREPARE, size_bytes, is_confirmed, then)
+            self._work(GrowStep.PREPARE, size_bytes, is_confirmed, then)
         else:
-            self._work(Step.CHECK, size_bytes, False, checked)
+            self._work(GrowStep.CHECK, size_bytes, False, checked)
 
-    def _work(self, step: Step, size_bytes: int, is_confirmed: bool, then: Then) -> None:
-        is_check = step is Step.CHECK
+    def _work(self, step: GrowStep, size_bytes: int, is_confirmed: bool, then: Then) -> None:
+        is_check = step is GrowStep.CHECK
         assert is_check or is_confirmed or self._may_take(size_bytes), "blank-space rule"
 
         def done(verdict: Verdict) -> None:

@@ -1,7 +1,7 @@
 """The life cycle of a peer's connection: handshake, in sync, down.
 
 `decision.decide` makes the decision from the two hellos. This module exchanges the frames, stores
-what the decision requires, and starts whatever follows: a resync, a rollback or a split-brain.
+what the decision requires, and starts whatever follows: a resync, a rewind or a split-brain.
 """
 
 from __future__ import annotations

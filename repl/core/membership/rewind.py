@@ -1,7 +1,7 @@
-"""Rolling a diverged replica back to the last generation that it shares with its peer.
+"""Rewinding a diverged replica to the last generation that it shares with its peer.
 
-The rollback changes only the volume record and the bitmaps, in memory. The caller must have
-established that this node is the one to roll back, and must commit the record together with the
+The rewind changes only the volume record and the bitmaps, in memory. The caller must have
+established that this node is the one to rewind, and must commit the record together with the
 bitmaps. No data is touched. The next handshake sees this replica as an ancestor of the peer's, and
 the resync starts only after a further commit.
 """
@@ -25,13 +25,13 @@ def discard_unacknowledged(peer: Peer, roles: Roles) -> None:
     if lineage.answered_since(volume.record.lineage, ancestor.id):
         peer.drop("a write was answered during the handshake: it begins anew")
         return
-    roll_back(peer)
+    rewind(peer)
     volume.emit("FORK_DISCARDED")
     roles.step_down(f"it acknowledged no write by itself; the replica on {peer.name} is kept")
 
 
-def roll_back(peer: Peer) -> None:
-    """Roll the lineage back to the common ancestor and mark the replica inconsistent, in memory.
+def rewind(peer: Peer) -> None:
+    """Rewind the lineage to the common ancestor and mark the replica inconsistent, in memory.
 
     Every block that this node may have changed since the fork goes into the resync bitmap. If the
     dirty bitmap's base does not cover the ancestor, that is the whole volume.
@@ -47,7 +47,7 @@ def roll_back(peer: Peer) -> None:
     if not lineage.within(mine.lineage, ancestor.id, known.base_from, known.base_to):
         remaining.mark_all()
     index = [entry.id for entry in mine.lineage].index(ancestor.id)
-    volume.change_record(volume.record.roll_back(mine.lineage[index:], theirs.lineage[0].id))
+    volume.change_record(volume.record.rewind(mine.lineage[index:], theirs.lineage[0].id))
 
 
 def _fork_point(peer: Peer) -> Generation:

@@ -6,7 +6,7 @@ An operator names the replica to keep, on either node. Each step is durable befo
    which creates a new generation, can promote it.
 2. The kept node stores the id of the other's generation as discarded. From then on it refuses to be
    discarded in favour of that generation.
-3. The kept node sends DISCARD. Only then does the other node roll back, in a single commit: its
+3. The kept node sends DISCARD. Only then does the other node rewind, in a single commit: its
    generation becomes the common ancestor, it is inconsistent, and its resync bitmap holds every
    block that it may have changed since.
 
@@ -26,7 +26,7 @@ from typing import Any
 
 from repl.core.membership import identity
 from repl.core.membership.divergence import Divergence
-from repl.core.membership.rewind import roll_back
+from repl.core.membership.rewind import rewind
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.writes import ClientWrites
@@ -44,7 +44,7 @@ RESOLVE_PROTOCOL = 2
 _PEER_CODES = frozenset({"RESOLVE_PRIMARY", "RESOLVE_DECIDED", "RESOLVE_RACED", "VOLUME_BUSY"})
 
 
-class Step(enum.Enum):
+class ResolveStep(enum.Enum):
     """The progress of a resolution on this connection, as this node sees it."""
 
     NONE = "none"
@@ -58,26 +58,38 @@ class Step(enum.Enum):
     TELLING = "telling"
     #: This node agreed to be discarded, and waits for DISCARD.
     AGREED = "agreed"
-    #: This node is storing, or has stored, its rollback to the common ancestor.
+    #: This node is storing, or has stored, its rewind to the common ancestor.
     DISCARDING = "giving-up"
 
 
-STEPS: dict[Step, frozenset[Step]] = {
-    Step.NONE: frozenset({Step.FORWARDED, Step.ASKING, Step.AGREED, Step.TELLING, Step.DISCARDING}),
-    Step.FORWARDED: frozenset({Step.NONE, Step.ASKING, Step.AGREED, Step.DISCARDING}),
-    Step.ASKING: frozenset({Step.NONE, Step.KEEPING, Step.AGREED, Step.DISCARDING}),
-    Step.KEEPING: frozenset({Step.TELLING}),
-    Step.TELLING: frozenset({Step.NONE}),
-    Step.AGREED: frozenset({Step.AGREED, Step.DISCARDING}),
-    Step.DISCARDING: frozenset(),
+STEPS: dict[ResolveStep, frozenset[ResolveStep]] = {
+    ResolveStep.NONE: frozenset(
+        {
+            ResolveStep.FORWARDED,
+            ResolveStep.ASKING,
+            ResolveStep.AGREED,
+            ResolveStep.TELLING,
+            ResolveStep.DISCARDING,
+        }
+    ),
+    ResolveStep.FORWARDED: frozenset(
+        {ResolveStep.NONE, ResolveStep.ASKING, ResolveStep.AGREED, ResolveStep.DISCARDING}
+    ),
+    ResolveStep.ASKING: frozenset(
+        {ResolveStep.NONE, ResolveStep.KEEPING, ResolveStep.AGREED, ResolveStep.DISCARDING}
+    ),
+    ResolveStep.KEEPING: frozenset({ResolveStep.TELLING}),
+    ResolveStep.TELLING: frozenset({ResolveStep.NONE}),
+    ResolveStep.AGREED: frozenset({ResolveStep.AGREED, ResolveStep.DISCARDING}),
+    ResolveStep.DISCARDING: frozenset(),
 }
 
 
 #: By `keep_me`: the steps in which that same choice is already being carried out. A command for it
 #: then waits for the result instead of being refused as busy.
 _SAME_CHOICE = {
-    True: frozenset({Step.ASKING, Step.KEEPING, Step.TELLING}),
-    False: frozenset({Step.FORWARDED, Step.AGREED}),
+    True: frozenset({ResolveStep.ASKING, ResolveStep.KEEPING, ResolveStep.TELLING}),
+    False: frozenset({ResolveStep.FORWARDED, ResolveStep.AGREED}),
 }
 
 
@@ -93,7 +105,7 @@ class SplitBrain:
         self._volume = peer.volume
         self._connection_number = peer.connection_number
         self.divergence = Divergence(peer, writes)
-        self.step = Step.NONE
+        self.step = ResolveStep.NONE
         #: The peer's reason for refusing a DISCARD, if it did.
         self.discard_refusal: Verdict | None = None
         self._number = 0
@@ -155,14 +167,14 @@ class SplitBrain:
 
     def ended(self) -> None:
         """Send a waiting command its result, because the connection has ended."""
-        if self.step is Step.TELLING:
+        if self.step is ResolveStep.TELLING:
             self._answer(granted(self._peer.reason("kept-untold")))
-        elif self.step in (Step.FORWARDED, Step.AGREED):
+        elif self.step in (ResolveStep.FORWARDED, ResolveStep.AGREED):
             self._answer(refused("RESOLVE_INTERRUPTED", self._peer.reason("cut-after-agreement")))
-        elif self.step is Step.ASKING:
+        elif self.step is ResolveStep.ASKING:
             self._answer(refused("RESOLVE_INTERRUPTED", self._peer.reason("cut-before-choice")))
 
-    def _go(self, step: Step) -> None:
+    def _go(self, step: ResolveStep) -> None:
         assert step in STEPS[self.step], f"illegal step {self.step.value} → {step.value}"
         self.step = step
         self._volume.outbox.changed = True
@@ -190,7 +202,11 @@ class SplitBrain:
         refusal: Verdict | None = None
         if not self.peer_can_resolve:
             refusal = refused("RESOLVE_PEER_REFUSED", self._peer.reason("cannot-resolve"))
-        elif self.step is not Step.NONE or volume.is_changing_generation or volume.is_changing_role:
+        elif (
+            self.step is not ResolveStep.NONE
+            or volume.is_changing_generation
+            or volume.is_changing_role
+        ):
             refusal = refused("VOLUME_BUSY", reason("changing"))
         elif not keep_me:
             refusal = self._refusal_to_discard()
@@ -201,7 +217,7 @@ class SplitBrain:
         if keep_me:
             self._ask()
         else:
-            self._go(Step.FORWARDED)
+            self._go(ResolveStep.FORWARDED)
             self._send_ask(keep_me=False, generation=volume.commits.stored.generation.id)
 
     def _send_ask(self, *, keep_me: bool, generation: int) -> None:
@@ -211,7 +227,7 @@ class SplitBrain:
 
     def _ask(self) -> None:
         """Ask the peer to agree to being discarded, so that this replica is kept."""
-        self._go(Step.ASKING)
+        self._go(ResolveStep.ASKING)
         self._peer.live.await_agreement(self._volume.now)
         self._send_ask(keep_me=True, generation=self._their_generation)
 
@@ -229,13 +245,13 @@ class SplitBrain:
         refusal = self._refusal_to_discard() if keep_it else self._refusal_to_keep()
         if refusal is not None:
             self._send_answer(number, refusal)
-            if keep_it and self.step is Step.FORWARDED:
-                self._go(Step.NONE)
+            if keep_it and self.step is ResolveStep.FORWARDED:
+                self._go(ResolveStep.NONE)
                 self._answer(refusal)
             return
         if keep_it:
             self._agree(number)
-        elif self.step in (Step.NONE, Step.FORWARDED):
+        elif self.step in (ResolveStep.NONE, ResolveStep.FORWARDED):
             self._lose_race()
             self._ask()
 
@@ -254,17 +270,21 @@ class SplitBrain:
             held = reason("clients" if count > 1 else "one-client", count=count)
             clients = held if count else ""
             return refused("RESOLVE_PRIMARY", peer.reason("loser-is-primary", clients=clients))
-        if volume.is_changing_generation or volume.is_changing_role or self.step is Step.DISCARDING:
+        if (
+            volume.is_changing_generation
+            or volume.is_changing_role
+            or self.step is ResolveStep.DISCARDING
+        ):
             return refused("VOLUME_BUSY", volume.reason("loser-is-busy"))
-        if self.step is Step.ASKING and volume.record.node_id < self._peer.node_id:
+        if self.step is ResolveStep.ASKING and volume.record.node_id < self._peer.node_id:
             return self._raced(volume.node)
         return None
 
     def _refusal_to_keep(self) -> Verdict | None:
         """Return why a forwarded command to keep this replica must be refused, or None."""
-        if self.step in (Step.AGREED, Step.DISCARDING):
+        if self.step in (ResolveStep.AGREED, ResolveStep.DISCARDING):
             return refused("VOLUME_BUSY", self._volume.reason("being-discarded"))
-        if self.step is Step.FORWARDED and self._volume.record.node_id < self._peer.node_id:
+        if self.step is ResolveStep.FORWARDED and self._volume.record.node_id < self._peer.node_id:
             return self._raced(self._volume.node)
         return None
 
@@ -283,9 +303,9 @@ class SplitBrain:
         From then on only `--lose-data`, which creates a new generation, can promote it.
         """
         volume, peer = self._volume, self._peer
-        if self.step is Step.ASKING:
+        if self.step is ResolveStep.ASKING:
             self._lose_race()
-        self._go(Step.AGREED)
+        self._go(ResolveStep.AGREED)
         volume.cancel_resume()
         volume.change_record(volume.record.mark_outdated())
 
@@ -296,7 +316,7 @@ class SplitBrain:
         volume.commits.when_stored(volume.record, peer.on_this_connection(agree))
 
     def on_discard(self, generation_id: int) -> None:
-        """Handle DISCARD: roll back, now that the peer has stored its choice (step 3)."""
+        """Handle DISCARD: rewind, now that the peer has stored its choice (step 3)."""
         volume, peer_name = self._volume, self._peer.name
         refusal: Verdict | None = None
         if generation_id != volume.record.generation.id or volume.is_changing_generation:
@@ -310,15 +330,15 @@ class SplitBrain:
         if refusal is not None:
             self._send_answer(0, refusal)
             return
-        if self.step is Step.ASKING:
+        if self.step is ResolveStep.ASKING:
             self._answer(self._raced(peer_name))
-        self._go(Step.DISCARDING)
+        self._go(ResolveStep.DISCARDING)
         volume.emit("COPY_GIVEN_UP", peer=peer_name)
         keep_version(volume, UndoCause.SPLIT_BRAIN)
-        roll_back(self._peer)
-        volume.commits.request(lambda: self._rollback_stored(generation_id), with_maps=True)
+        rewind(self._peer)
+        volume.commits.request(lambda: self._rewind_stored(generation_id), with_maps=True)
 
-    def _rollback_stored(self, generation_id: int) -> None:
+    def _rewind_stored(self, generation_id: int) -> None:
         self._answer(granted(self._peer.reason("discarded-here")))
         if self._alive:
             # The kept node then disconnects. The next handshake finds this replica an ancestor.
@@ -336,16 +356,16 @@ class SplitBrain:
         if number == self._asks:
             self._peer.live.on_answered()
         refusal = refused(code if code in _PEER_CODES else "RESOLVE_PEER_REFUSED", why, next_step)
-        if number == 0 and self.step is Step.TELLING and not agree:
-            self._go(Step.NONE)
+        if number == 0 and self.step is ResolveStep.TELLING and not agree:
+            self._go(ResolveStep.NONE)
             self.discard_refusal = refusal
             self._volume.note("warning", f"{self._peer.name} is not discarded: {why}")
             self._answer(granted(self._peer.reason("kept-unobeyed", refusal=why)))
-        elif number == self._asks and self.step in (Step.ASKING, Step.FORWARDED):
-            if agree and self.step is Step.ASKING:
+        elif number == self._asks and self.step in (ResolveStep.ASKING, ResolveStep.FORWARDED):
+            if agree and self.step is ResolveStep.ASKING:
                 self._keep()
             elif not agree:
-                self._go(Step.NONE)
+                self._go(ResolveStep.NONE)
                 self._answer(refusal)
         # Any other reply belongs to a request that was withdrawn in favour of the peer's.
 
@@ -355,7 +375,7 @@ class SplitBrain:
         From then on this node refuses to be discarded in favour of that generation.
         """
         volume, discarded_id = self._volume, self._their_generation
-        self._go(Step.KEEPING)
+        self._go(ResolveStep.KEEPING)
         older = [known for known in volume.record.discarded if known != discarded_id]
         volume.change_record(volume.record.win_split_brain((discarded_id, *older)[:DISCARDED_KEPT]))
         volume.commits.request(self._stored)
@@ -371,16 +391,16 @@ class SplitBrain:
 
     def _send_discard(self) -> None:
         assert self._their_generation in self._volume.commits.stored.discarded, "stored, then told"
-        self._go(Step.TELLING)
+        self._go(ResolveStep.TELLING)
         self._peer.send(Type.DISCARD, self._their_generation)
 
     def on_discarded(self, generation_id: int) -> None:
-        """Handle DISCARDED: the peer has stored its rollback. Reconnect to start the resync."""
-        if self.step is not Step.TELLING or generation_id != self._their_generation:
+        """Handle DISCARDED: the peer has stored its rewind. Reconnect to start the resync."""
+        if self.step is not ResolveStep.TELLING or generation_id != self._their_generation:
             raise PeerError("DISCARDED: nothing was told")
         self._answer(granted(self._peer.reason("discarded-there")))
         # The command has its result. Reset the step so that `ended` reports nothing more.
-        self.step = Step.NONE
+        self.step = ResolveStep.NONE
         self._peer.drop(f"{self._peer.name} discarded its changes and repeats the handshake")
 
 

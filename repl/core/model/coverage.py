@@ -5,7 +5,7 @@ reaches the backing. The digests of an extent are in one **table** of the digest
 without a bit in `tabled` has no table, and its covered blocks are zeroes.
 
 **A stale digest would undo a write.** So a bit of `uncovered` is cleared only for a block that no
-change has touched since before the read that gave its digest. A `Watch` proves that.
+change has touched since before the read that gave its digest. A `ChangeWatch` proves that.
 docs/internals/verify.md gives the rules.
 """
 
@@ -44,7 +44,7 @@ class Cover:
     untabled_end: int
 
 
-class Watch:
+class ChangeWatch:
     """The blocks that changes have touched since some reads began, or were about to touch then."""
 
     def __init__(self, like: Bitmap, now_s: float) -> None:
@@ -70,7 +70,7 @@ class Coverage:
         self.tabled = tabled
         self.digests_id = digests_id
         self.is_on = bool(digests_id)
-        self._watches: list[Watch] = []
+        self._watches: list[ChangeWatch] = []
         #: The uncovered bytes in the extents without a table. Negative until they are counted.
         self._untabled_bytes = -1
         #: The blocks that were covered when a change touched them, since the last snapshot. Such a
@@ -228,24 +228,24 @@ class Coverage:
             length = min(EXTENT_BYTES, self.tabled.size_bytes - offset)
             self._untabled_bytes -= self._uncovered_bytes(offset, length)
 
-    def watch(self, now_s: float, in_flight: Iterable[Span]) -> Watch:
+    def watch(self, now_s: float, in_flight: Iterable[Span]) -> ChangeWatch:
         """Begin to watch, before a read. `in_flight` yields the changes that have not ended."""
         watches = self._watches
         is_old = not watches or now_s - watches[-1].began_s >= WATCH_SHARED_S
         if is_old and len(watches) < WATCHES_MAX:
-            watches.append(Watch(self.uncovered, now_s))
+            watches.append(ChangeWatch(self.uncovered, now_s))
             for offset, length in in_flight:
                 watches[-1].touched.mark(offset, length)
         watches[-1].users += 1
         return watches[-1]
 
-    def release(self, watch: Watch) -> None:
+    def release(self, watch: ChangeWatch) -> None:
         """End one use of a watch."""
         watch.users -= 1
         if not watch.users and not watch.is_void:
             self._watches.remove(watch)
 
-    def on_stored(self, watch: Watch, offset: int, length: int) -> None:
+    def on_stored(self, watch: ChangeWatch, offset: int, length: int) -> None:
         """Cover the untouched part of a range. Its digests, and `tabled`, must be durable."""
         assert watch.users > 0, "stale-digest rule: the watch has ended"
         for span in watch.untouched(offset, length):

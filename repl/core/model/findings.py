@@ -40,7 +40,7 @@ class RunState(enum.IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class VerifyRun:
     """A verify or a repair of the bytes from `start` to `end`. All times are wall-clock times."""
 
     id: int
@@ -79,7 +79,7 @@ class Findings:
 
     number: int = 0
     revision: int = 0
-    run: Run | None = None
+    run: VerifyRun | None = None
     differences: Differences = ()
     #: When the last verify of the whole volume ended, or 0.
     verified_s: int = 0
@@ -140,11 +140,11 @@ class Findings:
         return is_known and not any(seen.healed.values())
 
     @property
-    def running(self) -> Run | None:
+    def running(self) -> VerifyRun | None:
         """The run, unless it has ended."""
         return self.run if self.run is not None and self.run.state is RunState.RUNNING else None
 
-    def begin(self, run: Run) -> Findings:
+    def begin(self, run: VerifyRun) -> Findings:
         """Replace the latest run."""
         return replace(self, number=self.number + 1, revision=0, run=run)
 
@@ -283,10 +283,10 @@ def _damage_from(fields: Fields) -> Damage:
     )
 
 
-def _run_from(fields: Fields) -> Run:
+def _run_from(fields: Fields) -> VerifyRun:
     if (state := fields.number("state")) > max(RunState):
         raise PeerError("VERIFY_STATE: the run has an unknown state")
-    run = Run(
+    run = VerifyRun(
         id=fields.number("id"),
         source_id=fields.number("source_id"),
         start=fields.number("start"),

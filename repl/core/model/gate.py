@@ -1,7 +1,7 @@
 """The gate that every change of the backing passes while a volume has snapshots or bookmarks.
 
 It marks the change map, and keeps the save-first rule: a block changes only when the live delta has
-its old content durably. A change that must wait gets a **ticket**. Tickets end in their order.
+its old content durably. A change that must wait gets a **save number**. Saves end in order.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Gate:
         self._saved: Bitmap | None = None
         #: Whether a change waits for a save that has not been taken.
         self.is_wanted = False
-        #: The last ticket that has ended.
+        #: The number of the last save that has ended.
         self.passed = 0
         self._writes: list[Span] = []
         self._zeroings: list[Span] = []
@@ -37,22 +37,22 @@ class Gate:
         self._waiters: dict[int, list[Callable[[], None]]] = {}
 
     def request(self, offset: int, length: int, is_zeroing: bool) -> int:
-        """Announce a change. Return its ticket, or 0 if it may go to the backing at once."""
+        """Announce a change. Return its save number, or 0 if it need not wait."""
         if not self._changed.all_in(offset, length):
             self._changed.mark(offset, length)
         saved = self._saved
         if not self.is_closed and (saved is None or saved.all_in(offset, length)):
             return 0
-        return self._ticket(self._zeroings if is_zeroing else self._writes, offset, length)
+        return self._enqueue(self._zeroings if is_zeroing else self._writes, offset, length)
 
     def request_hole(self, offset: int, length: int) -> int:
         """Like `request`, for zeroing what is a hole on the primary. It is no change to mark.
 
         If that hole is damage, this node has the only good data, and its snapshots must keep it.
         """
-        return self._ticket(self._zeroings, offset, length) if self.saves else 0
+        return self._enqueue(self._zeroings, offset, length) if self.saves else 0
 
-    def _ticket(self, spans: list[Span], offset: int, length: int) -> int:
+    def _enqueue(self, spans: list[Span], offset: int, length: int) -> int:
         spans.append((offset, length))
         self.is_wanted = True
         return self.passed + len(self._running) + 1
@@ -69,10 +69,10 @@ class Gate:
             if self.is_closed:
                 self._unsaved.append((offset, length))
 
-    def after(self, ticket: int, then: Callable[[], None]) -> None:
-        """Call `then` when a ticket, which has not ended yet, does."""
-        assert ticket > self.passed
-        self._waiters.setdefault(ticket, []).append(then)
+    def after(self, save_number: int, then: Callable[[], None]) -> None:
+        """Call `then` when the save with this number ends. It must not have ended yet."""
+        assert save_number > self.passed
+        self._waiters.setdefault(save_number, []).append(then)
 
     @property
     def is_saving(self) -> bool:
@@ -126,7 +126,7 @@ class Gate:
             self._changed.mark(offset, length)
 
     def forget_saves(self) -> None:
-        """End the tickets of the running saves, which no snapshot needs any more."""
+        """End the running saves, which no snapshot needs any more."""
         assert self.is_closed
         self._saved = None
         while self._running:

@@ -21,7 +21,7 @@ class GrowOrder:
     strict: bool = False
 
 
-class Step(enum.Enum):
+class GrowStep(enum.Enum):
     """A step of a grow on one node. The values appear in GROW frames."""
 
     #: Find out whether the node has room for the size, and the new space is blank. Change nothing.
@@ -40,7 +40,7 @@ class GrowthJob:
     """
 
     number: int
-    step: Step
+    step: GrowStep
     size_bytes: int
     #: If true, CHECK does not read the new space, and PREPARE zeroes it. Otherwise CHECK refuses
     #: space that is not blank, and PREPARE writes nothing there.

@@ -4,7 +4,7 @@
 flight. A write to a pinned block waits until a commit has removed the pin. So no crash can make the
 right disk fail the check, and a blank, foreign or older one fails it.
 
-The core chooses the blocks and holds writes back. The store reads the blocks and keeps their
+The core chooses the blocks and holds writes back. The engine reads the blocks and keeps their
 checksums. See "Pins" in `docs/internals/metadata-format.md`.
 """
 
@@ -64,7 +64,7 @@ class Pins:
     """The pins of one replica: those that are stored, wanted, and being prepared."""
 
     def __init__(self) -> None:
-        #: What the next commit stores. A new pin counts as `Pin.DATA` until the store has read it.
+        #: What the next commit stores. A new pin counts as `Pin.DATA` until the engine has read it.
         self._wanted: PinTable = {}
         self._is_changed = False
         #: What is stored, and what the running commit stores.
@@ -164,10 +164,10 @@ class Pins:
         return self._storing if is_changed else None
 
     def on_commit_done(self, stored: PinTable | None) -> None:
-        """Take the pins that the store holds now. None means those that it was given.
+        """Take the pins that the engine holds now. None means those that it was given.
 
-        The store leaves out a block that it cannot read, and a spent one with a blank first sector.
-        It may add one that no write can reach before this commit ends.
+        The engine leaves out a block that it cannot read, and a spent one with a blank first
+        sector. It may add one that no write can reach before this commit ends.
         """
         given, self._storing = self._storing, {}
         self._stored = given if stored is None else stored

@@ -98,7 +98,7 @@ class VolumeRecord:
     is_eager: bool = False
     #: The id of the snapshot area, or 0. The files of any other area are void.
     snapshots_id: int = 0
-    #: A serial that the area's catalogue has had, and a length of the live log at that serial.
+    #: A serial that the area's index has had, and a length of the live log at that serial.
     snapshots_serial: int = 0
     snapshots_length: int = 0
     #: The id of the digest file, or 0, and a serial that the file has had. Any other file is void.
@@ -391,7 +391,7 @@ class VolumeRecord:
             crashed=False,
         )
 
-    def roll_back(self, lineage: Lineage, source_generation: int) -> VolumeRecord:
+    def rewind(self, lineage: Lineage, source_generation: int) -> VolumeRecord:
         """Return to an earlier lineage. The replica is inconsistent until it is resynced."""
         return replace(
             self, lineage=lineage, inconsistent=True, source_generation=source_generation

@@ -1,4 +1,4 @@
-"""The catalogue: the snapshots that one node holds, and the deltas and bookmarks behind them.
+"""The snapshot index: the snapshots that one node holds, and the deltas and bookmarks behind them.
 
 Each snapshot has a delta, which holds the blocks in which it may differ from its base. A base is
 another delta, or the backing for the one **live** delta. Each bookmark likewise has a change map
@@ -80,9 +80,9 @@ class Bookmark:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotIndex:
-    """An immutable catalogue. Each transition returns a new one."""
+    """An immutable snapshot index. Each transition returns a new one."""
 
-    #: Grows with each catalogue that is stored.
+    #: Grows with each index that is stored.
     serial: int = 0
     #: Oldest first.
     snapshots: tuple[Snapshot, ...] = ()
@@ -92,7 +92,7 @@ class SnapshotIndex:
     doubted: tuple[int, ...] = ()
     #: The ids of the snapshots that were deleted on purpose, oldest first.
     deleted: tuple[int, ...] = ()
-    #: The serials of the catalogues that have added the last two cuts, the newer first.
+    #: The serials of the indexes that have added the last two cuts, the newer first.
     cut_serials: tuple[int, ...] = (0, 0)
 
     def find(self, snapshot_id: int) -> Snapshot | None:

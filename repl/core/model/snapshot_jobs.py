@@ -55,7 +55,7 @@ class Save:
 
 @dataclass(frozen=True, slots=True)
 class Edit:
-    """Change the catalogue."""
+    """Change the snapshot index."""
 
     dropped: frozenset[int]
     doubted: frozenset[int]
@@ -130,7 +130,7 @@ class Check:
 
 @dataclass(frozen=True, slots=True)
 class Restore:
-    """Read the next blocks in which a snapshot may differ from the backing, as `Result.writes`."""
+    """Read the next blocks in which a snapshot may differ from the backing, as `writes`."""
 
     snapshot_id: int
     cursor: int
@@ -138,7 +138,7 @@ class Restore:
 
 @dataclass(frozen=True, slots=True)
 class Measure:
-    """Count the bytes of all those blocks, into `Result.count_bytes`."""
+    """Count the bytes of all those blocks, into `SnapshotResult.count_bytes`."""
 
     snapshot_id: int
     #: Also read them, to find any damage.
@@ -165,7 +165,7 @@ class SnapshotJob:
 class Holdings:
     """The durable state of the area after a job."""
 
-    catalogue: SnapshotIndex = field(default_factory=SnapshotIndex)
+    index: SnapshotIndex = field(default_factory=SnapshotIndex)
     used_bytes: int = 0
     #: How much more the area's filesystem has for it.
     free_bytes: int = 0
@@ -176,7 +176,7 @@ class Holdings:
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class SnapshotResult:
     #: None if the job only reads, or if its error leaves the area unusable.
     holdings: Holdings | None = None
     error: str = ""

@@ -57,7 +57,7 @@ class Fetched:
 
 
 @dataclass(frozen=True, slots=True)
-class Offer:
+class DigestOffer:
     """The digests of one unit that was read."""
 
     offset: int
@@ -69,7 +69,7 @@ class Offer:
 
 
 @dataclass(frozen=True, slots=True)
-class Checked:
+class CheckedBlocks:
     """What the stored digests say of the range of a `Digest`. A mask has a bit for each block."""
 
     digests: bytes
@@ -77,21 +77,21 @@ class Checked:
     valid: int
     contradicted: int
     #: One for each readable unit in which a block has no valid digest.
-    offers: list[Offer]
+    offers: list[DigestOffer]
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class VerifyResult:
     """The result of a job, or of a request to a replica."""
 
     #: Digests, or the content of blocks.
     data: bytes = b""
     #: If the range of a `Digest` is a hole: where that hole ends.
     hole_end: int = 0
-    #: What a replica adds about its stored digests; see `Step`. Empty if it has none.
+    #: What a replica adds about its stored digests; see `VerifyStep`. Empty if it has none.
     stored: bytes = b""
     #: The engine's answer to a `Digest` with a `cover`.
-    checked: Checked | None = None
+    checked: CheckedBlocks | None = None
     #: Why it could not be done, although the replica is healthy.
     error: str = ""
     #: The node was not in a state to do it, and has changed nothing.
@@ -112,10 +112,10 @@ class Digest:
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class DigestEntry:
     """The blocks of an offer whose digests are to be stored."""
 
-    offer: Offer
+    offer: DigestOffer
     spans: list[Span]
 
 
@@ -127,11 +127,11 @@ class StoreDigests:
     digests_id: int
     serial: int
     extents: dict[int, Cover]
-    entries: list[Entry]
+    entries: list[DigestEntry]
 
 
 @dataclass(frozen=True, slots=True)
-class Read:
+class ReadBlocks:
     """Read these spans from the disk, past every cache."""
 
     number: int
@@ -139,7 +139,7 @@ class Read:
 
 
 @dataclass(frozen=True, slots=True)
-class Write:
+class WriteBlocks:
     """Write these spans, ordered like any other write. `is_mend`: they hold bad blocks."""
 
     number: int
@@ -177,4 +177,4 @@ class Fail:
     reason: str
 
 
-VerifyJob = Digest | StoreDigests | Read | Write | Exempt | Wake | Keep | Fail
+VerifyJob = Digest | StoreDigests | ReadBlocks | WriteBlocks | Exempt | Wake | Keep | Fail

@@ -14,7 +14,7 @@ class Write:
     soon as they have applied it, because a flush is certain or likely to follow.
 
     `holds` counts the members that must learn of a launched write before it may go to the local
-    disk (the receipt rule), and its ticket at the gate. `is_issued` means that it has gone there.
+    disk (the receipt rule), and its save at the gate. `is_issued` means that it has gone there.
     No frame up to `after_seq` belongs to it.
 
     `changes` is None unless the write is a trim of a range with holes. It then lists the parts

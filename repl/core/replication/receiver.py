@@ -93,8 +93,8 @@ class Receiver:
         self._unsynced_frames_max = BACKGROUND_SYNC_FRAMES
         #: The frame up to which the sender has reported, while the log still has some of those.
         self._reported_seq = 0
-        #: The gate's tickets for the frames that were announced ahead of their turn, by number.
-        self._tickets: dict[int, int] = {}
+        #: By frame number: the save numbers of the frames that the gate has been told of early.
+        self._save_numbers: dict[int, int] = {}
         self._announced_seq = 0
         self._ended = False
 
@@ -367,18 +367,18 @@ class Receiver:
     def _passes_gate(self, job: ApplyJob) -> bool:
         """Return whether a frame may change the backing. If not, hold it and all later ones."""
         gate, seq = self._volume.gate, job.seq
-        ticket = self._tickets.pop(seq, 0) or self._announce(
+        save_number = self._save_numbers.pop(seq, 0) or self._announce(
             job.kind, job.offset, job.length, job.flags
         )
-        if ticket <= gate.passed:
+        if save_number <= gate.passed:
             return True
-        self._hold_for_ticket(job, ticket)
+        self._hold_for_save_number(job, save_number)
         return False
 
-    def _hold_for_ticket(self, job: ApplyJob, ticket: int) -> None:
-        self._tickets[job.seq] = ticket
+    def _hold_for_save_number(self, job: ApplyJob, save_number: int) -> None:
+        self._save_numbers[job.seq] = save_number
         self.hold()
-        self._volume.gate.after(ticket, lambda: self._proceed(job))
+        self._volume.gate.after(save_number, lambda: self._proceed(job))
 
     def _announce(self, kind: Type, offset: int, length: int, flags: int) -> int:
         if self._changes_nothing(kind, flags):
@@ -390,8 +390,8 @@ class Receiver:
 
         A frame behind a CUT or a START changes another delta.
         """
-        if (cold := self._cold) is not None and cold.seq not in self._tickets:
-            self._tickets[cold.seq] = self._announce(
+        if (cold := self._cold) is not None and cold.seq not in self._save_numbers:
+            self._save_numbers[cold.seq] = self._announce(
                 cold.kind, cold.offset, cold.length, cold.flags
             )
         ahead_bytes = 0
@@ -406,7 +406,7 @@ class Receiver:
             if is_change and seq > self._announced_seq:
                 self._announced_seq = seq
                 if 0 < length <= self._volume.size_bytes - offset:
-                    self._tickets[seq] = self._announce(kind, offset, length, flags)
+                    self._save_numbers[seq] = self._announce(kind, offset, length, flags)
 
     def _commit_intents(self) -> None:
         """Request one commit for the intents of the held frame and of all frames behind it.

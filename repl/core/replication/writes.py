@@ -705,19 +705,19 @@ class ClientWrites:
 
     def _pass_gate(self, write: Write) -> None:
         """Keep the write from the local disk until the snapshots have the blocks' old content."""
-        gate, ticket = self._volume.gate, 0
+        gate, save_number = self._volume.gate, 0
         if write.changes is None:
-            ticket = gate.request(write.offset, write.length, write.kind is not _WRITE)
+            save_number = gate.request(write.offset, write.length, write.kind is not _WRITE)
         else:
             for offset, length in write.changes:
-                ticket = max(ticket, gate.request(offset, length, True))
-        if ticket:
-            self._await_ticket(write, ticket)
+                save_number = max(save_number, gate.request(offset, length, True))
+        if save_number:
+            self._await_save(write, save_number)
 
-    def _await_ticket(self, write: Write, ticket: int) -> None:
+    def _await_save(self, write: Write, save_number: int) -> None:
         epoch, write.holds = self._epoch, write.holds + 1
         self._volume.gate.after(
-            ticket, lambda: self._on_known(write) if epoch == self._epoch else None
+            save_number, lambda: self._on_known(write) if epoch == self._epoch else None
         )
 
     def _await_dirty_bits(self, write: Write) -> None:

@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import Final
 
 from repl.core.model import snapshot_jobs as jobs
-from repl.core.model.findings import Run
+from repl.core.model.findings import VerifyRun
 from repl.core.model.procedure import Awaited, Procedure, Steps
-from repl.core.model.snapshot_jobs import Result
+from repl.core.model.snapshot_jobs import SnapshotResult
 from repl.core.snapshots.exchange import Exchange
 from repl.core.snapshots.keeper import Keeper
 from repl.core.state.volume_state import VolumeState
@@ -23,7 +23,7 @@ FETCH_WAIT_S: Final = 30.0
 CATCH_UP_S: Final = 0.5
 
 
-class Check:
+class SnapshotCheck:
     """The check of this node's snapshots."""
 
     def __init__(
@@ -38,7 +38,7 @@ class Check:
         #: Where the check goes on if the run that began at `_started_s` is resumed.
         self._started_s = self._cursor = 0
 
-    def is_awaited(self, run: Run) -> bool:
+    def is_awaited(self, run: VerifyRun) -> bool:
         """Return whether a node has yet to check its snapshots for a run that is at its end."""
         exchange, theirs = self._exchange, self._exchange.theirs
         if self._is_due(run):
@@ -47,9 +47,9 @@ class Check:
             return False
         return bool(theirs.snapshots) and theirs.checked not in (None, run.id)
 
-    def _is_due(self, run: Run) -> bool:
+    def _is_due(self, run: VerifyRun) -> bool:
         is_mine = _includes_snapshots(run) and run.alone_id in (0, self._volume.record.node_id)
-        has_any = self._keeper.is_loading or bool(self._keeper.catalogue.snapshots)
+        has_any = self._keeper.is_loading or bool(self._keeper.index.snapshots)
         return is_mine and has_any and self._exchange.checked != run.id
 
     def poll(self) -> None:
@@ -62,15 +62,15 @@ class Check:
             self._procedure.start(self._check(run))
         self._procedure.advance()
 
-    def _check(self, run: Run) -> Steps:
+    def _check(self, run: VerifyRun) -> Steps:
         volume, keeper, exchange = self._volume, self._keeper, self._exchange
         yield lambda: not keeper.is_loading
         if run.started_s != self._started_s:
             self._started_s, self._cursor = run.started_s, 0
         allowed_s = volume.now
-        while keeper.catalogue.snapshots:
+        while keeper.index.snapshots:
             began_s, requests = volume.now, self._verification.count_client_requests()
-            read: Awaited[Result] = Awaited()
+            read: Awaited[SnapshotResult] = Awaited()
             keeper.submit(jobs.Check(self._cursor), read.set)
             yield lambda: read() or not keeper.has_area or keeper.is_stuck  # noqa: B023
             if not read() or read.value.error:
@@ -108,5 +108,5 @@ class Check:
             yield lambda: exchange.fetched is None
 
 
-def _includes_snapshots(run: Run) -> bool:
+def _includes_snapshots(run: VerifyRun) -> bool:
     return run.is_whole and not run.source_id

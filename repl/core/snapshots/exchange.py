@@ -20,10 +20,10 @@ from repl.core.growth.state import GrowthState
 from repl.core.model import snapshot_jobs as jobs
 from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.snapshot_index import ANCHOR, BACKUP, DELETED_MAX, IMAGE, Snapshot
-from repl.core.model.snapshot_jobs import Result
+from repl.core.model.snapshot_jobs import SnapshotResult
 from repl.core.model.states import AGREED, Phase
 from repl.core.snapshots.keeper import Keeper
-from repl.core.snapshots.listing import DAMAGED_MAX, LISTED_MAX, Listing, listing_from
+from repl.core.snapshots.listing import DAMAGED_MAX, LISTED_MAX, SnapshotListing, listing_from
 from repl.core.snapshots.state import SnapshotState
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.core.verify.urgent import Urgent
@@ -38,7 +38,7 @@ ANSWER_S: Final = 60.0
 ROOM_STEP_BYTES = 1 << 20
 
 
-class Answer(enum.IntEnum):
+class FetchAnswer(enum.IntEnum):
     """The `flags` of SNAPSHOT_DATA."""
 
     MORE = 0
@@ -64,7 +64,7 @@ class Exchange:
         self._urgent = urgent
         self.peer: Peer | None = next(iter(volume.peers.values()), None)
         #: The last listing of the peer. It is current only while `is_current`.
-        self.theirs = Listing()
+        self.theirs = SnapshotListing()
         self._heard_on = self._heard_from = 0
         self.their_room_bytes = 0
         #: The peer's last HELLO was from a release without snapshots.
@@ -79,25 +79,25 @@ class Exchange:
         self._unequal: set[int] = set()
         #: Those of `damaged` that are only known to differ from a copy which the peer doubts too.
         self._differing: set[int] = set()
-        #: Whether the catalogue has yet to doubt all snapshots.
+        #: Whether the snapshot index has yet to doubt all snapshots.
         self._doubts_all = False
         #: The id of the last verify for which this node has checked its snapshots.
         self.checked = 0
         self._deleted: tuple[int, ...] = ()
         #: The connection, the listing and the room that the peer was last told.
-        self._told: tuple[int, Listing, int] = (0, Listing(), 0)
+        self._told: tuple[int, SnapshotListing, int] = (0, SnapshotListing(), 0)
         self._fetch = Procedure()
         #: The snapshot that is being fetched.
         self.fetched: Snapshot | None = None
         #: The number of the last SNAPSHOT_ASK, and those that wait for their answers.
         self._asks = 0
-        self._asked: dict[int, Awaited[Result]] = {}
+        self._asked: dict[int, Awaited[SnapshotResult]] = {}
         self._sends = 0
         self._retry_at_s, self._retry_s = 0.0, RETRY_S
         self._losses = 0
         self.needs_anchor = False
         #: Like `theirs`, `_heard_on`, `their_room_bytes` and `_told`, for a newcomer.
-        self._guests, self._guest_heard_on, self._guest_room_bytes = Listing(), 0, 0
+        self._guests, self._guest_heard_on, self._guest_room_bytes = SnapshotListing(), 0, 0
         self._guest_told = self._told
 
     # Queries.
@@ -116,7 +116,7 @@ class Exchange:
     def known(self, *, also_stale: bool = False) -> list[Snapshot]:
         """Return the named snapshots that either node holds, oldest first."""
         theirs = self.theirs.snapshots if self.is_current or also_stale else ()
-        by_id = {each.id: each for each in (*theirs, *self._keeper.catalogue.snapshots)}
+        by_id = {each.id: each for each in (*theirs, *self._keeper.index.snapshots)}
         gone = {*self._deleted, *self.theirs.deleted} - {self._keeper.pinned_id}
         found = (each for each in by_id.values() if each.name and each.id not in gone)
         return sorted(found, key=lambda each: each.rank)
@@ -126,14 +126,14 @@ class Exchange:
 
     def holders(self, snapshot_id: int) -> list[str]:
         """Return the nodes that are known to hold a snapshot now."""
-        nodes = [self._volume.node] if self._keeper.catalogue.find(snapshot_id) else []
+        nodes = [self._volume.node] if self._keeper.index.find(snapshot_id) else []
         if self.is_current and any(each.id == snapshot_id for each in self.theirs.snapshots):
             assert self.peer is not None
             nodes.append(self.peer.name)
         return sorted(nodes)
 
     @property
-    def of_guest(self) -> Listing | None:
+    def of_guest(self) -> SnapshotListing | None:
         """The listing that a newcomer has sent on its present connection."""
         guest = self._volume.guest
         is_current = guest is not None and self._guest_heard_on == guest.connection_number
@@ -141,7 +141,7 @@ class Exchange:
 
     def lacking_on_guest(self) -> list[str]:
         """Return the names of the snapshots that a newcomer needs before the peer may leave."""
-        listing, doubted = self.of_guest or Listing(), self._keeper.catalogue.doubted
+        listing, doubted = self.of_guest or SnapshotListing(), self._keeper.index.doubted
         # A doubted copy will do only where this node has no better one to give.
         held = {each.id for each in listing.snapshots} - {*listing.doubted}.difference(doubted)
         return [each.name for each in self.known() if each.id not in held - self._undecided()]
@@ -152,21 +152,21 @@ class Exchange:
             return set()
         theirs = {each.id for each in self.theirs.snapshots}
         incomparable = (self._unequal - self._differing).intersection(self.theirs.doubted)
-        return theirs.intersection(self._keeper.catalogue.doubted) - incomparable
+        return theirs.intersection(self._keeper.index.doubted) - incomparable
 
     @property
     def is_replacing(self) -> bool:
         """Whether the peer's snapshots are about to replace damaged ones, or are doing so."""
-        is_undoubted = not self.damaged <= set(self._keeper.catalogue.doubted)
+        is_undoubted = not self.damaged <= set(self._keeper.index.doubted)
         is_wanted = (self._comparable() or self._wanted()) is not None
         is_due = is_undoubted or self._fetch.is_running or is_wanted
         return bool(self.damaged) and is_due
 
     def next_order(self) -> int:
         # A bookmark counts too, because only an older one's changes are offered to a client.
-        catalogue = self._keeper.catalogue
-        marked = (each.snapshot for each in catalogue.bookmarks)
-        everything = (*self.theirs.snapshots, *catalogue.snapshots, *marked)
+        index = self._keeper.index
+        marked = (each.snapshot for each in index.bookmarks)
+        everything = (*self.theirs.snapshots, *index.snapshots, *marked)
         return max((each.order for each in everything), default=0) + 1
 
     # Inputs.
@@ -180,7 +180,7 @@ class Exchange:
 
     def on_damage(self, snapshot_id: int, error: str, *, replaces: bool = True) -> None:
         """Record that a snapshot is damaged. With `replaces`, the peer's takes its place."""
-        snapshot = self._keeper.catalogue.find(snapshot_id)
+        snapshot = self._keeper.index.find(snapshot_id)
         if replaces:
             self._only_listed.discard(snapshot_id)
         if snapshot is not None and snapshot_id not in self.damaged:
@@ -210,9 +210,9 @@ class Exchange:
     def _forget_other_replica(self, peer: Peer) -> None:
         """Report the snapshots that only a replica held which the peer has replaced."""
         if self._heard_from not in (0, peer.node_id):
-            catalogue = self._keeper.catalogue
+            index = self._keeper.index
             for each in self.known(also_stale=True):
-                if catalogue.find(each.id) is None and each.kind != BACKUP:
+                if index.find(each.id) is None and each.kind != BACKUP:
                     self._keeper.on_lost_elsewhere(each)
             self.theirs, self._heard_from = replace(self.theirs, snapshots=()), 0
 
@@ -222,7 +222,7 @@ class Exchange:
         self.peer, self.is_peer_old = peer, False
         is_heard = self._guest_heard_on == peer.connection_number
         self._heard_from = peer.node_id if is_heard else 0
-        self.theirs = self._guests if is_heard else Listing()
+        self.theirs = self._guests if is_heard else SnapshotListing()
         self._heard_on, self.their_room_bytes = self._guest_heard_on, self._guest_room_bytes
         self._guest_heard_on = 0
 
@@ -247,23 +247,23 @@ class Exchange:
     def on_ask(self, peer: Peer, number: int, cursor: int, fields: Fields) -> None:
         """Handle SNAPSHOT_ASK: send the next blocks of a snapshot, their sum, or one range."""
         ids = fields.number("id"), fields.number("base")
-        catalogue = self._keeper.catalogue
+        index = self._keeper.index
         # Only a node without any copy asks for a doubted one. A newcomer waits for a better one.
         unfit = {ids[1], *(self._undecided() if peer.is_guest else ())}
-        is_held = all(map(catalogue.find, ids)) and not unfit.intersection(ids, catalogue.doubted)
+        is_held = all(map(index.find, ids)) and not unfit.intersection(ids, index.doubted)
 
         work: jobs.Send | jobs.Lend | jobs.Sum = jobs.Send(*ids, cursor, wire.PAYLOAD_BYTES_MAX)
         if fields.has("sum_against"):
             work = jobs.Sum(ids[0], fields.number("sum_against"), cursor)
-            is_held = bool(catalogue.find(ids[0])) and work.base_id not in catalogue.doubted
+            is_held = bool(index.find(ids[0])) and work.base_id not in index.doubted
         if fields.has("length"):
             work = jobs.Lend(ids[0], cursor, fields.number("length"))
             # The other blocks of a damaged copy have checksums. A doubted one may be wrong.
-            is_sure = ids[0] not in catalogue.doubted or ids[0] in self.damaged - self._differing
-            is_held = bool(catalogue.find(ids[0])) and work.length <= wire.PAYLOAD_BYTES_MAX
+            is_sure = ids[0] not in index.doubted or ids[0] in self.damaged - self._differing
+            is_held = bool(index.find(ids[0])) and work.length <= wire.PAYLOAD_BYTES_MAX
             is_held &= is_sure
 
-        def read_again_if_unchecked(result: Result) -> None:
+        def read_again_if_unchecked(result: SnapshotResult) -> None:
             spans = () if result.error else result.unsaved
             covers = [c for span in spans for c in self._volume.coverage.covers_of_unsaved(*span)]
             if covers and not isinstance(work, jobs.Sum):
@@ -271,7 +271,7 @@ class Exchange:
             else:
                 read(result)
 
-        def read(result: Result) -> None:
+        def read(result: SnapshotResult) -> None:
             self._sends -= 1
             if result.error and result.unsaved:
                 self._urgent.fetch(list(result.unsaved), lambda _fetched: None)  # that lists it
@@ -279,8 +279,8 @@ class Exchange:
                 self.on_damage(ids[0], result.error)
             for damage in result.damaged:
                 self.on_damage(*damage)
-            flags = Answer.MORE if result.cursor is not None else Answer.LAST
-            flags = Answer.FAILED if result.error else flags
+            flags = FetchAnswer.MORE if result.cursor is not None else FetchAnswer.LAST
+            flags = FetchAnswer.FAILED if result.error else flags
             if peer.connection_number == connection:
                 peer.send(
                     Type.SNAPSHOT_DATA, number, result.cursor or 0, 0, int(flags), result.payload
@@ -291,9 +291,9 @@ class Exchange:
         if is_held and self._sends <= 4:
             self._keeper.submit(work, read_again_if_unchecked)
         else:
-            read(Result(error="not held"))
+            read(SnapshotResult(error="not held"))
 
-    def ask(self, cursor: int, body: dict[str, int]) -> Awaited[Result]:
+    def ask(self, cursor: int, body: dict[str, int]) -> Awaited[SnapshotResult]:
         """Send SNAPSHOT_ASK. The answer never comes if the connection ends."""
         assert self.peer is not None
         self._asks += 1
@@ -304,19 +304,24 @@ class Exchange:
     def on_data(self, frame: Frame) -> None:
         """Handle SNAPSHOT_DATA. Raises `PeerError`."""
         _kind, number, cursor, _length, _generation, flags, payload = frame
-        if number > self._asks or flags > Answer.FAILED:
+        if number > self._asks or flags > FetchAnswer.FAILED:
             raise PeerError("SNAPSHOT_DATA: it answers no request")
         if (answer := self._asked.pop(number, None)) is not None:
             data = bytes(payload)  # type: ignore[call-overload]
-            error, is_last = "failed" if flags == Answer.FAILED else "", flags == Answer.LAST
-            answer.set(Result(error=error, payload=data, cursor=None if is_last else cursor))
+            error, is_last = (
+                "failed" if flags == FetchAnswer.FAILED else "",
+                flags == FetchAnswer.LAST,
+            )
+            answer.set(
+                SnapshotResult(error=error, payload=data, cursor=None if is_last else cursor)
+            )
 
     # Each turn in which something may have changed.
 
     def poll(self, *, is_cutting: bool) -> None:
-        """Edit the catalogue, go on fetching, and tell the peer.
+        """Edit the snapshot index, go on fetching, and tell the peer.
 
-        is_cutting: the two catalogues may differ only because one node is still storing a cut.
+        is_cutting: the two indexes may differ only because one node is still storing a cut.
         """
         keeper = self._keeper
         if keeper.losses != self._losses:
@@ -332,26 +337,26 @@ class Exchange:
         self._tell()
 
     def _edit(self) -> None:
-        volume, keeper, catalogue = self._volume, self._keeper, self._keeper.catalogue
-        if not set(catalogue.deleted) <= set(self._deleted) and len(self._deleted) < DELETED_MAX:
-            self._deleted, newer = catalogue.deleted, self._deleted
+        volume, keeper, index = self._volume, self._keeper, self._keeper.index
+        if not set(index.deleted) <= set(self._deleted) and len(self._deleted) < DELETED_MAX:
+            self._deleted, newer = index.deleted, self._deleted
             self._remember_deleted(newer)
-        held = {each.id for each in catalogue.snapshots}
+        held = {each.id for each in index.snapshots}
         self.damaged &= held
-        self._unequal.intersection_update(catalogue.doubted)
+        self._unequal.intersection_update(index.doubted)
         self._differing &= self.damaged
-        if held <= set(catalogue.doubted) and not self._fetch.is_running:
+        if held <= set(index.doubted) and not self._fetch.is_running:
             self._doubts_all = False
         if not keeper.has_area or keeper.is_running(jobs.Edit):
             return
         deleted, unnamed = {*self._deleted, *self.theirs.deleted}, {self._state.image_id}
         is_fetched = self.is_current and (keeper.is_fetching or self.theirs.is_fetching)
         if is_fetched or (self.of_guest is not None and self.of_guest.is_fetching):
-            anchors = [each.id for each in catalogue.snapshots if each.kind == ANCHOR]
+            anchors = [each.id for each in index.snapshots if each.kind == ANCHOR]
             unnamed.update(anchors[-1:])
         dropped = [
             each
-            for each in catalogue.snapshots
+            for each in index.snapshots
             if (each.id in deleted or not (each.name or each.id in unnamed))
             and each.id != keeper.pinned_id
         ]
@@ -360,12 +365,12 @@ class Exchange:
         # The peer tells of a deletion before it has stored it, so a crash can make it forget.
         self._remember_deleted(tuple(each.id for each in dropped if each.id in deleted))
         suspect = held if self._doubts_all else self.damaged - self._only_listed
-        doubted = suspect.difference(catalogue.doubted)
+        doubted = suspect.difference(index.doubted)
         renamed = self._renamed(deleted)
-        if not (dropped or doubted or renamed or self._deleted != catalogue.deleted):
+        if not (dropped or doubted or renamed or self._deleted != index.deleted):
             return
 
-        def edited(result: Result) -> None:
+        def edited(result: SnapshotResult) -> None:
             for each in () if result.error else dropped:
                 if each.name:
                     volume.emit("SNAPSHOT_DELETED", name=each.name)
@@ -379,7 +384,7 @@ class Exchange:
         """Return new names for this node's snapshots. Of two with one name, the newer keeps it."""
         theirs = {e.name: e for e in self.theirs.snapshots if e.name and e.id not in deleted}
         renamed = []
-        for mine in self._keeper.catalogue.snapshots:
+        for mine in self._keeper.index.snapshots:
             name = f"{mine.name[:55]}.{mine.id & 0xFFFFFFFF:08x}"
             rival, twin = theirs.get(mine.name, mine), theirs.get(name)
             is_older = (mine.made_at_s, mine.id) < (rival.made_at_s, rival.id)
@@ -394,12 +399,14 @@ class Exchange:
         if guest is not None and guest.phase is Phase.SOURCE and self._state.keeps_snapshots:
             self._guest_told = self._tell_one(guest, self._guest_told)
 
-    def _tell_one(self, peer: Peer, before: tuple[int, Listing, int]) -> tuple[int, Listing, int]:
-        keeper, catalogue = self._keeper, self._keeper.catalogue
-        all_ids = tuple(each.id for each in catalogue.snapshots)
-        mine = Listing(
-            tuple(each for each in catalogue.snapshots if each.kind != IMAGE)[-LISTED_MAX:],
-            (all_ids if self._doubts_all else catalogue.doubted)[-LISTED_MAX:],
+    def _tell_one(
+        self, peer: Peer, before: tuple[int, SnapshotListing, int]
+    ) -> tuple[int, SnapshotListing, int]:
+        keeper, index = self._keeper, self._keeper.index
+        all_ids = tuple(each.id for each in index.snapshots)
+        mine = SnapshotListing(
+            tuple(each for each in index.snapshots if each.kind != IMAGE)[-LISTED_MAX:],
+            (all_ids if self._doubts_all else index.doubted)[-LISTED_MAX:],
             self._deleted,
             self.in_use,
             keeper.is_fetching,
@@ -426,8 +433,8 @@ class Exchange:
         keeper.is_fetching, self.needs_anchor = wanted is not None, False
         if wanted is None:
             return
-        unfit = {*keeper.catalogue.doubted, *self.theirs.doubted, *self.damaged}
-        for base in self._clean(keeper.catalogue.snapshots):
+        unfit = {*keeper.index.doubted, *self.theirs.doubted, *self.damaged}
+        for base in self._clean(keeper.index.snapshots):
             is_newer = base.rank > wanted.rank and base.size_bytes >= wanted.size_bytes
             if is_newer and base.id not in unfit and self._is_offered(base):
                 self._fetch.start((self._compare if doubted else self._copy)(wanted, base))
@@ -440,8 +447,8 @@ class Exchange:
 
         One that the peer doubts is better than none or a damaged one, unless it is damaged too.
         """
-        theirs, catalogue = self.theirs, self._keeper.catalogue
-        usable = {each.id for each in catalogue.snapshots} - (self.damaged - self._differing)
+        theirs, index = self.theirs, self._keeper.index
+        usable = {each.id for each in index.snapshots} - (self.damaged - self._differing)
         poor = {each for each in theirs.doubted if each in theirs.damaged or each in usable}
         unwanted = poor | {*self._deleted, *theirs.deleted} - {self._keeper.pinned_id}
         return [each for each in snapshots if each.id not in unwanted]
@@ -460,12 +467,12 @@ class Exchange:
 
     def _comparable(self) -> Snapshot | None:
         """Return the newest doubted snapshot that the peer holds, unless this copy is damaged."""
-        catalogue = self._keeper.catalogue
-        if not (catalogue.doubted and self._may_fetch()):
+        index = self._keeper.index
+        if not (index.doubted and self._may_fetch()):
             return None
         left_out = (self.damaged - self._differing) | self._unequal
-        ids = set(catalogue.doubted).difference(left_out, self._deleted, self.theirs.deleted)
-        found = (each for each in reversed(catalogue.snapshots) if each.id in ids and each.name)
+        ids = set(index.doubted).difference(left_out, self._deleted, self.theirs.deleted)
+        found = (each for each in reversed(index.snapshots) if each.id in ids and each.name)
         return next(filter(self._is_offered, found), None)
 
     def _compare(self, snapshot: Snapshot, base: Snapshot) -> Steps:
@@ -476,12 +483,12 @@ class Exchange:
 
         def is_pointless() -> bool:
             both = (snapshot, base)
-            is_held = all(keeper.catalogue.find(e.id) and self._is_offered(e) for e in both)
+            is_held = all(keeper.index.find(e.id) and self._is_offered(e) for e in both)
             return peer.connection_number != connection or not is_held
 
         difference: Awaited[int] = Awaited()
         yield from self._sum_both(snapshot, base, is_pointless, difference)
-        # The catalogue must not change between a cut and its commit.
+        # The snapshot index must not change between a cut and its commit.
         yield lambda: not keeper.is_busy
         if is_pointless():
             return
@@ -489,9 +496,9 @@ class Exchange:
         if difference() and not difference.value:
             if snapshot.id in self._differing:
                 self.damaged.discard(snapshot.id)
-            edited: Awaited[Result] = Awaited()
+            edited: Awaited[SnapshotResult] = Awaited()
             none, trusted = frozenset[int](), frozenset({snapshot.id})
-            keeper.submit(jobs.Edit(none, none, keeper.catalogue.deleted, (), trusted), edited.set)
+            keeper.submit(jobs.Edit(none, none, keeper.index.deleted, (), trusted), edited.set)
             yield edited
         elif difference() and snapshot.id in theirs.doubted:
             self._unequal.add(snapshot.id)
@@ -517,7 +524,7 @@ class Exchange:
         for is_remote in (False, True):
             cursor: int | None = 0
             while cursor is not None:
-                step = self.ask(cursor, body) if is_remote else Awaited[Result]()
+                step = self.ask(cursor, body) if is_remote else Awaited[SnapshotResult]()
                 if not is_remote:
                     self._keeper.submit(jobs.Sum(snapshot.id, base.id, cursor), step.set)
                 until_s = volume.now + ANSWER_S
@@ -532,11 +539,11 @@ class Exchange:
 
     def _wanted(self) -> Snapshot | None:
         """Return the snapshot to fetch next: the target of a rollback, or else the newest."""
-        keeper, catalogue = self._keeper, self._keeper.catalogue
+        keeper, index = self._keeper, self._keeper.index
         if not self._may_fetch():
             return None
-        ids = {each.name: each.id for each in catalogue.snapshots}
-        good = {each.id for each in catalogue.snapshots} - set(catalogue.doubted)
+        ids = {each.name: each.id for each in index.snapshots}
+        good = {each.id for each in index.snapshots} - set(index.doubted)
         wanted = [
             each
             for each in self._clean(self.theirs.snapshots)
@@ -544,7 +551,7 @@ class Exchange:
             if ids.get(each.name, each.id) == each.id
         ]
         pinned = [each for each in wanted if each.id == keeper.pinned_id]
-        has_room = not keeper.is_low and len(catalogue.snapshots) < LISTED_MAX - 8
+        has_room = not keeper.is_low and len(index.snapshots) < LISTED_MAX - 8
         return next(reversed(pinned or (wanted if has_room else [])), None)
 
     def _copy(self, snapshot: Snapshot, base: Snapshot) -> Steps:
@@ -557,7 +564,7 @@ class Exchange:
             self._only_listed.discard(snapshot.id)
             self._volume.emit("SNAPSHOT_FETCHED", name=snapshot.name)
             self._retry_s = RETRY_S
-            if all(self._keeper.catalogue.find(each.id) for each in self.known()):
+            if all(self._keeper.index.find(each.id) for each in self.known()):
                 self._keeper.forget_loss()
         elif error.value:
             self._volume.emit("SNAPSHOT_MISSED", name=snapshot.name, error=error.value)
@@ -570,7 +577,7 @@ class Exchange:
         connection, cursor, is_first = peer.connection_number, 0, True
 
         def is_pointless() -> bool:
-            is_held = self._keeper.catalogue.find(base.id) is not None and self._is_offered(base)
+            is_held = self._keeper.index.find(base.id) is not None and self._is_offered(base)
             is_wanted = bool(self._clean((snapshot,))) and self._is_offered(snapshot)
             return peer.connection_number != connection or not (is_held and is_wanted)
 
@@ -578,14 +585,14 @@ class Exchange:
             answer = self.ask(cursor, {"id": snapshot.id, "base": base.id})
             until_s = volume.now + ANSWER_S
             yield lambda: answer() or is_pointless() or volume.now > until_s  # noqa: B023
-            # The catalogue must not change between a cut and its commit.
+            # The snapshot index must not change between a cut and its commit.
             yield lambda: not self._keeper.is_busy
             if is_pointless():
                 break
             if not answer() or answer.value.error:
                 error.set(peer.reason("snapshot-not-sent").why)
                 return
-            stored: Awaited[Result] = Awaited()
+            stored: Awaited[SnapshotResult] = Awaited()
             payload, cursor = answer.value.payload, answer.value.cursor or 0
             is_last = answer.value.cursor is None
             # The peer may have renamed it meanwhile.

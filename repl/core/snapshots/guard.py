@@ -23,7 +23,7 @@ CHECKS_MAX: Final = 4096
 CHECK_BYTES: Final = 256 << 10
 
 
-class Guard:
+class SaveGuard:
     """The budget of one volume."""
 
     def __init__(self, volume: VolumeState, verify: VerifyState) -> None:
@@ -32,14 +32,14 @@ class Guard:
         self._checks: float = CHECKS_MAX
         self._counted_s = volume.now
 
-    def with_covers(self, save: Save, catalogue: SnapshotIndex) -> Save:
+    def with_covers(self, save: Save, index: SnapshotIndex) -> Save:
         """Return the save with the covers of the blocks that are to be checked."""
         volume, coverage = self._volume, self._volume.coverage
         if not coverage.has_outgoing:
             return save
         gained = (volume.now - self._counted_s) * CHECKS_PER_S
         self._checks, self._counted_s = min(CHECKS_MAX, self._checks + gained), volume.now
-        is_backing_up = any(each.kind == BACKUP for each in catalogue.snapshots)
+        is_backing_up = any(each.kind == BACKUP for each in index.snapshots)
         covers = [cover for span in save.zeroings for cover in coverage.covers_of_unsaved(*span)]
         for offset, length in save.writes:
             if is_backing_up or self._affords(1 + length // CHECK_BYTES):

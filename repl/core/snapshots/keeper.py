@@ -17,9 +17,9 @@ from repl.core.model import snapshot_jobs as jobs
 from repl.core.model.outbox import MapName
 from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.snapshot_index import IMAGE, Snapshot, SnapshotIndex
-from repl.core.model.snapshot_jobs import Holdings, Result, SnapshotJob, Work
+from repl.core.model.snapshot_jobs import Holdings, SnapshotJob, SnapshotResult, Work
 from repl.core.model.timeouts import PAUSE_S
-from repl.core.snapshots.guard import Guard
+from repl.core.snapshots.guard import SaveGuard
 from repl.core.snapshots.state import SnapshotState
 from repl.core.state.volume_state import VolumeState
 from repl.messages.wording.reasons import Reason, quoted, reason
@@ -33,13 +33,13 @@ TIDY_INTERVAL_S = 2.0
 #: The share of the limit from which the operator is warned.
 LOW_SHARE: Final = 0.8
 
-Then = Callable[[Result], None]
+Then = Callable[[SnapshotResult], None]
 
 
 class Keeper:
     """The area of one volume on this node."""
 
-    def __init__(self, volume: VolumeState, state: SnapshotState, guard: Guard) -> None:
+    def __init__(self, volume: VolumeState, state: SnapshotState, guard: SaveGuard) -> None:
         self._volume = volume
         self._state = state
         self._guard = guard
@@ -83,11 +83,11 @@ class Keeper:
         self._procedure.start(self._load(load, record.inconsistent))
 
     def _load(self, load: jobs.Load, was_inconsistent: bool) -> Steps:
-        loaded: Awaited[Result] = Awaited()
+        loaded: Awaited[SnapshotResult] = Awaited()
         self.submit(load, loaded.set)
         yield loaded
         self.is_loading = False
-        images = [each.id for each in self.catalogue.snapshots if each.kind == IMAGE]
+        images = [each.id for each in self.index.snapshots if each.kind == IMAGE]
         self._state.image_id = images[-1] if images and was_inconsistent else 0
 
     def configure(self, bytes_max: int) -> None:
@@ -101,8 +101,8 @@ class Keeper:
     # Queries.
 
     @property
-    def catalogue(self) -> SnapshotIndex:
-        return self.holdings.catalogue
+    def index(self) -> SnapshotIndex:
+        return self.holdings.index
 
     @property
     def has_area(self) -> bool:
@@ -110,7 +110,7 @@ class Keeper:
 
     @property
     def is_busy(self) -> bool:
-        """Whether the gate is closed. The catalogue may then be about to change."""
+        """Whether the gate is closed. The snapshot index may then be about to change."""
         return self._gate.is_closed
 
     @property
@@ -127,7 +127,7 @@ class Keeper:
     @property
     def is_low(self) -> bool:
         """Whether snapshots will soon be given up for lack of room."""
-        has_named = any(each.name for each in self.catalogue.snapshots)
+        has_named = any(each.name for each in self.index.snapshots)
         return has_named and self.holdings.used_bytes >= LOW_SHARE * self.limit_bytes
 
     def is_save(self, number: int) -> bool:
@@ -147,7 +147,7 @@ class Keeper:
         self._jobs[job.number] = job, then
         self._volume.outbox.add_snapshot_job(job)
 
-    def on_job_done(self, number: int, result: Result) -> None:
+    def on_job_done(self, number: int, result: SnapshotResult) -> None:
         job, then = self._jobs.pop(number)
         if not isinstance(job.work, jobs.Read):
             self._silent_s = self._waited_s = 0.0
@@ -155,7 +155,7 @@ class Keeper:
             if result.error:
                 self._volume.note("warning", f"old snapshots were not removed: {result.error}")
         elif job.area_id != self._area_id:
-            result = Result(error=result.error or "the snapshots were given up")
+            result = SnapshotResult(error=result.error or "the snapshots were given up")
         elif result.holdings is not None:
             self._take(result.holdings, result.given_up)
             if isinstance(job.work, jobs.Save):
@@ -166,18 +166,18 @@ class Keeper:
         if then is not None:
             then(result)
 
-    def on_job_moved(self, number: int, result: Result) -> None:
+    def on_job_moved(self, number: int, result: SnapshotResult) -> None:
         self._silent_s = self._waited_s = 0.0
         if self._jobs[number][0].area_id == self._area_id and result.holdings is not None:
             self._take(result.holdings, result.given_up)
 
     def _take(self, holdings: Holdings, given_up: tuple[tuple[Snapshot, str], ...]) -> None:
-        volume, before = self._volume, self.catalogue
+        volume, before = self._volume, self.index
         self.holdings = holdings
-        if holdings.catalogue is before:
+        if holdings.index is before:
             return
         volume.outbox.changed = True
-        if holdings.catalogue.live is None:
+        if holdings.index.live is None:
             self._gate.stop_saving()
         for snapshot, damage in given_up:
             cause = quoted(damage) if damage else self._no_room()
@@ -186,7 +186,7 @@ class Keeper:
                 volume.emit("SNAPSHOT_GIVEN_UP", name=snapshot.name, why=cause.why)
             elif snapshot.id == self._state.image_id:
                 volume.emit("RESYNC_IMAGE_LOST", why=cause.why)
-        if holdings.catalogue.find(self._state.image_id) is None:
+        if holdings.index.find(self._state.image_id) is None:
             self._state.image_id = 0
 
     def _no_room(self) -> Reason:
@@ -229,7 +229,7 @@ class Keeper:
         volume = self._volume
         if volume.record.fresh or volume.record.inconsistent or not self.bytes_max:
             return
-        order = max((each.order for each in self.catalogue.snapshots), default=0) + 1
+        order = max((each.order for each in self.index.snapshots), default=0) + 1
         image = Snapshot(
             volume.random_id(), order, "", IMAGE, volume.wall_clock_s, volume.size_bytes
         )
@@ -252,7 +252,7 @@ class Keeper:
         if is_first := not self._area_id:
             self.submit(jobs.Purge())  # the areas of a former replica
         self._area_id = self._area_id or volume.random_id()
-        done: Awaited[Result] = Awaited()
+        done: Awaited[SnapshotResult] = Awaited()
         self.submit(jobs.Cut(snapshot, volume.maps.changed.copy()), done.set)
         yield done
         if is_first or not (done.value.error or snapshot.kind == IMAGE):
@@ -269,7 +269,7 @@ class Keeper:
     def _update_record(self) -> None:
         """Record how far the area has come, so that an older state of it is noticed."""
         record = self._volume.record
-        state = self._area_id, self.catalogue.serial, self.holdings.length
+        state = self._area_id, self.index.serial, self.holdings.length
         self._volume.change_record(record.with_snapshots(*state))
 
     # Giving up.
@@ -279,8 +279,8 @@ class Keeper:
         volume = self._volume
         if not self._area_id:
             return
-        count = sum(bool(each.name) for each in self.catalogue.snapshots)
-        if cause is not None and (count or self.catalogue.bookmarks or self.is_loading):
+        count = sum(bool(each.name) for each in self.index.snapshots)
+        if cause is not None and (count or self.index.bookmarks or self.is_loading):
             self._note_loss(volume.reason("SNAPSHOTS_LOST", why=cause))
             volume.emit("SNAPSHOTS_LOST", why=cause.why, count=count)
         elif cause is not None and self._state.image_id:
@@ -326,12 +326,12 @@ class Keeper:
             if self._cuts:
                 self._procedure.start(self._cut(self._cuts[0][0]))
             else:
-                gate.open(tracks=self.has_area, saves=self.catalogue.live is not None)
-        if volume.coverage.has_outgoing and self.catalogue.live is None:
+                gate.open(tracks=self.has_area, saves=self.index.live is not None)
+        if volume.coverage.has_outgoing and self.index.live is None:
             volume.coverage.track_outgoing(False)
         if not volume.record.inconsistent:
             self._state.image_id = 0
-        if self._area_id and not (self.catalogue.links or self.catalogue.bookmarks):
+        if self._area_id and not (self.index.links or self.index.bookmarks):
             self.give_up(None)
             self._procedure.advance()
         elif self.holdings.has_work:
@@ -340,7 +340,7 @@ class Keeper:
     def start_save(self) -> None:
         """Save the blocks that this turn's writes wait for."""
         if (save := self._gate.take()) is not None:
-            self.submit(self._guard.with_covers(save, self.catalogue))
+            self.submit(self._guard.with_covers(save, self.index))
 
     def _tidy(self) -> None:
         if not self.is_running(jobs.Tidy):

@@ -16,7 +16,7 @@ _ORDER_MAX = 1 << 48
 
 
 @dataclass(frozen=True, slots=True)
-class Listing:
+class SnapshotListing:
     """The snapshots that a node holds, oldest first, and what it knows of them."""
 
     snapshots: tuple[Snapshot, ...] = ()
@@ -49,7 +49,7 @@ class Listing:
         } | ({"newcomer": True} if self.is_for_newcomer else {})
 
 
-def listing_from(body: dict[str, Any]) -> Listing:
+def listing_from(body: dict[str, Any]) -> SnapshotListing:
     """Parse the body of SNAPSHOTS. Raises `PeerError`."""
     fields, rows = Fields("SNAPSHOTS", body), body["snapshots"]
     if not isinstance(rows, list) or len(rows) > LISTED_MAX:
@@ -57,7 +57,7 @@ def listing_from(body: dict[str, Any]) -> Listing:
     if not all(isinstance(row, list) and len(row) == len(Snapshot.__slots__) for row in rows):
         raise PeerError("SNAPSHOTS: a snapshot is not a list of its fields")
     named = (Fields("SNAPSHOTS", dict(zip(Snapshot.__slots__, row, strict=True))) for row in rows)
-    return Listing(
+    return SnapshotListing(
         tuple(sorted(map(snapshot_from, named), key=lambda each: each.rank)),
         fields.numbers("doubted", LISTED_MAX),
         fields.numbers("deleted", DELETED_MAX),

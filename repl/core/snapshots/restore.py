@@ -52,7 +52,7 @@ class Restore:
         self._rollback = rollback
         self._procedure = Procedure()
         #: A random number that names the restore which is under way, or 0.
-        self.ticket = 0
+        self.id = 0
         #: The command that waits for the present step, or 0.
         self._number = 0
         self._undo_name = ""
@@ -84,7 +84,7 @@ class Restore:
         if not verdict.ok:
             volume.answer(number, verdict)
             return
-        self.ticket, self._undo_name = volume.random_id(), undo_name
+        self.id, self._undo_name = volume.random_id(), undo_name
         self._rollback.hold()
         volume.outbox.abandon_clients = True  # any that has connected since the caller's check
         self._run(number, self._begin())
@@ -97,7 +97,7 @@ class Restore:
             self._end(taken.value)
             return
         self._connects_by_s = self._volume.now + CONNECT_S
-        self._answer(granted(reason("restore-begun", undo=self._undo_name, ticket=self.ticket)))
+        self._answer(granted(reason("restore-begun", undo=self._undo_name, restore_id=self.id)))
 
     @property
     def expects_writer(self) -> bool:
@@ -107,9 +107,9 @@ class Restore:
     def on_connected(self) -> None:
         self._connects_by_s = None
 
-    def allow_writes(self, number: int, ticket: int, replaced_bytes: int) -> None:
+    def allow_writes(self, number: int, restore_id: int, replaced_bytes: int) -> None:
         """Store the mark, if every member can keep that much of the present data."""
-        if self._is_next(number, ticket, not self._may_write):
+        if self._is_next(number, restore_id, not self._may_write):
             self._run(number, self._allow_writes(replaced_bytes))
 
     def _allow_writes(self, replaced_bytes: int) -> Steps:
@@ -129,22 +129,22 @@ class Restore:
         volume.emit("RESTORE_STARTED", undo=self._undo_name)
         self._answer(granted())
 
-    def write(self, ticket: int, op: Op, kind: WriteKind, offset: int, length: int) -> None:
+    def write(self, restore_id: int, op: Op, kind: WriteKind, offset: int, length: int) -> None:
         """Accept a write or a zeroing of the writer. It must be in bounds."""
         volume = self._volume
-        if ticket != self.ticket or not self._may_write or not self._is_leading():
+        if restore_id != self.id or not self._may_write or not self._is_leading():
             volume.outbox.forget.append(op)
             return
         assert volume.commits.stored.generation.rollback_to, "restore rule: no mark is stored"
         self._writes.write(op, kind, offset, length, False)
 
-    def finish(self, number: int, ticket: int, name: str, standby: str) -> None:
+    def finish(self, number: int, restore_id: int, name: str, standby: str) -> None:
         """Take the snapshot `name` of the restored data, and remove the mark.
 
         The writer must have had a reply to each of its writes. With a text in `standby`, the volume
         is a standby from then on.
         """
-        if not self._is_next(number, ticket, self._may_write):
+        if not self._is_next(number, restore_id, self._may_write):
             return
         peers = self._volume.established_members()
         if old := [peer for peer in peers if standby and not knows_standbys(peer)]:
@@ -167,9 +167,9 @@ class Restore:
         yield self._rollback.flush()
         self._end(granted())
 
-    def on_disconnected(self, ticket: int) -> None:
+    def on_disconnected(self, restore_id: int) -> None:
         """The writer has left. Once it has asked for the end, it is no longer needed."""
-        if ticket == self.ticket and not self._is_ending:
+        if restore_id == self.id and not self._is_ending:
             self._interrupt(reason("restore-writer-left"))
 
     # A standby.
@@ -180,7 +180,7 @@ class Restore:
         It begins a new line, whose parent is `followed_line`.
         """
         volume = self._volume
-        if self.ticket and self._state.is_standby and not self._is_ending:
+        if self.id and self._state.is_standby and not self._is_ending:
             self._interrupt(reason("restore-activated"))
         verdict = self._rollback.judge()
         if verdict.ok and not self._state.is_standby:
@@ -213,8 +213,8 @@ class Restore:
 
     # Shared steps.
 
-    def _is_next(self, number: int, ticket: int, is_in_order: bool) -> bool:
-        if ticket and ticket == self.ticket and is_in_order and not self.is_running:
+    def _is_next(self, number: int, restore_id: int, is_in_order: bool) -> bool:
+        if restore_id and restore_id == self.id and is_in_order and not self.is_running:
             return True
         cause = self._volume.reason("restore-interrupted", cause=reason("restore-unknown"))
         self._volume.answer(number, refused("RESTORE_INTERRUPTED", cause))
@@ -229,7 +229,7 @@ class Restore:
         self._volume.answer(number, verdict)
 
     def _end(self, verdict: Verdict) -> None:
-        self.ticket, self._may_write, self._is_ending = 0, False, False
+        self.id, self._may_write, self._is_ending = 0, False, False
         self._connects_by_s = self._cause = None
         self._rollback.release()
         self._answer(verdict)
@@ -247,7 +247,7 @@ class Restore:
 
     def poll(self) -> None:
         volume = self._volume
-        if (self.ticket or self.is_running) and not self._is_leading():
+        if (self.id or self.is_running) and not self._is_leading():
             self._interrupt(volume.reason("role-has-changed"))
         elif self._connects_by_s is not None and volume.now > self._connects_by_s:
             self._interrupt(reason("restore-writer-left"))

@@ -16,7 +16,7 @@ from repl.core.model.outbox import WriteKind
 from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.record import VolumeRecord
 from repl.core.model.snapshot_index import BACKUP, ROLLBACK, Snapshot
-from repl.core.model.snapshot_jobs import Result
+from repl.core.model.snapshot_jobs import SnapshotResult
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.writes import ClientWrites
 from repl.core.snapshots.cuts import CutOrder, Cuts
@@ -195,7 +195,7 @@ class Rollback:
         if (refusal := self.refusal_of_members(snapshot, 0)) is not None:
             self._stop(refusal)
             return
-        measured: Awaited[Result] = Awaited()
+        measured: Awaited[SnapshotResult] = Awaited()
         self._keeper.submit(jobs.Measure(snapshot.id, checks=True), measured.set)
         yield measured
         if measured.value.error:
@@ -242,7 +242,7 @@ class Rollback:
         assert _mark(volume.commits.stored) == snapshot_id, "rollback rule: no mark is stored"
         # The writes of an interrupted restore must have saved their blocks before those are listed.
         yield lambda: not (self._keeper.is_loading or writes.pending)
-        read: Awaited[Result] = Awaited()
+        read: Awaited[SnapshotResult] = Awaited()
         self._keeper.submit(jobs.Measure(snapshot_id), read.set)
         yield read
         self._done_bytes, self._total_bytes = 0, read.value.count_bytes
@@ -295,7 +295,7 @@ class Rollback:
         self._writes.barrier(Waiter.FLUSH, flushed.end)
         return flushed
 
-    def _unreadable(self, snapshot_id: int, result: Result) -> Reason:
+    def _unreadable(self, snapshot_id: int, result: SnapshotResult) -> Reason:
         if result.is_damaged:
             self._exchange.on_damage(snapshot_id, result.error)
         return self._volume.reason("target-unreadable", error=result.error)

@@ -11,14 +11,14 @@ from repl.core.membership.generations import Generations
 from repl.core.model.outbox import Op, WriteKind
 from repl.core.model.record import VolumeRecord
 from repl.core.model.snapshot_index import Snapshot, SnapshotIndex
-from repl.core.model.snapshot_jobs import Result, Span
+from repl.core.model.snapshot_jobs import SnapshotResult, Span
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.receiver import Receiver
 from repl.core.replication.writes import ClientWrites
-from repl.core.snapshots.check import Check
+from repl.core.snapshots.check import SnapshotCheck
 from repl.core.snapshots.cuts import Cuts
 from repl.core.snapshots.exchange import Exchange
-from repl.core.snapshots.guard import Guard
+from repl.core.snapshots.guard import SaveGuard
 from repl.core.snapshots.keeper import Keeper
 from repl.core.snapshots.restore import Restore, knows_standbys
 from repl.core.snapshots.rollback import Rollback, problem_status
@@ -52,9 +52,9 @@ class Snapshots(Feature):
     ) -> None:
         self._volume = volume
         state = self.state = SnapshotState()
-        self.keeper = Keeper(volume, state, Guard(volume, verification.state))
+        self.keeper = Keeper(volume, state, SaveGuard(volume, verification.state))
         self.exchange = Exchange(volume, state, sizes, self.keeper, verification.urgent)
-        self.check = Check(volume, self.keeper, self.exchange, verification)
+        self.check = SnapshotCheck(volume, self.keeper, self.exchange, verification)
         self._supply = Supply(volume, self.exchange, verification.urgent)
         self.cuts = Cuts(volume, state, sizes, writes, self.keeper, self.exchange, receiver_of)
         self.rollback = Rollback(
@@ -90,7 +90,7 @@ class Snapshots(Feature):
             self.exchange.retry_now()
         self.keeper.configure(bytes_max)
 
-    def job_done(self, number: int, result: Result) -> None:
+    def job_done(self, number: int, result: SnapshotResult) -> None:
         """Report the end of a `SnapshotJob`."""
         is_save = self.keeper.is_save(number)
         self.keeper.on_job_done(number, result)
@@ -98,7 +98,7 @@ class Snapshots(Feature):
         for damage in result.damaged if is_save else ():
             self.on_damage(*damage)
 
-    def job_moved(self, number: int, result: Result) -> None:
+    def job_moved(self, number: int, result: SnapshotResult) -> None:
         """Report a step of a long save, which goes on."""
         self.keeper.on_job_moved(number, result)
         for damage in result.damaged:
@@ -123,7 +123,7 @@ class Snapshots(Feature):
     @property
     def index(self) -> SnapshotIndex:
         """The snapshots and bookmarks that this node holds."""
-        return self.keeper.catalogue
+        return self.keeper.index
 
     @property
     def is_area_stuck(self) -> bool:
@@ -144,7 +144,7 @@ class Snapshots(Feature):
     @property
     def restore_id(self) -> int:
         """The id of the restore that is under way, or 0."""
-        return self.restore.ticket
+        return self.restore.id
 
     @property
     def expects_writer(self) -> bool:
@@ -156,14 +156,14 @@ class Snapshots(Feature):
         self.restore.on_connected()
 
     def write_restored(
-        self, ticket: int, op: Op, kind: WriteKind, offset: int, length: int
+        self, restore_id: int, op: Op, kind: WriteKind, offset: int, length: int
     ) -> None:
         """Accept a write or a trim of that writer. It is refused if its restore has ended."""
-        self.restore.write(ticket, op, kind, offset, length)
+        self.restore.write(restore_id, op, kind, offset, length)
 
-    def on_writer_left(self, ticket: int) -> None:
+    def on_writer_left(self, restore_id: int) -> None:
         """Report that the writer of a restore has disconnected."""
-        self.restore.on_disconnected(ticket)
+        self.restore.on_disconnected(restore_id)
         self.is_due = True
 
     # For the core.
@@ -298,7 +298,7 @@ class Snapshots(Feature):
     def _end_deletion(self, number: int, snapshot: Snapshot, until_s: float) -> bool:
         volume, keeper, exchange = self._volume, self.keeper, self.exchange
         holders = exchange.holders(snapshot.id)
-        is_stored = snapshot.id in keeper.catalogue.deleted
+        is_stored = snapshot.id in keeper.index.deleted
         if (holders or (keeper.has_area and not is_stored)) and volume.now < until_s:
             return False
         if volume.node in holders:
@@ -327,7 +327,7 @@ class Snapshots(Feature):
     def listing(self) -> list[dict[str, Any]]:
         """Return an object for each snapshot that either node holds, oldest first."""
         exchange = self.exchange
-        here = {each.id for each in self.keeper.catalogue.snapshots}
+        here = {each.id for each in self.keeper.index.snapshots}
         there = {each.id for each in exchange.theirs.snapshots} if exchange.is_current else set()
         holders = [(self._volume.node, here), *((name, there) for name in self._volume.peers)]
         return [
@@ -340,7 +340,7 @@ class Snapshots(Feature):
                 "size_bytes": each.size_bytes,
                 "nodes": sorted(node for node, ids in holders if each.id in ids),
                 "damaged": each.id in exchange.damaged,
-                "doubted": each.id in self.keeper.catalogue.doubted,
+                "doubted": each.id in self.keeper.index.doubted,
             }
             for each in exchange.known()
         ]
@@ -362,7 +362,7 @@ class Snapshots(Feature):
     def status(self) -> dict[str, Any]:
         """Return the object `snapshots` of the volume's status."""
         keeper, exchange, known = self.keeper, self.exchange, self.exchange.known()
-        here = {each.id for each in keeper.catalogue.snapshots}
+        here = {each.id for each in keeper.index.snapshots}
         there = {each.id for each in exchange.theirs.snapshots}
         return {
             "count": len(known),
@@ -376,7 +376,7 @@ class Snapshots(Feature):
             else None,
             "fetching": None if exchange.fetched is None else exchange.fetched.name,
             "damaged": sum(each.id in exchange.damaged for each in known),
-            "doubted": sum(each.id in keeper.catalogue.doubted for each in known),
+            "doubted": sum(each.id in keeper.index.doubted for each in known),
             "loss": problem_status(keeper.last_loss),
             "has_image": bool(self.state.image_id),
             "rollback": self.rollback.status(),

@@ -11,11 +11,11 @@ from collections.abc import Callable
 from repl.core.model.coverage import EXTENT_BYTES
 from repl.core.model.damage import Seen
 from repl.core.model.differences import Difference
-from repl.core.model.findings import Run
-from repl.core.model.verify_jobs import Result
+from repl.core.model.findings import VerifyRun
+from repl.core.model.verify_jobs import VerifyResult
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify.pieces import Pieces
-from repl.core.verify.requests import WINDOW_BYTES, Request, Step
+from repl.core.verify.requests import WINDOW_BYTES, VerifyRequest, VerifyStep
 from repl.core.verify.sweep import Sweep
 
 #: The time from the end of one pass to the start of the next.
@@ -65,7 +65,7 @@ class Background:
         assert self.checks is not None
         this, replicas = self._pass, self.checks.replicas
 
-        def on_answered(here: Result, there: Result) -> None:
+        def on_answered(here: VerifyResult, there: VerifyResult) -> None:
             if self._pass is this and (here.is_declined or there.is_declined):
                 self.stop()
             elif self._pass is this:
@@ -73,7 +73,7 @@ class Background:
                 self._visit(_number(here.data) | _number(there.data))
 
         replicas.ask_both(
-            Request(Step.WANTED, self._offset, 0, replicas.other is None), on_answered
+            VerifyRequest(VerifyStep.WANTED, self._offset, 0, replicas.other is None), on_answered
         )
 
     def _visit(self, extents: int) -> None:
@@ -90,7 +90,7 @@ class Background:
             self._later(self._next_window)
             return
         start = ranges[0].start
-        run = Run(0, 0, start, ranges[-1].end, start, is_whole=False, by="", started_s=0)
+        run = VerifyRun(0, 0, start, ranges[-1].end, start, is_whole=False, by="", started_s=0)
         self._sweep = Sweep(
             self.checks, run, self._client_requests, self, tuple(ranges), in_background=True
         )

@@ -18,8 +18,8 @@ from repl.core.model.coverage import (
     EXTENT_BYTES,
     EXTENT_SHIFT,
     STORED_BYTES,
+    ChangeWatch,
     Cover,
-    Watch,
     mask_of,
     spans_in,
     spans_of,
@@ -28,10 +28,10 @@ from repl.core.model.differences import BLOCK_BYTES, Differences, Span, overlapp
 from repl.core.model.outbox import MapName
 from repl.core.model.pins import Trust
 from repl.core.model.states import Phase
-from repl.core.model.verify_jobs import Entry, Offer, Result
+from repl.core.model.verify_jobs import DigestEntry, DigestOffer, VerifyResult
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify import requests
-from repl.core.verify.requests import Request, Step, Then
+from repl.core.verify.requests import Then, VerifyRequest, VerifyStep
 from repl.core.wire import DIGEST_BYTES
 
 #: A batch begins with this many offers, or when the oldest has waited this long.
@@ -45,8 +45,8 @@ OFFER_KEPT_S = 30.0
 class _Scanned:
     """The offers of one scan, each for the blocks that were uncovered when it began."""
 
-    watch: Watch
-    entries: list[Entry]
+    watch: ChangeWatch
+    entries: list[DigestEntry]
     hole_end: int
     ended_s: float
 
@@ -55,8 +55,8 @@ class _Scanned:
 class _Accepted:
     """Digests that wait for a batch. `holes` need none, unless their extent has a table."""
 
-    watch: Watch
-    entries: list[Entry]
+    watch: ChangeWatch
+    entries: list[DigestEntry]
     holes: list[Span]
     #: Whether they also replace valid digests.
     replaces: bool = False
@@ -141,25 +141,25 @@ class Digests:
         volume.change_record(volume.record.with_digests(digests_id, 0))
         volume.outbox.changed = True
 
-    def carry_out(self, request: Request, is_valid: Callable[[], bool], then: Then) -> None:
+    def carry_out(self, request: VerifyRequest, is_valid: Callable[[], bool], then: Then) -> None:
         """Carry out a request about stored digests."""
         step = request.step
-        if step is Step.WANTED:
+        if step is VerifyStep.WANTED:
             then(self._wanted(request.offset, is_alone=bool(request.detail)))
-        elif step in (Step.SCAN, Step.EXAMINE):
+        elif step in (VerifyStep.SCAN, VerifyStep.EXAMINE):
             self._scan(request, is_valid, then)
-        elif step is Step.ADOPT and self._coverage.is_on and self.is_target:
+        elif step is VerifyStep.ADOPT and self._coverage.is_on and self.is_target:
             # The old digests must go even if the file cannot be written.
             for span in request.spans:
                 self._coverage.uncover(*span)
             self._adopt(request)
-            self._volume.commits.request(lambda: then(Result()), with_maps=True)
+            self._volume.commits.request(lambda: then(VerifyResult()), with_maps=True)
         else:
-            if step is Step.ADOPT:
+            if step is VerifyStep.ADOPT:
                 self._adopt(request)
             else:
                 self._accept(request)
-            self._answer_in_time(not request.length, lambda: then(Result()))
+            self._answer_in_time(not request.length, lambda: then(VerifyResult()))
 
     @property
     def is_target(self) -> bool:
@@ -168,34 +168,34 @@ class Digests:
 
     # Reading.
 
-    def watch(self) -> Watch:
+    def watch(self) -> ChangeWatch:
         """Begin to watch for changes. The caller must pass the result to `Coverage.release`."""
         return self._coverage.watch(self._volume.now, self._in_flight())
 
     def _in_flight(self) -> Iterator[Span]:
         yield from self.in_flight()  # a generator, because most watches are shared and ask nothing
 
-    def _scan(self, request: Request, is_valid: Callable[[], bool], then: Then) -> None:
+    def _scan(self, request: VerifyRequest, is_valid: Callable[[], bool], then: Then) -> None:
         offset, length, cover = request.offset, request.length, None
         if self._coverage.is_on:
             cover, watch = self._coverage.cover(offset, length), self.watch()
             then = partial(self._on_scanned, request, cover, watch, is_valid, then)
-        offers = request.step is Step.SCAN
+        offers = request.step is VerifyStep.SCAN
         job = jobs.Digest(self._number(then), offset, length, request.detail, cover, offers)
         self._volume.outbox.add_verify_job(job)
 
     def _on_scanned(
         self,
-        request: Request,
+        request: VerifyRequest,
         cover: Cover,
-        watch: Watch,
+        watch: ChangeWatch,
         is_valid: Callable[[], bool],
         then: Then,
-        result: Result,
+        result: VerifyResult,
     ) -> None:
         offset, length, found = request.offset, request.length, result.checked
         assert found is not None
-        if watch.is_void and request.step is Step.EXAMINE and is_valid():
+        if watch.is_void and request.step is VerifyStep.EXAMINE and is_valid():
             # Without its digests, listed damage would pass for data.
             self._coverage.release(watch)
             self._scan(request, is_valid, then)
@@ -204,13 +204,15 @@ class Digests:
         missing = spans_of(offset, length, cover.covered & ~found.valid & untouched)
         for span in missing:
             self._coverage.uncover(*span)
-        if request.step is Step.EXAMINE:
+        if request.step is VerifyStep.EXAMINE:
             self._coverage.release(watch)
             stored = requests.pack_stored(found.digests, found.valid & untouched)
-            then(Result(result.data, result.hole_end, stored))
+            then(VerifyResult(result.data, result.hole_end, stored))
             return
         lacking = spans_of(offset, length, ~found.valid & untouched)
-        entries = [Entry(each, _within(lacking, each.offset, each.length)) for each in found.offers]
+        entries = [
+            DigestEntry(each, _within(lacking, each.offset, each.length)) for each in found.offers
+        ]
         hole_end = 0 if watch.is_void else result.hole_end
         has_offer = bool(entries) or self._coverage.uncovered.any_in(offset, hole_end - offset)
         if has_offer and is_valid():
@@ -224,14 +226,14 @@ class Digests:
             | requests.CONTRADICTS * bool(_within(damaged, start, request.detail))
             for start in range(offset, offset + length, request.detail)
         )
-        then(Result(result.data, result.hole_end, flags))
+        then(VerifyResult(result.data, result.hole_end, flags))
 
-    def _wanted(self, offset: int, *, is_alone: bool) -> Result:
-        """Answer `Step.WANTED`. An extent is cold when it has no write intent."""
+    def _wanted(self, offset: int, *, is_alone: bool) -> VerifyResult:
+        """Answer `VerifyStep.WANTED`. An extent is cold when it has no write intent."""
         volume, coverage = self._volume, self._coverage
         first, extents = offset >> EXTENT_SHIFT, requests.WINDOW_BYTES >> EXTENT_SHIFT
         if not coverage.is_on:
-            return Result(bytes(extents // 8), volume.size_bytes)
+            return VerifyResult(bytes(extents // 8), volume.size_bytes)
         intents = volume.maps.intents
         mask = sum(
             1 << extent - first
@@ -242,7 +244,7 @@ class Digests:
         shift = coverage.uncovered.block_shift
         behind = coverage.uncovered.next_run(offset + requests.WINDOW_BYTES >> shift)
         next_offset = volume.size_bytes if behind is None else behind[0] << shift
-        return Result(mask.to_bytes(extents // 8, "little"), next_offset)
+        return VerifyResult(mask.to_bytes(extents // 8, "little"), next_offset)
 
     def _has_sole_copy(self, offset: int) -> bool:
         spans = self._sole_copies((offset, min(EXTENT_BYTES, self._volume.size_bytes - offset)))
@@ -250,7 +252,7 @@ class Digests:
 
     # Accepting.
 
-    def _accept(self, request: Request) -> None:
+    def _accept(self, request: VerifyRequest) -> None:
         scanned = self._scanned.pop(request.offset, None) if request.length else None
         if scanned is None:
             return
@@ -290,10 +292,12 @@ class Digests:
             spans = _within(spans, 0, start) + _within(spans, end, volume.size_bytes)
         return spans
 
-    def _adopt(self, request: Request) -> None:
+    def _adopt(self, request: VerifyRequest) -> None:
         if self._coverage.is_on:
             assert len(request.data) == -(-request.length // BLOCK_BYTES) * STORED_BYTES
-            entry = Entry(Offer(request.offset, request.length, b"", request.data), request.spans)
+            entry = DigestEntry(
+                DigestOffer(request.offset, request.length, b"", request.data), request.spans
+            )
             self._enqueue(_Accepted(self.watch(), [entry], [], replaces=True))
 
     def _enqueue(self, accepted: _Accepted) -> None:
@@ -358,7 +362,7 @@ class Digests:
         job = jobs.StoreDigests(number, digests_id, serial, extents, entries)
         volume.outbox.add_verify_job(job)
 
-    def _still_true(self, accepted: _Accepted, entry: Entry) -> Entry:
+    def _still_true(self, accepted: _Accepted, entry: DigestEntry) -> DigestEntry:
         spans = [part for span in entry.spans for part in accepted.watch.untouched(*span)]
         if not accepted.replaces:
             # A covered block never gets a fresh digest: it may be damaged.
@@ -366,7 +370,9 @@ class Digests:
             spans = [part for span in spans for part in spans_in(uncovered, *span, True)]
         return replace(entry, spans=spans)
 
-    def _on_written(self, batch: list[_Accepted], job: jobs.StoreDigests, result: Result) -> None:
+    def _on_written(
+        self, batch: list[_Accepted], job: jobs.StoreDigests, result: VerifyResult
+    ) -> None:
         volume = self._volume
         if result.error and not self.error:
             volume.emit("DIGESTS_NOT_STORED", reason=result.error)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from repl.core.model.differences import BLOCK_BYTES
-from repl.core.model.findings import TEXT_CHARACTERS_MAX, Findings, Run, RunState
+from repl.core.model.findings import TEXT_CHARACTERS_MAX, Findings, RunState, VerifyRun
 from repl.core.model.states import Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.model.verify_jobs import VerifyOrder
@@ -53,7 +53,7 @@ def _refusal_alone(volume: VolumeState, pair: Pair | None, order: VerifyOrder) -
     return None
 
 
-def plan(volume: VolumeState, findings: Findings, order: VerifyOrder) -> Run | Verdict:
+def plan(volume: VolumeState, findings: Findings, order: VerifyOrder) -> VerifyRun | Verdict:
     """Return the run that the order begins, or a verdict if it begins none."""
     size_bytes = volume.size_bytes
     end = order.offset + order.length if order.length else size_bytes
@@ -63,7 +63,7 @@ def plan(volume: VolumeState, findings: Findings, order: VerifyOrder) -> Run | V
         order.offset - order.offset % BLOCK_BYTES,
         min(end + -end % BLOCK_BYTES, size_bytes),
     )
-    run = Run(
+    run = VerifyRun(
         id=volume.random_id(),
         source_id=_node_id(volume, order.source),
         start=start,
@@ -98,7 +98,9 @@ def _node_id(volume: VolumeState, name: str) -> int:
     return volume.record.node_id if name == volume.node else volume.peers[name].node_id
 
 
-def _beside(volume: VolumeState, findings: Findings, run: Run, order: VerifyOrder) -> Run | Verdict:
+def _beside(
+    volume: VolumeState, findings: Findings, run: VerifyRun, order: VerifyOrder
+) -> VerifyRun | Verdict:
     """Leave the work to the run that is running. New limits and `heals` apply to the rest of it."""
     running = findings.running
     assert running is not None
@@ -118,7 +120,7 @@ def _beside(volume: VolumeState, findings: Findings, run: Run, order: VerifyOrde
     return _continued(volume, findings, changed)
 
 
-def _continued(volume: VolumeState, findings: Findings, run: Run) -> Run:
+def _continued(volume: VolumeState, findings: Findings, run: VerifyRun) -> VerifyRun:
     """Return a run with the range and the progress of the last one, and the limits of `run`.
 
     If only `run` heals, it goes back to the first damage that the last one has passed.
@@ -138,7 +140,7 @@ def _continued(volume: VolumeState, findings: Findings, run: Run) -> Run:
     return run if first is None else replace(run, cursor=min(run.cursor, first))
 
 
-def _first_to_heal(volume: VolumeState, findings: Findings, run: Run) -> int | None:
+def _first_to_heal(volume: VolumeState, findings: Findings, run: VerifyRun) -> int | None:
     """Return the offset of the first known damage that a run would heal."""
     for start, end, _ in healable(volume, findings) if run.heals else ():
         if start < run.end and run.start < end:

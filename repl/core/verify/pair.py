@@ -19,12 +19,12 @@ from dataclasses import replace
 from functools import partial
 
 from repl.core.model.states import Phase
-from repl.core.model.verify_jobs import Result
+from repl.core.model.verify_jobs import VerifyResult
 from repl.core.state.volume_state import Peer
 from repl.core.verify import requests
-from repl.core.verify.replica import Replica
+from repl.core.verify.replica import LocalReplica
 from repl.core.verify.replicas import Replicas
-from repl.core.verify.requests import DECLINED, Request, Step, Then
+from repl.core.verify.requests import DECLINED, Then, VerifyRequest, VerifyStep
 from repl.core.wire import Frame, PeerError, Type
 
 #: The most requests of the peer that this node works on. Further ones are declined.
@@ -34,7 +34,7 @@ SERVED_MAX = 128
 class Pair(Replicas):
     """The requests in flight to both replicas, and those of the peer to this one."""
 
-    def __init__(self, peer: Peer, replica: Replica) -> None:
+    def __init__(self, peer: Peer, replica: LocalReplica) -> None:
         super().__init__(peer.volume, replica)
         self.peer = self.other = peer
         self._served = 0
@@ -90,29 +90,31 @@ class Pair(Replicas):
 
     # The leader.
 
-    def ask(self, request: Request, then: Then, *, is_remote: bool) -> None:
+    def ask(self, request: VerifyRequest, then: Then, *, is_remote: bool) -> None:
         if not is_remote:
             super().ask(request, then, is_remote=False)
             return
         assert self._facts is not None, "a request outside a term"
-        if request.step is Step.SAVE and not (
+        if request.step is VerifyStep.SAVE and not (
             self.peer.their_hello and self.peer.their_hello.saves
         ):
-            then(Result())
+            then(VerifyResult())
             return
-        if request.step > Step.SYNC and not self.peer_knows_digests:
+        if request.step > VerifyStep.SYNC and not self.peer_knows_digests:
             if request.step not in requests.OLDER_STEPS:
-                then(Result(bytes(request.result_bytes), self.volume.size_bytes))
+                then(VerifyResult(bytes(request.result_bytes), self.volume.size_bytes))
                 return
             request = replace(request, step=requests.OLDER_STEPS[request.step])
         self._number += 1
         self._open[self._number] = request, then, True
         requests.send_request(self.peer, self._number, request)
 
-    def ask_both(self, request: Request, then: Callable[[Result, Result], None]) -> None:
-        results: dict[bool, Result] = {}
+    def ask_both(
+        self, request: VerifyRequest, then: Callable[[VerifyResult, VerifyResult], None]
+    ) -> None:
+        results: dict[bool, VerifyResult] = {}
 
-        def collect(is_remote: bool, result: Result) -> None:
+        def collect(is_remote: bool, result: VerifyResult) -> None:
             results[is_remote] = result
             if len(results) == 2:
                 then(results[False], results[True])
@@ -139,7 +141,7 @@ class Pair(Replicas):
             return
         is_valid, connection = partial(self._is_term, self._term), peer.connection_number
 
-        def answer(result: Result) -> None:
+        def answer(result: VerifyResult) -> None:
             self._served -= 1
             if peer.connection_number == connection:
                 requests.send_result(peer, number, result if is_valid() else DECLINED)

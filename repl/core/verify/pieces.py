@@ -15,11 +15,11 @@ from repl.core.model.coverage import spans_of
 from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.liveness import SYNC_TIMEOUT_FACTOR
-from repl.core.model.verify_jobs import Fail, Result
+from repl.core.model.verify_jobs import Fail, VerifyResult
 from repl.core.replication.writes import ClientWrites, Reservation
 from repl.core.verify.proof import UnitProof, judge, stored_form
 from repl.core.verify.replicas import Replicas
-from repl.core.verify.requests import PIECE_BYTES_MAX, Request, Step, span_bytes
+from repl.core.verify.requests import PIECE_BYTES_MAX, VerifyRequest, VerifyStep, span_bytes
 
 PIECE_BYTES = PIECE_BYTES_MAX
 
@@ -37,7 +37,7 @@ class Aim:
 
 
 @dataclass(slots=True)
-class Outcome:
+class PieceOutcome:
     """What the check of a piece has found and done."""
 
     #: False if it was interrupted. Only `is_declined`, `repaired_bytes` and `error` count then.
@@ -69,10 +69,10 @@ class Pieces:
     def __len__(self) -> int:
         return len(self._checks)
 
-    def check(self, span: Span, aim: Aim, then: Callable[[Outcome], None]) -> None:
+    def check(self, span: Span, aim: Aim, then: Callable[[PieceOutcome], None]) -> None:
         """Compare a piece, and call `then` when the aim is reached or the check is interrupted."""
 
-        def end(outcome: Outcome) -> None:
+        def end(outcome: PieceOutcome) -> None:
             del self._checks[check]
             self._writes.release(check.reservation)
             then(outcome)
@@ -106,33 +106,37 @@ class _Check:
     """One piece: reserve, compare, and after each copy compare again."""
 
     def __init__(
-        self, replicas: Replicas, span: Span, aim: Aim, end: Callable[[Outcome], None]
+        self, replicas: Replicas, span: Span, aim: Aim, end: Callable[[PieceOutcome], None]
     ) -> None:
         self._replicas = replicas
         self._peer = replicas.other
         self._offset, self._length = span
         self._aim = aim
         #: The kinds of copy that were made: (step, whether to the peer). None is repeated.
-        self._tried: set[tuple[Step, bool]] = set()
+        self._tried: set[tuple[VerifyStep, bool]] = set()
         #: The blocks that a heal has written: here, and there.
         self._healed = [0, 0]
         self.end = end
-        self.outcome = Outcome()
+        self.outcome = PieceOutcome()
         self.is_over = False
         self.reservation = Reservation(self._offset, self._length, self._compare)
 
-    def _request(self, step: Step, detail: int, data: bytes = b"") -> Request:
-        return Request(step, self._offset, self._length, detail, data)
+    def _request(self, step: VerifyStep, detail: int, data: bytes = b"") -> VerifyRequest:
+        return VerifyRequest(step, self._offset, self._length, detail, data)
 
     def _spans(self, mask: int) -> list[Span]:
         return spans_of(self._offset, self._length, mask)
 
     def _compare(self) -> None:
         if not self.is_over:
-            step = Step.EXAMINE if self._replicas.replica.state.knows_digests else Step.DIGEST
+            step = (
+                VerifyStep.EXAMINE
+                if self._replicas.replica.state.knows_digests
+                else VerifyStep.DIGEST
+            )
             self._replicas.ask_both(self._request(step, BLOCK_BYTES), self._on_compared)
 
-    def _goes_on(self, *results: Result) -> bool:
+    def _goes_on(self, *results: VerifyResult) -> bool:
         if not self.is_over and any(result.is_declined for result in results):
             self.outcome.is_declined = True
             self._finish()
@@ -146,22 +150,24 @@ class _Check:
     def _is_in_sync(self) -> bool:
         return self._peer is None or self._peer.is_established
 
-    def _on_compared(self, here: Result, there: Result) -> None:
+    def _on_compared(self, here: VerifyResult, there: VerifyResult) -> None:
         if not self._goes_on(here, there):
             return
         proof = judge(here, there, is_in_sync=self._is_in_sync)
         if self._aim.fetches:
             self._fetch(proof)
             return
-        if (overruled := self._overruled(proof)) and (Step.SAVE, True) not in self._tried:
-            self._tried.add((Step.SAVE, True))
-            self._replicas.ask_both(self._request(Step.SAVE, overruled), self._on_saved)
+        if (overruled := self._overruled(proof)) and (VerifyStep.SAVE, True) not in self._tried:
+            self._tried.add((VerifyStep.SAVE, True))
+            self._replicas.ask_both(self._request(VerifyStep.SAVE, overruled), self._on_saved)
             return
         for (step, to_peer), mask in self._copies(proof).items():
             if mask and (step, to_peer) not in self._tried:
                 self._tried.add((step, to_peer))
                 then = partial(self._on_read, step, to_peer, mask)
-                self._replicas.ask(self._request(Step.READ, mask), then, is_remote=not to_peer)
+                self._replicas.ask(
+                    self._request(VerifyStep.READ, mask), then, is_remote=not to_peer
+                )
                 return
         unsupplied = self._unsupplied(proof)
         if self._is_leaving_out and (unproven := unsupplied & ~proof.knows(here)):
@@ -196,12 +202,12 @@ class _Check:
 
         Without a digest, the other replica's older block or its zeroes would later pass for them.
         """
-        if (Step.ADOPT, False) in self._tried:
+        if (VerifyStep.ADOPT, False) in self._tried:
             why = f"read at {self._spans(lost)[0][0]}: no replica has it, and it can get no digest"
             self._replicas.volume.outbox.add_verify_job(Fail(why))
             self._finish()
             return
-        self._tried.add((Step.ADOPT, False))
+        self._tried.add((VerifyStep.ADOPT, False))
         self._have_adopted(lost, proof.expected, self._compare, is_remote=False)
 
     def _overruled(self, proof: UnitProof) -> int:
@@ -212,7 +218,7 @@ class _Check:
             return proof.damaged_there & proof.good_here
         return proof.damaged_here & proof.good_there
 
-    def _on_saved(self, here: Result, there: Result) -> None:
+    def _on_saved(self, here: VerifyResult, there: VerifyResult) -> None:
         if self._goes_on(here, there):
             self._compare()
 
@@ -229,41 +235,41 @@ class _Check:
     ) -> None:
         """Have one replica store digests, and call `then` when it has tried that."""
 
-        def on_adopted(result: Result) -> None:
+        def on_adopted(result: VerifyResult) -> None:
             if self._goes_on(result):
-                self._replicas.ask(Request(Step.STORE), on_stored, is_remote=is_remote)
+                self._replicas.ask(VerifyRequest(VerifyStep.STORE), on_stored, is_remote=is_remote)
 
-        def on_stored(result: Result) -> None:
+        def on_stored(result: VerifyResult) -> None:
             if self._goes_on(result):
                 then()
 
-        request = self._request(Step.ADOPT, blocks, digests)
+        request = self._request(VerifyStep.ADOPT, blocks, digests)
         self._replicas.ask(request, on_adopted, is_remote=is_remote)
 
-    def _copies(self, proof: UnitProof) -> dict[tuple[Step, bool], int]:
+    def _copies(self, proof: UnitProof) -> dict[tuple[VerifyStep, bool], int]:
         """Return the blocks for each kind of copy: (step, whether to the peer)."""
         if self._peer is None:
             return {}
-        copies = {(Step.MEND, False): proof.unreadable_here & ~self._unsupplied(proof)}
+        copies = {(VerifyStep.MEND, False): proof.unreadable_here & ~self._unsupplied(proof)}
         if self._is_in_sync:
-            copies[Step.MEND, True] = (
+            copies[VerifyStep.MEND, True] = (
                 proof.unreadable_there & ~proof.unreadable_here & ~proof.damaged_here
             )
         if self._aim.heals:
-            copies[Step.HEAL, False] = proof.damaged_here & proof.good_there
+            copies[VerifyStep.HEAL, False] = proof.damaged_here & proof.good_there
         if self._aim.heals and self._is_in_sync:
-            copies[Step.HEAL, True] = proof.damaged_there & proof.good_here
+            copies[VerifyStep.HEAL, True] = proof.damaged_there & proof.good_here
         if self._aim.source_id:
             to_peer = self._aim.source_id != self._peer.node_id
-            copies[Step.REPAIR, to_peer] = proof.differing
+            copies[VerifyStep.REPAIR, to_peer] = proof.differing
             # The operator's choice also holds for a block that only the damaged replica can read.
             kept_bad, other_bad = proof.unreadable_here, proof.unreadable_there
             if not to_peer:
                 kept_bad, other_bad = other_bad, kept_bad
-            copies[Step.MEND, to_peer] = other_bad & ~kept_bad
+            copies[VerifyStep.MEND, to_peer] = other_bad & ~kept_bad
         return copies
 
-    def _adopt(self, proof: UnitProof, here: Result) -> None:
+    def _adopt(self, proof: UnitProof, here: VerifyResult) -> None:
         """Have the digests stored that the replicas lack. The reservation keeps them true."""
         mask = 0 if self._peer is None else proof.adoptable
         accepted = proof.damaged_here & ~proof.unequal if self._aim.source_id else 0
@@ -274,7 +280,7 @@ class _Check:
             (accepted, stored_form(here.data)),
         ):
             if blocks and not self.is_over:
-                request = self._request(Step.ADOPT, blocks, digests)
+                request = self._request(VerifyStep.ADOPT, blocks, digests)
                 self._replicas.ask_both(request, lambda _here, _there: None)
 
     def _complete(self, proof: UnitProof, *, is_certain: bool = True) -> None:
@@ -311,7 +317,7 @@ class _Check:
         mask = proof.damaged_here & proof.good_there | self._current_there(doubted)
         self._note_lost(proof, proof.damaged_here & ~mask | self._unsupplied(proof))
 
-        def on_read(result: Result) -> None:
+        def on_read(result: VerifyResult) -> None:
             if not self._goes_on(result):
                 return
             if result.error:
@@ -323,7 +329,7 @@ class _Check:
             self._complete(proof, is_certain=not doubted)
 
         if mask:
-            self._replicas.ask(self._request(Step.READ, mask), on_read, is_remote=True)
+            self._replicas.ask(self._request(VerifyStep.READ, mask), on_read, is_remote=True)
         else:
             self._complete(proof, is_certain=not doubted)
 
@@ -343,7 +349,7 @@ class _Check:
                 mask ^= 1 << unit
         return mask
 
-    def _on_read(self, step: Step, to_peer: bool, mask: int, result: Result) -> None:
+    def _on_read(self, step: VerifyStep, to_peer: bool, mask: int, result: VerifyResult) -> None:
         if not self._goes_on(result):
             return
         if result.error:
@@ -353,7 +359,7 @@ class _Check:
         write = self._request(step, mask, result.data)
         self._replicas.ask(write, partial(self._on_written, write, to_peer), is_remote=to_peer)
 
-    def _on_written(self, write: Request, to_peer: bool, result: Result) -> None:
+    def _on_written(self, write: VerifyRequest, to_peer: bool, result: VerifyResult) -> None:
         if not self._goes_on(result):
             return
         if result.error:
@@ -362,9 +368,9 @@ class _Check:
             self.outcome.error = f"{node} cannot write at byte {self._offset}: {result.error}"
             self._finish()
             return
-        if write.step is not Step.MEND:
+        if write.step is not VerifyStep.MEND:
             self.outcome.repaired_bytes += span_bytes(write.spans)
-        if write.step is Step.HEAL:
+        if write.step is VerifyStep.HEAL:
             self._healed[to_peer] = write.detail
         self._compare()
 

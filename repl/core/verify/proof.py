@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from repl.core.model.coverage import STORED_BYTES
-from repl.core.model.verify_jobs import UNREADABLE, Result
+from repl.core.model.verify_jobs import UNREADABLE, VerifyResult
 from repl.core.verify.requests import stored_of
 from repl.core.wire import DIGEST_BYTES
 
@@ -38,7 +38,7 @@ class UnitProof:
         """The units that differ, or that a replica cannot read."""
         return self.differing | self.unreadable_here | self.unreadable_there
 
-    def knows(self, answer: Result) -> int:
+    def knows(self, answer: VerifyResult) -> int:
         """Return the blocks whose right digest the replica with this answer has stored."""
         return sum(
             (stored_of(answer, block) == self.expected[at : at + STORED_BYTES]) << block
@@ -57,8 +57,8 @@ def compare(here: bytes, there: bytes) -> UnitProof:
     return proof
 
 
-def judge(here: Result, there: Result, *, is_in_sync: bool) -> UnitProof:
-    """Judge two answers to `Step.EXAMINE`.
+def judge(here: VerifyResult, there: VerifyResult, *, is_in_sync: bool) -> UnitProof:
+    """Judge two answers to `VerifyStep.EXAMINE`.
 
     Unless `is_in_sync`, the peer's replica may be older. Its digests then judge only itself.
     """

@@ -17,15 +17,15 @@ from functools import partial
 from repl.core.model import verify_jobs as jobs
 from repl.core.model.damage import Seen
 from repl.core.model.differences import Span, overlapping
-from repl.core.model.verify_jobs import Result
+from repl.core.model.verify_jobs import VerifyResult
 from repl.core.state.undo import UndoCause, keep_version
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify.digests import Digests
-from repl.core.verify.requests import DECLINED, Request, Step, Then
+from repl.core.verify.requests import DECLINED, Then, VerifyRequest, VerifyStep
 from repl.core.verify.state import VerifyState
 
 
-class Replica:
+class LocalReplica:
     """The jobs of this node's disk for comparisons."""
 
     def __init__(self, volume: VolumeState, state: VerifyState) -> None:
@@ -42,7 +42,7 @@ class Replica:
         #: Lists damage of this replica.
         self.on_seen: Callable[[Seen], None] = lambda _seen: None
 
-    def on_job_done(self, number: int, result: Result) -> None:
+    def on_job_done(self, number: int, result: VerifyResult) -> None:
         """Continue with the result of a job."""
         self._jobs.pop(number)(result)
 
@@ -50,33 +50,33 @@ class Replica:
         """Call `then` after a delay that may be shorter than a tick."""
         self._volume.outbox.add_verify_job(jobs.Wake(self._number(lambda _result: then()), delay_s))
 
-    def carry_out(self, request: Request, is_valid: Callable[[], bool], then: Then) -> None:
+    def carry_out(self, request: VerifyRequest, is_valid: Callable[[], bool], then: Then) -> None:
         """Carry out a request. A write is declined unless `is_valid` holds when it is issued."""
         volume, step = self._volume, request.step
         if request.offset + request.length > volume.size_bytes:
             then(DECLINED)  # the peer has grown first
-        elif step is Step.DIGEST:
+        elif step is VerifyStep.DIGEST:
             job = jobs.Digest(self._number(then), request.offset, request.length, request.detail)
             volume.outbox.add_verify_job(job)
-        elif step is Step.READ:
+        elif step is VerifyStep.READ:
             self._mark_for_backups(request.spans)
-            volume.outbox.add_verify_job(jobs.Read(self._number(then), request.spans))
-        elif step is Step.SYNC:
-            volume.syncs.request(lambda: then(Result()))
-        elif step in (Step.REPAIR, Step.MEND, Step.HEAL):
+            volume.outbox.add_verify_job(jobs.ReadBlocks(self._number(then), request.spans))
+        elif step is VerifyStep.SYNC:
+            volume.syncs.request(lambda: then(VerifyResult()))
+        elif step in (VerifyStep.REPAIR, VerifyStep.MEND, VerifyStep.HEAL):
             self._prepare_write(request, is_valid, then)
-        elif step is Step.SAVE:
-            self._save(request.spans, lambda: then(Result()))
-        elif step is Step.ADOPT and self.digests.is_target:
+        elif step is VerifyStep.SAVE:
+            self._save(request.spans, lambda: then(VerifyResult()))
+        elif step is VerifyStep.ADOPT and self.digests.is_target:
             self._save(request.spans, partial(self._leave_out, request, is_valid, then))
         else:
-            if step is Step.ADOPT:
+            if step is VerifyStep.ADOPT:
                 self._copy_to_guest_again(
                     [each for each in request.spans if self._is_damaged(each)]
                 )
             self.digests.carry_out(request, is_valid, then)
 
-    def _leave_out(self, request: Request, is_valid: Callable[[], bool], then: Then) -> None:
+    def _leave_out(self, request: VerifyRequest, is_valid: Callable[[], bool], then: Then) -> None:
         if not is_valid():
             then(DECLINED)
             return
@@ -94,8 +94,8 @@ class Replica:
             return
         # No write intent tells of this change, so the change map is stored at once.
         stored = partial(commits.request, then, with_maps=True)
-        if ticket := max(gate.request(offset, length, False) for offset, length in spans):
-            gate.after(ticket, stored)
+        if save_number := max(gate.request(offset, length, False) for offset, length in spans):
+            gate.after(save_number, stored)
         else:
             stored()
 
@@ -110,7 +110,7 @@ class Replica:
             guest.drop("a repair has changed blocks that it has: the handshake begins anew")
 
     def exempt(self) -> None:
-        """Keep the store's samples out of the ranges that are listed, or that a repair changes."""
+        """Keep the backing's samples out of the listed ranges, and those that a repair changes."""
         listed = [(start, end - start) for start, end, _ in self._volume.listed]
         self._volume.outbox.add_verify_job(jobs.Exempt([*listed, *self._changing]))
 
@@ -130,34 +130,36 @@ class Replica:
         self._jobs[number] = then
         return number
 
-    def _prepare_write(self, request: Request, is_valid: Callable[[], bool], then: Then) -> None:
-        volume, spans, is_mend = self._volume, request.spans, request.step is Step.MEND
+    def _prepare_write(
+        self, request: VerifyRequest, is_valid: Callable[[], bool], then: Then
+    ) -> None:
+        volume, spans, is_mend = self._volume, request.spans, request.step is VerifyStep.MEND
         if is_mend and not all(self.state.sectors.may_repair(*span) for span in spans):
             volume.outbox.add_verify_job(jobs.Fail(f"read at {spans[0][0]}: too many bad sectors"))
             return
-        if self.keeps_version and request.step is Step.REPAIR:
+        if self.keeps_version and request.step is VerifyStep.REPAIR:
             self.keeps_version = False
             keep_version(volume, UndoCause.REPAIR)
 
         def write() -> None:
             if is_valid():
-                rewrites = request.step is not Step.REPAIR
-                job = jobs.Write(self._number(on_written), spans, request.data, rewrites)
+                rewrites = request.step is not VerifyStep.REPAIR
+                job = jobs.WriteBlocks(self._number(on_written), spans, request.data, rewrites)
                 volume.outbox.add_verify_job(job)
             else:
                 end(DECLINED)
 
-        def on_written(result: Result) -> None:
+        def on_written(result: VerifyResult) -> None:
             # A newcomer has the right content of a bad sector, unless that was lost.
             self._copy_to_guest_again([e for e in spans if not is_mend or self._is_damaged(e)])
             volume.syncs.request(lambda: on_durable(result))
 
-        def on_durable(result: Result) -> None:
+        def on_durable(result: VerifyResult) -> None:
             for offset, length in spans if is_mend and not result.error else ():
                 self.state.sectors.on_repaired(offset, length, next(iter(volume.peers)))
             end(result)
 
-        def end(result: Result) -> None:
+        def end(result: VerifyResult) -> None:
             for span in spans:
                 self._changing.remove(span)
             for span in repaired:
@@ -165,13 +167,13 @@ class Replica:
             self.exempt()
             then(result)
 
-        repaired = spans if request.step is Step.REPAIR else []
+        repaired = spans if request.step is VerifyStep.REPAIR else []
         self._changing += spans
         self.repairing += repaired
         self.exempt()
         for offset, length in spans:
             volume.gate.mark_only(offset, length)
-            if request.step is not Step.REPAIR:
+            if request.step is not VerifyStep.REPAIR:
                 # A pin may be of damaged content, or of a write that the peer has lost.
                 volume.commits.pins.admits(offset, length, None)
             elif volume.coverage.is_on:

@@ -9,16 +9,16 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from functools import partial
 
-from repl.core.model.verify_jobs import Result
+from repl.core.model.verify_jobs import VerifyResult
 from repl.core.state.volume_state import Peer, VolumeState
-from repl.core.verify.replica import Replica
-from repl.core.verify.requests import DECLINED, Request, Then
+from repl.core.verify.replica import LocalReplica
+from repl.core.verify.requests import DECLINED, Then, VerifyRequest
 
 
 class Replicas:
     """The requests in flight. Without a peer, the local replica answers for both."""
 
-    def __init__(self, volume: VolumeState, replica: Replica) -> None:
+    def __init__(self, volume: VolumeState, replica: LocalReplica) -> None:
         self.volume = volume
         self.replica = replica
         #: The peer whose replica is read too.
@@ -28,7 +28,7 @@ class Replicas:
         self._facts: tuple[Hashable, ...] | None = None
         self._number = 0
         #: This node's requests to either replica: (request, callback, whether the peer has it).
-        self._open: dict[int, tuple[Request, Then, bool]] = {}
+        self._open: dict[int, tuple[VerifyRequest, Then, bool]] = {}
         #: Called when a term has ended, before the declined callbacks.
         self.on_term_ended: Callable[[], None] = lambda: None
 
@@ -66,7 +66,7 @@ class Replicas:
         for _request, then, _is_remote in ended.values():
             then(DECLINED)
 
-    def ask(self, request: Request, then: Then, *, is_remote: bool) -> None:
+    def ask(self, request: VerifyRequest, then: Then, *, is_remote: bool) -> None:
         """Ask one replica, and call `then` once. The caller must have checked the term."""
         assert self._facts is not None, "a request outside a term"
         assert not is_remote
@@ -75,11 +75,13 @@ class Replicas:
         is_valid = partial(self._is_term, self._term)
         self.replica.carry_out(request, is_valid, partial(self._on_result, self._number))
 
-    def ask_both(self, request: Request, then: Callable[[Result, Result], None]) -> None:
+    def ask_both(
+        self, request: VerifyRequest, then: Callable[[VerifyResult, VerifyResult], None]
+    ) -> None:
         """Ask both replicas, and call `then` with the local and the remote result."""
         self.ask(request, lambda result: then(result, result), is_remote=False)
 
-    def _on_result(self, number: int, result: Result) -> None:
+    def _on_result(self, number: int, result: VerifyResult) -> None:
         self.check_term()
         if (entry := self._open.pop(number, None)) is not None:
             entry[1](result)

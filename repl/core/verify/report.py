@@ -17,7 +17,7 @@ from repl.core.model.differences import (
     total_bytes,
     union,
 )
-from repl.core.model.findings import Findings, Run, RunState
+from repl.core.model.findings import Findings, RunState, VerifyRun
 from repl.core.model.progress import STALLED_AFTER_S, Progress
 from repl.core.state.volume_state import Peer, VolumeState
 from repl.messages.wording.reasons import Reason, reason
@@ -30,7 +30,7 @@ PARTS_MAX = 6 * RANGES_MAX
 _Part = tuple[Difference, list[str], bool]
 
 
-def done_bytes(run: Run) -> int:
+def done_bytes(run: VerifyRun) -> int:
     """Return the bytes that a verify has compared, or that a repair has copied."""
     return run.repaired_bytes if run.source_id else run.cursor - run.start
 
@@ -184,7 +184,7 @@ def _run_status(
     }
 
 
-def _source(volume: VolumeState, run: Run) -> str | None:
+def _source(volume: VolumeState, run: VerifyRun) -> str | None:
     return _names(volume).get(run.source_id)
 
 
@@ -241,7 +241,7 @@ def emit_changes(volume: VolumeState, old: Findings, new: Findings) -> None:
         emit_differences(volume, new)
 
 
-def _outcome(volume: VolumeState, findings: Findings, run: Run) -> Reason:
+def _outcome(volume: VolumeState, findings: Findings, run: VerifyRun) -> Reason:
     """Say what is left after a run. A self-check speaks only of its own replica."""
     if run.alone_id:
         count_bytes = total_bytes(findings.damage_of(run.alone_id).ranges)

@@ -10,29 +10,29 @@ from dataclasses import dataclass
 from repl.core.model.coverage import EXTENT_SHIFT, STORED_BYTES, spans_of
 from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.findings import TEXT_CHARACTERS_MAX
-from repl.core.model.verify_jobs import Result
+from repl.core.model.verify_jobs import VerifyResult
 from repl.core.state.volume_state import Peer
 from repl.core.wire import DIGEST_BYTES, Frame, PeerError, Type
 
 #: The most that is reserved against writes at once, and copied in one frame.
 PIECE_BYTES_MAX = 32 * BLOCK_BYTES
-#: The limits of one `Step.DIGEST`.
+#: The limits of one `VerifyStep.DIGEST`.
 RANGE_BYTES_MAX = 64 << 20
 UNIT_BYTES_MAX = 1 << 20
-#: The range of one `Step.WANTED`.
+#: The range of one `VerifyStep.WANTED`.
 WINDOW_BYTES = 4 << 30
-#: The flags of a unit in the answer to `Step.SCAN`.
+#: The flags of a unit in the answer to `VerifyStep.SCAN`.
 CONTRADICTS, HAS_OFFER = 1, 2
 
-DECLINED = Result(is_declined=True)
-Then = Callable[[Result], None]
+DECLINED = VerifyResult(is_declined=True)
+Then = Callable[[VerifyResult], None]
 
 _DETAIL = struct.Struct(">I")
 _HOLE_END = struct.Struct(">Q")
 _DONE, _DECLINED, _FAILED = range(3)
 
 
-class Step(enum.IntEnum):
+class VerifyStep(enum.IntEnum):
     """The kind of a request. The values are those on the wire."""
 
     #: Return a digest for each unit of the range.
@@ -56,23 +56,27 @@ class Step(enum.IntEnum):
     ADOPT = 9
     #: Overwrite blocks that are proven to be damaged, and make that durable.
     HEAL = 10
-    #: Return a bit for each cold extent of a window that has uncovered blocks. `Result.hole_end` is
+    #: Return a bit for each cold extent of a window that has uncovered blocks. `hole_end` is
     #: the next uncovered block behind the window. With `detail`, only sole copies count.
     WANTED = 11
     #: Have the snapshots save the blocks. It needs `Hello.saves`.
     SAVE = 12
 
 
-_HASHING = (Step.DIGEST, Step.SCAN, Step.EXAMINE)
+_HASHING = (VerifyStep.DIGEST, VerifyStep.SCAN, VerifyStep.EXAMINE)
 #: What a peer without stored digests is asked instead. It is not asked the other new steps.
-OLDER_STEPS = {Step.SCAN: Step.DIGEST, Step.EXAMINE: Step.DIGEST, Step.HEAL: Step.REPAIR}
+OLDER_STEPS = {
+    VerifyStep.SCAN: VerifyStep.DIGEST,
+    VerifyStep.EXAMINE: VerifyStep.DIGEST,
+    VerifyStep.HEAL: VerifyStep.REPAIR,
+}
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class VerifyRequest:
     """A request to one replica."""
 
-    step: Step
+    step: VerifyStep
     offset: int = 0
     length: int = 0
     #: The size of a unit, if the step has digests of units. Else bit n selects block n.
@@ -89,14 +93,14 @@ class Request:
         """The size of the data in its result."""
         if self.step in _HASHING:
             return self.units * DIGEST_BYTES
-        if self.step is Step.WANTED:
+        if self.step is VerifyStep.WANTED:
             return (WINDOW_BYTES >> EXTENT_SHIFT) // 8
-        return span_bytes(self.spans) if self.step is Step.READ else 0
+        return span_bytes(self.spans) if self.step is VerifyStep.READ else 0
 
     @property
     def stored_bytes(self) -> int:
-        """The size of `Result.stored`, if the replica keeps digests."""
-        per_unit = {Step.SCAN: 1, Step.EXAMINE: 1 + STORED_BYTES}.get(self.step)
+        """The size of `VerifyResult.stored`, if the replica keeps digests."""
+        per_unit = {VerifyStep.SCAN: 1, VerifyStep.EXAMINE: 1 + STORED_BYTES}.get(self.step)
         return self.units * per_unit if per_unit else 0
 
     @property
@@ -105,27 +109,27 @@ class Request:
         return -(-self.length // self.detail)
 
 
-def store_request(scan: Request, digests: bytes, hole_end: int) -> Request:
+def store_request(scan: VerifyRequest, digests: bytes, hole_end: int) -> VerifyRequest:
     """Return the request to accept the units of a scan that have these digests, and its hole."""
     data = digests + _HOLE_END.pack(hole_end)
-    return Request(Step.STORE, scan.offset, scan.length, scan.detail, data)
+    return VerifyRequest(VerifyStep.STORE, scan.offset, scan.length, scan.detail, data)
 
 
-def agreed_in(store: Request) -> tuple[bytes, int]:
+def agreed_in(store: VerifyRequest) -> tuple[bytes, int]:
     """Return the digests and the hole's end that `store_request` was given."""
     return store.data[: -_HOLE_END.size], _HOLE_END.unpack(store.data[-_HOLE_END.size :])[0]
 
 
 def pack_stored(digests: bytes, valid: int) -> bytes:
-    """Return `Result.stored` for `Step.EXAMINE`: for each block a flag, then its digest."""
+    """Return `VerifyResult.stored` for EXAMINE: for each block a flag, then its digest."""
     return b"".join(
         b"\1" + digests[at : at + STORED_BYTES] if valid >> block & 1 else bytes(1 + STORED_BYTES)
         for block, at in enumerate(range(0, len(digests), STORED_BYTES))
     )
 
 
-def stored_of(result: Result, block: int) -> bytes:
-    """Return the valid stored digest of a block in the answer to `Step.EXAMINE`, or b""."""
+def stored_of(result: VerifyResult, block: int) -> bytes:
+    """Return the valid stored digest of a block in the answer to `VerifyStep.EXAMINE`, or b""."""
     packed = result.stored[block * (1 + STORED_BYTES) : (block + 1) * (1 + STORED_BYTES)]
     return packed[1:] if packed[:1] == b"\1" else b""
 
@@ -135,36 +139,36 @@ def span_bytes(spans: list[Span]) -> int:
     return sum(length for _offset, length in spans)
 
 
-def send_request(peer: Peer, number: int, request: Request) -> None:
+def send_request(peer: Peer, number: int, request: VerifyRequest) -> None:
     """Queue a VERIFY_ASK."""
     payload = _DETAIL.pack(request.detail) + request.data
     peer.send(Type.VERIFY_ASK, number, request.offset, request.length, request.step, payload)
 
 
-def request_from(frame: Frame) -> Request:
+def request_from(frame: Frame) -> VerifyRequest:
     """Parse a VERIFY_ASK, or raise `PeerError`."""
     _kind, _number, offset, length, _generation, step, _payload = frame
     payload = _payload_of(frame)
-    if not min(Step) <= step <= max(Step) or len(payload) < _DETAIL.size:
+    if not min(VerifyStep) <= step <= max(VerifyStep) or len(payload) < _DETAIL.size:
         raise PeerError("VERIFY_ASK: it names no known step")
     (detail,) = _DETAIL.unpack_from(payload)
-    request = Request(Step(step), offset, length, detail, payload[_DETAIL.size :])
+    request = VerifyRequest(VerifyStep(step), offset, length, detail, payload[_DETAIL.size :])
     if not _is_possible(request):
         raise PeerError(f"VERIFY_ASK: {request.step.name} does not fit {offset}+{length}")
     return request
 
 
-def _is_possible(request: Request) -> bool:
+def _is_possible(request: VerifyRequest) -> bool:
     step = request.step
-    if step is Step.SYNC or (step is Step.STORE and not request.length):
+    if step is VerifyStep.SYNC or (step is VerifyStep.STORE and not request.length):
         return True
-    if step is Step.WANTED:
+    if step is VerifyStep.WANTED:
         return not request.offset % WINDOW_BYTES
     if request.offset % BLOCK_BYTES:
         return False
-    if step is Step.EXAMINE:
+    if step is VerifyStep.EXAMINE:
         return request.detail == BLOCK_BYTES and 0 < request.length <= PIECE_BYTES_MAX
-    if step in _HASHING or step is Step.STORE:
+    if step in _HASHING or step is VerifyStep.STORE:
         is_unit = 0 < request.detail <= UNIT_BYTES_MAX and not request.detail % BLOCK_BYTES
         if not (is_unit and 0 < request.length <= RANGE_BYTES_MAX):
             return False
@@ -173,12 +177,14 @@ def _is_possible(request: Request) -> bool:
         )
     if not 0 < request.length <= PIECE_BYTES_MAX or not request.spans:
         return False
-    if step is Step.ADOPT:
+    if step is VerifyStep.ADOPT:
         return len(request.data) == -(-request.length // BLOCK_BYTES) * STORED_BYTES
-    return step in (Step.READ, Step.SAVE) or len(request.data) == span_bytes(request.spans)
+    return step in (VerifyStep.READ, VerifyStep.SAVE) or len(request.data) == span_bytes(
+        request.spans
+    )
 
 
-def send_result(peer: Peer, number: int, result: Result) -> None:
+def send_result(peer: Peer, number: int, result: VerifyResult) -> None:
     """Queue a VERIFY_ANSWER."""
     if result.error:
         text = result.error.encode(errors="replace")
@@ -190,17 +196,17 @@ def send_result(peer: Peer, number: int, result: Result) -> None:
         )
 
 
-def result_from(frame: Frame, request: Request) -> Result:
+def result_from(frame: Frame, request: VerifyRequest) -> VerifyResult:
     """Parse the VERIFY_ANSWER to `request`, or raise `PeerError`."""
     hole_end, outcome, payload = frame[2], frame[5], _payload_of(frame)
     if outcome == _DECLINED:
         return DECLINED
     if outcome == _FAILED and payload:
-        return Result(error=payload.decode(errors="replace")[:TEXT_CHARACTERS_MAX])
+        return VerifyResult(error=payload.decode(errors="replace")[:TEXT_CHARACTERS_MAX])
     data_bytes = request.result_bytes
     if outcome != _DONE or len(payload) not in (data_bytes, data_bytes + request.stored_bytes):
         raise PeerError(f"VERIFY_ANSWER: it does not fit its {request.step.name}")
-    return Result(payload[:data_bytes], hole_end, payload[data_bytes:])
+    return VerifyResult(payload[:data_bytes], hole_end, payload[data_bytes:])
 
 
 def _payload_of(frame: Frame) -> bytes:

@@ -15,7 +15,7 @@ ERRORS_MAX: Final = 256
 WINDOW_S: Final = 3600.0
 
 
-class Owner(Protocol):
+class SectorsOwner(Protocol):
     """The part of `VolumeState` that `Sectors` uses."""
 
     now: float
@@ -26,7 +26,7 @@ class Owner(Protocol):
 class Sectors:
     """The read errors of the local replica since this process started, and their repairs."""
 
-    def __init__(self, volume: Owner) -> None:
+    def __init__(self, volume: SectorsOwner) -> None:
         self._volume = volume
         self._error_times_s: deque[float] = deque(maxlen=ERRORS_MAX)
         self.repaired_bytes = 0

@@ -19,13 +19,19 @@ from typing import Protocol
 
 from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Differences, Span, first_behind
-from repl.core.model.findings import Run
+from repl.core.model.findings import VerifyRun
 from repl.core.model.throttle import BURST_S, Throttle, ThrottleSettings
-from repl.core.model.verify_jobs import READS_MAX, Result
+from repl.core.model.verify_jobs import READS_MAX, VerifyResult
 from repl.core.verify import pieces, requests
-from repl.core.verify.pieces import Aim, Outcome, Pieces
+from repl.core.verify.pieces import Aim, PieceOutcome, Pieces
 from repl.core.verify.proof import compare
-from repl.core.verify.requests import CONTRADICTS, HAS_OFFER, UNIT_BYTES_MAX, Request, Step
+from repl.core.verify.requests import (
+    CONTRADICTS,
+    HAS_OFFER,
+    UNIT_BYTES_MAX,
+    VerifyRequest,
+    VerifyStep,
+)
 from repl.core.wire import DIGEST_BYTES
 
 #: One request covers a chunk, and gets a digest for each unit of it.
@@ -76,7 +82,7 @@ class Sweep:
     def __init__(
         self,
         checks: Pieces,
-        run: Run,
+        run: VerifyRun,
         client_requests: Callable[[], int],
         listener: Listener,
         only: Differences | None = None,
@@ -109,11 +115,11 @@ class Sweep:
         if has_known_ranges:
             # An interrupted pass may have left a repair that reads as equal and is not durable.
             self._is_resting = True
-            self._replicas.ask_both(Request(Step.SYNC), self._on_synced)
+            self._replicas.ask_both(VerifyRequest(VerifyStep.SYNC), self._on_synced)
         else:
             self.advance()
 
-    def _on_synced(self, here: Result, there: Result) -> None:
+    def _on_synced(self, here: VerifyResult, there: VerifyResult) -> None:
         self.is_over |= here.is_declined or there.is_declined
         self._end_rest()
 
@@ -135,11 +141,11 @@ class Sweep:
         if not (self.is_over or self._is_ending or self._chunks) and self._next() is None:
             self._is_ending = True
             if self._replicas.replica.state.knows_digests:
-                self._replicas.ask_both(Request(Step.STORE), self._on_stored)
+                self._replicas.ask_both(VerifyRequest(VerifyStep.STORE), self._on_stored)
             else:
-                self._on_stored(Result(), Result())
+                self._on_stored(VerifyResult(), VerifyResult())
 
-    def _on_stored(self, here: Result, there: Result) -> None:
+    def _on_stored(self, here: VerifyResult, there: VerifyResult) -> None:
         was_over, self.is_over = self.is_over, True
         if not (was_over or here.is_declined or there.is_declined):
             self._listener.on_swept()
@@ -171,12 +177,17 @@ class Sweep:
         self._position = end
         self._reads += 1
         self._throttle.spent(end - start)
-        step = Step.SCAN if self._replicas.replica.state.knows_digests else Step.DIGEST
-        request = Request(step, start, end - start, UNIT_BYTES)
+        step = VerifyStep.SCAN if self._replicas.replica.state.knows_digests else VerifyStep.DIGEST
+        request = VerifyRequest(step, start, end - start, UNIT_BYTES)
         self._replicas.ask_both(request, partial(self._on_read, chunk, request, self._volume.now))
 
     def _on_read(
-        self, chunk: _Chunk, request: Request, began_s: float, here: Result, there: Result
+        self,
+        chunk: _Chunk,
+        request: VerifyRequest,
+        began_s: float,
+        here: VerifyResult,
+        there: VerifyResult,
     ) -> None:
         self.is_over |= here.is_declined or there.is_declined
         if self.is_over:
@@ -200,11 +211,11 @@ class Sweep:
             self._store(chunk, requests.store_request(request, agreed, hole_end))
         self._end_work(chunk, began_s)
 
-    def _store(self, chunk: _Chunk, request: Request) -> None:
+    def _store(self, chunk: _Chunk, request: VerifyRequest) -> None:
         """Have the agreed digests stored. The answer is late only if the file lags behind."""
         is_asking = True
 
-        def on_answered(here: Result, there: Result) -> None:
+        def on_answered(here: VerifyResult, there: VerifyResult) -> None:
             self.is_over |= here.is_declined or there.is_declined
             chunk.pending -= 1
             if not is_asking:
@@ -225,7 +236,9 @@ class Sweep:
             self._chunks.append(_Chunk(Seen(self._position, end, self._replicas.node_ids), 0))
             self._position = end
 
-    def _on_checked(self, chunk: _Chunk, offset: int, began_s: float, outcome: Outcome) -> None:
+    def _on_checked(
+        self, chunk: _Chunk, offset: int, began_s: float, outcome: PieceOutcome
+    ) -> None:
         if self.is_over:
             return
         if outcome.repaired_bytes:

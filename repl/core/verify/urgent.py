@@ -14,7 +14,7 @@ from repl.core.model.verify_jobs import Fetched
 from repl.core.state.volume_state import VolumeState
 from repl.core.verify import pieces
 from repl.core.verify.pair import Pair
-from repl.core.verify.pieces import Aim, Outcome, Pieces
+from repl.core.verify.pieces import Aim, PieceOutcome, Pieces
 from repl.core.verify.requests import span_bytes
 
 
@@ -49,13 +49,13 @@ class Urgent:
         """
         spans = self._pieces_of([(offset, length)])
 
-        def check_next(outcome: Outcome) -> None:
+        def check_next(outcome: PieceOutcome) -> None:
             if outcome.is_readable_here and spans:
                 self._check(spans.pop(), Aim(), check_next, waits=False)
             else:
                 then(outcome.is_readable_here)
 
-        check_next(Outcome(is_readable_here=True))
+        check_next(PieceOutcome(is_readable_here=True))
 
     def list_unreadable(self, offset: int, length: int, then: Callable[[], None]) -> None:
         """List as lost the blocks of a range that no replica can supply. `then` may run at once.
@@ -65,7 +65,7 @@ class Urgent:
         start, end = offset - offset % pieces.PIECE_BYTES, offset + length
         left = self._pieces_of([(start, end + -end % pieces.PIECE_BYTES - start)])
 
-        def on_checked(outcome: Outcome) -> None:
+        def on_checked(outcome: PieceOutcome) -> None:
             seen = outcome.seen
             if seen is None or span_bytes(outcome.lost) == seen.end - seen.start:
                 left.clear()
@@ -99,7 +99,7 @@ class Urgent:
         left, fetched = self._pieces_of(spans), Fetched()
         aim = Aim(heals=True) if heals else Aim(fetches=True)
 
-        def on_checked(outcome: Outcome) -> None:
+        def on_checked(outcome: PieceOutcome) -> None:
             seen = outcome.seen
             if not outcome.is_complete:
                 fetched.is_interrupted = True
@@ -134,14 +134,16 @@ class Urgent:
             )
         ][::-1]
 
-    def _check(self, span: Span, aim: Aim, then: Callable[[Outcome], None], *, waits: bool) -> None:
+    def _check(
+        self, span: Span, aim: Aim, then: Callable[[PieceOutcome], None], *, waits: bool
+    ) -> None:
         """Check one piece. With `waits`, outlast interruptions, and do without a missing peer."""
         volume, paired = self._volume, self._paired
         until_s = volume.now + volume.timeouts.peer_timeout_s
         pair = None if paired is None else paired.replicas
         assert pair is None or isinstance(pair, Pair)
 
-        def on_checked(outcome: Outcome) -> None:
+        def on_checked(outcome: PieceOutcome) -> None:
             # The peer declines until it has stored a promotion. Ask again at the next tick.
             is_interrupted = outcome.is_declined or (waits and not outcome.is_complete)
             if is_interrupted and not outcome.error and volume.now < until_s:
@@ -172,6 +174,6 @@ class Urgent:
                 self._on_started()
                 self._alone.check(span, aim, then)
             else:
-                then(Outcome())
+                then(PieceOutcome())
 
         attempt()

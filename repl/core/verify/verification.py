@@ -16,11 +16,11 @@ from repl.core.handshake.decision import Action
 from repl.core.model import findings as stored_form
 from repl.core.model.damage import Seen
 from repl.core.model.differences import overlapping, union
-from repl.core.model.findings import Findings, Run, merge
+from repl.core.model.findings import Findings, VerifyRun, merge
 from repl.core.model.progress import Progress
 from repl.core.model.states import AGREED
 from repl.core.model.verdict import Verdict, granted, refused
-from repl.core.model.verify_jobs import Fetched, Keep, Result, VerifyOrder
+from repl.core.model.verify_jobs import Fetched, Keep, VerifyOrder, VerifyResult
 from repl.core.replication.writes import ClientWrites
 from repl.core.state.feature import Feature, Opening, PollTime
 from repl.core.state.undo import keep_listed
@@ -30,7 +30,7 @@ from repl.core.verify.background import Background
 from repl.core.verify.failed_reads import FailedReads
 from repl.core.verify.pair import Pair
 from repl.core.verify.pieces import Pieces
-from repl.core.verify.replica import Replica
+from repl.core.verify.replica import LocalReplica
 from repl.core.verify.replicas import Replicas
 from repl.core.verify.sectors import Sectors
 from repl.core.verify.state import VerifyState
@@ -58,7 +58,7 @@ class Verification(Feature):
         self._is_active = False
         self.count_client_reads: Callable[[], int] = lambda: 0
         #: Whether a node has yet to check its snapshots for a run whose cursor is at its end.
-        self.awaits_snapshots: Callable[[Run], bool] = lambda _run: False
+        self.awaits_snapshots: Callable[[VerifyRun], bool] = lambda _run: False
         #: Returns the status of each damaged copy of a snapshot.
         self.damaged_snapshots: Callable[[], list[dict[str, Any]]] = list
         self._sweep: Sweep | None = None
@@ -73,7 +73,7 @@ class Verification(Feature):
         #: The findings whose damage was last told in events, and when.
         self._told, self._told_s = self.findings, -KEEP_INTERVAL_S
         self._listed = self.findings.differences, self.findings.damage
-        self.replica = Replica(volume, self.state)
+        self.replica = LocalReplica(volume, self.state)
         self.replica.on_seen = self._note
         self.digests = self.replica.digests
         #: The checks of this replica alone.
@@ -123,7 +123,7 @@ class Verification(Feature):
         """Report that the digest file is missing, damaged, or older than the record."""
         self.digests.on_file_lost()
 
-    def job_done(self, number: int, result: Result) -> None:
+    def job_done(self, number: int, result: VerifyResult) -> None:
         """Report the end of a job of `Outbox.verify`."""
         if not self._volume.failed:
             self.replica.on_job_done(number, result)
@@ -316,7 +316,7 @@ class Verification(Feature):
             self.is_active = True
             self._sweep.start(has_known_ranges=bool(known))
 
-    def _checks_for(self, run: Run | None) -> Pieces | None:
+    def _checks_for(self, run: VerifyRun | None) -> Pieces | None:
         """Return the checks with which this node may lead a run now; without one, a pass."""
         volume, pair = self._volume, self._pair
         if run is None and not self.state.knows_digests:

@@ -26,7 +26,7 @@ from repl.core.model.coverage import (
     spans_of,
 )
 from repl.core.model.differences import BLOCK_BYTES, Span
-from repl.core.model.verify_jobs import Entry, StoreDigests
+from repl.core.model.verify_jobs import DigestEntry, StoreDigests
 from repl.disk.delta.files import DiskFolder, File, Folder
 from repl.disk.replica.uncached import digest_of, digest_of_zeroes
 
@@ -213,7 +213,7 @@ def in_state_dir(state_dir: str, volume: str) -> DigestFile:
     return DigestFile(DiskFolder(path), volume, has_room)
 
 
-def _enter(entry: Entry, tables: dict[int, _Table]) -> None:
+def _enter(entry: DigestEntry, tables: dict[int, _Table]) -> None:
     offer = entry.offer
     digests = offer.digests or stored_digests_of_zeroes(offer.length)
     for span in entry.spans:

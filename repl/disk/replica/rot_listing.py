@@ -10,7 +10,7 @@ from repl.core.model.coverage import EXTENT_BYTES, EXTENT_SHIFT, Cover, Coverage
 from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.outbox import Commit, MapName, MapPage
-from repl.core.model.verify_jobs import Entry, Offer, StoreDigests
+from repl.core.model.verify_jobs import DigestEntry, DigestOffer, StoreDigests
 from repl.disk.replica import digests
 from repl.disk.replica.findings_file import FindingsFile
 from repl.disk.replica.metadata.commit import OPENING_COMMIT
@@ -48,7 +48,7 @@ def _store_digests(files: ReplicaFiles, name: str, spans: list[Span]) -> None:
         offset, start = span[0], span[0] - span[0] % EXTENT_BYTES
         is_stale = not record.clean and maps.intents.any_in(*span)
         if is_stale or not file.expected(coverage.cover(*span)).valid:
-            entries.append(Entry(Offer(*span, b"", files.damaged[offset]), [span]))
+            entries.append(DigestEntry(DigestOffer(*span, b"", files.damaged[offset]), [span]))
             length = min(EXTENT_BYTES, record.size_bytes - start)
             extents[offset >> EXTENT_SHIFT] = coverage.cover(start, length)
     if not entries:

@@ -34,7 +34,7 @@ class FailoverLink:
     def inherited_arming(self, settings: WorkerSettings) -> Arming | None:
         """Return the arming that the previous core left, perhaps in an earlier daemon.
 
-        The worker must hold the volume's store, so that no earlier worker still writes it.
+        The worker must hold the replica's files, so that no earlier worker still writes the arming.
         """
         if self._kept is None:
             self._kept = arming_memory.KeptArming(

@@ -1,4 +1,4 @@
-"""The NBD export `VOLUME@+TICKET`, through which a restore writes. It has one client, once."""
+"""The NBD export `VOLUME@+ID`, through which a restore writes. It has one client, once."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ PREFIX: Final = "+"
 _KINDS: Final = {NBD_CMD_WRITE: WriteKind.WRITE, NBD_CMD_TRIM: WriteKind.TRIM}
 
 
-def name_of(ticket: int) -> str:
-    return f"{PREFIX}{ticket:016x}"
+def name_of(restore_id: int) -> str:
+    return f"{PREFIX}{restore_id:016x}"
 
 
 def is_expected(engine: DataPath, name: str) -> bool:
@@ -33,7 +33,7 @@ class RestoreExport:
     def __init__(self, engine: DataPath) -> None:
         self._engine = engine
         self._snapshots = engine.volume.snapshots
-        self._ticket = self._snapshots.restore_id
+        self._restore_id = self._snapshots.restore_id
 
     def start(self, connection: Connection) -> None:
         self._snapshots.on_writer_connected()
@@ -47,10 +47,12 @@ class RestoreExport:
     def _feed(self, connection: Connection, requests: Sequence[Request]) -> None:
         for each in requests:
             if (kind := _KINDS.get(each.command)) is not None:
-                self._snapshots.write_restored(self._ticket, each, kind, each.offset, each.length)
+                self._snapshots.write_restored(
+                    self._restore_id, each, kind, each.offset, each.length
+                )
             else:
                 connection.reply(each, NBD_EINVAL, text="a restore only writes and trims")
                 connection.send_replies()
 
     def disconnected(self, _connection: Connection) -> None:
-        self._engine.run_turn(partial(self._snapshots.on_writer_left, self._ticket))
+        self._engine.run_turn(partial(self._snapshots.on_writer_left, self._restore_id))

@@ -38,9 +38,9 @@ _HOLE_BYTES: Final = 64 << 10
 HOLE_CHECKS_MAX: Final = 64
 
 
-def older_bookmarks(catalogue: SnapshotIndex, snapshot: Snapshot) -> dict[str, Snapshot]:
+def older_bookmarks(index: SnapshotIndex, snapshot: Snapshot) -> dict[str, Snapshot]:
     """Return, by name, the snapshots since which changes are known. They may have been deleted."""
-    marks = sorted((each.snapshot for each in catalogue.bookmarks), key=lambda each: each.rank)
+    marks = sorted((each.snapshot for each in index.bookmarks), key=lambda each: each.rank)
     return {each.name: each for each in marks if each.name and each.rank < snapshot.rank}
 
 
@@ -114,7 +114,7 @@ class SnapshotExport:
             if patches is not None:
                 # Only the cache may be wrong.
                 os.posix_fadvise(
-                    engine.store.backing.fileno(), start, end - start, os.POSIX_FADV_DONTNEED
+                    engine.files.backing.fileno(), start, end - start, os.POSIX_FADV_DONTNEED
                 )
             return reading.read_around(self._area, self.snapshot.id, offset, length, checker)
 

@@ -1,4 +1,4 @@
-"""One volume in its worker, from open to close: store, core, data path, link and clients.
+"""One volume in its worker, from open to close: files, core, data path, link and clients.
 
 `ServedVolume` is what commands work on, and reports the volume's status. If the volume cannot be
 opened, it keeps the error, so that status shows it and `adopt` can fix it.
@@ -116,9 +116,9 @@ class ServedVolume:
     # Opening and closing.
 
     def open(self) -> None:
-        """Open the store and start the data path. On failure, keep the error for status."""
+        """Open the files and start the data path. On failure, keep the error for status."""
         try:
-            store = self._store_by(open_replica)
+            files = self._files_by(open_replica)
         except ReplError as problem:
             before, self._problem = self._problem, problem
             if before is None or before.code != problem.code:
@@ -126,42 +126,42 @@ class ServedVolume:
                 self.emit("VOLUME_NOT_OPENED", text, error=problem.code)
             self._on_change()
             return
-        self._serve(store)
+        self._serve(files)
 
-    def _store_by(self, opener: Callable[..., ReplicaFiles]) -> ReplicaFiles:
+    def _files_by(self, opener: Callable[..., ReplicaFiles]) -> ReplicaFiles:
         volume, peers = self.settings.volume, self.settings.linked_names
         state_dir = self.settings.state_dir
         spare = SpareRoom(self.settings.run_dir, self.name)
         if not os.path.lexists(volume.backing):
             for folder in (state_dir, os.path.dirname(volume.backing)):
                 spare.claim(folder, NEW_REPLICA_BYTES)
-        store = opener(state_dir, self.name, volume.size_bytes, volume.backing, peers, random_id)
-        store.backing.spare = spare
+        files = opener(state_dir, self.name, volume.size_bytes, volume.backing, peers, random_id)
+        files.backing.spare = spare
         try:
-            list_damage(store, self.name, int(time.time()))
+            list_damage(files, self.name, int(time.time()))
         except OSError as error:
-            store.close()
+            files.close()
             raise open_failure(str(error.filename or state_dir), self.name, error) from error
-        return store
+        return files
 
-    def _serve(self, store: ReplicaFiles, *, discarded_id: int = 0) -> None:
+    def _serve(self, files: ReplicaFiles, *, discarded_id: int = 0) -> None:
         self._problem = None
-        for report in store.reports:
+        for report in files.reports:
             self.emit("METADATA_DAMAGED", report)
-        for code, text in store.warnings:
+        for code, text in files.warnings:
             self.emit(code, text)
-        store.undo.bytes_max = self.settings.volume.undo_bytes_max
+        files.undo.bytes_max = self.settings.volume.undo_bytes_max
         if self.settings.volume.preallocate:
-            self._reserve_space(store)
+            self._reserve_space(files)
         # Only configured peers are replicated to. Former peers keep their entries in the volume
         # record.
-        for name in set(store.maps.dirty) - set(self.settings.linked_names):
-            del store.maps.dirty[name]
+        for name in set(files.maps.dirty) - set(self.settings.linked_names):
+            del files.maps.dirty[name]
         core = Volume(
             self.name,
             self.node,
-            store.record,
-            store.maps,
+            files.record,
+            files.maps,
             boot_id=boot_id(),
             random_id=random_id,
             now_s=volume_now_s(),
@@ -173,15 +173,15 @@ class ServedVolume:
             failover=self.settings.failover,
             arming=self._failover_link.inherited_arming(self.settings),
             wide_intents=self.settings.volume.wide_intents,
-            trust=store.trust,
-            damaged=store.damaged,
+            trust=files.trust,
+            damaged=files.damaged,
             placement=self.settings.placement,
             budget=Budget(_BUDGET_CELLS),
         )
         self._engine = DataPath(
             self._loop,
             core,
-            store,
+            files,
             on_note=self._on_event,
             on_change=self._changed,
             on_lost=self._links.on_lost,
@@ -198,7 +198,7 @@ class ServedVolume:
         self._limit_snapshots(core)
         self._engine.grower.run_dir = self.settings.run_dir
         self.jobs = {}
-        self._writeback_guard.open(core, store.backing.path)
+        self._writeback_guard.open(core, files.backing.path)
         self._start_forwarding(self._engine)
         self._engine.verify_host.open(
             self.settings.state_dir, keeps_digests=self.settings.volume.digests
@@ -265,9 +265,9 @@ class ServedVolume:
             )
             self.forwarding.enable_link(not self.cut_by)
 
-    def _reserve_space(self, store: ReplicaFiles) -> None:
+    def _reserve_space(self, files: ReplicaFiles) -> None:
         """Preallocate the backing. On failure, emit an event and serve the volume anyway."""
-        backing = store.backing
+        backing = files.backing
         if (space := space_of(backing)) is not None:
             backing.spare.claim(backing.path, space.needed_bytes)
         try:
@@ -319,7 +319,7 @@ class ServedVolume:
             assert self._exports is not None
             self._exports.close()
             self._engine.close()
-            self._engine.store.close()
+            self._engine.files.close()
             self._engine = None
 
     # The link to the peer.
@@ -373,7 +373,7 @@ class ServedVolume:
         """Return the fields of the message `status` from which the supervisor chooses sentinels."""
         if self._engine is None:
             return {}
-        core, disk = self._engine.volume, self._engine.store.backing.filesystem
+        core, disk = self._engine.volume, self._engine.files.backing.filesystem
         group = [*core.peer_names, disk] if core.rest.is_sound and disk is not None else None
         is_resting = core.is_resting
         return {"group": group, "peer_silent_s": core.rest.silent_s, "is_resting": is_resting}
@@ -484,16 +484,16 @@ class ServedVolume:
 
     def reopen(self, *, discard: bool, in_contact: bool) -> None:
         """Open the backing with new metadata and a new core. Raises ReplError."""
-        discarded_id = self._engine.store.record.node_id if self._engine and in_contact else 0
+        discarded_id = self._engine.files.record.node_id if self._engine and in_contact else 0
         self._close_engine()
         try:
-            store = self._store_by(partial(adopt_replica, discard=discard))
+            files = self._files_by(partial(adopt_replica, discard=discard))
         except ReplError:
             # Reopen whatever exists now. The volume is either served as before, or stays closed
             # with the current error.
             self.open()
             raise
-        self._serve(store, discarded_id=discarded_id)
+        self._serve(files, discarded_id=discarded_id)
 
     # Events and status.
 
@@ -518,7 +518,7 @@ class ServedVolume:
 
     def _poll_undo(self, engine: DataPath) -> None:
         """Emit the undo area's events, and tell the core how much room it has."""
-        volume, area = engine.volume, engine.store.undo
+        volume, area = engine.volume, engine.files.undo
         if volume.failed and area.has_whole_version:
             area.give_up(State.DISK_ERROR, volume.failed)
         while area.notes:
@@ -565,7 +565,7 @@ class ServedVolume:
             "problem": None,
             "space": None if space is None else cast(SpaceStatus, space.to_json()),
             "worker_pid": os.getpid(),
-            "undo": cast(UndoStatus, self._engine.store.undo.summary()),
+            "undo": cast(UndoStatus, self._engine.files.undo.summary()),
             "standby": followed,
             "unmarked": standby.decode(stored.generation.followed) if stored.lineage else None,
             "disk_io": {

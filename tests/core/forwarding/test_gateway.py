@@ -2,7 +2,7 @@
 
 import pytest
 
-from repl.core.forwarding.gateway import Route
+from repl.core.forwarding.gateway import GatewayRoute
 from repl.core.forwarding.messages import Forward, Heard, Reply
 from repl.core.model.lineage import Origin
 from repl.core.wire import PeerError
@@ -22,7 +22,7 @@ def test_kept_requests_go_to_the_next_primary_in_arrival_order(both):
     alpha.demote()
     both.deliver()
     beta.request("b", "later", 3)
-    assert beta.gateway.route is Route.WAITING
+    assert beta.gateway.route is GatewayRoute.WAITING
     both.switch(alpha, beta)
     both.run()
     assert beta.executed == beta.answered == ["write", "read", "later"]
@@ -60,7 +60,7 @@ def test_new_link_is_answered_only_when_the_old_ones_requests_are_finished(both)
     beta.request("b", "slow", 1, writes=False)
     both.deliver()
     both.link()
-    assert beta.gateway.route is Route.WAITING
+    assert beta.gateway.route is GatewayRoute.WAITING
     alpha.finish()
     both.deliver()
     assert alpha.executed == ["slow", "slow"] and not beta.answered
@@ -187,7 +187,7 @@ def test_client_is_closed_if_the_primary_lacks_what_it_saw(both, answered, origi
     both.run()
     both.cut()
     beta.extend(alone=True, origin=origin, serving=True, peer_forwards=None)
-    assert beta.closed == closed and beta.gateway.route is Route.HERE
+    assert beta.closed == closed and beta.gateway.route is GatewayRoute.HERE
 
 
 def test_pinned_client_never_leaves_the_primary(both):
@@ -217,7 +217,7 @@ def test_peer_without_a_gateway_holds_up_no_client_and_takes_none(both):
 def test_another_volume_is_declined(both, other):
     both.beta.see(**other)
     both.link()
-    assert both.beta.gateway.has_declined and both.beta.gateway.route is Route.WAITING
+    assert both.beta.gateway.has_declined and both.beta.gateway.route is GatewayRoute.WAITING
     both.alpha.extend(alone=True)
     both.alpha.connect("new")
     both.alpha.request("new", "write", 1)

@@ -3,7 +3,7 @@
 import itertools
 
 from repl.core.forwarding.gateway import Gateway
-from repl.core.forwarding.view import View
+from repl.core.forwarding.view import GatewayView
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.timeouts import Timeouts
 
@@ -18,7 +18,7 @@ class Side:
 
     def __init__(self, node_id, ids):
         self.node_id, self._ids = node_id, ids
-        self.view = View(False, node_id, 7, SIZE_BYTES, (FIRST,), True)
+        self.view = GatewayView(False, node_id, 7, SIZE_BYTES, (FIRST,), True)
         self.now_s = 0.0
         self.restart()
 

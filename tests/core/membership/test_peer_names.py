@@ -25,7 +25,7 @@ from tests.core.pair_of_cores import (
 
 
 def configure(node: Node, peer_name: str) -> None:
-    """Restart a node with this name for its peer, as the store opens it."""
+    """Restart a node with this name for its peer, as the engine opens it."""
     metadata = node.metadata
     maps = metadata.maps()
     record = configure_peers(metadata.record, maps, (peer_name,), 4)

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from repl.core import queries
-from repl.core.membership.splitbrain import DISCARDED_KEPT, STEPS, Step
+from repl.core.membership.splitbrain import DISCARDED_KEPT, STEPS, ResolveStep
 from repl.core.model.states import Phase
 from repl.core.wire import Type
 from tests.core.asking import LOSE_DATA, VOUCH_ALPHA, contact_until_rest, promote
@@ -225,7 +225,7 @@ def test_the_choice_stands_while_it_is_being_stored_and_the_link_breaks() -> Non
     pair.alpha.hold_commits = True
     pair.run()
     assert pair.alpha.session.split is not None
-    assert pair.alpha.session.split.step is Step.KEEPING
+    assert pair.alpha.session.split.step is ResolveStep.KEEPING
     pair.cut()
     pair.alpha.hold_commits = False
     pair.run()
@@ -251,9 +251,9 @@ def test_a_resync_interrupted_after_the_record_goes_on() -> None:
 
 
 def test_every_step_is_reachable_and_leads_somewhere_known() -> None:
-    reachable, frontier = {Step.NONE}, [Step.NONE]
+    reachable, frontier = {ResolveStep.NONE}, [ResolveStep.NONE]
     while frontier:
         for step in STEPS[frontier.pop()] - reachable:
             reachable.add(step)
             frontier.append(step)
-    assert reachable == set(Step) == set(STEPS)
+    assert reachable == set(ResolveStep) == set(STEPS)

@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 from repl.core.model import differences, findings
 from repl.core.model.damage import Seen
 from repl.core.model.differences import BLOCK_BYTES, Difference, revise, total_bytes, union
-from repl.core.model.findings import Findings, Run, RunState, merge
+from repl.core.model.findings import Findings, RunState, VerifyRun, merge
 from repl.core.wire import PeerError
 
 BLOCKS = 48
-RUN = Run(7, 0, 0, 8 * BLOCK_BYTES, 0, True, "uid 0", 100)
+RUN = VerifyRun(7, 0, 0, 8 * BLOCK_BYTES, 0, True, "uid 0", 100)
 RUNNING = Findings().begin(RUN)
 AHEAD = RUNNING.record(Seen(0, BLOCK_BYTES, (1, 2), [(0, BLOCK_BYTES)]), 0, 105).advance(
     BLOCK_BYTES, 0

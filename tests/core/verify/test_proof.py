@@ -4,7 +4,7 @@ from dataclasses import asdict
 
 import pytest
 
-from repl.core.model.verify_jobs import UNREADABLE, Result
+from repl.core.model.verify_jobs import UNREADABLE, VerifyResult
 from repl.core.verify.proof import judge, stored_form
 from repl.core.verify.requests import pack_stored
 
@@ -38,7 +38,9 @@ IN_A_RESYNC = {
 def examined(block):
     """Return the answer for a sound block and this one."""
     content, stored = (DIGESTS["a"] + DIGESTS[each] for each in block)
-    return Result(content, stored=pack_stored(stored_form(stored), 1 if block[1] == "-" else 3))
+    return VerifyResult(
+        content, stored=pack_stored(stored_form(stored), 1 if block[1] == "-" else 3)
+    )
 
 
 def verdict(here, there, *, is_in_sync=True):

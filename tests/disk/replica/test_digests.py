@@ -8,7 +8,7 @@ import pytest
 
 from repl.core.model.coverage import EXTENT_BYTES, Coverage
 from repl.core.model.record import Bitmaps
-from repl.core.model.verify_jobs import Entry, Offer, StoreDigests
+from repl.core.model.verify_jobs import DigestEntry, DigestOffer, StoreDigests
 from repl.disk.replica import digests
 from repl.disk.replica.digests import TABLE_BYTES, TABLES_OFFSET, in_state_dir, stored_digests_of
 from repl.disk.replica.uncached import digest_of
@@ -26,8 +26,8 @@ def store(file, coverage, offset, data, serial=1):
     entries, extents = [], {}
     for at in range(0, len(data), MIB):
         start, part = offset + at, data[at : at + MIB]
-        offer = Offer(start, len(part), digest_of(part), stored_digests_of(part))
-        entries.append(Entry(offer, [(start, len(part))]))
+        offer = DigestOffer(start, len(part), digest_of(part), stored_digests_of(part))
+        entries.append(DigestEntry(offer, [(start, len(part))]))
         extents[start // MIB] = coverage.cover(start, min(MIB, coverage.tabled.size_bytes - start))
     file.store(StoreDigests(0, coverage.digests_id, serial, extents, entries))
     for extent in extents:

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from repl.core.model.verify_jobs import Write
+from repl.core.model.verify_jobs import WriteBlocks
 from repl.disk.delta.files import DiskFile
 from repl.disk.delta.format import Damaged
 from repl.disk.replica import undo
@@ -133,7 +133,7 @@ def test_scattered_repair_saves_its_blocks_with_one_sync(
     disk = SimpleNamespace(call=lambda _start, _length, work, *_, **__: work())
     spans = [(number * BLOCK, BLOCK) for number in range(0, 16, 2)]
     jobs = VerifyJobs(None, replica.backing, disk, None, None)
-    jobs.carry_out([Write(1, spans, b"x" * 8 * BLOCK, is_mend=False)])
+    jobs.carry_out([WriteBlocks(1, spans, b"x" * 8 * BLOCK, is_mend=False)])
     assert len(syncs) == 1
     assert replica.area.describe()[0]["saved_bytes"] == 8 * BLOCK
 

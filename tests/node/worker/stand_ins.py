@@ -8,7 +8,7 @@ from typing import Any
 
 def served_by(engine: Any) -> Any:
     """Return an open volume whose data path is `engine`."""
-    engine.store = SimpleNamespace(warnings=[])
+    engine.files = SimpleNamespace(warnings=[])
     return SimpleNamespace(
         name=engine.volume.name,
         node=engine.volume.node,

@@ -31,7 +31,7 @@ class CoreWithAnswers:
 
     def __init__(self, verdicts: list[Verdict]) -> None:
         self.verdicts = verdicts
-        self.asked: list[actions.Action] = []
+        self.asked: list[actions.VolumeAction] = []
         self.handshakes_decided = 0
 
     def query(self, read: Callable[..., Any], *_arguments: str) -> Any:
@@ -51,7 +51,7 @@ class EngineWithAnswers:
         verdicts = self.volume.verdicts
         return verdicts.pop(0) if len(verdicts) > 1 else verdicts[0]
 
-    def command(self, action: actions.Action, answer: Callable[[Verdict], None]) -> None:
+    def command(self, action: actions.VolumeAction, answer: Callable[[Verdict], None]) -> None:
         self.volume.asked.append(action)
         answer(self._next())
 

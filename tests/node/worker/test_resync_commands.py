@@ -31,7 +31,7 @@ class EngineOfCore:
     def volume(self) -> Volume:
         return self._node.volume
 
-    def command(self, action: actions.Action, answer: Callable[[Verdict], None]) -> None:
+    def command(self, action: actions.VolumeAction, answer: Callable[[Verdict], None]) -> None:
         self.asked = True
         number = self._node.ask(action)
         self._meanwhile()

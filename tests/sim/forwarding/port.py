@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from repl.core import actions
-from repl.core.forwarding.effects import Effects, Job, Reason
-from repl.core.forwarding.gateway import Gateway, Route
+from repl.core.forwarding.effects import CloseReason, Effects, Job
+from repl.core.forwarding.gateway import Gateway, GatewayRoute
 from repl.core.forwarding.messages import Forward, Heard, Ping, Reply
 from repl.core.wire import PeerError
 from repl.node.worker.forwarding import control
@@ -292,7 +292,7 @@ class GatewayPort(ClientPort):
         while not (effects := self.gateway.take()).empty:
             self._carry_out(effects)
             self._observe()
-        if self.gateway.route is not Route.WAITING:
+        if self.gateway.route is not GatewayRoute.WAITING:
             self._accepts_from_s = 0.0
         elif any(each.session in self._forgotten for each in self._requests):
             text = f"{self._node.name} has no primary, and keeps requests of a client that has left"
@@ -352,7 +352,7 @@ class GatewayPort(ClientPort):
             request.op.acked = True
             session.client.answered(request.op)
 
-    def _close(self, session: Session, reason: Reason) -> None:
+    def _close(self, session: Session, reason: CloseReason) -> None:
         node = self._node
         if session in self._unnoticed:
             self._unnoticed.remove(session)
@@ -367,20 +367,20 @@ class GatewayPort(ClientPort):
         session.client.closed_for = reason.value
         session.client.detached()
 
-    def _is_true(self, reason: Reason, session: Session) -> bool:
+    def _is_true(self, reason: CloseReason, session: Session) -> bool:
         """Whether what has really happened could justify this reason."""
         world, peer = self._world, self._world.other(self._node)
-        if reason is Reason.NOT_PRIMARY:
+        if reason is CloseReason.NOT_PRIMARY:
             return session.pinned
-        if reason is Reason.CANNOT_FORWARD:
+        if reason is CloseReason.CANNOT_FORWARD:
             return not isinstance(peer.client_port, GatewayPort)
-        if reason in (Reason.DATA_LOST, Reason.HISTORY_LOST):
+        if reason in (CloseReason.DATA_LOST, CloseReason.HISTORY_LOST):
             return len(world.lines.all) > 1 or bool(world.ledger.reset_at)
-        if reason is Reason.ROLLED_BACK:
+        if reason is CloseReason.ROLLED_BACK:
             return self._node.snapshots is not None and world.snapshots.has_marked
         since = self._together_at
         others = [each for each in self._history.sessions if each.node == peer.name]
-        if reason is Reason.OVERWRITTEN:
+        if reason is CloseReason.OVERWRITTEN:
             return any(each.last_landed > since for each in others)
         if peer.gateway_port is None or peer.gateway_port.began > since:
             return True  # a new process cannot say what its predecessor did

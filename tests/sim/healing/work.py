@@ -93,7 +93,7 @@ class DigestWork:
         self._reader.turn_ended()
         self.checker.look(self._node)
 
-    # `verify_jobs.Host`.
+    # `verify_jobs.JobHost`.
 
     def in_thread(self, work, done) -> None:
         node = self._node

@@ -1250,7 +1250,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "write-a-repair-after-its-term",
-        "Replica._prepare_write",
+        "LocalReplica._prepare_write",
         "if is_valid():",
         "if True:",
         Rule.REPAIR,
@@ -1266,7 +1266,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "report-a-repair-before-its-sync",
-        "Replica._prepare_write",
+        "LocalReplica._prepare_write",
         "volume.syncs.request(lambda: on_durable(result))",
         "on_durable(result)",
         Rule.MISSED_DIFFERENCE,
@@ -1425,7 +1425,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "write-before-the-save",
         "ClientWrites._pass_gate",
-        "if ticket:",
+        "if save_number:",
         "if not write.length:",
         Rule.SNAPSHOT,
         features="snapshots",
@@ -1433,8 +1433,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "apply-before-the-save",
         "Receiver._passes_gate",
-        "if ticket <= gate.passed:",
-        "if ticket >= 0:",
+        "if save_number <= gate.passed:",
+        "if save_number >= 0:",
         Rule.SNAPSHOT,
         features="snapshots",
     ),
@@ -1515,7 +1515,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "keep-unsynced-snapshots-at-a-start",
         "Area.load",
-        "if catalogue.is_fleeting:",
+        "if index.is_fleeting:",
         "if False:",
         Rule.SNAPSHOT,
         Rule.SNAPSHOT_KEPT,
@@ -1745,8 +1745,8 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "leave-out-a-block-without-saving-it",
-        "Replica.carry_out",
-        "step is Step.ADOPT and self.digests.is_target",
+        "LocalReplica.carry_out",
+        "step is VerifyStep.ADOPT and self.digests.is_target",
         "False",
         Rule.SNAPSHOT,
         Rule.CHANGES,
@@ -1764,14 +1764,14 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "doubt-for-ever",
         "Exchange._comparable",
-        "not (catalogue.doubted and self._may_fetch())",
+        "not (index.doubted and self._may_fetch())",
         "True",
         Rule.SNAPSHOT_KEPT,
         features="snapshots",
     ),
     _mutant(
         "repair-behind-a-newcomer",
-        "Replica._copy_to_guest_again",
+        "LocalReplica._copy_to_guest_again",
         "guest is not None and source is not None and",
         "False and",
         Rule.SPREAD,

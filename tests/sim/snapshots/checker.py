@@ -64,7 +64,7 @@ class Checker:
         self.truth[snapshot.id], self._named[snapshot.name] = image, snapshot
         if snapshot.kind == IMAGE:
             self._images[snapshot.id] = node
-        if snapshot.kind == ROLLBACK and node.core.snapshots.restore.ticket:
+        if snapshot.kind == ROLLBACK and node.core.snapshots.restore.id:
             self._undos.add(snapshot.id)
         if not node.ledger.allows(node.data.image):
             self._stale.add(snapshot.id)
@@ -251,9 +251,9 @@ class Checker:
             keeper = node.core.snapshots.keeper
             if keeper.is_busy or keeper.holdings.has_work:
                 return f"{node.name} is busy"
-            if any(not each.name and each.kind == IMAGE for each in keeper.catalogue.snapshots):
+            if any(not each.name and each.kind == IMAGE for each in keeper.index.snapshots):
                 return f"{node.name} keeps an image"
-            held.append({each.id: each.name for each in keeper.catalogue.snapshots})
+            held.append({each.id: each.name for each in keeper.index.snapshots})
         nodes = self._world.nodes.values()
         # A snapshot that is damaged where it is held cannot be fetched.
         damaged = {each for node in nodes for each in node.core.snapshots.exchange.damaged}
@@ -263,7 +263,7 @@ class Checker:
             if sound[0] != sound[1] or "" in sound[0].values():
                 return f"the nodes hold {held[0]} and {held[1]}"
             for node in nodes:
-                if doubted := set(node.core.snapshots.keeper.catalogue.doubted) - damaged:
+                if doubted := set(node.core.snapshots.keeper.index.doubted) - damaged:
                     return f"{node.name} doubts {sorted(doubted)} for ever"
         for name, snapshot_id in self.taken.items():
             if all(snapshot_id not in each for each in held):

@@ -54,7 +54,7 @@ class Writer:
     ) -> None:
         self._hang = partial(hang, scenario, node)
         self._node, self._backup, self._fate, self._standby = node, backup, fate, standby
-        self._ticket = 0
+        self._restore_id = 0
         self._todo: list[int] = []
         #: The verdict that has ended it.
         self.verdicts: list[Verdict] = []
@@ -76,8 +76,8 @@ class Writer:
         self._node.command(command, answered)
 
     def _compare(self, begun: Verdict) -> None:
-        node, self._ticket = self._node, begun.cause.fields["ticket"]
-        if node.core.snapshots.restore.ticket != self._ticket:
+        node, self._restore_id = self._node, begun.cause.fields["restore_id"]
+        if node.core.snapshots.restore.id != self._restore_id:
             return
         node.core.snapshots.restore.on_connected()
         size_bytes = node.core.served_bytes
@@ -85,7 +85,7 @@ class Writer:
         image = node.data.image
         spans = (slice(at, at + CHUNK_BYTES) for at in range(0, size_bytes, CHUNK_BYTES))
         self._todo = [span.start for span in spans if image[span] != self._backup[span]]
-        self._ask(actions.AllowRestoreWrites(self._ticket, 0), self._write)
+        self._ask(actions.AllowRestoreWrites(self._restore_id, 0), self._write)
         if self._fate == "leaves early":
             self._leave_early()
 
@@ -100,11 +100,11 @@ class Writer:
             self._leave()
 
     def _leave(self) -> None:
-        self._node.turn(lambda: self._node.core.snapshots.on_writer_left(self._ticket))
+        self._node.turn(lambda: self._node.core.snapshots.on_writer_left(self._restore_id))
 
     def _write(self, _verdict: Verdict | None = None) -> None:
         node, work = self._node, self._node.snapshots
-        if node.core.snapshots.restore.ticket != self._ticket or self._fate == "leaves early":
+        if node.core.snapshots.restore.id != self._restore_id or self._fate == "leaves early":
             return
         leaves = self._fate == "leaves" and len(self._todo) < 3
         if leaves:
@@ -118,7 +118,7 @@ class Writer:
         else:
             work.finishing = self._backup
             name = f"r{node.world.next_version()}"
-            self._ask(actions.FinishRestore(self._ticket, name, self._standby), self._ended)
+            self._ask(actions.FinishRestore(self._restore_id, name, self._standby), self._ended)
 
     def _submit(self, offset: int) -> None:
         data, work = self._backup[offset : offset + CHUNK_BYTES], self._node.snapshots
@@ -126,7 +126,7 @@ class Writer:
         op = work.request(offset, len(data), None if is_zeroes else data)
         work.enter(op)
         kind = WriteKind.TRIM if is_zeroes else WriteKind.WRITE
-        self._node.core.snapshots.restore.write(self._ticket, op, kind, offset, len(data))
+        self._node.core.snapshots.restore.write(self._restore_id, op, kind, offset, len(data))
 
     def _ended(self, verdict: Verdict) -> None:
         self._node.snapshots.finishing = None

@@ -233,9 +233,7 @@ def mend(world: World) -> None:
         primary.command(actions.Activate(), lambda _verdict: None)
     if (snapshots.rollback.status() or {}).get("problem") and not snapshots.rollback.is_running:
         theirs = (
-            other.core.snapshots.keeper.catalogue
-            if other.running
-            else snapshot_index.SnapshotIndex()
+            other.core.snapshots.keeper.index if other.running else snapshot_index.SnapshotIndex()
         )
         target_id = snapshots.keeper.pinned_id
         is_offered = theirs.find(target_id) is not None and target_id not in theirs.doubted

@@ -32,7 +32,7 @@ def scenario() -> Iterator[Scenario]:
 
 
 def _held(node: Node) -> list[str]:
-    return [each.name for each in node.core.snapshots.keeper.catalogue.snapshots if each.name]
+    return [each.name for each in node.core.snapshots.keeper.index.snapshots if each.name]
 
 
 @pytest.mark.parametrize("name", NODE_NAMES)

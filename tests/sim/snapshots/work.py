@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from repl.core.model import snapshot_jobs as jobs
-from repl.core.model.snapshot_jobs import Result, SnapshotJob
+from repl.core.model.snapshot_jobs import SnapshotJob, SnapshotResult
 from repl.node.worker.datapath.snapshot_jobs import SnapshotJobs
 from tests.sim.client_port import ClientPort
 from tests.sim.disk import SECTOR_BYTES
@@ -86,12 +86,12 @@ class SnapshotWork:
 
     # `SnapshotCore`, between the jobs and the real one.
 
-    def job_done(self, number: int, result: Result) -> None:
+    def job_done(self, number: int, result: SnapshotResult) -> None:
         for op, *_ in result.writes:
             self.enter(op)
         self._node.core.snapshots.job_done(number, result)
 
-    def job_moved(self, number: int, result: Result) -> None:
+    def job_moved(self, number: int, result: SnapshotResult) -> None:
         self._node.core.snapshots.job_moved(number, result)
 
     # The owner of the writes of a rollback or a restore.

@@ -14,7 +14,7 @@ from typing import Any, Final
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.differences import Span
 from repl.core.model.snapshot_index import BACKUP, IMAGE, Snapshot
-from repl.core.model.snapshot_jobs import Result
+from repl.core.model.snapshot_jobs import SnapshotResult
 from repl.core.wire import DIGEST_BYTES
 from repl.disk.delta import chain
 from repl.disk.delta import format as formats
@@ -178,7 +178,7 @@ def send(
     return payload, None
 
 
-def sum_up(area: Area, snapshot_id: int, base_id: int, cursor: int) -> Result:
+def sum_up(area: Area, snapshot_id: int, base_id: int, cursor: int) -> SnapshotResult:
     """Return the result of a `Sum`. It names the snapshot in which it meets damage."""
     size_bytes = _held(area, snapshot_id)[1].size_bytes
     total, left = 0, CHECK_BYTES // BLOCK_BYTES
@@ -189,14 +189,16 @@ def sum_up(area: Area, snapshot_id: int, base_id: int, cursor: int) -> Result:
             try:
                 both.append(read(area, each, offset, length))
             except formats.Damaged as error:
-                return Result(error=str(error.strerror), damaged=((each, str(error.strerror)),))
+                return SnapshotResult(
+                    error=str(error.strerror), damaged=((each, str(error.strerror)),)
+                )
         for at in range(0, length, BLOCK_BYTES):
             own, other = (data[at : at + BLOCK_BYTES] for data in both)
             if own != other:
                 total ^= int.from_bytes(digest_of((offset + at).to_bytes(8) + own))
         if not (left := left - step):
-            return Result(payload=total.to_bytes(DIGEST_BYTES), cursor=first + step)
-    return Result(payload=total.to_bytes(DIGEST_BYTES))
+            return SnapshotResult(payload=total.to_bytes(DIGEST_BYTES), cursor=first + step)
+    return SnapshotResult(payload=total.to_bytes(DIGEST_BYTES))
 
 
 def restore(area: Area, snapshot_id: int, cursor: int) -> tuple[list[Write], int | None]:

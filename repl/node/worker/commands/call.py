@@ -8,7 +8,7 @@ from functools import cached_property, partial
 from typing import Final, TypeVar
 
 from repl.api.commands import JsonObject
-from repl.core.actions import Action
+from repl.core.actions import VolumeAction
 from repl.core.model.verdict import Verdict
 from repl.core.volume import Volume
 from repl.messages.errors import NoSuchThing, Refused
@@ -48,13 +48,13 @@ class Call:
     def volume(self) -> Volume:
         return self.data_path.volume
 
-    async def ask(self, action: Action) -> Verdict:
+    async def ask(self, action: VolumeAction) -> Verdict:
         """Give the core an action, and return its verdict."""
         answered: asyncio.Future[Verdict] = asyncio.get_running_loop().create_future()
         self.data_path.command(action, partial(resolve, answered))
         return await answered
 
-    async def follow(self, key: Hashable, action: Action) -> Verdict | None:
+    async def follow(self, key: Hashable, action: VolumeAction) -> Verdict | None:
         """Return the verdict of a long action, or None after `FOLLOW_S` while it runs.
 
         The action goes on if the caller leaves. A later call with an equal key waits for it again.

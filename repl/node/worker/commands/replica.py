@@ -72,7 +72,7 @@ async def adopt(call: Call, command: Adopt) -> JsonObject:
     code, did = ("COPY_DISCARDED", "discarded") if discard else ("COPY_ADOPTED", "adopted")
     if not is_new_file:  # that overrules nothing, so it needs no warning
         served.emit(code, f"{operator(by)} {did} the replica on {served.node}", by=by)
-    return {"warnings": [text for _, text in served.require_open().store.warnings]}
+    return {"warnings": [text for _, text in served.require_open().files.warnings]}
 
 
 async def hand_over_to_peer(call: Call, by: str) -> None:

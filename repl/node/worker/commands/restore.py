@@ -47,7 +47,7 @@ async def begin(call: Call, command: RestoreBegin) -> JsonObject:
     require_granted(_what(call), verdict)
     fields = verdict.cause.fields
     export = f"{call.served.name}@{restore_export.name_of(fields['ticket'])}"
-    return {"ticket": fields["ticket"], "export": export, "undo": fields["undo"]}
+    return {"ticket": fields["restore_id"], "export": export, "undo": fields["undo"]}
 
 
 @handles(RestoreWrite)

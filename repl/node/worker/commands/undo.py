@@ -16,13 +16,13 @@ from repl.node.worker.commands.call import Call, handles
 @handles(UndoList)
 async def list_versions(call: Call, _command: UndoList) -> JsonObject:
     volume, engine = call.volume, call.served.require_open()
-    store, area = engine.store, engine.store.undo
+    files, area = engine.files, engine.files.undo
     engine.undo_room_bytes = await asyncio.to_thread(area.room_bytes)
     own = Room(engine.undo_room_bytes, area.has_whole_version)
     return {
         "volume": volume.name,
         "node": volume.node,
-        "backing": store.backing.path,
+        "backing": files.backing.path,
         "bytes_max": area.bytes_max,
         "rooms": {
             node: room and {"free_bytes": room.free_bytes, "has_whole": room.has_whole}
@@ -34,7 +34,7 @@ async def list_versions(call: Call, _command: UndoList) -> JsonObject:
 
 @handles(UndoDelete)
 async def delete(call: Call, command: UndoDelete) -> JsonObject:
-    area, number, by = call.served.require_open().store.undo, command.number, command.by
+    area, number, by = call.served.require_open().files.undo, command.number, command.by
     what = f"Cannot delete undo version {number} of {call.here}."
     listing = f"replctl undo list {call.served.name}"
     try:

@@ -39,7 +39,7 @@ SPARE_READ_BYTES_MAX: Final = 16 << 20
 _Holes = list[tuple[int, int]]
 
 
-class Reader:
+class ClientReader:
     """An executor of `Outbox.reads`. A disk error is passed to `failed`."""
 
     def __init__(

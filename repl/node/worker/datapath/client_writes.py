@@ -28,7 +28,7 @@ _WRITE: Final = WriteKind.WRITE
 
 
 class WriterCore(Protocol):
-    """The part of `Volume` that `Writer` uses."""
+    """The part of `Volume` that `ClientWriter` uses."""
 
     @property
     def failed(self) -> str: ...
@@ -38,7 +38,7 @@ class WriterCore(Protocol):
     def space_back(self) -> None: ...
 
 
-class Writer:
+class ClientWriter:
     """An executor of `DiskJob`s. A disk error is passed to `failed`.
 
     `cached` is None in direct mode. Long zeroings run in the pool `background`.

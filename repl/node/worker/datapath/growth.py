@@ -1,4 +1,4 @@
-"""Carrying out the core's `GrowthJob`s: on the store in a thread, or by the device's monitor."""
+"""Carrying out the core's `GrowthJob`s: on the files in a thread, or by the device's monitor."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from nbdserver.disk.threads import IoThreads
-from repl.core.model.growth import NOT_BLANK, GrowthJob, Step
+from repl.core.model.growth import NOT_BLANK, GrowStep, GrowthJob
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.volume import Volume
 from repl.disk.replica import growth
@@ -28,12 +28,12 @@ class Grower:
         self,
         loop: asyncio.AbstractEventLoop,
         volume: Volume,
-        store: ReplicaFiles,
+        files: ReplicaFiles,
         run_turn: Callable[[Callable[[], None]], None],
     ) -> None:
         self._loop = loop
         self._volume = volume
-        self._store = store
+        self._files = files
         self._run_turn = run_turn
         #: The directory of the control socket, beside which the attachments are recorded.
         self.run_dir = ""
@@ -46,27 +46,27 @@ class Grower:
 
     def start(self, job: GrowthJob) -> None:
         """Begin a job. The core hears of its end in a later turn."""
-        if job.step is Step.FINISH:
+        if job.step is GrowStep.FINISH:
             self._tasks.start(self._finish(job), "grow the device")
             return
         self._thread = self._thread or IoThreads(self._loop, "grow", 1)
         self._thread.run(self._work, job, done=lambda _result, error: self._on_worked(job, error))
 
     def close(self) -> None:
-        """Stop all jobs. Blocks until the store is not used any more."""
+        """Stop all jobs. Blocks until the files are not used any more."""
         self._is_closed = True
         self._tasks.cancel()
         if self._thread is not None:
             self._thread.close()
 
     def _work(self, job: GrowthJob) -> None:
-        store, size_bytes, progress = self._store, job.size_bytes, partial(self._on_progress, job)
-        growth.check_room(store, size_bytes)
-        if job.step is Step.PREPARE:
-            growth.check_no_data_is_cut(store, self._volume.name, size_bytes, progress)
-            growth.prepare(store, size_bytes, progress, needs_zeroes=job.overwrites)
+        files, size_bytes, progress = self._files, job.size_bytes, partial(self._on_progress, job)
+        growth.check_room(files, size_bytes)
+        if job.step is GrowStep.PREPARE:
+            growth.check_no_data_is_cut(files, self._volume.name, size_bytes, progress)
+            growth.prepare(files, size_bytes, progress, needs_zeroes=job.overwrites)
         elif not job.overwrites:
-            growth.check_blank(store.backing, size_bytes, progress, self._found_bytes)
+            growth.check_blank(files.backing, size_bytes, progress, self._found_bytes)
 
     def _on_progress(self, job: GrowthJob, remaining_bytes: int) -> None:
         if self._is_closed or job is self._unwanted:
@@ -92,7 +92,7 @@ class Grower:
             repeat = f"replctl volume grow {self._volume.name} {job.size_bytes}"
             verdict = refused("GROW_INCOMPLETE", why, f"to begin again: {repeat}")
         elif isinstance(error, OSError):
-            path = error.filename or self._store.backing.path
+            path = error.filename or self._files.backing.path
             why = f"on {node}, the new space cannot be prepared: {path}: {error.strerror or error}"
             verdict = refused("GROW_NO_ROOM", why, f"on {node}, see: df -h; dmesg | tail")
         elif error is not None:

@@ -40,7 +40,7 @@ from nbdserver.protocol import (
 )
 from nbdserver.requests import Request, Responder
 from repl.core import wire
-from repl.core.actions import Action
+from repl.core.actions import VolumeAction
 from repl.core.model.failover import FailoverMessage, PacemakerView, RegisterResult
 from repl.core.model.fitness import Ailment
 from repl.core.model.outbox import Commit, Outbox, SendJob, WriteKind
@@ -58,8 +58,8 @@ from repl.link.framed_socket import Owner, Piece
 from repl.messages.events import Note
 from repl.node.clock import volume_now_s
 from repl.node.worker.datapath.busy_poll import BusyPoll, Sources
-from repl.node.worker.datapath.client_reads import Reader, add_once
-from repl.node.worker.datapath.client_writes import Writer
+from repl.node.worker.datapath.client_reads import ClientReader, add_once
+from repl.node.worker.datapath.client_writes import ClientWriter
 from repl.node.worker.datapath.growth import Grower
 from repl.node.worker.datapath.latency import ReplicaLatency
 from repl.node.worker.datapath.own_writes import OwnWrites
@@ -94,7 +94,7 @@ class DataPath:
         self,
         loop: asyncio.AbstractEventLoop,
         volume: Volume,
-        store: ReplicaFiles,
+        files: ReplicaFiles,
         *,
         on_note: Callable[[Note], None],
         on_change: Callable[[], None],
@@ -112,8 +112,8 @@ class DataPath:
         self.volume = volume
         volume.set_zeroes_test(_is_zeroes)
         self._loop = loop
-        self.store = store
-        self._backing = store.backing
+        self.files = files
+        self._backing = files.backing
         self._on_note = on_note
         self._on_change = on_change
         self._on_lost = on_lost
@@ -158,22 +158,24 @@ class DataPath:
         #: Why direct I/O or io_uring is not used; empty if neither was refused.
         self.fallback = ""
         self.disk = self._open_disk(direct, ring_for)
-        backing, disk, failed = store.backing, self.disk, volume.disk_failed
+        backing, disk, failed = files.backing, self.disk, volume.disk_failed
         # A write to FUSE waits for another process, which may hang.
         is_cached = backing.direct is None and not is_on_fuse(backing.fileno())
         cached = self._cached = CachedWrites(disk.order) if is_cached else None
         self._applier = Applier(volume, backing, disk, cached, failed)
-        self._writer = Writer(volume, backing, disk, cached, self._zero_threads, failed)
-        self._reader = Reader(volume, backing, disk, self._disk_threads, failed, self.run_turn)
-        self.verify_host = VerifyHost(loop, volume, store, self.run_turn)
+        self._writer = ClientWriter(volume, backing, disk, cached, self._zero_threads, failed)
+        self._reader = ClientReader(
+            volume, backing, disk, self._disk_threads, failed, self.run_turn
+        )
+        self.verify_host = VerifyHost(loop, volume, files, self.run_turn)
         self._resync_reader = ResyncReader(volume, backing, disk, failed, self.verify_host.expected)
         verified = volume.verification.job_done
         self._verify_jobs = VerifyJobs(self.verify_host, backing, disk, verified, failed)
-        self.grower = Grower(loop, volume, store, self.run_turn)
-        self._prober = Prober(store, self._commit_threads, self._disk_threads, self._on_probed)
+        self.grower = Grower(loop, volume, files, self.run_turn)
+        self._prober = Prober(files, self._commit_threads, self._disk_threads, self._on_probed)
         self.snapshot_jobs = SnapshotJobs(
             volume.snapshots,
-            DiskPlace(snapshot_dir, volume.name, volume.node, store.state_dir, backing),
+            DiskPlace(snapshot_dir, volume.name, volume.node, files.state_dir, backing),
             backing,
             disk,
             snapshot_threads,
@@ -183,7 +185,7 @@ class DataPath:
         )
         #: The free space and the undo area's, as last seen by a thread: a filesystem may hang.
         self.space = space_of(backing)
-        self.undo_room_bytes = store.undo.room_bytes()
+        self.undo_room_bytes = files.undo.room_bytes()
         #: The number of the sync that is waiting for earlier frames to be started, or 0.
         self._sync_waiting = 0
         self._wall_s, self._wall_due_s = 0, 0.0
@@ -226,7 +228,7 @@ class DataPath:
 
     def start(self) -> None:
         """Carry out the core's first commit and start the periodic tick."""
-        if not self.store.record.clean or self._backing.direct is not None:
+        if not self.files.record.clean or self._backing.direct is not None:
             self.forget_cached()  # the volume does no I/O until its first commit, which follows
         # The first answer needs a system call that can wait for the disk. Later ones need none.
         self._commit_threads.run(self._backing.takes_space_back, done=_succeeded)
@@ -295,7 +297,7 @@ class DataPath:
 
     def _look_at_backing(self) -> None:
         self.space = claim_space(self._backing)
-        self.undo_room_bytes = self.store.undo.room_bytes()
+        self.undo_room_bytes = self.files.undo.room_bytes()
         self._backing.refuse_if_disturbed()
 
     def _on_probed(self, error: str) -> None:
@@ -522,7 +524,9 @@ class DataPath:
 
     # Commands.
 
-    def command(self, action: Action, answer: Callable[[Verdict], None] | None = None) -> None:
+    def command(
+        self, action: VolumeAction, answer: Callable[[Verdict], None] | None = None
+    ) -> None:
         """Run a turn for an action, and call `answer` when the core has given its verdict."""
         self._answer_number += 1
         if answer is not None:
@@ -582,7 +586,7 @@ class DataPath:
             self.snapshot_jobs.carry_out(box.snapshots)
         if box.keep is not None:
             # The single commit thread puts this before every later commit.
-            begin = self.store.undo.begin
+            begin = self.files.undo.begin
             self._commit_threads.run(begin, box.keep.value, done=self._on_undo_changed)
         if box.commit is not None:
             self._commit(box.commit)
@@ -665,7 +669,7 @@ class DataPath:
         closing = commit.record is not None and commit.record.clean
         idle = closing and self.volume.is_drained and not (self._peers or self.disk.pending)
         self._commit_threads.run(
-            self.store.commit,
+            self.files.commit,
             commit,
             idle,
             done=lambda pins, error: self._committed(commit.number, pins, error),

@@ -16,12 +16,12 @@ class Prober:
 
     def __init__(
         self,
-        store: ReplicaFiles,
+        files: ReplicaFiles,
         commit_thread: IoThreads,
         disk_threads: IoThreads,
         done: Callable[[str], None],
     ) -> None:
-        self._store = store
+        self._files = files
         self._commit_thread = commit_thread
         self._disk_threads = disk_threads
         self._done = done
@@ -29,7 +29,7 @@ class Prober:
 
     def start(self, probe: Probe) -> None:
         """Begin a probe. The metadata file belongs to the commit thread."""
-        self._commit_thread.run(self._store.probe_metadata, done=partial(self._on_metadata, probe))
+        self._commit_thread.run(self._files.probe_metadata, done=partial(self._on_metadata, probe))
 
     def close(self) -> None:
         """Begin no further step."""
@@ -37,11 +37,11 @@ class Prober:
 
     def _on_metadata(self, probe: Probe, _result: object, error: Exception | None) -> None:
         if error is not None and is_disk_error(error):
-            self._done(f"{self._store.metadata_path}: {error}")
+            self._done(f"{self._files.metadata_path}: {error}")
         elif not self._is_closed:
-            backing = self._store.backing
+            backing = self._files.backing
             self._disk_threads.run(probe_backing, backing, probe.syncs, done=self._on_backing)
 
     def _on_backing(self, _result: object, error: Exception | None) -> None:
         has_failed = error is not None and is_disk_error(error)
-        self._done(f"{self._store.backing.path}: {error}" if has_failed else "")
+        self._done(f"{self._files.backing.path}: {error}" if has_failed else "")

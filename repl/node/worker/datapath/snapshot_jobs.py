@@ -16,7 +16,7 @@ from nbdserver.disk.queue import DiskQueue, Io
 from nbdserver.disk.threads import IoThreads
 from repl.core.model import snapshot_jobs as jobs
 from repl.core.model.coverage import Cover
-from repl.core.model.snapshot_jobs import Result, SnapshotJob, Span
+from repl.core.model.snapshot_jobs import SnapshotJob, SnapshotResult, Span
 from repl.disk.delta.delta import Piece
 from repl.disk.delta.format import BLOCK_BYTES
 from repl.disk.replica.digests import Expected
@@ -35,8 +35,8 @@ MakeRequest = Callable[[int, int, bytes | None], Hashable]
 class SnapshotCore(Protocol):
     """The part of `Snapshots` that `SnapshotJobs` uses."""
 
-    def job_done(self, number: int, result: Result) -> None: ...
-    def job_moved(self, number: int, result: Result) -> None: ...
+    def job_done(self, number: int, result: SnapshotResult) -> None: ...
+    def job_moved(self, number: int, result: SnapshotResult) -> None: ...
 
 
 class _Waiting:
@@ -144,15 +144,15 @@ class SnapshotJobs:
         self._is_working = True
         self._area_thread.run(partial(self._work, batch), done=partial(self._on_worked, batch))
 
-    def _work(self, batch: list[_Waiting]) -> Result:
+    def _work(self, batch: list[_Waiting]) -> SnapshotResult:
         last = batch[-1]
         area, job, error = last.area, last.job, ""
         try:
             if isinstance(job.work, jobs.Purge):
                 self._place.purge()
-                return Result()
+                return SnapshotResult()
             if area is None or area.is_void:
-                return Result(error="the snapshots were given up")
+                return SnapshotResult(error="the snapshots were given up")
             area.bytes_max, area.pinned_id = job.bytes_max, job.pinned_id
             try:
                 saves = [each.job.work for each in batch if isinstance(each.job.work, jobs.Save)]
@@ -162,17 +162,17 @@ class SnapshotJobs:
                 error = str(refusal.strerror)
             given_up, damaged = area.take_given_up(), area.take_damaged()
             holdings = area.holdings(looks=bool(given_up) or not saves)
-            return Result(holdings, error, given_up=given_up, damaged=damaged)
+            return SnapshotResult(holdings, error, given_up=given_up, damaged=damaged)
         except OSError as failure:
             if area is not None:
                 area.is_void = True
-            return Result(error=_describe(failure))
+            return SnapshotResult(error=_describe(failure))
 
     def _checker(self, covers: Iterable[Cover]) -> Checker | None:
         return None if self._expected is None else Checker(self._expected, covers)
 
     def _on_worked(
-        self, batch: list[_Waiting], result: Result | None, bug: Exception | None
+        self, batch: list[_Waiting], result: SnapshotResult | None, bug: Exception | None
     ) -> None:
         if bug is not None:
             raise bug
@@ -185,7 +185,7 @@ class SnapshotJobs:
         self._start()
         self._run_turn(partial(self._report, batch, last_number, result))
 
-    def _report(self, batch: list[_Waiting], last_number: int, result: Result) -> None:
+    def _report(self, batch: list[_Waiting], last_number: int, result: SnapshotResult) -> None:
         if not batch:
             self._core.job_moved(last_number, result)
         for waiting in batch:
@@ -195,39 +195,47 @@ class SnapshotJobs:
 
     # Jobs that only read.
 
-    def _read(self, area: Area | None, work: jobs.Read) -> Result:
+    def _read(self, area: Area | None, work: jobs.Read) -> SnapshotResult:
         try:
             if area is None:
                 raise reading.Gone
             if isinstance(work, jobs.Measure):
-                return Result(count_bytes=reading.measure(area, work.snapshot_id, work.checks))
+                return SnapshotResult(
+                    count_bytes=reading.measure(area, work.snapshot_id, work.checks)
+                )
             if isinstance(work, jobs.Send):
                 place = work.snapshot_id, work.base_id, work.cursor
                 checker = self._checker(work.covers)
                 payload, cursor = reading.send(area, *place, work.payload_bytes_max, checker)
                 unsaved = tuple(checker.seen) if checker else ()
-                return Result(payload=payload, cursor=cursor, unsaved=unsaved)
+                return SnapshotResult(payload=payload, cursor=cursor, unsaved=unsaved)
             if isinstance(work, jobs.Lend):
                 checker = self._checker(work.covers)
                 lent = reading.read(area, work.snapshot_id, work.offset, work.length, checker)
-                return Result(payload=bytes(lent), unsaved=tuple(checker.seen) if checker else ())
+                return SnapshotResult(
+                    payload=bytes(lent), unsaved=tuple(checker.seen) if checker else ()
+                )
             if isinstance(work, jobs.Sum):
                 return reading.sum_up(area, work.snapshot_id, work.base_id, work.cursor)
             if isinstance(work, jobs.Check):
                 damaged, count_bytes, cursor = reading.check(area, work.cursor)
-                return Result(damaged=(*damaged.items(),), count_bytes=count_bytes, cursor=cursor)
+                return SnapshotResult(
+                    damaged=(*damaged.items(),), count_bytes=count_bytes, cursor=cursor
+                )
             found, cursor = reading.restore(area, work.snapshot_id, work.cursor)
             writes = tuple(
                 (self._make_request(offset, length, data), offset, length, data is None)
                 for offset, length, data in found
             )
-            return Result(writes=writes, cursor=cursor)
+            return SnapshotResult(writes=writes, cursor=cursor)
         except Contradicted as error:
-            return Result(error=_describe(error), unsaved=tuple(error.spans))
+            return SnapshotResult(error=_describe(error), unsaved=tuple(error.spans))
         except OSError as error:
-            return Result(error=_describe(error), is_damaged=not isinstance(error, reading.Gone))
+            return SnapshotResult(
+                error=_describe(error), is_damaged=not isinstance(error, reading.Gone)
+            )
 
-    def _on_read(self, number: int, result: Result | None, bug: Exception | None) -> None:
+    def _on_read(self, number: int, result: SnapshotResult | None, bug: Exception | None) -> None:
         if bug is not None:
             raise bug
         assert result is not None

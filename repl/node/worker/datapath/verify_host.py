@@ -11,7 +11,7 @@ from nbdserver.disk.threads import Done, IoThreads
 from repl.core.model.coverage import Cover
 from repl.core.model.differences import Span
 from repl.core.model.findings import Findings
-from repl.core.model.verify_jobs import READS_MAX, Result
+from repl.core.model.verify_jobs import READS_MAX, VerifyResult
 from repl.core.volume import Volume
 from repl.disk.replica import digests
 from repl.disk.replica.digests import DigestFile, Expected
@@ -21,18 +21,18 @@ from repl.disk.replica.uncached import UncachedReader
 
 
 class VerifyHost:
-    """The real `verify_jobs.Host`. `in_turn` runs its argument in a turn of the data path."""
+    """The real `verify_jobs.JobHost`. `in_turn` runs its argument in a turn of the data path."""
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
         volume: Volume,
-        store: ReplicaFiles,
+        files: ReplicaFiles,
         in_turn: Callable[[Callable[[], None]], None],
     ) -> None:
         self._loop = loop
         self._volume = volume
-        self._store = store
+        self._files = files
         self._in_turn = in_turn
         self._file: FindingsFile | None = None
         self._digests: DigestFile | None = None
@@ -44,7 +44,7 @@ class VerifyHost:
 
     def open(self, state_dir: str, *, keeps_digests: bool = True) -> None:
         """Give the core the findings of the last process. Without this call it does not verify."""
-        self._file = FindingsFile(state_dir, self._store.record.node_id)
+        self._file = FindingsFile(state_dir, self._files.record.node_id)
         findings, problem = self._file.load()
         if problem:
             self._volume.note("warning", f"{self._file.path} is ignored: {problem}")
@@ -79,8 +79,8 @@ class VerifyHost:
         """Whether findings are on their way to the file."""
         return self._file_thread is not None and self._file_thread.pending > 0
 
-    def in_thread(self, work: Callable[[], Result], done: Done[Result]) -> None:
-        def on_done(result: Result | None, error: Exception | None) -> None:
+    def in_thread(self, work: Callable[[], VerifyResult], done: Done[VerifyResult]) -> None:
+        def on_done(result: VerifyResult | None, error: Exception | None) -> None:
             self._in_turn(partial(done, result, error))
 
         self._read_threads = self._read_threads or IoThreads(self._loop, "verify", READS_MAX + 1)
@@ -97,11 +97,11 @@ class VerifyHost:
 
     def _opened(self) -> UncachedReader:
         with self._reader_lock:
-            self._reader = self._reader or UncachedReader(self._store.backing)
+            self._reader = self._reader or UncachedReader(self._files.backing)
             return self._reader
 
     def exempt(self, spans: list[Span]) -> None:
-        self._store.exempt_from_samples(spans)
+        self._files.exempt_from_samples(spans)
 
     def keep(self, findings: Findings) -> None:
         assert self._file is not None

@@ -17,17 +17,17 @@ from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.findings import Findings
 from repl.core.model.verify_jobs import (
     UNREADABLE,
-    Checked,
+    CheckedBlocks,
     Digest,
+    DigestOffer,
     Exempt,
     Keep,
-    Offer,
-    Read,
-    Result,
+    ReadBlocks,
     StoreDigests,
     VerifyJob,
+    VerifyResult,
     Wake,
-    Write,
+    WriteBlocks,
 )
 from repl.disk.replica.backing import Backing, is_bad_sector, is_no_space
 from repl.disk.replica.digests import (
@@ -39,12 +39,12 @@ from repl.disk.replica.digests import (
 from repl.disk.replica.uncached import READ_BYTES_MAX, digest_of, digest_of_zeroes
 
 
-class Host(Protocol):
+class JobHost(Protocol):
     """The clock, threads and files that the jobs need. Each callback runs in a turn of its own."""
 
     @property
     def digests(self) -> DigestFile: ...
-    def in_thread(self, work: Callable[[], Result], done: Done[Result]) -> None: ...
+    def in_thread(self, work: Callable[[], VerifyResult], done: Done[VerifyResult]) -> None: ...
     def after(self, delay_s: float, action: Callable[[], None]) -> None: ...
     def hole_end(self, offset: int) -> int: ...
     def read(self, offset: int, length: int) -> memoryview: ...
@@ -58,7 +58,7 @@ class _Check:
     def __init__(self, expected: Expected, makes_offers: bool) -> None:
         self._expected, self._makes_offers = expected, makes_offers
         self._contradicted = 0
-        self._offers: list[Offer] = []
+        self._offers: list[DigestOffer] = []
 
     def add(self, offset: int, length: int, digest: bytes, data: memoryview | None) -> None:
         """Check a unit with this digest. `data` is None for a hole."""
@@ -78,11 +78,13 @@ class _Check:
         )
         self._contradicted |= expected.contradicted(offset, length, digest, of_blocks) << first
         if ~expected.valid >> first & every:
-            self._offers.append(Offer(offset, length, digest, b"" if data is None else of_blocks()))
+            self._offers.append(
+                DigestOffer(offset, length, digest, b"" if data is None else of_blocks())
+            )
 
-    def result(self) -> Checked:
+    def result(self) -> CheckedBlocks:
         expected = self._expected
-        return Checked(expected.digests, expected.valid, self._contradicted, self._offers)
+        return CheckedBlocks(expected.digests, expected.valid, self._contradicted, self._offers)
 
 
 class VerifyJobs:
@@ -90,10 +92,10 @@ class VerifyJobs:
 
     def __init__(
         self,
-        host: Host,
+        host: JobHost,
         backing: Backing,
         disk: DiskQueue,
-        done: Callable[[int, Result], None],
+        done: Callable[[int, VerifyResult], None],
         failed: Callable[[str], None],
     ) -> None:
         self._host = host
@@ -110,16 +112,16 @@ class VerifyJobs:
                 host.in_thread(partial(self._digest, job), partial(self._on_read, job.number))
             elif isinstance(job, StoreDigests):
                 host.in_thread(partial(self._store, job), partial(self._on_read, job.number))
-            elif isinstance(job, Read):
+            elif isinstance(job, ReadBlocks):
                 host.in_thread(partial(self._read, job), partial(self._on_read, job.number))
-            elif isinstance(job, Write):
+            elif isinstance(job, WriteBlocks):
                 start, end = job.spans[0][0], sum(job.spans[-1])
                 if not job.is_mend:
                     self._backing.expect_writes(job.spans)
                 work = partial(self._write, job)
                 self._disk.call(start, end - start, work, self._on_written, job, changes=True)
             elif isinstance(job, Wake):
-                host.after(job.delay_s, partial(self._done, job.number, Result()))
+                host.after(job.delay_s, partial(self._done, job.number, VerifyResult()))
             elif isinstance(job, Exempt):
                 host.exempt(job.spans)
             elif isinstance(job, Keep):
@@ -127,7 +129,7 @@ class VerifyJobs:
             else:
                 host.after(0.0, partial(self._failed, job.reason))
 
-    def _digest(self, job: Digest) -> Result:
+    def _digest(self, job: Digest) -> VerifyResult:
         end, hole_end = job.offset + job.length, self._host.hole_end(job.offset)
         # The blocks of a piece take one read, unless one of them is bad.
         is_piece = job.unit_bytes < job.length <= READ_BYTES_MAX and hole_end < end
@@ -147,14 +149,14 @@ class VerifyJobs:
         if job.cover is not None:
             hole_end = 0 if job.cover.tabled else min(hole_end, job.cover.untabled_end)
         checked = check.result() if check else None
-        return Result(b"".join(digests), hole_end if hole_end >= end else 0, checked=checked)
+        return VerifyResult(b"".join(digests), hole_end if hole_end >= end else 0, checked=checked)
 
-    def _store(self, job: StoreDigests) -> Result:
+    def _store(self, job: StoreDigests) -> VerifyResult:
         try:
             self._host.digests.store(job)
         except OSError as error:
-            return Result(error=error.strerror or str(error))
-        return Result()
+            return VerifyResult(error=error.strerror or str(error))
+        return VerifyResult()
 
     def _try(self, start: int, end: int) -> memoryview | None:
         """Return the content of a range, or None if it has a bad sector."""
@@ -165,22 +167,22 @@ class VerifyJobs:
                 raise
             return None
 
-    def _read(self, job: Read) -> Result:
+    def _read(self, job: ReadBlocks) -> VerifyResult:
         parts = []
         for offset, length in job.spans:
             if (data := self._try(offset, offset + length)) is None:
-                return Result(error=f"byte {offset} cannot be read")
+                return VerifyResult(error=f"byte {offset} cannot be read")
             parts.append(bytes(data))
-        return Result(b"".join(parts))
+        return VerifyResult(b"".join(parts))
 
-    def _on_read(self, number: int, result: Result | None, error: Exception | None) -> None:
+    def _on_read(self, number: int, result: VerifyResult | None, error: Exception | None) -> None:
         if result is not None:
             self._done(number, result)
         else:
             assert isinstance(error, OSError), error
             self._failed(f"read for a verify: {error}")
 
-    def _write(self, job: Write) -> None:
+    def _write(self, job: WriteBlocks) -> None:
         data = memoryview(job.data)
         for offset, length in job.spans:
             if job.is_mend:
@@ -190,10 +192,10 @@ class VerifyJobs:
             data = data[length:]
 
     def _on_written(self, io: Io) -> None:
-        assert isinstance(io.context, Write)
+        assert isinstance(io.context, WriteBlocks)
         if io.error is None:
-            self._done(io.context.number, Result())
+            self._done(io.context.number, VerifyResult())
         elif is_no_space(io.error):
-            self._done(io.context.number, Result(error="no space is left for its replica"))
+            self._done(io.context.number, VerifyResult(error="no space is left for its replica"))
         else:
             self._failed(f"write for a repair: {io.error}")

@@ -14,9 +14,9 @@ from nbdserver.net.sendfile import FileData
 from nbdserver.protocol import NBD_CMD_FLUSH
 from nbdserver.requests import Data, Extents, Part, Request, Responder, StatusRequest
 from repl.core.forwarding.effects import Job
-from repl.node.worker.forwarding.result import Result, block_status, discard, failure
+from repl.node.worker.forwarding.result import RequestResult, block_status, discard, failure
 
-Finished = list[tuple[Job, Result | None]]
+Finished = list[tuple[Job, RequestResult | None]]
 
 
 class Attempts(Responder):
@@ -69,7 +69,7 @@ class Attempts(Responder):
             discard(result)
         self._finished = []
 
-    def _finish(self, request: Request, result: Result | None) -> None:
+    def _finish(self, request: Request, result: RequestResult | None) -> None:
         job = self.jobs.pop(request)
         request.connection = None
         if request.chunk is not None:
@@ -96,7 +96,7 @@ class Attempts(Responder):
     ) -> None:
         if data is not None and not error:
             is_whole = isinstance(data, (bytes, bytearray, memoryview))
-            self._finish(request, Result([data] if is_whole else data, hold))  # type: ignore[list-item]
+            self._finish(request, RequestResult([data] if is_whole else data, hold))  # type: ignore[list-item]
             return
         if hold is not None:
             hold.release()
@@ -112,7 +112,7 @@ class Attempts(Responder):
     def reply_sparse(
         self, request: Request, parts: Sequence[Part], hold: Chunk | None = None
     ) -> None:
-        self._finish(request, Result(parts, hold))
+        self._finish(request, RequestResult(parts, hold))
 
     def reply_status(self, request: Request, statuses: Mapping[int, Extents]) -> None:
         self._finish(request, block_status(statuses))

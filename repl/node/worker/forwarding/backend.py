@@ -18,7 +18,7 @@ from nbdserver.limits import Limits
 from nbdserver.ordering.reconnect_barrier import ReconnectBarrier
 from nbdserver.requests import Request, StatusRequest
 from repl.core import actions
-from repl.core.forwarding.effects import Effects, Job, Reason
+from repl.core.forwarding.effects import CloseReason, Effects, Job
 from repl.core.forwarding.gateway import Gateway
 from repl.core.forwarding.messages import Forward, Message, Reply
 from repl.core.model.timeouts import Timeouts
@@ -30,7 +30,7 @@ from repl.node.worker.forwarding import result as results
 from repl.node.worker.forwarding.attempts import Attempts, Finished
 from repl.node.worker.forwarding.frames import changes_data
 from repl.node.worker.forwarding.link import ForwardingLink
-from repl.node.worker.forwarding.result import Result
+from repl.node.worker.forwarding.result import RequestResult
 from repl.system.tls.stream import TlsSocket
 
 #: A batch of forwarded reads moves on in slices of this many, unless only a few would be left. A
@@ -54,7 +54,7 @@ class ForwardingBackend:
         random_id: Callable[[], int],
         *,
         on_change: Callable[[], None],
-        on_closed: Callable[[Reason, list[str]], None],
+        on_closed: Callable[[CloseReason, list[str]], None],
         on_link_lost: Callable[[str], None],
     ) -> None:
         volume = data_path.volume
@@ -202,7 +202,7 @@ class ForwardingBackend:
         request, result = self.gateway.forwarded(reply.number), reply.result
         if not isinstance(request, Request):
             return
-        assert result is None or isinstance(result, Result)
+        assert result is None or isinstance(result, RequestResult)
         if not results.fits(request, result):
             raise PeerError(f"the reply to the request {reply.number} does not fit it")
         if result is None:
@@ -298,8 +298,8 @@ class ForwardingBackend:
         if effects.new_generation:
             self._loop.call_soon(self._leave_peer_behind)
 
-    def _close_clients(self, closed: list[tuple[Hashable, Reason]]) -> None:
-        names: dict[Reason, list[str]] = {}
+    def _close_clients(self, closed: list[tuple[Hashable, CloseReason]]) -> None:
+        names: dict[CloseReason, list[str]] = {}
         for connection, reason in closed:
             assert isinstance(connection, Connection)
             names.setdefault(reason, []).append(connection.peer_name)
@@ -330,7 +330,7 @@ def _answer(answers: list[tuple[object, object]]) -> None:
         assert isinstance(request, Request)
         connection = request.connection
         assert connection is not None
-        if isinstance(result, Result):
+        if isinstance(result, RequestResult):
             results.deliver(connection, request, result)
         else:
             connection.reply(request)

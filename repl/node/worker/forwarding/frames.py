@@ -28,7 +28,7 @@ from nbdserver.wire.validation import RequestValidator
 from repl.core.forwarding.messages import Forward, Heard, Message, Reply
 from repl.core.wire import PeerError
 from repl.node.worker.forwarding import control
-from repl.node.worker.forwarding.result import Result, block_status, failure
+from repl.node.worker.forwarding.result import RequestResult, block_status, failure
 
 HEADER_BYTES: Final = 40
 #: The largest READ, with room for the table of its parts.
@@ -81,7 +81,7 @@ def encode(message: Message, pieces: list[Data], holds: list[Chunk]) -> None:
         )
     elif isinstance(message, Reply):
         result = message.result
-        if isinstance(result, Result):
+        if isinstance(result, RequestResult):
             _encode_result(message.number, result, pieces, holds)
         else:
             _add(pieces, DONE, b"", message.number)
@@ -91,7 +91,9 @@ def encode(message: Message, pieces: list[Data], holds: list[Chunk]) -> None:
         _add(pieces, CONTROL, control.encode(message), 0)
 
 
-def _encode_result(number: int, result: Result, pieces: list[Data], holds: list[Chunk]) -> None:
+def _encode_result(
+    number: int, result: RequestResult, pieces: list[Data], holds: list[Chunk]
+) -> None:
     parts = result.parts
     if result.hold is not None:
         holds.append(result.hold)
@@ -180,7 +182,7 @@ class Decoder:
                 request = self._request(command, flags, offset, length, payload)
                 found.append(Forward(number, request, changes_data(command), offset, length))
             elif kind == DATA:
-                found.append(Reply(number, Result([payload])))
+                found.append(Reply(number, RequestResult([payload])))
             elif kind == HEARD:
                 found.append(Heard(number))
             elif kind != CONTROL:
@@ -210,7 +212,7 @@ class Decoder:
         return Request(None, command, flags, b"", offset, length)
 
 
-def _result(kind: int, flags: int, offset: int, length: int, payload: memoryview) -> Result:
+def _result(kind: int, flags: int, offset: int, length: int, payload: memoryview) -> RequestResult:
     if kind == STATUS:
         return block_status(control.decode_statuses(payload))
     if kind == ERROR and flags:
@@ -233,4 +235,4 @@ def _result(kind: int, flags: int, offset: int, length: int, payload: memoryview
             position += size
     if position != len(payload):
         raise PeerError("a READ's parts do not add up to its payload")
-    return Result(parts)
+    return RequestResult(parts)

@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from repl.api.schema import ClientStatus, ClosedClientsStatus, ForwardingStatus, ProblemStatus
-from repl.core.forwarding.effects import Reason
-from repl.core.forwarding.gateway import Route
+from repl.core.forwarding.effects import CloseReason
+from repl.core.forwarding.gateway import GatewayRoute
 from repl.core.model.timeouts import Timeouts
 from repl.messages.events import Note, event
 from repl.node.clock import volume_now_s
@@ -20,19 +20,21 @@ from repl.node.worker_settings import WorkerSettings
 WAIT_REPORTED_S: Final = 2.0
 CLIENTS_SHOWN: Final = 32
 
-_WHY_CLOSED: Final[Mapping[Reason, str]] = {
-    Reason.DATA_LOST: "a replica was promoted with --lose-data, and may lack data that they saw",
-    Reason.ROLLED_BACK: "the volume was rolled back to a snapshot",
-    Reason.HISTORY_LOST: "the primary lacks writes that they saw, as after a split-brain",
-    Reason.SUPERSEDED: (
+_WHY_CLOSED: Final[Mapping[CloseReason, str]] = {
+    CloseReason.DATA_LOST: (
+        "a replica was promoted with --lose-data, and may lack data that they saw"
+    ),
+    CloseReason.ROLLED_BACK: "the volume was rolled back to a snapshot",
+    CloseReason.HISTORY_LOST: "the primary lacks writes that they saw, as after a split-brain",
+    CloseReason.SUPERSEDED: (
         "another client may have begun to write on {peer} while the nodes were apart, "
         "and may have taken their place"
     ),
-    Reason.OVERWRITTEN: (
+    CloseReason.OVERWRITTEN: (
         "a client on {peer} may have written over one of their unanswered writes "
         "while the nodes were apart"
     ),
-    Reason.CANNOT_FORWARD: "this node is not primary, and {peer} takes no forwarded requests",
+    CloseReason.CANNOT_FORWARD: "this node is not primary, and {peer} takes no forwarded requests",
 }
 
 
@@ -55,7 +57,7 @@ class GatewayReport:
         self.link_failure = ""
         #: A client that came before the first route might be closed for a writer that it missed.
         self._accepts_from_s = volume_now_s() + timeouts.meeting_s
-        self._route = Route.WAITING
+        self._route = GatewayRoute.WAITING
         self._waiting_since_s: float | None = None
         self._is_wait_reported = False
         self._refusal_code = ""
@@ -68,12 +70,12 @@ class GatewayReport:
     def update(self) -> None:
         """Emit the events for what has changed. Call it several times a second."""
         route, now_s = self._current_route(), volume_now_s()
-        if route is not Route.WAITING:
+        if route is not GatewayRoute.WAITING:
             self._accepts_from_s = 0.0
-        if route is Route.PEER and self._route is not route:
+        if route is GatewayRoute.PEER and self._route is not route:
             self._emit("FORWARDING_STARTED", f"clients on {self._node} are served by {self._peer}")
         self._route = route
-        if route is not Route.WAITING or not self._backend.gateway.kept:
+        if route is not GatewayRoute.WAITING or not self._backend.gateway.kept:
             self._waiting_since_s, self._is_wait_reported = None, False
         elif self._waiting_since_s is None:
             self._waiting_since_s = now_s
@@ -85,9 +87,9 @@ class GatewayReport:
             self._emit("FORWARDING_REFUSED", refusal["why"], error=refusal["code"])
         self._refusal_code = "" if refusal is None else refusal["code"]
 
-    def on_closed(self, reason: Reason, names: list[str]) -> None:
+    def on_closed(self, reason: CloseReason, names: list[str]) -> None:
         """Record that the gateway has closed these clients."""
-        if reason is Reason.NOT_PRIMARY:
+        if reason is CloseReason.NOT_PRIMARY:
             return  # the ordinary end of a block device's connection
         why = _WHY_CLOSED[reason].format(peer=self._peer)
         self._closed[reason.value] += len(names)
@@ -140,17 +142,17 @@ class GatewayReport:
             {"name": connection.peer_name, "route": route.value, "primary_only": pinned}
             for connection, pinned in ordered[:CLIENTS_SHOWN]
         ]
-        is_waiting = route is Route.WAITING
+        is_waiting = route is GatewayRoute.WAITING
         return {
             "route": route.value,
-            "to": {Route.HERE: self._node, Route.PEER: self._peer}.get(route),
+            "to": {GatewayRoute.HERE: self._node, GatewayRoute.PEER: self._peer}.get(route),
             "accepts": not is_stopping and (not is_waiting or now_s >= self._accepts_from_s),
             "refusal": self.refusal(),
             "waiting_s": now_s - since_s if is_waiting and since_s is not None else None,
             "waits_for": self._why_waiting() if is_waiting else None,
             "clients": clients,
             "primary_only_clients": sum(backend.clients.values()),
-            "peer_clients": gateway.peer_clients if route is Route.HERE else 0,
+            "peer_clients": gateway.peer_clients if route is GatewayRoute.HERE else 0,
             "kept_requests": len(gateway.kept),
             "kept_bytes": sum(connection.bytes_in_flight for connection in backend.clients),
             "forwarded_requests_total": gateway.forwarded_total,
@@ -159,12 +161,12 @@ class GatewayReport:
             "last_closed": self._last_closed,
         }
 
-    def _current_route(self) -> Route:
+    def _current_route(self) -> GatewayRoute:
         gateway = self._backend.gateway
         if not gateway.term:
             return gateway.route
         # A primary takes the last steps towards serving only when a request needs them.
-        return Route.WAITING if gateway.is_held_for_peer else Route.HERE
+        return GatewayRoute.WAITING if gateway.is_held_for_peer else GatewayRoute.HERE
 
     def _why_waiting(self) -> str:
         gateway = self._backend.gateway

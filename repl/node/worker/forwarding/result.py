@@ -9,7 +9,7 @@ from nbdserver.protocol import NBD_CMD_READ
 from nbdserver.requests import Data, Extents, Part, Request, Responder, StatusRequest
 
 
-class Result:
+class RequestResult:
     """An error, the parts of a READ, or block status. A plain success is None instead.
 
     `hold` is a reference to the buffer of `parts`, which whoever uses the result must release.
@@ -26,27 +26,27 @@ class Result:
         self.at: int | None = None
 
 
-def failure(error: int, text: str, at: int | None) -> Result:
+def failure(error: int, text: str, at: int | None) -> RequestResult:
     """Return the result of a request that failed; the arguments are `Responder.reply`'s."""
-    result = Result()
+    result = RequestResult()
     result.error, result.text, result.at = error, text, at
     return result
 
 
-def block_status(statuses: Mapping[int, Extents]) -> Result:
+def block_status(statuses: Mapping[int, Extents]) -> RequestResult:
     """Return the result of a BLOCK_STATUS."""
-    result = Result()
+    result = RequestResult()
     result.statuses = statuses
     return result
 
 
 def discard(result: object) -> None:
     """Release the buffer of a result that no client gets."""
-    if isinstance(result, Result) and result.hold is not None:
+    if isinstance(result, RequestResult) and result.hold is not None:
         result.hold.release()
 
 
-def fits(request: Request, result: Result | None) -> bool:
+def fits(request: Request, result: RequestResult | None) -> bool:
     """Return whether `result`, which the peer sent, can be the reply to `request`."""
     if result is None:
         return request.command != NBD_CMD_READ and not isinstance(request, StatusRequest)
@@ -65,7 +65,7 @@ def fits(request: Request, result: Result | None) -> bool:
     return request.command == NBD_CMD_READ and size_bytes == request.length
 
 
-def deliver(connection: Responder, request: Request, result: Result) -> None:
+def deliver(connection: Responder, request: Request, result: RequestResult) -> None:
     """Queue `result` as the reply to `request`."""
     parts = result.parts
     if result.error:

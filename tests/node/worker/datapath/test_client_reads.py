@@ -373,7 +373,7 @@ def test_fast_zero_is_done_only_where_it_is_known_to_be_fast(
         await done(client, write(0, b"d" * 8192))
         await done(client, request(ZEROES, 0, 4096, flags=fast))
         for flags in (fast | no_hole, fast):
-            served.store.backing._zeroer.can_punch = flags != fast
+            served.files.backing._zeroer.can_punch = flags != fast
             (refused,) = await answers(client, request(ZEROES, 4096, 4096, flags=flags))
             assert refused.error()[0] == nbd.NBD_ENOTSUP
         (chunk,) = await answers(client, read(4096, 4096))

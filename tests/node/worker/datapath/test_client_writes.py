@@ -11,7 +11,7 @@ from nbdserver.disk.cached_writes import CachedWrites
 from nbdserver.disk.threads import IoThreads
 from repl.core.model.outbox import DiskJob, WriteKind
 from repl.disk.replica.backing import Backing
-from repl.node.worker.datapath.client_writes import ZERO_STEP_BYTES, Writer
+from repl.node.worker.datapath.client_writes import ZERO_STEP_BYTES, ClientWriter
 from tests.support.held_disk import HeldThreads, held_queue
 
 NO_SPACE = OSError(errno.ENOSPC, "No space left on device")
@@ -77,7 +77,7 @@ class Bench:
         self.disk, self.core, self.threads = Disk(), Core(), HeldThreads()
         self.failures: list[str] = []
         self.queue = held_queue(self.disk, self.threads)
-        self.writer = Writer(
+        self.writer = ClientWriter(
             self.core,
             cast(Backing, self.disk),
             self.queue,

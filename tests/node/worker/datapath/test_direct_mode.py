@@ -80,8 +80,8 @@ def test_a_read_that_is_on_the_disk_gets_no_reply_after(
         if event == "demotion":
             assert (await served.ask(actions.Demote(True))).ok
         else:
-            os.truncate(served.store.backing.path, 0)
-            os.truncate(served.store.backing.path, SIZE_BYTES)
+            os.truncate(served.files.backing.path, 0)
+            os.truncate(served.files.backing.path, SIZE_BYTES)
         runs_on.set()
         assert await client.read_to_end() == b""
         await eventually(lambda: not served.connection.requests_in_flight, "it is released")

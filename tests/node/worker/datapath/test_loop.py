@@ -20,13 +20,13 @@ from repl.node.worker.datapath.loop import DataPath
 SIZE = 1 << 20
 
 
-def make_engine(loop: asyncio.AbstractEventLoop, store: ReplicaFiles, fatal: list[str]) -> DataPath:
+def make_engine(loop: asyncio.AbstractEventLoop, files: ReplicaFiles, fatal: list[str]) -> DataPath:
     numbers = itertools.count(1)
     volume = Volume(
         "r0",
         "alpha",
-        store.record,
-        store.maps,
+        files.record,
+        files.maps,
         boot_id="test",
         random_id=lambda: next(numbers),
         now_s=time.monotonic(),
@@ -35,7 +35,7 @@ def make_engine(loop: asyncio.AbstractEventLoop, store: ReplicaFiles, fatal: lis
     return DataPath(
         loop,
         volume,
-        store,
+        files,
         on_note=lambda _note: None,
         on_change=lambda: None,
         on_lost=lambda _name, _reason: None,
@@ -46,16 +46,16 @@ def make_engine(loop: asyncio.AbstractEventLoop, store: ReplicaFiles, fatal: lis
 def test_closing_with_a_commit_under_way_starts_nothing_new(tmp_path: Path) -> None:
     loop = asyncio.new_event_loop()
     numbers = itertools.count(100)
-    store = open_replica(
+    files = open_replica(
         str(tmp_path), "r0", SIZE, str(tmp_path / "r0.img"), (), lambda: next(numbers)
     )
     fatal: list[str] = []
-    engine = make_engine(loop, store, fatal)
+    engine = make_engine(loop, files, fatal)
     # The first commit is in a thread now; its end would lead to the first generation's sync.
     engine.start()
     assert not engine.volume.state.commits.idle
     engine.close()
-    store.close()
+    files.close()
     loop.close()
     assert fatal == []
     assert engine.volume.record.fresh, "nothing was begun after the end"
@@ -68,18 +68,18 @@ def test_after_an_unclean_close_nothing_happens_before_the_cache_is_forgotten(
     """What an earlier process failed to write is shown by the cache, and is not on the disk."""
     numbers = itertools.count(100)
     arguments = (str(tmp_path), "r0", SIZE, str(tmp_path / "r0.img"), ())
-    store = open_replica(*arguments, lambda: next(numbers))
-    record = replace(store.record, clean=clean)
-    store.metadata.carry_out(store.metadata.prepare(Commit(1, record)))
-    store.close()
-    store = open_replica(*arguments, lambda: next(numbers))
+    files = open_replica(*arguments, lambda: next(numbers))
+    record = replace(files.record, clean=clean)
+    files.metadata.carry_out(files.metadata.prepare(Commit(1, record)))
+    files.close()
+    files = open_replica(*arguments, lambda: next(numbers))
     done: list[str] = []
     monkeypatch.setattr(Backing, "forget_cached", lambda _: done.append("forgotten"))
     monkeypatch.setattr(Metadata, "carry_out", lambda *_: done.append("commit"))
     loop = asyncio.new_event_loop()
-    engine = make_engine(loop, store, [])
+    engine = make_engine(loop, files, [])
     engine.start()
     engine.close()
-    store.close()
+    files.close()
     loop.close()
     assert done == (["commit"] if clean else ["forgotten", "commit"])

@@ -10,7 +10,7 @@ from nbdserver.requests import Request, StatusRequest
 from repl.core.forwarding.messages import Forward, Heard, Reply
 from repl.link.preamble import encode_refusal
 from repl.node.worker.forwarding.link import BUFFER_BYTES, ForwardingLink
-from repl.node.worker.forwarding.result import Result, block_status, failure, fits
+from repl.node.worker.forwarding.result import RequestResult, block_status, failure, fits
 from tests.fuzz.fake_loop import FakeLoop, FakeSocket
 from tests.fuzz.forwarding_link import encoded
 
@@ -45,7 +45,11 @@ def test_received_payloads_stay_intact_while_later_ones_arrive():
 @pytest.mark.parametrize("ends", ["sent", "closed"])
 def test_buffers_are_held_until_the_socket_has_their_bytes(ends):
     chunk = ChunkPool(ByteBudget(), 1 << 30, 0).take()
-    messages = [write(1, chunk.view[:90_000], chunk), Reply(2, Result([b"ab", 7], chunk)), Heard(3)]
+    messages = [
+        write(1, chunk.view[:90_000], chunk),
+        Reply(2, RequestResult([b"ab", 7], chunk)),
+        Heard(3),
+    ]
     link, loop, sock, _, _ = link_to([], random.Random(2))
     chunk.retain()  # the result's reference
     link.send_messages(messages)
@@ -80,8 +84,8 @@ def test_only_a_fitting_reply_is_passed_to_a_client():
     for result, fitting in (
         (None, {"write"}),
         (failure(95, "", None), set(requests)),
-        (Result([b"a", 3]), {"read"}),
-        (Result([b"abc"]), set()),
+        (RequestResult([b"a", 3]), {"read"}),
+        (RequestResult([b"abc"]), set()),
         (block_status({1: [(4, 0)]}), {"status"}),
         (block_status({1: [(5, 0)]}), set()),
         (block_status({2: [(4, 0)]}), set()),

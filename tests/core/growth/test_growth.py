@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from repl.core import actions
-from repl.core.model.growth import NOT_BLANK, GrowOrder, Step
+from repl.core.model.growth import NOT_BLANK, GrowOrder, GrowStep
 from repl.core.model.states import Phase
 from tests.sim import growth_work
 from tests.sim.geometry import Geometry, applied
@@ -34,7 +34,7 @@ def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
         yield world
 
 
-def step_of(node: Node) -> Step | None:
+def step_of(node: Node) -> GrowStep | None:
     job = node.core.parts.growth.local.running
     return job and job.step
 
@@ -60,7 +60,7 @@ def grow_without_beta(world: World) -> None:
 
 def test_a_confirmation_and_its_zeroing_do_not_outlive_their_connection(world: World) -> None:
     order(world.alpha, GrowOrder(GROWN_BYTES, frozenset({"beta"})))
-    until(world, lambda: step_of(world.beta) is Step.PREPARE)
+    until(world, lambda: step_of(world.beta) is GrowStep.PREPARE)
     grow_without_beta(world)
     until(world, lambda: problem_of(world.beta) == NOT_BLANK)
     assert (world.beta.core.size_bytes, world.alpha.serving) == (FIRST_BYTES, True)
@@ -91,7 +91,7 @@ def test_no_confirmation_is_asked_for_while_a_node_lacks_room(world: World) -> N
 @pytest.mark.parametrize("name", ["alpha", "beta"])
 def test_either_node_stops_the_check(world: World, name: str) -> None:
     node, verdicts = world.nodes[name], order(world.alpha, GrowOrder(GROWN_BYTES))
-    until(world, lambda: step_of(world.beta) is Step.CHECK)
+    until(world, lambda: step_of(world.beta) is GrowStep.CHECK)
     node.command(actions.StopGrow(), verdicts.append)
     until(world, lambda: len(verdicts) == 2)
     assert [verdict.code for verdict in verdicts] == ["", "GROW_INCOMPLETE"]

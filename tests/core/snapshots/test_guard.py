@@ -9,7 +9,7 @@ from repl.core.model.differences import Difference
 from repl.core.model.record import Bitmaps
 from repl.core.model.snapshot_index import BACKUP, OPERATOR, Snapshot, SnapshotIndex
 from repl.core.model.snapshot_jobs import Save
-from repl.core.snapshots.guard import CHECKS_MAX, Guard
+from repl.core.snapshots.guard import CHECKS_MAX, SaveGuard
 
 BLOCK, SIZE_BYTES = 4096, 4 << 20
 
@@ -23,8 +23,8 @@ def volume():
 
 
 def checked(guard, spans, kind=OPERATOR):
-    catalogue = SnapshotIndex(snapshots=(Snapshot(1, 1, "s", kind, 0, SIZE_BYTES),))
-    covers = guard.with_covers(Save(spans, []), catalogue).covers
+    index = SnapshotIndex(snapshots=(Snapshot(1, 1, "s", kind, 0, SIZE_BYTES),))
+    covers = guard.with_covers(Save(spans, []), index).covers
     return [span for each in covers for span in spans_of(each.offset, each.length, each.covered)]
 
 
@@ -43,14 +43,14 @@ def test_a_digest_outlives_only_the_change_that_waits_for_the_save(volume, since
     volume.coverage.on_change(0, 2 * BLOCK)
     since(volume.coverage)
     assert (
-        checked(Guard(volume, SimpleNamespace(damaged=())), [(0, 2 * BLOCK)])
+        checked(SaveGuard(volume, SimpleNamespace(damaged=())), [(0, 2 * BLOCK)])
         == [(BLOCK, BLOCK)] * is_valid
     )
 
 
 def test_beyond_the_budget_only_known_damage_and_a_backups_blocks_are_checked(volume):
     verify = SimpleNamespace(damaged=())
-    guard, span = Guard(volume, verify), (0, 4 * BLOCK)
+    guard, span = SaveGuard(volume, verify), (0, 4 * BLOCK)
     assert len(checked(guard, [span] * (CHECKS_MAX + 9))) == CHECKS_MAX
     assert checked(guard, [span], BACKUP) == [span]
     verify.damaged = (Difference(3 * BLOCK, 5 * BLOCK, 2 * BLOCK),)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from repl.core.membership.rewind import discard_unacknowledged, roll_back
+from repl.core.membership.rewind import discard_unacknowledged, rewind
 from repl.core.model.outbox import MapName
 from repl.core.model.states import Phase
 from tests.core.every_phase import at, split_pair
@@ -21,7 +21,7 @@ def test_the_record_names_the_fork_and_everything_the_copy_changed() -> None:
     fork = volume.record.lineage[1]
     dirty = [first for first, _ in volume.maps.dirty["alpha"].runs()]
     assert dirty
-    roll_back(node.peer_state)
+    rewind(node.peer_state)
     assert volume.record.generation == fork
     assert volume.record.inconsistent and not volume.record.everything_suspect
     assert volume.record.source_generation == node.other.volume.record.generation.id
@@ -39,7 +39,7 @@ def test_the_record_covers_every_extent_with_an_intent() -> None:
     pair.connect()
     pair.run()
     assert node.peer_state.phase is Phase.SPLIT_BRAIN
-    roll_back(node.peer_state)
+    rewind(node.peer_state)
     blocks = EXTENT // BLOCK
     assert all(node.volume.maps.remaining.is_set(n) for n in range(blocks, 2 * blocks))
 
@@ -48,14 +48,14 @@ def test_without_a_base_everything_counts_as_changed() -> None:
     node = beta_in_split_brain()
     volume = node.begin_turn()
     volume.state.set_base("alpha", 0)
-    roll_back(node.peer_state)
+    rewind(node.peer_state)
     assert volume.maps.remaining.set_bytes == volume.size_bytes
 
 
 def test_facts_and_map_go_into_one_commit() -> None:
     node = beta_in_split_brain()
     volume = node.begin_turn()
-    roll_back(node.peer_state)
+    rewind(node.peer_state)
     volume.state.commits.request(with_maps=True)
     commit = volume.take().commit
     assert commit is not None and commit.record is not None
@@ -75,7 +75,7 @@ def test_what_was_answered_is_never_given_up_without_a_person() -> None:
 def test_the_record_survives_a_restart_at_any_time(again: int) -> None:
     node = beta_in_split_brain()
     fork = node.volume.record.lineage[1]
-    roll_back(node.peer_state)
+    rewind(node.peer_state)
     node.volume.state.commits.request(with_maps=True)
     node.pair.run()
     for _ in range(again):
