@@ -55,7 +55,7 @@ class SnapshotExports:
         """Return the backend for one client, or None if this node does not hold the snapshot."""
         snapshots, area = self.engine.volume.snapshots, self.engine.snapshot_jobs.area
         snapshot = snapshots.find(name)
-        if snapshot is None or area is None or area.view.catalogue.find(snapshot.id) is None:
+        if snapshot is None or area is None or area.view.index.find(snapshot.id) is None:
             return None
         return SnapshotExport(self, area, snapshot)
 
@@ -81,7 +81,7 @@ class SnapshotExport:
         self.snapshot = snapshot
         self._exports = exports
         self._area = area
-        self._older = older_bookmarks(area.view.catalogue, snapshot)
+        self._older = older_bookmarks(area.view.index, snapshot)
         self._changes: dict[str, Bitmap | None] = {}
 
     def submit(self, connection: Connection, requests: Sequence[Request]) -> None:

@@ -147,7 +147,7 @@ class Checker:
                     self._check_changes(node, area)
 
     def _check_content(self, node: Node, area: Area) -> None:
-        for snapshot in area.view.catalogue.snapshots:
+        for snapshot in area.view.index.snapshots:
             what = f"{node.name} reads"
             try:
                 found = reading.read(area, snapshot.id, 0, snapshot.size_bytes)
@@ -167,7 +167,7 @@ class Checker:
             self.compared += 1
             if self._digests is not None:
                 self._correct_what_is_refused(node, area, snapshot, found)
-            if node.name not in self.tampered or snapshot.id not in area.view.catalogue.doubted:
+            if node.name not in self.tampered or snapshot.id not in area.view.index.doubted:
                 self._compare(found, snapshot, what)
 
     def _correct_what_is_refused(
@@ -198,9 +198,7 @@ class Checker:
         self._compare_with(node.data.image, whole, what, Rule.ROLLBACK, image_id)
 
     def _check_changes(self, node: Node, area: Area) -> None:
-        marks = sorted(
-            (each.snapshot for each in area.view.catalogue.bookmarks), key=lambda e: e.rank
-        )
+        marks = sorted((each.snapshot for each in area.view.index.bookmarks), key=lambda e: e.rank)
         for older, newer in {
             *itertools.pairwise(marks),
             *zip(marks[:1], marks[-1:], strict=True),

@@ -67,12 +67,12 @@ class AreaView:
     They stay readable after a newer view has dropped them, unless their space is needed.
     """
 
-    catalogue: SnapshotIndex
+    index: SnapshotIndex
     deltas: Mapping[int, Delta]
 
     def look_up(self, snapshot_id: int, first: int, count: int) -> list[chain.Found]:
         """Return where each of `count` blocks of a snapshot is. Raises Damaged."""
-        deltas = [self.deltas[number] for number in self.catalogue.chain(snapshot_id)]
+        deltas = [self.deltas[number] for number in self.index.chain(snapshot_id)]
         return chain.look_up(deltas, first, count)
 
 
@@ -131,7 +131,7 @@ class Area:
             self._free_bytes = self._place.free_bytes()
         length = 0 if self._live is None else self._live.length
         free_bytes = max(0, self._free_bytes)
-        return Holdings(self.view.catalogue, self._used_bytes, free_bytes, length, self._has_work)
+        return Holdings(self.view.index, self._used_bytes, free_bytes, length, self._has_work)
 
     def take_given_up(self) -> tuple[tuple[Snapshot, str], ...]:
         """Return each snapshot that was given up since the last call, with its damage or ""."""
@@ -272,7 +272,7 @@ class Area:
         return next((each for each in closed if not each.is_indexed), None)
 
     def _sweep(self) -> None:
-        index = self.view.catalogue
+        index = self.view.index
         numbers = [*self.view.deltas, *([self._fetch.number] if self._fetch else [])]
         kept = {records.INDEX_NAME, *map(records.delta_name, numbers)}
         kept |= {records.changes_name(each.snapshot.id) for each in index.bookmarks}
@@ -285,7 +285,7 @@ class Area:
 
     def _new_delta(self, size_bytes: int) -> tuple[int, Delta]:
         # Numbers only grow, so a file from before cannot pass for the new one.
-        number = self._last_number = max(self._last_number, self.view.catalogue.serial) + 1
+        number = self._last_number = max(self._last_number, self.view.index.serial) + 1
         file = self.folder.create(records.delta_name(number))
         return number, Delta.create(file, self._salt(number), size_bytes)
 
@@ -295,8 +295,8 @@ class Area:
         """Add a snapshot that equals the backing. Raises Declined without room."""
         if self._folder is None:
             self._folder = self._place.create(self.id)
-            self._store(self.view.catalogue)
-        index, snapshot = self.view.catalogue, job.snapshot
+            self._store(self.view.index)
+        index, snapshot = self.view.index, job.snapshot
         if self._place.free_bytes() <= 0:
             raise Declined(errno.ENOSPC, _NO_ROOM)
         if index.find(snapshot.id) is not None:
@@ -346,7 +346,7 @@ class Area:
 
     def _note_spoiled(self, live: Delta, blocks: list[int]) -> None:
         """Record the snapshots that read one of these blocks from the live delta."""
-        for snapshot in self.view.catalogue.snapshots:
+        for snapshot in self.view.index.snapshots:
             for block in blocks:
                 with contextlib.suppress(
                     Damaged
@@ -393,7 +393,7 @@ class Area:
             self._end_fetch()
             return
         deltas = self.view.deltas
-        self._give_up([self._oldest(self.view.catalogue).id], "")
+        self._give_up([self._oldest(self.view.index).id], "")
         # Otherwise the filesystem would still be full at the next look, which costs one more.
         for number in sorted(deltas.keys() - self.view.deltas.keys()):
             deltas[number].discard()
@@ -403,19 +403,19 @@ class Area:
         return next((each for each in snapshots if each.id != self.pinned_id), snapshots[0])
 
     def _give_up(self, ids: Iterable[int], damage: str) -> None:
-        index, ids = self.view.catalogue, set(ids)
+        index, ids = self.view.index, set(ids)
         self._given_up += [(each, damage) for each in index.snapshots if each.id in ids]
         self._store_in_any_case(index.without(ids))
 
     def edit(self, job: jobs.Edit) -> None:
-        index = self.view.catalogue.without(job.dropped).with_doubted(job.doubted, job.trusted)
+        index = self.view.index.without(job.dropped).with_doubted(job.doubted, job.trusted)
         for snapshot_id, name in job.renamed:
             index = index.renamed(snapshot_id, name)
         self._store_in_any_case(replace(index, deleted=job.deleted))
 
     def tidy(self, job: jobs.Tidy) -> None:
         """Keep the limit, and do one step of the first background work that there is."""
-        index, live = self.view.catalogue, self._live
+        index, live = self.view.index, self._live
         if self._fetch is not None and not job.is_fetching:
             self._end_fetch()
         is_over = self._used_bytes > self.bytes_max and not self.pinned_id
@@ -439,12 +439,12 @@ class Area:
                 raise
             has_room = False  # the work can wait, so it costs no snapshot
         self._live_length = 0 if self._live is None else self._live.length
-        self._show(self.view.catalogue, self.view.deltas)
+        self._show(self.view.index, self.view.deltas)
         self._has_work &= has_room
 
     def _merge_step(self, base_number: int, child_number: int) -> None:
         """Copy blocks that a child lacks from its base, and drop the base once it has all."""
-        index, deltas = self.view.catalogue, self.view.deltas
+        index, deltas = self.view.index, self.view.deltas
         base, child = deltas[base_number], deltas[child_number]
         pair = base_number, child_number
         start, length = self._merges[pair]
@@ -477,7 +477,7 @@ class Area:
 
     def _forget(self, gone: Bookmark) -> None:
         """Add a bookmark's change map to those of its children, and remove it."""
-        folder, index = self.folder, self.view.catalogue
+        folder, index = self.folder, self.view.index
         for child in (
             each.snapshot.id for each in index.bookmarks if each.base == gone.snapshot.id
         ):
@@ -498,7 +498,7 @@ class Area:
             self._sweep()
             raise Declined(error.errno, error.strerror) from error
         if job.is_last:
-            index, self._fetch = self.view.catalogue, None
+            index, self._fetch = self.view.index, None
             fetched = index.with_fetched(job.snapshot, fetch.number, job.base_id)
             with self._declining_without_room():
                 if all(each.snapshot.id != job.snapshot.id for each in index.bookmarks):
@@ -506,7 +506,7 @@ class Area:
                 self._store(fetched, {fetch.number: fetch.delta})
 
     def _receive_blocks(self, job: jobs.Receive) -> _Fetch:
-        snapshot, base = job.snapshot, self.view.catalogue.find(job.base_id)
+        snapshot, base = job.snapshot, self.view.index.find(job.base_id)
         if job.is_first and base is not None:
             self._end_fetch()
             shift = record.block_shift_for(base.size_bytes) + record.CHANGE_SHIFT

@@ -38,7 +38,7 @@ Gone = formats.Gone
 
 def _held(area: Area, snapshot_id: int) -> tuple[AreaView, Snapshot]:
     view = area.view
-    if area.is_void or (snapshot := view.catalogue.find(snapshot_id)) is None:
+    if area.is_void or (snapshot := view.index.find(snapshot_id)) is None:
         raise Gone
     return view, snapshot
 
@@ -129,7 +129,7 @@ def holes(area: Area, snapshot_id: int, offset: int, length: int) -> list[tuple[
     end = min(end, end if data is None else data[0] if is_hole else data[1])
     # After the look at the backing, as for a read.
     view, _snapshot = _held(area, snapshot_id)
-    deltas = [view.deltas[number] for number in view.catalogue.chain(snapshot_id)]
+    deltas = [view.deltas[number] for number in view.index.chain(snapshot_id)]
     page_no = chain.next_page(deltas, first // PAGE_BLOCKS)
     if page_no is None or page_no * PAGE_BLOCKS > first:
         stop = end if page_no is None else min(end, page_no * PAGE_BLOCKS * BLOCK_BYTES)
@@ -151,9 +151,9 @@ def _differences(area: Area, one_id: int, other_id: int, block: int) -> Iterator
     `other_id` is 0 for the backing. Only the first snapshot's blocks are covered.
     """
     view, snapshot = _held(area, one_id)
-    if other_id and view.catalogue.find(other_id) is None:
+    if other_id and view.index.find(other_id) is None:
         raise Gone
-    deltas = [view.deltas[n] for n in sorted(view.catalogue.deltas_between(one_id, other_id))]
+    deltas = [view.deltas[n] for n in sorted(view.index.deltas_between(one_id, other_id))]
     return chain.saved_runs(deltas, block, -(-snapshot.size_bytes // BLOCK_BYTES))
 
 
@@ -271,7 +271,7 @@ def check(area: Area, cursor: int) -> tuple[dict[int, str], int, int | None]:
                 blocks = delta.read(sorted(each for each in delta.page(page_no) if each > ZEROES))
                 read_bytes += len(blocks) * BLOCK_BYTES
             except OSError:
-                for snapshot_id in view.catalogue.readers_of(number) - damaged.keys():
+                for snapshot_id in view.index.readers_of(number) - damaged.keys():
                     if error := _damage_in(view, snapshot_id, delta, page_no):
                         damaged[snapshot_id] = error
         cursor = page_no + 1
@@ -280,7 +280,7 @@ def check(area: Area, cursor: int) -> tuple[dict[int, str], int, int | None]:
 
 def _damage_in(view: AreaView, snapshot_id: int, delta: Delta, page_no: int) -> str:
     """Return why a snapshot cannot read the blocks of a page that it takes from a delta, or ""."""
-    snapshot, first = view.catalogue.find(snapshot_id), page_no * PAGE_BLOCKS
+    snapshot, first = view.index.find(snapshot_id), page_no * PAGE_BLOCKS
     assert snapshot is not None
     count = min(PAGE_BLOCKS, -(-snapshot.size_bytes // BLOCK_BYTES) - first)
     try:
@@ -296,7 +296,7 @@ def _damage_in(view: AreaView, snapshot_id: int, delta: Delta, page_no: int) -> 
 def saved_block(area: Area, block: int) -> tuple[Snapshot, bytes] | None:
     """Return the newest named snapshot that has saved a block intact, and that content."""
     view = area.view
-    for snapshot in reversed(view.catalogue.snapshots):
+    for snapshot in reversed(view.index.snapshots):
         length = min(BLOCK_BYTES, snapshot.size_bytes - block * BLOCK_BYTES)
         if snapshot.name and snapshot.kind != BACKUP and length > 0:
             with contextlib.suppress(OSError):
@@ -311,14 +311,14 @@ def changes(area: Area, older_id: int, newer_id: int) -> Bitmap | None:
     The map may be shorter than the volume, and says nothing of what lies behind the smaller one.
     """
     while not area.is_void:
-        index = area.view.catalogue
+        index = area.view.index
         ids = index.bookmarks_between(older_id, newer_id)
         union: Bitmap | None = None if ids is None else Bitmap(1, 0, 1)
         for each in sorted(ids or ()):
             found = records.read_changes(area.folder, area.id, each)
             union = None if union is None or found is None else records.joined(union, found)
         # A bookmark that is forgotten meanwhile takes its file along.
-        if area.view.catalogue.bookmarks == index.bookmarks:
+        if area.view.index.bookmarks == index.bookmarks:
             return union
     return None
 
@@ -327,8 +327,8 @@ def space(area: Area) -> dict[int, dict[str, Any]]:
     """Return, by id, what each snapshot takes and what deleting it would free."""
     view = area.view
     found = {}
-    for link in view.catalogue.links:
-        own, children = view.deltas[link.number], view.catalogue.children(link.number)
+    for link in view.index.links:
+        own, children = view.deltas[link.number], view.index.children(link.number)
         freed_bytes = 0 if children else own.used_bytes
         if len(children) == 1:
             freed_bytes = _shared_bytes(own, view.deltas[children[0].number])

@@ -117,7 +117,7 @@ class Node:
 
     @property
     def index(self):
-        return self.area.view.catalogue
+        return self.area.view.index
 
     @property
     def held(self):
