@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import functools
-import importlib
-import pkgutil
 import re
 from dataclasses import dataclass
 
-from repl.api import blockers
-from repl.messages import errors, events, wording
+from repl.messages.events import INFO
+from repl.messages.wording import NOTHING
 from repl.messages.wording.reasons import Reason, fill
+from repl.messages.wording.subjects import CODES
 
 _COMMAND = re.compile(r"(?:^|(?<=: ))(?:replctl|dmesg|iostat|systemctl|ping|ip|getent) [^;,()]*\w")
 
@@ -30,20 +29,18 @@ class Use:
 
 @functools.cache
 def all_uses() -> tuple[Use, ...]:
-    """Return the errors, then the events, the failover blockers and the problems of the status."""
-    remedy = {code: wording.NOTHING for code in events.EVENTS if _severity(code) == events.INFO}
-    remedy |= {code: _as_remedy(text) for code, text in _collected("REMEDIES").items()}
-    meanings = {
-        "error": dict(sorted(errors.CODES.items())),
-        "event": {code: meaning for code, (_, meaning) in events.EVENTS.items()},
-        "blocker": blockers.CODES,
-        "problem": _collected("PROBLEMS"),
-    }
-    return tuple(
-        Use(code, kind, meaning, remedy.get(code, ""), _severity(code) if kind == "event" else "")
-        for kind, table in meanings.items()
-        for code, meaning in table.items()
-    )
+    """Return the uses of all codes, in the order of the codes' names."""
+    uses = []
+    for code, declared in sorted(CODES.items()):
+        severity, event = declared.event or ("", "")
+        remedy = _as_remedy(declared.remedy) or (NOTHING if severity == INFO else "")
+        uses += [
+            Use(code, "error", declared.error, remedy),
+            Use(code, "event", event, remedy, severity),
+            Use(code, "blocker", declared.blocker, remedy),
+            Use(code, "problem", declared.problem, remedy),
+        ]
+    return tuple(use for use in uses if use.meaning)
 
 
 def _as_remedy(text: str) -> str:
@@ -56,16 +53,3 @@ def _as_remedy(text: str) -> str:
     step = " ".join(fill(text.partition("→ ")[2], names).split())
     step = _COMMAND.sub(r"`\g<0>`", step)
     return f"Run {step}." if step.startswith("`") else f"{step[0].upper()}{step[1:]}."
-
-
-def _severity(code: str) -> str:
-    return events.EVENTS[code][0]
-
-
-def _collected(table_name: str) -> dict[str, str]:
-    found: dict[str, str] = {}
-    for topic in pkgutil.iter_modules(wording.__path__, f"{wording.__name__}."):
-        table = getattr(importlib.import_module(topic.name), table_name, {})
-        assert not table.keys() & found.keys(), f"given twice: {table.keys() & found.keys()}"
-        found |= table
-    return found

@@ -9,7 +9,7 @@ from typing import Any
 from repl.api import cluster_commands as commands
 from repl.api import progress
 from repl.api.client import Client
-from repl.messages.errors import CODES, Refused, ReplError, TimedOut, UsageError
+from repl.messages.errors import Refused, ReplError, TimedOut, UsageError, is_error_code
 from repl.messages.sanitize import one_line
 
 #: How long one request waits, and so how often the progress is shown.
@@ -83,7 +83,7 @@ def order(
 def _lagging(subject: str, lags: list[Reply]) -> ReplError:
     first = max(lags, key=lambda each: (each["is_stuck"], bool(each["code"])))
     lines = list(dict.fromkeys(one_line(f"{each['node']}: {each['why']}") for each in lags))
-    code = first["code"] if first["is_stuck"] and first["code"] in CODES else "NODE_LAGS"
+    code = first["code"] if first["is_stuck"] and is_error_code(first["code"]) else "NODE_LAGS"
     return (TimedOut if code == "NODE_LAGS" else Refused)(
         f"The change of {subject} is recorded, but is not in effect everywhere.",
         "\n".join(lines[:8]),

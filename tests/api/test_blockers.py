@@ -2,8 +2,11 @@
 
 import ast
 
-from repl.api.blockers import CODES
+from repl.messages.wording.subjects import CODES
+from tests.messages.sources import users_of_codes
 from tests.support.daemon import ROOT
+
+BLOCKERS = {code for code, declared in CODES.items() if declared.blocker}
 
 
 def codes_in_the_source():
@@ -24,10 +27,9 @@ def codes_in_the_source():
 def test_every_code_in_the_source_is_registered():
     found = set(codes_in_the_source())
     assert {"PAUSED", "NOT_ARMED", "VOTER_DOWN", "MANUAL"} <= found
-    assert found - set(CODES) == set()
+    assert found - BLOCKERS == set()
 
 
 def test_every_registered_code_is_used():
-
-    source = "".join(path.read_text() for path in (ROOT / "repl").rglob("*.py"))
-    assert [code for code in CODES if source.count(f'"{code}"') < 2] == []
+    source = users_of_codes()
+    assert [code for code in BLOCKERS if f'"{code}"' not in source] == []

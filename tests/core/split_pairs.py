@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from repl.core import actions
 from repl.core.model.states import Phase
-from repl.messages.errors import CODES
+from repl.messages.errors import is_error_code
 from tests.core.asking import contact_until_rest
 from tests.core.every_phase import split_pair
 from tests.core.pair_of_cores import BLOCK, Node, Pair, data
@@ -49,7 +49,7 @@ def code(node: Node, number: int) -> str:
     """The refusal's code, "" for a yes."""
     verdict = node.answers[number]
     assert verdict.ok == (verdict.code == ""), verdict
-    assert verdict.ok or verdict.code in CODES
+    assert verdict.ok or is_error_code(verdict.code)
     return verdict.code
 
 

@@ -14,7 +14,7 @@ from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.liveness import LinkAdvice
 from repl.core.model.outbox import Outbox
 from repl.core.model.states import ConnectionState, DiskState, ReplicationState, Role
-from repl.messages.errors import CODES
+from repl.messages.errors import is_error_code
 from tests.core.asking import left, promote
 from tests.core.every_phase import STAGES, at, behind_pair
 from tests.core.lacking_copies import cache_lost, half_copied, outdated
@@ -73,7 +73,7 @@ def test_whatever_is_not_promotable_says_why_and_what_next(stage: str) -> None:
     if promotable["ok"]:
         assert promotable["code"] == ""
     else:
-        assert promotable["code"] in CODES
+        assert is_error_code(promotable["code"])
         assert promotable["next"]
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ast
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,10 +13,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from repl.api.blockers import CODES
-from repl.messages import errors, events
+from repl.messages import errors
+from repl.messages.wording.subjects import CODES
 
 REPL = Path(errors.__file__).parents[1]
+ERRORS = {code: declared.error for code, declared in CODES.items() if declared.error}
 FAMILIES = [
     errors.ReplError,
     errors.UsageError,
@@ -33,11 +36,11 @@ def test_exit_statuses_are_those_of_the_design() -> None:
 
 
 def test_every_class_has_a_registered_default_code() -> None:
-    assert all(family.default_code in errors.CODES for family in FAMILIES)
+    assert all(family.default_code in ERRORS for family in FAMILIES)
 
 
 def test_codes_are_words_with_a_sentence() -> None:
-    for code, sentence in errors.CODES.items():
+    for code, sentence in ERRORS.items():
         assert re.fullmatch(r"[A-Z]+(_[A-Z]+)*", code)
         assert sentence.endswith(".") and sentence[0].isupper()
 
@@ -45,6 +48,34 @@ def test_codes_are_words_with_a_sentence() -> None:
 def test_unregistered_code_is_a_bug() -> None:
     with pytest.raises(AssertionError, match="NO_SUCH_CODE"):
         errors.ReplError("x", code="NO_SUCH_CODE")
+
+
+def test_code_of_only_an_event_is_no_error_code() -> None:
+    assert errors.from_json({"code": "PEER_SLOW"}).code == "UNEXPECTED"
+
+
+@pytest.mark.parametrize(
+    ("modules", "loads_them"),
+    [
+        ("repl.cli.main, repl.cli.commands.status", False),
+        ("repl.node.supervisor.daemon", True),
+        ("repl.node.worker.volume", True),
+        ("repl.cli.guardian", True),
+    ],
+)
+def test_daemons_load_the_codes_at_their_start_and_replctl_does_not(modules, loads_them) -> None:
+    code = f"import sys, {modules}; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", code], text=True, timeout=120).split()
+    assert ("repl.messages.wording.subjects" in loaded) == loads_them
+
+
+def test_first_error_needs_no_free_descriptor() -> None:
+    code = (
+        "import resource; from repl.messages.errors import ReplError\n"
+        "resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))\n"
+        "print(ReplError('No.', code='STORE_FAILED').code)"
+    )
+    assert subprocess.check_output([sys.executable, "-c", code], timeout=120) == b"STORE_FAILED\n"
 
 
 def test_lines_leave_out_what_is_not_known() -> None:
@@ -55,7 +86,7 @@ def test_lines_leave_out_what_is_not_known() -> None:
 
 @given(
     st.sampled_from(FAMILIES),
-    st.sampled_from(sorted(errors.CODES)),
+    st.sampled_from(sorted(ERRORS)),
     st.text(),
     st.text(),
     st.text(),
@@ -95,5 +126,5 @@ def test_no_source_names_an_unregistered_code() -> None:
     }
     assert ("CONFIG_UNREADABLE", "config/files.py") in found
     # A finding may name an event or a blocker.
-    found -= {(code, "api/health.py") for code in (*events.EVENTS, *CODES)}
-    assert sorted(pair for pair in found if pair[0] and pair[0] not in errors.CODES) == []
+    found -= {(code, "api/health.py") for code in CODES}
+    assert sorted(pair for pair in found if pair[0] and pair[0] not in ERRORS) == []

@@ -11,6 +11,7 @@ import pytest
 
 from repl.messages import events
 from repl.messages.events import EVENTS, SEVERITIES
+from tests.messages.sources import users_of_codes
 
 REPL = Path(events.__file__).parents[1]
 #: Whose first argument is a code; `_gap` builds the one event that no ring ever holds.
@@ -35,8 +36,7 @@ def codes_told(tree: ast.AST) -> Iterator[str]:
 
 def sources() -> Iterator[tuple[Path, str]]:
     for path in sorted(REPL.rglob("*.py")):
-        if path != REPL / "events.py":
-            yield path, path.read_text(encoding="utf-8")
+        yield path, path.read_text(encoding="utf-8")
 
 
 def test_codes_are_words_with_a_severity_and_a_sentence() -> None:
@@ -53,7 +53,7 @@ def test_no_source_tells_an_unregistered_code() -> None:
 
 
 def test_every_registered_code_is_told_somewhere() -> None:
-    text = "\n".join(text for _, text in sources())
+    text = users_of_codes()
     assert [code for code in EVENTS if f'"{code}"' not in text] == []
 
 

@@ -11,9 +11,10 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-from repl.api.codes import all_uses
 from repl.messages import errors
+from repl.messages.wording.subjects import CODES
 from tests.conftest import allowed_skips
+from tests.messages.sources import users_of_codes
 from tests.support.probes import PROBES
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -161,6 +162,7 @@ def test_exceptions_are_never_swallowed_unexplained() -> None:
     assert not wrong, "\n".join(wrong)
 
 
+ERROR_CODES = set(filter(errors.is_error_code, CODES))
 FAMILIES: list[type[errors.ReplError]] = [errors.ReplError, *errors.ReplError.__subclasses__()]
 
 
@@ -172,7 +174,7 @@ def test_every_error_code_raised_is_registered() -> None:
                 continue
             # A finding may also have the code of an event, a blocker or a problem.
             is_finding = isinstance(node.func, ast.Name) and node.func.id == "Finding"
-            known = {use.code for use in all_uses()} if is_finding else errors.CODES
+            known = CODES if is_finding else ERROR_CODES
             for keyword in node.keywords:
                 value = keyword.value
                 if keyword.arg != "code" or not isinstance(value, ast.Constant):
@@ -183,16 +185,10 @@ def test_every_error_code_raised_is_registered() -> None:
 
 
 def test_every_registered_error_code_is_used() -> None:
-    text = "\n".join(
-        path.read_text()
-        for path in python_files("repl")
-        if path != ROOT / "repl/messages/errors.py"
-    )
+    text = users_of_codes()
     defaults = {family.default_code for family in FAMILIES}
     unused = [
-        code
-        for code in errors.CODES
-        if code not in defaults and not re.search(rf"\b{code}\b", text)
+        code for code in ERROR_CODES if code not in defaults and not re.search(rf"\b{code}\b", text)
     ]
     assert not unused, unused
 
@@ -200,7 +196,7 @@ def test_every_registered_error_code_is_used() -> None:
 def test_error_families_have_distinct_exit_statuses() -> None:
     statuses = [family.exit_status for family in FAMILIES]
     assert len(set(statuses)) == len(statuses)
-    assert all(family.default_code in errors.CODES for family in FAMILIES)
+    assert all(family.default_code in ERROR_CODES for family in FAMILIES)
 
 
 def test_allowed_skips_name_tests_and_probes_that_exist() -> None:

@@ -5,13 +5,12 @@ from __future__ import annotations
 import ast
 import re
 import string
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from repl.messages.wording import reasons
+from repl.messages.wording import subjects
 from repl.messages.wording.reasons import TEMPLATES
 
 ROOT = Path(__file__).parents[2]
@@ -71,10 +70,21 @@ def test_every_reason_has_a_template_and_gives_its_fields(uses) -> None:
     assert [each for each in lacking if each[2]] == []
 
 
-def test_every_template_is_used_and_has_its_own_name(uses) -> None:
+def test_every_template_is_used(uses) -> None:
     assert TEMPLATES.keys() - {name for _, name, _ in uses} == set()
-    counts = Counter(name for subject in reasons._SUBJECTS for name in subject.TEMPLATES)
-    assert [name for name, count in counts.items() if count > 1] == []
+
+
+def test_every_subject_is_listed() -> None:
+    found = {path.stem for path in (ROOT / "repl/messages/wording").glob("*.py")}
+    listed = {subject.__name__.rpartition(".")[2] for subject in subjects.SUBJECTS}
+    assert found - listed == {"__init__", "reasons", "subjects"}
+
+
+@pytest.mark.parametrize("table", ["CODES", "TEMPLATES"])
+def test_name_in_two_subjects_is_refused(monkeypatch, table: str) -> None:
+    monkeypatch.setattr(subjects, "SUBJECTS", subjects.SUBJECTS * 2)
+    with pytest.raises(AssertionError, match="given twice"):
+        subjects.joined(table)
 
 
 def test_the_core_spells_no_command() -> None:

@@ -1,49 +1,144 @@
-"""What to do about the codes of backups and their stores."""
+"""Backups, their stores, and standbys."""
 
-REMEDIES = {
-    "NO_SUCH_STORE": "Check the address, and that its disk is mounted. Only if there never was a "
-    "store, make one with `replctl backup init`.",
-    "NO_SUCH_BACKUP": "Take an id from `replctl backup list STORE`.",
-    "STORE_EXISTS": "Use the store that is there, or name an empty directory or prefix.",
-    "STORE_FORMAT": "Use the release that made the store, or a newer one.",
-    "STORE_CREDENTIALS": "Set `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY` in the environment, "
-    "or in the file of `--credentials-file`.",
-    "STORE_DENIED": "Check the directory's permissions. For S3, check the credentials, their "
-    "rights and this machine's clock.",
-    "STORE_FULL": "Make room in the store, and repeat the command. Published backups are whole.",
-    "STORE_FAILED": "Check the store's disk or server, and repeat the command. Published backups "
-    "are whole.",
-    "STORE_DIFFERS": "Give both nodes the same store, and check that its disk is mounted. After "
-    "you have replaced a store, back up once by hand.",
-    "BACKUP_TAKEN_OVER": "On the secondary, see the cause with `replctl backup list STORE`.",
-    "BACKUP_FAILED": "Follow the advice of `replctl status VOL`.",
-    "BACKUP_OVERDUE": "Run `replctl backup create VOL STORE`. It makes a backup, or says why not.",
-    "BACKUP_KEY_FILE": "Check the path and the permissions of `--key-file`.",
-    "BACKUP_WRONG_KEY": "Use the key file that `replctl backup init` used.",
-    "BACKUP_DAMAGED": "Run `replctl backup check STORE --read-data`, and then back up again. That "
-    "heals each chunk whose data the volume still has. `replctl backup restore --salvage` reads "
-    "the rest of a backup that stays damaged.",
-    "DATA_DAMAGED": "Run `replctl verify VOL --heal` with both nodes in sync. For what stays "
-    "lost, it names the newest snapshot or backup. Write that range again, and repeat the backup.",
-    "BACKUP_INTERRUPTED": "See `dmesg` for a lack of memory. A schedule tries again by itself.",
-    "BACKUP_FOREIGN": "If a far site has taken over, follow its backups. After a rehearsal, run "
-    "`replctl backup create VOL STORE --overrule`.",
-    "BACKUP_HEALED": "Find out why the store loses data, and run `replctl backup check STORE "
-    "--read-data`.",
-    "BACKUP_DIFFERED": "Run `replctl verify VOL`. The earlier backups have the other bytes.",
-    "LINES_COMPETE": "Name a backup by its id. `replctl backup list STORE` shows the lines.",
-    "STANDBY_OTHER_LINE": "If that line has the data to keep, run `replctl backup follow` with "
-    "`--line`. The standby keeps its present data as a snapshot.",
-    "STANDBY_AHEAD": "Back the source up. To go back to the older backup, repeat `replctl backup "
-    "follow`.",
-    "ACTIVATION_UNMARKED": "The daemon tries again by itself. If the store is lost for good, run "
-    "`replctl backup mark VOL --give-up`.",
-    "RESTORE_INTERRUPTED": "The volume gets its former data back by itself. Remove the cause that "
-    "the message names, and repeat the command on the primary.",
-    "RESTORE_TOO_LARGE": "Run `replctl volume grow VOL SIZE`, or name a larger volume.",
-    "IS_STANDBY": "Run `replctl backup activate VOL` first, or use another volume.",
-    "NOT_STANDBY": "`replctl status VOL` shows what the volume is.",
-    "STANDBY_FAILED": "Run `replctl backup update VOL` on the primary, and follow its advice. The "
-    "daemon tries again by itself.",
-    "RESTORE_FILE": "Name a new file in a directory that has room.",
+from repl.messages.wording import Code
+
+CODES = {
+    "NO_SUCH_STORE": Code(
+        error="The directory or prefix holds no backup store.",
+        remedy="Check the address, and that its disk is mounted. Only if there never was a store, "
+        "make one with `replctl backup init`.",
+    ),
+    "NO_SUCH_BACKUP": Code(
+        error="The store has no backup with that id.",
+        remedy="Take an id from `replctl backup list STORE`.",
+    ),
+    "STORE_EXISTS": Code(
+        error="The place for a new backup store is not empty.",
+        remedy="Use the store that is there, or name an empty directory or prefix.",
+    ),
+    "STORE_FORMAT": Code(
+        error="The backup store has a format that this release does not know.",
+        remedy="Use the release that made the store, or a newer one.",
+    ),
+    "STORE_CREDENTIALS": Code(
+        error="The credentials for S3 are missing or malformed.",
+        remedy="Set `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY` in the environment, or in the "
+        "file of `--credentials-file`.",
+    ),
+    "STORE_DENIED": Code(
+        error="The backup store refuses this user or these credentials.",
+        remedy="Check the directory's permissions. For S3, check the credentials, their rights "
+        "and this machine's clock.",
+    ),
+    "STORE_FULL": Code(
+        error="The backup store has no room.",
+        remedy="Make room in the store, and repeat the command. Published backups are whole.",
+    ),
+    "STORE_FAILED": Code(
+        error="The backup store cannot be reached, or keeps failing.",
+        remedy="Check the store's disk or server, and repeat the command. Published backups are "
+        "whole.",
+    ),
+    "STORE_DIFFERS": Code(
+        error="A name or path leads to another store than on the peer, or than before.",
+        remedy="Give both nodes the same store, and check that its disk is mounted. After you "
+        "have replaced a store, back up once by hand.",
+    ),
+    "BACKUP_TAKEN_OVER": Code(
+        event=("warning", "The secondary failed at a backup, so the primary makes it."),
+        remedy="On the secondary, see the cause with `replctl backup list STORE`.",
+    ),
+    "BACKUP_FAILED": Code(
+        event=("error", "A scheduled backup or its prune has failed, and is tried again."),
+        remedy="Follow the advice of `replctl status VOL`.",
+    ),
+    "BACKUP_OVERDUE": Code(
+        event=("error", "A volume has had no backup for two periods of its schedule."),
+        remedy="Run `replctl backup create VOL STORE`. It makes a backup, or says why not.",
+    ),
+    "BACKUP_KEY_FILE": Code(
+        error="The key file cannot be read or written, or holds no key.",
+        remedy="Check the path and the permissions of `--key-file`.",
+    ),
+    "BACKUP_WRONG_KEY": Code(
+        error="The key is missing, or is not the store's.",
+        remedy="Use the key file that `replctl backup init` used.",
+    ),
+    "BACKUP_DAMAGED": Code(
+        error="An object of the backup store is missing, changed or unreadable.",
+        event=("error", "A check has found a backup that cannot be restored whole."),
+        remedy="Run `replctl backup check STORE --read-data`, and then back up again. That heals "
+        "each chunk whose data the volume still has. `replctl backup restore --salvage` reads the "
+        "rest of a backup that stays damaged.",
+    ),
+    "DATA_DAMAGED": Code(
+        error="A backup has met a damaged block of the volume, and no replica supplies it.",
+        remedy="Run `replctl verify VOL --heal` with both nodes in sync. For what stays lost, it "
+        "names the newest snapshot or backup. Write that range again, and repeat the backup.",
+    ),
+    "BACKUP_INTERRUPTED": Code(
+        error="A process that the daemon ran for a backup ended without a result.",
+        remedy="See `dmesg` for a lack of memory. A schedule tries again by itself.",
+    ),
+    "BACKUP_FOREIGN": Code(
+        error="A schedule finds that a standby of its volume has been activated.",
+        remedy="If a far site has taken over, follow its backups. After a rehearsal, run `replctl "
+        "backup create VOL STORE --overrule`.",
+    ),
+    "BACKUP_HEALED": Code(
+        event=("warning", "A backup has stored chunks again that the store had lost."),
+        remedy="Find out why the store loses data, and run `replctl backup check STORE "
+        "--read-data`.",
+    ),
+    "BACKUP_DIFFERED": Code(
+        event=("warning", "A backup has found changes that the change map lacked."),
+        remedy="Run `replctl verify VOL`. The earlier backups have the other bytes.",
+    ),
+    "LINES_COMPETE": Code(
+        error="Two lines of one volume have backups that the other lacks.",
+        remedy="Name a backup by its id. `replctl backup list STORE` shows the lines.",
+    ),
+    "STANDBY_OTHER_LINE": Code(
+        error="The newest backup of a standby's source is of another line.",
+        remedy="If that line has the data to keep, run `replctl backup follow` with `--line`. The "
+        "standby keeps its present data as a snapshot.",
+    ),
+    "STANDBY_AHEAD": Code(
+        error="The store has lost the backup that a standby holds, and has no later one.",
+        remedy="Back the source up. To go back to the older backup, repeat `replctl backup "
+        "follow`.",
+    ),
+    "ACTIVATION_UNMARKED": Code(
+        event=("warning", "The store could not be told of an activation yet."),
+        remedy="The daemon tries again by itself. If the store is lost for good, run `replctl "
+        "backup mark VOL --give-up`.",
+    ),
+    "RESTORE_INTERRUPTED": Code(
+        error="A restore onto a volume has not ended, and its writes are undone.",
+        event=("warning", "A restore has not ended, and its writes are undone."),
+        remedy="The volume gets its former data back by itself. Remove the cause that the message "
+        "names, and repeat the command on the primary.",
+    ),
+    "RESTORE_TOO_LARGE": Code(
+        error="The backup is larger than the volume.",
+        remedy="Run `replctl volume grow VOL SIZE`, or name a larger volume.",
+    ),
+    "IS_STANDBY": Code(
+        error="The volume is a standby, which only takes the backups that it follows.",
+        remedy="Run `replctl backup activate VOL` first, or use another volume.",
+    ),
+    "NOT_STANDBY": Code(
+        error="The command needs a standby, and the volume is an ordinary one.",
+        remedy="`replctl status VOL` shows what the volume is.",
+    ),
+    "STANDBY_FAILED": Code(
+        event=("warning", "A standby could not look for a new backup, or not apply it."),
+        remedy="Run `replctl backup update VOL` on the primary, and follow its advice. The daemon "
+        "tries again by itself.",
+    ),
+    "RESTORE_FILE": Code(
+        error="The file for a restore exists already, or cannot be written.",
+        remedy="Name a new file in a directory that has room.",
+    ),
+    "BACKUP_PUBLISHED": Code(event=("info", "This node has made a backup.")),
 }

@@ -1,47 +1,142 @@
 """The cluster's catalogue."""
 
-from repl.messages.wording import NOTHING
+from repl.messages.wording import Code
 
-TEMPLATES: dict[str, str] = {}
-
-REMEDIES = {
-    "NO_CATALOGUE": "Use `replctl volume create` and `replctl volume remove` on each node.",
-    "CATALOGUE_UNAVAILABLE": "Follow `replctl failover status`, then repeat the command.",
-    "CATALOGUE_DAMAGED": "Upgrade this node, or check its `state_dir`. etcd gives it a new copy.",
-    "NOT_IN_CATALOGUE": "Run `replctl import VOL`, or edit the files of both nodes.",
-    "NAME_IN_BOTH": "Remove the table from the files and reload, or run `replctl delete VOL`.",
-    "STRAY_ENTRY": "Run the `undelete` or the `delete` with `--id` that `replctl list` names.",
-    "NO_SUCH_NODE": "`replctl list` shows the nodes. A new one appears once its repld runs.",
-    "NO_PLACE": "Make room, resume a drained node, or add one with `replctl cluster add`.",
-    "NODE_IN_USE": "Detach its volumes, and run `replctl node drain NODE --replicas` first.",
-    "NODE_LAGS": "Bring that node back. It then follows by itself; watch `replctl list`.",
-    "SETTING_REFUSED": "Change the setting, or that node's `[cluster] commands` or `[stores]`. "
-    "Or make the missing `snapshot_dir` there.",
-    "MOVE_FAILED": "Read `replctl events` on the new node, correct the cause, and move again.",
-    "NO_SUCH_DISK": "See `replctl list`. Add a new disk to `[cluster] backings`, and reload.",
-    "DISK_UNUSABLE": "Mount or repair the disk. For a new one, run `replctl disk mark NODE DIR`.",
-    "DISK_MARKED": NOTHING,
-    "MOVE_BLOCKED": "Remove the cause that the message names, or run `replctl move VOL --cancel`.",
-    "REPLICA_KEPT": "Copy what you need from its backing, then run "
-    "`replctl delete VOL --former-on NODE`, which deletes it for good.",
-    "CREATION_LOST": "Bring back the volume's other node, which may have data. If the volume was "
-    "never used, delete it and create it again.",
-    "PVC_UNKNOWN": "Record it with `replctl set VOL --claim NAMESPACE/NAME`.",
-    "PVC_AMBIGUOUS": "Name the volumes to print. `replctl backup list` shows which one was backed "
-    "up last.",
-    "NOT_KEPT": "See `replctl list --deleted`. Bring its node or disk back, or restore a backup.",
-    "KEPT_NOT_CURRENT": "Bring back the node with a current replica. Otherwise repeat the command "
-    "with `--lose-data`, which gives up the missing writes.",
-    "KEPT_YIELDED": "To keep deleted volumes for the whole of `keep_deleted`, add room.",
-    "SNAPSHOTS_AT_STAKE": "Check the values and their units. `--confirm VOL` drops the snapshots.",
-    "SERVICE_REJECTED": "Correct the service on both nodes, and add it again.",
-    "ORDER_UNCERTAIN": "See `replctl list`, and repeat the command if it is not in effect.",
-    "OTHER_REPLICA_HAS_DATA": "Bring the other replica into service. `replctl list VOL` says how.",
-    "PRIMARY_ANSWERS": "Use the volume on that node, or demote it there first.",
-    "HEALING_WAITS": "Remove the cause that the message names. To rebuild the replica now, run "
-    "`replctl move VOL --from NODE`.",
-    "MOVE_STARTED": NOTHING,
-    "MOVE_FINISHED": NOTHING,
-    "MOVE_CANCELLED": "If nobody has cancelled it, read `replctl events` on the new node.",
-    "REPLICA_REBUILDING": "Repair the old node, or run `replctl node remove NODE`.",
+CODES = {
+    "NO_CATALOGUE": Code(
+        error="The node has no `[cluster]` table, so its volumes are in its files.",
+        remedy="Use `replctl volume create` and `replctl volume remove` on each node.",
+    ),
+    "CATALOGUE_UNAVAILABLE": Code(
+        error="The catalogue cannot be used, because etcd does not answer.",
+        remedy="Follow `replctl failover status`, then repeat the command.",
+    ),
+    "CATALOGUE_DAMAGED": Code(
+        event=("error", "A stored copy of the catalogue, or an entry, cannot be read."),
+        remedy="Upgrade this node, or check its `state_dir`. etcd gives it a new copy.",
+    ),
+    "NOT_IN_CATALOGUE": Code(
+        error="The volume is defined in the nodes' files.",
+        remedy="Run `replctl import VOL`, or edit the files of both nodes.",
+    ),
+    "NAME_IN_BOTH": Code(
+        error="The catalogue and a node's files have a volume of the same name.",
+        remedy="Remove the table from the files and reload, or run `replctl delete VOL`.",
+    ),
+    "STRAY_ENTRY": Code(
+        error="Only an old copy of the catalogue names this volume.",
+        remedy="Run the `undelete` or the `delete` with `--id` that `replctl list` names.",
+    ),
+    "NO_SUCH_NODE": Code(
+        error="The cluster has no node of that name.",
+        remedy="`replctl list` shows the nodes. A new one appears once its repld runs.",
+    ),
+    "NO_PLACE": Code(
+        error="No node, or not the named one, can take a replica.",
+        remedy="Make room, resume a drained node, or add one with `replctl cluster add`.",
+    ),
+    "NODE_IN_USE": Code(
+        error="A node that runs cannot be removed while it has or uses a volume.",
+        remedy="Detach its volumes, and run `replctl node drain NODE --replicas` first.",
+    ),
+    "NODE_LAGS": Code(
+        error="The change is recorded, but a node has not carried it out yet.",
+        remedy="Bring that node back. It then follows by itself; watch `replctl list`.",
+    ),
+    "SETTING_REFUSED": Code(
+        error="A node does not accept a setting of a volume.",
+        remedy="Change the setting, or that node's `[cluster] commands` or `[stores]`. Or make "
+        "the missing `snapshot_dir` there.",
+    ),
+    "MOVE_FAILED": Code(
+        error="The move has ended without the new replica. The old one stays.",
+        remedy="Read `replctl events` on the new node, correct the cause, and move again.",
+    ),
+    "NO_SUCH_DISK": Code(
+        error="The node has no such directory in `[cluster] backings`.",
+        remedy="See `replctl list`. Add a new disk to `[cluster] backings`, and reload.",
+    ),
+    "DISK_UNUSABLE": Code(
+        error="A node's disk lacks its mark, has another one, or cannot be written.",
+        remedy="Mount or repair the disk. For a new one, run `replctl disk mark NODE DIR`.",
+    ),
+    "DISK_MARKED": Code(
+        event=("info", "An operator has declared a filesystem to be one of the node's disks.")
+    ),
+    "MOVE_BLOCKED": Code(
+        error="A move makes no progress. It goes on when the cause is removed.",
+        remedy="Remove the cause that the message names, or run `replctl move VOL --cancel`.",
+    ),
+    "REPLICA_KEPT": Code(
+        error="A former replica may hold data that the volume lacks, so it is not deleted.",
+        remedy="Copy what you need from its backing, then run `replctl delete VOL --former-on "
+        "NODE`, which deletes it for good.",
+    ),
+    "CREATION_LOST": Code(
+        error="The node that was to create a volume on one replica has lost its state.",
+        remedy="Bring back the volume's other node, which may have data. If the volume was never "
+        "used, delete it and create it again.",
+    ),
+    "PVC_UNKNOWN": Code(
+        error="No PersistentVolumeClaim is recorded for the volume.",
+        remedy="Record it with `replctl set VOL --claim NAMESPACE/NAME`.",
+    ),
+    "PVC_AMBIGUOUS": Code(
+        error="Several volumes have the same PersistentVolumeClaim.",
+        remedy="Name the volumes to print. `replctl backup list` shows which one was backed up "
+        "last.",
+    ),
+    "NOT_KEPT": Code(
+        error="No node that is up has a usable replica of the volume in its wastebasket.",
+        remedy="See `replctl list --deleted`. Bring its node or disk back, or restore a backup.",
+    ),
+    "KEPT_NOT_CURRENT": Code(
+        error="The kept replica may lack writes from before the deletion.",
+        remedy="Bring back the node with a current replica. Otherwise repeat the command with "
+        "`--lose-data`, which gives up the missing writes.",
+    ),
+    "KEPT_YIELDED": Code(
+        event=("warning", "A replica in the wastebasket was erased early, for its room."),
+        remedy="To keep deleted volumes for the whole of `keep_deleted`, add room.",
+    ),
+    "SNAPSHOTS_AT_STAKE": Code(
+        error="The change would drop snapshots, and was not confirmed.",
+        remedy="Check the values and their units. `--confirm VOL` drops the snapshots.",
+    ),
+    "SERVICE_REJECTED": Code(
+        error="A service that was added has not started, and was taken out again.",
+        event=("warning", "A service that was added has failed, and is taken out again."),
+        remedy="Correct the service on both nodes, and add it again.",
+    ),
+    "ORDER_UNCERTAIN": Code(
+        error="The answer to a change of the catalogue was lost. It may be recorded.",
+        remedy="See `replctl list`, and repeat the command if it is not in effect.",
+    ),
+    "OTHER_REPLICA_HAS_DATA": Code(
+        error="Another replica may hold the volume's data, so none is adopted.",
+        remedy="Bring the other replica into service. `replctl list VOL` says how.",
+    ),
+    "PRIMARY_ANSWERS": Code(
+        error="Another node has just answered that it is the volume's primary.",
+        remedy="Use the volume on that node, or demote it there first.",
+    ),
+    "HEALING_WAITS": Code(
+        error="A lost replica is not rebuilt until an operator acts.",
+        remedy="Remove the cause that the message names. To rebuild the replica now, run `replctl "
+        "move VOL --from NODE`.",
+    ),
+    "MOVE_STARTED": Code(event=("info", "A replica moves away from a node that is drained.")),
+    "MOVE_FINISHED": Code(event=("info", "A new replica has joined in place of an old one.")),
+    "MOVE_CANCELLED": Code(
+        event=("warning", "A move has ended without its new replica."),
+        remedy="If nobody has cancelled it, read `replctl events` on the new node.",
+    ),
+    "REPLICA_REBUILDING": Code(
+        event=("warning", "A replica that is unusable is rebuilt."),
+        remedy="Repair the old node, or run `replctl node remove NODE`.",
+    ),
+    "KEPT_ERASED": Code(event=("info", "A replica in the wastebasket has expired, or was purged.")),
+    "VOLUME_UNDELETED": Code(
+        event=("info", "A replica from the wastebasket has become a new volume.")
+    ),
 }

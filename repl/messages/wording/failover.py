@@ -1,6 +1,6 @@
-"""Automatic failover, etcd, Pacemaker and the `cluster` commands."""
+"""Automatic failover, etcd and Pacemaker."""
 
-from repl.messages.wording import AGAIN, STATUS
+from repl.messages.wording import AGAIN, STATUS, Code
 
 _MEETS = "nothing to do once both nodes are in sync and one is primary"
 
@@ -104,93 +104,212 @@ _VOTER = (
     "`replctl cluster vote --from MACHINE` on a node without a vote."
 )
 
-REMEDIES = {
-    **dict.fromkeys(
-        ("MANUAL", "FAILOVER_MANUAL"),
-        "If the primary dies, bring it back. Or power it off, and run "
-        "`replctl promote VOL --peer-dead NODE` on its peer. That gives up any write that it "
-        "acknowledged alone. For automatic failover, add a witness with `replctl cluster init`.",
+_FAIL_OVER_BY_HAND = (
+    "If the primary dies, bring it back. Or power it off, and run `replctl promote VOL --peer-dead "
+    "NODE` on its peer. That gives up any write that it acknowledged alone. For automatic "
+    "failover, add a witness with `replctl cluster init`."
+)
+_LIST_VOTERS = "Make `[failover] endpoints` list each voter of one etcd cluster, on both nodes."
+_USE_PACEMAKERS_NAMES = (
+    "Use Pacemaker's node names, which `crm_node --list` shows, in the configuration of both nodes."
+)
+_SET_UP_FENCING = "Configure a fence device for each node, and set `stonith-enabled`."
+_AWAIT_FENCING = "Wait. If the fencing does not end, see `stonith_admin --history NODE --verbose`."
+_REPAIR_FENCING = (
+    "Repair the fence device. Or switch the peer off by hand, and only then run `stonith_admin "
+    "--confirm NODE`. If it still runs, one side's writes are lost."
+)
+
+CODES = {
+    "MANUAL": Code(
+        blocker="The node has no failover engine. Only `replctl failover status` lists this.",
+        remedy=_FAIL_OVER_BY_HAND,
     ),
-    "WRONG_ENGINE": "Under Pacemaker, use its commands to move or stop a volume. To let Pacemaker "
-    'manage this node, set `engine = "pacemaker"` and restart repld.',
-    "NO_PEER": TEMPLATES["no-peer"],
-    "PEER_WITHOUT_ARBITER": "Give both nodes the same `engine`, `endpoints` and `prefix`.",
-    **dict.fromkeys(("PAUSED", "FAILOVER_PAUSED"), TEMPLATES["failover-paused"]),
-    "DEMOTED": "Run `replctl promote VOL` on the node that should serve.",
-    "VOLUME_NOT_OPEN": "Follow `replctl status VOL` on the node that reports it.",
-    "NOT_PROMOTABLE": "Follow `replctl status VOL` on the secondary.",
-    **dict.fromkeys(
-        ("NOT_ARMED", "FAILOVER_DISARMED", "RECORD_MISSING", "RECORD_FOREIGN"), _PASSING
+    "FAILOVER_MANUAL": Code(
+        error="The node has no failover engine, so there is nothing to pause or resume.",
+        remedy=_FAIL_OVER_BY_HAND,
     ),
-    "PEER_HAS_CLAIM": f"{_PASSING} If the peer is down, bring it back: it has probably "
-    "acknowledged writes alone.",
-    "ARBITER_RESTORED": TEMPLATES["arbiter-restored"],
-    "RECORD_SHARED": TEMPLATES["record-shared"],
-    "FAILOVER_NO_RECORD": "Run the command on the primary.",
-    "ARBITER_UNREACHABLE": "`replctl failover status` gives the cause and its remedy. Mostly, "
-    "that is to start a majority of etcd's voters, or Pacemaker on this node.",
-    "OUTAGE_UNPROVEN": "Bring the peer back. If it is gone for good, follow `replctl status VOL`. "
-    "With `serve_after_outage_s`, the node serves by itself.",
-    "SERVES_AFTER_OUTAGE": "Bring the peer back. If both nodes have writes that the other lacks, "
-    "they report a split-brain, and you choose.",
-    "PROMOTE_UNRECORDED": "Run the command again, and keep the peer down until it returns.",
-    "CLAIM_GRANTED": "Find out why the peer was lost, and bring it back. Until it is in sync, "
-    "only this node has the new writes.",
+    "WRONG_ENGINE": Code(
+        error="The command does not go with the node's `[failover] engine`.",
+        remedy="Under Pacemaker, use its commands to move or stop a volume. To let Pacemaker "
+        'manage this node, set `engine = "pacemaker"` and restart repld.',
+    ),
+    "NO_PEER": Code(blocker="The volume has no peer.", remedy=TEMPLATES["no-peer"]),
+    "PEER_WITHOUT_ARBITER": Code(
+        blocker="The peer has no engine, other voters or another prefix.",
+        remedy="Give both nodes the same `engine`, `endpoints` and `prefix`.",
+    ),
+    "PAUSED": Code(
+        blocker="An operator has paused the volume's failover.", remedy=TEMPLATES["failover-paused"]
+    ),
+    "FAILOVER_PAUSED": Code(
+        event=("warning", "An operator paused the volume's automatic failover."),
+        remedy=TEMPLATES["failover-paused"],
+    ),
+    "DEMOTED": Code(
+        blocker="An operator demoted the node, and no other node has been primary since.",
+        remedy="Run `replctl promote VOL` on the node that should serve.",
+    ),
+    "VOLUME_NOT_OPEN": Code(
+        blocker="The volume is stopped or not open, or its worker does not respond. Only `replctl "
+        "failover status` lists this.",
+        remedy="Follow `replctl status VOL` on the node that reports it.",
+    ),
+    "NOT_PROMOTABLE": Code(
+        blocker="The secondary's replica may not be promoted.",
+        remedy="Follow `replctl status VOL` on the secondary.",
+    ),
+    "NOT_ARMED": Code(
+        blocker="The node may not claim the volume until it has asked the arbiter and then heard "
+        "from its peer.",
+        remedy=_PASSING,
+    ),
+    "FAILOVER_DISARMED": Code(
+        event=("warning", "This node may not claim the volume until it is armed again."),
+        remedy=_PASSING,
+    ),
+    "RECORD_MISSING": Code(
+        blocker="The arbiter has no record of the volume, or something else in its place.",
+        remedy=_PASSING,
+    ),
+    "RECORD_FOREIGN": Code(
+        blocker="The record names a generation that the node does not have.", remedy=_PASSING
+    ),
+    "PEER_HAS_CLAIM": Code(
+        blocker="The peer has claimed the volume, and may serve it alone.",
+        remedy=f"{_PASSING} If the peer is down, bring it back: it has probably acknowledged "
+        "writes alone.",
+    ),
+    "ARBITER_RESTORED": Code(
+        event=("warning", "A restored or rebuilt etcd may have lost a claim."),
+        blocker="etcd was restored from a backup or rebuilt, and may have lost the peer's claim. "
+        "The node has not been armed since.",
+        remedy=TEMPLATES["arbiter-restored"],
+    ),
+    "RECORD_SHARED": Code(
+        blocker="Another cluster, such as a clone of this one, writes the same record.",
+        remedy=TEMPLATES["record-shared"],
+    ),
+    "FAILOVER_NO_RECORD": Code(
+        error="The arbiter has no current record of the volume that could be paused.",
+        remedy="Run the command on the primary.",
+    ),
+    "ARBITER_UNREACHABLE": Code(
+        error="The arbiter does not answer, or its answer cannot be used.",
+        event=("warning", "The arbiter cannot be used. Replication continues."),
+        blocker="The node cannot read or write the record, or cannot ask Pacemaker.",
+        remedy="`replctl failover status` gives the cause and its remedy. Mostly, that is to "
+        "start a majority of etcd's voters, or Pacemaker on this node.",
+    ),
+    "OUTAGE_UNPROVEN": Code(
+        blocker="The peer is away, and the node cannot prove that it has every acknowledged "
+        "write. The reason says what is unknown.",
+        remedy="Bring the peer back. If it is gone for good, follow `replctl status VOL`. With "
+        "`serve_after_outage_s`, the node serves by itself.",
+    ),
+    "SERVES_AFTER_OUTAGE": Code(
+        event=("warning", "A node serves although its absent peer may have more."),
+        remedy="Bring the peer back. If both nodes have writes that the other lacks, they report "
+        "a split-brain, and you choose.",
+    ),
+    "PROMOTE_UNRECORDED": Code(
+        error="A forced promotion has not reached etcd, and has not waited 11 s yet.",
+        remedy="Run the command again, and keep the peer down until it returns.",
+    ),
+    "CLAIM_GRANTED": Code(
+        event=("warning", "The arbiter lets this node continue, or take over, alone."),
+        remedy="Find out why the peer was lost, and bring it back. Until it is in sync, only this "
+        "node has the new writes.",
+    ),
     # etcd.
-    **dict.fromkeys(("VOTER_DOWN", "VOTER_LOST"), _VOTER),
-    "VOTERS_TOO_FEW": "Run three voters on three machines. `replctl cluster replace NAME` renews "
-    "one that is lost.",
-    **dict.fromkeys(
-        ("VOTERS_DIFFER", "VOTERS_SPLIT"),
-        "Make `[failover] endpoints` list each voter of one etcd cluster, on both nodes.",
+    "VOTER_DOWN": Code(
+        blocker="A voter does not answer or has no leader, and the loss of one more machine would "
+        "leave no majority.",
+        remedy=_VOTER,
     ),
-    "VOTER_BEHIND": "Check the disk under that voter's data, and its link to the other voters.",
-    "VOTER_ALARM": "For `NOSPACE`, compact and defragment etcd, and run `etcdctl alarm disarm`. "
-    "For `CORRUPT`, replace the voter that `etcdctl alarm list` names.",
-    "VOTER_FILLING": "Compact and defragment etcd with the commands that `replctl status` gives. "
-    "Then start the voters with `--auto-compaction-retention=1h`.",
-    "VOTERS_ON_LOOPBACK": "Unless this is a trial, run the voters on three machines.",
+    "VOTER_LOST": Code(
+        event=("warning", "An etcd voter does not answer, has no leader, or falls behind."),
+        remedy=_VOTER,
+    ),
+    "VOTERS_TOO_FEW": Code(
+        blocker="The etcd cluster has fewer than three voting members.",
+        remedy="Run three voters on three machines. `replctl cluster replace NAME` renews one "
+        "that is lost.",
+    ),
+    "VOTERS_DIFFER": Code(
+        blocker="The members of the etcd cluster are not those in `[failover] endpoints`.",
+        remedy=_LIST_VOTERS,
+    ),
+    "VOTERS_SPLIT": Code(
+        blocker="The endpoints belong to different etcd clusters.", remedy=_LIST_VOTERS
+    ),
+    "VOTER_BEHIND": Code(
+        blocker="A voter answers but falls behind the others, as when its disk hangs. The loss of "
+        "one more machine would leave no majority.",
+        remedy="Check the disk under that voter's data, and its link to the other voters.",
+    ),
+    "VOTER_ALARM": Code(
+        blocker="etcd has raised an alarm, such as `NOSPACE`, and refuses writes.",
+        remedy="For `NOSPACE`, compact and defragment etcd, and run `etcdctl alarm disarm`. For "
+        "`CORRUPT`, replace the voter that `etcdctl alarm list` names.",
+    ),
+    "VOTER_FILLING": Code(
+        event=("warning", "An etcd voter's database has reached 80 % of its quota."),
+        remedy="Compact and defragment etcd with the commands that `replctl status` gives. Then "
+        "start the voters with `--auto-compaction-retention=1h`.",
+    ),
+    "VOTERS_ON_LOOPBACK": Code(
+        event=("warning", "All etcd voters run on this machine, and fail with it."),
+        remedy="Unless this is a trial, run the voters on three machines.",
+    ),
     # Pacemaker.
-    "FAILOVER_MANAGED": "Use Pacemaker's maintenance mode instead.",
-    **dict.fromkeys(
-        ("WRONG_NODE_NAME", "PEER_NOT_IN_CLUSTER"),
-        "Use Pacemaker's node names, which `crm_node --list` shows, in the configuration of both "
-        "nodes.",
+    "FAILOVER_MANAGED": Code(
+        error="Pacemaker manages the volume, so its own commands do this.",
+        remedy="Use Pacemaker's maintenance mode instead.",
     ),
-    "NOT_MANAGED": "End the maintenance mode, or configure the volume's resource.",
-    **dict.fromkeys(
-        ("FENCING_OFF", "NO_FENCE_DEVICE"),
-        "Configure a fence device for each node, and set `stonith-enabled`.",
+    "WRONG_NODE_NAME": Code(
+        error="Pacemaker has another name for this node than `[node] name`.",
+        remedy=_USE_PACEMAKERS_NAMES,
     ),
-    **dict.fromkeys(
-        ("FENCING_PENDING", "FENCING_REQUESTED"),
-        "Wait. If the fencing does not end, see `stonith_admin --history NODE --verbose`.",
+    "PEER_NOT_IN_CLUSTER": Code(
+        blocker="Pacemaker has no node with the peer's name.", remedy=_USE_PACEMAKERS_NAMES
     ),
-    **dict.fromkeys(
-        ("FENCING_FAILED", "PROMOTE_NOT_FENCED"),
-        "Repair the fence device. Or switch the peer off by hand, and only then run "
-        "`stonith_admin --confirm NODE`. If it still runs, one side's writes are lost.",
+    "NOT_MANAGED": Code(
+        blocker="Pacemaker has no resource for the volume, or is in maintenance.",
+        remedy="End the maintenance mode, or configure the volume's resource.",
     ),
-    "PEER_FENCED": "Find out why the peer was lost, and start it again. It is then resynced.",
-    # The `cluster` commands.
-    "CLUSTER_EXISTS": "Name a new directory. Keep the existing one if a cluster was made from it.",
-    "CLUSTER_DIRECTORY": "Give `--dir` the directory that `replctl cluster init` wrote, or restore "
-    "it from a backup.",
-    "CLUSTER_BUNDLE": "Copy the bundle again from the cluster's directory, and check this "
-    "machine's clock.",
-    "CLUSTER_WRONG_MACHINE": "Join with this machine's own bundle. If its address has changed, run "
-    "`replctl cluster replace NAME=IP`.",
-    "CLUSTER_CONFLICT": "The message names the difference. If the bundle is right, join with "
-    "`--overwrite`.",
-    "CLUSTER_ETCD_TOO_OLD": "Install the version of etcd that the message names, and join again.",
-    "CLUSTER_VOTER_LOST": "Run `replctl cluster replace NAME` in the cluster's directory, and join "
-    "with the new bundle.",
-    "CLUSTER_MACHINE_ALIVE": "Check the name. To replace that machine anyway, first run "
-    "`systemctl stop repl-voter` on it.",
-    "CLUSTER_VOTE_UNFINISHED": "Start the voter, or open port 7792 between the voters. "
-    "Then repeat `replctl cluster vote`.",
-    "CLUSTER_BUSY": "Run the command again when the other one has ended.",
-    "CLUSTER_FILE": "Check the permissions and the free space of the path in the message.",
-    "CLUSTER_START_FAILED": "Read the cause in `journalctl --unit UNIT`, remove it, and join "
-    "again.",
+    "FENCING_OFF": Code(blocker="Pacemaker's `stonith-enabled` is false.", remedy=_SET_UP_FENCING),
+    "NO_FENCE_DEVICE": Code(
+        blocker="Pacemaker has no device with which it could fence a node.", remedy=_SET_UP_FENCING
+    ),
+    "FENCING_PENDING": Code(
+        blocker="A fencing of the peer has begun and not ended.", remedy=_AWAIT_FENCING
+    ),
+    "FENCING_REQUESTED": Code(
+        event=("warning", "This node asks Pacemaker to fence a peer that it has lost."),
+        remedy=_AWAIT_FENCING,
+    ),
+    "FENCING_FAILED": Code(
+        event=("error", "Pacemaker did not fence the peer. This node asks again later."),
+        remedy=_REPAIR_FENCING,
+    ),
+    "PROMOTE_NOT_FENCED": Code(
+        error="The peer does not answer, and Pacemaker has not fenced or stopped it.",
+        remedy=_REPAIR_FENCING,
+    ),
+    "PEER_FENCED": Code(
+        event=("warning", "Pacemaker confirms that the peer was fenced."),
+        remedy="Find out why the peer was lost, and start it again. It is then resynced.",
+    ),
+    # Events of normal operation.
+    "ARBITER_REACHABLE": Code(event=("info", "The arbiter answers again.")),
+    "VOTER_BACK": Code(event=("info", "An etcd voter that was lost answers again.")),
+    "VOTERS_CHANGED": Code(event=("info", "A vote has moved, and the node uses the new voters.")),
+    "PEER_STOPPED": Code(
+        event=("info", "Pacemaker confirms that the volume was stopped on the peer.")
+    ),
+    "FAILOVER_ARMED": Code(event=("info", "This node may claim the volume if it loses its peer.")),
+    "FAILOVER_RESUMED": Code(
+        event=("info", "An operator resumed the volume's automatic failover.")
+    ),
 }

@@ -1,6 +1,6 @@
 """A node that is unfit to serve: its disk has failed, is full, hangs or is slow."""
 
-from repl.messages.wording import AGAIN, STATUS
+from repl.messages.wording import AGAIN, STATUS, Code
 
 _RESTART = "replctl volume stop {volume} && replctl volume start {volume}"
 _LOOK = "look at the disks under the backing and state_dir, on {node}:  dmesg | tail"
@@ -51,14 +51,46 @@ TEMPLATES = {
     "PEER_LEFT_BEHIND": "{node} continues without {peer} until its disk has recovered",
 }
 
-REMEDIES = {
-    "NODE_UNFIT": "Run `replctl status VOL`, which names the ailment and its remedy.",
-    "GAVE_WAY": "Remove the cause that the message names. The node then rejoins as the secondary.",
-    "PEER_LEFT_BEHIND": "Look at the peer's disk with `iostat -x 1`, and replace it if it stays "
-    "slow. The peer rejoins by itself when it has recovered.",
-    "DISK_STUCK": "Read `dmesg` on that node, and thaw a frozen filesystem. If the node is still "
-    "primary, follow `replctl status VOL` there. Whether a switch can work depends on its worker.",
-    "DISK_ERRORS": TEMPLATES["disk-errors"] + "; repair the disk or its filesystem",
-    "DISK_SLOW": TEMPLATES["disk-slow"] + "; replace one that stays slow",
-    "SUPERVISOR_SILENT": TEMPLATES["supervisor-silent"],
+
+CODES = {
+    "NODE_UNFIT": Code(
+        event=("warning", "This node has an ailment, and cannot serve the volume well."),
+        remedy="Run `replctl status VOL`, which names the ailment and its remedy.",
+    ),
+    "GAVE_WAY": Code(
+        event=("error", "This unfit primary has given the volume up to its peer."),
+        remedy="Remove the cause that the message names. The node then rejoins as the secondary.",
+    ),
+    "PEER_LEFT_BEHIND": Code(
+        event=("warning", "The primary continues without a peer whose disk is slow."),
+        remedy="Look at the peer's disk with `iostat -x 1`, and replace it if it stays slow. The "
+        "peer rejoins by itself when it has recovered.",
+    ),
+    "DISK_STUCK": Code(
+        blocker="A disk operation on the node has taken longer than `disk_timeout_s`.",
+        remedy="Read `dmesg` on that node, and thaw a frozen filesystem. If the node is still "
+        "primary, follow `replctl status VOL` there. Whether a switch can work depends on its "
+        "worker.",
+    ),
+    "DISK_ERRORS": Code(
+        blocker="The node's backing or metadata file has failed its last probe.",
+        remedy=TEMPLATES["disk-errors"] + "; repair the disk or its filesystem",
+    ),
+    "DISK_SLOW": Code(
+        blocker="The node's disk keeps taking over a second for an operation.",
+        remedy=TEMPLATES["disk-slow"] + "; replace one that stays slow",
+    ),
+    "SUPERVISOR_SILENT": Code(
+        blocker="The main process of the node's daemon does not respond.",
+        remedy=TEMPLATES["supervisor-silent"],
+    ),
+    "SECTOR_REPAIRED": Code(
+        event=("warning", "An unreadable range was rewritten with the peer's data."),
+        remedy="Check the disk with `smartctl`, and run `replctl verify VOL` to find more. "
+        "Replace a disk that has such errors again and again.",
+    ),
+    "DISK_HAS_ROOM": Code(
+        event=("info", "The local replica has free space again; waiting requests continue.")
+    ),
+    "NODE_FIT": Code(event=("info", "This node has no ailment any more.")),
 }

@@ -1,6 +1,6 @@
 """`replctl volume grow`."""
 
-from repl.messages.wording import STATUS, WAIT_IN_SYNC
+from repl.messages.wording import STATUS, WAIT_IN_SYNC, Code
 
 _ON_PRIMARY = "run the command on the primary, or see what is missing: " + STATUS
 
@@ -53,20 +53,43 @@ TEMPLATES = {
     "cannot-follow": "{node} cannot take the size of {peer}'s replica: {cause}",
 }
 
-REMEDIES = {
-    "GROW_SMALLER": TEMPLATES["never-shrinks"],
-    "GROW_NO_ROOM": "On the node that the message names, enlarge the backing device or make room "
-    "in the filesystem. Then repeat `replctl volume grow VOL SIZE`. A replica that has missed a "
-    "grow follows by itself once it has room.",
-    "GROW_NOT_BLANK": "On the node that the message names, save that data or use another backing. "
-    "To zero it for good, run `replctl volume grow VOL SIZE --overwrite NODE --confirm VOL`. If "
-    "that node has missed the grow, run the command there.",
-    "GROW_INCOMPLETE": "Remove the cause that the message names. Then repeat "
-    "`replctl volume grow VOL SIZE` with the total size, which finishes the grow.",
-    "GROW_FAILED": "Replication has stopped. As `replctl status VOL` says, enlarge this node's "
-    "backing, or decide about the data behind the volume's end. The replica then grows and resyncs "
-    "by itself.",
-    "VOLUME_GROWN": "Reconnect the NBD clients that need the new size.",
-    "SIZE_DIFFERS": "Set `size` to the stored size, or remove the key. To enlarge the volume, run "
-    "`replctl volume grow VOL SIZE`.",
+
+CODES = {
+    "GROW_SMALLER": Code(
+        error="The size is below the volume's. A volume never shrinks.",
+        remedy=TEMPLATES["never-shrinks"],
+    ),
+    "GROW_NO_ROOM": Code(
+        error="A node's backing or state directory cannot hold the new size.",
+        remedy="On the node that the message names, enlarge the backing device or make room in "
+        "the filesystem. Then repeat `replctl volume grow VOL SIZE`. A replica that has missed a "
+        "grow follows by itself once it has room.",
+    ),
+    "GROW_NOT_BLANK": Code(
+        error="A backing holds data behind the volume's end, or cannot be read there.",
+        remedy="On the node that the message names, save that data or use another backing. To "
+        "zero it for good, run `replctl volume grow VOL SIZE --overwrite NODE --confirm VOL`. If "
+        "that node has missed the grow, run the command there.",
+    ),
+    "GROW_INCOMPLETE": Code(
+        error="A grow was interrupted, or its device or filesystem could not follow.",
+        remedy="Remove the cause that the message names. Then repeat `replctl volume grow VOL "
+        "SIZE` with the total size, which finishes the grow.",
+    ),
+    "GROW_FAILED": Code(
+        event=("error", "This replica cannot take its peer's size, so it is not replicated."),
+        remedy="Replication has stopped. As `replctl status VOL` says, enlarge this node's "
+        "backing, or decide about the data behind the volume's end. The replica then grows and "
+        "resyncs by itself.",
+    ),
+    "VOLUME_GROWN": Code(
+        event=("info", "Every member has grown, and new clients get the new size."),
+        remedy="Reconnect the NBD clients that need the new size.",
+    ),
+    "SIZE_DIFFERS": Code(
+        event=("warning", "The configured size is not the stored one, which is used."),
+        remedy="Set `size` to the stored size, or remove the key. To enlarge the volume, run "
+        "`replctl volume grow VOL SIZE`.",
+    ),
+    "REPLICA_RESIZED": Code(event=("info", "This node has stored a new size for its replica.")),
 }

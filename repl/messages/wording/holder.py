@@ -1,6 +1,6 @@
 """The holder: a node that uses a volume over the network, and alone."""
 
-from repl.messages.wording import STATUS
+from repl.messages.wording import STATUS, Code
 
 TEMPLATES = {
     "held": "{holder} holds {volume}, and a volume is attached on one node at a time "
@@ -27,11 +27,25 @@ TEMPLATES = {
     "HOLDER_RELEASED": "{holder} no longer holds {volume}",
 }
 
-REMEDIES = {
-    "VOLUME_HELD": "Unmount and detach the volume on the node that the message names. If that node "
-    "is dead, add `--take-over` to `replctl mount` or `replctl attach`.",
-    "FENCE_OUTDATED": "Read the status of the volume again. If the node must still be fenced, "
-    "repeat the command with the volume id and the hold number from there.",
-    "HOLD_LOST": "Treat it as a crash: mount the volume again, and let the filesystem and the "
-    "applications recover.",
+
+CODES = {
+    "VOLUME_HELD": Code(
+        error="Another node has the volume attached.",
+        remedy="Unmount and detach the volume on the node that the message names. If that node is "
+        "dead, add `--take-over` to `replctl mount` or `replctl attach`.",
+    ),
+    "FENCE_OUTDATED": Code(
+        error="A fence names another volume id or hold number than the primary has.",
+        remedy="Read the status of the volume again. If the node must still be fenced, repeat the "
+        "command with the volume id and the hold number from there.",
+    ),
+    "HOLD_LOST": Code(
+        error="A device on a node without a replica may no longer use its volume.",
+        remedy="Treat it as a crash: mount the volume again, and let the filesystem and the "
+        "applications recover.",
+    ),
+    "HOLDER_CHANGED": Code(
+        event=("info", "A node has acquired the volume, and no other client is served.")
+    ),
+    "HOLDER_RELEASED": Code(event=("info", "A node's hold on the volume has been released.")),
 }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from repl.messages.wording import PEER_STATUS
+from repl.messages.wording import PEER_STATUS, Code
 
 
 class Kind(NamedTuple):
@@ -138,22 +138,33 @@ _RENEW = (
 )
 
 
-PROBLEMS = {code: kind.meaning for code, kind in KINDS.items()}
-
-REMEDIES = {
-    **{code: f"→ {kind.check or _FOLLOW}" for code, kind in KINDS.items()},
-    "CERTIFICATE_EXPIRING": _RENEW,
-    "CERTIFICATE_EXPIRED": f"Do not restart a node that is still connected. {_RENEW}",
-    "CERTIFICATE_UNUSABLE": (
-        "Copy the node's own certificate, its key and the CA's certificate again, and check the "
-        "clock. Then run `replctl config reload`."
+CODES = {
+    **{
+        code: Code(problem=kind.meaning, remedy=f"→ {kind.check or _FOLLOW}")
+        for code, kind in KINDS.items()
+    },
+    "CERTIFICATE_EXPIRING": Code(
+        event=("warning", "A certificate expires within 30 days. Emitted once a day."),
+        remedy=_RENEW,
     ),
-    "TLS_AUTHORITY_EXPIRED": (
-        "Make a new CA with `replctl tls rotate DIR` or `replctl cluster rotate`, then renew all "
-        "certificates."
+    "CERTIFICATE_EXPIRED": Code(
+        event=("error", "A certificate has expired, so new connections fail."),
+        remedy=f"Do not restart a node that is still connected. {_RENEW}",
     ),
-    "TLS_ROTATION_UNFINISHED": (
-        "Renew and install the certificates that the message names. Remove those of nodes and "
-        "clients that are gone from the directory."
+    "CERTIFICATE_UNUSABLE": Code(
+        event=("error", "A certificate's files are damaged, or it does not fit."),
+        remedy="Copy the node's own certificate, its key and the CA's certificate again, and "
+        "check the clock. Then run `replctl config reload`.",
     ),
+    "TLS_AUTHORITY_EXPIRED": Code(
+        error="The CA has expired, and signs no certificate.",
+        remedy="Make a new CA with `replctl tls rotate DIR` or `replctl cluster rotate`, then "
+        "renew all certificates.",
+    ),
+    "TLS_ROTATION_UNFINISHED": Code(
+        error="The old CA cannot be dropped, because certificates depend on it.",
+        remedy="Renew and install the certificates that the message names. Remove those of nodes "
+        "and clients that are gone from the directory.",
+    ),
+    "CERTIFICATE_CHANGED": Code(event=("info", "New connections use another certificate.")),
 }

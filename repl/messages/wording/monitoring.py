@@ -1,20 +1,45 @@
-"""The remedies for the codes of the hook, the log, the watchdog and the web page."""
+"""The hook, the log, the watchdog, the web page and `replctl report`."""
 
-REMEDIES = {
-    "HOOK_FAILED": "Run the `[hook]` command by hand with `REPL_EVENT` and `REPL_TEXT` set, and "
-    "correct it. If it is only slow, raise `[hook] timeout_s`. The run is not repeated.",
-    "HOOK_OVERLOADED": "Make the `[hook]` command quicker, or select fewer events with `severity` "
-    "and `events`. `replctl events` still lists every event.",
-    "LOG_LINES_LOST": "Find what should read the daemon's stderr: `systemctl status "
-    "systemd-journald`, a pipe's reader, or the disk of a log file. The volumes are not affected, "
-    "and `replctl events` still lists every event.",
-    "WATCHDOG_UNUSABLE": "If the device is missing, load its driver, or `softdog`. If another "
-    "program has it open, such as systemd with `RuntimeWatchdogSec=`, give `repld` another "
-    "watchdog. If it cannot be stopped, load its driver with `nowayout=0`. The daemon tries again "
-    "every 5 s.",
-    "WATCHDOG_STARVED": "Let the reset happen, because the peer may run the same services. Or end "
-    "the service or mount that `replctl status` names. Removing `[watchdog]` and running "
-    "`replctl config reload` also calls the reset off.",
-    "WEB_CROWDED": "Close pages that are not needed. `ss -tnp` shows where the connections come "
-    "from. For a large audience, use the Grafana dashboard.",
+from repl.messages.wording import Code
+
+CODES = {
+    "HOOK_FAILED": Code(
+        event=("warning", "The `[hook]` command failed, or was killed after its time limit."),
+        remedy="Run the `[hook]` command by hand with `REPL_EVENT` and `REPL_TEXT` set, and "
+        "correct it. If it is only slow, raise `[hook] timeout_s`. The run is not repeated.",
+    ),
+    "HOOK_OVERLOADED": Code(
+        event=("warning", "Too many events wait for the hook, so it misses some."),
+        remedy="Make the `[hook]` command quicker, or select fewer events with `severity` and "
+        "`events`. `replctl events` still lists every event.",
+    ),
+    "LOG_LINES_LOST": Code(
+        event=("warning", "The log takes no more lines, so the daemon drops them."),
+        remedy="Find what should read the daemon's stderr: `systemctl status systemd-journald`, a "
+        "pipe's reader, or the disk of a log file. The volumes are not affected, and `replctl "
+        "events` still lists every event.",
+    ),
+    "WATCHDOG_UNUSABLE": Code(
+        event=("warning", "The hardware watchdog cannot be opened, fed or stopped."),
+        remedy="If the device is missing, load its driver, or `softdog`. If another program has "
+        "it open, such as systemd with `RuntimeWatchdogSec=`, give `repld` another watchdog. If "
+        "it cannot be stopped, load its driver with `nowayout=0`. The daemon tries again every 5 "
+        "s.",
+    ),
+    "WATCHDOG_STARVED": Code(
+        event=("error", "This node cannot let go of a volume; the watchdog will reset it."),
+        remedy="Let the reset happen, because the peer may run the same services. Or end the "
+        "service or mount that `replctl status` names. Removing `[watchdog]` and running `replctl "
+        "config reload` also calls the reset off.",
+    ),
+    "WEB_CROWDED": Code(
+        event=("warning", "The web page is at a limit. At most one event a minute."),
+        remedy="Close pages that are not needed. `ss -tnp` shows where the connections come from. "
+        "For a large audience, use the Grafana dashboard.",
+    ),
+    "REPORT_FILE": Code(
+        error="The archive of `replctl report` cannot be written, or exists already.",
+        remedy="Give `replctl report` a file that does not exist, on a disk with free space.",
+    ),
+    "WATCHDOG_CALLED_OFF": Code(event=("info", "The reset by the watchdog is no longer due.")),
 }

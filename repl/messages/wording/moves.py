@@ -1,6 +1,6 @@
 """Moving and replacing a replica."""
 
-from repl.messages.wording import STATUS
+from repl.messages.wording import STATUS, Code
 
 TEMPLATES = {
     # What a move waits for.
@@ -27,6 +27,11 @@ TEMPLATES = {
     "MOVE_SET_BACK": "{newcomer} has not completed its join, so {peer} is the peer again",
 }
 
-REMEDIES = {
-    "MOVE_SET_BACK": "The move begins again by itself. If the new node is down, cancel the move.",
+
+CODES = {
+    "MOVE_SET_BACK": Code(
+        event=("warning", "A new replica has not completed its join. The former peer stays."),
+        remedy="The move begins again by itself. If the new node is down, cancel the move.",
+    ),
+    "REPLICA_MOVED": Code(event=("info", "A new replica has joined in place of the peer's.")),
 }

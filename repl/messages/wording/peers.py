@@ -1,6 +1,6 @@
 """The peer's connection: the rules of the handshake, refusals, and slowness."""
 
-from repl.messages.wording import AGAIN, PEER_STATUS, STATUS
+from repl.messages.wording import AGAIN, PEER_STATUS, STATUS, Code
 from repl.messages.wording.link import KINDS
 
 _HALF_COPIED = "replctl promote {volume} --lose-data {volume} --accept-half-copied"
@@ -124,18 +124,55 @@ TEMPLATES = {
     "PEER_RENAMED": "{peer} has the replica that was known under the name {former}",
 }
 
-REMEDIES = {
-    "PEER_NOT_IN_SYNC": "`replctl status VOL` gives the cause. Remove it, and run `replctl wait "
-    "VOL --for in-sync`.",
-    "PEER_TOO_OLD": "Upgrade the peer. `replctl version` shows each node's release.",
-    "PEER_DISCONNECTED": "The nodes keep trying to connect. If they fail, `replctl status VOL` "
-    "gives the cause.",
-    "PEER_REFUSED": "`replctl status VOL`, on both nodes, gives the reason and the next step.",
-    "PEER_UNREACHABLE": "Check that repld runs on the peer, that its address is right, and that "
-    "no firewall blocks the port.",
-    "PEER_SLOW": "Check the peer's disk and load, and the network. If such delays are normal "
-    "there, raise `peer_timeout_s`.",
-    "PEER_BROKE_PROTOCOL": "The nodes reconnect. If it recurs, check the network and the memory "
-    "for corruption, and report it with the archive of `replctl report`.",
-    "PEER_DISABLED": "Run `replctl connect VOL` on this node to restore redundancy.",
+
+CODES = {
+    "PEER_NOT_IN_SYNC": Code(
+        error="The command needs a peer that is connected and in sync.",
+        blocker="The peer is not connected, or a resync has not finished.",
+        remedy="`replctl status VOL` gives the cause. Remove it, and run `replctl wait VOL --for "
+        "in-sync`.",
+    ),
+    "PEER_TOO_OLD": Code(
+        error="The peer runs a release that lacks what the command needs.",
+        remedy="Upgrade the peer. `replctl version` shows each node's release.",
+    ),
+    "PEER_DISCONNECTED": Code(
+        event=("warning", "The connection to a peer has ended."),
+        remedy="The nodes keep trying to connect. If they fail, `replctl status VOL` gives the "
+        "cause.",
+    ),
+    "PEER_REFUSED": Code(
+        event=("error", "The handshake with a peer ended in a refusal."),
+        remedy="`replctl status VOL`, on both nodes, gives the reason and the next step.",
+    ),
+    "PEER_UNREACHABLE": Code(
+        event=("info", "Connecting to a peer fails. Emitted once for each reason."),
+        remedy="Check that repld runs on the peer, that its address is right, and that no "
+        "firewall blocks the port.",
+    ),
+    "PEER_SLOW": Code(
+        event=("warning", "A peer is slow to reply, and is disconnected if that continues."),
+        remedy="Check the peer's disk and load, and the network. If such delays are normal there, "
+        "raise `peer_timeout_s`.",
+    ),
+    "PEER_BROKE_PROTOCOL": Code(
+        event=("warning", "A peer violated the protocol and was disconnected."),
+        remedy="The nodes reconnect. If it recurs, check the network and the memory for "
+        "corruption, and report it with the archive of `replctl report`.",
+    ),
+    "PEER_DISABLED": Code(
+        event=("warning", "An operator disconnected the volume from its peer."),
+        remedy="Run `replctl connect VOL` on this node to restore redundancy.",
+    ),
+    "PEER_RENAMED": Code(
+        event=("info", "A peer with a new name has shown the replica of the former peer.")
+    ),
+    "PEER_CONNECTED": Code(
+        event=("info", "A peer is connected; the text gives the handshake's decision.")
+    ),
+    "PEER_PROMPT": Code(event=("info", "A peer that was slow replies in time again.")),
+    "PEER_IN_SYNC": Code(event=("info", "A peer's replica holds every write.")),
+    "PEER_ENABLED": Code(
+        event=("info", "An operator allowed the volume to connect to its peer again.")
+    ),
 }

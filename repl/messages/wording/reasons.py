@@ -16,39 +16,10 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from repl.messages.units import format_rate, format_size
-from repl.messages.wording import (
-    catalogue,
-    failover,
-    fitness,
-    grow,
-    holder,
-    moves,
-    peers,
-    resync,
-    roles,
-    snapshots,
-    splitbrain,
-    status,
-    verify,
-)
+from repl.messages.wording.subjects import joined
 
-_SUBJECTS: Final = (
-    failover,
-    fitness,
-    grow,
-    holder,
-    moves,
-    peers,
-    resync,
-    roles,
-    snapshots,
-    splitbrain,
-    status,
-    verify,
-    catalogue,
-)
 TEMPLATES: Final[dict[str, str]] = {
-    **{name: text for subject in _SUBJECTS for name, text in subject.TEMPLATES.items()},
+    **joined("TEMPLATES"),
     "quoted": "{why} → {next_step}",
     "several": "{parts:sentences} → {parts:steps}",
     "clauses": "{parts:; } → {parts:steps}",

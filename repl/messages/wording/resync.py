@@ -1,6 +1,6 @@
 """Resyncs: their events, stalls and limits, a full resync, and adoption."""
 
-from repl.messages.wording import AGAIN, STATUS, WAIT_IN_SYNC
+from repl.messages.wording import AGAIN, STATUS, WAIT_IN_SYNC, Code
 
 _OVERWRITE_PEER = (
     "copy what you need of {peer}'s replica; to overwrite it, on {peer}:  "
@@ -82,17 +82,50 @@ TEMPLATES = {
     f"→ connect the peer and wait: {WAIT_IN_SYNC}",
 }
 
-REMEDIES = {
-    "RESYNC_PRIMARY": "Run the command on the secondary. If this is the replica to overwrite, "
-    "demote it first.",
-    "RESYNC_SOURCE": "Connect the named node, and let any resync to it finish.",
-    "ADOPT_LAST_COPY": TEMPLATES["last-replica"],
-    "RESYNC_NEWER": TEMPLATES["source-older"],
-    "RESYNC_STARTED": "Keep the source running until the resync ends: `replctl wait VOL --for "
-    "in-sync`.",
-    "RESYNC_INTERRUPTED": "The resync continues when the nodes connect again.",
-    "RESYNC_STALLED": "`replctl status VOL` says what it waits for. Check that disk or link.",
-    "RESYNC_PAUSED": "Run `replctl resync VOL resume` on the node that paused it.",
-    "FULL_COMPARISON_ORDERED": "This replica cannot take over until the resync ends: `replctl wait "
-    "VOL --for in-sync`.",
+
+CODES = {
+    "RESYNC_PRIMARY": Code(
+        error="A primary's replica cannot be the target of a full resync.",
+        remedy="Run the command on the secondary. If this is the replica to overwrite, demote it "
+        "first.",
+    ),
+    "RESYNC_SOURCE": Code(
+        error="The named node's replica cannot be the source of a full resync now.",
+        remedy="Connect the named node, and let any resync to it finish.",
+    ),
+    "ADOPT_LAST_COPY": Code(
+        error="The replica to be discarded may be the only one with all the data.",
+        remedy=TEMPLATES["last-replica"],
+    ),
+    "RESYNC_NEWER": Code(
+        error="This replica holds writes that the named node's replica lacks.",
+        remedy=TEMPLATES["source-older"],
+    ),
+    "RESYNC_STARTED": Code(
+        event=("info", "A resync has started; the text gives the bytes that it covers."),
+        remedy="Keep the source running until the resync ends: `replctl wait VOL --for in-sync`.",
+    ),
+    "RESYNC_INTERRUPTED": Code(
+        event=("warning", "A resync ended early; the text gives the bytes that remain."),
+        remedy="The resync continues when the nodes connect again.",
+    ),
+    "RESYNC_STALLED": Code(
+        event=("warning", "A resync makes no progress."),
+        remedy="`replctl status VOL` says what it waits for. Check that disk or link.",
+    ),
+    "RESYNC_PAUSED": Code(
+        event=("warning", "An operator paused the volume's resyncs."),
+        remedy="Run `replctl resync VOL resume` on the node that paused it.",
+    ),
+    "FULL_COMPARISON_ORDERED": Code(
+        event=("warning", "An operator started a full resync of this replica."),
+        remedy="This replica cannot take over until the resync ends: `replctl wait VOL --for "
+        "in-sync`.",
+    ),
+    "RESYNC_FINISHED": Code(
+        event=("info", "A resync has finished; the text gives its size and duration.")
+    ),
+    "RESYNC_MOVING": Code(event=("info", "A stalled resync makes progress again.")),
+    "RESYNC_RESUMED": Code(event=("info", "An operator resumed the volume's resyncs.")),
+    "RESYNC_LIMITED": Code(event=("info", "An operator set or lifted the resync rate limit.")),
 }

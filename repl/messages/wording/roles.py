@@ -1,6 +1,6 @@
 """Promotion, demotion, and the permits to continue degraded."""
 
-from repl.messages.wording import AGAIN, STATUS
+from repl.messages.wording import AGAIN, STATUS, Code
 
 _WAIT = "replctl wait {volume} --for promotable"
 _DEMOTE_PEER = "on {peer}: replctl demote {volume}"
@@ -129,35 +129,104 @@ TEMPLATES = {
     "origin-data-lost": "promotion that accepts the loss of data",
 }
 
-REMEDIES = {
-    "PROMOTE_NO_EVIDENCE": TEMPLATES["no-evidence"],
-    "PROMOTE_OUTDATED": TEMPLATES["outdated"],
-    "PROMOTE_INCONSISTENT": TEMPLATES["inconsistent"]
-    + ". That also needs `--accept-half-copied`, and a check of the filesystem",
-    "PROMOTE_CACHE_LOST": TEMPLATES["cache-lost"],
-    "PROMOTE_FOREIGN": "Mount the right disk, or discard this replica as the message says.",
-    "PROMOTE_FRESH": "Let the nodes connect, and wait for any resync. If no other node has the "
-    "data, run the command that the message gives.",
-    "PROMOTE_PEER_REFUSED": "The message gives the peer's reason. If the peer is primary, run "
-    "`replctl switch VOL`.",
-    **dict.fromkeys(("PROMOTE_HANDSHAKE", "VOLUME_BUSY"), TEMPLATES["changing"]),
-    "PROMOTE_SETTLING": TEMPLATES["being-resynced"],
-    "PROMOTE_RELEASED": "Let the nodes connect, or promote the peer. Do not force this node: the "
-    "peer may be promoted at any time.",
-    "PEER_IS_CONNECTED": "Leave out `--peer-dead`. If the peer is primary, run "
-    "`replctl switch VOL`.",
-    "DEMOTE_CLIENTS": "Unmount or detach the volume, and stop its other clients. With "
-    "`--drop-clients` they lose what they have not synced. A local mount or device is synced "
-    "first, if the volume takes writes.",
-    "NOT_PRIMARY": "Run the command on the primary, or move the volume with `replctl switch VOL`. "
-    "If no node is primary, run `replctl promote VOL`.",
-    "CONTINUE_NOT_NEEDED": "If requests wait for another reason, `replctl status VOL` gives it.",
-    "FROZEN": "Bring back the peer or the arbiter. `replctl status VOL` says how to continue "
-    "without them.",
-    "STEPPED_DOWN": "Find the primary with `replctl status VOL`, and connect the clients there.",
-    "MARKED_OUTDATED": "Let the nodes connect. This replica is then resynced.",
-    "NODE_WAS_ABSENT": "The node recovers by itself. Find out what paused it: swapping, a "
-    "snapshot or migration of the machine, or a suspend.",
-    "ALONE_PERMITTED": "Bring the peer back. Until it is in sync, only this node has the new "
-    "writes.",
+
+CODES = {
+    "PROMOTE_NO_EVIDENCE": Code(
+        error="This node cannot rule out that another node is primary.",
+        remedy=TEMPLATES["no-evidence"],
+    ),
+    "PROMOTE_OUTDATED": Code(
+        error="This replica is outdated: it lacks writes that another replica has.",
+        remedy=TEMPLATES["outdated"],
+    ),
+    "PROMOTE_INCONSISTENT": Code(
+        error="This replica is inconsistent: a resync to it has not finished.",
+        remedy=TEMPLATES["inconsistent"]
+        + ". That also needs `--accept-half-copied`, and a check of the filesystem",
+    ),
+    "PROMOTE_CACHE_LOST": Code(
+        error="This replica may have lost unsynced writes in a power failure.",
+        remedy=TEMPLATES["cache-lost"],
+    ),
+    "PROMOTE_FOREIGN": Code(
+        error="The replica belongs to another volume than the cluster's of that name.",
+        remedy="Mount the right disk, or discard this replica as the message says.",
+    ),
+    "PROMOTE_FRESH": Code(
+        error="The volume has no generation of data yet.",
+        remedy="Let the nodes connect, and wait for any resync. If no other node has the data, "
+        "run the command that the message gives.",
+    ),
+    "PROMOTE_PEER_REFUSED": Code(
+        error="The connected peer does not agree to the promotion.",
+        remedy="The message gives the peer's reason. If the peer is primary, run `replctl switch "
+        "VOL`.",
+    ),
+    "PROMOTE_HANDSHAKE": Code(
+        error="A handshake with the peer is in progress.", remedy=TEMPLATES["changing"]
+    ),
+    "VOLUME_BUSY": Code(
+        error="Another role change of this volume is in progress.", remedy=TEMPLATES["changing"]
+    ),
+    "PROMOTE_SETTLING": Code(
+        error="A resync between the two nodes has not finished.", remedy=TEMPLATES["being-resynced"]
+    ),
+    "PROMOTE_RELEASED": Code(
+        error="This node gave its peer a promotion grant when it stopped.",
+        remedy="Let the nodes connect, or promote the peer. Do not force this node: the peer may "
+        "be promoted at any time.",
+    ),
+    "PEER_IS_CONNECTED": Code(
+        error="The peer that was declared dead is connected.",
+        remedy="Leave out `--peer-dead`. If the peer is primary, run `replctl switch VOL`.",
+    ),
+    "DEMOTE_CLIENTS": Code(
+        error="NBD clients are connected to the export.",
+        remedy="Unmount or detach the volume, and stop its other clients. With `--drop-clients` "
+        "they lose what they have not synced. A local mount or device is synced first, if the "
+        "volume takes writes.",
+    ),
+    "NOT_PRIMARY": Code(
+        error="The volume is not primary on this node.",
+        remedy="Run the command on the primary, or move the volume with `replctl switch VOL`. If "
+        "no node is primary, run `replctl promote VOL`.",
+    ),
+    "CONTINUE_NOT_NEEDED": Code(
+        error="The volume is not waiting for a permit to continue degraded.",
+        remedy="If requests wait for another reason, `replctl status VOL` gives it.",
+    ),
+    "FROZEN": Code(
+        event=("error", "Requests wait for the peer, the arbiter or an operator's permit."),
+        remedy="Bring back the peer or the arbiter. `replctl status VOL` says how to continue "
+        "without them.",
+    ),
+    "STEPPED_DOWN": Code(
+        event=("warning", "This node was forced to become secondary; its clients were closed."),
+        remedy="Find the primary with `replctl status VOL`, and connect the clients there.",
+    ),
+    "MARKED_OUTDATED": Code(
+        event=("warning", "This replica lacks newer writes of its peer and is marked outdated."),
+        remedy="Let the nodes connect. This replica is then resynced.",
+    ),
+    "NODE_WAS_ABSENT": Code(
+        event=("warning", "This process was paused; clients wait until the peer is revalidated."),
+        remedy="The node recovers by itself. Find out what paused it: swapping, a snapshot or "
+        "migration of the machine, or a suspend.",
+    ),
+    "ALONE_PERMITTED": Code(
+        event=("warning", "A primary got a permit to continue without its peer."),
+        remedy="Bring the peer back. Until it is in sync, only this node has the new writes.",
+    ),
+    "ROLE_PRIMARY": Code(event=("info", "This node is primary.")),
+    "ROLE_SECONDARY": Code(event=("info", "This node is secondary.")),
+    "PROMOTED": Code(
+        event=("info", "A promotion was granted; the text gives the evidence and the operator.")
+    ),
+    "RESUMED": Code(
+        event=("info", "This node was primary before a restart and has resumed that role.")
+    ),
+    "SET_CHANGED": Code(
+        event=("info", "A new generation has begun; the text gives its in-sync set and cause.")
+    ),
+    "THAWED": Code(event=("info", "Requests continue after a freeze.")),
 }

@@ -1,6 +1,6 @@
 """`replctl snapshot`."""
 
-from repl.messages.wording import AGAIN, NOTHING, STATUS, WAIT_IN_SYNC
+from repl.messages.wording import AGAIN, NOTHING, STATUS, WAIT_IN_SYNC, Code
 
 _LIST = "replctl snapshot list {volume}"
 _MAKE_ROOM = "delete snapshots, free space in snapshot_dir, or raise snapshot_size: " + _LIST
@@ -114,40 +114,118 @@ TEMPLATES = {
     "another one: " + _LIST + "; if none is left, see --abandon: replctl snapshot rollback --help",
 }
 
-REMEDIES = {
-    "SNAPSHOT_NAME": TEMPLATES["bad-snapshot-name"],
-    "SNAPSHOT_EXISTS": "Choose another name, or run `replctl snapshot delete VOL NAME` first.",
-    "NO_SUCH_SNAPSHOT": "`replctl snapshot list VOL` shows the snapshots.",
-    "SNAPSHOT_LIMIT": "Delete snapshots, or keep fewer in the schedule `snapshots`.",
-    "SNAPSHOT_IN_USE": "Unmount the snapshot on the node that the message names, or end its NBD "
-    "clients.",
-    "SNAPSHOT_NOT_HELD": "Wait until `replctl snapshot list VOL` shows the node. If it cannot "
-    "fetch the snapshot, its event `SNAPSHOT_MISSED` says why.",
-    "SNAPSHOT_FAILED": "The volume's data has not changed. Remove the cause that the message "
-    "names, and repeat the command.",
-    "SNAPSHOT_MISSED": "If the message names a lack of room or a disk error, remove that cause. "
-    + _FETCHED,
-    "SNAPSHOT_RENAMED": NOTHING,
-    "SNAPSHOT_DAMAGED": "Check the disks of `snapshot_dir` and of the backing. " + _FETCHED,
-    "SNAPSHOT_SPACE_LOW": _ROOM_REMEDY,
-    "SNAPSHOT_GIVEN_UP": f"{_ROOM_REMEDY} {_FETCHED}",
-    "SNAPSHOT_GONE": "Take a new snapshot. A backup may still have the old data.",
-    "SNAPSHOTS_LOST": "Repair the disk that the message names. " + _FETCHED,
-    "SNAPSHOT_PROGRAM_FAILED": "Check that the application has left the state that "
-    "`snapshot_before` put it in.",
-    "SNAPSHOT_NOT_FROZEN": "The snapshot has every synced write. If you need the others too, "
-    "remove the cause that the message names, and take another.",
-    "SCHEDULE_FAILED": "Remove the cause that the message names. The schedule tries again "
-    "by itself.",
-    "NO_FILESYSTEM": "Choose another snapshot. For LUKS, LVM or raw data, copy the export "
-    "`VOL@NAME` with an NBD client such as `nbdcopy`, and open the copy.",
-    "MOUNT_PARTITION": "Give `--partition` one of the numbers that the message lists.",
-    "ROLLBACK_CLIENTS": "Run `replctl services stop VOL` or `replctl umount DIR`, and end the "
-    "other NBD clients. Then repeat the command.",
-    "ROLLBACK_STARTED": "To undo it, roll back to the snapshot that the message names.",
-    "ROLLBACK_ABANDONED": "Check the filesystem, or restore a backup.",
-    "ROLLBACK_UNFINISHED": "Wait, and see `replctl status VOL`. If this node cannot read the "
-    "snapshot, switch to its peer or roll back to another snapshot. If none is left, `replctl "
-    "snapshot rollback VOL --abandon` serves the volume with parts of both states, which may "
-    "damage its files.",
+
+CODES = {
+    "SNAPSHOT_NAME": Code(
+        error="A snapshot's name is empty, is too long, or has a character it may not have.",
+        remedy=TEMPLATES["bad-snapshot-name"],
+    ),
+    "SNAPSHOT_EXISTS": Code(
+        error="The volume has a snapshot of that name already.",
+        remedy="Choose another name, or run `replctl snapshot delete VOL NAME` first.",
+    ),
+    "NO_SUCH_SNAPSHOT": Code(
+        error="The volume has no snapshot of that name.",
+        remedy="`replctl snapshot list VOL` shows the snapshots.",
+    ),
+    "SNAPSHOT_LIMIT": Code(
+        error="The volume has as many snapshots as it may have.",
+        remedy="Delete snapshots, or keep fewer in the schedule `snapshots`.",
+    ),
+    "SNAPSHOT_IN_USE": Code(
+        error="The snapshot is mounted, or an NBD client has it open.",
+        remedy="Unmount the snapshot on the node that the message names, or end its NBD clients.",
+    ),
+    "SNAPSHOT_NOT_HELD": Code(
+        error="A node that needs the snapshot does not hold it.",
+        remedy="Wait until `replctl snapshot list VOL` shows the node. If it cannot fetch the "
+        "snapshot, its event `SNAPSHOT_MISSED` says why.",
+    ),
+    "SNAPSHOT_FAILED": Code(
+        error="A snapshot could not be taken, read or deleted.",
+        remedy="The volume's data has not changed. Remove the cause that the message names, and "
+        "repeat the command.",
+    ),
+    "SNAPSHOT_MISSED": Code(
+        event=("warning", "This node could not store a snapshot that its peer has."),
+        remedy="If the message names a lack of room or a disk error, remove that cause. "
+        f"{_FETCHED}",
+    ),
+    "SNAPSHOT_RENAMED": Code(
+        event=("warning", "The nodes had two snapshots of one name; the older is renamed."),
+        remedy=NOTHING,
+    ),
+    "SNAPSHOT_DAMAGED": Code(
+        event=("error", "A part of a snapshot cannot be read on this node."),
+        remedy=f"Check the disks of `snapshot_dir` and of the backing. {_FETCHED}",
+    ),
+    "SNAPSHOT_SPACE_LOW": Code(
+        event=("warning", "The snapshots take 80 % of the space that they may have."),
+        remedy=_ROOM_REMEDY,
+    ),
+    "SNAPSHOT_GIVEN_UP": Code(
+        event=("error", "This node has given up a snapshot, for room or after damage."),
+        remedy=f"{_ROOM_REMEDY} {_FETCHED}",
+    ),
+    "SNAPSHOT_GONE": Code(
+        event=("error", "The only copy of a snapshot was on a replica that was replaced."),
+        remedy="Take a new snapshot. A backup may still have the old data.",
+    ),
+    "SNAPSHOTS_LOST": Code(
+        event=("error", "This node has given up all snapshots and bookmarks of a volume."),
+        remedy=f"Repair the disk that the message names. {_FETCHED}",
+    ),
+    "SNAPSHOT_PROGRAM_FAILED": Code(
+        event=("warning", "The program `snapshot_after` has failed."),
+        remedy="Check that the application has left the state that `snapshot_before` put it in.",
+    ),
+    "SNAPSHOT_NOT_FROZEN": Code(
+        event=("warning", "A snapshot may lack a filesystem's unsynced writes."),
+        remedy="The snapshot has every synced write. If you need the others too, remove the cause "
+        "that the message names, and take another.",
+    ),
+    "SCHEDULE_FAILED": Code(
+        event=("warning", "The schedule could not take or delete a snapshot."),
+        remedy="Remove the cause that the message names. The schedule tries again by itself.",
+    ),
+    "NO_FILESYSTEM": Code(
+        error="The snapshot, or its partition, holds no filesystem that can be mounted.",
+        remedy="Choose another snapshot. For LUKS, LVM or raw data, copy the export `VOL@NAME` "
+        "with an NBD client such as `nbdcopy`, and open the copy.",
+    ),
+    "MOUNT_PARTITION": Code(
+        error="The snapshot has several filesystems, or lacks the named partition.",
+        remedy="Give `--partition` one of the numbers that the message lists.",
+    ),
+    "ROLLBACK_CLIENTS": Code(
+        error="A rollback or a restore needs the volume's services and clients stopped.",
+        remedy="Run `replctl services stop VOL` or `replctl umount DIR`, and end the other NBD "
+        "clients. Then repeat the command.",
+    ),
+    "ROLLBACK_STARTED": Code(
+        event=("warning", "The volume is being rolled back to a snapshot."),
+        remedy="To undo it, roll back to the snapshot that the message names.",
+    ),
+    "ROLLBACK_ABANDONED": Code(
+        event=("warning", "An operator has ended a rollback before it was complete."),
+        remedy="Check the filesystem, or restore a backup.",
+    ),
+    "ROLLBACK_UNFINISHED": Code(
+        error="A rollback to a snapshot has begun and has not ended.",
+        event=("error", "A rollback cannot go on, and no client is served."),
+        remedy="Wait, and see `replctl status VOL`. If this node cannot read the snapshot, switch "
+        "to its peer or roll back to another snapshot. If none is left, `replctl snapshot "
+        "rollback VOL --abandon` serves the volume with parts of both states, which may damage "
+        "its files.",
+    ),
+    "SNAPSHOT_TAKEN": Code(event=("info", "A snapshot was taken.")),
+    "SNAPSHOT_DELETED": Code(event=("info", "An operator or the schedule deleted a snapshot.")),
+    "SNAPSHOT_FETCHED": Code(event=("info", "This node has copied a snapshot from its peer.")),
+    "RESYNC_IMAGE_LOST": Code(event=("info", "A resync target cannot keep its last whole image.")),
+    "ROLLBACK_FINISHED": Code(
+        event=("info", "A rollback has ended, and clients are served again.")
+    ),
+    "RESTORE_STARTED": Code(event=("info", "A backup is being written onto the volume.")),
+    "RESTORE_FINISHED": Code(event=("info", "The volume has the data of a backup.")),
+    "STANDBY_ACTIVATED": Code(event=("info", "An operator has made a standby an ordinary volume.")),
 }

@@ -1,6 +1,6 @@
 """Split-brains and their resolution."""
 
-from repl.messages.wording import STATUS, WAIT_IN_SYNC
+from repl.messages.wording import STATUS, WAIT_IN_SYNC, Code
 
 _SHOW = "replctl splitbrain show {volume}"
 _KEEP_PEER = "replctl splitbrain resolve {volume} --keep {peer}"
@@ -56,28 +56,67 @@ TEMPLATES = {
     "FORK_DISCARDED": "{node} acknowledged no write by itself, so the replica on {peer} is kept",
 }
 
-REMEDIES = {
-    **dict.fromkeys(
-        ("SPLIT_BRAIN", "SPLIT_BRAIN_FOUND"),
-        "Compare both sides with `replctl splitbrain show VOL`. Demote the node whose changes "
-        "you give up, and run `replctl splitbrain resolve VOL --keep NODE`.",
+_CHOOSE = (
+    "Compare both sides with `replctl splitbrain show VOL`. Demote the node whose changes you give "
+    "up, and run `replctl splitbrain resolve VOL --keep NODE`."
+)
+_AWAIT_RESYNC = "Wait for the resync: `replctl wait VOL --for in-sync`."
+
+CODES = {
+    "SPLIT_BRAIN": Code(
+        error="The replicas have diverged: each has writes that the other lacks.", remedy=_CHOOSE
     ),
-    "NOT_SPLIT": "If the nodes do not replicate, `replctl status VOL` gives the cause.",
-    "RESOLVE_PRIMARY": "Unmount and demote the volume on the losing node, and run the command "
-    "again.",
-    "RESOLVE_DECIDED": "`replctl splitbrain show VOL` shows the stored choice. Let the nodes "
-    "connect, so that they carry it out.",
-    "RESOLVE_RACED": "Agree on one choice with the other operator, and check "
-    "`replctl splitbrain show VOL`.",
-    "RESOLVE_INTERRUPTED": "Let the nodes connect. If `replctl splitbrain show VOL` then shows no "
-    "choice, run the command again.",
-    "RESOLVE_PEER_REFUSED": "Remove the cause that the message gives. If the peer cannot take "
-    "part, copy the losing node's backing, and run `replctl volume adopt VOL --discard` there. "
-    "That overwrites its replica, and keeps no undo version.",
-    **dict.fromkeys(
-        ("RESOLVE_ORDERED", "COPY_KEPT"), "Wait for the resync: `replctl wait VOL --for in-sync`."
+    "SPLIT_BRAIN_FOUND": Code(
+        event=("error", "Both replicas acknowledged writes that the other lacks."), remedy=_CHOOSE
     ),
-    "COPY_GIVEN_UP": "Wait for the resync: `replctl wait VOL --for in-sync`. If you need the "
-    "discarded changes, see `replctl undo list VOL`.",
-    "FORK_DISCARDED": "Nothing needs to be done: no acknowledged write was lost.",
+    "NOT_SPLIT": Code(
+        error="There is no split-brain to resolve.",
+        remedy="If the nodes do not replicate, `replctl status VOL` gives the cause.",
+    ),
+    "RESOLVE_PRIMARY": Code(
+        error="The replica whose changes would be discarded is primary.",
+        remedy="Unmount and demote the volume on the losing node, and run the command again.",
+    ),
+    "RESOLVE_DECIDED": Code(
+        error="The other replica was already chosen, and that choice is stored.",
+        remedy="`replctl splitbrain show VOL` shows the stored choice. Let the nodes connect, so "
+        "that they carry it out.",
+    ),
+    "RESOLVE_RACED": Code(
+        error="The opposite choice was made on the other node at the same time.",
+        remedy="Agree on one choice with the other operator, and check `replctl splitbrain show "
+        "VOL`.",
+    ),
+    "RESOLVE_INTERRUPTED": Code(
+        error="The connection broke before the choice was confirmed.",
+        remedy="Let the nodes connect. If `replctl splitbrain show VOL` then shows no choice, run "
+        "the command again.",
+    ),
+    "RESOLVE_PEER_REFUSED": Code(
+        error="The peer refuses to take part in resolving the split-brain.",
+        remedy="Remove the cause that the message gives. If the peer cannot take part, copy the "
+        "losing node's backing, and run `replctl volume adopt VOL --discard` there. That "
+        "overwrites its replica, and keeps no undo version.",
+    ),
+    "RESOLVE_ORDERED": Code(
+        event=(
+            "warning",
+            "An operator on this node chose the replica that survives a split-brain.",
+        ),
+        remedy=_AWAIT_RESYNC,
+    ),
+    "COPY_KEPT": Code(
+        event=("warning", "This replica survives a split-brain; the peer's changes are discarded."),
+        remedy=_AWAIT_RESYNC,
+    ),
+    "COPY_GIVEN_UP": Code(
+        event=("warning", "This replica's changes since a split-brain are discarded."),
+        remedy="Wait for the resync: `replctl wait VOL --for in-sync`. If you need the discarded "
+        "changes, see `replctl undo list VOL`.",
+    ),
+    "FORK_DISCARDED": Code(
+        event=("warning", "A generation that acknowledged no write was discarded automatically."),
+        remedy="Nothing needs to be done: no acknowledged write was lost.",
+    ),
+    "SPLIT_BRAIN_RESOLVED": Code(event=("info", "The diverged replicas share one lineage again.")),
 }

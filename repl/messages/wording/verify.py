@@ -1,6 +1,6 @@
 """`replctl verify`."""
 
-from repl.messages.wording import AGAIN, NOTHING, WAIT_IN_SYNC
+from repl.messages.wording import AGAIN, NOTHING, WAIT_IN_SYNC, Code
 
 _VERIFY = "replctl verify {volume}"
 
@@ -55,27 +55,75 @@ TEMPLATES = {
     "partly-compared": "{found}; {bytes:size} was copied or zeroed without a comparison",
 }
 
-REMEDIES = {
-    "VERIFY_RUNNING": TEMPLATES["other-run"],
-    "VERIFY_RANGE": "Give `--offset` and `--length` within the size that `replctl status` shows.",
-    "NOTHING_TO_REPAIR": "Run `replctl verify VOL` first. A repair copies only what it has found.",
-    "VERIFY_STOPPED": "Continue a verify with `replctl verify VOL --resume`, and its `--heal` or "
-    "`--alone`. Repeat a repair.",
-    "REPLICAS_DIFFER": (
-        "`replctl verify VOL --show` lists the ranges, and `replctl verify VOL --heal` heals those "
-        "that name a damaged node. For the others, find out which replica is right, from the "
-        "kernel's log and the data. Then `replctl verify VOL --repair --from NODE` overwrites "
-        "those ranges on the other node."
+
+CODES = {
+    "VERIFY_RUNNING": Code(
+        error="Another verify or repair of the volume is running.", remedy=TEMPLATES["other-run"]
     ),
-    "NO_DIGESTS": "Run `replctl verify VOL` while both replicas are in sync.",
-    "DAMAGE_FOUND": "Unless `DAMAGE_HEALED` follows, run `replctl verify VOL --heal` while both "
-    "replicas are in sync. Read that node's kernel log.",
-    "DAMAGE_HEALED": "Read that node's kernel log, and check its disk's SMART data.",
-    "DAMAGE_REPEATED": "Replace that node's disk. Suspect its memory and its controller too.",
-    "DATA_LOST": "`replctl verify VOL --show` names the newest snapshot or backup that has it.",
-    "DIGESTS_DROPPED": "Check the disk under `state_dir`. New digests are taken by themselves.",
-    "DIGESTS_NOT_STORED": "Make room in `state_dir`, or check its disk. It is tried again.",
-    "REPAIR_STARTED": NOTHING,
-    "REPAIR_FINISHED": "If the primary's blocks were overwritten, check the filesystem on it.",
-    "FULL_RESYNC_COMPARED": "If blocks differed that you cannot explain, check both disks.",
+    "VERIFY_RANGE": Code(
+        error="The range to verify does not lie within the volume.",
+        remedy="Give `--offset` and `--length` within the size that `replctl status` shows.",
+    ),
+    "NOTHING_TO_REPAIR": Code(
+        error="No difference between the replicas is known.",
+        remedy="Run `replctl verify VOL` first. A repair copies only what it has found.",
+    ),
+    "VERIFY_STOPPED": Code(
+        event=("info", "A verify or a repair was stopped before its end."),
+        remedy="Continue a verify with `replctl verify VOL --resume`, and its `--heal` or "
+        "`--alone`. Repeat a repair.",
+    ),
+    "REPLICAS_DIFFER": Code(
+        event=("warning", "The replicas differ, although both count as in sync."),
+        remedy="`replctl verify VOL --show` lists the ranges, and `replctl verify VOL --heal` "
+        "heals those that name a damaged node. For the others, find out which replica is right, "
+        "from the kernel's log and the data. Then `replctl verify VOL --repair --from NODE` "
+        "overwrites those ranges on the other node.",
+    ),
+    "NO_DIGESTS": Code(
+        error="The replica has no stored digests against which it could check itself.",
+        remedy="Run `replctl verify VOL` while both replicas are in sync.",
+    ),
+    "DAMAGE_FOUND": Code(
+        event=("warning", "Blocks of a replica differ from their stored digests."),
+        remedy="Unless `DAMAGE_HEALED` follows, run `replctl verify VOL --heal` while both "
+        "replicas are in sync. Read that node's kernel log.",
+    ),
+    "DAMAGE_HEALED": Code(
+        event=("info", "Damaged blocks were overwritten with the other replica's good ones."),
+        remedy="Read that node's kernel log, and check its disk's SMART data.",
+    ),
+    "DAMAGE_REPEATED": Code(
+        event=("error", "The same node's disk has damaged data again."),
+        remedy="Replace that node's disk. Suspect its memory and its controller too.",
+    ),
+    "DATA_LOST": Code(
+        event=("error", "Blocks are damaged, and no replica has their content."),
+        remedy="`replctl verify VOL --show` names the newest snapshot or backup that has it.",
+    ),
+    "DIGESTS_DROPPED": Code(
+        event=("warning", "The digest file is unusable, so all digests are taken anew."),
+        remedy="Check the disk under `state_dir`. New digests are taken by themselves.",
+    ),
+    "DIGESTS_NOT_STORED": Code(
+        event=("warning", "New digests cannot be written to `state_dir`."),
+        remedy="Make room in `state_dir`, or check its disk. It is tried again.",
+    ),
+    "REPAIR_STARTED": Code(
+        event=("warning", "An operator has the blocks that differ overwritten."), remedy=NOTHING
+    ),
+    "REPAIR_FINISHED": Code(
+        event=("info", "A repair has finished; the text gives the bytes that it copied."),
+        remedy="If the primary's blocks were overwritten, check the filesystem on it.",
+    ),
+    "FULL_RESYNC_COMPARED": Code(
+        event=("info", "A full resync has ended; the text gives what differed."),
+        remedy="If blocks differed that you cannot explain, check both disks.",
+    ),
+    "VERIFY_STARTED": Code(
+        event=("info", "A verify has started, or continues where it was stopped.")
+    ),
+    "VERIFY_FINISHED": Code(
+        event=("info", "A verify has finished; the text gives what it healed and left.")
+    ),
 }

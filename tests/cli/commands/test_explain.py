@@ -11,6 +11,7 @@ from click.shell_completion import ShellComplete
 
 from repl.api import codes
 from repl.cli.main import cli, main
+from repl.messages.wording.subjects import CODES
 from repl.reference import pages as reference
 from tests.meta.test_docs import unknown_words
 from tests.support.daemon import ROOT
@@ -28,8 +29,8 @@ def test_every_code_has_a_meaning_and_a_remedy() -> None:
     assert not lacking, "add them to a module of repl/messages/wording"
 
 
-def test_every_remedy_has_a_code() -> None:
-    assert codes._collected("REMEDIES").keys() <= KNOWN
+def test_every_declared_code_has_a_use() -> None:
+    assert CODES.keys() == KNOWN
 
 
 def test_every_code_that_the_source_puts_into_a_status_is_known() -> None:

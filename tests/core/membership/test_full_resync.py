@@ -11,7 +11,7 @@ from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.states import Phase, Task
 from repl.core.model.verdict import Verdict
 from repl.core.wire import Type
-from repl.messages.errors import CODES
+from repl.messages.errors import is_error_code
 from tests.core.every_phase import at, behind_pair, split_pair
 from tests.core.pair_of_cores import (
     ALPHA_ID,
@@ -32,7 +32,7 @@ def judged(node: Node) -> FullResyncMethod | Verdict:
 def refused(node: Node) -> str:
     verdict = judged(node)
     assert isinstance(verdict, Verdict) and not verdict.ok
-    assert verdict.reason and verdict.code in CODES
+    assert verdict.reason and is_error_code(verdict.code)
     return verdict.code
 
 

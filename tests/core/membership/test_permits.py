@@ -11,7 +11,7 @@ from repl.core.membership.permits import SHOWN_MAX, AskOperator, Manual, PermitR
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.lineage import Origin
 from repl.core.model.states import Phase
-from repl.messages.errors import CODES
+from repl.messages.errors import is_error_code
 from repl.messages.wording.reasons import reason
 from tests.core.every_phase import behind_pair
 from tests.core.pair_of_cores import EXTENT, Node, Pair, data, established_pair
@@ -228,7 +228,7 @@ def test_nothing_is_continued_where_nothing_waits() -> None:
     refused = [pair.alpha, pair.beta, established_pair().alpha]
     for node in refused:
         verdict = node.answers[go_on(node)]
-        assert verdict.code == "CONTINUE_NOT_NEEDED" in CODES
+        assert verdict.code == "CONTINUE_NOT_NEEDED" and is_error_code(verdict.code)
         assert verdict.next_step
     assert refused[2].answers[max(refused[2].answers)].cause.name == "never-asks"
 

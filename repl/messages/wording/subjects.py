@@ -1,0 +1,71 @@
+"""The list of the subjects, and their tables joined."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from repl.messages.wording import (
+    Code,
+    backups,
+    catalogue,
+    cluster,
+    daemon,
+    devices,
+    failover,
+    fitness,
+    forwarding,
+    grow,
+    holder,
+    link,
+    monitoring,
+    moves,
+    peers,
+    reload,
+    resync,
+    roles,
+    snapshots,
+    splitbrain,
+    status,
+    storage,
+    undo,
+    verify,
+)
+
+SUBJECTS: Final = (
+    backups,
+    catalogue,
+    cluster,
+    daemon,
+    devices,
+    failover,
+    fitness,
+    forwarding,
+    grow,
+    holder,
+    link,
+    monitoring,
+    moves,
+    peers,
+    reload,
+    resync,
+    roles,
+    snapshots,
+    splitbrain,
+    status,
+    storage,
+    undo,
+    verify,
+)
+
+
+def joined(table_name: str) -> dict[str, Any]:
+    """Return the union of all subjects' tables of this name. No key may be in two of them."""
+    found: dict[str, Any] = {}
+    for subject in SUBJECTS:
+        table = getattr(subject, table_name, {})
+        assert not table.keys() & found.keys(), f"given twice: {table.keys() & found.keys()}"
+        found |= table
+    return found
+
+
+CODES: Final[dict[str, Code]] = joined("CODES")
