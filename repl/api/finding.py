@@ -1,17 +1,17 @@
 """A finding is one thing that is wrong: its level, its cause and the next step.
 
-`repl/api/health.py` has the rules that give findings. `ranked` orders them for `status`, `list`,
-the web page and the metrics.
+`ranked` orders the findings for `status`, `list`, the web page and the metrics.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
 
-from repl.api.schema import FindingStatus, HealthStatus
+from repl.api.schema import FindingStatus, HealthStatus, ProblemStatus, VolumeStatus
+from repl.api.status import is_connected, problem_code, worker_transition
 
 #: Every cause, with its meaning. Within a level, a cause precedes those that may follow from it.
 CAUSES: Final = {
@@ -70,6 +70,9 @@ class Level(Enum):
     CRITICAL = 11
 
 
+NOTE, DEGRADED, CRITICAL = Level.OK, Level.DEGRADED, Level.CRITICAL
+
+
 @dataclass(frozen=True, slots=True)
 class Finding:
     """One of level OK is a note: it deserves a look, and does not change the verdict."""
@@ -102,6 +105,36 @@ class Finding:
             "sentence": self.sentence,
             "next": self.next_step,
         }
+
+
+Findings = Iterator[Finding]
+
+
+def from_worker(volume: VolumeStatus, level: Level, cause: str, sentence: str) -> Finding:
+    """Return a finding that the worker explains, or else the error for which it cannot."""
+    name, problem = volume["name"], volume["problem"]
+    wait = f"wait, and if it lasts:  replctl events {name}"
+    # The `problem` of an absent worker is the error that a command would get. Its advice would
+    # lead back to the status.
+    if worker_transition(volume):
+        why = problem["what"].removeprefix(f"{name}: ") if problem else ""
+        return Finding(level, cause, sentence, wait, why)
+    if problem is not None:
+        is_absent = problem_code(volume) in ("WORKER_SILENT", "SHUTTING_DOWN")
+        leads_back = is_absent and problem["next"] in ("", f"replctl status {name}")
+        step = wait if leads_back else problem["next"] or volume["next"]
+        return Finding(
+            level, cause, sentence, step, problem["why"], problem["code"], problem["what"]
+        )
+    step = volume["next"]
+    if volume["role"] == "secondary" and not all(map(is_connected, volume["peers"])):
+        step = step or volume["promotable"]["next"]
+    return Finding(level, cause, sentence, step, volume["why"])
+
+
+def from_problem(level: Level, cause: str, problem: ProblemStatus) -> Finding:
+    """Return the finding for a problem that the status has worded already."""
+    return Finding(level, cause, problem["why"], problem["next"], code=problem["code"])
 
 
 def ranked(findings: Iterable[Finding]) -> list[Finding]:

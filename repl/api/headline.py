@@ -9,10 +9,12 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from repl.api import health
+from repl.api.features.failover import OF_FAILOVER
+from repl.api.features.replication import has_lost_redundancy
 from repl.api.finding import Finding, Level
 from repl.api.remarks import ago, listed
 from repl.api.schema import NodeStatus, VolumeStatus
-from repl.api.status import failover_blockers, is_connected, is_forwarding
+from repl.api.status import failover_blockers, is_connected, is_forwarding, primary_services
 
 #: The headline names no more volumes than this.
 _NAMES_MAX = 3
@@ -43,10 +45,10 @@ def judge_node(node: NodeStatus, now_s: float | None = None) -> Finding:
         return Finding(Level.OK, "none", _all_healthy(node))
     worst = unhealthy[0][1]
     # A silent worker, or a slow peer that has every write so far, has not cost redundancy.
-    exposed = [pair for pair in unhealthy if health.has_lost_redundancy(pair[0])]
+    exposed = [pair for pair in unhealthy if has_lost_redundancy(pair[0])]
     if worst.level is Level.CRITICAL or not exposed:
         alike = [volume["name"] for volume, found in unhealthy if _is_alike(found, worst)]
-        what = health.OF_FAILOVER.get(worst.cause, worst.sentence)
+        what = OF_FAILOVER.get(worst.cause, worst.sentence)
         sentence = f"{_named(alike, total)}: {what}{_more(len(unhealthy) - len(alike))}."
         if worst.cause == "no-failover":
             blocked = [pair for pair in unhealthy if _is_alike(pair[1], worst)]
@@ -79,7 +81,7 @@ def _unhealthy(node: NodeStatus) -> list[tuple[VolumeStatus, Finding]]:
 
 def _is_alike(finding: Finding, other: Finding) -> bool:
     """Return whether one sentence can stand for both. A wait differs only in its seconds."""
-    is_general = finding.cause in ("peer-slow", "no-permit", *health.OF_FAILOVER)
+    is_general = finding.cause in ("peer-slow", "no-permit", *OF_FAILOVER)
     return finding == other or (is_general and finding.cause == other.cause)
 
 
@@ -147,7 +149,7 @@ def _describe_service(volumes: list[VolumeStatus]) -> str:
 
 def _is_used(volume: VolumeStatus) -> bool:
     forwarded = (forwarding := volume.get("forwarding")) and forwarding["peer_clients"]
-    return bool(volume["clients"] or forwarded) or health.primary_services(volume) == "running"
+    return bool(volume["clients"] or forwarded) or primary_services(volume) == "running"
 
 
 def _is_served(volume: VolumeStatus) -> bool:

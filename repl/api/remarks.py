@@ -12,7 +12,6 @@ from datetime import datetime
 from typing import NamedTuple
 
 from repl.api.finding import Finding
-from repl.api.health import describe_slow
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.api.status import is_connected, is_resuming
 from repl.messages import units
@@ -62,6 +61,17 @@ def permits(volume: VolumeStatus, now_s: float | None) -> Iterator[Statement]:
         kind = _KINDS.get(permit["kind"], permit["kind"])
         what = f"{kind}: {permit['permit']}" if permit["permit"] else kind
         yield Statement("Since", f"{when}, {what}", what, permit["at_s"] or 0.0)
+
+
+def describe_slow(peer: PeerStatus) -> str:
+    """Describe a slow peer's outstanding request and its timeout; "" if it is not slow."""
+    if (slow_s := peer.get("slow_s")) is None:
+        return ""
+    what = peer.get("slow_why") or "no reply"
+    text = f"{peer['name']} is slow: {what} for {slow_s:.1f} s"
+    if (limit_s := peer.get("dropped_after_s")) is None:
+        return text
+    return f"{text}; it is dropped after {limit_s:g} s"
 
 
 def _closed_clients(volume: VolumeStatus, now_s: float | None) -> Iterator[Statement]:

@@ -6,6 +6,7 @@ from repl.api.schema import (
     NodeStatus,
     PeerStatus,
     ProblemStatus,
+    RollbackStatus,
     VerifyRunStatus,
     VolumeStatus,
     VoterStatus,
@@ -93,10 +94,20 @@ def is_resuming(volume: VolumeStatus) -> bool:
     return bool(volume.get("resume_pending") or volume["export"].get("pending"))
 
 
+def rollback_of(volume: VolumeStatus) -> RollbackStatus | None:
+    """Return the rollback or the restore that has not ended."""
+    return volume["snapshots"]["rollback"] if "snapshots" in volume else None
+
+
+def is_restoring(volume: VolumeStatus) -> bool:
+    """Return whether this node is writing a backup onto the volume."""
+    found = rollback_of(volume)
+    return found is not None and found["restoring"]
+
+
 def is_rolling_back(volume: VolumeStatus) -> bool:
     """Return whether this node is primary, and serves once a rollback to a snapshot has ended."""
-    is_marked = "snapshots" in volume and volume["snapshots"]["rollback"] is not None
-    return is_marked and volume["role"] == "primary"
+    return rollback_of(volume) is not None and volume["role"] == "primary"
 
 
 def is_withheld(volume: VolumeStatus) -> bool:
@@ -126,6 +137,16 @@ def unfinished_verify(volume: VolumeStatus) -> VerifyRunStatus | None:
 def failover_blockers(volume: VolumeStatus) -> list[ProblemStatus]:
     """Return why the volume's automatic failover would not work; nothing without an engine."""
     return failover["blockers"] if (failover := volume.get("failover")) else []
+
+
+def primary_services(volume: VolumeStatus) -> str | None:
+    """Return the state of the services on the primary; None if there is none, or it is unknown."""
+    if (services := volume.get("services")) is None:
+        return None
+    if volume["role"] == "primary":
+        return services["state"]
+    has_primary = any(peer["role"] == "primary" for peer in volume["peers"])
+    return services["peer_state"] if has_primary else None
 
 
 def holder_client(node: str) -> str:

@@ -126,5 +126,9 @@ def test_no_source_names_an_unregistered_code() -> None:
     }
     assert ("CONFIG_UNREADABLE", "config/files.py") in found
     # A finding may name an event or a blocker.
-    found -= {(code, "api/health.py") for code in CODES}
+    found -= {
+        (code, file)
+        for code, file in found
+        if code in CODES and file.startswith(("api/health.py", "api/features/"))
+    }
     assert sorted(pair for pair in found if pair[0] and pair[0] not in ERRORS) == []

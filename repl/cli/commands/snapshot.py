@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
-from repl.api import summaries
 from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, SnapshotRollback
+from repl.api.features.snapshots import describe_rollback, describe_space
 from repl.api.snapshots import doubt_of
 from repl.attach.client.connect import NoConnection
 from repl.attach.client.export_image import ExportImage
@@ -82,7 +82,7 @@ def list_(session: Session, volume: str) -> None:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         session.data("  ".join(map(str.ljust, row, widths)).rstrip())
-    session.say(f"On {found['node']}: {summaries.snapshot_space(found['summary'])}")
+    session.say(f"On {found['node']}: {describe_space(found['summary'])}")
 
 
 def _row(each: dict[str, Any]) -> tuple[str, ...]:
@@ -218,7 +218,7 @@ def rollback(
         while not (reply := session.client.run(request, volume))["done"]:
             if (state := reply["rollback"]) and state["total_bytes"]:
                 share = state["done_bytes"] / state["total_bytes"]
-                line.show(volume, summaries.rollback(state), 100 * share)
+                line.show(volume, describe_rollback(state), 100 * share)
     session.object(reply)
     session.say(f"{volume} is rolled back to {name}." if name else f"{volume} is served as it is.")
     if name and (hint := size_hint(session, volume, size_bytes)):

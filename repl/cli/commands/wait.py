@@ -14,6 +14,7 @@ import click
 
 from repl.api import health, progress
 from repl.api.client import NODES_AWAY, READ_TIMEOUT_S, require_here
+from repl.api.features.services import trouble
 from repl.api.schema import VolumeStatus
 from repl.api.status import is_connected, is_in_sync, is_resuming, read_volume
 from repl.cli import parameters
@@ -149,8 +150,8 @@ def _judge_services(volume: VolumeStatus) -> Outcome:
         )
     if services["state"] == "running" and volume["serving"]:
         return Outcome(True)
-    if trouble := health.services_trouble(volume):
-        return Outcome(False, *trouble)
+    if finding := trouble(volume):
+        return Outcome(False, finding.sentence, finding.next_step)
     return Outcome(False, f"they are {services['state']}, and its role is {volume['role']}")
 
 

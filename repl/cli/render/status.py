@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TextIO
 
 from repl.api import explanations, headline, health, progress, summaries
+from repl.api.features import replication, serving
 from repl.api.finding import Finding, Level
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.api.status import has_diverged, is_connected, is_split_brain, read_node, unfinished_verify
@@ -61,7 +62,7 @@ def render_status(
         _add_title(page, volume)
         _add_lines(page, cells, _replicas(node["node"], volume))
         _add_lines(page, cells, _progress(volume, page.is_unicode))
-        _add_lines(page, cells, [("Link", summaries.link(peer)) for peer in volume["peers"]])
+        _add_lines(page, cells, [("Link", replication.link_line(peer)) for peer in volume["peers"]])
         _add_lines(page, cells, summaries.lines(volume))
         if verbose:
             _add_lines(page, cells, details.of_volume(volume))
@@ -95,7 +96,7 @@ def _add_title(page: Page, volume: VolumeStatus) -> None:
     size = "size unknown" if not volume["size_bytes"] else units.format_size(volume["size_bytes"])
     level = health.judge_volume(volume).level
     colour = BOLD if level is Level.OK else _COLOURS[level]
-    page.add(f" {volume['name']}  ", f"{size}, {summaries.redundancy(volume)}", colour)
+    page.add(f" {volume['name']}  ", f"{size}, {replication.redundancy(volume)}", colour)
 
 
 def _add_lines(page: Page, cells: int, lines: Iterable[Line]) -> None:
@@ -109,7 +110,7 @@ def _add_lines(page: Page, cells: int, lines: Iterable[Line]) -> None:
 def _replicas(node: str, volume: VolumeStatus) -> Iterable[Line]:
     """Yield the role, the disk state and the activity of this node, then of each peer."""
     disk = "diverged" if has_diverged(volume) else volume["disk_state"]
-    yield node, f"{volume['role']:9}  {disk:12}  {summaries.service(volume)}"
+    yield node, f"{volume['role']:9}  {disk:12}  {serving.state(volume)}"
     for peer in volume["peers"]:
         disk = "diverged" if is_split_brain(peer) else peer["disk_state"]
         yield peer["name"], f"{peer['role']:9}  {disk:12}  {_peer_state(volume, peer)}"
@@ -119,8 +120,8 @@ def _peer_state(volume: VolumeStatus, peer: PeerStatus) -> str:
     if not is_connected(peer):
         state = "split-brain" if peer["connection_state"] == "split-brain" else "not connected"
     else:
-        state = summaries.peer_state(peer)
-    if peer["resync"] is None and (behind_bytes := summaries.out_of_sync_bytes(volume, peer)):
+        state = replication.peer_state(peer)
+    if peer["resync"] is None and (behind_bytes := replication.out_of_sync_bytes(volume, peer)):
         return f"{state}, {units.format_size(behind_bytes)} out of sync"
     return state
 

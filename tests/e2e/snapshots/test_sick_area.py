@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from repl.api import health
+from repl.api.features.snapshots import trouble
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.steps import SIZE_BYTES, assert_on_both, create, holders, read, write
 from tests.support import libnbd
@@ -24,7 +24,7 @@ def test_at_the_limit_the_oldest_snapshot_is_given_up_after_a_warning(served):
     write(alpha, (0, 4 * MIB))
     for node in served.nodes:
         volume = node.wait_volume(lambda v: v["snapshots"]["low"], "warns")
-        assert health.snapshots_trouble(volume)
+        assert trouble(volume)
         wait_for(lambda: node.events("SNAPSHOT_SPACE_LOW"), what="the warning")  # noqa: B023
     assert list(holders(alpha)) == ["old", "new"]
     write(alpha, (4 * MIB, 2 * MIB))
@@ -64,7 +64,7 @@ def test_a_node_gives_up_a_sick_disk_of_snapshots_and_fetches_them_again(name, f
         disk.resume()
         disk.heal()
         assert_on_both(pair, contents)
-        node.wait_volume(lambda v: not health.snapshots_trouble(v), "is well")
+        node.wait_volume(lambda v: not trouble(v), "is well")
 
 
 @pytest.mark.slow
@@ -78,7 +78,7 @@ def test_a_damaged_snapshot_is_read_from_the_peer_and_replaced(served):
     wait_for(lambda: beta.events("SNAPSHOT_FETCHED"), what="beta has a good copy")
     assert beta.events("SNAPSHOT_DAMAGED")
     assert_on_both(served, contents)
-    beta.wait_volume(lambda v: not health.snapshots_trouble(v), "is well")
+    beta.wait_volume(lambda v: not trouble(v), "is well")
     steps.roll_back(alpha, "one")
     assert beta.backing().read_bytes() == contents["one"]
 

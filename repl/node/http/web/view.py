@@ -12,6 +12,7 @@ from typing import Final
 
 from repl.api import explanations, headline, health, progress, summaries
 from repl.api.commands import JsonObject
+from repl.api.features import replication, serving
 from repl.api.finding import Level
 from repl.api.schema import (
     UNKNOWN,
@@ -145,13 +146,13 @@ def _voter(voter: VoterStatus) -> JsonObject:
 def _volume(node: str, volume: VolumeStatus, explanation: list[Line]) -> JsonObject:
     level = health.judge_volume(volume).level
     size = units.format_size(volume["size_bytes"]) if volume["size_bytes"] else "size unknown"
-    own = _replica(node, volume["role"], volume["disk_state"], summaries.service(volume))
+    own = _replica(node, volume["role"], volume["disk_state"], serving.state(volume))
     if has_diverged(volume):
         own |= _DIVERGED
     others = [_peer_replica(volume, peer) for peer in volume["peers"]]
     return {
         "name": volume["name"],
-        "summary": f"{size} · {summaries.redundancy(volume)}",
+        "summary": f"{size} · {replication.redundancy(volume)}",
         "state": _state(level.name.lower(), "healthy" if level is Level.OK else level.name.lower()),
         "replicas": [_with_damage(volume, replica) for replica in (own, *others)],
         "progress": list(_progress(volume)),
@@ -179,8 +180,10 @@ def _peer_replica(volume: VolumeStatus, peer: PeerStatus) -> JsonObject:
     if is_split_brain(peer):
         return _replica(peer["name"], peer["role"], UNKNOWN, "") | _DIVERGED
     if is_connected(peer):
-        return _replica(peer["name"], peer["role"], peer["disk_state"], summaries.peer_state(peer))
-    behind_bytes = summaries.out_of_sync_bytes(volume, peer)
+        return _replica(
+            peer["name"], peer["role"], peer["disk_state"], replication.peer_state(peer)
+        )
+    behind_bytes = replication.out_of_sync_bytes(volume, peer)
     detail = f"{units.format_size(behind_bytes)} out of sync" if behind_bytes else "not connected"
     return _replica(peer["name"], UNKNOWN, UNKNOWN, detail)
 

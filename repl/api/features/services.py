@@ -1,0 +1,54 @@
+"""The services of a volume's `start` list."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from repl.api.finding import CRITICAL, DEGRADED, Finding, Findings
+from repl.api.schema import VolumeStatus
+from repl.api.status import primary_services
+
+
+def _services(volume: VolumeStatus) -> Findings:
+    if found := trouble(volume):
+        yield found
+
+
+RULES: Final = (_services,)
+
+
+def trouble(volume: VolumeStatus) -> Finding | None:
+    """Return why the services do not run, or would not on the other node; None if all is well."""
+
+    def finding(what: str, step: str) -> Finding:
+        level = CRITICAL if primary_services(volume) == "failed" else DEGRADED
+        return Finding(level, "services", what, step, f"{what}. {volume['why']}".strip())
+
+    if primary_services(volume) == "held":
+        return finding(
+            "an operator has stopped its services", f"replctl services start {volume['name']}"
+        )
+    blockers = services["blockers"] if (services := volume.get("services")) else []
+    peers, is_primary = [peer["name"] for peer in volume["peers"]], volume["role"] == "primary"
+    # The primary's reasons come first.
+    first = min(blockers, key=lambda each: (each.get("node") in peers) == is_primary, default=None)
+    return None if first is None else finding(first["why"], first["next"])
+
+
+def line(volume: VolumeStatus) -> str:
+    """Return the state of the services on both nodes; "" if the volume has none."""
+    if (found := volume.get("services")) is None:
+        return ""
+    entries = found["entries"]
+    is_uniform = all(each["state"] == found["state"] for each in entries)
+    names = [each["service"] + ("" if is_uniform else f" ({each['state']})") for each in entries]
+    places = [f"{found['state']} here"]
+    places += [
+        f"{found['peer_state']} on {peer['name']}"
+        for peer in volume["peers"]
+        if found["peer_state"]
+    ]
+    listed = f": {', '.join(names)}" if names else ""
+    if any(each["code"] in ("SERVICES_DIFFER", "SERVICES_MISSING") for each in found["blockers"]):
+        return "; ".join([places[0] + listed, *places[1:]])
+    return ", ".join(places) + listed

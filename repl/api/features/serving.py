@@ -1,0 +1,124 @@
+"""The service to a volume's clients: its worker, waits, forwarding, the device and the holder."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from repl.api.finding import CRITICAL, DEGRADED, Findings, from_problem, from_worker
+from repl.api.schema import VolumeStatus
+from repl.api.status import (
+    is_forwarding,
+    is_holder_client,
+    is_restoring,
+    is_resuming,
+    is_rolling_back,
+    is_stopped,
+    is_worker_silent,
+    worker_transition,
+)
+from repl.messages import units
+from repl.messages.fences import FENCED
+
+#: The most clients that are named for one route.
+_NAMES_MAX = 8
+
+
+def _worker(volume: VolumeStatus) -> Findings:
+    if (problem := volume["problem"]) and problem["code"] != "WORKER_SILENT":
+        yield from_worker(
+            volume, CRITICAL, "not-open", f"not usable: {problem['what'].rstrip('.')}"
+        )
+    if absent := absent_worker(volume):
+        yield from_worker(volume, DEGRADED, "no-worker", absent)
+
+
+def _service(volume: VolumeStatus) -> Findings:
+    absent = absent_worker(volume)
+    if wait := volume.get("alone"):
+        waited = units.describe_duration(wait["for_s"])
+        what = f"frozen for {waited}: {wait['peer']} did not respond"
+        what += ", and there is no permit to continue degraded"
+        yield from_worker(volume, CRITICAL, "no-permit", what)
+    is_due = volume["role"] == "primary" and (absent or not volume.get("standby"))
+    if is_due and not volume["serving"]:
+        what = f"primary, but {absent or 'it does not serve'}"
+        yield from_worker(volume, CRITICAL, "not-serving", what)
+    if clients := volume.get("waiting_clients"):
+        is_stuck = clients["no_primary"] or (clients["device"] and not volume["serving"])
+        yield from_worker(
+            volume, CRITICAL if is_stuck else DEGRADED, "clients-wait", clients["why"]
+        )
+    if volume.get("frozen"):
+        yield from_worker(volume, DEGRADED, "frozen", "frozen: its requests wait")
+    if (forwarding := volume.get("forwarding")) and (refusal := forwarding["refusal"]):
+        what = f"no forwarding: {refusal['why']}"
+        yield replace(from_problem(DEGRADED, "no-forwarding", refusal), sentence=what)
+
+
+RULES: Final = (_worker, _service)
+
+
+def absent_worker(volume: VolumeStatus) -> str:
+    """Return why the volume's worker is not at work; "" if it is."""
+    if transition := worker_transition(volume):
+        return f"its worker process is {transition}"
+    return "its worker process does not respond" if is_worker_silent(volume) else ""
+
+
+def state(volume: VolumeStatus) -> str:
+    """Return what this node does for the volume's clients: "serving", "passive"..."""
+    if volume["serving"]:
+        return "frozen" if volume.get("frozen") else "serving"
+    if worker_transition(volume):
+        return worker_transition(volume)
+    if is_worker_silent(volume):
+        return "no response"
+    if volume["problem"] is not None:
+        return "stopped" if is_stopped(volume) else "closed"
+    if volume.get("standby") and volume["role"] == "primary":
+        return "following"
+    if is_rolling_back(volume):
+        return "restoring" if is_restoring(volume) else "rolling back"
+    if is_forwarding(volume):
+        return "forwarding"
+    if is_resuming(volume):
+        return "resuming"
+    return "not serving" if volume["role"] == "primary" else "passive"
+
+
+def device_line(volume: VolumeStatus) -> str:
+    """Return the volume's block device on this node and its mount points; "" without one."""
+    if (found := volume.get("attachment")) is None:
+        return ""
+    points = ", ".join(found["mount_points"])
+    return f"{found['device']}, " + (f"mounted on {points}" if points else "not mounted")
+
+
+def holder_line(volume: VolumeStatus) -> str:
+    """Return the node that holds the volume; "" if none does."""
+    if (found := volume.get("holder")) is None:
+        return ""
+    if found["node"].startswith(FENCED):
+        return f"none; {found['node'].removeprefix(FENCED)} is fenced off it"
+    is_away = volume["serving"] and not any(map(is_holder_client, volume["client_names"]))
+    return f"attached on {found['node']}" + (", which is not connected" if is_away else "")
+
+
+def clients_line(volume: VolumeStatus) -> str:
+    """Return where each client's requests go; "" without clients, or without `export = "any"`."""
+    if (found := volume.get("forwarding")) is None:
+        return ""
+    words = {"here": "served here", "peer": f"forwarded to {found['to']}", "waiting": "waiting"}
+    by_route: dict[str, list[str]] = {}
+    for client in found["clients"]:
+        name = f"{client['name']} (primary only)" if client["primary_only"] else client["name"]
+        by_route.setdefault(words.get(client["route"], client["route"]), []).append(name)
+    parts = [f"{route}: {', '.join(names[:_NAMES_MAX])}" for route, names in by_route.items()]
+    unnamed = volume["clients"] - sum(len(names[:_NAMES_MAX]) for names in by_route.values())
+    parts += [f"{unnamed} more"] if unnamed > 0 else []
+    if found["peer_clients"] and volume["peers"]:
+        parts.append(
+            f"{found['peer_clients']} on {volume['peers'][0]['name']}, forwarded to this node"
+        )
+    return "; ".join(parts)

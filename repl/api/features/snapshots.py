@@ -1,0 +1,90 @@
+"""Snapshots, their schedule, and rollbacks."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from repl.api.finding import CRITICAL, DEGRADED, Finding, Findings, from_problem
+from repl.api.remarks import moment
+from repl.api.schema import RollbackStatus, SnapshotsStatus, VolumeStatus
+from repl.api.status import rollback_of
+from repl.messages import units
+
+
+def _snapshots(volume: VolumeStatus) -> Findings:
+    rollback = rollback_of(volume)
+    found = trouble(volume)
+    if rollback and volume["role"] == "primary":
+        work = "restored" if rollback["restoring"] else "rolled back"
+        if rollback["problem"]:
+            yield from_problem(CRITICAL, "rollback", rollback["problem"])
+        elif found and not volume.get("standby"):
+            what = f"being {work}; clients wait"
+            yield Finding(CRITICAL, "rollback", what, found.next_step, found.sentence)
+    if found:
+        yield found
+    if problem := volume.get("snapshot_failure"):
+        yield from_problem(DEGRADED, "schedule", problem)
+
+
+RULES: Final = (_snapshots,)
+
+
+def trouble(volume: VolumeStatus) -> Finding | None:
+    """Return the worst that is wrong with the snapshots on this node."""
+    if (found := volume.get("snapshots")) is None:
+        return None
+    listing = f"replctl snapshot list {volume['name']}"
+    if (rollback := found["rollback"]) is not None and (problem := rollback["problem"]):
+        what, step = problem["why"], problem["next"]
+    elif rollback is not None and not volume.get("standby"):
+        what = "a rollback or a restore has not ended"
+        step = "wait; if no node is primary, promote one, which finishes it"
+    elif found["damaged"]:
+        what = "a snapshot is damaged on this node"
+        step = f"replctl verify {volume['name']} --heal; if it stays, delete it:  {listing}"
+    elif (loss := found["loss"]) is not None:
+        what, step = loss["why"], loss["next"]
+    elif found["low"]:
+        used, limit = map(units.format_size, (found["used_bytes"], found["limit_bytes"]))
+        what = f"its snapshots take {used} of {limit}, and at the limit the oldest is given up"
+        step = f"delete snapshots, free space in snapshot_dir, or raise snapshot_size:  {listing}"
+    else:
+        return None
+    return Finding(DEGRADED, "snapshots", what, step)
+
+
+def line(volume: VolumeStatus) -> str:
+    """Return the number of snapshots, their space, and who lacks any; "" for none."""
+    if (found := volume.get("snapshots")) is None or not found["count"]:
+        return ""
+    parts = [
+        f"{found['count']}, the newest of {moment(found['newest_s'])}",
+        describe_space(found),
+    ]
+    if found["lacking_here"]:
+        fetching = f", fetching {found['fetching']}" if found["fetching"] else ""
+        parts.append(f"{found['lacking_here']} not on this node{fetching}")
+    if found["lacking_there"]:
+        parts.append(f"{found['lacking_there']} not on {volume['peers'][0]['name']}")
+    return "; ".join(parts)
+
+
+def describe_space(found: SnapshotsStatus) -> str:
+    """Return the space that the snapshots take: "1 GiB of 8 GiB used"."""
+    used, limit = units.format_size(found["used_bytes"]), units.format_size(found["limit_bytes"])
+    return f"{used} of {limit} used"
+
+
+def rollback_line(volume: VolumeStatus) -> str:
+    """Return the state of a rollback; "" without one, and for a restore or a standby's update."""
+    found = rollback_of(volume)
+    is_update = volume.get("standby") and volume["role"] != "primary"
+    return "" if found is None or found["restoring"] or is_update else describe_rollback(found)
+
+
+def describe_rollback(found: RollbackStatus) -> str:
+    """Return the target and the progress of a rollback."""
+    done, total = units.format_size(found["done_bytes"]), units.format_size(found["total_bytes"])
+    target = found["name"] or "the image from before its resync"
+    return f"to {target}" + (f", {done} of {total}" if found["total_bytes"] else "")
