@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-import json
 from shlex import quote
 
 from repl.api.schema import ProblemStatus, VolumeStatus
+from repl.messages.settings import change_setting
 
 
 def mount_stays(volume: str, node: str, directory: str, is_in_catalogue: bool) -> ProblemStatus:
     """Return the blocker for a mount on `node` that no `start` list would make on its peer."""
-    entry = json.dumps(f"mount:{directory}", ensure_ascii=False)
-    advice = (
-        f"on both nodes, add  start = [{entry}]  to [volumes.{volume}]; "
-        f"on {node}:  replctl umount {quote(directory)}; then on both, {node} last:  "
-        f"mkdir -p {quote(directory)} && replctl config reload && "
-        f"replctl volume stop {volume} && replctl volume start {volume}"
+    advice = change_setting(
+        volume,
+        "start",
+        [f"mount:{directory}"],
+        is_in_catalogue=is_in_catalogue,
+        before_reload=f"on {node}:  replctl umount {quote(directory)}; "
+        f"then on both, {node} last:  mkdir -p {quote(directory)} && ",
     )
-    if is_in_catalogue:
-        advice = f"replctl set {volume} {quote(f'start+=mount:{directory}')}"
     return {
         "code": "MOUNT_STAYS",
         "node": node,

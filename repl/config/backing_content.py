@@ -102,8 +102,8 @@ class Content:
     def _wrong_size(self, name: str, size_bytes: int, cause: str, data_bytes: int) -> Objection:
         needed_bytes = -(-data_bytes // BLOCK_BYTES) * BLOCK_BYTES
         advice = (
-            f"Set volumes.{name}.size to {needed_bytes} on both nodes. Then:  "
-            f"replctl config reload && replctl volume adopt {name}"
+            f"For a volume of the files, set volumes.{name}.size to {needed_bytes} on both nodes. "
+            f"Then:  replctl config reload && replctl volume adopt {name}"
         )
         if needed_bytes > self.backing_bytes:
             advice = f"Enlarge the backing to {needed_bytes} bytes. {advice}"

@@ -14,6 +14,7 @@ from repl.config.backing_checks import PathProblem
 from repl.config.backing_content import Objection
 from repl.disk.replica.stamp import BackingKind
 from repl.messages.errors import PermissionRefused, Refused, ReplError
+from repl.messages.settings import change_setting, restart
 
 
 class DataGone(OSError):
@@ -48,7 +49,7 @@ def open_failure(path: str, name: str, error: OSError) -> ReplError:
         return PermissionRefused(
             what,
             "The user that runs repld may not read and write there.",
-            f"Allow it. Look at:  ls -ld {_with_folder(path)}   Then:  {_restart(name)}",
+            f"Allow it. Look at:  ls -ld {_with_folder(path)}   Then:  {restart(name)}",
         )
     if error.errno == errno.EISDIR:
         return not_a_backing(path, name)
@@ -70,7 +71,7 @@ def not_a_backing(path: str, name: str) -> ReplError:
     return Refused(
         f"The backing {path} of volume {name} cannot be used.",
         "It is neither a regular file nor a block device.",
-        f"Correct volumes.{name}.backing in the configuration.",
+        f"Use another backing:  {_use_other_backing(name)}",
         code="BACKING_UNREADABLE",
     )
 
@@ -80,15 +81,14 @@ def unusable_path(name: str, path: str, problem: PathProblem) -> Refused:
     return Refused(
         f"The backing {path} of volume {name} cannot be used.",
         _sentence(problem.cause),
-        f"Correct volumes.{name}.backing or what it names. Then:  "
-        f"replctl config reload && {_restart(name)}   "
-        f"{problem.advice}".rstrip(),
+        f"Correct what the path names. Then:  {restart(name)}   {problem.advice}".rstrip()
+        + f"   Or use another backing:  {_use_other_backing(name)}",
         code="BACKING_UNREADABLE",
     )
 
 
-def _restart(name: str) -> str:
-    return f"replctl volume stop {name} && replctl volume start {name}"
+def _use_other_backing(name: str) -> str:
+    return change_setting(name, "backing", "PATH", on="this node")
 
 
 def _discard(name: str) -> str:
@@ -114,7 +114,8 @@ def larger_backing(
     """Return the warning for an adopted backing that extends beyond the volume."""
     return (
         f"{path} has {found_bytes} bytes, and only the first {size_bytes} belong to the volume. "
-        "If the rest holds data of the volume, a grow cannot take it in. Instead, set "
+        "If the rest holds data of the volume, a grow cannot take it in. "
+        "For a volume of the files, set "
         f"volumes.{name}.size to {found_bytes - found_bytes % 4096} on both nodes, and run here:  "
         f"replctl volume stop {name} && {_move_away(metadata_path)} && replctl config reload;  "
         f"replctl volume start {name};  replctl volume adopt {name}"
@@ -147,7 +148,7 @@ def missing_backing(name: str, path: str, problem: PathProblem | None) -> Refuse
     return Refused(
         f"The backing {path} of volume {name} does not exist, and nothing was made in its place.",
         f"An empty file would be a replica without its data. {cause}",
-        f"Mount or connect the disk, then:  {_restart(name)}   "
+        f"Mount or connect the disk, then:  {restart(name)}   "
         f"If it is lost and another node has every write, give up this replica and {replaced}:  "
         f"{_discard(name)}",
         code="BACKING_MISSING",
@@ -159,7 +160,7 @@ def foreign_backing(name: str, path: str, metadata_path: str, reason: str) -> Re
     return Refused(
         f"The backing {path} of volume {name} is not the one that its metadata describes.",
         _sentence(reason),
-        f"Put the right one in its place, then:  {_restart(name)}   "
+        f"Put the right one in its place, then:  {restart(name)}   "
         f"If another node has every write, overwrite this backing, {_DROPS}:  {_discard(name)}   "
         f"If only this backing has the data, keep it as it is, {_DROPS} "
         "and accepts any damage, and afterwards discard the peer's replica:  "
@@ -183,7 +184,7 @@ def shrunk_backing(
     return Refused(
         f"The backing {path} of volume {name} has {found_bytes} bytes, the volume {size_bytes}.",
         "It was cut short or replaced. Making it longer does not bring the data back.",
-        f"Put the right one in its place, then:  {_restart(name)}   "
+        f"Put the right one in its place, then:  {restart(name)}   "
         "If another node has every write, give up this replica and "
         f"{_replace_small(name, path, kind)}",
         code="BACKING_SIZE",
@@ -194,7 +195,11 @@ def small_backing(
     name: str, path: str, kind: BackingKind, found_bytes: int, size_bytes: int
 ) -> Refused:
     """Build the error for a backing that is too small to be adopted."""
-    keep = f"To keep its data, enlarge it, or set volumes.{name}.size to at most {found_bytes}."
+    keep = (
+        "To keep its data, enlarge it. "
+        f"For a volume of the files, you may instead set volumes.{name}.size to at most "
+        f"{found_bytes}."
+    )
     if kind is BackingKind.FILE:
         grow = f"truncate --size={size_bytes} {quote(path)}"
         keep = f"If it holds the data:  {grow} && replctl volume adopt {name}  "
@@ -244,7 +249,7 @@ def cannot_make(name: str, path: str, size_bytes: int, error: OSError) -> ReplEr
     return ReplError(
         f"The backing {path} of volume {name} cannot be made with {size_bytes} bytes.",
         f"The filesystem refused: {error.strerror or error}. Nothing was left behind.",
-        f"Give volumes.{name} a smaller size, or a backing on another filesystem.",
+        f"Give {name} a smaller size, or a backing on another filesystem.",
         code="BACKING_UNREADABLE",
     )
 

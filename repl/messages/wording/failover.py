@@ -8,6 +8,7 @@ TEMPLATES = {
     # Blockers.
     "failover-paused": "an operator has paused the failover of {volume} "
     "→ replctl failover resume {volume}",
+    # A volume of the catalogue always has a peer.
     "no-peer": "{volume} has no peer → add one to [volumes.{volume}] peers",
     "lacks-writes": "{peer} is not in sync → " + STATUS,
     "other-arbiter": "{peer} does not use the same {engine}, so failover is manual "

@@ -1,8 +1,9 @@
 """A node that is unfit to serve: its disk has failed, is full, hangs or is slow."""
 
+from repl.messages.settings import restart
 from repl.messages.wording import AGAIN, STATUS, Code
 
-_RESTART = "replctl volume stop {volume} && replctl volume start {volume}"
+_RESTART = restart("{volume}")
 _LOOK = "look at the disks under the backing and state_dir, on {node}:  dmesg | tail"
 _FAILED = "the local replica failed: {reason}"
 _FULL = "no space is left for the local replica: {reason}"

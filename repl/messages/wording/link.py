@@ -53,7 +53,8 @@ KINDS: Final[dict[str, Kind]] = {
     ),
     "LINK_WRONG_NODE": Kind(
         "The node at the peer's address has another name, or expects another peer.",
-        "compare the name and address in [peers] on each node with [node] on the other",
+        "compare [node] on each node with its name and address on the other, which are in [peers] "
+        "or else in the output of: replctl list",
     ),
     "LINK_TLS_EXPIRED": Kind(
         "The peer's certificate or its CA has expired, or is not valid yet.",

@@ -1,5 +1,6 @@
 """`replctl snapshot`."""
 
+from repl.messages.settings import change_setting
 from repl.messages.wording import AGAIN, NOTHING, STATUS, WAIT_IN_SYNC, Code
 
 _LIST = "replctl snapshot list {volume}"
@@ -19,8 +20,8 @@ TEMPLATES = {
     + _LIST,
     "keeps-no-snapshots": "{peer} runs a version of repld without snapshots "
     "→ upgrade {peer}, then repeat the command",
-    "snapshots-off": "snapshot_size is 0 on {node} → replctl set {volume} snapshot_size=   "
-    "(for a volume of the files: raise it in [volumes.{volume}], and reload)",
+    "snapshots-off": "snapshot_size is 0 on {node} → "
+    + change_setting("{volume}", "snapshot_size", None),
     "area-stuck": "the disk of snapshot_dir on {node} does not answer → " + _LOOK_AT_DISK,
     "deletion-not-stored": "{node} could not store the deletion, so {peer} may keep the snapshot "
     "→ run the command on {peer}",

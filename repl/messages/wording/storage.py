@@ -1,9 +1,10 @@
 """Backings, metadata and the adoption of existing data."""
 
+from repl.messages.settings import restart
 from repl.messages.wording import Code
 
 _OVERWRITE = "`replctl volume adopt VOL --discard`"
-_RESTART = "`replctl volume stop VOL && replctl volume start VOL`"
+_RESTART = f"`{restart('VOL')}`"
 
 
 CODES = {
@@ -114,8 +115,8 @@ CODES = {
     ),
     "ADOPT_SIZE": Code(
         error="The volume would cut off the backing's data, or include DRBD's metadata.",
-        remedy="Set `size` on both nodes to the number in the message, and run `replctl config "
-        "reload`.",
+        remedy="Only a volume of the files can take another size for an adoption. Set its `size` "
+        "on both nodes to the number in the message, and run `replctl config reload`.",
     ),
     "ADOPT_STALE": Code(
         error="DRBD's metadata marks the backing as outdated or inconsistent.",

@@ -1,5 +1,6 @@
 """`replctl verify`."""
 
+from repl.messages.settings import change_setting
 from repl.messages.wording import AGAIN, NOTHING, WAIT_IN_SYNC, Code
 
 _VERIFY = "replctl verify {volume}"
@@ -13,8 +14,8 @@ TEMPLATES = {
     "no-difference": f"no difference is known → {_VERIFY}",
     "other-run": "another {kind} of {volume} is running "
     f"→ wait for its end, or: {_VERIFY} --stop",
-    "no-digests": "{volume} keeps no digests on {node}, so one replica proves nothing "
-    "→ replctl set {volume} digests=true   (for a volume of the files: in [volumes.{volume}])",
+    "no-digests": "{volume} keeps no digests on {node}, so one replica proves nothing → "
+    + change_setting("{volume}", "digests", True, on="{node}"),
     "knows-no-digests": "{peer} runs a release that knows no self-check "
     "→ upgrade {peer}, or compare both replicas: " + _VERIFY,
     "nothing-to-check": "the replica on {node} is new or incomplete → " + WAIT_IN_SYNC,

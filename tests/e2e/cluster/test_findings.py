@@ -101,6 +101,20 @@ def test_advice_turns_snapshots_on(kind):
         ctl(primary, "snapshot", "create", "r0", "s")
 
 
+@KINDS
+def test_advice_turns_digests_on(kind):
+    with Nodes.make(2) as nodes:
+        _, node = start(nodes, kind, digests=False)
+        wait_for(lambda: check(node) == 0)
+        advice = ctl(node, "verify", "r0", "--alone", exit_status=5)["error"]["next"]
+        if kind == "files":
+            line, advice = re.search(r"\(.*?  (.*?)  (.*)\)", advice).groups()
+            node.volumes = (replace(node.volumes[0], options=(line,)),)
+            node.write_config()
+        follow(node, advice)
+        node.wait_volume(lambda v: v.get("digests"), "keeps digests")
+
+
 def test_volume_in_files_is_created_with_the_command_that_has_it_rebuilt():
     with Nodes.make(2) as nodes:
         nodes.introduce()

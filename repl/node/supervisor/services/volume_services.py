@@ -22,6 +22,7 @@ from repl.config.services import ServiceSettings
 from repl.config.settings import Config, VolumeSettings
 from repl.core.failover.controller import HEAD_START_S
 from repl.messages.errors import Refused, ReplError
+from repl.messages.settings import change_setting
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.supervisor.peer_calls import PeerCalls, PeerHandlers
@@ -258,9 +259,12 @@ class VolumeServices:
             raise Refused(
                 f"{self._site.volume} has no services on {self._site.node}.",
                 "its configuration has no `start` list",
-                f"replctl set {self._site.volume} start+=SERVICE"
-                if self._site.is_in_catalogue
-                else f"add one to [volumes.{self._site.volume}], then:  replctl config reload",
+                change_setting(
+                    self._site.volume,
+                    "start",
+                    ["SERVICE"],
+                    is_in_catalogue=self._site.is_in_catalogue,
+                ),
                 code="NO_SERVICES",
             )
 

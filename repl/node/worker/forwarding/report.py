@@ -12,6 +12,7 @@ from repl.core.forwarding.effects import CloseReason
 from repl.core.forwarding.gateway import GatewayRoute
 from repl.core.model.timeouts import Timeouts
 from repl.messages.events import Note, event
+from repl.messages.settings import change_setting, for_either_kind, restart
 from repl.node.clock import volume_now_s
 from repl.node.worker.forwarding.backend import ForwardingBackend
 from repl.node.worker_settings import WorkerSettings
@@ -119,10 +120,10 @@ class GatewayReport:
             return {
                 "code": "EXPORT_DIFFERS",
                 "why": f'{name} has export = "any" on {self._node}, but not on {peer}',
-                "next": (
-                    f"on {peer}: replctl volume stop {name} && replctl volume start {name}   (for "
-                    f'a volume of the files, first set export = "any" in [volumes.{name}] there, '
-                    "and run replctl config reload)"
+                # The catalogue has one value for both nodes, so there only the restart is missing.
+                "next": for_either_kind(
+                    f"on {peer}: {restart(name)}",
+                    change_setting(name, "export", "any", is_in_catalogue=False, on=peer),
                 ),
             }
         if self._backend.gateway.has_declined:
