@@ -30,6 +30,16 @@ def test_a_stale_section_is_replaced_and_the_prose_is_kept(tmp_path):
     assert "DAEMON_STARTED" in text and "STALE" not in text
 
 
+def test_each_command_describes_its_options_or_names_them_as_shared():
+    *sections, shared = (
+        "\n".join(reference.SECTIONS["commands"]()).replace("\\|", "|").split("\n## ")
+    )
+    for context, section in zip(reference._contexts(), sections, strict=True):
+        named = section.partition("[Shared options]")[2]
+        for form, text in reference._options(context).items():
+            assert f"| `{form}` | {text} |" in (shared if f"`{form}`" in named else section)
+
+
 def test_the_example_configuration_is_valid(tmp_path):
     text = (reference.PAGES / "configuration.md").read_text(encoding="utf-8")
     [example] = re.findall(r"```toml\n(.*?)```", text, re.DOTALL)

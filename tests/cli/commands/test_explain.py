@@ -11,6 +11,7 @@ from click.shell_completion import ShellComplete
 
 from repl.api import codes
 from repl.cli.main import cli, main
+from repl.messages.wording import NOTHING
 from repl.messages.wording.subjects import CODES
 from repl.reference import pages as reference
 from tests.meta.test_docs import unknown_words
@@ -56,13 +57,19 @@ def test_remedies_name_only_commands_that_exist() -> None:
 
 
 def test_reference_and_command_give_the_same_texts(capsys: pytest.CaptureFixture[str]) -> None:
-    pages = "".join(reference.updated(page.read_text()) for page in reference.PAGES.glob("*.md"))
-    rows = [row.replace("\\|", "|") for row in pages.splitlines()]
+    def rows(page: str, code: str) -> list[list[str]]:
+        text = (reference.PAGES / page).read_text()
+        found = re.findall(rf"\n\| `{code}` \| (.*) \|", text)
+        return [[cell.replace("\\|", "|") for cell in row.split(" | ")] for row in found]
+
     assert main(["explain", "--json"]) == 0
     for entry in json.loads(capsys.readouterr().out)["codes"]:
-        own = [row for row in rows if row.startswith(f"| `{entry['code']}` ")]
         for use in entry["uses"]:
-            assert any(use["meaning"] in row and entry["remedy"] in row for row in own), entry
+            [[meaning, *rest]] = rows(reference._CODE_PAGES[use["kind"]], entry["code"])
+            remedy = rest[0] if rest else NOTHING
+            if link := re.fullmatch(r"See \w+ \[`(\w+)`\]\((.*)\)\.", remedy):
+                [[_, remedy]] = rows(link[2], link[1])
+            assert (meaning, remedy) == (use["meaning"], entry["remedy"])
 
 
 @pytest.mark.parametrize("typed", ["DISK_FAILED", "disk-failed", "[DISK_FAILED]"])
