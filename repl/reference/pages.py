@@ -239,7 +239,7 @@ def _verbs() -> Iterator[str]:
         )
         rows.append((f"`{command.route}`", effect, fields or "–", _names(command.result)))
     yield f"A command's timeout is {_USUAL_TIMEOUT_S} s unless its row gives another."
-    yield "A field is written as `name=default`. Where a row only names a field, it is one of these:"
+    yield "A field is written as `name=default`. A bare name stands for one of these:"
     yield "\n".join(f"- {text}" for text in shared.values())
     yield _table(("Request", "Effect", "Fields", "Result"), rows)
 

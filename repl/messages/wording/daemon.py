@@ -19,8 +19,8 @@ CODES = {
     ),
     "NO_SUCH_VOLUME": Code(
         error="This node's configuration has no volume of that name.",
-        remedy="`replctl status` lists this node's volumes, and `replctl list` the cluster's. After "
-        "you add one to the files, run `replctl config reload`.",
+        remedy="`replctl status` lists this node's volumes, and `replctl list` the cluster's. "
+        "After you add one to the files, run `replctl config reload`.",
     ),
     "NO_SUCH_PEER": Code(
         error="The volume has no peer of that name.",

@@ -19,8 +19,8 @@ CODES = {
     ),
     "VOLUME_EXISTS": Code(
         error="The configuration already has a volume or a file of that name.",
-        remedy="Choose another name, or first run `replctl delete VOL`. For a volume of the files, "
-        "that is `replctl volume remove VOL`.",
+        remedy="Choose another name. If the old volume is no longer needed, `replctl delete VOL` "
+        "deletes it with its data. For a volume of the files, run `replctl volume remove VOL`.",
     ),
     "CONFIG_NOT_EDITED": Code(
         error="The command cannot change the configuration file.",
