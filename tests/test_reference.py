@@ -5,6 +5,7 @@ import re
 import pytest
 
 from repl.config.settings import load_config
+from repl.messages.wording.link import KINDS
 from repl.reference import pages as reference
 
 PAGES = sorted(reference.PAGES.glob("*.md"))
@@ -38,6 +39,11 @@ def test_each_command_describes_its_options_or_names_them_as_shared():
         named = section.partition("[Shared options]")[2]
         for form, text in reference._options(context).items():
             assert f"| `{form}` | {text} |" in (shared if f"`{form}`" in named else section)
+
+
+def test_problems_of_a_link_are_listed_by_rank():
+    text = "\n".join(reference.SECTIONS["error-codes"]())
+    assert re.findall(r"\n\| `(LINK_\w+)`", text) == list(KINDS)
 
 
 def test_the_example_configuration_is_valid(tmp_path):

@@ -29,9 +29,9 @@ class Use:
 
 @functools.cache
 def all_uses() -> tuple[Use, ...]:
-    """Return the uses of all codes, in the order of the codes' names."""
+    """Return the uses of all codes, in the order of their declarations."""
     uses = []
-    for code, declared in sorted(CODES.items()):
+    for code, declared in CODES.items():
         severity, event = declared.event or ("", "")
         remedy = _as_remedy(declared.remedy) or (NOTHING if severity == INFO else "")
         uses += [

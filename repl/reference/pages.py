@@ -164,7 +164,9 @@ def _exit_statuses() -> Iterator[str]:
 
 
 def _uses(kind: str) -> list[Use]:
-    return [use for use in all_uses() if use.kind == kind]
+    uses = [use for use in all_uses() if use.kind == kind]
+    # The problems of a link are declared in the order of their ranks.
+    return uses if kind == "problem" else sorted(uses, key=lambda use: use.code)
 
 
 def _codes(uses: Iterable[Use]) -> str:
