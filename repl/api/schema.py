@@ -964,7 +964,7 @@ class MemberStatus(TypedDict):
     """This node in the cluster's catalogue."""
 
     state: Annotated[Word, "`active`, `drained`, `evacuated` or `removed`."]
-    problems: Annotated[list[ProblemStatus], "Why it does not match the catalogue, or cannot heal."]
+    problems: Annotated[list[ProblemStatus], "Why it lags behind the catalogue, or cannot rebuild."]
     holds: NotRequired[Annotated[list[HoldStatus], "The volumes that it has attached as holder."]]
 
 
