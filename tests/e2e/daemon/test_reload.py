@@ -273,7 +273,8 @@ def test_refused_commands_leave_the_files_and_foreign_data_alone(small_pair):
     assert names(alpha) == ["r0"] and not os.listdir(alpha.folder / "conf.d")
     assert alpha.status()["config"]["failure"] is None
 
-    alpha.write_config(alpha.config_text() + "[timeouts]\npeer_timeout_s = 9\n")
+    alpha.timeouts = {"peer_timeout_s": 9}
+    alpha.write_config(alpha.config_text())
     assert ctl(alpha, *create, "1M") == "RELOAD_PENDING"
     alpha.ctl_ok("config", "reload")
     created = ctl(alpha, "volume", "create", "r1", "--backing", image)
