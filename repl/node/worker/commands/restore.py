@@ -46,7 +46,7 @@ async def begin(call: Call, command: RestoreBegin) -> JsonObject:
     verdict = await retry(attempt, call.is_wanted)
     require_granted(_what(call), verdict)
     fields = verdict.cause.fields
-    export = f"{call.served.name}@{restore_export.name_of(fields['ticket'])}"
+    export = f"{call.served.name}@{restore_export.name_of(fields['restore_id'])}"
     return {"ticket": fields["restore_id"], "export": export, "undo": fields["undo"]}
 
 
