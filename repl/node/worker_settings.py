@@ -114,6 +114,8 @@ class WorkerSettings:
     run_dir: str = ""
     #: The node whose replica is to succeed that of `peer`, or has done so.
     newcomer: WorkerPeer | None = None
+    #: See `Placement.is_switching`.
+    is_switching: bool = False
 
     @property
     def peer_names(self) -> tuple[str, ...]:
@@ -125,7 +127,7 @@ class WorkerSettings:
         if self.peer is not None and self.newcomer is not None:
             names = self.peer.name, self.newcomer.name
             move = Move(*names, volume.is_replacement, volume.is_move_cancelled)
-        return Placement(volume.may_create, volume.volume_id, move)
+        return Placement(volume.may_create, volume.volume_id, move, self.is_switching)
 
     @property
     def linked_names(self) -> tuple[str, ...]:

@@ -43,6 +43,8 @@ class Placement:
     volume_id: int = 0
     #: Set only on the node whose replica stays.
     move: Move | None = None
+    #: This node is taking the volume in a switch, whose way back needs the leaving node.
+    is_switching: bool = False
 
     def excludes(self, volume_id: int) -> bool:
         """Whether a replica with this volume id belongs to another volume. A fresh one has 0."""

@@ -242,6 +242,8 @@ class Moves(Feature):
                 return volume.reason("not-alone-yet")
         elif not (peer.is_established and peer.confirmed) or peer.is_leaving:
             return peer.reason("move-needs-peer")
+        elif volume.placement.is_switching:
+            return volume.reason("move-awaits-switch")
         elif volume.listed:
             return volume.reason("move-needs-repair")
         elif lacking := self._snapshots.exchange.lacking_on_guest():

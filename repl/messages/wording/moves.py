@@ -14,6 +14,7 @@ TEMPLATES = {
     "newcomer-lacks-snapshots": "{peer} has yet to fetch these snapshots: {names:, }. If that "
     "lasts, it has no room for them, or they are damaged on both nodes and must be deleted",
     "move-needs-peer": "{peer} is not in sync, and a move never runs on one replica",
+    "move-awaits-switch": "the services are still starting on {node}",
     "move-needs-repair": "the replicas differ, and {peer} may hold the only good copy; see "
     "replctl verify {volume}",
     "not-alone-yet": "{node} has not continued without {peer}, which may hold newer data",

@@ -241,10 +241,17 @@ class WorkerProcess:
         The worker is sent equal settings too, because the files that they name may be new.
         """
         before, self._times = self._settings, times
-        self._settings = replace(settings, volume=settings.volume.succeeding(before.volume))
+        volume = settings.volume.succeeding(before.volume)
+        self._settings = replace(settings, volume=volume, is_switching=before.is_switching)
         if (run := self._run) is not None:
             run.has_old_settings |= self._settings != before or run.takes_settings or not run.up
             self._send_settings(run)
+
+    def set_switching(self, is_switching: bool) -> None:
+        """Keep a move from retiring the peer while this node takes the volume from that peer."""
+        self._settings = replace(self._settings, is_switching=is_switching)
+        if self._settings.newcomer is not None:
+            self.reconfigure(self._settings, self._times)
 
     @property
     def has_old_settings(self) -> bool:

@@ -124,3 +124,19 @@ def test_a_new_volume_outlasts_the_death_of_its_secondary_at_once():
         ctl(alpha, "create", "db", "8MiB", "--nodes=alpha,beta")
         beta.kill()
         assert transfer(alpha, "db", DATA) == DATA
+
+
+@pytest.mark.parametrize("exit_status", [0, 1])
+def test_a_move_keeps_the_former_primary_until_the_services_have_started(programs, exit_status):
+    script = f"[ $1$REPL_NODE != startbeta ] || {{ sleep 25; exit {exit_status}; }}"
+    (slow := programs / "slow").write_text(f"#!/bin/sh\n{script}\n")
+    slow.chmod(0o755)
+    with Nodes.make(3, cluster=(f'commands = "{programs}"',), lease_s=2) as nodes:
+        alpha, beta, gamma = start(nodes)
+        create(alpha, "db", f"start+=command:{slow}")
+        if exit_status:
+            assert code_of(gamma, "move", "db", "--from=alpha") == "SWITCH_FAILED"
+        else:
+            ctl(gamma, "move", "db", "--from=alpha")
+            assert not alpha.events("SWITCH_FAILED")
+        assert (alpha if exit_status else beta).volume("db")["services"]["state"] == "running"

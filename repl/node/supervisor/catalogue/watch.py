@@ -56,7 +56,8 @@ class Watch:
             works = (move and move.get("progress"), peer["resync"])
             figures = sum(each["done_bytes"] for each in works if each and each["remaining_bytes"])
             figures += newcomer.fetched_bytes if newcomer else 0
-            if figures != self._figures:
+            services = status.get("services")  # a move waits for their start, which has a timeout
+            if figures != self._figures or (services and services["state"] == "starting"):
                 self._figures, self._changed_s = figures, now_s
             self.move.observe(now_s, figures if now_s - self._changed_s < MOVING_S else None)
 

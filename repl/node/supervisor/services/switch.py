@@ -378,7 +378,9 @@ class Switch:
 
     async def _take(self, by: str, *, or_back: bool) -> Message:
         """Promote, and wait for the services. With `or_back`, demote again if they fail."""
-        with self.exclusive():
+        with self.exclusive(), contextlib.ExitStack() as stack:
+            self._worker.set_switching(True)
+            stack.callback(self._worker.set_switching, False)
             await self._request(Promote(by=by))
             try:
                 await self._runner.await_start()
