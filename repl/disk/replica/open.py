@@ -42,6 +42,7 @@ from repl.disk.replica.undo import UndoArea
 from repl.disk.undo.file import State as UndoState
 from repl.disk.undo.file import folder_of
 from repl.messages.errors import ReplError
+from repl.messages.settings import for_either_kind
 
 RandomId = Callable[[], int]
 
@@ -431,10 +432,18 @@ def _size_warnings(request: _Request, stored_bytes: int) -> list[tuple[str, str]
     name, size_bytes = request.name, request.size_bytes
     if size_bytes in (0, stored_bytes):
         return []
-    text = f"{name} has {stored_bytes} bytes, although volumes.{name}.size says {size_bytes}; "
+    text = f"{name} has {stored_bytes} bytes, although its configured size is {size_bytes}; "
     if size_bytes < stored_bytes:
-        return [("SIZE_DIFFERS", f"{text}a volume never shrinks, so set that to {stored_bytes}")]
-    return [("SIZE_DIFFERS", f"{text}to grow it: replctl volume grow {name} {size_bytes}")]
+        advice = for_either_kind(
+            "a volume never shrinks, and the catalogue takes the primary's size by itself",
+            f"set volumes.{name}.size to {stored_bytes}",
+        )
+    else:
+        advice = (
+            "a replica that has missed a grow follows its primary by itself. "
+            f"Otherwise, to grow it: replctl volume grow {name} {size_bytes}"
+        )
+    return [("SIZE_DIFFERS", text + advice)]
 
 
 def _risks(request: _Request) -> list[tuple[str, str]]:

@@ -88,7 +88,8 @@ CODES = {
     ),
     "SIZE_DIFFERS": Code(
         event=("warning", "The configured size is not the stored one, which is used."),
-        remedy="Set `size` to the stored size, or remove the key. To enlarge the volume, run "
+        remedy="A volume of the catalogue follows its primary's size by itself. For a volume of "
+        "the files, set `size` to the stored size, or remove the key. To enlarge the volume, run "
         "`replctl volume grow VOL SIZE`.",
     ),
     "REPLICA_RESIZED": Code(event=("info", "This node has stored a new size for its replica.")),

@@ -243,6 +243,15 @@ def test_the_stored_size_wins_over_the_configured_one(site: Site, factor: float)
     assert ("SIZE_DIFFERS" in dict(files.warnings)) == (factor in (0.5, 2))
 
 
+@pytest.mark.parametrize("factor", [0.5, 2])
+def test_only_a_volume_of_the_files_is_told_of_its_size_key(site: Site, factor: float) -> None:
+    site.use()
+    site.size_bytes = int(site.size_bytes * factor)
+    for_all, _, for_files = dict(site.open().warnings)["SIZE_DIFFERS"].partition("of the files")
+    assert "volumes.r0.size" not in for_all
+    assert ("volumes.r0.size" in for_files) == (factor < 1)
+
+
 def test_without_a_size_no_backing_is_made(site: Site) -> None:
     site.size_bytes = 0
     assert site.refusal(site.open).code == "BACKING_SIZE"
