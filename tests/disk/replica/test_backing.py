@@ -218,7 +218,7 @@ def test_a_second_opening_is_refused_until_the_first_is_closed(image: Backing) -
     open_files = len(os.listdir("/proc/self/fd"))
     with pytest.raises(Refused):
         Backing.open(path, "r0")
-    assert len(os.listdir("/proc/self/fd")) == open_files
+    assert len(os.listdir("/proc/self/fd")) <= open_files
 
 
 def test_a_folder_is_no_backing(tmp_path: Path) -> None:

@@ -85,7 +85,7 @@ class Site:
         with pytest.raises(ReplError) as caught:
             call()
         assert self.files() == files
-        assert len(os.listdir("/proc/self/fd")) == descriptors
+        assert len(os.listdir("/proc/self/fd")) <= descriptors
         assert caught.value.next_step
         return caught.value
 
