@@ -200,6 +200,7 @@ def drill(scenario: Scenario) -> None:
     world.mover.spare.health.heal()
     scenario.wait_until_served()
     primary = world.primary()
+    _delete_if_advised(primary)
     drills = (_beside_a_sick_newcomer, _lose_the_primary, _lose_the_primary, _replace_for_good)
     drills[scenario.plan.seed // 4 % len(drills)](scenario, primary, world.other(primary))
     scenario.calm()

@@ -264,6 +264,9 @@ def drill(scenario: Scenario) -> None:
     scenario.run(0.3)
     scenario.pause_clients(5.0)
     scenario.run(0.5)
+    if primary.core.parts.writes.pending:  # the commit before a repair may take seconds
+        scenario.run_until(4.0, lambda: not primary.core.parts.writes.pending)
+        scenario.pause_clients(4.5)
     verdicts, peer = roll_back(primary, name), world.other(primary)
     if scenario.plan.seed % 2:
         _expect(scenario, verdicts, "a rollback")
