@@ -72,6 +72,9 @@ def take(
         on_warm()
         for key in order(uris, rounds * per_sample):
             _await_disks()
+            if "write" in load.pattern:
+                # A flush empties the disk's whole cache, so a turn would pay for the earlier ones.
+                os.sync()
             clients[key].run_turn(sample_s / per_sample)
         return {key: client.finish(per_sample) for key, client in clients.items()}
 
