@@ -165,7 +165,9 @@ def headline_rows() -> Iterator[Row]:
     for row in disk_rows("repl", "repl-twin"):
         more = ("repl-tls",) * (row.stage is Stage.DISK and "write" in row.workload.pattern)
         more += ("repl-fuse",) * (row.workload.pattern == "randread")
-        yield replace(row, contenders=(*row.contenders, *more))
+        # The disk stalls in some turns of a stream, so such a sample needs more of them.
+        least_s = 1 if row.key == "disk-write-1m" else row.runtime_s_min
+        yield replace(row, contenders=(*row.contenders, *more), runtime_s_min=least_s)
 
 
 def storage_rows(*ours: str) -> tuple[Row, ...]:

@@ -15,6 +15,7 @@ import contextlib
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
@@ -144,9 +145,12 @@ class Runner:
         ]
         with contextlib.ExitStack() as stack:
             up: dict[str, Served] = {}
+            is_together = bool(self._suite.rounds) and stage is Stage.DISK
             for key in rotated(present, repetition):
                 with self._noting(key, f"starting, {stage.value}", repetition):
-                    up[key] = self.start(stack, key, rows, repetition)
+                    up[key] = self.start(stack, key, rows, repetition, fills=not is_together)
+            if is_together:
+                self._fill_together(up, repetition)
             if self._suite.rounds:
                 machine.await_idle_disk(self._folder)
             for number, row in enumerate(rows):
@@ -158,8 +162,26 @@ class Runner:
                 with self._noting(key, f"comparing copies, {stage.value}", repetition):
                     self._check(key, served, stage, repetition)
 
+    def _fill_together(self, up: dict[str, Served], repetition: int) -> None:
+        """Fill all volumes at once, so that no contender's data is older than another one's."""
+
+        def fill(key: str) -> None:
+            served = up.pop(key)
+            with self._noting(key, "filling", repetition):
+                fio.run(fio.fill_arguments(served.uri, self._sizes[Stage.DISK]), DISK_DEADLINE_S)
+                up[key] = served
+
+        with ThreadPoolExecutor(len(up) or 1) as pool:
+            list(pool.map(fill, list(up)))
+
     def start(
-        self, stack: contextlib.ExitStack, key: str, rows: Sequence[Row], repetition: int = 0
+        self,
+        stack: contextlib.ExitStack,
+        key: str,
+        rows: Sequence[Row],
+        repetition: int = 0,
+        *,
+        fills: bool = True,
     ) -> Served:
         """Bring a contender up for these rows of one stage, until `stack` is closed."""
         first = next(row for row in rows if key in row.contenders)
@@ -172,7 +194,7 @@ class Runner:
         served = stack.enter_context(self._contenders[key].serve(place))
         if stage is Stage.DATABASE:
             return stack.enter_context(database.running_on(served, folder))
-        if stage in (Stage.POURED, Stage.DISK):
+        if fills and stage in (Stage.POURED, Stage.DISK):
             fio.run(fio.fill_arguments(served.uri, place.size_bytes), DISK_DEADLINE_S)
         for copy in served.copies if stage.is_cached else ():
             if stage is not Stage.POURED:
