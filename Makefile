@@ -124,7 +124,7 @@ screenshot: ## the README's picture of the web page, from real nodes: docs/web.p
 	@deploy/setup/setup.sh release
 	@$(PYTHON) -m tests.e2e.web.screenshot docs/web.png
 
-bench-quick: ## the published table: the disk and PostgreSQL, beside the limit and QEMU; as root, 5 minutes
+bench-quick: ## the published table: the disk and PostgreSQL, beside the limit and QEMU; as root, 6 minutes
 	@deploy/setup/setup.sh bench
 	@deploy/setup/compile.sh
 	@$(PYTHON) -m bench run quick $(REPEATED)
