@@ -268,7 +268,7 @@ def test_retakes_end_with_their_time_and_not_between_those_who_are_compared(
         return runs.sample(100.0).model_copy(update={"stolen_share": 0.3})
 
     monkeypatch.setattr(Runner, "_sample", sample)
-    monkeypatch.setattr(Runner, "start", lambda *_: Served("", ()))
+    monkeypatch.setattr(Runner, "start", lambda *_, **__: Served("", ()))
     monkeypatch.setattr(Runner, "_check", lambda *_: None)
     (row,) = suite_of("one", "other").rows
     rows = (
