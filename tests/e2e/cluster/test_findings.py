@@ -123,7 +123,7 @@ def test_volume_in_files_is_created_with_the_command_that_has_it_rebuilt():
         for node in nodes:
             notes = ctl(node, "volume", "create", "r0", "--size", "4MiB")["notes"]
         wait_listed(node, "r0", lambda volume: volume["level"] == "ok")
-        follow(node, notes[-1])
+        follow(node, next(note for note in notes if "replctl import" in note))
         assert listed(node, "r0")["id"]
 
 
