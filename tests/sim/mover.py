@@ -38,6 +38,8 @@ class Mover:
         self._retired: set[str] = set()
         #: The outcome that the staying node has reported.
         self._outcome = ""
+        #: The end of the switch that the move has begun in, or None once the node is told of it.
+        self._switch_until_s: float | None = None
         #: Whether an outcome is written to the settings.
         self.is_reconciling = True
         self.done = self.cancelled = 0
@@ -113,8 +115,13 @@ class Mover:
 
     # The reconciler.
 
-    def begin(self, staying: Node, *, is_replacement: bool, is_zeroes: bool) -> None:
-        """Blank the spare, and have it succeed the peer of `staying`."""
+    def begin(
+        self, staying: Node, *, is_replacement: bool, is_zeroes: bool, switch_s: float = 0.0
+    ) -> None:
+        """Blank the spare, and have it succeed the peer of `staying`.
+
+        switch_s: how long a switch to `staying` still needs to start the services.
+        """
         world, newcomer, leaving = self._world, self.spare, self._world.other(staying)
         world.say("world", f"moves {leaving.name} to {newcomer.name}, replacing: {is_replacement}")
         newcomer.crash()
@@ -137,6 +144,7 @@ class Mover:
         world.lines.discarded.add(newcomer.name)
         self._retired.discard(newcomer.name)
         self.staying, self._record, self._outcome = staying, None, ""
+        self._switch_until_s = world.clock.now_s + switch_s if switch_s else None
         self._place(Move(leaving.name, newcomer.name, is_replacement))
         newcomer.start()
 
@@ -148,7 +156,7 @@ class Mover:
     def _place(self, move: Move | None, node: Node | None = None) -> None:
         node = node or self.staying
         assert node is not None
-        node.placement = Placement(move=move)
+        node.placement = Placement(move=move, is_switching=self._switch_until_s is not None)
         if node.running:
             order = actions.TakePlacement(node.placement, node.configured_peer)
             node.backlog.unless_frozen(lambda: node.turn(lambda: node.core.command(0, order)))
@@ -157,6 +165,10 @@ class Mover:
         world, node = self._world, self.staying
         world.clock.after(_LOOK_S * 2 * world.dice.world.random(), self._reconcile)
         if node is None or not node.running or node.backlog.frozen:
+            return
+        if self._switch_until_s is not None and world.clock.now_s > self._switch_until_s:
+            self._switch_until_s = None
+            self._place(self.move)
             return
         status = node.core.query(queries.move, "")
         state = "" if status is None else status["state"]
@@ -180,7 +192,7 @@ class Mover:
             self._pair = self.pair
             node.set_peer(node.peer)
             self._world.say("world", f"the move has ended: the peer of {node.name} is {node.peer}")
-            self.staying = None
+            self.staying = self._switch_until_s = None
             self._place(None, node)
 
     # The checkers.
@@ -224,6 +236,8 @@ class Mover:
                 raise Violation(Rule.MOVE, "a move goes on while the volume has one replica")
             self._forget_deletions_unknown_to(node)
             return
+        if node.placement.is_switching:
+            raise Violation(Rule.MOVE, f"the switch can no longer go back to {leaving.name}")
         if not leaving.stored_facts().released or leaving.is_armed:
             raise Violation(Rule.MOVE, f"{leaving.name} could take over beside {newcomer.name}")
         if node.snapshots is None or node.snapshots.jobs.area is None or not newcomer.running:

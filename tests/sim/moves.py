@@ -46,7 +46,8 @@ def with_moves(plan: Plan) -> Plan:
         kept = list(steps)
         for number in range(choice.randint(2, 4)):
             group = [step("at-swap", 0.0) for _ in range(choice.choice((0, 1, 1, 2)))]
-            group.append(step("move-replica", choice.choice((0.05, 0.5, 2.0, 4.0))))
+            kind = "move-in-switch" if choice.random() < 0.25 else "move-replica"
+            group.append(step(kind, choice.choice((0.05, 0.5, 2.0, 4.0))))
             extras = ("spare", "spare", "cancel-move", "promote-spare")
             group += [step(name, choice.random()) for name in extras if choice.random() < 0.25]
             place = choice.randint(0, len(kept)) if number else 0
@@ -78,6 +79,14 @@ def move_replica(scenario: Scenario, node: Node, values: Values) -> None:
     if values[0] and world.dice.world.random() < 0.7:
         actions.power(scenario, world.other(staying), ())
     world.mover.begin(staying, is_replacement=bool(values[0]), is_zeroes=bool(values[1]))
+
+
+@action("move-in-switch", lambda choice: (choice.choice((0.5, 2.0, 6.0)),), own_seeds=True)
+def move_in_switch(scenario: Scenario, _node: Node, values: Values) -> None:
+    """Move the secondary's replica while the primary still starts its services."""
+    mover, primary = scenario.world.mover, scenario.world.primary()
+    if mover.staying is None and not mover.spare.clients and primary is not None:
+        mover.begin(primary, is_replacement=False, is_zeroes=True, switch_s=cast(float, values[0]))
 
 
 @action("cancel-move", own_seeds=True)

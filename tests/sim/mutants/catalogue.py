@@ -1693,6 +1693,14 @@ MUTANTS: tuple[Mutant, ...] = (
         features="moves,snapshots",
     ),
     _mutant(
+        "swap-during-a-switch",
+        "Moves._why_no_swap",
+        "volume.placement.is_switching",
+        "False",
+        Rule.MOVE,
+        features="moves",
+    ),
+    _mutant(
         "forget-what-a-newcomer-was-not-sent",
         "Source.takes_write",
         "self._skipped.mark(offset, length)",
