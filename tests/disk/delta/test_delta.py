@@ -181,11 +181,12 @@ def test_a_power_cut_at_any_step_keeps_each_block_whose_save_has_ended(allocates
             return
 
 
-def test_what_a_killed_process_appended_is_durable_before_it_is_believed():
+@pytest.mark.parametrize("read_backing", [data_of, None], ids=["on the backing", "on a delta"])
+def test_what_a_killed_process_appended_is_durable_before_it_is_believed(read_backing):
     for seed in range(10):
         stored = Stored()
         assert stored.place.is_stopped_in(lambda: save(stored.delta, [1, 2]), 1)  # noqa: B023
-        assert blocks_in(stored.reopen()) == {1, 2}
+        assert blocks_in(Delta.open(stored.file, SALT, SIZE_BYTES, 0, read_backing)) == {1, 2}
         assert blocks_in(stored.after_power_cut(seed)) == {1, 2}
 
 
