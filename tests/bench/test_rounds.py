@@ -1,5 +1,7 @@
 """Shuffled rounds: each has every contender once, and a sample stays with its contender."""
 
+from statistics import median
+
 import pytest
 
 from bench import fio, rounds
@@ -31,10 +33,10 @@ def test_a_request_counts_only_if_it_began_and_ended_in_one_turn():
 @pytest.mark.slow
 @pytest.mark.skipif(bool(fio.missing()), reason="needs fio")
 def test_each_holder_is_judged_by_its_worst_row(tmp_path, monkeypatch):
-    for name, value in (("SIZE_BYTES", 32 * MIB), ("ROUNDS", 1), ("SAMPLE_S", 0.1)):
+    for name, value in (("SIZE_BYTES", 32 * MIB), ("ROUNDS", 5), ("SAMPLE_S", 0.2)):
         monkeypatch.setattr(holders, name, value)
     figures = holders.measure(tmp_path)
     print(*map(row, figures), sep="\n")
     for *rows, worst in (figures[:8], figures[8:]):
         assert worst.at_least
-        assert 0 < worst.samples[0] == min(each.samples[0] for each in rows)
+        assert 0 < median(worst.samples) == min(median(each.samples) for each in rows)
