@@ -111,6 +111,7 @@ class _Client:
         )
         stack.enter_context(self._fio)
         stack.callback(self._fio.kill)
+        stack.callback(self._abandon)
         self._cpu_before_s = 0.0
 
     def await_start(self) -> None:
@@ -137,10 +138,8 @@ class _Client:
         """End fio, and return a sample for each `per_sample` turns."""
         lengths_s = [(end_ms - begin_ms) / 1000 for begin_ms, end_ms in self._turns]
         cpu_share = (self._cpu_s() - self._cpu_before_s) / sum(lengths_s)
-        self._fio.send_signal(signal.SIGINT)
-        self._fio.send_signal(signal.SIGCONT)
         try:
-            fio.parse(self._fio.communicate(timeout=fio.DEADLINE_EXTRA_S)[0].decode())
+            fio.parse(self._end().decode())
         except (ValueError, subprocess.TimeoutExpired) as error:
             raise ContenderBroke(str(error)) from error
         with (self._folder / "each_lat.1.log").open() as log:
@@ -157,6 +156,18 @@ class _Client:
             rates = (count, runtime_s, iops, iops * self._block_bytes)
             samples.append(fio.Measured(*rates, p50, p99, p999, times_us[-1], cpu_share))
         return samples
+
+    def _end(self) -> bytes:
+        """Let fio finish its requests, and return its output. Raises subprocess.TimeoutExpired."""
+        self._fio.send_signal(signal.SIGINT)
+        self._fio.send_signal(signal.SIGCONT)
+        return self._fio.communicate(timeout=fio.DEADLINE_EXTRA_S)[0]
+
+    def _abandon(self) -> None:
+        """End a fio that still runs. A kill amid a request would also end the limit's server."""
+        if self._fio.poll() is None:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._end()
 
     def _cpu_s(self) -> float:
         if self._fio.poll() is not None:
