@@ -123,6 +123,8 @@ class BadSectors:
             client.start()
         rounds = ERRORS_MAX + 1 if scenario.plan.seed % 10 == 2 else 5
         for number in range(rounds):
+            # A slow commit of the last round may have cost the peer, without which nothing mends.
+            scenario.run_until(READ_S, world.established)
             place = choice.choice(sorted(node.ledger._open) or [0]) * SECTOR_BYTES
             place = min(place, node.data.size_bytes - SECTOR_BYTES)
             on_both, given_up, earlier = number == 2, self.given_up, self._errors.copy()
