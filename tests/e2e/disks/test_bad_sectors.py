@@ -60,8 +60,15 @@ def test_crash_recovery_rewrites_what_its_target_cannot_read(faulty: Faulty) -> 
 
 @pytest.mark.slow
 @in_modes("is_newer", ("direct", True), ("writeback", False))
-def test_bad_sector_of_the_only_replica_costs_one_block(faulty: Faulty, is_newer: bool) -> None:
+@pytest.mark.parametrize("digests", ["true", "false"])
+def test_bad_sector_of_the_only_replica_costs_one_block(faulty, is_newer, digests) -> None:
     pair, disk = faulty
+    for node in (pair.alpha, pair.beta):
+        text = node.config_path.read_text()
+        node.write_config(text.replace("[volumes.r0]", f"[volumes.r0]\ndigests = {digests}"))
+        node.stop()
+    pair.start_in_sync()
+    pair.alpha.wait_volume(lambda v: bool(v.get("digests")) == (digests == "true"), "is set so")
     pair.alpha.promote()
     handle, data = libnbd.load().NBD(), random.randbytes(MIB)
     handle.connect_uri(pair.alpha.uri())
@@ -77,6 +84,11 @@ def test_bad_sector_of_the_only_replica_costs_one_block(faulty: Faulty, is_newer
     assert failure.value.errnum == errno.EIO
     assert handle.pread(4096, 512 << 10) == data[512 << 10 :][:4096]
     pair.beta.start()
+    if is_newer and digests == "false":
+        # Nothing could mark the peer's older block as wrong, so the resync must not complete.
+        pair.alpha.wait_volume(has_failed, "gives up its replica")
+        assert not pair.beta.volume()["promotable"]["ok"]
+        return
     pair.wait_in_sync()
     if is_newer:
         # The peer's block is older, and must not take the place of the lost one.
