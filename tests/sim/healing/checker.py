@@ -193,7 +193,7 @@ class Checker:
                 at = (block - entry.offer.offset) // BLOCK_BYTES * STORED_BYTES
                 digest = entry.offer.digests[at : at + STORED_BYTES]
                 is_behind = node.core.record.inconsistent or block in self._left_out
-                if is_behind and not entry.offer.digest:
+                if not entry.offer.digest and (is_behind or self._is_lost(node, block)):
                     self._on_adopted(node, block, digest)
                 if not flaws or digest != stored_digests_of(
                     disk.shown(block, self._length(node, block))
@@ -203,6 +203,15 @@ class Checker:
                     raise Violation(Rule.LAUNDERED, f"{node.name} accepts the damaged byte {block}")
                 for flaw in flaws:
                     flaw.is_exposed = True
+
+    def _is_lost(self, node: Node, block: int) -> bool:
+        """Whether a block is unreadable without a digest, and no peer in sync can supply it.
+
+        It then gets a digest that fits no content. A mend may do that before the resync meets it.
+        """
+        is_alone = not node.core.state.peers[node.peer].is_established
+        is_unreadable = bool(disk_of(node).bad_in(block, BLOCK_BYTES))
+        return is_alone and is_unreadable and not self.stored(node, block)
 
     def _on_adopted(self, node: Node, block: int, digest: bytes) -> None:
         """A resync's target takes the digest of the content that it should have."""
