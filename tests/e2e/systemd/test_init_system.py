@@ -169,7 +169,7 @@ def in_login(command):
     return f"systemd-run -q --scope --slice=logins.slice -p SendSIGHUP=yes {command}"
 
 
-def mount_all(guest, volumes=VOLUMES, login=in_login):
+def mount_all(guest, volumes=VOLUMES, login=in_login, fuse="fuse"):
     """Mount each volume in its way, unless it is mounted."""
     for_each(
         guest,
@@ -180,7 +180,7 @@ def mount_all(guest, volumes=VOLUMES, login=in_login):
         case $v in
         r0) {login("replctl mount r0 /mnt/r0 --way kernel-nbd")};;
         r1) systemctl start repl-mount@r1;;
-        r2) {login("replctl mount r2 /mnt/r2 --way fuse")};;
+        r2) {login(f"replctl mount r2 /mnt/r2 --way {fuse}")};;
         esac""",
     )
 
@@ -439,7 +439,7 @@ def test_mounts_of_the_last_release_are_unmounted_first_after_an_upgrade(guest):
             """replctl volume adopt $v --discard --confirm $v
             replctl wait $v --for in-sync --timeout 300""",
         )
-        mount_all(guest)
+        mount_all(guest, fuse="nbdfuse")
     finally:
         guest.install("new")
     name = write_unsynced(guest)
