@@ -432,7 +432,8 @@ def test_mounts_of_the_last_release_are_unmounted_first_after_an_upgrade(guest):
     try:
         # Release 0.1 cannot read today's metadata, so this node gets new replicas.
         guest.run("rm /var/lib/repl/alpha/volumes/r2.meta; systemctl start repld")
-        guest.run("replctl volume adopt r2")
+        # It reports that it is ready before its workers have started.
+        wait_for(lambda: not guest.attempt("replctl volume adopt r2")[0], DEADLINE_S)
         for_each(
             guest,
             REPLICATED,
