@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import random
@@ -208,7 +209,9 @@ def test_no_request_takes_a_connection_that_is_not_validated(rig: Rig, end: str)
         else:
             socket.send_fds(rig.link, [SERVE], [theirs.fileno()])
             assert len(ours.recv(99)) == nbd.REQUEST_BYTES
-        assert rig.server.recv(99) == b""
+        # On Debian 13, TLS reports the closed connection as a broken pipe.
+        with contextlib.suppress(BrokenPipeError):
+            assert rig.server.recv(99) == b""
 
 
 def test_relay_takes_no_request_while_too_much_is_outstanding(rig: Rig) -> None:
