@@ -193,7 +193,7 @@ class Checker:
                 at = (block - entry.offer.offset) // BLOCK_BYTES * STORED_BYTES
                 digest = entry.offer.digests[at : at + STORED_BYTES]
                 is_behind = node.core.record.inconsistent or block in self._left_out
-                if not entry.offer.digest and (is_behind or self._is_lost(node, block)):
+                if not entry.offer.digest and (is_behind or self._marks_loss(node, block, digest)):
                     self._on_adopted(node, block, digest)
                 if not flaws or digest != stored_digests_of(
                     disk.shown(block, self._length(node, block))
@@ -204,11 +204,16 @@ class Checker:
                 for flaw in flaws:
                     flaw.is_exposed = True
 
-    def _is_lost(self, node: Node, block: int) -> bool:
-        """Whether a block is unreadable without a digest, and no peer in sync can supply it.
+    def _marks_loss(self, node: Node, block: int, digest: bytes) -> bool:
+        """Whether `digest` marks an unreadable block that has none, while no peer is in sync.
 
-        It then gets a digest that fits no content. A mend may do that before the resync meets it.
+        A mend may do that before the resync meets the block. The mark must fit neither zeroes nor
+        the peer's older data, or those would pass for an acknowledged write.
         """
+        length = self._length(node, block)
+        older = disk_of(self._world.other(node)).shown(block, length)
+        if digest in (stored_digests_of(older), stored_digests_of(bytes(length))):
+            return False
         is_alone = not node.core.state.peers[node.peer].is_established
         is_unreadable = bool(disk_of(node).bad_in(block, BLOCK_BYTES))
         return is_alone and is_unreadable and not self.stored(node, block)
