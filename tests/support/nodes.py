@@ -34,10 +34,16 @@ class ClusterNode(Node):
     known: dict[str, int] = field(default_factory=dict)
     #: Its directories for backings beyond the first.
     more_disks: tuple[Path, ...] = ()
+    #: Whether only its daemon sees what that mounts, as on a machine of its own. Needs root.
+    hides_mounts: bool = False
 
     @property
     def backings(self) -> Path:
         return self.disk_folder or self.folder / "backings"
+
+    def repld_command(self) -> list[str]:
+        enter = ["unshare", "--mount"] if self.hides_mounts else []
+        return [*enter, *super().repld_command()]
 
     def config_text(self) -> str:
         lines = [super().config_text()]

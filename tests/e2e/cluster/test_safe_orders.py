@@ -64,6 +64,9 @@ def calls(programs):
 @as_root
 def test_a_repeated_create_keeps_a_volume_whose_first_primary_died(mounting, programs, tmp_path):
     alpha, beta, gamma = mounting
+    alpha.stop()
+    alpha.hides_mounts = True  # or beta would find its directory taken, and become unfit
+    start(mounting)
     (programs / "start-alpha").touch()
     order = ["create", "db", "16MiB", "--nodes=alpha,beta", "--mkfs=ext4"]
     order += [f"--mount={tmp_path / 'db'}", f"start+=command:{programs / 'app'}"]
