@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from repl.attach.attachments import Attachment, Attachments, frozen_refusal, not_primary
-from repl.attach.client.extents import data_extents
+from repl.attach.client.extents import device_extents
 from repl.attach.host import mounts, shell, stack
 from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
@@ -256,7 +256,7 @@ class Mounting:
     def _filesystem(self, attempt: Attempt, undo: Undo) -> tuple[str, bool]:
         """Return the filesystem type to mount, and whether this command created it."""
         volume, device, mkfs = attempt.request.volume, attempt.device, attempt.request.mkfs
-        extents = partial(data_extents, self._volumes.address(volume), volume)
+        extents = partial(device_extents, self._volumes.address(volume), volume)
         progress = partial(self._report_zero_check, volume)
         content = filesystems.read_content(self._host, device, extents, progress)
         if mkfs:

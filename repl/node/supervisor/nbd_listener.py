@@ -16,6 +16,7 @@ worker has decided, or is disconnected so that it reconnects.
 | is secondary, or cannot be opened | refused with the reason; held if when_secondary = "hold" |
 | is stopped | the same, but a block device is never held |
 | is being rolled back or restored | held |
+| is being created | held up to `WORKER_WAIT_S`, then refused; only its own mkfs is granted |
 | is still to be filled by `create --from` | refused |
 | has a holder, whose device connects to the peer port instead | refused |
 | is a standby | granted read-only, on either node: the snapshot of the backup that it holds |
@@ -66,6 +67,11 @@ LEFTOVER_BYTES_MAX: Final = 64 << 10
 #: block devices are never forwarded, or a filesystem could be mounted on both nodes. Their
 #: processes outlive an upgrade, so they cannot be asked to announce themselves in a new way.
 DEVICE_SIGNATURE: Final = Signature((Option.GO,), frozenset({Info.BLOCK_SIZE}))
+#: The handshake of `device_extents`, with which mkfs finds a volume blank without reading it.
+HOLES_SIGNATURE: Final = Signature(
+    (Option.STRUCTURED_REPLY, Option.SET_META_CONTEXT, Option.GO),
+    frozenset({Info.BLOCK_SIZE, Info.EXPORT}),
+)
 
 
 def _tls_files(config: Config) -> TlsServerFiles | None:
@@ -174,8 +180,11 @@ class NbdListener:
         is_device = client.signature == DEVICE_SIGNATURE
         if worker.is_closing and not is_device:
             return Refusal(Reply.ERR_POLICY, f"{worker.name} is being removed from this node")
-        if not await self._await_creation(worker, is_device):
+        # Selecting a context grants nothing. Only the GO that follows shows who asks.
+        asks_for_holes = option is Option.SET_META_CONTEXT or client.signature == HOLES_SIGNATURE
+        if not await self._await_creation(worker, is_device or asks_for_holes):
             return Refusal(Reply.ERR_POLICY, f"{worker.name} is still being created")
+        is_early = self._config.volumes[worker.name].is_creating and not is_device
         self._on_client(client)
         self._held[worker.name] += 1
         try:
@@ -191,13 +200,16 @@ class NbdListener:
                 self._log.info("Refused a client.", volume=worker.name, why=decision.message)
         elif begins:
             self._refusals.pop(worker.name, None)
+        if is_early and isinstance(decision, ExportInfo):
+            # Another program may negotiate alike, and undoing the creation would lose its writes.
+            return dataclasses.replace(decision, read_only=True)
         return decision
 
-    async def _await_creation(self, worker: WorkerProcess, is_device: bool) -> bool:
+    async def _await_creation(self, worker: WorkerProcess, may_be_mkfs: bool) -> bool:
         """Hold a client until a creation can no longer be undone. Return False if that lasts."""
         left_s = WORKER_WAIT_S
         while (volume := self._config.volumes.get(worker.name)) and volume.is_creating:
-            if is_device and worker.is_formatting:
+            if may_be_mkfs and worker.is_formatting:
                 break
             if left_s <= 0:
                 return False

@@ -85,6 +85,13 @@ def test_a_repeated_create_keeps_a_volume_whose_first_primary_died(mounting, pro
     assert set(wait_healthy(gamma, "db")["nodes"]) == {"beta", "gamma"}
 
 
+@as_root
+def test_a_new_volume_gets_its_filesystem_without_being_read(mounting):
+    alpha, _beta, _gamma = mounting
+    ctl(alpha, "create", "db", "256MiB", "--nodes=alpha,beta", "--mkfs=ext4")
+    assert 0 < alpha.volume("db")["nbd"]["bytes_read"] < 32 << 20
+
+
 def test_a_reinstalled_node_makes_no_second_primary_and_follows_the_advice(nodes):
     alpha, beta, gamma = nodes
     create(alpha)
