@@ -41,6 +41,7 @@ GUARDS = (
     "compat/test_mixed_cluster.py::test_old_node_takes_part_in_everything[beta]",
     "orders/test_orders.py::test_a_fix_that_is_taken_out_is_noticed",
     "e2e/cluster/test_safe_orders.py::test_a_repeated_create",
+    "e2e/cluster/test_safe_orders.py::test_a_new_volume_gets_its_filesystem",
     "e2e/cluster/test_wastebasket.py::test_a_replaced_replica_stays",
     "e2e/snapshots/test_lasting.py::test_snapshots_outlive_the_loss_of_both_machines_power",
     "e2e/snapshots/test_rollback.py::test_the_peer_finishes_an_interrupted_rollback",
