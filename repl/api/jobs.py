@@ -62,6 +62,8 @@ class MountVolume(Job):
     options: str = ""
     #: The filesystem to make first, which is refused unless the volume is blank.
     mkfs: str = ""
+    #: The NBD socket to use in place of the one for users.
+    address: str = ""
 
 
 @dataclass(frozen=True)

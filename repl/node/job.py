@@ -45,6 +45,7 @@ def perform(client: Client, job: jobs.Job) -> dict[str, Any]:
                 options=job.options,
                 if_needed=True,
                 allow_nonempty=True,
+                address=job.address,
             )
             return dataclasses.asdict(mount(client, request, partial(print, file=sys.stderr)))
         case jobs.UnmountVolume():

@@ -36,7 +36,7 @@ class Node:
     def __init__(self, world, name, port):
         self.world, self.name, self.folder = world, name, world.folder / name
         self.state_dir, self.disk = str(self.folder / "state"), self.folder / "disk"
-        self.site = types.SimpleNamespace(run=self.folder)
+        self.site = types.SimpleNamespace(run=self.folder, attachment=lambda: None)
         self.process = self.member = None
         self.workers = {}
         #: The faults strike the first.

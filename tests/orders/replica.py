@@ -110,7 +110,7 @@ class Replica:
         self.name = settings.name
         self.worker = self.lifecycle = self
         self.services = Services(self)
-        self.is_closing = self.is_formatting = False
+        self.is_closing = self.has_earlier_device = False
         self.replica_files = self.record = self.problem = None
         #: When it became primary, or None.
         self.primary_s = None

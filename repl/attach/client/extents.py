@@ -28,7 +28,6 @@ from nbdserver.protocol import (
     STATUS_DESCRIPTOR,
     STRUCTURED_CHUNK,
     U32,
-    Info,
 )
 from nbdserver.wire.contexts import BASE_ALLOCATION
 from repl.attach.client.connect import NoConnection, exactly, negotiated
@@ -54,18 +53,6 @@ def data_extents(
     return _extents(address, export, size_bytes, BASE_ALLOCATION, NBD_STATE_ZERO, NBD_STATE_ZERO)
 
 
-def device_extents(
-    address: str, export: str, size_bytes: int
-) -> Generator[tuple[int, int], None, None]:
-    """Yield what `data_extents` does, for a caller that has the export attached.
-
-    It requests `Info.EXPORT`, which servers send in any case. The daemon knows this query by that,
-    and answers it even while it makes a new volume's filesystem and keeps other clients away.
-    """
-    zero = NBD_STATE_ZERO
-    return _extents(address, export, size_bytes, BASE_ALLOCATION, zero, zero, Info.EXPORT)
-
-
 def changed_extents(
     address: str, export: str, size_bytes: int, older: str
 ) -> Generator[tuple[int, int], None, None]:
@@ -74,12 +61,12 @@ def changed_extents(
 
 
 def _extents(
-    address: str, export: str, size_bytes: int, name: str, mask: int, skipped: int, *also: Info
+    address: str, export: str, size_bytes: int, name: str, mask: int, skipped: int
 ) -> Generator[tuple[int, int], None, None]:
     """Yield all but the ranges whose status in the context `name`, under `mask`, is `skipped`."""
     position = 0
     with contextlib.suppress(NoConnection, OSError):
-        steps = ask_for_context(export, name, *also)
+        steps = ask_for_context(export, name)
         sock, (_, context) = negotiated(address, steps, ANSWER_TIMEOUT_S)
         with contextlib.closing(sock):
             while position < size_bytes:

@@ -108,16 +108,13 @@ def refusal_of_go(why: str) -> bytes:
 def ask_for_description(name: str) -> Generator[Send | Need, bytes, tuple[Offer, str]]:
     """Run the client handshake; return the offer and its description. Raises HandshakeFailed."""
     client_flags = yield from _greeted()
-    yield Send(client_flags + _go(name, (Info.DESCRIPTION,)))
+    yield Send(client_flags + _go(name, Info.DESCRIPTION))
     return (yield from _offered())
 
 
-def ask_for_context(
-    name: str, context: str, *also: Info
-) -> Generator[Send | Need, bytes, tuple[Offer, int]]:
+def ask_for_context(name: str, context: str) -> Generator[Send | Need, bytes, tuple[Offer, int]]:
     """Run the client handshake with structured replies and one metadata context.
 
-    `also` is what GO requests besides the block sizes.
     Returns the offer and the context's id. Raises HandshakeFailed.
     """
     client_flags = yield from _greeted()
@@ -127,7 +124,7 @@ def ask_for_context(
     selected = yield from _acknowledged(Option.SET_META_CONTEXT)
     if len(selected) != 1 or selected[0][U32.size :] != context.encode():
         raise HandshakeFailed(HandshakeCause.REFUSED, f"the NBD server does not offer {context}")
-    yield Send(_go(name, (Info.BLOCK_SIZE, *also)))
+    yield Send(_go(name))
     offer, _ = yield from _offered()
     return offer, U32.unpack_from(selected[0])[0]
 
@@ -156,8 +153,8 @@ def _option(option: Option, data: bytes = b"") -> bytes:
     return OPTION_HEADER.pack(NBD_OPTION_MAGIC, option, len(data)) + data
 
 
-def _go(name: str, wanted: tuple[Info, ...] = (Info.BLOCK_SIZE,)) -> bytes:
-    return _option(Option.GO, _text(name) + U16.pack(len(wanted)) + b"".join(map(U16.pack, wanted)))
+def _go(name: str, wanted: Info = Info.BLOCK_SIZE) -> bytes:
+    return _option(Option.GO, _text(name) + U16.pack(1) + U16.pack(wanted))
 
 
 def _answer_to(option: Option) -> Generator[Send | Need, bytes, tuple[int, bytes]]:

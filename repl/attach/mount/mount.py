@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from repl.attach.attachments import Attachment, Attachments, frozen_refusal, not_primary
-from repl.attach.client.extents import device_extents
+from repl.attach.client.extents import data_extents
 from repl.attach.host import mounts, shell, stack
 from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
@@ -189,10 +189,13 @@ class Mounting:
         before = self._attachments.find(request.volume)
         if before is None:
             undo.append(lambda: self._undo_attach(request.volume))
-        where = self._volumes.address(request.volume)
+        where = self._address(request)
         return self._attachments.attach(
             request.volume, where, "mount", request.dead_after_s, request.driver
         )
+
+    def _address(self, request: MountRequest) -> str:
+        return request.address or self._volumes.address(request.volume)
 
     def _undo_attach(self, volume: str) -> None:
         if self._attachments.find(volume) is not None:
@@ -256,7 +259,7 @@ class Mounting:
     def _filesystem(self, attempt: Attempt, undo: Undo) -> tuple[str, bool]:
         """Return the filesystem type to mount, and whether this command created it."""
         volume, device, mkfs = attempt.request.volume, attempt.device, attempt.request.mkfs
-        extents = partial(device_extents, self._volumes.address(volume), volume)
+        extents = partial(data_extents, self._address(attempt.request), volume)
         progress = partial(self._report_zero_check, volume)
         content = filesystems.read_content(self._host, device, extents, progress)
         if mkfs:

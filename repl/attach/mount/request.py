@@ -25,6 +25,8 @@ class MountRequest:
     if_needed: bool = False
     #: Mount even if that hides files in the directory.
     allow_nonempty: bool = False
+    #: The NBD socket to use in place of the one for users. Only the daemon sets it.
+    address: str = ""
 
     def command(self, **changes: Any) -> str:
         """Return this command line with some fields changed."""

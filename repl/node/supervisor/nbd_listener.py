@@ -16,7 +16,7 @@ worker has decided, or is disconnected so that it reconnects.
 | is secondary, or cannot be opened | refused with the reason; held if when_secondary = "hold" |
 | is stopped | the same, but a block device is never held |
 | is being rolled back or restored | held |
-| is being created | held up to `WORKER_WAIT_S`, then refused; only its own mkfs is granted |
+| is being created | held up to `WORKER_WAIT_S`, then refused; granted on the socket for mkfs |
 | is still to be filled by `create --from` | refused |
 | has a holder, whose device connects to the peer port instead | refused |
 | is a standby | granted read-only, on either node: the snapshot of the backup that it holds |
@@ -33,6 +33,7 @@ import dataclasses
 import socket
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Final, cast
 
 from nbdserver import terms
@@ -67,11 +68,6 @@ LEFTOVER_BYTES_MAX: Final = 64 << 10
 #: block devices are never forwarded, or a filesystem could be mounted on both nodes. Their
 #: processes outlive an upgrade, so they cannot be asked to announce themselves in a new way.
 DEVICE_SIGNATURE: Final = Signature((Option.GO,), frozenset({Info.BLOCK_SIZE}))
-#: The handshake of `device_extents`, with which mkfs finds a volume blank without reading it.
-HOLES_SIGNATURE: Final = Signature(
-    (Option.STRUCTURED_REPLY, Option.SET_META_CONTEXT, Option.GO),
-    frozenset({Info.BLOCK_SIZE, Info.EXPORT}),
-)
 
 
 def _tls_files(config: Config) -> TlsServerFiles | None:
@@ -81,6 +77,22 @@ def _tls_files(config: Config) -> TlsServerFiles | None:
     assert config.tls is not None, "the configuration requires a [tls] table"
     authority = config.tls.authority if config.nbd.tls_verify_clients else ""
     return TlsServerFiles(config.tls.certificate, config.tls.key, authority)
+
+
+def mkfs_socket_path(control: str) -> str:
+    """Return where the daemon with this control socket admits the mkfs of its new volumes.
+
+    A handshake cannot identify mkfs, because a user's program may negotiate in the same way.
+    """
+    return f"{control.removesuffix('.sock')}.mkfs"
+
+
+class _MkfsLookup:
+    """The `Lookup` of the socket for mkfs."""
+
+    def __init__(self, listener: NbdListener) -> None:
+        self.find = partial(listener.find, is_mkfs=True)
+        self.list = listener.list
 
 
 class NbdListener:
@@ -104,6 +116,7 @@ class NbdListener:
         self._workers = workers
         limits, files = negotiation_limits(config), _tls_files(config)
         self._server = Server(self, self._on_agreed, limits, config.nbd.tls, files, proxy_lost)
+        self._mkfs_server = Server(_MkfsLookup(self), self._on_mkfs_agreed, limits)
         self._log = logger("nbd")
         #: Both are keyed by volume name.
         self._held: Counter[str] = Counter()
@@ -112,7 +125,8 @@ class NbdListener:
     def reconfigure(self, config: Config) -> None:
         """Apply a new configuration to the clients that negotiate from now on."""
         self._config = config
-        self._server.set_limits(negotiation_limits(config))
+        for server in (self._server, self._mkfs_server):
+            server.set_limits(negotiation_limits(config))
         if (files := _tls_files(config)) is not None:
             self._server.use_tls_files(files)
 
@@ -129,9 +143,14 @@ class NbdListener:
                 self._server.sockets.remove(listening)
             listening.close()
 
+    async def serve_mkfs(self, listening: socket.socket) -> None:
+        """Accept the clients that need not wait for a creation to end, until cancelled."""
+        await self._mkfs_server.adopt(listening)
+
     async def close(self) -> None:
         """Stop accepting and disconnect clients in negotiation. Workers keep their clients."""
         await self._server.stop()
+        await self._mkfs_server.stop()
 
     async def end_tls(self) -> None:
         """Stop the TLS proxies. Call it after the workers have disconnected their clients."""
@@ -158,7 +177,9 @@ class NbdListener:
 
     # The `nbdserver.server.Lookup` interface.
 
-    async def find(self, name: str, option: Option, client: Credentials) -> ExportInfo | Refusal:
+    async def find(
+        self, name: str, option: Option, client: Credentials, *, is_mkfs: bool = False
+    ) -> ExportInfo | Refusal:
         """Return the export or a refusal, holding the client until that is decided.
 
         Raises TimeoutError if the worker does not respond for `WORKER_WAIT_S`.
@@ -180,11 +201,8 @@ class NbdListener:
         is_device = client.signature == DEVICE_SIGNATURE
         if worker.is_closing and not is_device:
             return Refusal(Reply.ERR_POLICY, f"{worker.name} is being removed from this node")
-        # Selecting a context grants nothing. Only the GO that follows shows who asks.
-        asks_for_holes = option is Option.SET_META_CONTEXT or client.signature == HOLES_SIGNATURE
-        if not await self._await_creation(worker, is_device or asks_for_holes):
+        if not (is_mkfs or await self._await_creation(worker, is_device)):
             return Refusal(Reply.ERR_POLICY, f"{worker.name} is still being created")
-        is_early = self._config.volumes[worker.name].is_creating and not is_device
         self._on_client(client)
         self._held[worker.name] += 1
         try:
@@ -200,16 +218,13 @@ class NbdListener:
                 self._log.info("Refused a client.", volume=worker.name, why=decision.message)
         elif begins:
             self._refusals.pop(worker.name, None)
-        if is_early and isinstance(decision, ExportInfo):
-            # Another program may negotiate alike, and undoing the creation would lose its writes.
-            return dataclasses.replace(decision, read_only=True)
         return decision
 
-    async def _await_creation(self, worker: WorkerProcess, may_be_mkfs: bool) -> bool:
+    async def _await_creation(self, worker: WorkerProcess, is_device: bool) -> bool:
         """Hold a client until a creation can no longer be undone. Return False if that lasts."""
         left_s = WORKER_WAIT_S
         while (volume := self._config.volumes.get(worker.name)) and volume.is_creating:
-            if may_be_mkfs and worker.is_formatting:
+            if is_device and worker.has_earlier_device:
                 break
             if left_s <= 0:
                 return False
@@ -315,6 +330,17 @@ class NbdListener:
     ) -> None:
         # From here on the worker counts and limits its clients.
         self._server.client_gone()
+        self._pass_on(sock, agreed, client, wire)
+
+    def _on_mkfs_agreed(
+        self, sock: socket.socket, agreed: Agreed, client: str, wire: socket.socket | None
+    ) -> None:
+        self._mkfs_server.client_gone()
+        self._pass_on(sock, agreed, client, wire)
+
+    def _pass_on(
+        self, sock: socket.socket, agreed: Agreed, client: str, wire: socket.socket | None
+    ) -> None:
         message, name = client_message(agreed, client), agreed.export.name.partition("@")[0]
         with sock, wire or contextlib.nullcontext():
             sockets = [sock] if wire is None else [sock, wire]

@@ -54,7 +54,7 @@ from repl.node.supervisor.launcher import WORKER_COMMAND
 from repl.node.supervisor.monitoring.hook import Hook
 from repl.node.supervisor.monitoring.log_losses import dropped_lines, reporting_losses
 from repl.node.supervisor.monitoring.page import Page
-from repl.node.supervisor.nbd_listener import NbdListener
+from repl.node.supervisor.nbd_listener import NbdListener, mkfs_socket_path
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.peer_listener import PeerListener
 from repl.node.supervisor.relay import Relay
@@ -214,7 +214,12 @@ class Supervisor:
         # Register `close` a second time, so that accepting stops before the servers are closed.
         self._stack.push_async_callback(self._listeners.close)
         if self._member is not None:
-            self._serve_own_holders()
+            lack = "This node's devices take the slower way through the peer port"
+            self._serve_privately(self._peer_listener.serve, holder_socket_path(node.control), lack)
+            lack = "This node cannot make the filesystem of a new volume"
+            self._serve_privately(
+                self._nbd_listener.serve_mkfs, mkfs_socket_path(node.control), lack
+            )
         await self._listeners.start()
         if nbd_unix is not None:
             self._accept(self._nbd_listener.serve, nbd_unix)
@@ -236,16 +241,14 @@ class Supervisor:
             self._member.voters = self._volumes.arbiter.voters
             self._member.open(self._volumes.arbiter.client)
 
-    def _serve_own_holders(self) -> None:
-        """Listen for this node's devices. Without the socket they use the peer port."""
-        path = holder_socket_path(self._config.node.control)
+    def _serve_privately(self, serve: Serve, path: str, lack: str) -> None:
+        """Listen for this node's own programs. If that fails, log `lack` and go on."""
         try:
             listening = self._stack.enter_context(listen_unix(path, OWNER_MODE, "[node] control"))
         except ReplError as error:
-            text = f"This node's devices take the slower way through the peer port: {error.what}."
-            self._log.warning(text, why=error.why)
+            self._log.warning(f"{lack}: {error.what}.", why=error.why)
         else:
-            self._accept(self._peer_listener.serve, listening)
+            self._accept(serve, listening)
 
     def _accept(self, serve: Serve, listening: socket.socket) -> None:
         name = f"accept on {listening.getsockname()}"

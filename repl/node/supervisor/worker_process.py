@@ -162,8 +162,10 @@ class WorkerProcess:
         self.name = settings.volume.name
         self.state = WorkerState.STOPPED
         self.starts = 0
-        #: The volume is being deleted, or gets its filesystem. Only a local device is admitted.
-        self.is_closing = self.is_formatting = False
+        #: The volume is being deleted. Only a local device is admitted.
+        self.is_closing = False
+        #: Release 0.3 has let a device in before the creation ended. That device may reconnect.
+        self.has_earlier_device = False
         self._settings = settings
         self._launcher = launcher
         self._end_turn: Callable[[], None] = lambda: None

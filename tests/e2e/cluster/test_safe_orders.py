@@ -10,6 +10,7 @@ import pytest
 
 from tests.e2e.cluster.test_commands import DATA, start, transfer
 from tests.e2e.cluster.test_wastebasket import create, delete, wait_down
+from tests.support import libnbd
 from tests.support.attached import own_mounts
 from tests.support.daemon import wait_for
 from tests.support.immutable import make_removable
@@ -56,6 +57,17 @@ def mounting(programs, tmp_path):
     make_removable(tmp_path)
 
 
+@pytest.fixture
+def mkfs_pause(programs, monkeypatch):
+    """Return a file that mkfs.ext4 creates, and whose removal it waits for."""
+    script, real = programs / "mkfs.ext4", shutil.which("mkfs.ext4", path="/usr/sbin:/sbin")
+    wait = 'touch "$0.waits"; while [ -e "$0.waits" ]; do sleep 0.1; done'
+    script.write_text(f'#!/bin/sh\n{wait}\nexec {real} "$@"\n')
+    script.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{programs}:{os.environ['PATH']}")
+    return programs / "mkfs.ext4.waits"
+
+
 def calls(programs):
     log = programs / "app.log"
     return log.read_text().splitlines() if log.exists() else []
@@ -90,6 +102,29 @@ def test_a_new_volume_gets_its_filesystem_without_being_read(mounting):
     alpha, _beta, _gamma = mounting
     ctl(alpha, "create", "db", "256MiB", "--nodes=alpha,beta", "--mkfs=ext4")
     assert 0 < alpha.volume("db")["nbd"]["bytes_read"] < 32 << 20
+
+
+@as_root
+def test_a_new_volume_gets_its_filesystem_before_any_other_write(mkfs_pause, mounting):
+    alpha, _beta, gamma = mounting
+
+    def write():
+        client = libnbd.load().NBD()
+        client.set_request_structured_replies(False)  # so it negotiates as the device of mkfs does
+        client.connect_uri(alpha.uri("db"))
+        client.pwrite(DATA, 0)
+        client.shutdown()
+
+    ctl(gamma, "create", "db", "16MiB", "--nodes=alpha,beta", "--mkfs=ext4", "--background")
+    wait_for(mkfs_pause.exists, deadline_s=60)
+    with ThreadPoolExecutor() as pool:
+        writing = pool.submit(write)
+        wait_for(lambda: writing.done() or alpha.status()["nbd"]["held"])
+        mkfs_pause.unlink()
+    wait_healthy(gamma, "db")
+    if writing.exception():  # a slow mkfs outlasts the time for which a client is held
+        write()
+    assert transfer(alpha, "db") == DATA
 
 
 def test_a_reinstalled_node_makes_no_second_primary_and_follows_the_advice(nodes):

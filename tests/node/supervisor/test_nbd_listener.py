@@ -20,10 +20,10 @@ import nbd
 import pytest
 from structlog.testing import capture_logs
 
-from nbdserver.admission import Credentials, Signature
+from nbdserver.admission import Credentials
 from nbdserver.export import ExportInfo, Refusal
 from nbdserver.limits import Limits
-from nbdserver.protocol import Info, Option, Reply
+from nbdserver.protocol import Option, Reply
 from repl.api.commands import Demote, Promote
 from repl.attach.client.connect import NoConnection, dial
 from repl.node.supervisor import nbd_listener
@@ -357,38 +357,6 @@ def test_client_of_a_worker_that_stays_away_is_disconnected_and_never_told_an_er
                 await other.ask(Option.GO, "r1")
                 assert (await other.replies())[-1][0] == Reply.ACK, "another volume's client"
                 assert await client.receive(1) == b""
-
-    run(scenario)
-
-
-QEMU_7 = Signature(nbd_listener.HOLES_SIGNATURE.options, frozenset({Info.BLOCK_SIZE}))
-
-
-@pytest.mark.parametrize(
-    ("is_creating", "is_formatting", "expected"),
-    [
-        (True, False, ["refused", "refused", "refused"]),
-        (True, True, ["writes", "reads", "refused"]),
-        (False, False, ["writes", "writes", "writes"]),
-    ],
-)
-def test_only_its_mkfs_reaches_a_volume_that_is_being_created(
-    tmp_path, monkeypatch, is_creating, is_formatting, expected
-):
-    async def access(listener, signature):
-        found = await listener.find("r0", Option.GO, replace(LOCAL, signature=signature))
-        return "refused" if isinstance(found, Refusal) else "reads" if found.read_only else "writes"
-
-    async def scenario():
-        monkeypatch.setattr(nbd_listener, "WORKER_WAIT_S", 0.1)
-        config = configuration(tmp_path)
-        volume = replace(config.volumes["r0"], is_creating=is_creating)
-        async with running(replace(config, volumes={"r0": volume})) as supervisor:
-            await promoted(supervisor)
-            supervisor.workers["r0"].is_formatting = is_formatting
-            clients = (nbd_listener.DEVICE_SIGNATURE, nbd_listener.HOLES_SIGNATURE, QEMU_7)
-            front = NbdListener(supervisor.reloader.config, supervisor.workers)
-            assert [await access(front, each) for each in clients] == expected
 
     run(scenario)
 

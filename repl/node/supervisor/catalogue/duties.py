@@ -42,6 +42,7 @@ from repl.node.supervisor import file_work
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.reconciler import BY, Reconciler
 from repl.node.supervisor.catalogue.relocation import relocate
+from repl.node.supervisor.nbd_listener import mkfs_socket_path
 from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.services import host_jobs
 from repl.node.supervisor.volumes import SupervisedVolumes
@@ -263,9 +264,10 @@ class Duties:
         """Make the filesystem, then record that the volume exists."""
         assert entry.creation is not None
         name = entry.name
+        site = self._volumes[name].lifecycle.services.site
         if entry.creation.filesystem:
             worker = self._volumes.workers[name]
-            worker.is_formatting = True
+            worker.has_earlier_device = not entry.creation.is_guarded and bool(site.attachment())
             try:
                 await self._make_filesystem(name, entry.creation.filesystem)
             except ReplError as error:
@@ -273,9 +275,8 @@ class Duties:
                 if entry.creation.is_guarded or error.code != "HOLDS_DATA":
                     raise
             finally:
-                worker.is_formatting = False
+                worker.has_earlier_device = False
         if source := entry.creation.source:
-            site = self._volumes[name].lifecycle.services.site
             await host_jobs.run(site, CopySnapshot(name, source, entry.creation.source_id))
         status = await self._volumes.workers[name].ask_volume()
         volume_id = int(status.get("volume_id") or "0", 16)
@@ -302,13 +303,15 @@ class Duties:
         except OSError as error:
             what = f"{directory} cannot be created on {self._node}."
             raise Refused(what, str(error.strerror), code="MOUNT_FAILED") from None
+        address = mkfs_socket_path(self._reloader.config.node.control)
+        mount = MountVolume(name, directory, address=address)
         try:
-            await host_jobs.run(site, MountVolume(name, directory, mkfs=kind))
+            await host_jobs.run(site, replace(mount, mkfs=kind))
         except ReplError as error:
             if error.code != "HOLDS_DATA":
                 raise
             try:  # an interrupted attempt may have made it
-                await host_jobs.run(site, MountVolume(name, directory))
+                await host_jobs.run(site, mount)
             except ReplError:
                 raise error from None
         await host_jobs.run(site, UnmountVolume(directory))
