@@ -125,6 +125,8 @@ class BadSectors:
         for number in range(rounds):
             # A slow commit of the last round may have cost the peer, without which nothing mends.
             scenario.run_until(READ_S, world.established)
+            if not world.established():
+                raise Violation(Rule.BAD_SECTOR, f"{node.name} stays without its peer after a mend")
             place = choice.choice(sorted(node.ledger._open) or [0]) * SECTOR_BYTES
             place = min(place, node.data.size_bytes - SECTOR_BYTES)
             on_both, given_up, earlier = number == 2, self.given_up, self._errors.copy()

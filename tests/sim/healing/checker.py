@@ -187,12 +187,14 @@ class Checker:
         """A guarded flaw gets no digest, unless an operator accepts it."""
         disk = disk_of(node)
         self.reached["stored alone"] += not node.core.state.peers[node.peer].connected
+        is_source = node.core.state.peers[node.peer].phase is Phase.SOURCE
         for entry in job.entries:
             for block in _blocks_of(entry.spans):
                 flaws = disk.in_range(block, BLOCK_BYTES).values()
                 at = (block - entry.offer.offset) // BLOCK_BYTES * STORED_BYTES
                 digest = entry.offer.digests[at : at + STORED_BYTES]
-                is_behind = node.core.record.inconsistent or block in self._left_out
+                is_left_out = block in self._left_out and not is_source
+                is_behind = node.core.record.inconsistent or is_left_out
                 if not entry.offer.digest and (is_behind or self._marks_loss(node, block, digest)):
                     self._on_adopted(node, block, digest)
                 if not flaws or digest != stored_digests_of(

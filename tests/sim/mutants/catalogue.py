@@ -1639,6 +1639,14 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LAUNDERED,
         features="digests",
     ),
+    _mutant(
+        "mark-a-lost-block-as-zeroes",
+        "_Check._prove_loss",
+        "proof.expected",
+        'bytes.fromhex("3ee8dc") * (len(proof.expected) // 3)',  # the stored digest of zeroes
+        Rule.STALE_DIGEST,
+        features="digests",
+    ),
     # The holder.
     *(
         _mutant(name, function, old, new, Rule.HOLDER, features="holders")
