@@ -34,6 +34,7 @@ from repl.attach.mount.unmount import Unmounting
 from repl.messages.errors import NoSuchThing, Refused, ReplError
 
 SERVICES_WAIT_S = 60.0
+CREATION_WAIT_S = 10.0
 POLL_PAUSE_S = 0.1
 
 #: Shows a line to the operator at once.
@@ -67,6 +68,7 @@ def attach(
     volumes = AnyVolumes(client, take_over=take_over, keep=keep_hold)
     here = attachments(client, volumes)
     here.check_allowed()
+    _await_creation(client, volume)
     with here.locked(volume):
         found = here.find(volume)
         if found is None:
@@ -135,6 +137,7 @@ def mount(
     keep_hold: bool = False,
 ) -> Mounted:
     """Mount a volume. A failure or an ending signal undoes the steps that were taken."""
+    _await_creation(client, request.volume)
     _await_own_services(client, request.volume)
     volumes = AnyVolumes(client, take_over=take_over, promote=request.promote, keep=keep_hold)
     mounting = Mounting(attachments(client, volumes), volumes, Host(), _undisturbed, tell)
@@ -207,6 +210,29 @@ def _release_all(here: Attachments, volumes: list[str]) -> None:
             "restart the programs that used it, once it is mounted again:  replctl status",
             code="WRITES_LOST",
         )
+
+
+def _await_creation(client: Client, volume: str) -> None:
+    """Wait briefly for the end of the volume's creation, or raise Refused.
+
+    Until then the volume's lock and its device belong to the daemon's mkfs, and writes may be lost.
+    """
+    if os.environ.get("REPL_VOLUME") == volume:
+        return  # the daemon has started this command
+    if (record := attachments(client).folder(volume).load()) and record.holder:
+        return  # a creation admits no holder, and the primary may be out of reach
+    deadline_s = time.monotonic() + CREATION_WAIT_S
+    while _is_creating(client, volume):
+        if time.monotonic() > deadline_s:
+            what, why = f"Cannot attach {volume}.", "it is still being created"
+            raise Refused(what, why, f"replctl list {volume}", code="VOLUME_BUSY")
+        time.sleep(POLL_PAUSE_S)
+
+
+def _is_creating(client: Client, volume: str) -> bool:
+    with contextlib.suppress(ReplError):  # the attachment itself reports it
+        return read_volume(client.volume(volume)).get("is_creating", False)
+    return False
 
 
 def _await_own_services(client: Client, volume: str) -> None:

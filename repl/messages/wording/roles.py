@@ -166,7 +166,8 @@ CODES = {
         error="A handshake with the peer is in progress.", remedy=TEMPLATES["changing"]
     ),
     "VOLUME_BUSY": Code(
-        error="Another role change of this volume is in progress.", remedy=TEMPLATES["changing"]
+        error="A role change, the creation or the deletion of this volume is in progress.",
+        remedy=TEMPLATES["changing"],
     ),
     "PROMOTE_SETTLING": Code(
         error="A resync between the two nodes has not finished.", remedy=TEMPLATES["being-resynced"]

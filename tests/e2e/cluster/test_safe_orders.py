@@ -127,6 +127,23 @@ def test_a_new_volume_gets_its_filesystem_before_any_other_write(mkfs_pause, mou
     assert transfer(alpha, "db") == DATA
 
 
+@as_root
+def test_an_interrupted_mkfs_leaves_its_device_to_no_user(mkfs_pause, mounting, programs, tmp_path):
+    alpha, _beta, gamma = mounting
+    script = programs / "mkfs.ext4"
+    script.write_text('#!/bin/bash\necho half > "${@: -1}"\nrm "$0"\nkill -9 $PPID\n')
+    order = ["create", "db", "16MiB", "--nodes=alpha,beta", "--mkfs=ext4"]
+    ctl(gamma, *order, "--background")
+    wait_for(lambda: not script.exists(), deadline_s=60)
+    (tmp_path / "db").mkdir()
+    assert code_of(alpha, "attach", "db") == "VOLUME_BUSY"
+    assert code_of(alpha, "mount", "db", str(tmp_path / "db")) == "VOLUME_BUSY"
+    advice = wait_listed(gamma, "db", lambda volume: "delete" in volume["next"])["next"]
+    follow(mounting, advice)
+    ctl(gamma, *order)
+    assert wait_healthy(gamma, "db")
+
+
 def test_a_reinstalled_node_makes_no_second_primary_and_follows_the_advice(nodes):
     alpha, beta, gamma = nodes
     create(alpha)

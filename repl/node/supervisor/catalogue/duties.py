@@ -19,6 +19,7 @@ from repl.api.commands import JsonObject
 from repl.api.declaration import Command
 from repl.api.jobs import (
     CopySnapshot,
+    DetachVolume,
     MountVolume,
     RemoveTable,
     UnmountVolume,
@@ -271,6 +272,10 @@ class Duties:
             try:
                 await self._make_filesystem(name, entry.creation.filesystem)
             except ReplError as error:
+                if entry.creation.is_guarded and site.attachment():
+                    # An interrupted attempt has left its device, which would prevent a deletion.
+                    with contextlib.suppress(ReplError):
+                        await host_jobs.run(site, DetachVolume(name))
                 # Under release 0.3, a client may have written to it already.
                 if entry.creation.is_guarded or error.code != "HOLDS_DATA":
                     raise
@@ -313,7 +318,9 @@ class Duties:
             try:  # an interrupted attempt may have made it
                 await host_jobs.run(site, mount)
             except ReplError:
-                raise error from None
+                # The advice of `mount` needs a device, which a creation gives to no user.
+                advice = f"delete it, and create it again:  replctl delete {name} --confirm {name}"
+                raise Refused(error.what, error.why, advice, code=error.code) from None
         await host_jobs.run(site, UnmountVolume(directory))
         with contextlib.suppress(OSError):
             await file_work.run(os.rmdir, directory)
