@@ -3,9 +3,44 @@
 from __future__ import annotations
 
 from collections.abc import Container
+from dataclasses import dataclass
+from typing import Final
 
-from repl.core.model.lineage import Generation, Line, Origin
+from repl.core.model.lineage import LINEAGE_KEPT, Generation, Line, Origin
 from repl.core.model.record import VolumeRecord
+
+#: An `Ancestry` is renewed once the volume has so many newer generations.
+RENEWAL_AGE: Final = LINEAGE_KEPT // 8
+
+
+@dataclass(frozen=True, slots=True)
+class Ancestry:
+    """The ids of a generation and of one of its descendants. That fact outlasts pruning."""
+
+    ancestor: int
+    descendant: int
+
+
+def with_ancestor(generations: tuple[int, ...], known: Ancestry | None) -> tuple[int, ...]:
+    """Return the ids of a lineage, with the known ancestor if the lineage has its descendant."""
+    if known is None or known.descendant not in generations:
+        return generations
+    return (*generations, known.ancestor)
+
+
+def renewed_ancestry(
+    record: VolumeRecord, generations: tuple[int, ...], known: Ancestry | None
+) -> Ancestry | None:
+    """Return what links a retired replica to a recent generation, or `known` if that suffices.
+
+    `generations` are the ids in the serving primary's lineage, newest first.
+    """
+    reached, recent = with_ancestor(generations, known), generations[:RENEWAL_AGE]
+    common = next((entry.id for entry in record.lineage if entry.id in reached), None)
+    if common is None or common in with_ancestor(recent, known):
+        return known
+    # A rewind or a forced promotion may still remove the newest generation.
+    return Ancestry(common, generations[1])
 
 
 def is_dispensable(record: VolumeRecord, generations: Container[int]) -> bool:

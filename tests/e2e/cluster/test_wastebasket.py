@@ -8,6 +8,7 @@ import subprocess
 import pytest
 
 from repl.config.disk_marks import MARK_NAME
+from repl.core.model.lineage import LINEAGE_KEPT
 from tests.e2e.cluster.test_commands import DATA, start, transfer
 from tests.e2e.snapshots import steps
 from tests.support.attached import own_mounts
@@ -141,6 +142,26 @@ def test_a_replica_that_has_moved_away_expires_beside_a_healthy_volume():
         ctl(alpha, "move", "db", "--from=beta", "--to=gamma")
         assert states(gamma) == {"beta": ("retired", "older")}
         ctl(alpha, "snapshot", "delete", "db", "then")
+        wait_for(lambda: not all_files([beta]), what="it has expired")
+
+
+@pytest.mark.slow
+def test_a_former_replica_expires_after_its_generation_has_left_the_lineage():
+    with Nodes.make(3, lease_s=2) as nodes:
+        alpha, beta, gamma = start(nodes)
+        create(alpha)
+        transfer(alpha, "db", DATA)
+        ctl(alpha, "move", "db", "--from=beta", "--to=gamma")
+        wait_for(lambda: states(gamma))
+        for keep_s in (3600, 0):
+            beta.stop()  # each start takes a new proof
+            for _ in range(LINEAGE_KEPT * 5 // 8):
+                ctl(alpha, "switch", "db")
+            beta.cluster = (f"keep_deleted = {keep_s}",)
+            beta.write_config()
+            beta.start()
+            if keep_s:
+                wait_for(lambda: list(beta.state_dir.glob("wastebasket/*/ancestry.json")))
         wait_for(lambda: not all_files([beta]), what="it has expired")
 
 

@@ -23,7 +23,7 @@ from repl.cluster.catalogue.wastebasket import (
     Worth,
 )
 from repl.config.settings import VolumeSettings
-from repl.core.model.retirement import is_dispensable
+from repl.core.model.retirement import is_dispensable, with_ancestor
 from repl.disk.replica.backing import Backing
 from repl.disk.replica.digests import digests_path
 from repl.disk.replica.findings_file import FindingsFile
@@ -48,7 +48,7 @@ def _unproven(item: Item, proof: HealthProof) -> str:
         return "it is not known what it holds"
     if record.volume_id not in (0, proof.volume_id):
         return "it belongs to another volume"
-    if not is_dispensable(record, proof.generations):
+    if not is_dispensable(record, with_ancestor(proof.generations, item.ancestry)):
         return "it may hold acknowledged writes that the volume lacks"
     if item.snapshots is None:
         return "its snapshots cannot be read"

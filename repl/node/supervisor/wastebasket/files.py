@@ -2,6 +2,7 @@
 
     STATE_DIR/wastebasket/ID/kept.json          the record, written first and removed last
     STATE_DIR/wastebasket/ID/volumes/NAME.meta  the metadata
+    STATE_DIR/wastebasket/ID/ancestry.json      its link to a recent generation of the volume
 
 The backing stays in place. The snapshots, digests and undo files stay in their directories, under
 a name that no volume can have. Nothing here erases data. All functions block, raise OSError and
@@ -30,7 +31,7 @@ from repl.config import kinds
 from repl.config.constants import NAME_PATTERN
 from repl.core.model.outbox import Commit
 from repl.core.model.record import VolumeRecord
-from repl.core.model.retirement import as_new_volume, whole_generations
+from repl.core.model.retirement import Ancestry, as_new_volume, whole_generations
 from repl.core.model.snapshot_index import ANCHOR, BACKUP, IMAGE, Snapshot
 from repl.disk.delta.files import DiskFolder
 from repl.disk.replica import errors
@@ -46,6 +47,7 @@ from repl.system.files import replace_file
 
 FORMAT_VERSION: Final = 1
 RECORD_NAME: Final = "kept.json"
+ANCESTRY_NAME: Final = "ancestry.json"
 #: The mark on the folder of a replica whose erasure has begun.
 ERASING: Final = ".erasing"
 _FOLDER: Final = re.compile(r"[0-9a-f]{16}")
@@ -63,6 +65,7 @@ class Item:
     snapshots: tuple[Snapshot, ...] | None = ()
     #: By the device number of each filesystem.
     used_bytes: Mapping[int, int] = field(default_factory=dict)
+    ancestry: Ancestry | None = None
 
 
 def root_of(state_dir: str) -> str:
@@ -184,6 +187,12 @@ def _store(state_dir: str, kept: Kept) -> None:
     replace_file(Path(folder, RECORD_NAME), encoding.encode(kept, FORMAT_VERSION).encode(), 0o600)
 
 
+def store_ancestry(state_dir: str, kept: Kept, ancestry: Ancestry) -> None:
+    """Replace a kept replica's link to its volume."""
+    path = Path(folder_of(state_dir, kept.id), ANCESTRY_NAME)
+    replace_file(path, encoding.encode(ancestry, FORMAT_VERSION).encode(), 0o600)
+
+
 def _move_files(state_dir: str, node: str, kept: Kept, old: str, new: str) -> None:
     """Rename the snapshots, the digests and the undo files."""
     for area in areas_of(state_dir, kept, f"{old}@{node}@"):
@@ -208,6 +217,13 @@ def read_kept(folder: str) -> Kept | None:
     return None
 
 
+def _read_ancestry(state_dir: str, kept: Kept) -> Ancestry | None:
+    with contextlib.suppress(OSError, Unreadable):  # without it, a proof only covers less
+        text = Path(folder_of(state_dir, kept.id), ANCESTRY_NAME).read_bytes().decode("latin-1")
+        return encoding.decode(Ancestry, text, FORMAT_VERSION)
+    return None
+
+
 def read_item(state_dir: str, kept: Kept) -> Item:
     """Read a kept replica's metadata, and measure its files."""
     record, snapshots = None, None
@@ -225,7 +241,8 @@ def read_item(state_dir: str, kept: Kept) -> Item:
                 used_bytes[found.st_dev] = used_bytes.get(found.st_dev, 0) + found.st_blocks * 512
     if not os.path.exists(kept.backing):
         kept = replace(kept, worth=Worth.MISSING)
-    return Item(kept, record, snapshots if area_id else (), used_bytes)
+    ancestry = _read_ancestry(state_dir, kept)
+    return Item(kept, record, snapshots if area_id else (), used_bytes, ancestry)
 
 
 def read_all(state_dir: str, known: Mapping[int, Item]) -> dict[int, Item]:

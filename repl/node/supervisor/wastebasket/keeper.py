@@ -23,6 +23,7 @@ from repl.cluster.catalogue.wastebasket import (
     Worth,
 )
 from repl.config.settings import Config
+from repl.core.model.retirement import renewed_ancestry
 from repl.disk.replica import spare_room
 from repl.messages.errors import NoSuchThing, Refused, ReplError
 from repl.messages.units import format_size
@@ -295,6 +296,17 @@ class Wastebasket:
         self._troubles[kept.id] = self._staying(kept, why, first, is_final=is_final)
         return None
 
+    async def _renew_ancestry(self, kept: Kept, proof: HealthProof) -> None:
+        """Keep a later proof possible, although the volume prunes its lineage."""
+        async with self._turn:
+            if (item := self._stored.get(kept.id)) is None or item.record is None:
+                return
+            ancestry = renewed_ancestry(item.record, proof.generations, item.ancestry)
+            if ancestry is not None and ancestry != item.ancestry:
+                with contextlib.suppress(OSError):  # a full disk must not prevent an erasure
+                    await file_work.run(files.store_ancestry, self._state_dir, kept, ancestry)
+                    self._stored[kept.id] = self._items[kept.id] = replace(item, ancestry=ancestry)
+
     async def _let_go(self, item: Item, code: str, why: str) -> bool:
         """Erase an item if a warrant covers it now. Return whether it is gone."""
         if self._is_reserved(item.kept) or (warrant := await self._warrant_for(item)) is None:
@@ -365,7 +377,9 @@ class Wastebasket:
             elif item in surplus:
                 code, why = "KEPT_YIELDED", f"a node keeps at most {rules.KEPT_MAX}"
             if time.monotonic() - self._proven_s.get(kept.id, -math.inf) > PROOF_SHOWN_S:
-                await self._warrant_for(item)
+                warrant = await self._warrant_for(item)
+                if isinstance(warrant, HealthProof):
+                    await self._renew_ancestry(kept, warrant)
             if why and self._is_given_up(item):
                 await self._node.refresh()
                 async with self._turn:
