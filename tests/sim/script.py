@@ -45,7 +45,7 @@
 What can be expected: `ack vN`, `granted`, `refused CODE`, `NODE role R`, `NODE disk STATE`,
 `NODE phase PHASE`, `NODE members a,b`, `NODE holds OFFSET LENGTH vN|zero`,
 `NODE hole OFFSET LENGTH`, `NODE dirty BYTES`, `NODE down`, `NODE ails CODE|no`,
-`NODE in-doubt yes|no`, `NODE rests yes|no`,
+`NODE in-doubt yes|no`, `NODE rests yes|no`, `NODE can-hand-over yes|no` (`switch` needs that),
 `handshake RULE`, `said TEXT`, `equal`, `resync bytes <= N`, `NODE intents N`,
 `NODE shows-differing BYTES` (in a split-brain), `NODE blocker CODE`, `claim NODE|none` (in the
 arbiter's record), `ready` (in sync, with a primary and without a failover blocker).
@@ -509,6 +509,7 @@ _VALUES: dict[str, Callable[[Node], str]] = {
     ),
     "rests": lambda node: "yes" if node.core.is_resting else "no",
     "in-doubt": lambda node: "yes" if node.core.status()["fitness"]["in_doubt"] else "no",
+    "can-hand-over": lambda node: "yes" if node.core.status()["fitness"]["can_hand_over"] else "no",
     "phase": lambda node: node.core.state.peers[node.peer].phase.value,
     "members": _members,
     **forwarding.VALUES,

@@ -70,10 +70,14 @@ class GivingWay:
         elif self.is_due and not volume.is_changing_role and (heir := self._heir()) is not None:
             self._give_way(heir)
         for peer in volume.peers.values():
-            if peer.phase not in (Phase.DOWN, Phase.HANDSHAKE) and dismissal.is_aloof(
-                self._state, peer
-            ):
+            if peer.phase is Phase.DOWN or not dismissal.is_aloof(self._state, peer):
+                continue
+            if peer.phase is not Phase.HANDSHAKE:
                 dismissal.dismiss(self._state, peer)
+            elif peer.their_hello is not None:
+                # This handshake began earlier, and would wait for the disk. `on_hello` judges the
+                # peer on its next connection.
+                dismissal.dismiss(self._state, peer, may_grant=False)
 
     # The decision.
 
