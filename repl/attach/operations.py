@@ -219,20 +219,23 @@ def _await_creation(client: Client, volume: str) -> None:
     """
     if os.environ.get("REPL_VOLUME") == volume:
         return  # the daemon has started this command
-    if (record := attachments(client).folder(volume).load()) and record.holder:
-        return  # a creation admits no holder, and the primary may be out of reach
+    folder = attachments(client).folder(volume)
+    record = folder.load()
+    if record and not (record.made_by == "mount" and folder.mkfs_point.exists()):
+        return  # it is a user's device, which needs no answer of the daemon
     deadline_s = time.monotonic() + CREATION_WAIT_S
-    while _is_creating(client, volume):
+    while True:
+        try:
+            if not read_volume(client.volume(volume)).get("is_creating"):
+                return
+        except ReplError:
+            if folder.load():
+                raise
+            return  # making a device reports it
         if time.monotonic() > deadline_s:
             what, why = f"Cannot attach {volume}.", "it is still being created"
             raise Refused(what, why, f"replctl list {volume}", code="VOLUME_BUSY")
         time.sleep(POLL_PAUSE_S)
-
-
-def _is_creating(client: Client, volume: str) -> bool:
-    with contextlib.suppress(ReplError):  # the attachment itself reports it
-        return read_volume(client.volume(volume)).get("is_creating", False)
-    return False
 
 
 def _await_own_services(client: Client, volume: str) -> None:

@@ -121,6 +121,8 @@ class Folder:
         self.path = self._attached / volume
         self.log_path = self._attached / ".logs" / volume
         self._lost_path = self._attached / ".lost" / volume
+        #: Where the daemon mounts a new volume during its creation.
+        self.mkfs_point = run / f"mkfs-{volume}"
         self.growth_socket = self.path / "grow.sock"
         self.tunnel_socket = self.path / "hold.sock"
         #: The stable name of the device, whose number depends on what else is attached.

@@ -144,6 +144,22 @@ def test_an_interrupted_mkfs_leaves_its_device_to_no_user(mkfs_pause, mounting, 
     assert wait_healthy(gamma, "db")
 
 
+@as_root
+def test_a_dead_daemon_leaves_the_device_of_mkfs_to_no_user(mkfs_pause, mounting, programs):
+    alpha, _beta, gamma = mounting
+    script = programs / "mkfs.ext4"
+    script.write_text(f'#!/bin/sh\nkill -9 {alpha.process.pid} $PPID\nrm "$0"\n')
+    ctl(gamma, "create", "db", "16MiB", "--nodes=alpha,beta", "--mkfs=ext4", "--background")
+    wait_for(lambda: not script.exists(), deadline_s=60)
+    try:
+        assert code_of(alpha, "attach", "db") == "DAEMON_UNREACHABLE"
+    finally:
+        alpha.kill()
+        alpha.ctl("detach", "db", "--force")
+    mounting.start()
+    assert wait_healthy(gamma, "db")
+
+
 def test_a_reinstalled_node_makes_no_second_primary_and_follows_the_advice(nodes):
     alpha, beta, gamma = nodes
     create(alpha)

@@ -34,6 +34,7 @@ from repl.api.status import (
     problem_code,
     unfinished_verify,
 )
+from repl.attach.registry import Folder
 from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue.entries import Trouble, VolumeEntry
 from repl.cluster.catalogue.homing import Homing, Sight, may_take
@@ -302,7 +303,7 @@ class Duties:
         It is mounted meanwhile where no user looks, because the creation may still be undone.
         """
         site = self._volumes[name].lifecycle.services.site
-        directory = str(site.run / f"mkfs-{name}")
+        directory = str(Folder(site.run, name).mkfs_point)
         try:
             await file_work.run(os.makedirs, directory, 0o700, True)
         except OSError as error:
