@@ -2,7 +2,8 @@
 
 All faults have ended by then, except for one sickness that may last. So etcd has its majority, and
 at least one node is fit. The demand is waived only if another fault may have cost that node its
-place in the in-sync set or its right to claim, and its status says so.
+place in the in-sync set or its right to claim, and its status says so. After a wipe of etcd, the
+time counts from when that node is armed again, for which it needs its sick peer in sync.
 """
 
 from __future__ import annotations
@@ -40,14 +41,21 @@ def demand_service(scene: Scene, plan: RoundPlan, sick: Node | None) -> float | 
     time.sleep(ONSET_S if sick is not None else 0.0)
     watches = [_Watch(scene, node, scene.start_probe(node)) for node in scene.pair.nodes]
     candidates = [scene.pair.nodes[plan.preferred], scene.pair.nodes[1 - plan.preferred]]
+    is_wiped = sick is not None and any(each.kind is Kind.WIPE_VOTERS for each in plan.strikes)
+    due_s = began_s + deadline_s
     try:
-        while time.monotonic() < began_s + deadline_s + STREAK_S:
+        while time.monotonic() < due_s + STREAK_S:
             for watch in watches:
                 since_s = watch.serves_since_s()
-                if since_s is not None and since_s <= began_s + deadline_s:
+                if since_s is not None and since_s <= due_s:
                     return max(0.0, since_s - began_s)
             if scene.voters is None:
                 _operate(scene, plan, candidates, sick)
+            elif is_wiped and _is_disarmed_primary(scene, scene.pair.other(sick)):
+                if time.monotonic() > began_s + deadline_s:
+                    print(f"no service is due: {brief(_volumes(scene))}", flush=True)
+                    return None
+                due_s = time.monotonic() + deadline_s
             time.sleep(LOOK_PAUSE_S)
     finally:
         for watch in watches:
@@ -115,6 +123,14 @@ def _is_killed(plan: RoundPlan, volume: Json) -> bool:
     """
     is_silent = (volume["problem"] or {}).get("code") == "WORKER_SILENT"
     return is_silent and any(strike.kind is Kind.KILL_WORKER for strike in plan.strikes)
+
+
+def _is_disarmed_primary(scene: Scene, node: Node) -> bool:
+    """Return whether a primary needs a claim to go on without its peer, and may make none."""
+    volume = _volumes(scene).get(node.name)
+    if volume is None or volume["role"] != "primary" or not volume.get("failover"):
+        return False
+    return not volume["failover"]["armed"] and volume["peers"][0].get("member", False)
 
 
 def _is_unfit(volume: Json) -> bool:
