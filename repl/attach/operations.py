@@ -137,7 +137,8 @@ def mount(
     keep_hold: bool = False,
 ) -> Mounted:
     """Mount a volume. A failure or an ending signal undoes the steps that were taken."""
-    _await_creation(client, request.volume)
+    if not request.address:  # otherwise this is the creation's own mount
+        _await_creation(client, request.volume)
     _await_own_services(client, request.volume)
     volumes = AnyVolumes(client, take_over=take_over, promote=request.promote, keep=keep_hold)
     mounting = Mounting(attachments(client, volumes), volumes, Host(), _undisturbed, tell)
@@ -217,8 +218,6 @@ def _await_creation(client: Client, volume: str) -> None:
 
     Until then the volume's lock and its device belong to the daemon's mkfs, and writes may be lost.
     """
-    if os.environ.get("REPL_VOLUME") == volume:
-        return  # the daemon has started this command
     folder = attachments(client).folder(volume)
     record = folder.load()
     if record and not (record.made_by == "mount" and folder.mkfs_point.exists()):

@@ -128,20 +128,27 @@ def test_a_new_volume_gets_its_filesystem_before_any_other_write(mkfs_pause, mou
 
 
 @as_root
-def test_an_interrupted_mkfs_leaves_its_device_to_no_user(mkfs_pause, mounting, programs, tmp_path):
+@pytest.mark.parametrize("end", ['rm "$0"; kill -9 $PPID', "exit 1"], ids=["killed", "failing"])
+def test_an_unfinished_mkfs_leaves_its_device_to_no_user(
+    end, mkfs_pause, mounting, programs, tmp_path, monkeypatch
+):
     alpha, _beta, gamma = mounting
-    script = programs / "mkfs.ext4"
-    script.write_text('#!/bin/bash\necho half > "${@: -1}"\nrm "$0"\nkill -9 $PPID\n')
+    script, mark = programs / "mkfs.ext4", programs / "mkfs.ext4.ran"
+    script.write_text(f'#!/bin/bash\necho half > "${{@: -1}}"\ntouch "$0.ran"\n{end}\n')
     order = ["create", "db", "16MiB", "--nodes=alpha,beta", "--mkfs=ext4"]
     ctl(gamma, *order, "--background")
-    wait_for(lambda: not script.exists(), deadline_s=60)
+    wait_for(mark.exists, deadline_s=60)
     (tmp_path / "db").mkdir()
-    assert code_of(alpha, "attach", "db") == "VOLUME_BUSY"
+    with monkeypatch.context() as hook:
+        hook.setenv("REPL_VOLUME", "db")  # as an event hook has it
+        assert code_of(alpha, "attach", "db") == "VOLUME_BUSY"
     assert code_of(alpha, "mount", "db", str(tmp_path / "db")) == "VOLUME_BUSY"
     advice = wait_listed(gamma, "db", lambda volume: "delete" in volume["next"])["next"]
     follow(mounting, advice)
+    script.unlink(missing_ok=True)
     ctl(gamma, *order)
     assert wait_healthy(gamma, "db")
+    assert not list(alpha.control.parent.glob("mkfs-*"))
 
 
 @as_root

@@ -47,6 +47,7 @@ from repl.node.supervisor.catalogue.relocation import relocate
 from repl.node.supervisor.nbd_listener import mkfs_socket_path
 from repl.node.supervisor.reload.reloader import Reloader
 from repl.node.supervisor.services import host_jobs
+from repl.node.supervisor.services.site import Site
 from repl.node.supervisor.volumes import SupervisedVolumes
 from repl.node.supervisor.wastebasket.keeper import Wastebasket
 from repl.node.tasks import Tasks
@@ -277,8 +278,12 @@ class Duties:
                     # An interrupted attempt has left its device, which would prevent a deletion.
                     with contextlib.suppress(ReplError):
                         await host_jobs.run(site, DetachVolume(name))
+                if not (entry.creation.is_guarded and site.attachment()):
+                    await _remove_mkfs_point(site, name)
+                if entry.creation.is_guarded:
+                    raise _with_creation_advice(error, name) from None
                 # Under release 0.3, a client may have written to it already.
-                if entry.creation.is_guarded or error.code != "HOLDS_DATA":
+                if error.code != "HOLDS_DATA":
                     raise
             finally:
                 worker.has_earlier_device = False
@@ -318,13 +323,10 @@ class Duties:
                 raise
             try:  # an interrupted attempt may have made it
                 await host_jobs.run(site, mount)
-            except ReplError:
-                # The advice of `mount` needs a device, which a creation gives to no user.
-                advice = f"delete it, and create it again:  replctl delete {name} --confirm {name}"
-                raise Refused(error.what, error.why, advice, code=error.code) from None
+            except ReplError as second:
+                raise (second if second.code in _PASSING else error) from None
         await host_jobs.run(site, UnmountVolume(directory))
-        with contextlib.suppress(OSError):
-            await file_work.run(os.rmdir, directory)
+        await _remove_mkfs_point(site, name)
 
     async def _leave_files(self, name: str) -> None:
         """Have an imported volume's table removed. The daemon's unit may not write the files."""
@@ -348,6 +350,20 @@ def _is_sound(status: VolumeStatus) -> bool:
 
 def _is_promotable(status: VolumeStatus) -> bool:
     return status["role"] != "primary" and status["promotable"]["ok"]
+
+
+def _with_creation_advice(error: ReplError, name: str) -> ReplError:
+    """Replace advice of `mount` that needs a device, which a creation gives to no user."""
+    if error.code not in ("HOLDS_DATA", "MKFS_FAILED", "MOUNT_FAILED"):
+        return error
+    advice = f"if that lasts, delete it and start again:  replctl delete {name} --confirm {name}"
+    return Refused(error.what, error.why, advice, code=error.code)
+
+
+async def _remove_mkfs_point(site: Site, name: str) -> None:
+    """Remove the directory by which `attach` knows that a device may be the one of mkfs."""
+    with contextlib.suppress(OSError):
+        await file_work.run(os.rmdir, Folder(site.run, name).mkfs_point)
 
 
 def _require_blank(device: str, node: str) -> None:
