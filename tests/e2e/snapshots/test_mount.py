@@ -18,6 +18,7 @@ from repl.attach.client import export_image
 from repl.attach.client.overlay import Overlay
 from repl.attach.host.host import Host
 from repl.attach.host.processes import ProcessId
+from repl.attach.registry import Folder
 from repl.cli.main import main
 from repl.system.files import opened_folder, read_attribute
 from repl.system.spawn import own_environment, own_program
@@ -416,22 +417,24 @@ def test_freezer_leaves_the_filesystem_below_a_vanished_mount_alone(tmp_path):
     ],
     ids=["freezer", "daemon", "both", "both-in-the-sync"],
 )
-def test_filesystem_is_thawed_whatever_dies(victims, is_complete, tmp_path):
-    # The program stops the worker, so that the freeze waits in its sync.
-    stopping = f"kill -STOP $(cat {tmp_path}/worker) && rm {tmp_path}/worker || true"
-    with running(options=(f'snapshot_before = ["/bin/sh", "-c", "{stopping}"]',)) as pair:
+def test_filesystem_is_thawed_whatever_dies(victims, is_complete):
+    with running() as pair:
         alpha = pair.alpha
-        live, worker = mount_live(alpha), ProcessId.of(alpha.worker_pid())
+        live = mount_live(alpha)
         files = put(live, 3, synced=False)
-        (tmp_path / "worker").write_text(str(worker.pid))
+        relay = Folder(alpha.folder, "r0").load().program
+        relay.signal(signal.SIGSTOP)  # so the freeze waits in its sync
         command = [sys.executable, "-m", "repl.cli.main", "--socket", str(alpha.control)]
-        with subprocess.Popen([*command, "snapshot", "create", "r0", "one"], cwd=alpha.root):
+        with contextlib.ExitStack() as ending:
+            command += ["snapshot", "create", "r0", "one"]
+            ending.enter_context(subprocess.Popen(command, cwd=alpha.root))
+            ending.callback(relay.signal, signal.SIGCONT)
             (pid,) = wait_for(lambda: processes("repl.system.freezer", live), what="it freezes")
             freezer = ProcessId.of(pid)
             wait_for(lambda: f" {FREEZE:#x} " in read_attribute(f"/proc/{pid}/syscall"))
             alpha.process.send_signal(signal.SIGSTOP)
             if is_complete:
-                worker.signal(signal.SIGCONT)
+                relay.signal(signal.SIGCONT)
                 assert is_frozen(alpha)
             if "freezer" in victims:
                 freezer.signal(signal.SIGKILL)
