@@ -44,8 +44,10 @@ def copy(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def run(folder: Path, proofs: Iterable[str]) -> str:
     """Return what pytest says of these tests there."""
     tests = [f"tests/{proof}" for proof in proofs]
+    # In the shared folder, runs that end together would warn of each other's clean-up.
+    options = ["-q", "-p", "no:cacheprovider", f"--basetemp={folder / 'tmp'}"]
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *tests],
+        [sys.executable, "-m", "pytest", *options, *tests],
         cwd=folder,
         capture_output=True,
         text=True,
