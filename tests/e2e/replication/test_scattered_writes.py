@@ -59,7 +59,8 @@ def test_primary_serves_again_without_a_comparison_of_its_hot_space(crash: str) 
         else:
             # One crash needs no long comparison, so the pause holds nothing up.
             beta.wait_volume(
-                lambda v: v["peers"][0]["resync_sent_bytes_total"] > 0, "has begun the recovery"
+                lambda v: (v["peers"][0]["last_handshake"] or {}).get("rule") == "equal-unsettled",
+                "has begun the recovery",
             )
             pair.wait_in_sync()
         alpha.wait_primary()
