@@ -31,7 +31,7 @@ from repl.attach.monitor_start import start_monitor, volumes_with_services
 from repl.attach.mount.mount import Mounted, Mounting
 from repl.attach.mount.request import MountRequest
 from repl.attach.mount.unmount import Unmounting
-from repl.messages.errors import NoSuchThing, Refused, ReplError
+from repl.messages.errors import NoSuchThing, Refused, ReplError, TimedOut
 
 SERVICES_WAIT_S = 60.0
 CREATION_WAIT_S = 10.0
@@ -227,8 +227,9 @@ def _await_creation(client: Client, volume: str) -> None:
         try:
             if not read_volume(client.volume(volume)).get("is_creating"):
                 return
-        except ReplError:
-            if folder.load():
+        except ReplError as error:
+            # A daemon that is only slow may make the device of mkfs before the lock is taken.
+            if isinstance(error, TimedOut) or folder.load():
                 raise
             return  # making a device reports it
         if time.monotonic() > deadline_s:
