@@ -24,6 +24,8 @@ DOWN_AFTER_S: Final = 10.0
 LATE_AFTER_S: Final = 6.0
 #: The state of a directory that has replicas, and is not in `[cluster] backings`.
 UNLISTED: Final = "unlisted"
+#: What a node of release 0.5 reports as its `feature_level`.
+FEATURE_LEVEL: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,6 +167,8 @@ class NodeReport:
     #: Random, and stored with its catalogue, so a node that has lost that has another. It is 0
     #: from a release that cannot create a volume on one replica.
     state_id: int = 0
+    #: Rises when a release begins to follow a rule that other nodes rely on. 0 up to release 0.4.
+    feature_level: int = 0
 
 
 def primaries_among(reports: Mapping[str, ReplicaReport | None]) -> list[str]:
@@ -216,6 +220,11 @@ class ClusterView:
     def are_upgraded(self, nodes: Iterable[str]) -> bool:
         """Return whether each of these nodes has reported a release after 0.3."""
         return all(node in self.reports and self.reports[node].keep_s is not None for node in nodes)
+
+    def older_than_0_5(self, nodes: Iterable[str]) -> list[str]:
+        """Return those of these nodes that have not reported release 0.5 or a later one."""
+        levels = {node: report.feature_level for node, report in self.reports.items()}
+        return [node for node in nodes if levels.get(node, 0) < 1]
 
     def keepers(self) -> list[str]:
         """Return the nodes whose wastebaskets count: all but those that are removed and down."""

@@ -23,7 +23,13 @@ from repl.api.status import (
 from repl.cluster.catalogue.answers import Answer
 from repl.cluster.catalogue.entries import Trouble, VolumeEntry
 from repl.cluster.catalogue.keys import of_table
-from repl.cluster.catalogue.reports import ClusterView, FileVolume, NodeReport, ReplicaReport
+from repl.cluster.catalogue.reports import (
+    FEATURE_LEVEL,
+    ClusterView,
+    FileVolume,
+    NodeReport,
+    ReplicaReport,
+)
 from repl.config import backing_checks
 from repl.config.settings import Config
 from repl.messages.fences import describe_hold
@@ -37,7 +43,7 @@ def accepting(config: Config) -> NodeReport:
     assert config.cluster is not None
     cluster = config.cluster
     report = NodeReport(repl.__version__, cluster.backings, 0, cluster.commands, (*config.stores,))
-    return replace(report, keep_s=int(cluster.keep_deleted_s))
+    return replace(report, keep_s=int(cluster.keep_deleted_s), feature_level=FEATURE_LEVEL)
 
 
 def with_one_disk(view: ClusterView, node: str, report: NodeReport) -> NodeReport:
