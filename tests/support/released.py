@@ -13,7 +13,10 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 #: The commit of each release.
-RELEASE_0_1, RELEASE_0_2, RELEASE_0_3 = "5d933ce", "d5ec730", "b56226c7"
+RELEASE_0_1 = "5d933ce"
+RELEASE_0_2 = "d5ec730"
+RELEASE_0_3 = "b56226c7"
+RELEASE_0_4 = "f8d58bd9"
 
 
 def released_tree(release: str = RELEASE_0_1) -> Path:
