@@ -2,6 +2,7 @@
 
     start alpha beta            the processes start (`fresh NODE unknown` before: not known zeroes;
                                 `fresh NODE new-id`: as on another disk)
+    catalogue NODE… new|created     from their next start on, an entry gives the volume its id
     stop NODE | crash NODE      a clean stop | SIGKILL of the worker
     kill NODE                   SIGKILL of the whole daemon
     power [all|some|none] NODE… the machines lose power, and of the unsynced sectors what is said
@@ -46,6 +47,7 @@ What can be expected: `ack vN`, `granted`, `refused CODE`, `NODE role R`, `NODE 
 `NODE phase PHASE`, `NODE members a,b`, `NODE holds OFFSET LENGTH vN|zero`,
 `NODE hole OFFSET LENGTH`, `NODE dirty BYTES`, `NODE down`, `NODE ails CODE|no`,
 `NODE in-doubt yes|no`, `NODE rests yes|no`, `NODE can-hand-over yes|no` (`switch` needs that),
+`NODE fork first|later` (of the volume's backups),
 `handshake RULE`, `said TEXT`, `equal`, `resync bytes <= N`, `NODE intents N`,
 `NODE shows-differing BYTES` (in a split-brain), `NODE blocker CODE`, `claim NODE|none` (in the
 arbiter's record), `ready` (in sync, with a primary and without a failover blocker).
@@ -73,6 +75,7 @@ from repl.core import queries
 from repl.core.membership.promotion import PromoteRequest
 from repl.core.model.failover import FailoverPolicy
 from repl.core.model.growth import GrowOrder
+from repl.core.model.placement import Placement
 from repl.core.model.verdict import Verdict
 from repl.core.replication import eager
 from repl.messages.wording.reasons import reason
@@ -88,6 +91,7 @@ from tests.sim.violation import Rule, Violation
 from tests.sim.world import World
 
 EXPECT_S = 20.0
+CATALOGUE_VOLUME_ID = 77
 _AILMENTS = {
     "slow": ("delay_s", 1.5),
     "probes": ("fails_probes", True),
@@ -277,6 +281,8 @@ class Script:
                 world.new_identity(node)
             node.make_metadata(known_zeroes="unknown" not in words)
             self._made.add(node.name)
+        elif verb == "catalogue":
+            node.placement = Placement(may_create="new" in words, volume_id=CATALOGUE_VOLUME_ID)
         elif verb == "image":
             node.data.write(int(words[1]), sector_bytes(999, int(words[1]) // 512))
             node.data.sync()
@@ -500,6 +506,11 @@ def _members(node: Node) -> str:
     return ",".join(sorted(node.world.names_of(generation.members)))
 
 
+def _fork(node: Node) -> str:
+    stored = node.core.state.commits.stored
+    return "first" if stored.line.id == stored.volume_id else "later"
+
+
 #: What a node shows, by the word of the expectation.
 _VALUES: dict[str, Callable[[Node], str]] = {
     "role": lambda node: node.core.state.role_text,
@@ -512,6 +523,7 @@ _VALUES: dict[str, Callable[[Node], str]] = {
     "can-hand-over": lambda node: "yes" if node.core.status()["fitness"]["can_hand_over"] else "no",
     "phase": lambda node: node.core.state.peers[node.peer].phase.value,
     "members": _members,
+    "fork": _fork,
     **forwarding.VALUES,
     "intents": lambda node: str(node.core.maps.intents.count),
     "dirty": lambda node: str(node.core.maps.dirty[node.peer].set_bytes),

@@ -320,8 +320,10 @@ class Generations:
         self, members: tuple[int, ...], primary: int, origin: Origin, answered: bool
     ) -> None:
         volume = self._volume
+        first_id = volume.random_id()
+        line = volume.placement.first_line(first_id)
         first = Generation(
-            1, volume.random_id(), primary, members, answered, origin, volume.wall_clock_s
+            1, first_id, primary, members, answered, origin, volume.wall_clock_s, line=line
         )
         volume_id = volume.placement.volume_id or volume.random_id()
         volume.change_record(volume.record.create(volume_id, first))

@@ -51,7 +51,7 @@ class Line:
     root: int = 0
 
     def forked(self, new_id: int) -> Line:
-        """Return the line that a forced promotion begins."""
+        """Return the line that a forced promotion or an adoption begins."""
         return Line(new_id, self.id, self.root)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from repl.core.model.lineage import FIRST_LINE, Line
 from repl.core.model.record import VolumeRecord
 
 
@@ -45,6 +46,16 @@ class Placement:
     move: Move | None = None
     #: This node is taking the volume in a switch, whose way back needs the leaving node.
     is_switching: bool = False
+
+    def first_line(self, generation_id: int) -> Line:
+        """Return the fork of the backups that a first generation with this id begins.
+
+        A volume in the files gets a new id with that generation, and a volume that is being created
+        has no backups yet. Any other volume keeps its id, although nothing shows that the adopted
+        data continues what was backed up. So it must not continue those backups.
+        """
+        is_new_volume = self.may_create or not self.volume_id
+        return FIRST_LINE if is_new_volume else FIRST_LINE.forked(generation_id)
 
     def excludes(self, volume_id: int) -> bool:
         """Whether a replica with this volume id belongs to another volume. A fresh one has 0."""
