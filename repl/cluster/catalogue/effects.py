@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
-from repl.cluster.catalogue import rebuilding
+from repl.cluster.catalogue import leftovers, rebuilding
 from repl.cluster.catalogue.entries import Move, NodeState, PlacedReplica, Trouble, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, KeptReport, ReplicaReport
 from repl.cluster.catalogue.wastebasket import Worth, is_purged
@@ -147,20 +147,47 @@ def _of_removal(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica) 
 
 
 def of_move(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
-    """Yield what is left until a move has ended, and the replica that it has retired is gone."""
+    """Yield what is left until a move has ended, and both replicas report that they have the data.
+
+    The end of a move within a node is not in the entry: the copy begins after the entry changes.
+    """
+    yield from _of_ending(view, volume)
+    if volume.move is None and volume.relocation is None:
+        for replica in volume.replicas:
+            yield from _of_filling(view, volume, replica)
+
+
+def of_cancellation(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
+    """Yield what is left until a move is called off. If it was too late for that, see it end."""
+    yield from _of_ending(view, volume)
+    is_called_off = any(not each.why for each in volume.setbacks[-1:])
+    if is_called_off or volume.move or volume.relocation:
+        return
+    for replica in volume.replicas:
+        if not _was_whole(view, volume, replica):
+            yield from _of_filling(view, volume, replica)
+
+
+def _was_whole(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica) -> bool:
+    """Return whether the last report of the replica, however old, shows it with the data."""
+    last = view.reports.get(replica.node)
+    report = last.replicas.get(volume.name) if last else None
+    return report is not None and report.replica_id == replica.id and report.is_whole
+
+
+def _of_ending(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
+    """Yield what is left until the entry has no move, and the retired replica is put away."""
     if volume.move is not None:
         yield _of_running_move(view, volume, volume.move)
         return
     if volume.relocation is not None:
         yield _of_relocation(view, volume, volume.relocation)
         return
+    # A move is also the way to give up the replica of a dead node.
     for replica in (each.replica for each in volume.retired if view.is_up(each.replica.node)):
         lags = list(_of_removal(view, volume, replica))
         report = view.report_of(volume.name, replica)
         yield _ended(lags[0], report) if lags else Lag(replica.node, "it puts its replica away")
-    # A move that was given up has left no new replica.
-    if all(each.why and each.newcomer == each.leaving for each in volume.setbacks[-1:]):
-        yield from _of_filling(view, volume, volume.nodes)
     yield from _of_readiness({r.node: view.report_of(volume.name, r) for r in volume.replicas})
 
 
@@ -175,18 +202,23 @@ def _of_relocation(view: ClusterView, volume: VolumeEntry, relocation: Move) -> 
     return _held_up(node, report, work) if report and report.is_blocked else Lag(node, work)
 
 
-def _of_filling(view: ClusterView, volume: VolumeEntry, nodes: Collection[str]) -> Iterator[Lag]:
-    """Yield those of these nodes whose new replica does not have the data yet."""
-    for replica in (each for each in volume.replicas if each.node in nodes):
-        node, report = replica.node, view.report_of(volume.name, replica)
-        disk = view.disk_at(node, replica.folder) if view.is_up(node) else None
-        is_new_place = disk is not None and disk.filesystem and view.takes_replicas(node, disk)
-        if not is_new_place or node in volume.named_nodes[2:]:
-            continue
-        if report is None:
-            yield Lag(node, f"it has not started {volume.name} yet")
-        elif not (report.is_whole or report.is_held_back):
-            yield _ended(_troubled(node, report, f"it gets the data of {volume.name}"), report)
+def _of_filling(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica) -> Iterator[Lag]:
+    """Yield a lag unless the replica's node reports that it has the data."""
+    name, node = volume.name, replica.node
+    report = view.report_of(name, replica)
+    if not view.is_up(node):
+        yield _down(node, f"gets the data of {name}")
+    elif report is None:
+        yield Lag(node, f"it has not started {name} yet")
+    elif report.is_whole:
+        return
+    elif report.is_disconnected:
+        why = f"it lacks data of {name}, which an operator has disconnected"
+        yield _stuck(node, why, f"on {node}:  replctl connect {name}")
+    elif report.has_failed:
+        yield _stuck(node, f"its disk for {name} has failed", f"replctl list {name}")
+    else:
+        yield _ended(_troubled(node, report, f"it gets the data of {name}"), report)
 
 
 def _of_running_move(view: ClusterView, volume: VolumeEntry, move: Move) -> Lag:
@@ -234,11 +266,35 @@ def of_node(view: ClusterView, node: str) -> Iterator[Lag]:
         yield Lag(node, "it has not taken the change yet")
     if entry.state is NodeState.ACTIVE:
         return
-    for report in view.reports[node].replicas.values() if view.is_up(node) else ():
-        if report.peer and (entry.state is NodeState.DRAINED or not report.replica_id):
-            yield from _of_handover(view, node, report)
+    if view.is_up(node):
+        for report in view.reports[node].replicas.values():
+            if report.peer and (entry.state is NodeState.DRAINED or not report.replica_id):
+                yield from _of_handover(view, node, report)
+    elif entry.state is NodeState.DRAINED:
+        yield from _of_takeovers(view, node)
     if entry.state is not NodeState.DRAINED:
         yield from _of_emptying(view, node)
+        yield from (Lag(node, each.why, each) for each in leftovers.on_node(view, node))
+
+
+def _of_takeovers(view: ClusterView, node: str) -> Iterator[Lag]:
+    """Yield the volumes of a node that is down, unless another node reports serving them.
+
+    The node may have lost only etcd, and still be their primary.
+    """
+    others = [view.reports[each] for each in view.reports if view.is_up(each)]
+    names = [each.name for each in view.catalogue.live if each.replica_on(node)]
+    for name in (*names, *leftovers.file_volumes(view, node)):
+        reports = [each.replicas[name] for each in others if name in each.replicas]
+        # Other pairs may have volumes of the same name in their files.
+        reports = [each for each in reports if each.replica_id or each.peer == node]
+        if any(each.is_serving for each in reports):
+            continue
+        why = f"it does not report, and no other node serves {name}"
+        if all(each.is_blocked for each in reports):
+            yield _stuck(node, why, f"replctl list {name}")
+        else:
+            yield Lag(node, why)
 
 
 def _of_handover(view: ClusterView, node: str, report: ReplicaReport) -> Iterator[Lag]:
@@ -261,9 +317,17 @@ def _of_handover(view: ClusterView, node: str, report: ReplicaReport) -> Iterato
 
 
 def of_disk(view: ClusterView, node: str, path: str) -> Iterator[Lag]:
-    """Yield what is left until a drained disk has no replica, and each has its successor."""
-    if view.drain_of(node, path) is not None:
-        yield from _of_emptying(view, node, path)
+    """Yield what is left until no volume uses a drained disk, and each replica has a successor."""
+    if view.drain_of(node, path) is None:
+        yield _stuck(node, f"the drain of {path} was ended meanwhile", "repeat the command")
+        return
+    yield from _of_emptying(view, node, path)
+    if not view.is_up(node):
+        yield _down(node, f"empties {path}")
+    elif not view.reports[node].disks:
+        yield Lag(node, "it has not reported its disks yet")
+    else:
+        yield from (Lag(node, each.why, each) for each in leftovers.on_disk(view, node, path))
 
 
 def of_mark(view: ClusterView, node: str, path: str) -> Iterator[Lag]:
@@ -286,11 +350,24 @@ def _of_emptying(view: ClusterView, node: str, path: str = "") -> Iterator[Lag]:
         if is_placed and not (volume.move or volume.relocation):
             yield _awaited_move(view, volume)
         elif is_placed or any(is_meant(each) and view.is_up(each.node) for each in retired):
-            yield from of_move(view, volume)
+            yield from _of_ending(view, volume)
         else:  # it may have left just now
             reports = {r.node: view.report_of(volume.name, r) for r in volume.replicas}
-            yield from _of_filling(view, volume, [node])
             yield from (each for each in _of_readiness(reports) if each.trouble is None)
+            replica = volume.replica_on(node)
+            if replica is not None and _may_be_successor(view, replica, path):
+                yield from _of_filling(view, volume, replica)
+
+
+def _may_be_successor(view: ClusterView, replica: PlacedReplica, path: str) -> bool:
+    """Return whether a replica may have been built in place of one on its node's drained disk."""
+    node = replica.node
+    disk = view.disk_at(node, replica.folder)
+    drain = view.drain_of(node, path)
+    if disk is None or view.drain_of(node, disk.path) is not None:
+        return False
+    # Any other drain builds in place only what was broken. A second broken disk is not its concern.
+    return (drain is not None and drain.is_in_place) or view.takes_replicas(node, disk)
 
 
 def _awaited_move(view: ClusterView, volume: VolumeEntry) -> Lag:

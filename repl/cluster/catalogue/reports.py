@@ -137,6 +137,18 @@ class DiskReport:
 
 
 @dataclass(frozen=True, slots=True)
+class UsedPath:
+    """A path on a node whose data no drain moves."""
+
+    #: `snapshot_dir`, or the `backing` of a volume in files.
+    key: str
+    path: str
+    volumes: tuple[str, ...]
+    #: As in `DiskReport`. 0 if it is not known, or is that of `state_dir`, which no drain empties.
+    filesystem: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class NodeReport:
     """The state of one node."""
 
@@ -169,6 +181,8 @@ class NodeReport:
     state_id: int = 0
     #: Rises when a release begins to follow a rule that other nodes rely on. 0 up to release 0.4.
     feature_level: int = 0
+    #: The paths with which its volumes run. Empty up to release 0.4.
+    paths: tuple[UsedPath, ...] = ()
 
 
 def primaries_among(reports: Mapping[str, ReplicaReport | None]) -> list[str]:

@@ -11,8 +11,8 @@ from repl.cluster.catalogue.entries import NodeState
 from repl.cluster.catalogue.stalls import Stall
 from tests.cluster.catalogue.test_unusable import Scene
 
-PRIMARY = {"is_serving": True, "is_in_sync": True, "peer": "b"}
-SECONDARY = {"is_in_sync": True, "is_peer_primary": True, "peer": "a"}
+PRIMARY = {"is_serving": True, "is_in_sync": True, "is_whole": True, "peer": "b"}
+SECONDARY = {"is_in_sync": True, "is_whole": True, "is_peer_primary": True, "peer": "a"}
 
 
 def in_sync():

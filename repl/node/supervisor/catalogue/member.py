@@ -27,6 +27,7 @@ from repl.cluster.catalogue.reports import (
     FileVolume,
     NodeReport,
     ReplicaReport,
+    UsedPath,
 )
 from repl.cluster.catalogue.wastebasket import HealthProof, is_purged
 from repl.cluster.etcd.catalogue import EtcdCatalogue
@@ -111,6 +112,7 @@ class Member:
         self._disks = Disks()
         self._disk_reports: tuple[DiskReport, ...] = ()
         self._files: dict[str, FileVolume] = {}
+        self._paths: tuple[UsedPath, ...] = ()
         #: By `snapshot_dir` of any volume: why this node cannot use it, or "".
         self._dir_problems: dict[str, str] = {}
         self._measure_now = asyncio.Event()
@@ -249,6 +251,7 @@ class Member:
             files = [each.backing for each in replicas if not each.is_device]
             with contextlib.suppress(OSError):
                 self._files = await file_work.run(reporting.file_volumes, config)
+                self._paths = await file_work.run(reporting.used_paths, config)
                 if (folders := self._snapshot_dirs()) or self._dir_problems:
                     self._dir_problems = await file_work.run(reporting.dir_problems, folders)
             spare_bytes = self.wastebasket.spare_bytes()
@@ -366,6 +369,7 @@ class Member:
             counter=own.counter if own else 0,
             replicas=replicas,
             files={n: each for n, each in self._files.items() if not reconciler.is_running(n)},
+            paths=self._paths,
             troubles=(*unreadable, *unusable),
             problem=self.own_problem(),
             wastebasket=self.wastebasket.reports(),

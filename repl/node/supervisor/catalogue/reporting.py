@@ -29,6 +29,7 @@ from repl.cluster.catalogue.reports import (
     FileVolume,
     NodeReport,
     ReplicaReport,
+    UsedPath,
 )
 from repl.config import backing_checks
 from repl.config.settings import Config
@@ -72,6 +73,29 @@ def file_volumes(config: Config) -> dict[str, FileVolume]:
             keys |= {"snapshot_dir": volume.snapshot_dir} if volume.snapshot_dir else {}
             found[name] = FileVolume(volume.backing, is_device, keys)
     return found
+
+
+def used_paths(config: Config) -> tuple[UsedPath, ...]:
+    """Describe the snapshot directories, and the backings of the volumes in files. Blocks."""
+    state_dir = config.node.state_dir
+    users: dict[tuple[str, str], list[str]] = {}
+    for name, volume in sorted(config.volumes.items()):
+        folder = volume.snapshot_dir or os.path.join(state_dir, "snapshots")
+        users.setdefault(("snapshot_dir", folder), []).append(name)
+        if not volume.entry_id:
+            users["backing", volume.backing] = [name]
+    return tuple(
+        UsedPath(key, path, tuple(names), _filesystem_of(path, state_dir))
+        for (key, path), names in users.items()
+    )
+
+
+def _filesystem_of(path: str, state_dir: str) -> int:
+    try:
+        filesystem = os.stat(path).st_dev
+        return 0 if filesystem == os.stat(state_dir).st_dev else filesystem
+    except OSError:
+        return 0
 
 
 def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> ReplicaReport:

@@ -274,7 +274,8 @@ async def move(call: Call, command: commands.ClusterMove) -> JsonObject:
 
     def lags_of(view: ClusterView) -> list[Lag]:
         current = view.catalogue.current(entry)
-        return [] if current.is_deleted else list(effects.of_move(view, current))
+        of_request = effects.of_cancellation if command.cancel else effects.of_move
+        return [] if current.is_deleted else list(of_request(view, current))
 
     view, lags = await ordering.wait(member, command.wait_s, lags_of)
     current = view.catalogue.current(entry)
