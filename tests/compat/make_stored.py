@@ -1,8 +1,8 @@
 """Make the fixtures in `stored/`: `python -m tests.compat.make_stored`, as root.
 
 Runs a pair of each release into each state, and keeps the files that `stored_files.py` lists. It
-also keeps the directories that `replctl cluster init` writes, and a whole cluster
-(`stored_cluster.py`).
+also keeps the directories that `replctl cluster init` writes, and two whole clusters
+(`stored_cluster.py`, `stored_recovery.py`).
 
 Run it only to add a state: existing fixtures are left alone, because they
 stand for data on users' disks.
@@ -17,13 +17,13 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from tests.compat import stored_cluster
+from tests.compat import stored_cluster, stored_recovery
 from tests.compat.stored_files import STORED, Stored, metadata_of, undo_file_of
 from tests.support.daemon import MIB, VolumeSpec, wait_for
 from tests.support.libnbd import load
 from tests.support.pair import Pair
 from tests.support.rebooting import give_own_boot_ids
-from tests.support.released import RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, released_tree
+from tests.support.released import RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, released_tree
 from tests.support.scatter import client_of
 from tests.support.sparse import BLOCK_BYTES, differing, read_blocks
 
@@ -33,7 +33,7 @@ LARGE_BYTES = 400 * MIB
 #: Where writes are in flight at a crash. They reach only alpha's backing.
 IN_FLIGHT = (100 * MIB, 200 * MIB, 399 * MIB)
 DUMP = (
-    "import json, sys; from repl.store.metadata.dump import dump_json;"
+    "import json, sys; from {package}.metadata.dump import dump_json;"
     " print(json.dumps(dump_json(sys.argv[1], 'r0')))"
 )
 #: The arguments of `cluster init`. The addresses are reserved for documentation.
@@ -147,6 +147,7 @@ STATES = {
     RELEASE_0_2: _OF_EVERY_RELEASE
     | {wide_intents: LARGE_BYTES, long_recovery: LARGE_BYTES, undo: SMALL_BYTES},
     RELEASE_0_3: _OF_EVERY_RELEASE | {undo: SMALL_BYTES},
+    RELEASE_0_4: _OF_EVERY_RELEASE | {undo: SMALL_BYTES},
 }
 
 
@@ -155,7 +156,8 @@ def keep(node, stored):
     stored.keep_blocks(node.name, read_blocks(node.backing()))
     if undo_file_of(node).exists():
         stored.write(f"{node.name}.undo", undo_file_of(node).read_bytes())
-    command = [sys.executable, "-c", DUMP, str(node.state_dir)]
+    package = "repl.store" if (node.root / "repl/store").exists() else "repl.disk.replica"
+    command = [sys.executable, "-c", DUMP.format(package=package), str(node.state_dir)]
     dump = json.loads(subprocess.check_output(command, cwd=node.root))
     del dump["path"]
     (stored.folder / f"{node.name}.json").write_text(json.dumps(dump, indent=1) + "\n")
@@ -200,11 +202,14 @@ def main():
         for reach, size_bytes in states.items():
             if not (stored := Stored(release, reach.__name__)).folder.exists():
                 make_state(stored, reach, size_bytes)
-    for release, name in itertools.product((RELEASE_0_2, RELEASE_0_3), CLUSTERS):
+    for release, name in itertools.product((RELEASE_0_2, RELEASE_0_3, RELEASE_0_4), CLUSTERS):
         if not cluster_archive(release, name).exists():
             make_cluster(release, name)
-    if not stored_cluster.archive_of(RELEASE_0_3).exists():
-        stored_cluster.make(RELEASE_0_3)
+    for release in (RELEASE_0_3, RELEASE_0_4):
+        if not stored_cluster.archive_of(release).exists():
+            stored_cluster.make(release)
+    if not stored_recovery.archive_of(RELEASE_0_4).exists():
+        stored_recovery.make(RELEASE_0_4)
 
 
 if __name__ == "__main__":

@@ -7,20 +7,15 @@
 | `moving` | It has the same snapshots, and its move from beta to gamma is under way and paused |
 | `gone` | Deleted |
 
-`facts.json` has etcd's keys, and the folder and ports of that time.
 The store's key protects nothing.
 """
 
-import base64
 import contextlib
-import json
-import re
-import subprocess
 
+from tests.compat import archives
 from tests.compat.stored_files import STORED
 from tests.e2e.snapshots import steps
-from tests.support.daemon import MIB, wait_for
-from tests.support.etcd import ETCD
+from tests.support.daemon import MIB
 from tests.support.listing import ctl, wait_all_up
 from tests.support.nodes import Nodes
 from tests.support.released import released_tree
@@ -28,7 +23,6 @@ from tests.support.released import released_tree
 SIZE_BYTES = 4 * MIB
 #: What is written on each day, as (offset, length).
 DAYS = {"monday": (0, 2 * MIB), "tuesday": (MIB, 64 << 10), "today": (2 * MIB - 4096, 8192)}
-TAR = ("tar", "--sparse", "--xattrs", "--xattrs-include=user.*", "--xz")
 
 
 def archive_of(release):
@@ -46,7 +40,7 @@ def content_of(last_day):
     raise KeyError(last_day)
 
 
-def _write(node, volume, day):
+def write_day(node, volume, day):
     offset, length = DAYS[day]
     with steps.connected(node, volume) as handle:
         handle.pwrite(content_of(day)[offset : offset + length], offset)
@@ -60,10 +54,6 @@ def _nodes():
         for node in nodes:
             node.write_config(node.config_text() + store)
         yield nodes
-
-
-def _places(nodes):
-    return [str(nodes.folder), *(f"127.0.0.1:{node.peer_port}" for node in nodes)]
 
 
 def make(release):
@@ -80,7 +70,7 @@ def make(release):
         backups = {}
         for day in DAYS:
             for name in ("db", "moving"):
-                _write(alpha, name, day)
+                write_day(alpha, name, day)
                 if day != "today":
                     ctl(alpha, "snapshot", "create", name, day)
             if day != "today":
@@ -92,32 +82,12 @@ def make(release):
         ctl(alpha, "resync", "moving", "pause")
         ctl(alpha, "move", "moving", "--from", "beta", "--to", "gamma", "--background")
         gamma.wait_volume(lambda v: v["disk_state"] == "inconsistent", "is a target", "moving")
-        assert [node.stop() for node in nodes.all[::-1]] == [0, 0, 0]
-        get = (f"--endpoints={nodes.voters.endpoints[0]}", "get", "--prefix", "/", "-w", "json")
-        pairs = json.loads(subprocess.check_output([ETCD.with_name("etcdctl"), *get]))["kvs"]
-        etcd = dict([base64.b64decode(it[k]).decode() for k in ("key", "value")] for it in pairs)
-        facts = {"places": _places(nodes), "backups": backups, "etcd": etcd}
-        (nodes.folder / "facts.json").write_text(json.dumps(facts, indent=1))
-        kept = [f"{node.name}/{folder}" for node in nodes for folder in ("state", "backings")]
-        command = [*TAR, "-cf", archive_of(release), "facts.json", "key", "store", *kept]
-        subprocess.run(command, cwd=nodes.folder, check=True)
+        archives.pack(nodes, archive_of(release), {"backups": backups}, ["key", "store"])
 
 
 @contextlib.contextmanager
 def restored(release, *, with_etcd=True):
     """Yield nodes with the stored files, which do not run yet, and the backups' ids by day."""
     with _nodes() as nodes:
-        command = [*TAR, "--no-same-owner", "-xpf", archive_of(release)]
-        subprocess.run(command, cwd=nodes.folder, check=True)
-        facts = json.loads((nodes.folder / "facts.json").read_text())
-        places = dict(zip(facts["places"], _places(nodes), strict=True))
-
-        def moved(text):
-            return re.sub("|".join(map(re.escape, places)), lambda old: places[old[0]], text)
-
-        for path in nodes.folder.glob("*/state/catalogue.json"):
-            path.write_text(moved(path.read_text()))
-        wait_for(lambda: nodes.voters.etcdctl("get", "/", check=False), what="etcd answers")
-        for key, value in facts["etcd"].items() if with_etcd else ():
-            nodes.voters.etcdctl("put", key, moved(value))
+        facts = archives.install(archive_of(release), nodes, with_etcd=with_etcd)
         yield nodes, facts["backups"]

@@ -7,7 +7,12 @@ from tests.compat.stored_cluster import DAYS, content_of, restored
 from tests.e2e.snapshots import steps
 from tests.support.daemon import MIB, wait_for
 from tests.support.listing import ctl, kept_by, listed, wait_all_up, wait_healthy, wait_listed
-from tests.support.released import RELEASE_0_3
+from tests.support.released import RELEASE_0_3, RELEASE_0_4
+
+
+@pytest.fixture(params=[pytest.param(RELEASE_0_3, marks=pytest.mark.slow), RELEASE_0_4])
+def release(request):
+    return request.param
 
 
 def start(nodes):
@@ -23,8 +28,8 @@ def assert_has_snapshots(node, volume):
         assert steps.read(node, f"{volume}@{day}") == content_of(day)
 
 
-def test_snapshots_keep_their_bytes_and_digests_name_the_damaged_replica():
-    with restored(RELEASE_0_3) as (nodes, _backups):
+def test_snapshots_keep_their_bytes_and_digests_name_the_damaged_replica(release):
+    with restored(release) as (nodes, _backups):
         # Before the start, so that digests which are made anew could not tell the good replica.
         rotten = MIB // 2 + 3 * 4096
         with next(nodes["beta"].backings.glob("db.*")).open("r+b") as backing:
@@ -42,8 +47,8 @@ def test_snapshots_keep_their_bytes_and_digests_name_the_damaged_replica():
             assert changed == [(DAYS["tuesday"][0], sum(DAYS["tuesday"]))]
 
 
-def test_backups_restore_and_the_standby_follows_the_next_increment(tmp_path):
-    with restored(RELEASE_0_3) as (nodes, backups):
+def test_backups_restore_and_the_standby_follows_the_next_increment(release, tmp_path):
+    with restored(release) as (nodes, backups):
         alpha, _beta, _gamma = start(nodes)
         ctl(alpha, "backup", "check", "nas", "--read-data")
         for day, backup in backups.items():
@@ -57,8 +62,8 @@ def test_backups_restore_and_the_standby_follows_the_next_increment(tmp_path):
 
 
 @pytest.mark.parametrize("with_etcd", [True, False], ids=["stored etcd", "empty etcd"])
-def test_move_that_was_under_way_ends(with_etcd):
-    with restored(RELEASE_0_3, with_etcd=with_etcd) as (nodes, _backups):
+def test_move_that_was_under_way_ends(release, with_etcd):
+    with restored(release, with_etcd=with_etcd) as (nodes, _backups):
         held = stored.load(str(nodes["gamma"].state_dir)).held
         assert [each.name for each in held if each.move] == ["moving"]
         _alpha, beta, gamma = start(nodes)
