@@ -113,7 +113,7 @@ def open_in_child(backend: Backend, key: bytes | None, backup_id: str) -> tuple[
     def fetch() -> None:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         try:
-            config = read_config(backend)
+            config = read_config(backend, key)
             sender.send((config, choosing.named(Store(backend, config, key), backup_id)))
         except ReplError as error:
             sender.send(error.to_json())

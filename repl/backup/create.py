@@ -90,6 +90,8 @@ def create(
     compared_percent: the daily share of the unchanged chunks that is read all the same.
     restored: the ids of backups that were restored onto the volume, and so may be its base.
     """
+    with contextlib.suppress(ReplError):  # one of the two objects is enough, and a check tells
+        store.repair_config()
     backup = _Backup(store, source, full, rate_bytes_per_s, progress)
     return backup.run(compared_percent, restored, before_publishing)
 

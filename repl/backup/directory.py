@@ -10,11 +10,13 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path, PurePath
 from typing import Final, TypeVar
 
 from repl.backup import filesystem
 from repl.backup.backend import failed, full
+from repl.backup.store_config import CONFIG, CONFIGS
 from repl.messages.errors import PermissionRefused
 from repl.system.files import name_new_file
 
@@ -22,8 +24,6 @@ from repl.system.files import name_new_file
 UNFINISHED: Final = "tmp"
 #: Before each further attempt. Together they outlast the second for which SMB caches an absence.
 PAUSES_S: Final = (0.0, 0.05, 0.2, 0.5, 1.0, 2.0)
-#: The object that a store always has.
-_CONFIG: Final = "config"
 _CHECK_MOUNT: Final = "check the path, and that its disk is mounted and writable:  findmnt --real"
 
 Result = TypeVar("Result")
@@ -79,7 +79,7 @@ class Directory:
                 self._unsynced.add(PurePath(".."))
             with self._written(key, data) as (root, temporary):
                 is_new = name_new_file(temporary, Path(key), root)
-            self._was_store |= key == _CONFIG
+            self._was_store |= key == CONFIG
             return is_new
 
     def delete(self, key: str) -> None:
@@ -134,12 +134,21 @@ class Directory:
 
     def _require_store(self) -> None:
         """Raise ReplError if the directory had a store and has none, as when a NAS loses a disk."""
-        try:
-            self._was_store |= _repeated(lambda: self._touch(_CONFIG), _is_passing)
-        except FileNotFoundError:
-            if self._was_store:
-                why = f"its object {_CONFIG} has vanished while this command ran"
-                raise failed(self.location, why, _CHECK_MOUNT) from None
+        failure = None
+        for name in CONFIGS:
+            try:
+                self._was_store |= _repeated(partial(self._touch, name), _is_passing)
+            except FileNotFoundError:
+                continue
+            except OSError as error:
+                failure = failure or error
+            else:
+                return
+        if failure is not None:
+            raise failure
+        if self._was_store:
+            why = f"its object {CONFIG} has vanished while this command ran"
+            raise failed(self.location, why, _CHECK_MOUNT)
 
     def _require_safe_mount(self) -> None:
         if self._why_unsafe:

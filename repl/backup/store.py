@@ -12,12 +12,13 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
-from repl.backup import names
+from repl.backup import names, store_config
 from repl.backup.backend import Backend
 from repl.backup.directory import UNFINISHED, Directory
 from repl.backup.keys import Keys
 from repl.backup.manifest import ID_PATTERN, Manifest
 from repl.backup.names import NameSet
+from repl.backup.store_config import CONFIG, CONFIG_COPY, CONFIGS
 from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
 
 #: The formats have the same objects. Release 0.3, which ignores lines, refuses format 2.
@@ -27,7 +28,6 @@ CHUNK_BYTES: Final = 1 << 20
 PAGE_NAMES: Final = 1024
 THREADS: Final = 8
 
-CONFIG: Final = "config"
 BACKUPS: Final = "backups"
 DRAFTS: Final = "drafts"
 CHUNKS: Final = "chunks"
@@ -35,6 +35,9 @@ CONDEMNED: Final = "condemned"
 DAMAGED: Final = "damaged"
 INDEX: Final = "index"
 _ENTRY: Final = re.compile(rf"{INDEX}/([0-9a-f]{{16}})/({ID_PATTERN.pattern})\.([0-9a-f]{{16}})")
+_MISSING: Final = "missing"
+_FOREIGN: Final = "that of another store"
+_OUTDATED: Final = "outdated"
 
 Given = TypeVar("Given")
 Result = TypeVar("Result")
@@ -70,8 +73,8 @@ class Damaged(Refused):
             )
         elif key.startswith((DRAFTS, CONDEMNED)):
             step = f"when nothing else uses the store:  replctl backup prune {words} --alone"
-        elif key == CONFIG:
-            step = "put that object back from a copy of the store"
+        elif key in CONFIGS:
+            step = f"put {CONFIG} or {CONFIG_COPY} back from a copy of the store"
         what = f"The store {location} is damaged."
         super().__init__(what, f"{key} is {problem}", step, code="BACKUP_DAMAGED")
         self.key = key
@@ -99,15 +102,25 @@ def require_empty(backend: Backend) -> None:
 def _occupied(backend: Backend) -> Refused:
     return Refused(
         f"No store is made in {backend.location}.",
-        "it is a store already" if backend.has(CONFIG) else "it is not empty",
+        "it is a store already" if any(map(backend.has, CONFIGS)) else "it is not empty",
         f"name an empty place, or see its backups:  replctl backup list {backend.location}",
         code="STORE_EXISTS",
     )
 
 
-def read_config(backend: Backend) -> bytes:
-    if (config := backend.get(CONFIG)) is not None:
-        return config
+def read_config(backend: Backend, key: bytes | None) -> bytes:
+    """Return the store's configuration, from an object that is sound. Raises ReplError."""
+    found = _stored_configs(backend)
+    sound = [each for each in found if store_config.is_sound(each, key)]
+    if len(sound) == 2 and store_config.are_of_two_stores(*sound):
+        sound.sort(key=lambda each: not _opens_a_backup(Store(backend, each, key)))
+    if sound:
+        return sound[0]
+    for each in found:
+        if corrected := store_config.with_one_bit_corrected(each, key):
+            return corrected
+    if found:
+        raise _why_unusable(backend, found, key)
     if any(backend.keys(BACKUPS)):
         raise Damaged(backend, CONFIG, "missing")
     raise NoSuchThing(
@@ -119,9 +132,43 @@ def read_config(backend: Backend) -> bytes:
     )
 
 
-def _config_of(fields: dict[str, Any], keys: Keys) -> bytes:
-    line = json.dumps(fields).encode()
-    return b"%s\n%s\n" % (line, keys.mac(CONFIG, line).hex().encode())
+def _stored_configs(backend: Backend) -> list[bytes]:
+    """Return those of `config` and its copy that can be read. Raises ReplError if both fail."""
+    found: list[bytes] = []
+    errors: list[ReplError] = []
+    for name in CONFIGS:
+        try:
+            config = backend.get(name)
+        except ReplError as error:
+            errors.append(error)
+            continue
+        if config is not None:
+            found.append(config)
+    if errors and not found:
+        raise errors[0]
+    return found
+
+
+def _opens_a_backup(store: Store) -> bool:
+    ids = (key.partition("/")[2] for key in store.records(BACKUPS))
+    return any(store.manifests_of(ids))
+
+
+def _why_unusable(backend: Backend, configs: list[bytes], key: bytes | None) -> ReplError:
+    """Return the error for a store none of whose configurations is sound with this key."""
+    errors: list[ReplError] = []
+    for each in configs:
+        try:
+            Store(backend, each, key)
+        except ReplError as error:
+            errors.append(error)
+    error = next((each for each in errors if each.code == "BACKUP_WRONG_KEY"), errors[0])
+    is_confirmed = len(configs) == 2 and configs[0] == configs[1]
+    if error.code == "BACKUP_WRONG_KEY" and key and not is_confirmed:
+        # A changed id looks just like another key.
+        error.why += f". Or else its {CONFIG} is damaged: no copy confirms that object"
+        error.next_step += f"\nif this is that key, put {CONFIG} back from a copy of the store"
+    return error
 
 
 class Store:
@@ -131,6 +178,9 @@ class Store:
         self.backend = backend
         self.location = backend.location
         self.threads = THREADS
+        #: The bytes that `config` and its copy should have.
+        self.config = config
+        self._key = key
         line, _, mac = config.partition(b"\n")
         try:
             fields = json.loads(line)
@@ -145,17 +195,20 @@ class Store:
             self.id: str = fields["id"]
             self.keys = Keys(key, bytes.fromhex(self.id))
             if fields["key_check"] != self.keys.check:
+                needs_no_key = key is None and fields["encrypted"] is False
+                if needs_no_key or store_config.is_sound_but_for_key_check(config, self.keys):
+                    raise Damaged(self.backend, CONFIG, "changed")
                 raise self._wrong_key(key, fields["encrypted"])
             self.chunk_bytes: int = fields["chunk_bytes"]
             self.page_names: int = fields["page_names"]
-        except (ValueError, KeyError, TypeError) as error:
+        except (ValueError, KeyError, TypeError, RecursionError) as error:
             raise Damaged(self.backend, CONFIG, "changed") from error
         if mac != self.keys.mac(CONFIG, line).hex().encode() + b"\n":
             raise Damaged(self.backend, CONFIG, "changed")
 
     @classmethod
     def open(cls, backend: Backend, key: bytes | None) -> Store:
-        return cls(backend, read_config(backend), key)
+        return cls(backend, read_config(backend, key), key)
 
     @classmethod
     def init(
@@ -177,10 +230,11 @@ class Store:
             "chunk_bytes": chunk_bytes,
             "page_names": page_names,
         }
-        config = _config_of(fields, keys)
+        config = store_config.signed(fields, keys)
         # A repeated request may find its own first attempt.
         if not backend.create(CONFIG, config) and backend.get(CONFIG) != config:
             raise _occupied(backend)
+        backend.put(CONFIG_COPY, config)
         backend.sync()
         return cls(backend, config, key)
 
@@ -192,18 +246,72 @@ class Store:
         """Give the store today's format."""
         self.reindex()
         self._fields["format"] = FORMAT
-        self.backend.put(CONFIG, _config_of(self._fields, self.keys))
+        self.config = store_config.signed(self._fields, self.keys)
+        for name in CONFIGS:
+            self.backend.put(name, self.config)
         self.backend.sync()
 
     def require_reachable(self) -> None:
         """Raise ReplError unless this very store answers."""
-        if self.id.encode() not in (self.backend.get(CONFIG) or b""):
-            raise ReplError(
-                f"The store {self.location} cannot be used.",
-                "it was there when the command began, and is now gone or replaced",
-                "check that its disk is mounted:  findmnt --real",
-                code="STORE_FAILED",
-            )
+        failure = None
+        for name in CONFIGS:
+            try:
+                if self._is_own_config(self.backend.get(name) or b""):
+                    return
+            except ReplError as error:
+                failure = failure or error
+        raise failure or ReplError(
+            f"The store {self.location} cannot be used.",
+            "it was there when the command began, and is now gone or replaced",
+            "check that its disk is mounted:  findmnt --real",
+            code="STORE_FAILED",
+        )
+
+    def _is_own_config(self, config: bytes) -> bool:
+        """Return whether the object names this store. One of the two fields may be damaged."""
+        return self.id.encode() in config or self.keys.check.encode() in config
+
+    def config_problems(self) -> dict[str, str]:
+        """Return what is wrong with `config` and with its copy, by their keys."""
+        problems = {}
+        for name in CONFIGS:
+            try:
+                stored = self.backend.get(name)
+            except ReplError:
+                problems[name] = "unreadable"
+                continue
+            if stored is None:
+                problems[name] = _MISSING
+            elif store_config.are_of_two_stores(stored, self.config):
+                problems[name] = _FOREIGN
+            elif not store_config.is_sound(stored, self._key):
+                problems[name] = "changed"
+            elif name == CONFIG:
+                self.config = stored  # another command may have upgraded the store
+            elif stored != self.config:
+                problems[name] = _OUTDATED
+        return problems
+
+    def config_damage(self) -> list[Damaged]:
+        """Return the damage to `config` and its copy. Older releases leave no current copy."""
+        return [
+            Damaged(self.backend, name, problem)
+            for name, problem in self.config_problems().items()
+            if name == CONFIG or problem not in (_MISSING, _OUTDATED)
+        ]
+
+    def repair_config(self) -> None:
+        """Store `config` and its copy again where they are missing or damaged."""
+        problems = self.config_problems()
+        if not problems:
+            return
+        self.require_reachable()
+        for name, problem in problems.items():
+            if problem == _MISSING:
+                self.backend.create(name, self.config)
+            elif problem != _FOREIGN:  # that may be all that opens another store's backups
+                self.backend.put(name, self.config)
+        self.backend.sync()
 
     def _wrong_key(self, key: bytes | None, is_encrypted: bool) -> Refused:
         why = "the key is not this store's" if key else "it is encrypted, and no key is given"

@@ -243,7 +243,7 @@ def test_what_a_nas_adds_is_no_object(tmp_path):
         (tmp_path / name).parent.mkdir(parents=True)
         (tmp_path / name).touch()
     backend = new_store(Directory(tmp_path)).backend
-    assert list(backend.keys("")) == ["config"]
+    assert sorted(backend.keys("")) == ["config", "config-copy"]
 
 
 @needs_root

@@ -70,7 +70,7 @@ def test_a_killed_prune_harms_no_backup_and_the_next_one_finishes(store, tmp_pat
         prune(copy, [old.id])
         assert published(copy) == ["ad", "abc"]
         assert prune(copy, [last.id], alone=True).unfinished == 0
-        assert len(list(copy.backend.keys(""))) == 6
+        assert len(list(copy.backend.keys(""))) == 7
         if has_ended:
             return
 

@@ -123,18 +123,16 @@ HARMS = {
 
 @pytest.mark.parametrize("key", [KEY, None], ids=["key", "no-key"])
 @pytest.mark.parametrize("harm", HARMS)
-@pytest.mark.parametrize("kind", ["chunk", "page", "manifest", "config"])
+@pytest.mark.parametrize("kind", ["chunk", "page", "manifest"])
 def test_damage_is_found_and_never_restored(tmp_path, kind, harm, key):
     store = new_store(Directory(tmp_path / "store"), key)
     sound, hit = back_up(store, "ab"), back_up(store, "cd")
     root = Path(store.location)
-    new_store(Directory(tmp_path / "other"), KEY[::-1])
     HARMS[harm](
         *{
             "chunk": [file_of(store, name_of(store, each)) for each in "ca"],
             "page": [file_of(store, each.page(0)) for each in (hit, sound)],
             "manifest": [root / "backups" / each.id for each in (hit, sound)],
-            "config": [root / "config", tmp_path / "other/config"],
         }[kind]
     )
 
@@ -142,9 +140,9 @@ def test_damage_is_found_and_never_restored(tmp_path, kind, harm, key):
         again = Store.open(Directory(root), key)
         restore(again, again.manifest(hit.id), tmp_path / "image")
 
-    special = {("manifest", "missing"): "NO_SUCH_BACKUP", ("config", "swapped"): "BACKUP_WRONG_KEY"}
+    special = {("manifest", "missing"): "NO_SUCH_BACKUP"}
     assert code_of(attempt) == special.get((kind, harm), "BACKUP_DAMAGED")
-    assert sorted(os.listdir(tmp_path)) == ["other", "store"]
+    assert sorted(os.listdir(tmp_path)) == ["store"]
     assert read(store, sound) == content("ab")
     if kind in ("chunk", "page") or (kind == "manifest" and harm != "missing"):
         assert check(store, read_data=harm != "missing").damaged_backups == [hit.id]
