@@ -109,10 +109,16 @@ class ClusterDelete(
     runs_in=_SUPERVISOR,
     needs_caller=True,
 ):
-    """Stop a volume's services, and move it into the wastebasket with its snapshots."""
+    """Stop a volume's services, and move it into the wastebasket with its snapshots.
+
+    With `purge` or `former_on`, `id` can be a `copy_id`, and only that copy is erased.
+    """
 
     former_on: Annotated[str, "a node, to erase only the former replica that it keeps"] = ""
     purge: Annotated[bool, "true to erase it at once, also if it is deleted already"] = False
+    is_live: Annotated[
+        bool, "true to let `purge` with an `id` erase a volume that is not deleted"
+    ] = False
     here: Annotated[bool, "true if this node does the work, and not the volume's primary"] = False
 
 
@@ -123,11 +129,17 @@ class ClusterUndelete(
     result=_OF_VOLUME,
     runs_in=_SUPERVISOR,
 ):
-    """Make a new volume of a replica in the wastebasket. `id` is that of the deleted volume."""
+    """Make a new volume of a replica in the wastebasket. `id` is its `copy_id`, or its volume's."""
 
     new_name: Annotated[str, "the new volume's name, or empty for the old one"] = ""
     node: Annotated[str, "the node whose replica is used, or empty for the best"] = ""
     lose_data: Annotated[bool, "true to accept a replica that may lack writes"] = False
+
+
+class KeptInventory(Command, verb="kept-inventory", route="", result="found", runs_in=_SUPERVISOR):
+    """Describe the replicas with one name in this node's wastebasket, with their lineages."""
+
+    name: Annotated[str, "the name that their volumes had"] = ""
 
 
 class KeptReserve(Command, verb="kept-reserve", route="", result="kept", runs_in=_SUPERVISOR):
@@ -142,6 +154,7 @@ class KeptErase(
     """Erase what this node's wastebasket has of a volume."""
 
     entry_id: Annotated[int, "the volume's id"] = 0
+    kept_id: Annotated[int, "the id of the one replica to erase, or 0 for all"] = 0
 
 
 class TryAgain(Command, verb="try-again", route="", result="", runs_in=_SUPERVISOR):

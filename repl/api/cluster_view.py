@@ -146,7 +146,7 @@ def kept_row(kept: ListedKept) -> tuple[str, ...]:
     until_s = kept["until_s"]
     return (
         kept["name"],
-        kept["id"],
+        kept.get("copy_id") or kept["id"],
         kept["node"] if kept["up"] else f"{kept['node']} (down)",
         kept["cause"],
         kept["data"],

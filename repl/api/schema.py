@@ -860,6 +860,7 @@ class ListedNode(TypedDict):
     state: Annotated[Word, "`active`, `drained`, `evacuated` or `removed`."]
     up: Annotated[bool, "True if its heartbeat has changed in the last 10 s."]
     version: Annotated[str, "Its daemon's version."]
+    feature_level: NotRequired[Annotated[int, "0 up to release 0.4, and higher for later ones."]]
     room_bytes: Annotated[int, "The largest new replica that fits, if all files fill up."]
     disks: NotRequired[Annotated[list[ListedDisk], "Its disks, as it has last reported them."]]
     keep_deleted_s: NotRequired[Annotated[int | None, "Its `keep_deleted`; null for release 0.3."]]
@@ -914,7 +915,8 @@ class ListedKept(TypedDict):
     """A replica in a node's wastebasket."""
 
     name: Annotated[Word, "The name that its volume had."]
-    id: Annotated[str, "The id of that volume."]
+    id: Annotated[str, "The id of that volume. All its copies share it."]
+    copy_id: NotRequired[Annotated[str, "The id of this copy, which `list --deleted` shows."]]
     pvc: NotRequired[Annotated[ListedPvc | None, "Its claim in Kubernetes, if it has one."]]
     node: Annotated[Word, "The node that keeps it."]
     up: Annotated[bool, "False if that node is down, so that this is its last report."]

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from repl.api import cluster_commands as commands
-from repl.api.orders import TIMEOUT_S, Reply, request
+from repl.api.orders import TIMEOUT_S, Reply, live_volume_refusal, request
 from repl.cli import parameters
 from repl.cli.commands.catalogue import finish, order, require_wastebasket, waiting_options, where
 from repl.cli.confirm import confirm_by_name
@@ -17,7 +17,10 @@ from repl.messages.errors import ReplError
 from repl.messages.sanitize import one_line
 
 _id_option = click.option(
-    "--id", "volume_id", metavar="ID", help="Which volume of that name, as `list --deleted` shows."
+    "--id",
+    "volume_id",
+    metavar="ID",
+    help="One kept copy, as `list --deleted` shows it. A volume's id names all its copies.",
 )
 
 
@@ -58,10 +61,15 @@ def delete(
     if "deleted" in cluster:  # else the daemon is of release 0.3
         # The order names the volume that was confirmed, even if another one gets its name.
         arguments |= {"id": volume["id"] if volume else volume_id or "", "purge": purge}
+    if volume and purge and not former_on:
+        arguments |= _live_purge(cluster, volume, volume_id)
     keep_s = 0
     if volume and not (purge or former_on):
         keep_s = _say_what_is_kept(cluster, volume)
     what = f"the former replica of {name} on {former_on}" if former_on else name
+    for copy in cluster.get("deleted", ()):
+        if volume_id and copy.get("copy_id") == volume_id:
+            what = f"the copy {volume_id} of {name} on {copy['node']}"
     stake = f"All data and snapshots of {what} will be ERASED."
     if keep_s:
         stake = f"{name} will be deleted. Its nodes keep it for up to {_duration(keep_s)}."
@@ -82,6 +90,17 @@ def delete(
     elif keep_s:
         sentence += f" {way_back}"
     finish(session, reply, sentence)
+
+
+def _live_purge(cluster: Reply, volume: Reply, volume_id: str | None) -> dict[str, Any]:
+    """Return the further arguments of a purge of a live volume. Refuse one that names an id.
+
+    The daemon refuses that too, but one of release 0.4 would not, and only after the prompt.
+    """
+    if volume_id:
+        raise live_volume_refusal(volume["name"], volume_id)
+    own = (each for each in cluster["nodes"] if each["name"] == cluster["node"])
+    return {"is_live": True} if any("feature_level" in each for each in own) else {}
 
 
 def _duration(seconds: int) -> str:
@@ -106,9 +125,7 @@ def _say_what_is_kept(cluster: Reply, volume: Reply) -> int:
 @click.argument("name", metavar="VOL", type=parameters.VOLUME)
 @click.option("--as", "new_name", metavar="NAME", type=parameters.VOLUME, help="Its new name.")
 @_id_option
-@click.option(
-    "--from", "node", metavar="NODE", type=parameters.NODE, help="By default the best replica's."
-)
+@click.option("--from", "node", metavar="NODE", type=parameters.NODE, help="Use the copy on NODE.")
 @click.option("--lose-data", is_flag=True, help="Accept a replica that may lack writes.")
 @waiting_options(TIMEOUT_S)
 @pass_session
@@ -124,8 +141,9 @@ def undelete(
 ) -> None:
     """Bring VOL back from the wastebasket, with its snapshots and its settings.
 
-    It becomes a new volume, whose second replica is built while it is in use. Services that would
-    collide with another volume's stay off.
+    It uses the newest copy. If it cannot tell which that is, it lists them, and you choose one with
+    --id. The result is a new volume, whose second replica is built while it is in use.
+    Services that would collide with another volume's stay off.
     """
     require_wastebasket(request(session.client, commands.ClusterList()))
     arguments: dict[str, Any] = {

@@ -158,6 +158,16 @@ class Revival:
 
 
 @dataclass(frozen=True, slots=True)
+class Provenance:
+    """The kept replica that an undelete has used, and those whose data that one lacks."""
+
+    node: str
+    kept_id: int
+    #: The ids of the kept replicas that neither expire nor are deleted to free space.
+    spared: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class Trial:
     """Services were added, and have not been seen running yet."""
 
@@ -199,6 +209,8 @@ class VolumeEntry:
     deletion: Deletion | None = None
     #: The id of the deleted volume from which it was undeleted, or 0.
     origin: int = 0
+    #: It never changes. None if release 0.4 has undeleted the volume.
+    provenance: Provenance | None = None
     #: Set until an undeleted volume is served.
     revival: Revival | None = None
     trial: Trial | None = None
@@ -287,12 +299,15 @@ def newer(one: _Entry, other: _Entry) -> _Entry:
 
 
 def _united(one: VolumeEntry, other: VolumeEntry) -> VolumeEntry:
-    """Return the newer copy, with the fields that must outlast a write by release 0.3.
+    """Return the newer copy, with the fields that must outlast a write by an older release.
 
-    Without `born_s`, a live volume would lie behind the horizon.
+    Without `born_s`, a live volume would lie behind the horizon. Without `provenance`, a spared
+    replica would expire.
     """
     best, born_s = newer(one, other), max(one.born_s, other.born_s)
     pvc_counter, pvc = max((one.pvc_counter, one.pvc), (other.pvc_counter, other.pvc))
+    if best.provenance is None and (provenance := one.provenance or other.provenance):
+        best = replace(best, provenance=provenance)
     if (best.born_s, best.pvc_counter, best.pvc) == (born_s, pvc_counter, pvc):
         return best
     return replace(best, born_s=born_s, pvc_counter=pvc_counter, pvc=pvc)

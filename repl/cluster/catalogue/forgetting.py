@@ -86,15 +86,20 @@ def _is_stored_everywhere(view: ClusterView) -> bool:
 
 
 def _unneeded(view: ClusterView) -> list[VolumeEntry]:
-    """Return the tombstones of which no node has a replica, not even in its wastebasket."""
+    """Return the tombstones of which no node has a replica, not even in its wastebasket.
+
+    The tombstone of an undeleted volume also protects the replicas that the undelete has spared.
+    """
     reports = (view.reports[node] for node in view.keepers())
     held = {each.replica_id for report in reports for each in report.replicas.values()}
     kept = {each.entry_id for _node, each in view.kept()}
+    held |= {each.id for _node, each in view.kept()}
     return [
         volume
         for volume in view.catalogue.volumes.values()
         if volume.is_deleted and volume.id not in kept
         if held.isdisjoint(each.id for each in volume.named_replicas)
+        if volume.provenance is None or held.isdisjoint(volume.provenance.spared)
     ]
 
 

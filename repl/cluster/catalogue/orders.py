@@ -10,6 +10,7 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from repl.api.orders import live_volume_refusal
 from repl.cluster.catalogue import degraded, keys, placement, rebuilding
 from repl.cluster.catalogue.entries import (
     Creation,
@@ -221,6 +222,12 @@ def to_delete(view: ClusterView, name: str, entry_id: int, *, must_be_unique: bo
     if must_be_unique and not (last.deletion and last.deletion.is_purged):
         _require_one(name, {each.id for each in gone})
     return last
+
+
+def require_purgeable(view: ClusterView, volume: VolumeEntry) -> None:
+    """Refuse to purge a live volume by its id, which its former replicas in a listing share."""
+    if not (volume.is_deleted or volume.id in view.catalogue.strays):
+        raise live_volume_refusal(volume.name, f"{volume.id:016x}")
 
 
 def former_id(view: ClusterView, name: str, entry_id: int, node: str) -> int:

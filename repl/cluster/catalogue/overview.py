@@ -44,6 +44,7 @@ def _of_wastebaskets(view: ClusterView) -> list[dict[str, Any]]:
         {
             "name": each.kept.name,
             "id": f"{each.kept.entry_id:016x}",
+            "copy_id": f"{each.kept.id:016x}",
             "pvc": pvc.to_json(each.kept.pvc),
             "node": node,
             "up": view.is_up(node),
@@ -75,6 +76,7 @@ def of_node(view: ClusterView, node: str, volumes: list[dict[str, Any]]) -> dict
         "state": entry.state.value,
         "up": view.is_up(node),
         "version": report.version if report else "",
+        "feature_level": report.feature_level if report else 0,
         "room_bytes": view.room_bytes(node),
         "disks": _of_disks(view, node),
         "keep_deleted_s": report.keep_s if report else None,

@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from repl.cluster.catalogue import keys, orders, placement
-from repl.cluster.catalogue.entries import NodeState, PlacedReplica, Revival, VolumeEntry
+from repl.cluster.catalogue import kept_copies, keys, orders, placement
+from repl.cluster.catalogue.entries import (
+    NodeState,
+    PlacedReplica,
+    Provenance,
+    Revival,
+    VolumeEntry,
+)
+from repl.cluster.catalogue.kept_copies import Inventories, KeptCopy
 from repl.cluster.catalogue.placement import RandomId
 from repl.cluster.catalogue.reports import ClusterView
-from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth, file_suffix
+from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth, file_suffix, spared_for
 from repl.messages.errors import NoSuchThing, Refused, UsageError
 
 
@@ -20,26 +28,58 @@ class Undelete:
 
     name: str
     new_name: str
-    #: The id of the deleted volume, or 0 for the last one of that name.
+    #: The id of one kept copy, or of the deleted volume. 0 for the last volume of that name.
     entry_id: int = 0
     #: The node whose replica is to be used, or "" for the best.
     node: str = ""
     loses_data: bool = False
 
 
-def _source_id(view: ClusterView, order: Undelete) -> int:
-    """Return the id of the volume to bring back; 0 if none is known."""
-    volumes = view.catalogue.volumes.values()
-    times = {e.id: e.deletion.at_s for e in volumes if e.name == order.name and e.deletion}
-    kept = [each for _node, each in view.kept() if each.name == order.name]
-    times = {each.entry_id: each.since_s for each in kept} | times
-    return order.entry_id or max(times, key=lambda each: (times[each], each), default=0)
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """The copy that an undelete uses, and the copies that may have data which it lacks."""
+
+    chosen: KeptCopy
+    spared: tuple[KeptCopy, ...]
+
+
+def _source_id(view: ClusterView, order: Undelete, kept: Sequence[Kept]) -> int:
+    """Return the id of the volume to bring back; 0 if none is known.
+
+    kept: the replicas in all wastebaskets.
+    """
+    kept = [each for each in kept if each.name == order.name]
+    volumes = [each for each in view.catalogue.volumes.values() if each.name == order.name]
+    if order.entry_id:
+        volume_ids = {replica.id: each.id for each in volumes for replica in each.named_replicas}
+        volume_ids |= {each.id: each.entry_id for each in kept}
+        return volume_ids.get(order.entry_id, order.entry_id)
+    times = {each.entry_id: each.since_s for each in kept}
+    times |= {each.id: each.deletion.at_s for each in volumes if each.deletion}
+    # A volume is later than the one that it was undeleted from, whatever the clocks have said.
+    superseded = {each.origin for each in volumes if each.is_deleted}
+    return max(times, key=lambda each: (each not in superseded, times[each], each), default=0)
+
+
+def _is_made_by(view: ClusterView, order: Undelete, volume: VolumeEntry) -> bool:
+    """Return whether the same request has made this volume before."""
+    if not volume.origin:
+        return False
+    if (used := volume.provenance) is not None:
+        if order.node not in ("", used.node):
+            return False
+        if order.entry_id == used.kept_id:
+            return True
+    if order.entry_id:
+        return order.entry_id == volume.origin
+    kept = [each for _node, each in view.kept()]
+    return _source_id(view, order, kept) in (0, volume.origin)
 
 
 def already_back(view: ClusterView, order: Undelete) -> VolumeEntry | None:
     """Return the volume that this order has made before. Refuse a name that another one has."""
     what, live = f"Cannot undelete {order.name}.", view.catalogue.named(order.new_name)
-    if live is not None and live.origin and _source_id(view, order) in (0, live.origin):
+    if live is not None and _is_made_by(view, order, live):
         return live
     if live is not None or orders.in_files(view, order.new_name):
         why = f"the cluster has a volume named {order.new_name}"
@@ -78,49 +118,136 @@ def _why_displaced(view: ClusterView, stray: VolumeEntry) -> str:
     return ""
 
 
-def choose(view: ClusterView, order: Undelete) -> tuple[str, Kept]:
-    """Return the best kept replica, and its node."""
-    name, what, listing = order.name, f"Cannot undelete {order.name}.", "replctl list --deleted"
+def choose(view: ClusterView, order: Undelete, inventories: Inventories) -> Choice:
+    """Return the newest copy of the volume, or the one that the operator has named.
+
+    Refuse if the best copy that can be used now is not certain to be the newest one.
+    """
     if order.node:
         placement.require_node(view, order.node)
-    source_id = _source_id(view, order)
-    copies = [
-        (node, kept)
-        for node, kept in view.kept()
-        if (kept.entry_id, kept.name) == (source_id, name) and order.node in ("", node)
-    ]
-    copies.sort(key=lambda each: (list(Worth).index(each[1].worth), -each[1].counter, each[0]))
-    lines = [
-        f"the replica on {node} is {kept.worth.value}{'' if view.is_up(node) else ', and down'}"
-        for node, kept in copies
-    ]
-    if (entry := view.catalogue.volumes.get(source_id)) is not None and entry.is_deleted:
-        lines += [
-            f"{each.node} is down, or has not put its replica away yet"
-            for each in entry.replicas
-            if not view.is_up(each.node) or view.report_of(name, each)
-            if all(kept.id != each.id for _node, kept in copies)
-        ]
-    ready = [(node, kept) for node, kept in copies if view.is_up(node) and kept.worth.is_usable]
+    named = kept_copies.with_name(view, inventories, order.name)
+    source_id = _source_id(view, order, [each.kept for each in named])
+    volume = view.catalogue.volumes.get(source_id)
+    copies = _comparable(order, source_id, named)
+    if volume is not None and volume.name == order.name:
+        copies += kept_copies.outstanding(view, inventories, volume, named)
+    copies = kept_copies.ranked(copies)
+    meant = [each for each in copies if _is_meant(order, each)]
+    ready = [each for each in meant if each.is_ready and each.kept.entry_id == source_id]
+    what = f"Cannot undelete {order.name}."
+    listing = "\n".join(_describe(each, copies) for each in copies)
     if not ready:
-        why = "\n".join(lines) or "no node keeps a replica of the last volume with that name"
-        raise NoSuchThing(what, why, listing, code="NOT_KEPT")
-    if ready[0][1].worth is not Worth.CURRENT and not order.loses_data:
-        words = [f"--id {order.entry_id:016x}"] * bool(order.entry_id)
-        words += [f"--from {order.node}"] * bool(order.node)
-        words += [f"--as {order.new_name}"] * (order.new_name != name)
-        advice = (
-            f"bring back a node with a current replica; or lose the writes that the one on "
-            f"{ready[0][0]} may lack:  replctl undelete {' '.join([name, *words])} --lose-data"
-        )
-        raise Refused(what, "\n".join(lines), advice, code="KEPT_NOT_CURRENT")
-    return ready[0]
+        why = listing or "no node keeps a replica of the last volume with that name"
+        raise NoSuchThing(what, why, _advice_without_copy(order, copies, volume), code="NOT_KEPT")
+    best = ready[0]
+    is_current = kept_copies.is_current(best, copies, volume)
+    is_accepted = is_current or order.loses_data
+    if kept_copies.passed_over(best, meant):
+        code = "KEPT_AMBIGUOUS" if is_accepted else "KEPT_NOT_CURRENT"
+        raise Refused(what, listing, _advice_to_choose(order, copies, volume), code=code)
+    if not is_accepted:
+        advice = _advice_to_choose(order, copies, volume, best)
+        raise Refused(what, listing, advice, code="KEPT_NOT_CURRENT")
+    return Choice(best, tuple(kept_copies.to_spare(best, copies)))
+
+
+def _comparable(order: Undelete, source_id: int, named: Sequence[KeptCopy]) -> list[KeptCopy]:
+    """Return the copies of one volume, and without an id also those that may belong to it.
+
+    A file that no metadata and no entry describes has its own id in place of a volume's.
+    """
+    anonymous = {each.kept.id for each in named if each.kept.id == each.kept.entry_id}
+    if order.entry_id:
+        anonymous = set()
+    if source_id in anonymous:
+        return list(named)
+    return [each for each in named if each.kept.entry_id in (source_id, *anonymous)]
+
+
+def _is_meant(order: Undelete, copy: KeptCopy) -> bool:
+    """Return whether a copy is among those to which `--id` and `--from` narrow the choice."""
+    kept = copy.kept
+    return order.entry_id in (0, kept.entry_id, kept.id) and order.node in ("", copy.node)
+
+
+def _describe(copy: KeptCopy, copies: Sequence[KeptCopy]) -> str:
+    """Return one line with all that is known of a copy."""
+    kept = copy.kept
+    facts = [kept.cause.value, f"its data is {kept.worth.value}"]
+    if kept.counter:
+        facts.append(f"generation {kept.counter}")
+    if copy.snapshots:
+        facts.append(f"snapshots: {len(copy.snapshots)}")
+    for other in copies:
+        is_newer = kept_copies.covers(other, copy) and not kept_copies.covers(copy, other)
+        if is_newer and kept.worth is not Worth.INCOMPLETE:
+            facts.append(f"{other.kept.id:016x} has all its writes")
+            break
+    if obstacle := _obstacle_of(copy):
+        facts.append(obstacle)
+    return f"{kept.id:016x} on {copy.node}: {', '.join(facts)}"
+
+
+def _obstacle_of(copy: KeptCopy) -> str:
+    if copy.kept.worth is Worth.MISSING and not copy.obstacle:
+        return f"its disk may not be mounted on {copy.node}"
+    return copy.obstacle
+
+
+def _advice_without_copy(
+    order: Undelete, copies: Sequence[KeptCopy], volume: VolumeEntry | None
+) -> str:
+    if any(each.is_ready for each in copies):
+        return _advice_to_choose(order, copies, volume)
+    absent = [each for each in copies if each.kept.worth is not Worth.INCOMPLETE]
+    if absent:
+        return f"{_advice_to_wait(absent)};  see:  replctl list --deleted"
+    return "replctl list --deleted;  or restore a backup:  replctl backup list STORE"
+
+
+def _advice_to_wait(absent: Sequence[KeptCopy]) -> str:
+    causes = dict.fromkeys(map(_obstacle_of, absent))
+    return f"repeat the command when the newest copy is available ({'; '.join(causes)})"
+
+
+def _advice_to_choose(
+    order: Undelete,
+    copies: Sequence[KeptCopy],
+    volume: VolumeEntry | None,
+    only: KeptCopy | None = None,
+) -> str:
+    """Return a command for each usable copy that no earlier one covers, or for `only`.
+
+    A copy that is absent and may be newer is named first.
+    """
+    offered = [only] if only else []
+    for copy in () if only else copies:
+        if copy.is_ready and not any(kept_copies.covers(each, copy) for each in offered):
+            offered.append(copy)
+    steps = []
+    rivals = kept_copies.passed_over(offered[0], copies)
+    if absent := [each for each in rivals if not each.is_ready]:
+        steps.append(_advice_to_wait(absent))
+    for copy in offered:
+        command = f"replctl undelete {order.name} --id {copy.kept.id:016x}"
+        if order.new_name != order.name:
+            command += f" --as {order.new_name}"
+        if kept_copies.is_current(copy, copies, volume):
+            steps.append(f"use the copy on {copy.node}:  {command}")
+        else:
+            loss = "without the writes that it may lack"
+            steps.append(f"use the copy on {copy.node}, {loss}:  {command} --lose-data")
+    return "   Or ".join(steps)
 
 
 def revive(
-    view: ClusterView, order: Undelete, node: str, kept: Kept, random_id: RandomId
+    view: ClusterView, order: Undelete, choice: Choice, kept: Kept, random_id: RandomId
 ) -> tuple[VolumeEntry, list[str]]:
-    """Return the new volume, and a note for each setting that it does not get."""
+    """Return the new volume, and notes on the spared copies and the settings that it does not get.
+
+    kept: the chosen copy as its node has reserved it, with its settings.
+    """
+    node = choice.chosen.node
     name, replica_id = order.new_name, random_id()
     file = os.path.join(os.path.dirname(kept.backing), name + file_suffix(replica_id))
     first = PlacedReplica(
@@ -142,6 +269,7 @@ def revive(
         filesystem=kept.filesystem,
         pvc=kept.pvc,
         origin=kept.entry_id,
+        provenance=Provenance(node, kept.id, tuple(each.kept.id for each in choice.spared)),
         revival=Revival(node, kept.id),
     )
     if (old := view.catalogue.volumes.get(kept.entry_id)) is not None:
@@ -149,7 +277,19 @@ def revive(
     second, room_notes = _second_replica(view, volume, kept, random_id)
     volume = replace(volume, replicas=(first, second))
     settings, notes = _usable_settings(view, volume, kept)
-    return replace(volume, settings=settings), room_notes + notes
+    return replace(volume, settings=settings), [*_spared_notes(view, choice), *room_notes, *notes]
+
+
+def _spared_notes(view: ClusterView, choice: Choice) -> list[str]:
+    notes = []
+    for copy in choice.spared:
+        note = f"The copy {copy.kept.id:016x} on {copy.node} may have data that this one lacks."
+        if view.older_than_0_5([copy.node]):
+            note += f" It expires as usual unless you upgrade {copy.node}:"
+        else:
+            note += " It is kept until you erase it:"
+        notes.append(f"{note}  replctl list {copy.kept.name} --deleted")
+    return notes
 
 
 def _second_replica(
@@ -168,7 +308,10 @@ def _second_replica(
     ]
     former = [node for node in (old.nodes if old else ()) if node in others]
     used = {(each.node, each.backing) for e in view.catalogue.live for each in e.named_replicas}
+    assert volume.provenance is not None
     for node, each in view.kept():
+        if each.id in volume.provenance.spared or spared_for(each, view.catalogue):
+            continue
         is_twin = (each.entry_id, each.cause) == (
             kept.entry_id,
             DiscardCause.DELETED,

@@ -120,14 +120,22 @@ def is_needless(kept: Kept, catalogue: Catalogue) -> bool:
     return entry is not None and entry.deletion is not None and entry.deletion.is_undo
 
 
+def spared_for(kept: Kept, catalogue: Catalogue) -> VolumeEntry | None:
+    """Return a volume that was undeleted from another copy, and may lack data of this one."""
+    for volume in catalogue.volumes.values():
+        if volume.provenance is not None and kept.id in volume.provenance.spared:
+            return volume
+    return None
+
+
 def order_for(kept: Kept, catalogue: Catalogue) -> PurgeOrder | None:
     """Return the deletion that lets a replica expire and yield. Without one, that needs a proof."""
     entry = catalogue.volumes.get(kept.entry_id)
     is_deleted = kept.cause is DiscardCause.DELETED or (entry is not None and entry.is_deleted)
-    is_given_up = (is_deleted and kept.cause is not DiscardCause.FOUND) or is_purged(
-        kept, catalogue
-    )
-    return PurgeOrder(kept.entry_id) if is_given_up else None
+    may_expire = is_deleted and kept.cause is not DiscardCause.FOUND
+    if is_purged(kept, catalogue) or (may_expire and spared_for(kept, catalogue) is None):
+        return PurgeOrder(kept.entry_id)
+    return None
 
 
 def is_wanted_back(kept: Kept, node: str, catalogue: Catalogue) -> bool:

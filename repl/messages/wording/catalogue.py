@@ -69,8 +69,8 @@ CODES = {
     ),
     "REPLICA_KEPT": Code(
         error="A former replica may hold data that the volume lacks, so it is not deleted.",
-        remedy="Copy what you need from its backing, then run `replctl delete VOL --former-on "
-        "NODE`, which deletes it for good.",
+        remedy="Copy what you need from its backing, then run `replctl delete VOL --purge "
+        "--id ID` with its id from `replctl list --deleted`, which deletes it for good.",
     ),
     "CREATION_LOST": Code(
         error="The node that was to create a volume on one replica has lost its state.",
@@ -94,6 +94,16 @@ CODES = {
         error="The kept replica may lack writes from before the deletion.",
         remedy="Bring back the node with a current replica. Otherwise repeat the command with "
         "`--lose-data`, which gives up the missing writes.",
+    ),
+    "KEPT_AMBIGUOUS": Code(
+        error="Another kept replica is, or may be, newer than the best one that can be used now.",
+        remedy="Bring back the node or the disk that the message names. Otherwise choose one of "
+        "the listed copies with `--id ID`. The others are kept.",
+    ),
+    "VOLUME_IS_LIVE": Code(
+        error="`delete --purge --id` has named a volume that is not deleted.",
+        remedy="To erase one kept copy, pass its id from `replctl list --deleted`. To erase the "
+        "volume itself, leave `--id` out.",
     ),
     "KEPT_YIELDED": Code(
         event=("warning", "A replica in the wastebasket was erased early, for its room."),

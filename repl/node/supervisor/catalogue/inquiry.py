@@ -7,11 +7,15 @@ import contextlib
 from collections.abc import Iterable
 from typing import Final, Protocol
 
+from repl.api.cluster_commands import KeptInventory
 from repl.api.commands import JsonObject, SnapshotList
 from repl.api.declaration import Command
 from repl.api.schema import VolumeStatus
+from repl.cluster.catalogue import encoding
 from repl.cluster.catalogue.answers import Answer, Answers
 from repl.cluster.catalogue.entries import VolumeEntry
+from repl.cluster.catalogue.kept_copies import Inventories, Inventory
+from repl.cluster.catalogue.reports import ClusterView
 from repl.messages.errors import ReplError
 from repl.node.supervisor.catalogue import reporting
 from repl.node.supervisor.remote_nodes import RemoteNodes
@@ -63,6 +67,19 @@ class Inquiry:
         except ReplError as error:
             return Answer() if error.code == "NO_SUCH_VOLUME" else None
         return reporting.answer_of(status, node, volume)
+
+    async def inventories(self, view: ClusterView, name: str) -> Inventories:
+        """Ask each node that is up, and can tell, what it keeps of the volumes with this name."""
+        older = view.older_than_0_5(view.reports)
+        asked = [node for node in view.keepers() if view.is_up(node) and node not in older]
+        found = await asyncio.gather(*(self._inventory(node, name) for node in asked))
+        return dict(zip(asked, found, strict=True))
+
+    async def _inventory(self, node: str, name: str) -> Inventory | None:
+        with contextlib.suppress(ReplError, encoding.Unreadable):
+            reply = await self.run(node, KeptInventory(name=name), "", ANSWER_TIMEOUT_S)
+            return encoding.decode(Inventory, reply["found"])
+        return None
 
     async def snapshots(self, volume: VolumeEntry, node: str) -> JsonObject | None:
         """Return a node's list of the volume's snapshots; None if it does not give one."""

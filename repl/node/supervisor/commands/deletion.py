@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import AsyncIterator, Iterable, Iterator
 from dataclasses import replace
@@ -12,7 +13,7 @@ from typing import Final
 from repl.api import cluster_commands as commands
 from repl.api.commands import JsonObject, ServicesStart, ServicesStop, caller_gone
 from repl.cluster.catalogue import answers as live
-from repl.cluster.catalogue import effects, encoding, orders, placement, undeleting
+from repl.cluster.catalogue import effects, encoding, kept_copies, orders, placement, undeleting
 from repl.cluster.catalogue.answers import Answers
 from repl.cluster.catalogue.effects import Lag
 from repl.cluster.catalogue.entries import Deletion, VolumeEntry
@@ -35,10 +36,15 @@ async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
     member = ordering.member_of(call, f"replctl volume remove {command.name}")
     entry_id = ordering.id_in(command)
     view = await member.copy.settled()
+    if (copy := kept_copies.with_id(view, command.name, entry_id)) is not None:
+        return await _erase_copy(member, view, command, *copy)
     if command.former_on:
         return await _erase_former(member, view, command, entry_id)
     is_final = command.purge and not command.only_wait
     entry = orders.to_delete(view, command.name, entry_id, must_be_unique=is_final)
+    # A node that passes a deletion on to the primary has made this check, and always adds the id.
+    if is_final and entry_id and not (command.is_live or command.here):
+        orders.require_purgeable(view, entry)
     is_changed = False
     if not (entry.is_deleted or command.only_wait):
         answers = await _await_unused(member, entry)
@@ -88,6 +94,7 @@ async def _delete_on(
     If the primary dies meanwhile, its services are not left stopped.
     """
     given: JsonObject = {**vars(command), "id": f"{entry.id:016x}", "here": True}
+    given.pop("is_live", None)  # release 0.4 would refuse it
     order = commands.ClusterDelete(**given)
     try:
         return await member.inquiry.run(primary, order, "", SERVICES_TIMEOUT_S, call.caller_fd)
@@ -153,6 +160,32 @@ async def _vacated_on(member: Member, entry: VolumeEntry, primary: str) -> Async
         raise
 
 
+async def _erase_copy(
+    member: Member, view: ClusterView, command: commands.ClusterDelete, node: str, kept: Kept
+) -> JsonObject:
+    """Erase one kept replica, which its own id names. Its volume and other copies stay."""
+    result = {"id": f"{kept.entry_id:016x}", "notes": []}
+    if command.only_wait:  # the erasure has ended before its request was answered
+        return ordering.progress([], False) | result
+    kept_copies.require_erasable(view, node, kept, command.former_on, is_purge=command.purge)
+    order = commands.KeptErase(entry_id=kept.entry_id, by=command.operator)
+    if not view.older_than_0_5([node]):
+        order = commands.KeptErase(**vars(order), kept_id=kept.id)
+    is_changed = bool((await member.inquiry.run(node, order))["count"])
+
+    def lags_of(view: ClusterView) -> list[Lag]:
+        is_listed = kept_copies.with_id(view, kept.name, kept.id) is not None
+        return [Lag(node, "it still reports the copy")] if is_listed else []
+
+    # The node has confirmed the erasure. This wait only keeps the next listing from showing it.
+    view, _lags = await ordering.wait(member, math.ceil(ordering.REPORT_AGE_S), lags_of)
+    others = [n for n, each in view.kept() if each.entry_id == kept.entry_id and each.id != kept.id]
+    if others:
+        note = f"Other copies stay on {' and '.join(others)}:  replctl list {kept.name} --deleted"
+        result["notes"] = [note]
+    return ordering.progress([], is_changed) | result
+
+
 async def _erase_former(
     member: Member, view: ClusterView, command: commands.ClusterDelete, entry_id: int
 ) -> JsonObject:
@@ -212,14 +245,15 @@ async def undelete(call: Call, command: commands.ClusterUndelete) -> JsonObject:
     elif (made := undeleting.already_back(view, order)) is not None:
         entry = made
     else:
-        node, listed = undeleting.choose(view, order)
-        reserved = await member.inquiry.run(node, commands.KeptReserve(kept_id=listed.id))
+        choice = undeleting.choose(view, order, await member.inquiry.inventories(view, order.name))
+        reservation = commands.KeptReserve(kept_id=choice.chosen.kept.id)
+        reserved = await member.inquiry.run(choice.chosen.node, reservation)
         kept = encoding.decode(Kept, reserved["kept"])
 
         def decide(view: ClusterView) -> VolumeEntry:
             if (made := undeleting.already_back(view, order)) is not None:
                 return made
-            entry, notes[:] = undeleting.revive(view, order, node, kept, random_id)
+            entry, notes[:] = undeleting.revive(view, order, choice, kept, random_id)
             return entry
 
         entry, is_changed = await ordering.change(member, decide)
@@ -230,6 +264,13 @@ async def undelete(call: Call, command: commands.ClusterUndelete) -> JsonObject:
 
     view, lags = await ordering.wait(member, command.wait_s, lags_of)
     return ordering.result(view, entry, lags, is_changed, notes)
+
+
+@handles(commands.KeptInventory)
+async def inventory(call: Call, command: commands.KeptInventory) -> JsonObject:
+    wastebasket = ordering.member_of(call, "replctl status").wastebasket
+    with _explained(call):
+        return {"found": encoding.encode(await wastebasket.inventory(command.name))}
 
 
 @handles(commands.KeptReserve)
@@ -243,7 +284,8 @@ async def reserve(call: Call, command: commands.KeptReserve) -> JsonObject:
 async def erase(call: Call, command: commands.KeptErase) -> JsonObject:
     wastebasket = ordering.member_of(call, "replctl status").wastebasket
     with _explained(call):
-        return {"count": await wastebasket.erase_former(command.entry_id, command.operator)}
+        count = await wastebasket.erase_former(command.entry_id, command.kept_id, command.operator)
+    return {"count": count}
 
 
 @handles(commands.MakeRoom)

@@ -26,6 +26,7 @@ from typing import Final
 from repl.cluster.catalogue import encoding
 from repl.cluster.catalogue.encoding import Unreadable
 from repl.cluster.catalogue.entries import PlacedReplica, VolumeEntry
+from repl.cluster.catalogue.kept_copies import KeptFacts, history_of
 from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth, worth_of
 from repl.config import kinds
 from repl.config.constants import NAME_PATTERN
@@ -243,6 +244,17 @@ def read_item(state_dir: str, kept: Kept) -> Item:
         kept = replace(kept, worth=Worth.MISSING)
     ancestry = _read_ancestry(state_dir, kept)
     return Item(kept, record, snapshots if area_id else (), used_bytes, ancestry)
+
+
+def facts_of(item: Item) -> KeptFacts:
+    """Return a kept replica with its lineage, as another node needs it to rank the copies."""
+    kept = replace(item.kept, settings={})
+    if item.record is None or kept.cause is DiscardCause.FOUND:
+        return KeptFacts(kept)
+    history = history_of(item.record, boot_id(), (each.id for each in item.snapshots or ()))
+    if history is None:  # a half copy is of no use, even if its disk comes back
+        return KeptFacts(replace(kept, worth=Worth.INCOMPLETE))
+    return KeptFacts(kept, history)
 
 
 def read_all(state_dir: str, known: Mapping[int, Item]) -> dict[int, Item]:

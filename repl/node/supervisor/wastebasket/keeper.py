@@ -13,6 +13,7 @@ from typing import Final
 
 from repl.cluster.catalogue import wastebasket as rules
 from repl.cluster.catalogue.entries import Catalogue, PlacedReplica, Trouble, VolumeEntry
+from repl.cluster.catalogue.kept_copies import Inventory
 from repl.cluster.catalogue.reports import KeptReport
 from repl.cluster.catalogue.wastebasket import (
     DiscardCause,
@@ -115,6 +116,11 @@ class Wastebasket:
         if kept.worth is Worth.MISSING:
             why = f"{kept.backing} is missing on {self._name}, as if its disk were not mounted"
             return self._staying(kept, why, "mount that disk", "forgets it, if that disk is lost")
+        if (heir := self._heir_lacking(kept)) is not None:
+            why = f"{kept.backing} on {self._name} may have data that {heir.name} lacks"
+            words = f"{kept.name} --id {kept.id:016x} --as NAME --lose-data"
+            first = f"to look at it:  replctl undelete {words}"
+            return self._staying(kept, f"{why}, which was undeleted", first, is_final=True)
         if kept.id in self._troubles:
             return self._troubles[kept.id]
         if self._is_given_up(item):
@@ -127,10 +133,18 @@ class Wastebasket:
             return self._staying(kept, why, "copy what you need from it")
         return Trouble("REPLICA_KEPT", f"{self._name} has not checked the volume yet")
 
+    def _heir_lacking(self, kept: Kept) -> VolumeEntry | None:
+        """Return the undeleted volume for whose sake a replica of a deleted one stays."""
+        catalogue = self._catalogue
+        entry = catalogue.volumes.get(kept.entry_id)
+        if (entry is not None and not entry.is_deleted) or rules.is_purged(kept, catalogue):
+            return None
+        return rules.spared_for(kept, catalogue)
+
     def _staying(
         self, kept: Kept, why: str, first: str, does: str = "deletes it", *, is_final: bool = False
     ) -> Trouble:
-        words = f"{kept.name} --id {kept.entry_id:016x} --former-on {self._name}"
+        words = f"{kept.name} --purge --id {kept.id:016x}"
         advice = f"{first}; or this {does}:  replctl delete {words} --confirm {kept.name}"
         return Trouble("REPLICA_KEPT", why, advice, is_final)
 
@@ -206,6 +220,14 @@ class Wastebasket:
             await self._publish()
         self._woken.set()
 
+    async def inventory(self, name: str) -> Inventory:
+        """Return what this node has now of the volumes with one name."""
+        async with self._turn:
+            await self._scan()
+            items = [each for each in self._items.values() if each.kept.name == name]
+            held = tuple(each.id for each in self._node.held())
+            return Inventory(tuple(map(files.facts_of, items)), held)
+
     async def reserve(self, kept_id: int) -> Kept:
         """Check that a replica can be brought back, and keep it from yielding for a while."""
         async with self._turn:
@@ -218,7 +240,7 @@ class Wastebasket:
             except (ReplError, OSError) as failure:
                 error = failure if isinstance(failure, ReplError) else _unusable(failure)
                 what = f"The replica of {item.kept.name} that {self._name} keeps cannot be opened."
-                advice = "use another one with --from NODE:  replctl list --deleted"
+                advice = "use another one with --id ID:  replctl list --deleted"
                 raise Refused(what, f"{error.what} {error.why}", advice, code=error.code) from None
             self._reserved_until_s[kept_id] = time.monotonic() + RESERVED_S
             await self._publish()
@@ -236,12 +258,13 @@ class Wastebasket:
             self._items.pop(kept_id, None)
         self._woken.set()
 
-    async def erase_former(self, entry_id: int, by: str) -> int:
-        """Erase, on an order, what is kept here of a volume. Return the number of replicas."""
+    async def erase_former(self, entry_id: int, kept_id: int, by: str) -> int:
+        """Erase what is kept here of a volume, or only one replica. Return how many are gone."""
         await self._node.refresh()
         async with self._turn:
             await self._scan()
             named = [each for each in self._items.values() if each.kept.entry_id == entry_id]
+            named = [each for each in named if kept_id in (0, each.kept.id)]
             for item in named:
                 if self._is_reserved(item.kept):
                     what = f"{item.kept.name} is not deleted on {self._name}."
@@ -278,10 +301,8 @@ class Wastebasket:
         if (order := rules.order_for(kept, catalogue)) is not None:
             self._troubles.pop(kept.id, None)
             return order
-        if (
-            kept.cause is DiscardCause.FOUND
-            or (entry := catalogue.volumes.get(kept.entry_id)) is None
-        ):
+        entry = catalogue.volumes.get(kept.entry_id)
+        if kept.cause is DiscardCause.FOUND or entry is None or entry.is_deleted:
             return None
         proof = await self._node.prove(entry)
         why = proof.why if isinstance(proof, Trouble) else door.objection(item, proof)
