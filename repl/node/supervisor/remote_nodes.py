@@ -76,7 +76,7 @@ class RemoteNodes:
         To the callee, the caller has left once this call has ended or is cancelled, or once the
         connection `caller_fd` has hung up.
         """
-        arguments = {key: value for key, value in vars(command).items() if key != "by"}
+        arguments = _arguments_of(command)
         request = {"verb": command.verb, "volume": volume, "args": arguments, "by": command.by}
         calling = self._call(node, request, timeout_s or command.timeout_s + MARGIN_S)
         if caller_fd is None:
@@ -142,6 +142,20 @@ class RemoteNodes:
             offer_s=timeout_s,
         )
         return CallConnection(await dialer.connect_once())
+
+
+def _arguments_of(command: Command) -> JsonObject:
+    """Return the arguments that differ from their defaults.
+
+    An older node refuses an argument that it does not know. So it runs a request that does not use
+    a later argument, and never mistakes a dry run for the real request.
+    """
+    kind = type(command)
+    return {
+        key: value
+        for key, value in vars(command).items()
+        if key != "by" and not (hasattr(kind, key) and value == getattr(kind, key))
+    }
 
 
 def _result_of(reply: dict[str, Any]) -> JsonObject:
