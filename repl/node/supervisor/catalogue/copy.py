@@ -32,6 +32,13 @@ def random_id() -> int:
     return secrets.randbits(63) or 1
 
 
+def require_fitting(entry: NodeEntry | VolumeEntry) -> None:
+    """Raise UsageError if an entry is too large for the catalogue."""
+    if len(encoding.encode(entry)) > ENTRY_BYTES_MAX:
+        why = f"they take over {ENTRY_BYTES_MAX} bytes"
+        raise UsageError(f"The settings of {entry.name} cannot be used.", why)
+
+
 class Copy:
     """The catalogue as this node knows it. `on_change` is called when an entry has changed."""
 
@@ -137,9 +144,8 @@ class Copy:
         counter = max(entry.counter, known.counter if known else 0) + 1
         new = replace(entry, counter=counter, nonce=random_id())
         assert not isinstance(known, type(new)) or newer(known, new) is new, "an entry goes back"
-        if not isinstance(new, Horizon) and len(encoding.encode(new)) > ENTRY_BYTES_MAX:
-            why = f"they take over {ENTRY_BYTES_MAX} bytes"
-            raise UsageError(f"The settings of {entry.name} cannot be used.", why)
+        if not isinstance(new, Horizon):
+            require_fitting(new)
         try:
             if not await self.etcd.write([new]):
                 return None
