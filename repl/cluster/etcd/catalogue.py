@@ -11,7 +11,6 @@ on the whole catalogue as it is then.
 
 from __future__ import annotations
 
-import contextlib
 import math
 import secrets
 import time
@@ -55,6 +54,14 @@ class EtcdCatalogue:
         #: By node: the version of the report in `reports`.
         self._versions: dict[str, str] = {}
         self._own_beat = ""
+        #: Since when the polls have gone on without a gap.
+        self.watched_s = -math.inf
+        #: By node: a time after which it has certainly written its present heartbeat.
+        self._heard_s: dict[str, float] = {}
+        #: The same for the heartbeat that names the report in `reports`.
+        self._confirmed_s: dict[str, float] = {}
+        #: The nodes whose newest report could not be read, so that `reports` has an older one.
+        self._unread: set[str] = set()
 
     async def poll(self) -> None:
         """Read the heartbeats, and the entries that have changed."""
@@ -89,8 +96,13 @@ class EtcdCatalogue:
     def _take_beats(self, beats: dict[str, str], now_s: float) -> None:
         # A node that could not reach etcd either must not count as silent for that time.
         has_watched = now_s - self.polled_s < DOWN_AFTER_S
+        if not has_watched:
+            self.watched_s = now_s
         for node, text in beats.items():
             before, since_s = self._beats.get(node, ("", now_s))
+            # Both times are from that node's clock. A restored etcd has an earlier one.
+            if _time_of(text) > _time_of(before):
+                self._heard_s[node] = self.polled_s
             if text != before and before:
                 since_s = now_s
             elif not (before and has_watched):
@@ -108,6 +120,16 @@ class EtcdCatalogue:
             node: max(0.0, self.polled_s - since_s) for node, (_, since_s) in self._beats.items()
         }
 
+    def unconfirmed(self, since_s: float = -math.inf) -> frozenset[str]:
+        """Return the nodes that have not renewed their report since then, and while this one polls.
+
+        A heartbeat that is merely found in etcd proves nothing: its node may have died since.
+        """
+        since_s = max(since_s, self.watched_s)
+        return frozenset(
+            node for node in self.reports if self._confirmed_s.get(node, -math.inf) < since_s
+        )
+
     def has_report(self, node: str, version: str) -> bool:
         """Return whether etcd has this version of a node's report, by the last poll."""
         return self._beats.get(node, ("", 0.0))[0].partition(" ")[0] == version
@@ -116,14 +138,20 @@ class EtcdCatalogue:
         """Read the reports that have changed, by the last poll."""
         versions = {node: text.partition(" ")[0] for node, (text, _) in self._beats.items()}
         changed = [node for node, each in versions.items() if each != self._versions.get(node)]
-        if not changed:
-            return
-        only = changed[0] if len(changed) == 1 else ""
-        texts, _ = await self._client.read_prefix(f"{self._prefix}reports/{only}")
-        for node in changed:
-            with contextlib.suppress(KeyError, Unreadable):
-                self.reports[node] = encoding.decode(NodeReport, texts[node.removeprefix(only)])
-            self._versions[node] = versions[node]
+        if changed:
+            only = changed[0] if len(changed) == 1 else ""
+            texts, _ = await self._client.read_prefix(f"{self._prefix}reports/{only}")
+            for node in changed:
+                self._take_report(node, texts.get(node.removeprefix(only), ""))
+                self._versions[node] = versions[node]
+        self._confirmed_s = {n: each for n, each in self._heard_s.items() if n not in self._unread}
+
+    def _take_report(self, node: str, text: str) -> None:
+        try:
+            self.reports[node] = encoding.decode(NodeReport, text)
+            self._unread.discard(node)
+        except Unreadable:
+            self._unread.add(node)
 
     async def write(self, entries: Sequence[Entry]) -> bool:
         """Store entries, unless any has changed since the last poll. Return whether it did."""
