@@ -76,8 +76,9 @@ def join(bundle: Bundle, root: Path, *, overwrite: bool, start: bool) -> Joined:
             backups = _install(plan)
             if is_started := start and is_managed:
                 host.run_all(_systemctl_commands(plan))
-    if is_started and is_new_node:
-        arrival.wait_listed(plan.voters, bundle.machine)
+    if is_started:
+        # While the machines are joined anew one by one, their voters may not form one cluster.
+        _await_arrival(plan, expects_report=is_new_node or not overwrite)
     return Joined(
         machine=bundle.machine.name,
         written=[str(root / name) for name in plan.writes],
@@ -87,6 +88,15 @@ def join(bundle: Bundle, root: Path, *, overwrite: bool, start: bool) -> Joined:
         volumes=plan.volumes,
         warnings=plan.warnings,
     )
+
+
+def _await_arrival(plan: JoinPlan, *, expects_report: bool) -> None:
+    """Return once the units that were started have shown that they work. Raises ReplError."""
+    machine = plan.bundle.machine
+    if files.VOTER_UNIT in plan.units:
+        arrival.wait_for_voter(machine)
+    if expects_report and plan.voters and plan.config and plan.config.cluster:
+        plan.warnings += arrival.wait_listed(plan.voters, machine)
 
 
 def _check_machine(plan: JoinPlan) -> None:
