@@ -14,7 +14,7 @@ from repl.api.finding import Level
 from repl.api.schema import VolumeStatus
 from repl.cli import parameters
 from repl.cli.output import Session, pass_session
-from repl.messages.errors import DaemonUnreachable, ReplError
+from repl.messages.errors import DaemonUnreachable, Refused, ReplError
 from repl.messages.sanitize import one_line
 
 #: After one of these errors, the same command would fail for every other volume too.
@@ -119,20 +119,20 @@ def _render(report: dict[str, Any], told: dict[tuple[str, ...], str]) -> str:
     return "\n".join(lines)
 
 
-def _all_names(session: Session) -> list[str]:
-    """Return this node's volumes, and those of the cluster's catalogue."""
-    status = session.client.status()
+def _all_names(session: Session) -> tuple[list[str], str]:
+    """Return this node's volumes and the catalogue's, and why some may be missing, or ""."""
+    status, stale = session.client.status(), ""
     names = [each["name"] for each in status.get("volumes", [])]
     if "cluster" in status:
-        names += [
-            each["name"] for each in session.client.run(ClusterList())["volumes"] if each["id"]
-        ]
-    return list(dict.fromkeys(names))
+        cluster = session.client.run(ClusterList())
+        names += [each["name"] for each in cluster["volumes"] if each["id"]]
+        stale = cluster["stale"]
+    return list(dict.fromkeys(names)), stale
 
 
 def _set_paused(session: Session, volume: str | None, verb: str) -> None:
     """Run `verb` on each volume. A volume that refuses does not keep it from the others."""
-    wanted = [volume] if volume else _all_names(session)
+    wanted, stale = ([volume], "") if volume else _all_names(session)
     done: list[str] = []
     failures: list[ReplError] = []
     for name in wanted:
@@ -151,6 +151,13 @@ def _set_paused(session: Session, volume: str | None, verb: str) -> None:
         outcome = f"{verb.capitalize()}d: {', '.join(done) or 'none'}. Not {verb}d: {left}."
         what = f"{first.what.rstrip('.')}. {outcome}"
         raise type(first)(what, first.why, first.next_step, code=first.code)
+    if stale:
+        raise Refused(
+            f"{verb.capitalize()}d: {', '.join(done) or 'none'}. The cluster may have more.",
+            f"the catalogue cannot be read: {stale}",
+            "replctl failover status;  then repeat the command",
+            code="CATALOGUE_UNAVAILABLE",
+        )
     sentence = f"The failover of {', '.join(done)} is {verb}d."
     sentence += " That is stored in etcd, and holds for both nodes."
     if verb == "pause":

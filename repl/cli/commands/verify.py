@@ -45,7 +45,7 @@ _OPTIONS = {
 
 @click.command()
 @parameters.optional_volume
-@click.option("--all", is_flag=True, help="Every volume, one after the other.")
+@click.option("--all", is_flag=True, help="Every volume of this node, one after the other.")
 @click.option("--rate", type=_RATE, help="Read at most RATE on each node, such as 200M.")
 @click.option("--for", metavar="TIME", type=DURATION, help="Stop after TIME, such as 2h.")
 @click.option("--offset", type=_SIZE, help="Begin at this byte.")
@@ -139,10 +139,11 @@ def _run_all(session: Session, given: dict[str, Any], plain: bool) -> int:
 
 
 def _can_be_checked(volume: dict[str, Any], given: dict[str, Any]) -> bool:
-    """Return whether --all includes a volume. A closed one with a peer gives its error."""
-    if not volume["peers"]:
-        return bool(volume.get("digests"))
-    return "--alone" not in given or volume.get("digests", True) is not None
+    """Return whether --all includes a volume. A closed one is included, and gives its error."""
+    if volume["peers"] and "--alone" not in given:
+        return True
+    # A volume that is not open does not say whether it has digests.
+    return volume.get("digests", True) is not None
 
 
 def _run(session: Session, name: str, given: dict[str, Any], plain: bool) -> dict[str, Any]:

@@ -103,3 +103,11 @@ def test_continue_on_a_primary_that_waits_for_a_grant_names_the_way_out(daemon, 
     daemon.on("POST", "/v1/volumes/r0/continue", refusal("CONTINUE_NOT_NEEDED"))
     error = replctl("--json", "continue", "r0").error()
     assert (error["code"], error["next"]) == ("CONTINUE_NOT_NEEDED", frozen["next"])
+
+
+@pytest.mark.parametrize("verb", ["pause", "resume"])
+def test_all_volumes_are_not_known_without_the_catalogue(daemon, replctl, verb):
+    daemon.serve_status(recorded.status() | {"cluster": {}})
+    daemon.on("GET", "/v1/cluster", (200, {"stale": "etcd does not answer", "volumes": []}))
+    result = replctl("--json", "failover", verb)
+    assert (result.exit_status, result.error()["code"]) == (5, "CATALOGUE_UNAVAILABLE")

@@ -190,3 +190,12 @@ def test_unusable_options_reach_no_daemon(
 ) -> None:
     assert replctl("verify", *arguments.split()).exit_status == 2
     assert daemon.requests == []
+
+
+def test_all_fails_for_a_volume_without_a_peer_that_is_not_open(
+    daemon: FakeDaemon, replctl: Operator
+) -> None:
+    volume = recorded.closed() | {"peers": []}
+    daemon.serve_status(recorded.status(volume))
+    daemon.on("POST", "/v1/volumes/r0/verify-start", (409, {"error": volume["problem"]}))
+    assert replctl("verify", "--all").exit_status == volume["problem"]["exit_status"]

@@ -359,3 +359,17 @@ def test_hanging_service_delays_no_other_volume_and_a_lone_node_resumes(short_fo
     finally:
         scripted.mend("hang-start-r1")
         node.clean_up()
+
+
+@pytest.mark.slow
+def test_a_secondary_that_cannot_reach_the_primary_does_not_claim_to_start_the_services(small_pair):
+    pair, alpha, beta = small_pair, small_pair.alpha, small_pair.beta
+    for node in pair.nodes:
+        configure(node, Scripted(node.folder).entry("a"))
+    pair.start_in_sync(primary=alpha)
+    wait_services(alpha, "running")
+    alpha.ctl_ok("services", "stop", "r0")
+    beta.ctl_ok("disconnect", "r0")
+    beta.wait_volume(lambda v: v["peers"][0]["connection_state"] != "connected", "is apart")
+    assert outcome(beta, "services", "start", "r0") == "PEER_NOT_IN_SYNC"
+    alpha.ctl_ok("services", "start", "r0")

@@ -273,11 +273,15 @@ class VolumeServices:
 
         In the other order, the primary would hand the volume over before it has tried.
         """
-        is_primary = (await self._worker.await_volume())["role"] == "primary"
+        status = await self._worker.await_volume()
+        is_primary = status["role"] == "primary"
         retry = RetryServices()
         here, there = partial(self._on_retry, retry), partial(self._calls.run, retry)
-        if self._theirs is None:
+        is_peer_primary = _is_connected(status) and status["export"]["primary"] == self._peer
+        if self._theirs is None and not is_peer_primary:
             await here()
+            if self._peer and not (is_primary or _is_connected(status)):
+                raise self._primary_not_told()
             return
         first, second = (here, there) if is_primary else (there, here)
         try:
@@ -285,6 +289,15 @@ class VolumeServices:
         finally:
             with contextlib.suppress(ReplError):  # the status shows it
                 await second()
+
+    def _primary_not_told(self) -> Refused:
+        volume, node, peer = self._site.volume, self._site.node, self._peer
+        return Refused(
+            f"The services of {volume} are not started. Only {node} has forgotten their failures.",
+            f"{node} is not primary, and is not connected to {peer}",
+            f"repeat the command on the primary:  replctl status {volume}",
+            code="PEER_NOT_IN_SYNC",
+        )
 
     async def _on_retry(self, _command: RetryServices) -> Message:
         self._next_handover.reset()
