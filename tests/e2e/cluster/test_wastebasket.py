@@ -111,7 +111,7 @@ def test_an_older_replica_comes_back_only_on_an_order_to_lose_data():
         wait_for(lambda: states(gamma) == both)
         assert code_of(gamma, "undelete", "db") == "KEPT_NOT_CURRENT"
         assert not listed(gamma)
-        ctl(gamma, "undelete", "db", "--lose-data")
+        ctl(gamma, "undelete", "db", "--from=beta", "--lose-data")
         assert transfer(beta, "db") == DATA
 
 

@@ -1,0 +1,216 @@
+"""Which kept copy an undelete uses, and what becomes of the others."""
+
+import itertools
+from dataclasses import replace
+
+import pytest
+
+from repl.cluster.catalogue import forgetting, kept_copies, undeleting, wastebasket
+from repl.cluster.catalogue.entries import (
+    Catalogue,
+    Deletion,
+    NodeEntry,
+    PlacedReplica,
+    Provenance,
+    VolumeEntry,
+)
+from repl.cluster.catalogue.kept_copies import Inventory, KeptFacts
+from repl.cluster.catalogue.reports import (
+    FEATURE_LEVEL,
+    ClusterView,
+    DiskReport,
+    KeptReport,
+    NodeReport,
+)
+from repl.cluster.catalogue.undeleting import Undelete
+from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth
+from repl.core.model.lineage import Generation, Origin
+from repl.core.model.record import VolumeRecord
+from repl.messages.errors import ReplError
+
+#: Each node's id, which is also the id of its replica.
+IDS = {"a": 1 << 40, "b": 2 << 40, "c": 3 << 40}
+REPLICAS = tuple(PlacedReplica(node, IDS[node], f"/srv/db.{node}.img") for node in "ab")
+TOMBSTONE = VolumeEntry(7, "db", 1 << 20, REPLICAS, is_deleted=True, deletion=Deletion(100))
+PLAIN = Undelete("db", "db")
+LOSING = replace(PLAIN, loses_data=True)
+
+
+def copy(node, *generations, worth=Worth.UNKNOWN, snapshots=(), **facts):
+    """Return a copy whose generations, oldest first, are written as their members' names."""
+    lineage = []
+    for counter, members in enumerate(generations, 1):
+        ids = tuple(sorted(IDS[each] for each in members))
+        identity = hash((counter, ids)) & (1 << 62) - 1
+        primary = IDS[members[0]]
+        lineage.insert(0, Generation(counter, identity, primary, ids, True, Origin.PROMOTED, 0))
+    record = VolumeRecord(IDS[node], 1 << 20, 9, tuple(lineage), boot_id="boot", **facts)
+    cause = DiscardCause.RETIRED if node == "c" else DiscardCause.DELETED
+    worth = Worth.OLDER if node == "c" else worth
+    kept = Kept(IDS[node], 7, "db", cause, worth, f"/srv/db.{node}.img", 1 << 20)
+    kept = replace(kept, counter=len(lineage))
+    return node, KeptFacts(kept, kept_copies.history_of(record, "boot", snapshots))
+
+
+def cluster(copies, *, down="", old="", entries=(TOMBSTONE,)):
+    """Return the view and the inventories."""
+    reports = {}
+    inventories = {}
+    for node in IDS:
+        own = tuple(facts for place, facts in copies if place == node)
+        reports[node] = NodeReport(
+            keep_s=60,
+            disks=(DiskReport("/srv", filesystem=1, capacity_bytes=1 << 30),),
+            wastebasket=tuple(KeptReport(each.kept) for each in own),
+            feature_level=0 if node in old else FEATURE_LEVEL,
+        )
+        if node not in down + old:
+            inventories[node] = Inventory(own)
+    catalogue = Catalogue().merged([*(NodeEntry(node, f"{node}:1") for node in IDS), *entries])
+    silent_s = {node: 99.0 if node in down else 0.0 for node in IDS}
+    return ClusterView(catalogue, reports, silent_s), inventories
+
+
+def outcome(copies, order=PLAIN, **state):
+    """Return the node of the chosen copy, or the code of the refusal."""
+    view, inventories = cluster(copies, **state)
+    try:
+        return undeleting.choose(view, order, inventories).chosen.node
+    except ReplError as error:
+        return error.code
+
+
+def undeleted(copies, order, **state):
+    """Return the view after an undelete, and the new volume."""
+    view, inventories = cluster(copies, **state)
+    choice = undeleting.choose(view, order, inventories)
+    random_id = itertools.count(100).__next__
+    volume, _notes = undeleting.revive(view, order, choice, choice.chosen.kept, random_id)
+    return replace(view, catalogue=view.catalogue.merged([volume])), volume
+
+
+MOVED = [copy("a", "ac", "ab"), copy("b", "ac", "ab"), copy("c", "ac")]
+BEHIND = [copy("a", "ab", "a"), copy("b", "ab")]
+DIVERGED = [copy("a", "ab", "a"), copy("b", "ab", "b")]
+
+
+@pytest.mark.parametrize("order", [PLAIN, LOSING])
+def test_the_last_replicas_outrank_a_retired_one_although_no_primary_was_asked(order):
+    assert outcome(MOVED, order) == "a"
+
+
+def test_the_replica_that_has_continued_alone_outranks_its_peer():
+    assert outcome([copy("a", "ab"), copy("b", "ab", "b")]) == "b"
+
+
+def test_a_replica_that_has_lost_its_cache_is_outranked_by_its_peer():
+    assert outcome([copy("a", "ab", cache_lost=True), copy("b", "ab")]) == "b"
+
+
+@pytest.mark.parametrize(
+    ("copies", "state"),
+    [
+        pytest.param(DIVERGED, {}, id="split-brain"),
+        pytest.param(BEHIND, {"down": "a"}, id="the newer one is down"),
+        pytest.param(BEHIND[1:], {"down": "a"}, id="a node has missed the deletion"),
+        pytest.param(MOVED, {"down": "ab"}, id="only the retired one is up"),
+        pytest.param(MOVED, {"old": "ab"}, id="release 0.4 tells no lineage"),
+        pytest.param([copy("a", "ab", "a", worth=Worth.MISSING), BEHIND[1]], {}, id="unmounted"),
+        pytest.param(
+            [copy("a", "ab", "a", everything_suspect=True), BEHIND[1]], {}, id="disk error"
+        ),
+    ],
+)
+def test_losing_data_is_no_choice_between_copies(copies, state):
+    assert outcome(copies, LOSING, **state) == "KEPT_AMBIGUOUS"
+
+
+def test_a_refusal_lists_each_copy_and_offers_each_fork():
+    view, inventories = cluster([*DIVERGED, copy("c", "ac")])
+    with pytest.raises(ReplError) as refusal:
+        undeleting.choose(view, PLAIN, inventories)
+    assert [node for node in IDS if f"{IDS[node]:016x} on" in refusal.value.why] == ["a", "b", "c"]
+    assert [node for node in IDS if f"--id {IDS[node]:016x}" in refusal.value.next_step] == [
+        "a",
+        "b",
+    ]
+
+
+def test_a_current_copy_needs_no_answer_from_its_peer():
+    assert outcome([copy("a", "ab", worth=Worth.CURRENT)], down="b") == "a"
+
+
+def test_a_copy_whose_peer_is_lost_may_lack_writes():
+    assert outcome(BEHIND[1:]) == "KEPT_NOT_CURRENT"
+
+
+@pytest.mark.parametrize("choice", [{"node": "b"}, {"entry_id": IDS["b"]}])
+def test_an_operator_may_choose_an_older_copy_only_by_accepting_the_loss(choice):
+    assert outcome(BEHIND, replace(PLAIN, **choice)) == "KEPT_NOT_CURRENT"
+    assert outcome(BEHIND, replace(LOSING, **choice)) == "b"
+
+
+def test_a_volumes_id_still_names_its_newest_copy():
+    assert outcome(MOVED, replace(PLAIN, entry_id=TOMBSTONE.id)) == "a"
+
+
+def test_a_slow_clock_does_not_bring_back_the_volume_from_before_an_undelete():
+    later = replace(TOMBSTONE, id=8, origin=7, deletion=Deletion(50), replicas=REPLICAS[1:])
+    node, facts = copy("b", "b", worth=Worth.CURRENT)
+    copies = [copy("a", "ab", worth=Worth.CURRENT)]
+    copies.append((node, replace(facts, kept=replace(facts.kept, entry_id=8))))
+    assert outcome(copies, entries=(TOMBSTONE, later)) == "b"
+
+
+def test_only_the_copies_that_the_chosen_one_covers_expire():
+    copies = [copy("a", "ac", "ab", "a"), copy("b", "ac", "ab"), copy("c", "ac")]
+    view, _volume = undeleted(copies, replace(LOSING, node="b"))
+    expires = {
+        node: bool(wastebasket.order_for(each.kept, view.catalogue)) for node, each in copies
+    }
+    assert (expires["a"], expires["c"]) == (False, True)
+
+
+def test_a_twin_with_a_snapshot_of_its_own_is_spared():
+    copies = [copy("a", "ab", snapshots=(1,)), copy("b", "ab", snapshots=(2,))]
+    assert undeleted(copies, PLAIN)[1].provenance.spared == (IDS["b"],)
+
+
+def test_the_device_of_a_spared_copy_is_not_overwritten():
+    copies = [
+        (node, replace(each, kept=replace(each.kept, is_device=True, backing="/dev/db")))
+        for node, each in DIVERGED
+    ]
+    _view, volume = undeleted(copies, replace(LOSING, node="a"))
+    assert not volume.replicas[1].is_device
+
+
+def test_a_purge_erases_a_spared_copy():
+    view, _volume = undeleted(DIVERGED, replace(LOSING, node="a"))
+    purged = replace(TOMBSTONE, deletion=Deletion(is_purged=True), counter=1)
+    assert wastebasket.order_for(DIVERGED[1][1].kept, view.catalogue.merged([purged]))
+
+
+def test_the_spared_copies_outlast_a_write_by_an_older_release():
+    view, volume = undeleted(DIVERGED, replace(LOSING, node="a"))
+    rewritten = replace(volume, provenance=None, counter=volume.counter + 1)
+    assert view.catalogue.merged([rewritten]).named("db").provenance == volume.provenance
+
+
+def test_the_tombstone_that_spares_a_copy_is_not_forgotten(monkeypatch):
+    monkeypatch.setattr(forgetting, "TOMBSTONES_KEPT", 0)
+    heir = replace(TOMBSTONE, id=8, replicas=(), provenance=Provenance("a", 1, (IDS["b"],)))
+    view, _inventories = cluster(DIVERGED[1:], entries=(TOMBSTONE, heir))
+    digest = forgetting.digest_of(view.catalogue)
+    reports = {node: replace(each, stored_digest=digest) for node, each in view.reports.items()}
+    assert forgetting.next_horizon(replace(view, reports=reports), 1000) is None
+
+
+def test_a_repeated_undelete_succeeds_only_for_the_same_copy():
+    order = replace(LOSING, entry_id=IDS["a"])
+    view, volume = undeleted(DIVERGED, order)
+    assert undeleting.already_back(view, order) == volume
+    for other in (replace(order, entry_id=IDS["b"]), replace(LOSING, node="b")):
+        with pytest.raises(ReplError) as refusal:
+            undeleting.already_back(view, other)
+        assert refusal.value.code == "VOLUME_EXISTS"
