@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from typing import Any, Final, cast
 
 from repl.api.schema import StandbyStatus
@@ -12,6 +13,8 @@ EVERY_S: Final = 30
 RESTORED_STEM: Final = "restored-"
 #: It precedes the id in the name of a restore that has left out what it could not read.
 SALVAGED_STEM: Final = "salvaged-"
+#: The kinds and names of the snapshots that a restore or an update of a standby leaves.
+_LEFTOVERS: Final = (("restored", RESTORED_STEM), ("rollback", "before-update-"))
 _BLANK: Final[dict[str, Any]] = {
     "store": "",
     "key_file": "",
@@ -48,6 +51,13 @@ def decode(text: str) -> StandbyStatus | None:
 def snapshot_name(backup_id: str) -> str:
     """Return the name of the snapshot that a restore of this backup leaves."""
     return f"{RESTORED_STEM}{backup_id}"
+
+
+def is_leftover(snapshot: Mapping[str, Any]) -> bool:
+    """Return whether the next restore onto its volume deletes a listed snapshot."""
+    return any(
+        snapshot["kind"] == kind and snapshot["name"].startswith(stem) for kind, stem in _LEFTOVERS
+    )
 
 
 #: It stands for a backup's id in the restore that fills a new volume from a snapshot.

@@ -8,7 +8,7 @@ from collections.abc import Collection
 
 from repl.api.commands import Grow, SnapshotDelete, SnapshotList, VerifyShow, VerifyStart
 from repl.api.schema import StandbyStatus
-from repl.api.standby import snapshot_name
+from repl.api.standby import is_leftover, snapshot_name
 from repl.api.status import is_in_sync, read_volume
 from repl.backup import activations, choosing, lines
 from repl.backup.apply import Target
@@ -16,9 +16,6 @@ from repl.backup.manifest import Manifest
 from repl.backup.snapshot import POLL_PAUSE_S, listed_damage
 from repl.backup.store import Store
 from repl.messages.errors import Refused, ReplError
-
-#: The kinds and names of the snapshots that an update of a standby leaves.
-_LEFTOVERS = (("restored", "restored-"), ("rollback", "before-update-"))
 
 
 def holding(standby: StandbyStatus, backup: Manifest) -> StandbyStatus:
@@ -141,7 +138,6 @@ def tidy(target: Target, kept: StandbyStatus | None, own: Collection[str]) -> No
         listed.pop()
     for each in listed:
         name = each["name"]
-        is_left = any(each["kind"] == kind and name.startswith(stem) for kind, stem in _LEFTOVERS)
-        if is_left and name != spared:
+        if is_leftover(each) and name != spared:
             with contextlib.suppress(ReplError):
                 target.client.run(SnapshotDelete(name=name), target.volume)
