@@ -142,6 +142,39 @@ class KeptInventory(Command, verb="kept-inventory", route="", result="found", ru
     name: Annotated[str, "the name that their volumes had"] = ""
 
 
+class ClusterRestoreBegin(
+    VolumeOrder,
+    verb="cluster-restore-begin",
+    route="POST /v1/cluster/restore-begin",
+    result=_OF_VOLUME,
+    runs_in=_SUPERVISOR,
+    timeout_s=60,
+):
+    """Give a lost volume new replicas, which admit no client until a backup is restored here."""
+
+    backup: Annotated[str, "the backup's id"] = ""
+    store: Annotated[str, "its store, for the advice after an interruption"] = ""
+    size_bytes: Annotated[int, "its size in bytes"] = 0
+
+
+class ClusterRestoreFinish(
+    VolumeOrder,
+    verb="cluster-restore-finish",
+    route="POST /v1/cluster/restore-finish",
+    result=_OF_VOLUME,
+    runs_in=_SUPERVISOR,
+):
+    """Admit clients and start the services, if this node's replica holds the restored backup."""
+
+    backup: Annotated[str, "the backup's id"] = ""
+
+
+class ReportHere(Command, verb="report-here", route="", result="report", runs_in=_SUPERVISOR):
+    """Look at this node's disks, wastebasket and replica of a volume, and report on them."""
+
+    name: Annotated[str, "the volume's name"] = ""
+
+
 class KeptReserve(Command, verb="kept-reserve", route="", result="kept", runs_in=_SUPERVISOR):
     """Check that a replica in this node's wastebasket opens, and keep it for an undelete."""
 

@@ -161,6 +161,24 @@ class ProblemStatus(TypedDict):
     next: Annotated[str, "What to run or do next."]
 
 
+class RecoveryStep(TypedDict):
+    """A command in the advice for a volume. Read `next` for what it gives up."""
+
+    node: Annotated[str, "The node on which to run it; empty for any."]
+    command: Annotated[str, "The command line."]
+
+
+class RecoveryStatus(TypedDict):
+    """The cluster's advice for a volume that no node serves, or whose restore has not finished."""
+
+    state: Annotated[
+        Word, "`replica`, `waiting`, `wastebasket`, `backup`, `restoring` or `no-copy`."
+    ]
+    why: Annotated[str, "What is left of each replica."]
+    next: Annotated[str, "The ways on. The one that loses least is first."]
+    steps: Annotated[list[RecoveryStep], "The commands in `next`, unless it quotes a replica."]
+
+
 class CertificateStatus(TypedDict):
     """A certificate that this node depends on."""
 
@@ -716,6 +734,7 @@ class VolumeStatus(TypedDict):
     in_catalogue: NotRequired[Annotated[bool, "True if the catalogue defines it, not a file."]]
     entry_id: NotRequired[Annotated[str, "Its `id` in the catalogue; empty for one of the files."]]
     is_creating: NotRequired[Annotated[bool, "True while its creation keeps clients away."]]
+    recovery: NotRequired[Annotated[RecoveryStatus, "Only while it needs a recovery."]]
     answered_by: NotRequired[
         Annotated[str, "Only from a node without a replica: the node whose status this is."]
     ]
@@ -905,6 +924,7 @@ class ListedVolume(TypedDict):
     next: Annotated[str, "What to run or do next, if that is known."]
     percent: Annotated[int | None, "The progress of a resync or a move."]
     is_creating: Annotated[bool, "True until its creation has finished."]
+    recovery: NotRequired[Annotated[RecoveryStatus | None, "Null unless it needs a recovery."]]
     filesystem: Annotated[str, "The `--mkfs` with which it was created; may be empty."]
     source: Annotated[str, "The `--from` with which it was created; may be empty."]
     move: Annotated[ListedMove | None, "Null unless a replica moves."]

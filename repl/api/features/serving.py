@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from repl.api.finding import CRITICAL, DEGRADED, Findings, from_problem, from_worker
+from repl.api.finding import CRITICAL, DEGRADED, Finding, Findings, from_problem, from_worker
 from repl.api.schema import VolumeStatus
 from repl.api.status import (
     is_forwarding,
@@ -56,7 +56,16 @@ def _service(volume: VolumeStatus) -> Findings:
         yield replace(from_problem(DEGRADED, "no-forwarding", refusal), sentence=what)
 
 
-RULES: Final = (_worker, _service)
+def _recovery(volume: VolumeStatus) -> Findings:
+    if (advice := volume.get("recovery")) is None or volume["problem"] is not None:
+        return
+    if volume.get("is_creating"):
+        yield Finding(CRITICAL, "rollback", advice["why"], advice["next"])
+    elif volume.get("volume_id") == "":
+        yield Finding(CRITICAL, "no-replica", advice["why"], advice["next"])
+
+
+RULES: Final = (_worker, _service, _recovery)
 
 
 def absent_worker(volume: VolumeStatus) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -27,6 +28,9 @@ if TYPE_CHECKING:
     "--volume", metavar="VOL", type=parameters.VOLUME, help="In place of FILE: write onto VOL."
 )
 @standby.CONFIRM
+@click.option(
+    "--if-lost", is_flag=True, help="With --volume: only if all replicas of VOL have lost its data."
+)
 @click.option("--all", "is_all", is_flag=True, help="Make every volume of STORE again.")
 @click.option(
     "--enable/--no-enable",
@@ -41,6 +45,7 @@ def restore(
     words: tuple[str, ...],
     volume: str | None,
     confirm: str | None,
+    if_lost: bool,
     is_all: bool,
     enable: bool | None,
     salvage: bool,
@@ -52,19 +57,25 @@ def restore(
     first, keeps the present data as a snapshot, and writes only what differs. If it is interrupted,
     the volume gets its present data back.
 
+    With --volume and --if-lost, run it where `replctl list` says. It asks the cluster's nodes, and
+    changes nothing if another copy of the data may be left. It then gives VOL new replicas, which
+    admit no client and run no service until the backup is written. Repeat it after an interruption.
+
     With --all, run it on a node of a cluster. It creates each volume from its latest backup, with
     its settings, and asks before it enables any service or program. Each ID replaces the latest
     backup of its volume. No volume with data is changed, so repeat it after an interruption.
 
     With --salvage, the exit status is 10 if any data is lacking.
     """
-    from repl.backup import choosing
+    from repl.backup import choosing, lost_volume
     from repl.backup.restore import Salvaging, lost_ranges
     from repl.backup.store import Damaged
     from repl.cli.commands.restore_all import restore_all
 
     if is_all and (volume or confirm):
         raise _usage("--all takes neither --volume nor --confirm")
+    if if_lost and not volume:
+        raise _usage("--if-lost needs --volume VOL")
     if not is_all and (len(words) != (1 if volume else 2) or enable is not None):
         raise _usage(
             "it needs ID and FILE, or ID and --volume VOL, or --all. Only that takes --enable"
@@ -75,9 +86,14 @@ def restore(
     store = Salvaging(store) if salvage else store
     if is_all:
         return restore_all(session, store, words, enable)
-    manifest = choosing.named(store, words[0], volume)
+    if if_lost:
+        manifest = lost_volume.choose(store, words[0], str(volume))
+    else:
+        manifest = choosing.named(store, words[0], volume)
     try:
-        if file is None:
+        if if_lost:
+            reply, sentences = _onto_lost(session, store, manifest, str(volume))
+        elif file is None:
             reply, sentences = _onto(session, store, manifest, str(volume), confirm)
         else:
             reply, sentences = _into(session, store, manifest, file)
@@ -108,6 +124,23 @@ def _into(
     sizes = {"size_bytes": manifest.size_bytes, "written_bytes": written_bytes}
     sentence = f"Backup {manifest.id} of {manifest.volume} is restored to {file}."
     return {"id": manifest.id, "file": str(file), **sizes}, [sentence]
+
+
+def _onto_lost(
+    session: Session, store: Store, manifest: Manifest, volume: str
+) -> tuple[dict[str, Any], list[str]]:
+    from repl.backup import lost_volume
+    from repl.backup.onto_volume import reply_of
+
+    done, off = lost_volume.restore(session.client, store, manifest, volume, Terminal(session))
+    sentences = [
+        f"{volume} holds {standby.amounts(manifest, done.written_bytes)}.",
+        f"It is served again. To see whether its second replica is in sync:  replctl list {volume}",
+    ]
+    if off:
+        command = shlex.join(["replctl", "set", volume, *off])
+        sentences.append(f"Its services stay off. When you have checked the data:  {command}")
+    return reply_of(volume, manifest, done) | {"undo": "", "off": off}, sentences
 
 
 def _onto(

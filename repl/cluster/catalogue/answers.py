@@ -117,6 +117,8 @@ def is_unwritten(volume: VolumeEntry, answers: Answers) -> bool:
     """Return whether no client or service can ever have written to a new volume."""
     if volume.creation is None or not volume.creation.is_guarded:
         return False
+    if volume.restored_backup:  # it had data before, and its former replicas may have that still
+        return False
     found = [answers.get(node) for node in volume.nodes]
     return all(
         each and (each.report is None or (each.is_creating and not each.report.user))
@@ -134,9 +136,18 @@ def require_unused(volume: VolumeEntry, reports: Mapping[str, ReplicaReport]) ->
 
 
 def require_adoptable(
-    view: ClusterView, volume: VolumeEntry, node: str, others: Answers, *, loses_data: bool
+    view: ClusterView,
+    volume: VolumeEntry,
+    node: str,
+    others: Answers,
+    *,
+    loses_data: bool,
+    way_on: str = "",
 ) -> None:
-    """Refuse to make the backing on `node` the volume's data beside another replica with data."""
+    """Refuse to make the backing on `node` the volume's data beside another replica with data.
+
+    way_on: the cluster's advice for the volume, if it has any.
+    """
     name, what = volume.name, f"Cannot adopt {volume.name} on {node}."
     for primary in serving(others):
         advice = f"keep that one, and overwrite this one:  {_discard(name, node)}"
@@ -154,15 +165,18 @@ def require_adoptable(
         if kept.entry_id == volume.id and kept.worth.is_usable
     ]
     if whys and not loses_data:
-        advice = (
-            f"bring that replica into service (replctl list {name}); or lose the writes that only "
-            f"it has, on {node}:  replctl volume adopt {name} --lose-data --confirm {name}"
-        )
+        force = f"on {node}:  replctl volume adopt {name} --lose-data --confirm {name}"
+        advice = way_on or f"bring that replica into service (replctl list {name})"
+        if force not in advice:
+            advice += f"   Or lose the writes that only the other replicas have, {force}"
         raise Refused(what, "\n".join(whys), advice, code="OTHER_REPLICA_HAS_DATA")
 
 
-def require_discardable(volume: VolumeEntry, node: str, others: Answers) -> None:
-    """Refuse to discard the replica on `node` unless a current one serves."""
+def require_discardable(volume: VolumeEntry, node: str, others: Answers, way_on: str = "") -> None:
+    """Refuse to discard the replica on `node` unless a current one serves.
+
+    way_on: the cluster's advice for the volume, if it has any.
+    """
     if source_of(others):
         return
     name, nodes = volume.name, serving(others)
@@ -170,8 +184,8 @@ def require_discardable(volume: VolumeEntry, node: str, others: Answers) -> None
     raise Refused(
         f"Cannot discard the replica of {name} on {node}.",
         f"{why}, so this replica may be the only one with some of the data",
-        f"bring another replica into service first. If none has data, keep this one:  replctl "
-        f"volume adopt {name}   Or lose what only it has, {_discard(name, node)} --lose-data",
+        f"{way_on or f'bring another replica into service first:  replctl list {name}'}   "
+        f"Or lose what only this replica has, {_discard(name, node)} --lose-data",
         code="ADOPT_LAST_COPY",
     )
 

@@ -19,6 +19,9 @@ FORMAT_VERSION: Final = 1
 #: An order on a stray raises its counter to a multiple of this, which outranks even a tombstone.
 #: A field would not do, because release 0.3 would drop it.
 COUNTER_LEAP: Final = 1 << 32
+#: It precedes a backup's id in `Creation.source`. An older release would drop a field of its own,
+#: and then end the creation with a blank volume.
+BACKUP_SOURCE: Final = "backup "
 
 
 class NodeState(enum.Enum):
@@ -89,13 +92,15 @@ class Creation:
     filesystem: str = ""
     #: Wall-clock time, for display and for giving up.
     began_s: int = 0
-    #: VOLUME@SNAPSHOT to copy, or "", and that snapshot's id.
+    #: VOLUME@SNAPSHOT to copy, or "", and that snapshot's id. See also `BACKUP_SOURCE`.
     source: str = ""
     source_id: str = ""
     #: Both nodes keep clients and services away until the creation ends. Release 0.3 does not.
     is_guarded: bool = False
     #: If the first replica makes the data without the second: the `state_id` of its node.
     maker_id: int = 0
+    #: The store of the backup that is restored, as `replctl backup` names it. Only for advice.
+    store: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,6 +260,12 @@ class VolumeEntry:
         return tuple(each.node for each in self.named_replicas)
 
     @property
+    def restored_backup(self) -> str:
+        """The id of the backup for whose data the volume waits, or ""."""
+        source = self.creation.source if self.creation else ""
+        return source.removeprefix(BACKUP_SOURCE) if source.startswith(BACKUP_SOURCE) else ""
+
+    @property
     def staying(self) -> str:
         """The node whose replica stays during the move."""
         assert self.move is not None
@@ -321,7 +332,7 @@ def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
     # Release 0.3 refills an empty etcd with copies that lack these fields.
     later = [entry.deletion, entry.origin, entry.revival, entry.trial, entry.rejection]
     inner = [entry.creation and entry.creation.is_guarded, entry.move and entry.move.is_ordered]
-    later += [entry.lacks_second]
+    later += [entry.lacks_second, bool(entry.creation and entry.creation.store)]
     count = sum(map(bool, [*later, *inner, entry.setbacks, entry.relocation]))
     return entry.counter // COUNTER_LEAP, entry.is_deleted, entry.counter, entry.nonce, count
 

@@ -222,6 +222,7 @@ def settings_on(node: str, volume: VolumeEntry, *, may_create: bool) -> VolumeSe
         peers=peers,
         prefer=settings.prefer if settings.prefer in (node, *peers) else "",
         start=() if creation else settings.start,
+        backup=None if creation else settings.backup,
         former_start=None if trial is None else parsed(with_services(volume, trial.former)).start,
         entry_id=volume.id,
         may_create=may_create and volume.creation is not None,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from repl.cluster.catalogue import forgetting, rebuilding
+from repl.cluster.catalogue import forgetting, recovery, survivors
 from repl.cluster.catalogue.entries import NodeState, VolumeEntry
 from repl.cluster.catalogue.reports import LATE_AFTER_S, ClusterView, ReplicaReport, primaries_among
 from repl.messages import pvc
@@ -124,17 +124,11 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
     for trouble in filter(None, troubles):
         if not found["why"]:
             found |= {"why": trouble.why, "next": trouble.next}
+    advice = recovery.advise(view, entry)
     if len(primaries) > 1:
         found |= _two_primaries(entry.name, primaries)
-    elif (stranded := rebuilding.stranded(view, entry)) is not None:
-        found |= {"why": stranded.why, "next": stranded.next}
-    elif not primaries and (usable := [n for n, each in kept if each.kept.worth.is_usable]):
-        salvage = (
-            f"bring its nodes back; or save what the former replica on {usable[0]} has, and lose "
-            f"later writes:  replctl undelete {entry.name} --id {entry.id:016x} --as NAME "
-            "--lose-data"
-        )
-        found["next"] = "   ".join(filter(None, (found["next"], salvage)))
+    elif advice is not None:
+        found |= {"level": "critical", "why": advice.why, "next": advice.next}
     if twins := [
         n for n, each in view.reports.items() if entry.name in each.files and view.is_up(n)
     ]:
@@ -149,6 +143,7 @@ def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
         "id": f"{entry.id:016x}",
         "size_bytes": max(entry.size_bytes, found["size_bytes"]),
         "is_creating": entry.creation is not None,
+        "recovery": advice and advice.to_json(),
         "move": move,
         "backings": {each.node: each.backing for each in entry.replicas},
         "filesystem": entry.filesystem,
@@ -207,15 +202,19 @@ def _summary(
 ) -> dict[str, Any]:
     known = {node: each for node, each in reports.items() if each is not None}
     primary = next((node for node in primaries if node in known), None)
-    best = known[primary] if primary else next(iter(known.values()), None)
+    best_node = primary or survivors.best_of(known)
+    best = known.get(best_node)
     trouble = next(
         (each.trouble for each in (best, *known.values()) if each and each.trouble), None
     )
+    if primary is None and best is not None and best.is_whole and not best.trouble:
+        # The other replica's own step would guess what this one holds.
+        trouble = trouble if any(each.is_stopped for each in known.values()) else None
     level, why, step = "critical", f"no node with a replica is up: {', '.join(reports)}", ""
     if best is not None:
         level = best.level if best.level in _LEVELS else "critical"
         why = "" if level == "ok" else best.sentence
-        step = _step_of(primary or next(iter(known)), best)
+        step = _step_of(best_node, best)
     elif any(map(view.is_up, reports)):
         why = "no node has started it"
     if level == "ok" and (trouble or len(known) < len(reports)):
@@ -243,6 +242,7 @@ def _summary(
         "next": trouble.next if trouble else step,
         "percent": best.percent if best else None,
         "is_creating": False,
+        "recovery": None,
         "move": None,
         "filesystem": "",
         "source": "",

@@ -84,6 +84,15 @@ class ReplicaReport:
     trouble: Trouble | None = None
     #: Something has held it up for a while: that trouble, the lack of a primary, or the arming.
     is_blocked: bool = False
+    #: It is open, and has no generation. This field and the next ones are new in release 0.5.
+    is_blank: bool = False
+    #: Its backing was missing when it was opened, and exists now.
+    is_backing_back: bool = False
+    #: While no primary is known: its generation's counter, and whether `promote` would be granted.
+    generation: int = 0
+    is_promotable: bool = False
+    #: The code with which `promote` would then be refused, or "".
+    promotion: str = ""
 
     @property
     def is_stopped(self) -> bool:

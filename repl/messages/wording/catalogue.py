@@ -77,6 +77,15 @@ CODES = {
         remedy="Bring back the volume's other node, which may have data. If the volume was never "
         "used, delete it and create it again.",
     ),
+    "VOLUME_NOT_LOST": Code(
+        error="A replica or a wastebasket has, or may have, newer data than the backup.",
+        remedy="Follow the message, or `replctl list VOL`. It names the restore once no other "
+        "copy is left.",
+    ),
+    "VOLUME_NOT_SERVED": Code(
+        error="The cluster has the volume, but no node serves its data.",
+        remedy="Follow the message, or `replctl list VOL`. Then repeat the command.",
+    ),
     "PVC_UNKNOWN": Code(
         error="No PersistentVolumeClaim is recorded for the volume.",
         remedy="Record it with `replctl set VOL --claim NAMESPACE/NAME`.",

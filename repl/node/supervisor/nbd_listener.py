@@ -196,7 +196,7 @@ class NbdListener:
         if at:
             return await _snapshot_export(worker, snapshot)
         if self._config.volumes[worker.name].is_copying:
-            return Refusal(Reply.ERR_POLICY, f"{worker.name} is still being copied from a snapshot")
+            return Refusal(Reply.ERR_POLICY, f"{worker.name} is still being copied or restored")
         begins = option in (Option.GO, Option.EXPORT_NAME)
         is_device = client.signature == DEVICE_SIGNATURE
         if worker.is_closing and not is_device:

@@ -17,11 +17,11 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import repl
 from repl.api import health
@@ -43,6 +43,7 @@ from repl.node.logs import log_event, logger
 from repl.node.supervisor import commands, file_work
 from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.attachment_status import attachment_of
+from repl.node.supervisor.catalogue import advising
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.certificates import CertificateWatch
@@ -75,6 +76,8 @@ from repl.system.background import spawn
 
 #: NBD clients such as qemu run as other users; the group of the daemon may connect.
 NBD_MODE: Final = 0o660
+
+_T = TypeVar("_T")
 
 
 class Supervisor:
@@ -344,16 +347,26 @@ class Supervisor:
 
     async def status_with(self, name: str) -> NodeStatus:
         relay = self._relay(name)
-        return await (relay.status() if relay else self.status())
+        return await (self._advised(name, relay.status()) if relay else self.status())
 
     async def volume(self, name: str) -> VolumeStatus:
         relay = self._relay(name)
-        return await (relay.volume() if relay else self.volume_here(name))
+        return await (self._advised(name, relay.volume()) if relay else self.volume_here(name))
 
     async def run(self, command: Command, name: str = "", caller_fd: int | None = None) -> Message:
         if relay := self._relay(name, unless_joined=not command.is_local):
             return await relay.run(command, caller_fd)
         return await self.run_here(command, name, caller_fd)
+
+    async def _advised(self, name: str, relayed: Awaitable[_T]) -> _T:
+        """Await a relayed query. If no replica answers, its error gets the cluster's advice."""
+        try:
+            return await relayed
+        except ReplError as error:
+            if self._member is not None and advising.is_guess(error):
+                advice = await self._member.advice(name)
+                error.next_step = advice.next if advice else error.next_step
+            raise
 
     def _relay(self, name: str, *, unless_joined: bool = False) -> Relay | None:
         """Return the way to a volume that only other nodes have, or that is still moving here."""
@@ -368,7 +381,7 @@ class Supervisor:
     async def volume_here(self, name: str) -> VolumeStatus:
         volume = await self._worker(name).ask_volume()
         self._worker(name)  # a reload may have removed it meanwhile
-        return self._completed(volume)
+        return self._shown(volume)
 
     async def run_here(self, command: Command, name: str, caller_fd: int | None) -> Message:
         if name:
@@ -392,7 +405,7 @@ class Supervisor:
 
     def _node_status(self, volumes: Iterable[VolumeStatus]) -> NodeStatus:
         status = self._own_status()
-        status["volumes"] = [self._completed(v) for v in volumes if v["name"] in self.workers]
+        status["volumes"] = [self._shown(v) for v in volumes if v["name"] in self.workers]
         if self._member is not None:
             status["cluster"] = self._member.status()
         findings = [each.to_entry() for each in health.of_node(status)]
@@ -461,9 +474,15 @@ class Supervisor:
             volume = with_waiting_clients(volume, run, nbd.held(name), nbd.is_retried(volume))
         if self._member is not None and settings and settings.entry_id:
             volume = self._member.with_advice(volume)
-        findings = health.of_volume(volume)
-        verdict = health.judge_volume(volume, findings).to_json()
-        return volume | {"health": verdict, "findings": [each.to_entry() for each in findings]}
+        return _with_health(volume)
+
+    def _shown(self, volume: VolumeStatus) -> VolumeStatus:
+        """Complete a status, and add the cluster's advice. The node's report must not have that."""
+        volume = self._completed(volume)
+        advice = self._member.known_advice(volume["name"]) if self._member else None
+        if advice is None or not volume.get("in_catalogue"):
+            return volume
+        return _with_health(advising.in_status(volume, advice, self._config.node.name))
 
     def _event_counts(self) -> EventCounts:
         return {
@@ -487,3 +506,9 @@ class Supervisor:
                 "replctl status",
             )
         return worker
+
+
+def _with_health(volume: VolumeStatus) -> VolumeStatus:
+    findings = health.of_volume(volume)
+    verdict = health.judge_volume(volume, findings).to_json()
+    return volume | {"health": verdict, "findings": [each.to_entry() for each in findings]}

@@ -143,6 +143,8 @@ class Duties:
                 return self._begin(name, "begin", lambda: self._begin_alone(name))
             # A volume that is served has its generation, so the order's age does not matter.
             if entry.creation and reconciler.copy.is_fresh and _is_ready(status, entry):
+                if entry.restored_backup and entry.replicas[0] == replica:
+                    return None  # the operator's command writes the data, and ends the creation
                 if not entry.creation.source or entry.replicas[0] == replica:
                     return self._begin(name, "create", lambda: self._finish_creation(entry), True)
                 if is_in_sync(status):  # only the first replica's node has the snapshot to copy

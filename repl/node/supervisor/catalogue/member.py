@@ -17,8 +17,9 @@ from pathlib import Path
 from typing import Final
 
 from repl.api.schema import MemberStatus, VolumeStatus, VoterStatus
+from repl.api.status import problem_code
 from repl.cluster.catalogue import answers as live
-from repl.cluster.catalogue import degraded, forgetting, rebuilding
+from repl.cluster.catalogue import degraded, forgetting, rebuilding, recovery
 from repl.cluster.catalogue.entries import NodeEntry, Trouble, VolumeEntry
 from repl.cluster.catalogue.rebuilding import Primary
 from repl.cluster.catalogue.reports import (
@@ -116,6 +117,12 @@ class Member:
         #: By `snapshot_dir` of any volume: why this node cannot use it, or "".
         self._dir_problems: dict[str, str] = {}
         self._measure_now = asyncio.Event()
+        #: Each is set when a measurement has ended that began after it was added.
+        self._awaited_measurements: list[asyncio.Event] = []
+        #: The backings that were missing when their replicas were opened, and exist now.
+        self._returned: set[str] = set()
+        #: Whether the last exchange with etcd has read the other nodes' reports.
+        self._has_reports = False
         #: The report that etcd was last given, its version, and the time of the last heartbeat.
         self._published: tuple[NodeReport, str, float] = (NodeReport(), "", 0.0)
         self._forget_s = 0.0
@@ -160,6 +167,48 @@ class Member:
         self._has_looked.clear()
         self._wake()
         await set_within(self._has_looked, LOOK_TIMEOUT_S)
+
+    async def fresh_report(self, name: str) -> NodeReport:
+        """Look at the disks and the wastebasket, and return the report with only this volume."""
+        if (worker := self._volumes.workers.get(name)) is not None:
+            await worker.ask_volume()
+        measured = asyncio.Event()
+        self._awaited_measurements.append(measured)
+        self._measure_now.set()
+        if not await set_within(measured, MEASURE_PAUSE_S):
+            what = f"{self.node} cannot tell what it has of {name}."
+            raise Refused(what, "a disk does not answer", "replctl list", code="DISK_UNUSABLE")
+        await self.wastebasket.inventory(name)  # it scans the disks
+        self._look()
+        report = self.copy.own_report
+        return replace(
+            report,
+            replicas={key: each for key, each in report.replicas.items() if key == name},
+            wastebasket=tuple(each for each in report.wastebasket if each.kept.name == name),
+        )
+
+    def known_advice(self, name: str) -> recovery.Advice | None:
+        """Return the cluster's advice for a replica of this node, by the reports at hand."""
+        held = self._reconciler.held.get(name)
+        if held is None or not self._may_need_recovery(name):
+            return None
+        if not (held.restored_backup or (self._has_reports and self.copy.is_fresh)):
+            return None
+        view = self.copy.view()
+        return recovery.advise(view, view.catalogue.current(held))
+
+    async def advice(self, name: str) -> recovery.Advice | None:
+        """Read the cluster, and return its advice for a volume; None without etcd."""
+        if await self.try_refresh():
+            return None
+        view = self.copy.view()
+        entry = view.catalogue.named(name)
+        return None if entry is None else recovery.advise(view, entry)
+
+    def _may_need_recovery(self, name: str) -> bool:
+        report = self.copy.own_report.replicas.get(name)
+        is_served = report is not None and (report.is_serving or report.is_peer_primary)
+        return not is_served or bool(self._reconciler.held[name].restored_backup)
 
     async def _prove(self, volume: VolumeEntry) -> HealthProof | Trouble:
         """Ask what a volume holds now. The primary's state is read last, so it is the freshest."""
@@ -245,11 +294,16 @@ class Member:
         """Keep what needs a disk current. A disk that hangs holds up only this task."""
         while True:
             self._measure_now.clear()
+            awaited = self._awaited_measurements
+            self._awaited_measurements = []
             config, reconciler = self._reloader.config, self._reconciler
             assert config.cluster is not None
             replicas = [reconciler.replica_of(each) for each in reconciler.held.values()]
             files = [each.backing for each in replicas if not each.is_device]
+            missing = self._missing_backings()
             with contextlib.suppress(OSError):
+                if missing or self._returned:
+                    self._returned = await file_work.run(reporting.existing, missing)
                 self._files = await file_work.run(reporting.file_volumes, config)
                 self._paths = await file_work.run(reporting.used_paths, config)
                 if (folders := self._snapshot_dirs()) or self._dir_problems:
@@ -259,10 +313,20 @@ class Member:
                 config, files, self._verified(), spare_bytes
             )
             self._wake()
+            for each in awaited:
+                each.set()
             is_lacking = any(self._dir_problems.values()) or any(
                 d.trouble for d in self._disk_reports
             )
-            await set_within(self._measure_now, IDLE_PAUSE_S if is_lacking else MEASURE_PAUSE_S)
+            pause_s = IDLE_PAUSE_S if is_lacking or missing else MEASURE_PAUSE_S
+            await set_within(self._measure_now, pause_s)
+
+    def _missing_backings(self) -> list[str]:
+        return [
+            self._volumes[name].settings.backing
+            for name, worker in self._volumes.workers.items()
+            if problem_code(worker.last_volume()) == "BACKING_MISSING"
+        ]
 
     def _verified(self) -> list[str]:
         """Return the backings that their workers have identified, and that have data."""
@@ -386,6 +450,9 @@ class Member:
         is_adopted_next = entry is not None and reconciler.replica_of(entry).is_device
         if is_adopted_next and report.trouble and report.trouble.code == "BACKING_UNKNOWN":
             report = replace(report, trouble=replace(report.trouble, is_final=False))
+        if problem_code(status) == "BACKING_MISSING":
+            is_back = self._volumes[name].settings.backing in self._returned
+            report = replace(report, is_backing_back=is_back)
         is_revived = entry is not None and entry.revival and entry.revival.node == self.node
         if is_revived and status.get("volume_id") == "":
             why = f"{self.node} keeps the replica no longer that was to become {name}"
@@ -446,7 +513,10 @@ class Member:
 
     async def _exchange(self) -> None:
         copy, was_fresh = self.copy, self.copy.is_fresh
-        view = await copy.refresh(with_reports=False)
+        # An idle node reads no reports, unless its status needs them for the advice.
+        needs_reports = any(map(self._may_need_recovery, self._reconciler.held))
+        view = await copy.refresh(with_reports=needs_reports)
+        self._has_reports = needs_reports
         if not was_fresh:
             self._wake()
         if (entry := self._own_entry(view)) != view.catalogue.nodes.get(self.node):

@@ -56,6 +56,11 @@ def with_one_disk(view: ClusterView, node: str, report: NodeReport) -> NodeRepor
     return replace(report, backings=view.best_disk(node).path, capacity_bytes=capacity_bytes)
 
 
+def existing(paths: Iterable[str]) -> set[str]:
+    """Return those of these paths that exist. Blocks."""
+    return set(filter(os.path.exists, paths))
+
+
 def dir_problems(paths: Iterable[str]) -> dict[str, str]:
     """Return for each `snapshot_dir` why it cannot be used, or "". Blocks."""
     return {path: backing_checks.snapshot_dir_problem(path) for path in paths}
@@ -105,6 +110,9 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
     ordered = entry.move if entry is not None else None
     if not (move and ordered and move["to"] == ordered.newcomer.node):
         move = None
+    is_peer_primary = bool(peer and is_connected(peer) and peer["role"] == "primary")
+    # These fields change often, and matter only then.
+    has_no_primary = not (is_in_charge(status) or is_peer_primary)
     work = (move and move.get("progress")) or (peer and peer["resync"])
     return ReplicaReport(
         name=status["name"],
@@ -113,7 +121,7 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         peer=peer["name"] if peer else "",
         is_serving=is_in_charge(status),
         is_in_sync=is_in_sync(status),
-        is_peer_primary=bool(peer and is_connected(peer) and peer["role"] == "primary"),
+        is_peer_primary=is_peer_primary,
         is_whole=bool(status.get("lineage")) and status["disk_state"] != "inconsistent",
         unarmed_why=_unarmed_why(status),
         has_failed=status["disk_state"] == "failed",
@@ -135,6 +143,10 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         else 0,
         percent=int(progress.percent(work)) if work else None,
         trouble=_trouble_of(status, node),
+        is_blank=status["problem"] is None and status.get("volume_id") == "",
+        generation=status["generation"]["counter"] if has_no_primary else 0,
+        is_promotable=has_no_primary and status["promotable"]["ok"],
+        promotion=status["promotable"]["code"] if has_no_primary else "",
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from repl.api.commands import JsonObject
 from repl.api.declaration import Command, Names, arguments_of
 from repl.messages.errors import NoSuchThing, Refused
+from repl.node.supervisor.catalogue import advising
 from repl.node.supervisor.commands.call import Call, handles
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 
@@ -22,6 +23,9 @@ async def run(call: Call, command: Command) -> JsonObject:
         arbiter = call.volumes.arbiter
         if isinstance(arbiter, PacemakerLink) and call.name in arbiter.resources:
             raise arbiter.resources[call.name].with_advice(refusal) from None
+        if call.member is not None and advising.is_guess(refusal):
+            advice = call.member.known_advice(call.name)
+            refusal.next_step = advice.next if advice else refusal.next_step
         raise
 
 

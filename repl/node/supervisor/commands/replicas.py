@@ -5,6 +5,7 @@ from __future__ import annotations
 from repl.api.commands import Adopt, JsonObject, Promote
 from repl.api.status import is_connected
 from repl.cluster.catalogue import answers as live
+from repl.cluster.catalogue import recovery
 from repl.cluster.catalogue.answers import Answers
 from repl.cluster.catalogue.entries import NodeState, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView
@@ -44,10 +45,13 @@ async def adopt(call: Call, command: Adopt) -> JsonObject:
         return await call.forward(command)
     view, entry, others, warnings = found
     node = call.config.node.name
+    advice = recovery.advise(view, entry) if call.member and call.member.copy.is_fresh else None
+    way_on = advice.next if advice else ""
     if not command.discard:
-        live.require_adoptable(view, entry, node, others, loses_data=command.lose_data)
+        loses_data = command.lose_data
+        live.require_adoptable(view, entry, node, others, loses_data=loses_data, way_on=way_on)
     elif not command.lose_data:
-        live.require_discardable(entry, node, others)
+        live.require_discardable(entry, node, others, way_on)
     result = await call.forward(command)
     return result | {"warnings": [*result["warnings"], *warnings]}
 

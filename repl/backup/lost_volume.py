@@ -1,0 +1,89 @@
+"""Restore a volume of the catalogue whose replicas are all lost.
+
+The cluster first makes new replicas that admit no client. Only when this process has written the
+backup do the volume's services start. So an interruption leaves nothing that passes for the data.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from repl.api import cluster_commands as commands
+from repl.api import orders
+from repl.api.client import Client
+from repl.api.commands import SnapshotDelete, SnapshotList
+from repl.backup import carried, choosing, onto_volume
+from repl.backup.apply import Applied, Target
+from repl.backup.manifest import Manifest
+from repl.backup.observer import Observer
+from repl.backup.restore import lost_ranges
+from repl.backup.standby import make_room
+from repl.backup.store import Store
+from repl.messages.errors import NoSuchThing, Refused, ReplError
+
+
+def require_not_lost(listed: dict[str, Any] | None) -> None:
+    """Raise Refused with the cluster's advice if a listed volume needs a recovery."""
+    if listed is not None and (advice := listed.get("recovery")):
+        what = f"{listed['name']} is not restored, because the cluster still has that volume."
+        raise Refused(what, advice["why"], advice["next"], code="VOLUME_NOT_SERVED")
+
+
+def choose(store: Store, text: str, name: str) -> Manifest:
+    """Return the backup that `text` names. Raises ReplError, which says if the store has none."""
+    try:
+        # A plain `latest` would also take the store's only volume, whatever its name.
+        return choosing.named(store, f"{name}@{text}" if text == choosing.LATEST else text, name)
+    except NoSuchThing as error:
+        if error.code == "NO_SUCH_BACKUP" and name not in choosing.volumes(store):
+            error.why = f"so no copy of {name} is known, unless another store or a standby has one"
+            error.next_step = (
+                f"if none has, its data is lost:  replctl delete {name} --confirm {name}"
+            )
+        raise
+
+
+def restore(
+    client: Client, store: Store, backup: Manifest, name: str, observer: Observer
+) -> tuple[Applied, list[str]]:
+    """Give a lost volume new replicas with the backup's data. Raises ReplError.
+
+    Returns what was written, and the settings that stay off because the backup is damaged.
+    """
+
+    def request(kind: type[commands.OrderCommand], **more: Any) -> orders.Reply:
+        with observer.waiting(name) as show:
+            return orders.order(
+                client, kind, name, orders.TIMEOUT_S, False, show, name=name, **more
+            )
+
+    where = store.backend.words
+    begun = request(
+        commands.ClusterRestoreBegin, store=where, backup=backup.id, size_bytes=backup.size_bytes
+    )
+    entry = begun["entry"]
+    try:
+        done = _write(store, backup, Target.of(client, name), observer)
+    except ReplError as error:
+        error.why += f"\n{name} admits no client until a restore has finished"
+        raise
+    off = []
+    if lost_ranges(store, backup) and "start" in entry["settings"]:
+        # A program could make more of the damage.
+        off = [carried.word("start", entry["settings"]["start"])]
+        observer.warn(f"the data is incomplete, so this setting is removed: {off[0]}")
+        request(commands.ClusterSet, id=entry["id"], settings="start=")
+    request(commands.ClusterRestoreFinish, id=entry["id"], backup=backup.id)
+    return done, off
+
+
+def _write(store: Store, backup: Manifest, target: Target, observer: Observer) -> Applied:
+    make_room(target, backup)
+    done = onto_volume.patiently(
+        observer, target.volume, lambda: onto_volume.apply_onto(store, backup, target, observer)
+    )
+    # Each attempt has taken a snapshot to roll back to. None of them has data of the volume.
+    for each in target.client.run(SnapshotList(), target.volume)["snapshots"]:
+        if each["kind"] == "rollback":
+            target.client.run(SnapshotDelete(name=each["name"]), target.volume)
+    return done

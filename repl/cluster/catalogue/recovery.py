@@ -1,0 +1,391 @@
+"""The next step for a volume that no node serves.
+
+`advise` decides it from all nodes' reports, so every node gives the same step. It offers the copies
+of the data in this order: a replica, a replica that may return, the wastebasket, and a backup.
+A step that gives up a copy which may be newer says so. docs/internals/catalogue.md has the table.
+"""
+
+from __future__ import annotations
+
+import enum
+import shlex
+from dataclasses import dataclass
+from typing import Any, Final
+
+from repl.cluster.catalogue import rebuilding, restoring, survivors
+from repl.cluster.catalogue.entries import NodeState, Trouble, VolumeEntry
+from repl.cluster.catalogue.reports import ClusterView, KeptReport
+from repl.cluster.catalogue.survivors import Condition, Survivor
+from repl.cluster.catalogue.wastebasket import Worth
+from repl.messages.errors import Refused
+
+#: The refusals of a promotion that `--peer-dead` lifts, and those that need `--lose-data`.
+_NEEDS_PEER_DEAD: Final = ("PROMOTE_NO_EVIDENCE", "PROMOTE_RELEASED")
+_NEEDS_LOSE_DATA: Final = ("PROMOTE_OUTDATED", "PROMOTE_CACHE_LOST")
+#: The errors of a backing that `adopt --discard` replaces.
+_DISCARDABLE: Final = ("BACKING_FOREIGN", "BACKING_SIZE", "METADATA_CORRUPT")
+
+
+class State(enum.Enum):
+    """Where the volume's data is to come from."""
+
+    REPLICA = "replica"
+    #: A node or a disk must return or be given up first.
+    WAITING = "waiting"
+    WASTEBASKET = "wastebasket"
+    BACKUP = "backup"
+    #: A restore from a backup has begun, and has not finished.
+    RESTORING = "restoring"
+    NO_COPY = "no-copy"
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """Something to do. With a command, `words` say when to run it, and what it gives up."""
+
+    words: str
+    command: str = ""
+    #: Where to run the command, or "" for any node.
+    node: str = ""
+
+    def __str__(self) -> str:
+        if not self.command:
+            return self.words
+        place = f"on {self.node}" if self.node else ""
+        return f"{', '.join(filter(None, (self.words, place)))}:  {self.command}"
+
+
+@dataclass(frozen=True, slots=True)
+class Advice:
+    """Why no node serves a volume, and the ways on. The one that loses least is first."""
+
+    state: State
+    why: str
+    steps: tuple[Step, ...]
+    #: The node of the best replica, if the first step is that replica's own.
+    quoted_node: str = ""
+
+    @property
+    def next(self) -> str:
+        return "   ".join(filter(None, map(str, self.steps)))
+
+    def to_json(self) -> dict[str, Any]:
+        """Return `recovery` of the listing and of the status."""
+        commands = [each for each in self.steps if each.command]
+        return {
+            "state": self.state.value,
+            "why": self.why,
+            "next": self.next,
+            "steps": [{"node": each.node, "command": each.command} for each in commands],
+        }
+
+
+def advise(view: ClusterView, volume: VolumeEntry) -> Advice | None:
+    """Return the way to a volume that serves; None if it serves, or needs no recovery."""
+    found = survivors.of_volume(view, volume)
+    if volume.restored_backup:
+        return _finish_restore(view, volume, found)
+    if volume.creation is not None or volume.revival is not None or volume.is_deleted:
+        return None
+    if view.primaries_of(volume) or _is_up_to_the_pair(found):
+        return None
+    left = [each for each in found if not each.condition.is_gone]
+    why = _why(found)
+    if not left:
+        return _without_replicas(view, volume, found, why)
+    if idle := _having(left, Condition.STOPPED, Condition.RETURNED):
+        return Advice(State.REPLICA, why, tuple(_start(volume, each) for each in idle))
+    if whole := _having(left, Condition.WHOLE):
+        return _promote(view, volume, whole[0], found, why)
+    if nameless := _having(left, Condition.NO_METADATA):
+        return Advice(State.REPLICA, why, _adopt(view, volume, nameless, found))
+    if awaited := [each for each in left if each.condition is not Condition.HALF_COPIED]:
+        steps = [step for each in awaited for step in _return_or_give_up(volume, each)]
+        return Advice(State.WAITING, why, (*steps, *_salvage(view, volume)))
+    return Advice(State.REPLICA, why, _accept_half_copied(view, volume, left[0]))
+
+
+def require_lost(view: ClusterView, volume: VolumeEntry) -> None:
+    """Raise Refused unless a backup is the only copy of the volume's data that can be left."""
+    what = f"{volume.name} is not restored, and nothing is changed."
+    advice = advise(view, volume)
+    if advice is None:
+        why = "it is not lost: a replica has its data, or is getting it"
+        raise Refused(what, why, f"replctl status {volume.name}", code="VOLUME_NOT_LOST")
+    if advice.state not in (State.BACKUP, State.NO_COPY, State.RESTORING):
+        why = f"newer data than the backup's may be left: {advice.why}"
+        raise Refused(what, why, advice.next, code="VOLUME_NOT_LOST")
+
+
+def _having(found: list[Survivor], *conditions: Condition) -> list[Survivor]:
+    return [each for each in found if each.condition in conditions]
+
+
+def _is_up_to_the_pair(found: list[Survivor]) -> bool:
+    """Return whether no replica is better than the other, or one is about to serve."""
+    reports = [each.report for each in found]
+    if any(each.is_switching or each.is_peer_primary for each in reports):
+        return True
+    whole = [each.report for each in _having(found, Condition.WHOLE)]
+    is_in_sync = sum(each.is_in_sync for each in whole) > 1
+    return is_in_sync or (len(whole) > 1 and any(each.has_diverged for each in whole))
+
+
+def _why(found: list[Survivor]) -> str:
+    clauses = []
+    for each in found:
+        clause = f"the replica on {each.node} {each.condition.value}"
+        if each.condition is Condition.UNUSABLE:
+            report = each.report
+            clause += f" ({report.trouble.why if report.trouble else report.sentence})"
+        clauses.append(clause)
+    return f"no node serves it: {'; '.join(clauses)}"
+
+
+# A replica has data.
+
+
+def _start(volume: VolumeEntry, idle: Survivor) -> Step:
+    start = f"replctl volume start {volume.name}"
+    if idle.condition is Condition.STOPPED:
+        return Step("", start, idle.node)
+    return Step("", f"replctl volume stop {volume.name} && {start}", idle.node)
+
+
+def _own_step(survivor: Survivor) -> Step:
+    """Return the step that the replica's own status gives."""
+    report = survivor.report
+    if report.trouble is not None:
+        return Step(report.trouble.next)
+    return Step(report.next and f"on {survivor.node}:  {report.next}")
+
+
+def _promote(
+    view: ClusterView, volume: VolumeEntry, best: Survivor, found: list[Survivor], why: str
+) -> Advice:
+    name = volume.name
+    report = best.report
+    others = [each for each in found if each is not best]
+    if (stranded := _stranded(view, volume)) is not None:
+        return Advice(State.REPLICA, stranded.why, (Step(stranded.next), *_salvage(view, volume)))
+    if report.is_promotable:
+        return Advice(State.REPLICA, why, (Step("", f"replctl promote {name}", best.node),))
+    if not (option := _option_to_force(best, others)):
+        why = f"no node serves it: {report.sentence}".rstrip(": ")
+        return Advice(State.REPLICA, why, (_own_step(best), *_salvage(view, volume)), best.node)
+    rivals = [each for each in others if not each.condition.is_gone]
+    force = Step(_giving_up(rivals, others), f"replctl promote {name} {option}", best.node)
+    steps = [*(_bring_back(each) for each in rivals), force]
+    steps += [_adopt_step(view, volume, e, found) for e in _having(rivals, Condition.NO_METADATA)]
+    return Advice(State.REPLICA, why, (*steps, *_salvage(view, volume)))
+
+
+def _stranded(view: ClusterView, volume: VolumeEntry) -> Trouble | None:
+    """Return the advice for a move whose primary is down, unless an operator has given that up."""
+    if volume.move is None or view.state_of(volume.staying) is NodeState.REMOVED:
+        return None
+    return rebuilding.stranded(view, volume)
+
+
+def _option_to_force(best: Survivor, others: list[Survivor]) -> str:
+    """Return the option that `promote` needs; "" if the replica's own advice is the better one."""
+    report = best.report
+    if report.promotion not in (*_NEEDS_PEER_DEAD, *_NEEDS_LOSE_DATA):
+        return ""
+    peers = [each.condition for each in others if each.node == report.peer]
+    if Condition.WHOLE in peers or Condition.OPENING in peers:
+        return ""  # their handshake may settle it without a loss
+    # `--peer-dead` is refused for a peer that connects, as a blank or a half-copied one does.
+    is_peer_alive = Condition.BLANK in peers or Condition.HALF_COPIED in peers
+    if report.promotion in _NEEDS_LOSE_DATA or report.has_diverged or is_peer_alive:
+        return f"--lose-data {report.name}"
+    if Condition.NODE_DOWN in peers:
+        return ""  # the replica knows what keeps it from taking over by itself
+    return f"--peer-dead {report.peer}"
+
+
+def _giving_up(rivals: list[Survivor], others: list[Survivor]) -> str:
+    """Return the words before a command that passes over the other replicas."""
+    if not rivals:
+        return f"accept the loss of any writes that only {_names(others)} had"
+    return f"if that is not possible, give up any writes that only {_names(rivals)} has"
+
+
+def _names(found: list[Survivor]) -> str:
+    return " or ".join(each.node for each in found)
+
+
+def _adopt(
+    view: ClusterView, volume: VolumeEntry, nameless: list[Survivor], found: list[Survivor]
+) -> tuple[Step, ...]:
+    awaited = [
+        _bring_back(each)
+        for each in found
+        if not each.condition.is_gone
+        if each.condition not in (Condition.NO_METADATA, Condition.HALF_COPIED)
+    ]
+    adoptions = [_adopt_step(view, volume, each, found) for each in nameless]
+    return (*awaited, *adoptions, *_salvage(view, volume))
+
+
+def _adopt_step(
+    view: ClusterView, volume: VolumeEntry, nameless: Survivor, found: list[Survivor]
+) -> Step:
+    name = volume.name
+    others = [each for each in found if each is not nameless]
+    words = f"to use the backing on {nameless.node} as it is"
+    rivals = [each.node for each in others if not each.condition.is_gone]
+    rivals += [node for node, each in _kept(view, volume) if each.kept.worth.is_usable]
+    if rivals:
+        words += f", and give up any writes that only {' or '.join(dict.fromkeys(rivals))} has"
+    # `adopt` takes only a blank replica or a removed node as evidence that no data is there.
+    needs_force = rivals or _having(others, Condition.ERASED) or volume.retired
+    options = f" --lose-data --confirm {name}" if needs_force else ""
+    return Step(words, f"replctl volume adopt {name}{options}", nameless.node)
+
+
+def _accept_half_copied(view: ClusterView, volume: VolumeEntry, best: Survivor) -> tuple[Step, ...]:
+    name = volume.name
+    promote = f"replctl promote {name} --lose-data {name} --accept-half-copied"
+    accept = Step("accept that writes are lost and files may be damaged", promote, best.node)
+    words = "or, to use an older copy or a backup, first erase this last replica"
+    return (accept, Step(words, _discard(volume), best.node), *_salvage(view, volume))
+
+
+# A replica may still have data.
+
+
+def _bring_back(survivor: Survivor) -> Step:
+    node = survivor.node
+    replica = survivor.replica
+    action = {
+        Condition.NODE_DOWN: f"bring back {node}",
+        Condition.UNMOUNTED: f"mount the disk {replica.folder} on {node}",
+        Condition.DETACHED: f"connect or mount {replica.backing} on {node}",
+        Condition.OPENING: f"wait until {node} has opened its replica",
+    }.get(survivor.condition, f"repair the replica on {node}")
+    return Step(f"{action}, which may have the newest data")
+
+
+def _return_or_give_up(volume: VolumeEntry, survivor: Survivor) -> list[Step]:
+    node = survivor.node
+    back = _bring_back(survivor)
+    if survivor.condition is Condition.NODE_DOWN:
+        return [back, _remove(node)]
+    if survivor.condition is Condition.UNMOUNTED:
+        words = "if that disk is lost for good, mount an empty one there, and give up its data"
+        mark = f"replctl disk mark {node} {shlex.quote(survivor.replica.folder)}"
+        return [back, Step(words, mark)]
+    if survivor.condition is Condition.DETACHED:
+        words = "if it is lost for good, put a new disk in its place, and give up its data"
+        return [back, Step(words, _discard(volume), node)]
+    if survivor.condition is Condition.OPENING:
+        return [back, Step("if that lasts, see why", f"replctl events {volume.name}", node)]
+    trouble = survivor.report.trouble
+    if trouble is not None and trouble.code in _DISCARDABLE:
+        words = "if that backing has none of the data, give up whatever it holds"
+        return [_own_step(survivor), Step(words, _discard(volume), node)]
+    return [_own_step(survivor)]
+
+
+def _remove(node: str) -> Step:
+    return Step(f"if {node} is lost for good, give up its data", f"replctl node remove {node}")
+
+
+def _discard(volume: VolumeEntry) -> str:
+    return f"replctl volume adopt {volume.name} --discard --lose-data --confirm {volume.name}"
+
+
+# No replica has data.
+
+
+def _kept(view: ClusterView, volume: VolumeEntry) -> list[tuple[str, KeptReport]]:
+    """Return the volume's former replicas in the wastebaskets, unless their data is gone."""
+    return [
+        (node, each)
+        for node in view.keepers()
+        for each in view.reports[node].wastebasket
+        if each.kept.entry_id == volume.id and not survivors.is_kept_gone(view, node, each.kept)
+    ]
+
+
+def _salvage(view: ClusterView, volume: VolumeEntry) -> list[Step]:
+    """Return the step that saves a former replica as another volume, and gives up nothing."""
+    for node, each in _kept(view, volume):
+        if view.is_up(node) and each.kept.worth.is_usable:
+            words = f"or save what the former replica on {node} has, without the later writes"
+            command = f"replctl undelete {volume.name} --id {volume.id:016x} --as NAME --lose-data"
+            return [Step(words, command)]
+    return []
+
+
+def _without_replicas(
+    view: ClusterView, volume: VolumeEntry, found: list[Survivor], why: str
+) -> Advice:
+    name = volume.name
+    kept = _kept(view, volume)
+    if steps := _await_former_replicas(view, volume, kept):
+        return Advice(State.WAITING, why, (*steps, *_salvage(view, volume)))
+    delete = f"replctl delete {name} --confirm {name}"
+    if kept:
+        words = f"use the former replica on {kept[0][0]}, which lacks the later writes"
+        undelete = f"replctl undelete {name} --id {volume.id:016x} --lose-data"
+        return Advice(State.WASTEBASKET, why, (Step(words, f"{delete} && {undelete}"),))
+    if old := view.older_than_0_5(each.node for each in found if view.is_up(each.node)):
+        words = f"upgrade {' and '.join(old)}: only release 0.5 can confirm that a replica is lost"
+        return Advice(State.WAITING, why, (Step(words),))
+    if (schedule := volume.settings.get("backup")) and schedule.get("store"):
+        words = "restore its latest backup, which lacks the writes since then"
+        steps = _restore(view, volume, words, shlex.quote(schedule["store"]), f"{name}@latest")
+        return Advice(State.BACKUP, why, tuple(steps))
+    steps = [Step(f"no copy of {name} is known, because it has no backup schedule")]
+    steps += _restore(view, volume, "if a store has a backup of it", "STORE", f"{name}@latest")
+    return Advice(State.NO_COPY, why, (*steps, Step("otherwise its data is lost", delete)))
+
+
+def _await_former_replicas(
+    view: ClusterView, volume: VolumeEntry, kept: list[tuple[str, KeptReport]]
+) -> list[Step]:
+    """Return the steps for the former replicas that cannot be used now."""
+    retired = [each.replica.node for each in volume.retired if not each.is_given_up]
+    steps = []
+    for node in dict.fromkeys([*retired, *(node for node, _each in kept)]):
+        if view.is_up(node):
+            if node in retired:
+                steps.append(Step(f"wait until {node} has put its former replica away"))
+        elif view.state_of(node) is not NodeState.REMOVED:
+            steps += [Step(f"bring back {node}, which has a former replica"), _remove(node)]
+    for node, each in kept:
+        if view.is_up(node) and each.kept.worth is Worth.MISSING:
+            name = volume.name
+            forget = f"replctl delete {name} --id {volume.id:016x} --former-on {node}"
+            words = "if that disk is lost for good, give up all former replicas on that node"
+            steps.append(
+                Step(f"mount the disk of the former replica {each.kept.backing} on {node}")
+            )
+            steps.append(Step(words, f"{forget} --confirm {name}"))
+    return steps
+
+
+def _restore(
+    view: ClusterView, volume: VolumeEntry, words: str, store: str, backup: str
+) -> list[Step]:
+    command = f"replctl backup restore {store} {backup} --volume {volume.name} --if-lost"
+    if nodes := restoring.able_nodes(view, volume):
+        return [Step(words, command, nodes[0])]
+    return [Step(f"first {restoring.no_place(view, volume).next_step}"), Step(words, command)]
+
+
+def _finish_restore(view: ClusterView, volume: VolumeEntry, found: list[Survivor]) -> Advice:
+    assert volume.creation is not None
+    why = f"it admits no client until its restore from backup {volume.restored_backup} has finished"
+    down = _having(found, Condition.NODE_DOWN)
+    if down and not restoring.can_continue(view, volume):
+        # Only those nodes can tell that the restore has not finished.
+        steps = [step for each in down for step in _return_or_give_up(volume, each)]
+        return Advice(State.WAITING, why, tuple(steps))
+    words = "if the restore no longer runs, repeat it"
+    store = volume.creation.store or "STORE"
+    return Advice(
+        State.RESTORING, why, tuple(_restore(view, volume, words, store, volume.restored_backup))
+    )
