@@ -80,16 +80,6 @@ def order(
     return reply | {"changed": first.get("changed", True)}
 
 
-def live_volume_refusal(name: str, volume_id: str) -> Refused:
-    """Return the error for a purge that names a live volume by its id."""
-    return Refused(
-        f"Nothing of {name} was erased.",
-        f"{volume_id} is the id of the live volume {name}, and not of a kept copy",
-        f"take the id of the copy that you mean from:  replctl list {name} --deleted",
-        code="VOLUME_IS_LIVE",
-    )
-
-
 def _lagging(subject: str, lags: list[Reply]) -> ReplError:
     first = max(lags, key=lambda each: (each["is_stuck"], bool(each["code"])))
     lines = list(dict.fromkeys(one_line(f"{each['node']}: {each['why']}") for each in lags))

@@ -7,13 +7,14 @@ from typing import Any
 import click
 
 from repl.api import cluster_commands as commands
-from repl.api.orders import TIMEOUT_S, Reply, live_volume_refusal, request
+from repl.api.orders import TIMEOUT_S, Reply, request
 from repl.cli import parameters
 from repl.cli.commands.catalogue import finish, order, require_wastebasket, waiting_options, where
 from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, pass_session, write_words
 from repl.messages import units
 from repl.messages.errors import ReplError
+from repl.messages.refusals import live_volume_refusal
 from repl.messages.sanitize import one_line
 
 _id_option = click.option(

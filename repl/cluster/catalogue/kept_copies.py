@@ -13,8 +13,6 @@ from dataclasses import dataclass, field
 from repl.cluster.catalogue.entries import NodeState, PlacedReplica, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView
 from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth
-from repl.core.model.record import VolumeRecord
-from repl.core.model.retirement import is_dispensable, whole_generations
 from repl.messages.errors import Refused, UsageError
 
 
@@ -75,22 +73,6 @@ class KeptCopy:
     @property
     def snapshots(self) -> frozenset[int]:
         return frozenset(self.history.snapshots if self.history else ())
-
-
-def history_of(record: VolumeRecord, boot_id: str, snapshots: Iterable[int]) -> History | None:
-    """Summarize a stopped replica's lineage. Return None if the replica is no whole image."""
-    whole = whole_generations(record, boot_id)
-    if whole is None:
-        return None
-    generations = tuple(each.id for each in record.lineage)
-    return History(
-        node_id=record.node_id,
-        generations=generations,
-        whole=whole,
-        sufficient=tuple(each for each in generations if is_dispensable(record, (each,))),
-        members=record.generation.members,
-        snapshots=tuple(snapshots),
-    )
 
 
 def with_name(view: ClusterView, inventories: Inventories, name: str) -> list[KeptCopy]:

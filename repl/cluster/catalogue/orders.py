@@ -10,7 +10,6 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from repl.api.orders import live_volume_refusal
 from repl.cluster.catalogue import degraded, keys, placement, rebuilding
 from repl.cluster.catalogue.entries import (
     Creation,
@@ -29,6 +28,7 @@ from repl.cluster.catalogue.wastebasket import order_for
 from repl.messages import pvc, units
 from repl.messages.errors import NoSuchThing, Refused, UsageError
 from repl.messages.fences import advice_for_fence, describe_hold
+from repl.messages.refusals import live_volume_refusal
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import forgetting, kept_copies, undeleting, wastebasket
+from repl.cluster.catalogue import forgetting, undeleting, wastebasket
 from repl.cluster.catalogue.entries import (
     Catalogue,
     Deletion,
@@ -27,6 +27,7 @@ from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth
 from repl.core.model.lineage import Generation, Origin
 from repl.core.model.record import VolumeRecord
 from repl.messages.errors import ReplError
+from repl.node.supervisor.wastebasket.files import history_of
 
 #: Each node's id, which is also the id of its replica.
 IDS = {"a": 1 << 40, "b": 2 << 40, "c": 3 << 40}
@@ -49,7 +50,7 @@ def copy(node, *generations, worth=Worth.UNKNOWN, snapshots=(), **facts):
     worth = Worth.OLDER if node == "c" else worth
     kept = Kept(IDS[node], 7, "db", cause, worth, f"/srv/db.{node}.img", 1 << 20)
     kept = replace(kept, counter=len(lineage))
-    return node, KeptFacts(kept, kept_copies.history_of(record, "boot", snapshots))
+    return node, KeptFacts(kept, history_of(record, snapshots))
 
 
 def cluster(copies, *, down="", old="", entries=(TOMBSTONE,)):

@@ -26,13 +26,13 @@ from typing import Final
 from repl.cluster.catalogue import encoding
 from repl.cluster.catalogue.encoding import Unreadable
 from repl.cluster.catalogue.entries import PlacedReplica, VolumeEntry
-from repl.cluster.catalogue.kept_copies import KeptFacts, history_of
+from repl.cluster.catalogue.kept_copies import History, KeptFacts
 from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth, worth_of
 from repl.config import kinds
 from repl.config.constants import NAME_PATTERN
 from repl.core.model.outbox import Commit
 from repl.core.model.record import VolumeRecord
-from repl.core.model.retirement import Ancestry, as_new_volume, whole_generations
+from repl.core.model.retirement import Ancestry, as_new_volume, is_dispensable, whole_generations
 from repl.core.model.snapshot_index import ANCHOR, BACKUP, IMAGE, Snapshot
 from repl.disk.delta.files import DiskFolder
 from repl.disk.replica import errors
@@ -246,12 +246,28 @@ def read_item(state_dir: str, kept: Kept) -> Item:
     return Item(kept, record, snapshots if area_id else (), used_bytes, ancestry)
 
 
+def history_of(record: VolumeRecord, snapshots: Iterable[int]) -> History | None:
+    """Summarize a stopped replica's lineage. Return None if the replica is no whole image."""
+    whole = whole_generations(record, boot_id())
+    if whole is None:
+        return None
+    generations = tuple(each.id for each in record.lineage)
+    return History(
+        node_id=record.node_id,
+        generations=generations,
+        whole=whole,
+        sufficient=tuple(each for each in generations if is_dispensable(record, (each,))),
+        members=record.generation.members,
+        snapshots=tuple(snapshots),
+    )
+
+
 def facts_of(item: Item) -> KeptFacts:
     """Return a kept replica with its lineage, as another node needs it to rank the copies."""
     kept = replace(item.kept, settings={})
     if item.record is None or kept.cause is DiscardCause.FOUND:
         return KeptFacts(kept)
-    history = history_of(item.record, boot_id(), (each.id for each in item.snapshots or ()))
+    history = history_of(item.record, (each.id for each in item.snapshots or ()))
     if history is None:  # a half copy is of no use, even if its disk comes back
         return KeptFacts(replace(kept, worth=Worth.INCOMPLETE))
     return KeptFacts(kept, history)
