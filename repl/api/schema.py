@@ -316,6 +316,14 @@ class StandbyStatus(TypedDict):
     problem: NotRequired[Annotated[ProblemStatus | None, "On the primary: why an update failed."]]
 
 
+class MissingSnapshotsStatus(TypedDict):
+    """The snapshots that a node in sync has lacked for a while, without fetching them."""
+
+    node: Annotated[Word, "The node that lacks them."]
+    count: Annotated[int, "How many it lacks."]
+    newest: Annotated[str, "The name of the newest."]
+
+
 class SnapshotsStatus(TypedDict):
     """The snapshots of a volume."""
 
@@ -326,6 +334,7 @@ class SnapshotsStatus(TypedDict):
     low: Annotated[bool, "Whether they take 80 % of that."]
     lacking_here: Annotated[int, "How many only the peer holds."]
     lacking_there: Annotated[int | None, "How many only this node holds; null without a peer."]
+    missing: NotRequired[Annotated[list[MissingSnapshotsStatus], "Those that keep lacking."]]
     fetching: Annotated[str | None, "The one that this node is copying from its peer."]
     damaged: Annotated[int, "In how many a read has failed on this node."]
     doubted: NotRequired[

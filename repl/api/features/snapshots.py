@@ -6,7 +6,7 @@ from typing import Final
 
 from repl.api.finding import CRITICAL, DEGRADED, Finding, Findings, from_problem
 from repl.api.remarks import moment
-from repl.api.schema import RollbackStatus, SnapshotsStatus, VolumeStatus
+from repl.api.schema import MissingSnapshotsStatus, RollbackStatus, SnapshotsStatus, VolumeStatus
 from repl.api.status import rollback_of
 from repl.messages import units
 
@@ -49,8 +49,23 @@ def trouble(volume: VolumeStatus) -> Finding | None:
         used, limit = map(units.format_size, (found["used_bytes"], found["limit_bytes"]))
         what = f"its snapshots take {used} of {limit}, and at the limit the oldest is given up"
         step = f"delete snapshots, free space in snapshot_dir, or raise snapshot_size:  {listing}"
+    elif missing := found.get("missing"):
+        return _keeps_lacking(volume["name"], missing[0])
     else:
         return None
+    return Finding(DEGRADED, "snapshots", what, step)
+
+
+def _keeps_lacking(name: str, missing: MissingSnapshotsStatus) -> Finding:
+    node = missing["node"]
+    what = f"the snapshot {missing['newest']} has only one copy: {node} has not fetched it"
+    if missing["count"] > 1:
+        what = f"{missing['count']} snapshots have only one copy: {node} has not fetched them"
+    step = (
+        f"free space for snapshots on {node}, or repair their disk; then have it try again:  "
+        f"replctl snapshot create {name} trial && replctl snapshot delete {name} trial   "
+        f"Or give the snapshot up:  replctl snapshot delete {name} {missing['newest']}"
+    )
     return Finding(DEGRADED, "snapshots", what, step)
 
 

@@ -15,7 +15,7 @@ from repl.core.growth.state import GrowthState
 from repl.core.membership import revalidation
 from repl.core.model import snapshot_index
 from repl.core.model.procedure import Awaited, Procedure, Steps
-from repl.core.model.snapshot_index import ANCHOR, NAME, RESTORED, ROLLBACK, Snapshot
+from repl.core.model.snapshot_index import ANCHOR, NAME, OPERATOR, RESTORED, ROLLBACK, Snapshot
 from repl.core.model.states import DiskState, Phase
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.replication.receiver import Receiver
@@ -190,6 +190,7 @@ class Cuts:
         stored: Awaited[str] = Awaited()
         self._keeper.cut(snapshot, stored.set)
         yield stored
+        self._on_stored(snapshot, stored.value)
         self._writes.thaw(_FREEZE)
         yield lambda: answered() or not connection()
         if self._was_primary and not answered():
@@ -197,6 +198,12 @@ class Cuts:
             yield self._flush()
         yield lambda: not volume.unconfirmed_peers
         self._end(self._verdict(snapshot, stored.value, answered))
+
+    def _on_stored(self, snapshot: Snapshot, error: str) -> None:
+        # The wait after failed fetches grows to an hour. An operator who has removed their cause
+        # ends it by taking a snapshot.
+        if snapshot.kind == OPERATOR and not error:
+            self._exchange.retry_now()
 
     def _hold(self) -> Steps:
         """Hold new requests at a moment at which every member has every completed write."""
@@ -304,6 +311,7 @@ class Cuts:
         connection = peer.connection_number
 
         def stored(error: str) -> None:
+            self._on_stored(snapshot, error)
             if error and snapshot.name:
                 volume.emit("SNAPSHOT_MISSED", name=snapshot.name, error=error)
             elif snapshot.name:

@@ -20,6 +20,7 @@ from repl.core.snapshots.cuts import Cuts
 from repl.core.snapshots.exchange import Exchange
 from repl.core.snapshots.guard import SaveGuard
 from repl.core.snapshots.keeper import Keeper
+from repl.core.snapshots.lacks import Lacks
 from repl.core.snapshots.restore import Restore, knows_standbys
 from repl.core.snapshots.rollback import Rollback, problem_status
 from repl.core.snapshots.state import SnapshotState
@@ -55,6 +56,7 @@ class Snapshots(Feature):
         self.keeper = Keeper(volume, state, SaveGuard(volume, verification.state))
         self.exchange = Exchange(volume, state, sizes, self.keeper, verification.urgent)
         self.check = SnapshotCheck(volume, self.keeper, self.exchange, verification)
+        self._lacks = Lacks(volume, self.keeper, self.exchange)
         self._supply = Supply(volume, self.exchange, verification.urgent)
         self.cuts = Cuts(volume, state, sizes, writes, self.keeper, self.exchange, receiver_of)
         self.rollback = Rollback(
@@ -203,7 +205,8 @@ class Snapshots(Feature):
     @property
     def prevents_rest(self) -> bool:
         keeper = self.keeper
-        return keeper.is_busy or keeper.is_fetching or bool(self.index.doubted) or self.is_working
+        is_unsettled = bool(self.index.doubted) or self._lacks.is_counting
+        return keeper.is_busy or keeper.is_fetching or is_unsettled or self.is_working
 
     @property
     def needs_poll(self) -> bool:
@@ -230,6 +233,7 @@ class Snapshots(Feature):
 
     def tick(self) -> None:
         self.keeper.tick()
+        self._lacks.tick(is_cutting=self.cuts.is_running)
         self.is_due = True
 
     def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
@@ -374,6 +378,7 @@ class Snapshots(Feature):
             "lacking_there": sum(each.id not in there for each in known)
             if exchange.is_current
             else None,
+            "missing": self._lacks.status(),
             "fetching": None if exchange.fetched is None else exchange.fetched.name,
             "damaged": sum(each.id in exchange.damaged for each in known),
             "doubted": sum(each.id in keeper.index.doubted for each in known),
