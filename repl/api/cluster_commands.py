@@ -10,6 +10,8 @@ _SUPERVISOR: Final = Process.SUPERVISOR
 _OF_VOLUME: Final = "done waiting changed entry notes"
 _Node = Annotated[str, "the node's name"]
 _Settings = Annotated[str, "lines of KEY=VALUE, KEY+=VALUE or KEY-=VALUE"]
+_ONLY_COPY: Final = "true to go on although that removes the only copy of a snapshot"
+DryRun = Annotated[bool, "true to change nothing, and return only `dry_run` and `preview`"]
 
 
 class OrderCommand(Command):
@@ -77,6 +79,7 @@ class ClusterSet(
     settings: _Settings = ""
     confirm: Annotated[bool, "true to go on although that drops snapshots"] = False
     pvc: Annotated[str | None, "its new claim in Kubernetes, or empty for none"] = None
+    dry_run: DryRun = False
 
 
 class ClusterMove(
@@ -89,6 +92,8 @@ class ClusterMove(
     backing: Annotated[str, "a device on that node, or empty for a file"] = ""
     disk: Annotated[str, "a disk of that node, which may then be the one that leaves"] = ""
     cancel: Annotated[bool, "true to end the running move instead"] = False
+    confirm: Annotated[bool, _ONLY_COPY] = False
+    dry_run: DryRun = False
 
 
 class ClusterImport(
@@ -216,6 +221,8 @@ class NodeDrain(
     """Move a node's primaries away, and place no replica on it."""
 
     replicas: Annotated[bool, "true to move its replicas away too"] = False
+    confirm: Annotated[bool, _ONLY_COPY] = False
+    dry_run: DryRun = False
 
 
 class NodeResume(
@@ -237,6 +244,8 @@ class NodeRemove(
 ):
     """Remove a node that is empty or down. The replicas of one that is down are rebuilt at once."""
 
+    dry_run: DryRun = False
+
 
 class DiskDrain(
     DiskOrder,
@@ -250,6 +259,8 @@ class DiskDrain(
     in_place: Annotated[
         bool, "true to build them on the node's other disks, without redundancy meanwhile"
     ] = False
+    confirm: Annotated[bool, _ONLY_COPY] = False
+    dry_run: DryRun = False
 
 
 class DiskResume(

@@ -8,6 +8,7 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar
 
 import click
@@ -16,13 +17,13 @@ from repl.api import cluster_commands as commands
 from repl.api import config_edits, orders
 from repl.api.orders import REQUEST_S, TIMEOUT_S, Reply
 from repl.attach.mount.filesystems import MAKERS
-from repl.cli import parameters
+from repl.cli import parameters, previews
 from repl.cli.commands.wait import DURATION
-from repl.cli.confirm import confirm_by_name
+from repl.cli.confirm import confirm_by_name, has_terminal
 from repl.cli.output import Session, pass_session
 from repl.cli.terminal import Terminal
 from repl.messages import units
-from repl.messages.errors import Refused, UsageError
+from repl.messages.errors import NotConfirmed, Refused, UsageError
 from repl.messages.sanitize import one_line
 
 #: A volume that has just got in sync may take this long to show so in its nodes' reports.
@@ -63,6 +64,41 @@ def order(
     """Give an order, and show what it waits for. Raises ReplError."""
     with Terminal(session).waiting(subject) as show:
         return orders.order(session.client, kind, subject, timeout, background, show, **arguments)
+
+
+def preview(session: Session, kind: type[commands.OrderCommand], **arguments: Any) -> None:
+    """Print what a request would destroy. An older daemon refuses this, and runs nothing."""
+    arguments["dry_run"] = True
+    previews.show(session, orders.request(session.client, kind(**arguments)))
+
+
+def _confirm_option(metavar: str) -> Callable[[F], F]:
+    text = "Go on although that removes the only copy of a snapshot."
+    return click.option("--confirm", metavar=metavar, help=text)
+
+
+def _with_confirmation(
+    send: Callable[..., Reply], kind: str, name: str, given: str | None
+) -> Reply:
+    """Send a move or a drain. If it would remove the only copy of a snapshot, ask first.
+
+    kind: "volume" or "node", whichever `name` is the name of.
+    """
+    command = f"repeat the command with  --confirm {name}"
+    if given:
+        confirm_by_name(name, given, command, str, kind=kind)
+    shown = ""
+    while True:
+        try:
+            return send()
+        except NotConfirmed as refusal:
+            # More may be at stake by the time the operator has answered. Then it is asked again.
+            if given or refusal.why == shown:
+                return send(confirm=True)
+            if not has_terminal():
+                raise
+            shown = refusal.why
+            confirm_by_name(name, None, command, partial(str, shown), kind=kind)
 
 
 def finish(session: Session, reply: Reply, sentence: str) -> None:
@@ -184,6 +220,7 @@ def _copy(session: Session, name: str, source: str, snapshot_id: str) -> None:
     "and then ,ReadWriteOncePod.",
 )
 @click.option("--confirm", metavar="VOL", help="Go on although snapshots are dropped.")
+@previews.DRY_RUN
 @waiting_options(TIMEOUT_S)
 @pass_session
 def set_(
@@ -193,6 +230,7 @@ def set_(
     settings: tuple[str, ...],
     claim: str | None,
     confirm: str | None,
+    dry_run: bool,
     **waiting: Any,
 ) -> None:
     """Change the settings of VOL on all its nodes, while it runs.
@@ -207,6 +245,9 @@ def set_(
         arguments["pvc"] = claim
     elif not settings:
         raise click.UsageError("Missing argument 'KEY=VALUE...'.")
+    if dry_run:
+        preview(session, commands.ClusterSet, **arguments)
+        return
     if confirm is not None:
         command = f"replctl set {name} {shlex.join(settings)} --confirm {name}"
         confirm_by_name(name, confirm, command, lambda: f"Snapshots of {name} may be dropped.")
@@ -227,6 +268,8 @@ def set_(
     "--disk", metavar="DIR", help="The disk of the new node. By default the one with most room."
 )
 @click.option("--cancel", is_flag=True, help="End the running move, and keep the old replica.")
+@_confirm_option("VOL")
+@previews.DRY_RUN
 @waiting_options(None)
 @pass_session
 def move(
@@ -238,6 +281,8 @@ def move(
     backing: str | None,
     disk: str | None,
     cancel: bool,
+    confirm: str | None,
+    dry_run: bool,
     **waiting: Any,
 ) -> None:
     """Move a replica of VOL to another node, with its snapshots, while VOL is in use.
@@ -247,6 +292,7 @@ def move(
     on after Ctrl-C.
 
     With --disk, the two nodes may be the same. VOL then has one replica until the new one is built.
+    If the old replica has the only copy of a snapshot, the command asks first.
     """
     if cancel == bool(leaving) or (cancel and (to or backing or disk)):
         why = "it needs either --from NODE, or --cancel alone"
@@ -258,7 +304,11 @@ def move(
         "cancel": cancel,
     }
     arguments |= {"disk": disk} if disk else {}  # an older daemon does not know it
-    reply = order(session, commands.ClusterMove, name, **waiting, name=name, **arguments)
+    if dry_run:
+        preview(session, commands.ClusterMove, name=name, **arguments)
+        return
+    send = partial(order, session, commands.ClusterMove, name, **waiting, name=name, **arguments)
+    reply = _with_confirmation(send, "volume", name, confirm)
     finish(session, reply, f"{name} is {where(reply['entry'])}.")
 
 
@@ -298,12 +348,28 @@ _node_argument = click.argument("name", metavar="NODE", type=parameters.NODE)
 @node.command()
 @_node_argument
 @click.option("--replicas", is_flag=True, help="Also move its replicas to other nodes.")
+@_confirm_option("NODE")
+@previews.DRY_RUN
 @waiting_options(None)
 @pass_session
-def drain(session: Session, /, name: str, replicas: bool, **waiting: Any) -> None:
+def drain(
+    session: Session,
+    /,
+    name: str,
+    replicas: bool,
+    confirm: str | None,
+    dry_run: bool,
+    **waiting: Any,
+) -> None:
     """Move the primaries of NODE away, as for a reboot. It gets no new replica until `resume`."""
+    if dry_run:
+        preview(session, commands.NodeDrain, node=name, replicas=replicas)
+        return
     waiting["timeout"] = waiting["timeout"] or (None if replicas else TIMEOUT_S)
-    reply = order(session, commands.NodeDrain, name, **waiting, node=name, replicas=replicas)
+    send = partial(
+        order, session, commands.NodeDrain, name, **waiting, node=name, replicas=replicas
+    )
+    reply = _with_confirmation(send, "node", name, confirm)
     has = "no replica of the catalogue's volumes" if replicas else "no primary"
     finish(session, reply, f"{name} has {has}. To use it again:  replctl node resume {name}")
 
@@ -319,13 +385,17 @@ def resume(session: Session, name: str) -> None:
 
 @node.command()
 @_node_argument
+@previews.DRY_RUN
 @waiting_options(None)
 @pass_session
-def remove(session: Session, /, name: str, **waiting: Any) -> None:
+def remove(session: Session, /, name: str, dry_run: bool, **waiting: Any) -> None:
     """Remove NODE, which must be empty or down. The replicas of one that is down are rebuilt now.
 
     `replctl cluster vote` moves its vote. `replctl node resume` takes the removal back.
     """
+    if dry_run:
+        preview(session, commands.NodeRemove, node=name)
+        return
     reply = order(session, commands.NodeRemove, name, **waiting, node=name)
     finish(session, reply, f"{name} is removed from the cluster.")
 
@@ -356,13 +426,27 @@ def mark(session: Session, name: str, path: str) -> None:
     is_flag=True,
     help="Build them on the other disks of NODE. Each volume has one replica meanwhile.",
 )
+@_confirm_option("NODE")
+@previews.DRY_RUN
 @waiting_options(None)
 @pass_session
-def drain_disk(session: Session, /, name: str, path: str, in_place: bool, **waiting: Any) -> None:
+def drain_disk(
+    session: Session,
+    /,
+    name: str,
+    path: str,
+    in_place: bool,
+    confirm: str | None,
+    dry_run: bool,
+    **waiting: Any,
+) -> None:
     """Move all replicas from a disk to other nodes, as for its replacement."""
-    reply = order(
-        session, commands.DiskDrain, name, **waiting, node=name, path=path, in_place=in_place
-    )
+    arguments: dict[str, Any] = {"node": name, "path": path, "in_place": in_place}
+    if dry_run:
+        preview(session, commands.DiskDrain, **arguments)
+        return
+    send = partial(order, session, commands.DiskDrain, name, **waiting, **arguments)
+    reply = _with_confirmation(send, "node", name, confirm)
     after = f"Once a new disk is mounted there:  replctl disk mark {name} {shlex.quote(path)}"
     finish(session, reply, f"{path} on {name} has no replica. {after}")
 

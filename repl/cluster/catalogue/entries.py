@@ -225,6 +225,8 @@ class VolumeEntry:
     setbacks: tuple[Setback, ...] = ()
     #: A replica is to be built anew on its own node. `leaving` is the newcomer's node.
     relocation: Move | None = None
+    #: The ids of the snapshots whose only copy a relocation may remove, as an operator confirmed.
+    expendable_snapshots: tuple[str, ...] = ()
     #: The wall-clock time of its first write, but at least `next_s` of the horizon then.
     born_s: int = 0
     #: It was created on one replica, and no second one has joined yet.
@@ -332,7 +334,11 @@ def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
     # Release 0.3 refills an empty etcd with copies that lack these fields.
     later = [entry.deletion, entry.origin, entry.revival, entry.trial, entry.rejection]
     inner = [entry.creation and entry.creation.is_guarded, entry.move and entry.move.is_ordered]
-    later += [entry.lacks_second, bool(entry.creation and entry.creation.store)]
+    later += [
+        entry.expendable_snapshots,
+        entry.lacks_second,
+        bool(entry.creation and entry.creation.store),
+    ]
     count = sum(map(bool, [*later, *inner, entry.setbacks, entry.relocation]))
     return entry.counter // COUNTER_LEAP, entry.is_deleted, entry.counter, entry.nonce, count
 

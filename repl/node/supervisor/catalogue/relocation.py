@@ -2,6 +2,7 @@
 
 A node runs one replica of a volume, so the two cannot overlap as in a move. The old one is retired
 only while it is stopped and the primary has durably continued without it. So it cannot take over.
+Nor can the new replica fetch a snapshot from the old one, so the primary must hold each of them.
 """
 
 from __future__ import annotations
@@ -9,12 +10,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from functools import partial
+from dataclasses import replace
 from typing import Final
 
 from repl.cluster.catalogue import answers as live
-from repl.cluster.catalogue import rebuilding
+from repl.cluster.catalogue import consequences, rebuilding
+from repl.cluster.catalogue.consequences import Listing, Seen
 from repl.cluster.catalogue.entries import VolumeEntry
+from repl.cluster.catalogue.reports import ClusterView
 from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.reconciler import BY, Reconciler
@@ -36,6 +39,11 @@ async def relocate(
     if not live.source_of(await inquiry.answers(entry, others)):
         why = f"{others[0]} does not serve it from an undamaged replica"
         raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
+    # A stopped replica lists nothing, so this list also serves the check after the stop.
+    is_usable = await _is_usable(entry, node, inquiry)
+    own = await inquiry.snapshots(entry, node) if is_usable else None
+    if is_usable:
+        await _require_second_copies(entry, own, reconciler, inquiry)
     is_started = reconciler.is_running(name) and volumes[name].worker.why_stopped is None
     if is_started:
         await volumes[name].lifecycle.stop(BY, drop_clients=False)
@@ -46,11 +54,34 @@ async def relocate(
                 why = f"{others[0]} has not continued without it"
                 raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
             await asyncio.sleep(POLL_PAUSE_S)
-        await reconciler.copy.change(partial(rebuilding.relocated, ordered=entry))
+        if is_usable:  # the primary may have dropped a snapshot meanwhile
+            await _require_second_copies(entry, own, reconciler, inquiry)
+        await reconciler.copy.change(lambda view: _relocated(view, entry))
     except ReplError:
         await _start_again(entry, reconciler, volumes, is_started)
         raise
     await _start_again(entry, reconciler, volumes, is_started)
+
+
+async def _is_usable(entry: VolumeEntry, node: str, inquiry: Inquiry) -> bool:
+    """Return False for a broken replica. Its snapshots cannot be read, and must not delay this."""
+    answer = (await inquiry.answers(entry, [node]))[node]
+    return answer is None or (answer.report is not None and not answer.report.is_unusable)
+
+
+async def _require_second_copies(
+    entry: VolumeEntry, own: Listing | None, reconciler: Reconciler, inquiry: Inquiry
+) -> None:
+    assert entry.relocation is not None
+    node = entry.relocation.leaving
+    other = next(each for each in entry.nodes if each != node)
+    seen = Seen({node: own, other: await inquiry.snapshots(entry, other)})
+    consequences.require_relocatable(reconciler.copy.view(), entry, seen)
+
+
+def _relocated(view: ClusterView, entry: VolumeEntry) -> VolumeEntry | None:
+    new = rebuilding.relocated(view, entry)
+    return None if new is None else replace(new, expendable_snapshots=())
 
 
 async def _start_again(

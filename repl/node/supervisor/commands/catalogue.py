@@ -6,6 +6,8 @@ import asyncio
 import os
 import time
 from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from repl.api import cluster_commands as commands
@@ -14,6 +16,7 @@ from repl.api.schema import SnapshotEntry
 from repl.attach.mount.filesystems import MAKERS
 from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue import consequences, effects, keys, orders, overview, placement
+from repl.cluster.catalogue.consequences import ChangeSettings, Seen
 from repl.cluster.catalogue.effects import Lag
 from repl.cluster.catalogue.entries import Creation, Deletion, NodeState, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView
@@ -24,7 +27,8 @@ from repl.messages.errors import NoSuchThing, Refused, UsageError
 from repl.messages.units import format_size
 from repl.node.supervisor.catalogue.copy import random_id
 from repl.node.supervisor.catalogue.member import Member
-from repl.node.supervisor.commands import ordering
+from repl.node.supervisor.catalogue.survey import survey
+from repl.node.supervisor.commands import ordering, previews
 from repl.node.supervisor.commands.call import Call, handles
 
 #: How long a failed `create` waits for the nodes to remove what they have made.
@@ -50,9 +54,14 @@ async def _changed(
     """Return the entry of an order on a volume that exists, and whether it has changed."""
     if command.only_wait:
         return target, False
-    return await ordering.change(
-        member, lambda view: decide(view, orders.find(view, target.name, target.id))
-    )
+    return await ordering.change(member, _on_current(target, decide))
+
+
+def _on_current(
+    target: VolumeEntry, decide: Callable[[ClusterView, VolumeEntry], VolumeEntry]
+) -> Callable[[ClusterView], VolumeEntry]:
+    """Return a function that decides on the entry which this very volume has in a view."""
+    return lambda view: decide(view, orders.find(view, target.name, target.id))
 
 
 @handles(commands.ClusterList)
@@ -194,18 +203,25 @@ async def _undo_creation(member: Member, entry: VolumeEntry, lag: Lag) -> None:
 async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
     member = ordering.member_of(call, "edit the volume's table, then  replctl config reload")
     changes, old = command.settings.splitlines(), await ordering.target_of(member, command)
-    listings: consequences.Listings = {}
+
+    def edited(view: ClusterView, volume: VolumeEntry) -> VolumeEntry:
+        changed = orders.change(view, volume, changes)
+        return changed if command.pvc is None else orders.with_pvc(changed, command.pvc)
+
+    if command.dry_run:
+        _view, new = await previews.rehearse(member, _on_current(old, edited))
+        return (await previews.of_settings(member, ChangeSettings(old, new))).as_result()
+    seen = Seen()
     is_checked = not (command.only_wait or command.confirm)
     new = orders.change(member.copy.view(), old, changes) if is_checked else old
     if consequences.may_drop_snapshots(old, new):
-        found = await asyncio.gather(*(member.inquiry.snapshots(old, node) for node in old.nodes))
-        listings = dict(zip(old.nodes, found, strict=True))
+        seen = await survey(member.inquiry, old, with_snapshots=True)
 
     def decide(view: ClusterView, volume: VolumeEntry) -> VolumeEntry:
-        changed = orders.change(view, volume, changes)
+        changed = edited(view, volume)
         if not command.confirm:
-            consequences.require_harmless(volume, changed, listings)
-        return changed if command.pvc is None else orders.with_pvc(changed, command.pvc)
+            consequences.require_harmless(ChangeSettings(volume, changed), seen)
+        return changed
 
     entry, is_changed = await _changed(member, command, old, decide)
     if command.pvc is not None and not changes:  # no node has anything to apply
@@ -268,7 +284,20 @@ async def move(call: Call, command: commands.ClusterMove) -> JsonObject:
         return orders.move(view, volume, leaving, command.to, command.backing, random_id, disk)
 
     target = await ordering.target_of(member, command)
-    entry, is_changed = await _changed(member, command, target, decide)
+    if command.dry_run:
+        return (await previews.of_move(member, _on_current(target, decide))).as_result()
+    expendable: tuple[str, ...] = ()
+    if not (command.only_wait or command.cancel):
+        planned = _on_current(target, decide)
+        expendable = await previews.confirm_move(member, planned, is_confirmed=command.confirm)
+
+    def decide_with_confirmation(view: ClusterView, volume: VolumeEntry) -> VolumeEntry:
+        moving = decide(view, volume)
+        if moving == volume and moving.relocation is None:
+            return volume
+        return replace(moving, expendable_snapshots=expendable if moving.relocation else ())
+
+    entry, is_changed = await _changed(member, command, target, decide_with_confirmation)
     if not command.only_wait:
         await ordering.try_again(member, [name])
 
@@ -326,13 +355,16 @@ async def set_node(call: Call, command: commands.NodeOrder) -> JsonObject:
         state = NodeState.EVACUATED if command.replicas else NodeState.DRAINED
     elif isinstance(command, commands.NodeRemove):
         state = NodeState.REMOVED
+    decide = partial(orders.set_state, node=node, state=state)
+    if isinstance(command, commands.NodeDrain | commands.NodeRemove) and command.dry_run:
+        return (await previews.of_drain(member, decide)).as_result()
     is_changed = False
     if command.only_wait:
         placement.require_node(await member.copy.refresh(with_reports=True), node)
     else:
-        _entry, is_changed = await ordering.change(
-            member, lambda view: orders.set_state(view, node, state)
-        )
+        if isinstance(command, commands.NodeDrain) and command.replicas:
+            await previews.confirm_drain(member, decide, is_confirmed=command.confirm)
+        _entry, is_changed = await ordering.change(member, decide)
         await ordering.try_again_on(member, node)
     _view, lags = await ordering.wait(member, command.wait_s, lambda v: effects.of_node(v, node))
     notes = [] if state is NodeState.ACTIVE else leaving_notes(member.voters(), node)

@@ -10,7 +10,7 @@ from repl.api import cluster_commands as commands
 from repl.api.commands import JsonObject
 from repl.cluster.catalogue import effects, orders, placement
 from repl.cluster.catalogue.entries import DrainedDisk
-from repl.node.supervisor.commands import ordering
+from repl.node.supervisor.commands import ordering, previews
 from repl.node.supervisor.commands.call import Call, handles
 
 _INSTEAD: Final = "replctl status"
@@ -22,13 +22,15 @@ MARK_TIMEOUT_S: Final = 30.0
 async def set_disk(call: Call, command: commands.DiskOrder) -> JsonObject:
     member, node, path = ordering.member_of(call, _INSTEAD), command.node, _path_in(command)
     is_drain, is_changed = isinstance(command, commands.DiskDrain), False
+    drain = DrainedDisk(path, command.in_place) if isinstance(command, commands.DiskDrain) else None
+    decide = partial(orders.set_disk, node=node, path=path, drain=drain)
+    if isinstance(command, commands.DiskDrain) and command.dry_run:
+        return (await previews.of_drain(member, decide, path)).as_result()
     if command.only_wait:
         placement.require_node(await member.copy.refresh(with_reports=True), node)
     else:
-        drain = (
-            DrainedDisk(path, command.in_place) if isinstance(command, commands.DiskDrain) else None
-        )
-        decide = partial(orders.set_disk, node=node, path=path, drain=drain)
+        if isinstance(command, commands.DiskDrain):
+            await previews.confirm_drain(member, decide, path, is_confirmed=command.confirm)
         _entry, is_changed = await ordering.change(member, decide)
         await ordering.try_again_on(member, node)
     _view, lags = await ordering.wait(

@@ -1,0 +1,155 @@
+"""Previews of the requests on the catalogue, for dry runs and for confirmations."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Final, TypeVar
+
+from repl.cluster.catalogue import consequences
+from repl.cluster.catalogue.consequences import CancelMove, ChangeSettings, MoveReplica, Untouched
+from repl.cluster.catalogue.entries import NodeEntry, NodeState, VolumeEntry
+from repl.cluster.catalogue.preview import Preview
+from repl.cluster.catalogue.reports import ClusterView
+from repl.node.supervisor.catalogue.copy import require_fitting
+from repl.node.supervisor.catalogue.member import Member
+from repl.node.supervisor.catalogue.survey import survey
+from repl.node.supervisor.commands import ordering
+
+#: A drain asks about so many volumes at a time.
+SURVEYS_MAX: Final = 16
+
+_Entry = TypeVar("_Entry", NodeEntry, VolumeEntry)
+
+
+class _NotWritten(Exception):
+    """Ends a rehearsal at the point where the real request would write its entry."""
+
+
+async def rehearse(
+    member: Member, decide: Callable[[ClusterView], _Entry]
+) -> tuple[ClusterView, _Entry]:
+    """Return the entry that a request would write, and the view for it. Raises its refusal."""
+    decided: list[tuple[ClusterView, _Entry]] = []
+
+    def stop_before_writing(view: ClusterView) -> _Entry:
+        entry = decide(view)
+        require_fitting(entry)
+        decided.append((view, entry))
+        raise _NotWritten
+
+    with contextlib.suppress(_NotWritten):
+        await ordering.change(member, stop_before_writing)
+    return decided[0]
+
+
+async def of_settings(member: Member, change: ChangeSettings) -> Preview:
+    """Return what a change of a volume's settings would destroy."""
+    may_drop = consequences.may_drop_snapshots(change.old, change.new)
+    seen = await survey(member.inquiry, change.old, with_snapshots=may_drop)
+    return consequences.of(change, seen)
+
+
+async def _of_volumes(
+    member: Member, view: ClusterView, requests: Sequence[tuple[VolumeEntry, consequences.Request]]
+) -> Preview:
+    down = [node for node in view.catalogue.nodes if not view.is_up(node)]
+    slots = asyncio.Semaphore(SURVEYS_MAX)
+
+    async def of_volume(volume: VolumeEntry, request: consequences.Request) -> Preview:
+        is_move = isinstance(request, MoveReplica)
+        async with slots:
+            seen = await survey(member.inquiry, volume, with_snapshots=is_move, skipped=down)
+        return consequences.of(request, seen)
+
+    return sum(await asyncio.gather(*(of_volume(*each) for each in requests)), Preview())
+
+
+async def of_move(member: Member, decide: Callable[[ClusterView], VolumeEntry]) -> Preview:
+    """Return what a move, or its cancellation, would destroy. Raises the request's refusal."""
+    view, volume = await rehearse(member, decide)
+    request = consequences.move_in(view, volume) or Untouched(volume.name)
+    return await _of_volumes(member, view, [(volume, request)])
+
+
+async def _drained(
+    member: Member, decide: Callable[[ClusterView], NodeEntry]
+) -> tuple[ClusterView, NodeEntry]:
+    """Return the cluster as it would be after a drain's entry is written, and that entry."""
+    view, entry = await rehearse(member, decide)
+    catalogue = replace(view.catalogue, nodes={**view.catalogue.nodes, entry.name: entry})
+    return replace(view, catalogue=catalogue), entry
+
+
+async def of_drain(
+    member: Member, decide: Callable[[ClusterView], NodeEntry], path: str = ""
+) -> Preview:
+    """Return what a drain or a removal would destroy. Raises the request's refusal.
+
+    path: the disk, if only that is drained.
+    """
+    view, node = await _drained(member, decide)
+    if node.state is NodeState.DRAINED and not path:
+        served = [each for each in view.catalogue.live if node.name in view.primaries_of(each)]
+        return await _of_volumes(member, view, [(each, Untouched(each.name)) for each in served])
+    moves = consequences.moves_from(view, node.name, path)
+    return await _of_volumes(member, view, [(each.volume, each) for each in moves])
+
+
+async def _only_copies(
+    member: Member, view: ClusterView, moves: Sequence[MoveReplica | CancelMove | None]
+) -> Preview:
+    """Return the preview of those moves that can remove the only copy of a snapshot."""
+    risky = [
+        (each.volume, each)
+        for each in moves
+        if isinstance(each, MoveReplica)
+        and view.is_up(each.leaving)
+        and not consequences.waits_for_snapshots(each)
+    ]
+    return await _of_volumes(member, view, risky)
+
+
+async def confirm_move(
+    member: Member, decide: Callable[[ClusterView], VolumeEntry], *, is_confirmed: bool
+) -> tuple[str, ...]:
+    """Return the ids of the snapshots whose only copy a move may remove. Raises ReplError."""
+    view, volume = await rehearse(member, decide)
+    preview = await _only_copies(member, view, [consequences.move_in(view, volume)])
+    if not is_confirmed:
+        consequences.require_second_copies(preview, volume.name)
+    return tuple(each.id for each in preview.snapshots)
+
+
+async def confirm_drain(
+    member: Member,
+    decide: Callable[[ClusterView], NodeEntry],
+    path: str = "",
+    *,
+    is_confirmed: bool,
+) -> None:
+    """Record for each volume which snapshots a drain may remove for good. Raises ReplError."""
+    view, node = await _drained(member, decide)
+    moves = consequences.moves_from(view, node.name, path)
+    preview = await _only_copies(member, view, moves)
+    if not is_confirmed:
+        consequences.require_second_copies(preview, node.name)
+    for move in moves:
+        volume = move.volume
+        ids = tuple(each.id for each in preview.snapshots if each.volume == volume.name)
+        if (
+            isinstance(move, MoveReplica)
+            and move.is_in_place
+            and ids != volume.expendable_snapshots
+        ):
+            await member.copy.change(partial(_with_expendable, volume=volume, ids=ids))
+
+
+def _with_expendable(
+    view: ClusterView, volume: VolumeEntry, ids: tuple[str, ...]
+) -> VolumeEntry | None:
+    current = view.catalogue.current(volume)
+    return None if current.is_deleted else replace(current, expendable_snapshots=ids)
