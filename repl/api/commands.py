@@ -471,6 +471,28 @@ class BackupChecked(Command, verb="backup-checked", result="", runs_in=SUPERVISO
     is_waiting: Annotated[bool, "true if another volume's schedule is still surveying"] = False
 
 
+class BackupExpiring(Command, verb="backup-expiring", result="", runs_in=SUPERVISOR, is_local=True):
+    """Tell which backups only an earlier `keep` still keeps, for the status."""
+
+    location: Location = ""
+    groups: Annotated[str, "`expiring` of the status, as JSON text"] = "[]"
+
+
+class BackupForecast(
+    Command,
+    verb="backup-forecast",
+    route="",
+    result="expiring",
+    runs_in=SUPERVISOR,
+    is_local=True,
+    timeout_s=20,
+):
+    """Return the backups that a schedule with this store and `keep` would delete after a day."""
+
+    store: Annotated[str, "the store's name"] = ""
+    keep: Annotated[str, "the counts of `keep`, as JSON text"] = "{}"
+
+
 class BackupDue(Command, verb="backup-due", result="", runs_in=SUPERVISOR):
     """Have the schedule look into its store now."""
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from repl.system.spawn import own_program
 
@@ -130,3 +130,23 @@ class MakeBackup(Job):
     keep: dict[str, int] = field(default_factory=dict)
     read_back_percent: float = 0
     now_s: int = 0
+    #: This node's `KeepHistory`, and its `Uptime.boot`.
+    history: dict[str, Any] = field(default_factory=dict)
+    boot: str = ""
+    #: As in `schedule.Rules`. A daemon of 0.4 leaves it out.
+    is_from_0_4: bool = True
+
+
+@dataclass(frozen=True)
+class ForecastExpiry(Job):
+    """List the backups that only an earlier `keep` keeps. The result has `expiring`."""
+
+    task = "list the backups"
+    volume: str
+    url: str
+    key_file: str | None
+    credentials_file: str | None
+    known_store_id: str | None
+    #: This node's `KeepHistory` after the change, and its `Uptime.boot`.
+    history: dict[str, Any]
+    boot: str

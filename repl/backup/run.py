@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import json
+import math
 import secrets
 import threading
 import time
@@ -10,21 +12,31 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from nbdserver.linux.calls import boot_time_s
 from repl.api.client import Client
-from repl.api.commands import BackupChecked, BackupFound, BackupOnPeer, BackupProgress
+from repl.api.commands import (
+    BackupChecked,
+    BackupExpiring,
+    BackupFound,
+    BackupOnPeer,
+    BackupProgress,
+)
 from repl.api.declaration import Command
-from repl.api.jobs import MakeBackup
+from repl.api.jobs import ForecastExpiry, MakeBackup
 from repl.api.schema import BackupRunStatus, conform
 from repl.api.status import is_in_sync, read_volume
 from repl.attach.daemon_volumes import DaemonVolumes
-from repl.backup import activations, carried, lines, schedule
+from repl.backup import activations, carried, lines, proof, retention, schedule
 from repl.backup.access import StoreAccess, resolve
 from repl.backup.create import Created, create
 from repl.backup.manifest import Manifest
 from repl.backup.observer import Observer
 from repl.backup.snapshot import line_of, snapshot_of
 from repl.backup.store import Progress, Store
+from repl.config.retention import Uptime, advanced, parse_history
 from repl.messages.errors import Refused, ReplError, TimedOut
+from repl.messages.expiry import NAMED_MAX, ExpiryStatus
+from repl.system.boot import boot_id
 
 PROGRESS_PAUSE_S: Final = 1.0
 POLL_PAUSE_S: Final = 0.25
@@ -72,6 +84,7 @@ def back_up(
 
 def back_up_for_daemon(client: Client, job: MakeBackup) -> dict[str, Any]:
     """Back this node's replica up, unless the store is not the expected one. Raises ReplError."""
+    uptime = _uptime_clock(job.boot)
     store, observer = (
         resolve(client, job.url, job.key_file, job.credentials_file).open(),
         Observer(),
@@ -85,9 +98,37 @@ def back_up_for_daemon(client: Client, job: MakeBackup) -> dict[str, Any]:
         run = Run(client, job.volume, store, job.full, rate, progress, observer.warn, job.run)
         if not job.every_s:
             return run.here()
-        return run.take_turn(
-            schedule.Rules(job.every_s, job.keep, job.read_back_percent), job.now_s
+        earlier = parse_history(job.history).earlier
+        rules = schedule.Rules(
+            job.every_s, job.keep, job.read_back_percent, earlier, job.is_from_0_4
         )
+        return run.take_turn(rules, job.now_s, uptime)
+
+
+def forecast_expiry(client: Client, job: ForecastExpiry) -> list[ExpiryStatus]:
+    """Return the backups that would wait for their deletion. Only reads. Raises ReplError."""
+    uptime = _uptime_clock(job.boot)
+    store = resolve(client, job.url, job.key_file, job.credentials_file).open()
+    if job.known_store_id not in (None, store.id):
+        raise _replaced_store(store, job.volume)
+    line = line_of(client, job.volume)
+    # A line without an index entry may have backups of 0.3, which the next turn would index.
+    backups = retention.backups_of_line(store, job.volume, line["id"]) or [
+        each for each in store.manifests(lambda _: None, job.volume) if each.line == line["id"]
+    ]
+    damaged = proof.load(store, job.volume, int(time.time())).damaged
+    stored = retention.load(store, retention.key_of(store, job.volume, line["root"]))
+    own = parse_history(job.history)
+    now = uptime()
+    history = advanced(stored, own.keep, now, own.earlier)
+    return retention.judge(backups, history, damaged, now).waiting
+
+
+def _uptime_clock(boot: str) -> Callable[[], Uptime]:
+    """Return the clock of a job that has just been given its node's settings."""
+    boot = boot or boot_id() or secrets.token_hex(16)  # a daemon of 0.4 names none
+    settings_read_s = math.floor(boot_time_s())
+    return lambda: Uptime(boot, settings_read_s, math.ceil(boot_time_s()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,7 +187,9 @@ class Run:
             self._tell_found(done.manifest, time.monotonic() - began_s, is_new=True, **counts)
         return done
 
-    def take_turn(self, rules: schedule.Rules, now_s: int) -> dict[str, Any]:
+    def take_turn(
+        self, rules: schedule.Rules, now_s: int, uptime: Callable[[], Uptime]
+    ) -> dict[str, Any]:
         """Do the schedule's work here. `now_s` is the leader's time."""
         run, began_s = self, time.monotonic()
 
@@ -158,6 +201,8 @@ class Run:
 
         class Scheduled:
             name = run.volume
+            #: The daemon counts the time down itself, so each list is told only once.
+            _told: list[ExpiryStatus] | None = None
 
             def line(self) -> tuple[str, str]:
                 found = line_of(run.client, run.volume)
@@ -179,8 +224,11 @@ class Run:
                         is_waiting=standing.is_waiting,
                     )
                 )
+                if standing.expiring is not None and standing.expiring is not self._told:
+                    self._told = standing.expiring
+                    run._tell_expiring(standing.expiring)
 
-        schedule.take_turn(self.store, Scheduled(), rules, clock)
+        schedule.take_turn(self.store, Scheduled(), rules, clock, uptime)
         return {}
 
     def better_peer(self) -> str:
@@ -265,6 +313,10 @@ class Run:
             if error.code in ("USAGE", "DAEMON_TOO_OLD"):
                 known = {key: value for key, value in vars(found).items() if key in _FOUND_IN_0_3}
                 self._tell(BackupFound(**known))
+
+    def _tell_expiring(self, groups: list[ExpiryStatus]) -> None:
+        shortened = [each | {"ids": each["ids"][:NAMED_MAX]} for each in groups]
+        self._tell(BackupExpiring(location=self.store.location, groups=json.dumps(shortened)))
 
     def _tell(self, command: Command) -> None:
         """Send a request whose failure must not fail the backup."""

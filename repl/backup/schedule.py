@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from repl.backup import activations, choosing, lines, proof
+from repl.backup import activations, choosing, lines, proof, retention
 from repl.backup.activations import Activation
 from repl.backup.check import Checked, check, check_some
 from repl.backup.manifest import Manifest
@@ -20,7 +20,9 @@ from repl.backup.proof import DAY_S, SKEW_S, SLICES, BackupProof, credible
 from repl.backup.prune import prune
 from repl.backup.store import Store
 from repl.config.backups import READ_BACK_PERCENT
+from repl.config.retention import KEPT_EVERYTHING, EarlierKeep, KeepHistory, Uptime, advanced
 from repl.messages.errors import Refused, ReplError
+from repl.messages.expiry import ExpiryStatus
 
 #: The objects that tell when the store was last surveyed, and its chunks collected.
 SURVEY: Final = "upkeep/survey"
@@ -34,6 +36,10 @@ class Rules:
     every_s: int
     keep: Mapping[str, int]
     read_back_percent: float = READ_BACK_PERCENT
+    #: The earlier rules that this node knows of. The store's history may lack them.
+    earlier: Sequence[EarlierKeep] = ()
+    #: Whether this node ran the schedule with release 0.4, and has seen no change since.
+    is_from_0_4: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +55,8 @@ class Standing:
     notices: list[str]
     #: Whether another turn has begun today's survey, and not ended it.
     is_waiting: bool
+    #: The backups that only an earlier `keep` keeps. None until the turn has found that out.
+    expiring: list[ExpiryStatus] | None = None
 
 
 class ScheduledVolume(Protocol):
@@ -76,10 +84,14 @@ def is_of_period(made_at_s: int, now_s: int, every_s: int, passed_s: int = 0) ->
 
 
 def take_turn(
-    store: Store, volume: ScheduledVolume, rules: Rules, clock: Callable[[], int]
+    store: Store,
+    volume: ScheduledVolume,
+    rules: Rules,
+    clock: Callable[[], int],
+    uptime: Callable[[], Uptime],
 ) -> None:
-    """Do what is due. Raises ReplError."""
-    _Turn(store, volume, rules, clock).run()
+    """Do what is due. `clock` gives the leader's time of day. Raises ReplError."""
+    _Turn(store, volume, rules, clock, uptime).run()
 
 
 def record_check(store: Store, found: Checked, began_s: int, *, has_read: bool) -> None:
@@ -128,15 +140,24 @@ class _PeriodHasBackup(Exception):
 
 class _Turn:
     def __init__(
-        self, store: Store, volume: ScheduledVolume, rules: Rules, clock: Callable[[], int]
+        self,
+        store: Store,
+        volume: ScheduledVolume,
+        rules: Rules,
+        clock: Callable[[], int],
+        uptime: Callable[[], Uptime],
     ) -> None:
         self._store = store
         self._volume = volume
         self._rules = rules
         self._clock = clock
+        self._uptime = uptime
         self._began_s = clock()
         self._proof = proof.load(store, volume.name, self._began_s)
         self._line = ""
+        self._root_line = ""
+        self._history = KEPT_EVERYTHING
+        self._expiring: list[ExpiryStatus] | None = None
         self._newest: Manifest | None = None
         #: The volume's backups in any listing so far, because a single one may leave some out.
         self._known: set[str] = set()
@@ -146,6 +167,7 @@ class _Turn:
     def run(self) -> None:
         try:
             self._look()
+            self._update_history()
             try:
                 if not self._has_period():
                     self._back_up(unless=self._has_period)
@@ -163,6 +185,8 @@ class _Turn:
             if error.code == "STORE_FULL" and self._rules.keep and self._newest is not None:
                 self._apply_rules()
                 prune(self._store)
+                if self._expiring:
+                    error.next_step = self._advice_for_full_store()
             raise
         if self._rules.keep:
             self._apply_rules()
@@ -177,11 +201,11 @@ class _Turn:
     def _look(self) -> None:
         """Find the newest backup, and refuse if a far site has taken over."""
         store, name = self._store, self._volume.name
-        self._line, root_line = self._volume.line()
+        self._line, self._root_line = self._volume.line()
         heads = lines.indexed_heads(store, entries := store.index_of(name))
         self._known.update(each.id for each in entries)
         self._newest = next((each for each in heads if each.line == self._line), None)
-        marks = list(activations.since(store, root_line).values())
+        marks = list(activations.since(store, self._root_line).values())
         self._notices = [taken_over(name, each) for each in marks[:1]]
         self._notices += notices_of_lines(store, heads, self._line)
         self._tell()
@@ -286,15 +310,55 @@ class _Turn:
 
     # Retention.
 
+    def _update_history(self) -> None:
+        """Record this node's `keep` before any backup is made or deleted under it."""
+        store = self._store
+        rules = self._rules
+        key = retention.key_of(store, self._volume.name, self._root_line)
+        stored = retention.load(store, key)
+        before = stored
+        is_first_since_0_4 = rules.is_from_0_4 and not store.backend.has(key)
+        if is_first_since_0_4 and retention.was_applied(
+            self._backups(), rules.keep, self._proof.damaged
+        ):
+            before = KeepHistory(dict(rules.keep), [])
+        self._history = advanced(before, rules.keep, self._uptime(), rules.earlier)
+        self._expiring = self._judge().waiting if self._history.earlier else []
+        self._tell()
+        if self._history != stored:
+            try:
+                retention.save(store, key, self._history)
+            except ReplError as error:
+                # The checks need no space, and the rules may free some. A day that could not be
+                # recorded begins again in the next turn.
+                if error.code != "STORE_FULL":
+                    raise
+
     def _apply_rules(self) -> None:
         """Delete the expired backups of the volume's own line."""
-        store, name, tag = self._store, self._volume.name, self._store.tag(self._line)
-        backups = store.manifests_of(each.id for each in store.index(name) if each.line == tag)
-        unwanted = set(lines.expired(backups, self._rules.keep, self._proof.damaged))
+        verdict = self._judge()
+        unwanted = set(verdict.expired)
         # The index may have gained a backup of 0.3 that is dated ahead of this one.
         unwanted -= {self._newest.id if self._newest else ""}
-        store.delete_backups(unwanted, name)
+        self._store.delete_backups(unwanted, self._volume.name)
         self._known -= unwanted
+        if verdict.waiting != self._expiring:
+            self._expiring = verdict.waiting
+            self._tell()
+
+    def _backups(self) -> list[Manifest]:
+        return retention.backups_of_line(self._store, self._volume.name, self._line)
+
+    def _judge(self) -> retention.Verdict:
+        return retention.judge(self._backups(), self._history, self._proof.damaged, self._uptime())
+
+    def _advice_for_full_store(self) -> str:
+        options = " ".join(f"--keep-{rule} {count}" for rule, count in self._rules.keep.items())
+        return (
+            "free some space there. The backups that only an earlier keep covers stay for a day. "
+            "To delete them now, check this list, and repeat it without --dry-run:  replctl backup "
+            f"prune {self._store.backend.words} --volume {self._volume.name} {options} --dry-run"
+        )
 
     def _tell(self) -> None:
         newest, found, notices = self._newest, self._proof, self._notices.copy()
@@ -303,7 +367,13 @@ class _Turn:
         proven_at_s = found.proven_at_s(newest, self._clock()) if newest else 0
         self._volume.tell(
             Standing(
-                newest, found.checked_at_s, proven_at_s, found.damaged, notices, self._is_waiting
+                newest,
+                found.checked_at_s,
+                proven_at_s,
+                found.damaged,
+                notices,
+                self._is_waiting,
+                self._expiring,
             )
         )
 

@@ -66,6 +66,10 @@ def perform(client: Client, job: jobs.Job) -> dict[str, Any]:
             from repl.backup.run import back_up_for_daemon
 
             return back_up_for_daemon(client, job)
+        case jobs.ForecastExpiry():
+            from repl.backup.run import forecast_expiry
+
+            return {"expiring": forecast_expiry(client, job)}
         case jobs.UpdateStandby():
             from repl.backup.following import update
             from repl.backup.observer import Observer

@@ -12,6 +12,7 @@ from repl.backup.manifest import Manifest, new_id
 from repl.backup.restore import BackupImage
 from repl.backup.schedule import Rules, take_turn
 from repl.backup.store import CHUNKS, Store
+from repl.config.retention import Uptime
 from repl.messages.errors import ReplError
 
 CHUNK_BYTES = 4096
@@ -33,12 +34,12 @@ class Image:
     def __init__(self, letters, *, hides=()):
         self.letters, self.bytes, self.hides = letters, content(letters), hides
         self.made_at_s, self.volume = next(_times_s), "r0"
+        self.settings = {}
 
     def describe(self):
         made_at_s = self.made_at_s
-        return Manifest(
-            new_id(made_at_s), self.volume, made_at_s, len(self.bytes), self.letters, "0"
-        )
+        fields = new_id(made_at_s), self.volume, made_at_s, len(self.bytes), self.letters, "0"
+        return Manifest(*fields, settings=self.settings)
 
     def read(self, offset, length):
         return self.bytes[offset : offset + length]
@@ -58,12 +59,21 @@ class Scheduled:
     def __init__(self, store, letters, name="r0"):
         self._store, self.letters, self.name, self.hides = store, letters, name, ()
         self.now_s, self._standing = 1_800_000_000, None
+        self.boot = "first"
+        self.uptime_s = 0
+        #: What its backups carry.
+        self.settings = {}
 
-    def turn(self, after_s=0, every_s=3600, keep=(), percent=4):
+    def turn(self, after_s=0, every_s=3600, keep=(), percent=4, **rules):
         """Take a turn, and return what it has told last."""
         self.now_s += after_s
-        take_turn(self._store, self, Rules(every_s, dict(keep), percent), lambda: self.now_s)
+        self.uptime_s += after_s
+        given = Rules(every_s, dict(keep), percent, **rules)
+        take_turn(self._store, self, given, lambda: self.now_s, self.uptime)
         return self._standing
+
+    def uptime(self):
+        return Uptime(self.boot, self.uptime_s, self.uptime_s)
 
     def line(self):
         return "", ""
@@ -71,6 +81,7 @@ class Scheduled:
     def back_up(self, percent, before):
         image = Image(self.letters, hides=self.hides)
         image.made_at_s, image.volume = self.now_s, self.name
+        image.settings = self.settings
         options = {"compared_percent": percent, "before_publishing": before}
         return create(self._store, image, **options).manifest
 

@@ -109,9 +109,9 @@ def test_an_unusable_chunk_is_stored_again(store, harm, finder):
 
 def test_a_backup_that_the_volume_cannot_mend_is_named_and_displaces_no_whole_one(store):
     volume = Scheduled(store, "ab")
-    whole = volume.turn().newest
+    whole = volume.turn(keep={"last": 2}).newest
     volume.letters = "ac"
-    hit = volume.turn(after_s=3600).newest
+    hit = volume.turn(after_s=3600, keep={"last": 2}).newest
     volume.letters = "ad"
     spoil(store, key_of(store, "c"), "missing")
     standing = volume.turn(after_s=DAY_S, keep={"last": 2})
@@ -211,8 +211,11 @@ def test_a_prune_without_room_for_its_list_may_pause_anywhere_beside_a_backup():
 
 def test_a_schedule_makes_room_in_a_full_store(store, monkeypatch):
     volume = Scheduled(store, "ab")
-    for volume.letters in ("ab", "cd"):
-        volume.turn(after_s=3600)
+    volume.turn(keep={"last": 1})
+    volume.turn(after_s=DAY_S, keep={"last": 1})
+    volume.letters = "cd"
+    volume.now_s += 3600
+    volume.back_up(0, lambda: None)
 
     def put(key, data, put=store.backend.put):
         if key_of(store, "a") in store.backend.objects:

@@ -56,6 +56,10 @@ CODES = {
         event=("error", "A volume has had no backup for two periods of its schedule."),
         remedy="Run `replctl backup create VOL STORE`. It makes a backup, or says why not.",
     ),
+    "BACKUPS_EXPIRING": Code(
+        event=("warning", "A schedule's `keep` was weakened, and will delete backups after a day."),
+        remedy="`replctl status VOL` names them. To keep them, put the earlier `keep` back.",
+    ),
     "BACKUP_KEY_FILE": Code(
         error="The key file cannot be read or written, or holds no key.",
         remedy="Check the path and the permissions of `--key-file`.",

@@ -155,6 +155,7 @@ class SupervisedVolumes:
         before, self._config = self._config, config
         for name, worker in self.workers.items():
             volume = config.volumes[name]
+            self[name].backups.on_settings()
             if only_changed and (volume, config.peers) == (before.volumes.get(name), before.peers):
                 continue
             if volume.entry_id:

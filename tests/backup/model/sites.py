@@ -8,6 +8,7 @@ from repl.backup import standby
 from repl.backup.apply import RestorePlan
 from repl.backup.create import create
 from repl.backup.manifest import Manifest, new_id
+from repl.config import retention
 from tests.backup.scene import CHUNK_BYTES, content
 
 CHUNKS = 6
@@ -61,6 +62,25 @@ class Site:
         #: How far its clock is wrong.
         self.offset_s = 0
         self.standby = self.unmarked = self.standing = None
+        #: Its node's own history of `keep`.
+        self.history = retention.KeepHistory({"last": world.dice.randint(1, 3)}, [])
+        self.reboot()
+
+    def reboot(self):
+        self._boot = self._world.new_id()
+        self._booted_at_s = self._world.now_s - self._world.dice.choice((0, 10**7))
+
+    def move(self):
+        """Go on with a node that has no state."""
+        self.reboot()
+        self.history = retention.KeepHistory(self.history.keep, [])
+
+    def uptime(self):
+        uptime_s = self._world.now_s - self._booted_at_s
+        return retention.Uptime(self._boot, uptime_s, uptime_s)
+
+    def set_keep(self, keep):
+        self.history = retention.advanced(self.history, keep, self.uptime())
 
     def clock(self):
         return self._world.now_s + self.offset_s

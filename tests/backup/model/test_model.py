@@ -6,8 +6,10 @@ from collections import Counter
 
 import pytest
 
-from repl.backup import activations, check, lines, prune
+from repl.backup import activations, check, lines, prune, retention, schedule
 from repl.backup.store import Store
+from repl.config.retention import KeepHistory, Uptime, advanced
+from tests.backup.model.sites import Site
 from tests.backup.model.world import World
 
 
@@ -30,7 +32,7 @@ def play(seed, monkeypatch):
 def test_what_is_proven_restores_and_nothing_is_deleted_against_its_retention(seeds, monkeypatch):
     seen = sum((play(seed, monkeypatch) for seed in seeds), Counter())
     wanted = "proven expired damaged succeeded killed STORE_FULL BACKUP_FOREIGN LINES_COMPETE"
-    assert {*wanted.split(), "STANDBY_OTHER_LINE"} <= seen.keys()
+    assert {*wanted.split(), "STANDBY_OTHER_LINE", "waiting"} <= seen.keys()
 
 
 def _by_name(backups):
@@ -38,7 +40,35 @@ def _by_name(backups):
     return [[b for b in backups if b.volume == name] for name in {b.volume for b in backups}]
 
 
+def _one_day_for_all(history, keep, uptime, also):
+    """Let a second change end with the first one's day."""
+    found = advanced(history, keep, uptime, also)
+    return KeepHistory(found.keep, found.earlier[:1])
+
+
+def _without_the_node(history, keep, uptime, _also):
+    return advanced(history, keep, uptime)
+
+
+def _time_of_day(site):
+    return Uptime("any", site.clock(), site.clock())
+
+
+def _trusting_a_lost_history(store, key, load=retention.load):
+    return load(store, key) if store.note(key) else KeepHistory({"last": 1}, [])
+
+
 FAULTS = {
+    "a weaker keep acts at once": (
+        schedule,
+        "advanced",
+        lambda _, keep, *__: KeepHistory(keep, []),
+    ),
+    "two changes share a day": (schedule, "advanced", _one_day_for_all),
+    "only the store knows earlier rules": (schedule, "advanced", _without_the_node),
+    "the day follows the time of day": (Site, "uptime", _time_of_day),
+    "a lost history means no change": (retention, "load", _trusting_a_lost_history),
+    "the history is not stored": (retention, "save", lambda *_: None),
     "a prune reads no manifest": (prune._Needed, "add_backups", lambda *_: None),
     "retention counts by name": (lines, "by_line", _by_name),
     "a standby orders by id": (lines, "is_later", lambda backup, held, _: backup.id > held),

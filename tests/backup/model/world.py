@@ -1,6 +1,7 @@
 """The steps that a seed draws, and the checkers. They judge by a record of their own."""
 
 import contextlib
+import math
 import random
 from collections import Counter
 from dataclasses import dataclass
@@ -35,6 +36,20 @@ class Cut:
     ancestors: set
 
 
+@dataclass
+class Promise:
+    """A `keep` that a site has had. It holds while it is in effect, and for a day after that."""
+
+    last: float
+    ended_s: float = math.inf
+    #: Whether a turn has ended under it. Otherwise only its node may know of it.
+    is_stored: bool = False
+
+
+def promise_of(keep):
+    return Promise(keep.get("last", math.inf))
+
+
 class World:
     def __init__(self, seed):
         self.dice = dice = random.Random(seed)
@@ -42,9 +57,14 @@ class World:
         self.backend = Imperfect(self._on_delete)
         self.store = new_store(self.backend)
         self.sites = home, _far, _neighbour = [Site(self, name) for name in ("db", "db", "web")]
-        self.rules = schedule.Rules(
-            HOUR_S, {"last": dice.randint(1, 3)}, dice.choice((4, 100, 100))
-        )
+        self._read_back_percent = dice.choice((4, 100, 100))
+        #: By site, oldest first. Before its schedule began, every backup was kept.
+        self._promises = {
+            site: [Promise(math.inf, self.now_s, is_stored=True), promise_of(site.history.keep)]
+            for site in self.sites
+        }
+        #: For each running command that applies rules: how many backups of a line it must leave.
+        self._must_leave = []
         #: The backups that an operator deletes by their ids, and the root lines with a mark.
         self._ordered, self._marked, self._activated = set(), set(), set()
         self._is_misled = False
@@ -72,6 +92,8 @@ class World:
             if self.dice.random() < 0.4:
                 self._happen(site)
             else:
+                if self.dice.random() < 0.3:
+                    self._change_node(site)
                 self._run_beside_a_fault(site)
                 with contextlib.suppress(ReplError):
                     self._judge_latest(choosing.latest(self._true_store(), "db"))
@@ -82,7 +104,8 @@ class World:
         dice, backend = self.dice, self.backend
         what = dice.choice(("write",) * 4 + ("harm",) * 3 + ("clock", "lose", "force", "activate"))
         if what == "harm":
-            folder = dice.choice(("chunks",) * 6 + ("damaged", "proofs", "upkeep", "backups"))
+            others = ("damaged", "proofs", "upkeep", "backups", "retention")
+            folder = dice.choice(("chunks",) * 6 + others)
             if keys := sorted(key for key in backend.objects if key.startswith(folder)):
                 backend.harm(dice.choice(keys), dice.choice(("lost", "rotten", "EIO")), self.now_s)
         elif what == "clock":
@@ -97,6 +120,20 @@ class World:
             site.force()
         elif not site.standby:
             site.write(dice.randrange(CHUNKS), dice.choice("abcdefghijkl."))
+
+    def _change_node(self, site):
+        what = self.dice.choice(("keep", "keep", "keep", "reboot", "move"))
+        promises = self._promises[site]
+        if what == "keep":
+            keep = self.dice.choice(({}, {"last": 1}, {"last": 1}, {"last": 2}, {"last": 4}))
+            site.set_keep(keep)
+            promises[-1].ended_s = self.now_s
+            promises.append(promise_of(keep))
+        elif what == "reboot":
+            site.reboot()
+        else:
+            site.move()
+            promises[:-1] = [each for each in promises[:-1] if each.is_stored]
 
     def _run_beside_a_fault(self, site):
         dice = self.dice
@@ -126,7 +163,8 @@ class World:
     def _turn(self, site, is_calm):
         was_marked, cuts = site.root in self._marked, len(self.cuts)
         try:
-            schedule.take_turn(self.store, site, self.rules, site.clock)
+            self._take_turn(site, self._read_back_percent)
+            self._promises[site][-1].is_stored |= is_calm
         except ReplError as error:
             is_foreign = error.code == "BACKUP_FOREIGN"
             assert not is_foreign or site.root in self._activated, "the active site is displaced"
@@ -135,6 +173,22 @@ class World:
             is_told = len(self.cuts) == cuts or not (was_marked and is_calm)
             assert is_told, "an old site backs up"
 
+    def _take_turn(self, site, read_back_percent):
+        history = site.history
+        rules = schedule.Rules(HOUR_S, history.keep, read_back_percent, history.earlier)
+        holding = [each for each in self._promises[site] if self.now_s < each.ended_s + DAY_S]
+        with self._leaving(max(each.last for each in holding)):
+            schedule.take_turn(self.store, site, rules, site.clock, site.uptime)
+        self.seen["waiting"] += bool(site.standing.expiring)
+
+    @contextlib.contextmanager
+    def _leaving(self, count):
+        self._must_leave.append(count)
+        try:
+            yield
+        finally:
+            self._must_leave.pop()
+
     def _create(self, site, _is_calm):
         is_full = self.dice.random() < 0.4
         made = site.back_up(full=is_full)
@@ -142,7 +196,9 @@ class World:
             assert self._restores(self._true_store(), made), "--full has reused a damaged chunk"
 
     def _prune(self, _site, _is_calm):
-        prune(self.store, lines.expired(self.store.manifests(lambda _: None), self.rules.keep))
+        keep = {"last": self.dice.randint(1, 3)}
+        with self._leaving(keep["last"]):
+            prune(self.store, lines.expired(self.store.manifests(lambda _: None), keep))
 
     def _delete(self, _site, _is_calm):
         if keys := self.store.records("backups"):
@@ -231,7 +287,7 @@ class World:
         line = [cut.number for b in backups if (cut := self.cuts[b.snapshot_id]).line == gone.line]
         # An operator may have deleted a newer one beside the prune.
         if not any(each not in self.backend.objects for each in self._ordered):
-            assert len(line) > self.rules.keep["last"], "a backup is deleted against its retention"
+            assert len(line) > self._must_leave[-1], "a backup is deleted against its retention"
         assert gone.number < max(line) or self._ordered, "a line's last backup is deleted"
         self.seen["expired"] += 1
 
@@ -254,14 +310,15 @@ class World:
 
     def _judge_calm(self):
         """Once the faults end, each schedule has a whole backup, and names the damaged ones."""
-        self._is_misled, rules = False, schedule.Rules(HOUR_S, {}, 100)
+        self._is_misled = False
         for key in [*self.store.records("drafts"), *self.store.records("condemned")]:
             del self.backend.objects[key]
         for site in self.sites:
             self.now_s, site.offset_s = self.now_s + DAY_S, 0
             if site.standby or site.root in self._activated:
                 continue
-            schedule.take_turn(self.store, site, rules, site.clock)
+            rules = schedule.Rules(HOUR_S, {}, 100)
+            schedule.take_turn(self.store, site, rules, site.clock, site.uptime)
             told, store = site.standing, self._true_store()
             assert self.cuts[told.newest.snapshot_id].data == site.replica.data
             assert self._restores(store, told.newest), "the newest backup is not mended"
@@ -270,3 +327,18 @@ class World:
             damaged = {each.id for each in own if not self._restores(store, each)}
             assert damaged == {*told.damaged} & {each.id for each in own}, "the damage is not told"
             self.seen["damaged"] += len(damaged)
+            self._judge_end_of_day(site)
+
+    def _judge_end_of_day(self, site):
+        """A weaker rule names what it will delete, and does so after a day."""
+        site.set_keep({"last": 1})
+        rules = schedule.Rules(HOUR_S, {"last": 1}, 100)
+        with self._leaving(math.inf), contextlib.suppress(ReplError):
+            schedule.take_turn(self.store, site, rules, site.clock, site.uptime)
+        named = {backup for each in site.standing.expiring for backup in each["ids"]}
+        assert all(map(self.store.has_backup, named)), "a backup is named, and gone already"
+        self.now_s += DAY_S
+        # A damaged manifest or page stops the collection, which comes after the rules.
+        with self._leaving(1), contextlib.suppress(ReplError):
+            schedule.take_turn(self.store, site, rules, site.clock, site.uptime)
+        assert not any(map(self.store.has_backup, named)), "the day does not end"

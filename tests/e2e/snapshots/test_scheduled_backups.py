@@ -13,9 +13,11 @@ from pathlib import Path
 import pytest
 
 from repl.api.commands import Disconnect, Reload
+from repl.backup import retention
 from repl.backup.directory import Directory
 from repl.backup.keys import make_key, read_key
 from repl.backup.store import Store
+from repl.config.retention import KeepHistory
 from tests.e2e.snapshots import steps
 from tests.e2e.snapshots.test_backups import backup
 from tests.support import minio
@@ -35,13 +37,18 @@ def new_store(pair, path=None):
     return Store.init(Directory(path or pair.folder / "store"), read_key(pair.folder / "key"))
 
 
-def configure(node, schedule="", **store):
-    """Reload the node with the store `far`, and with these lines as the schedule of r0."""
+def write_schedule(node, schedule="", **store):
+    """Give the node's file the store `far`, and these lines as the schedule of r0."""
     keys = {"url": "../store", "key_file": "../key"} | store
     lines = "".join(f'{key} = "{value}"\n' for key, value in keys.items())
     table = f'[volumes.r0.backup]\nstore = "far"\n{schedule}' if schedule else ""
     node.write_config(f"{node.config_text()}\n[stores.far]\n{lines}{table}")
-    steps.run(node, Reload(), "")
+
+
+def configure(node, schedule="", **store):
+    """Reload the node with that store and schedule, and return the result."""
+    write_schedule(node, schedule, **store)
+    return steps.run(node, Reload(), "")
 
 
 def schedule(pair, lines, **store):
@@ -87,8 +94,14 @@ def ids(store):
 
 def test_the_secondary_backs_up_in_each_period_and_prunes(served):
     store = new_store(served)
+    # A first rule would wait for a day.
+    key = retention.key_of(store, "r0", served.alpha.volume()["line"]["root"])
+    retention.save(store, key, KeepHistory({"last": 1}, []))
+    for node in served.nodes:
+        node.stop()
+        write_schedule(node, 'every = "2s"\nkeep = { last = 1 }')
+    served.start_in_sync(primary=served.alpha)
     content = steps.write(served.alpha, (0, MIB))
-    schedule(served, 'every = "2s"\nkeep = { last = 1 }')
     wait_for(lambda: len(served.beta.events("BACKUP_PUBLISHED")) >= 2)
     first = served.beta.events("BACKUP_PUBLISHED")[0]["id"]
     wait_for(lambda: first not in ids(store))

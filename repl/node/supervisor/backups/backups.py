@@ -9,29 +9,34 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import json
 import math
 import os
 import secrets
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Annotated, Final, Self
 
-from repl.api.commands import BackupChecked, BackupFound, BackupOnPeer
+from repl.api.commands import BackupChecked, BackupExpiring, BackupFound, BackupOnPeer
 from repl.api.declaration import PeerCommand
 from repl.api.jobs import (
+    ForecastExpiry,
     MakeBackup,
 )
 from repl.api.schema import BackupStatus, ProblemStatus, VolumeStatus, conform
 from repl.api.status import is_connected, is_in_sync, is_resuming
 from repl.config.backups import S3_URL, BackupSettings, StoreSettings
+from repl.config.retention import Keep
 from repl.config.settings import Config
-from repl.messages.errors import Refused, ReplError, UsageError
+from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
+from repl.messages.expiry import ExpiryStatus, describe_expiry
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.supervisor.backups import child, reports
+from repl.node.supervisor.backups.keep_log import KeepLog
 from repl.node.supervisor.backups.memory import WAIT_S, Memory
-from repl.node.supervisor.backups.reports import SILENCE, BackupReport
+from repl.node.supervisor.backups.reports import SILENCE, BackupReport, Findings
 from repl.node.supervisor.backups.tracker import Tracker
 from repl.node.supervisor.peer_calls import PeerHandlers, shortened
 from repl.node.supervisor.services.backoff import Backoff
@@ -48,6 +53,12 @@ SCHEDULED_MAX: Final = 4
 #: A backup for an operator on the peer ends when the peer has not asked about it for this long.
 ORDER_S: Final = 15.0
 DAY_S: Final = 86400
+#: While backups wait for their deletion, the longest and the shortest pause between two turns. Each
+#: turn records how much of the day is left, so a reboot or a failover loses no more than this.
+EXPIRY_PAUSE_S_MAX: Final = 3600
+EXPIRY_PAUSE_S_MIN: Final = 5
+#: How long a command waits for the list of the backups that a weaker `keep` will delete.
+FORECAST_S: Final = 15.0
 _REPORT_FIELDS: Final = " ".join(BackupReport.__annotations__)
 
 
@@ -101,7 +112,10 @@ class Backups:
         self._config = config
         self._turns = turns
         self.tracker = Tracker(volume, self._node, self._schedule)
-        self.memory = Memory(config().node.state_dir, volume, entry_id, self.tracker)
+        self._keep_log = KeepLog(self._node, *self._place_and_keep())
+        self.memory = Memory(
+            config().node.state_dir, volume, entry_id, self.tracker, self._keep_log
+        )
         self._saving = Tasks()
         self._tasks = Tasks()
         #: The leader's attempt, and the scheduled work of this node for either leader.
@@ -111,6 +125,9 @@ class Backups:
         #: The period and the settings of this node's last attempt, and whether it succeeded.
         self._tried: object = None
         self._has_succeeded = False
+        self._tried_s = -math.inf
+        #: The peer's last `keep_token`. It outlasts a lost connection, which is no change.
+        self._peers_keep = ""
         self._retry = Backoff(*RETRY_PAUSES_S, lambda: None)
         self._sent: object = _gist(SILENCE)
         self._sent_s = -math.inf
@@ -150,6 +167,17 @@ class Backups:
             return None
         return settings.backup
 
+    def _place_and_keep(self) -> tuple[str, Keep]:
+        config = self._config()
+        settings = config.volumes.get(self._volume)
+        if settings is None or settings.backup is None:
+            return "", {}
+        return _place(config.stores[settings.backup.store].url), dict(settings.backup.keep)
+
+    def on_settings(self) -> None:
+        """Take note of the present `keep`, however briefly it is in effect."""
+        self._keep_log.on_settings(*self._place_and_keep())
+
     def _emit(self, code: str, text: str, **fields: object) -> None:
         self._subject().services.site.emit(code, text, **fields)
 
@@ -181,6 +209,47 @@ class Backups:
             self.tracker.on_checked(told)
             if (damage := reports.damage_of(self.tracker.findings())) and damage != before:
                 self._emit("BACKUP_DAMAGED", damage["why"], store=told.location)
+
+    def on_expiring(self, told: BackupExpiring) -> None:
+        if not self._is_scheduled(told.location):
+            return
+        try:
+            groups = [conform(ExpiryStatus, each) for each in json.loads(told.groups)]
+        except (ValueError, TypeError, RecursionError):
+            raise UsageError(f"{told.verb} was not run.", "`groups` is no JSON list") from None
+        known = {each["kept_by"] for each in self.tracker.findings()["expiring"] or ()}
+        self.tracker.on_expiring(groups)
+        for each in self.tracker.findings()["expiring"] or ():
+            if each["kept_by"] not in known:
+                text = describe_expiry(each, time.time())
+                self._emit("BACKUPS_EXPIRING", text, count=each["count"], in_s=each["in_s"])
+
+    async def forecast(self, store: StoreSettings, keep: Keep) -> list[ExpiryStatus]:
+        """Return the backups that would wait for their deletion with this store and rule.
+
+        It changes nothing. Raises ReplError.
+        """
+        job = ForecastExpiry(
+            self._volume,
+            store.url,
+            store.key_file,
+            store.credentials_file,
+            self._known_store_id(store),
+            asdict(self._keep_log.history_after(_place(store.url), keep)),
+            self._keep_log.uptime().boot,
+        )
+        try:
+            async with asyncio.timeout(FORECAST_S):
+                found = await child.run(self._subject().services.site.control, job)
+        except TimeoutError:
+            what = f"The store {store.name} has not answered."
+            step = f"replctl backup list {store.name}"
+            raise TimedOut(what, f"it had {FORECAST_S:g} s", step) from None
+        return [conform(ExpiryStatus, each) for each in found["expiring"]]
+
+    def _known_store_id(self, store: StoreSettings) -> str | None:
+        known = self.tracker.findings()
+        return (known["store_id"] or None) if known["place"] == _place(store.url) else None
 
     def _is_scheduled(self, location: str) -> bool:
         """Return whether that is the address of the schedule's store, or there is no schedule."""
@@ -215,7 +284,8 @@ class Backups:
     # Reports.
 
     def _report(self) -> BackupReport:
-        return self.tracker.report(is_busy=bool(self._attempt or self._work))
+        is_busy = bool(self._attempt or self._work)
+        return self.tracker.report(is_busy, self._keep_log.token())
 
     async def _exchange_reports(self, at_once: bool) -> None:
         subject, report = self._subject(), self._report()
@@ -233,10 +303,14 @@ class Backups:
 
     async def _ask_for_report(self, command: ExchangeReports | TakeTurn) -> None:
         """Run a command on the peer, and take note of the report that it returns."""
-        self.tracker.on_report(await self._subject().services.run_on_peer(command))
+        self._take_report(await self._subject().services.run_on_peer(command))
+
+    def _take_report(self, fields: Message) -> None:
+        self.tracker.on_report(fields)
+        self._peers_keep = self.tracker.theirs["keep_token"]
 
     async def _on_report(self, command: ExchangeReports) -> Message:
-        self.tracker.on_report(dict(command.report))
+        self._take_report(dict(command.report))
         return dict(self._report())
 
     # The schedule.
@@ -248,7 +322,9 @@ class Backups:
             self._subject().worker.last_volume().get("line"),
             self.tracker.findings()["wanted"],
         )
-        return times, schedule, self._config().stores[schedule.store], line, wanted
+        # The secondary prunes by its own rule, so a change there needs a turn too.
+        keeps = self._keep_log.token(), self._peers_keep
+        return times, schedule, self._config().stores[schedule.store], line, wanted, keeps
 
     def _has_loose_end(self) -> bool:
         """Return whether a turn that has succeeded is to be repeated after a pause."""
@@ -264,12 +340,15 @@ class Backups:
         if self._tried != self._period(schedule):
             return True
         is_done = self._has_succeeded and self.tracker.findings()["failure"] is None
+        if is_done and is_expiry_due(self.tracker.findings(), volume_now_s() - self._tried_s):
+            return True
         return (not is_done or self._has_loose_end()) and not self._retry.is_pending
 
     async def _try(self) -> None:
         if (schedule := self._schedule()) is None:
             return
         self._tried, self._has_succeeded = self._period(schedule), False
+        self._tried_s = volume_now_s()
         self._retry.cancel()
         store = self._config().stores[schedule.store]
         try:
@@ -300,6 +379,10 @@ class Backups:
         if volume["role"] != "primary" or not is_in_sync(volume):
             return False
         if self.tracker.theirs["store"] != store or not self.tracker.theirs["knows_lines"]:
+            return False
+        # Release 0.4 would delete at once what an earlier rule still keeps.
+        is_keep_waiting = self._keep_log.history().earlier or self.tracker.findings()["expiring"]
+        if is_keep_waiting and not self.tracker.theirs["keep_token"]:
             return False
         # Only the replica that has begun a line has the bookmarks that prove its descent.
         line = volume.get("line")
@@ -340,18 +423,27 @@ class Backups:
             nonlocal failure
             try:
                 async with self._turns:
-                    known = self.tracker.findings()
-                    known_id = known["store_id"] if known["place"] == _place(store.url) else ""
+                    # The rule may have changed during the wait. If the store has, this turn
+                    # deletes nothing, because the present rule is not meant for the former store.
+                    place, keep = self._place_and_keep()
+                    is_same_store = place == _place(store.url)
+                    history = self._keep_log.history_after(
+                        _place(store.url), keep if is_same_store else {}
+                    )
                     job = replace(
                         self._job(secrets.token_hex(8), store),
                         rate_bytes_per_s=schedule.rate_bytes_per_s,
-                        known_store_id=known_id or None,
+                        known_store_id=self._known_store_id(store),
                         every_s=schedule.every_s,
-                        keep=dict(schedule.keep),
+                        keep=history.keep,
                         read_back_percent=schedule.read_back_percent,
                         now_s=int(now_s + volume_now_s() - began_s),
+                        history=asdict(history),
+                        boot=self._keep_log.uptime().boot,
+                        is_from_0_4=self._keep_log.is_from_0_4,
                     )
                     await self._back_up(job)
+                    self._keep_log.is_from_0_4 = False
             except ReplError as error:
                 failure = error
             else:
@@ -458,6 +550,14 @@ def leads(node: str, volume: VolumeStatus, peer_has_schedule: bool) -> bool:
         return False
     is_first = all(peer["role"] != "primary" and node < peer["name"] for peer in volume["peers"])
     return is_first or not peer_has_schedule
+
+
+def is_expiry_due(findings: Findings, since_turn_s: float) -> bool:
+    """Return whether a turn is needed to delete waiting backups, or to count their day down."""
+    if not findings["expiring"]:
+        return False
+    has_ended = findings["expiring"][0]["in_s"] == 0
+    return since_turn_s >= (EXPIRY_PAUSE_S_MIN if has_ended else EXPIRY_PAUSE_S_MAX)
 
 
 def _gist(report: BackupReport) -> object:

@@ -1,6 +1,7 @@
 """A schedule's findings in `state_dir`, so that a restart does not make its backups look better.
 
-The store has the truth. The file only bridges the time until a turn reaches the store again.
+The store has the truth. The file only bridges the time until a turn reaches the store again. It
+also has this node's history of `keep`.
 """
 
 from __future__ import annotations
@@ -15,11 +16,14 @@ from typing import Final
 from repl.api.schema import conform
 from repl.node.supervisor import file_work
 from repl.node.supervisor.backups import reports
+from repl.node.supervisor.backups.keep_log import KeepLog
 from repl.node.supervisor.backups.reports import Findings
 from repl.node.supervisor.backups.tracker import Tracker
 from repl.system.files import replace_file
 
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
+#: It lacks `keep`.
+FORMAT_OF_0_4: Final = 1
 #: How long a stuck `state_dir` may delay the start or the end of a schedule.
 WAIT_S: Final = 1.0
 
@@ -30,11 +34,16 @@ class Memory:
     A failure to read or write the file is ignored.
     """
 
-    def __init__(self, state_dir: str, volume: str, entry_id: int, tracker: Tracker) -> None:
+    def __init__(
+        self, state_dir: str, volume: str, entry_id: int, tracker: Tracker, keep_log: KeepLog
+    ) -> None:
         self._entry_id = entry_id
         self._path = Path(state_dir, "backups", f"{volume}.json")
         self._tracker = tracker
+        self._keep_log = keep_log
+        #: The findings and the number of changes of `keep` that the file has.
         self._token = ""
+        self._changes = 0
 
     async def recall(self) -> None:
         """Give the tracker what the file has, unless it is of another volume of that name."""
@@ -43,22 +52,35 @@ class Memory:
                 found = json.loads(await file_work.run(self._path.read_bytes))
             findings = conform(Findings, found["findings"])
             self._token = findings["token"]
-            if (found["format"], found["entry_id"]) == (FORMAT_VERSION, self._entry_id):
-                passed_s = max(time.time() - found["saved_at_s"], 0)
-                self._tracker.recall(reports.aged(findings, passed_s))
+            if found["entry_id"] != self._entry_id:
+                return
+            if found["format"] == FORMAT_VERSION:
+                self._keep_log.recall(dict(found["keep"]))
+            elif found["format"] == FORMAT_OF_0_4:
+                is_same_store = findings["store"] == self._tracker.findings()["store"]
+                self._keep_log.is_from_0_4 = is_same_store and not self._keep_log.changes
+            else:
+                return
+            passed_s = max(time.time() - found["saved_at_s"], 0)
+            self._tracker.recall(reports.aged(findings, passed_s))
 
     @property
     def is_behind(self) -> bool:
-        """Whether there is a schedule, and its findings have changed."""
+        """Whether `keep` has changed, or there is a schedule and its findings have."""
+        if self._changes != self._keep_log.changes:
+            return True
         findings = self._tracker.findings()
         return bool(findings["store"]) and findings["token"] not in ("", self._token)
 
     async def save(self) -> None:
         findings = self._tracker.findings()
         fields = {"format": FORMAT_VERSION, "entry_id": self._entry_id, "saved_at_s": time.time()}
+        text = json.dumps(fields | {"findings": findings, "keep": self._keep_log.to_json()})
+        changes = self._keep_log.changes
         with contextlib.suppress(OSError):
-            await file_work.run(self._write, json.dumps(fields | {"findings": findings}))
+            await file_work.run(self._write, text)
             self._token = findings["token"]
+            self._changes = changes
 
     def _write(self, text: str) -> None:
         self._path.parent.mkdir(mode=0o700, exist_ok=True)

@@ -7,11 +7,16 @@ reads the annotations at run time, so this module must not use `from __future__ 
 from typing import Final, TypedDict
 
 from repl.api.schema import BackupRunStatus, BackupStatus, ProblemStatus, conform
+from repl.messages.expiry import ExpiryStatus
 from repl.messages.units import describe_duration
 
 #: A backup is overdue when the last one is older than this many periods, and than a minute.
 OVERDUE_PERIODS: Final = 2
 OVERDUE_S_MIN: Final = 60
+#: A report must fit into one notice of the link. These limit what it says of expiring backups.
+EXPIRY_GROUPS_MAX: Final = 3
+EXPIRY_IDS_MAX: Final = 8
+KEEP_CHARACTERS_MAX: Final = 90
 
 
 class ProofReport(TypedDict):
@@ -49,6 +54,8 @@ class Findings(TypedDict):
     proof: ProofReport | None
     #: It changes when an operator's command has given the schedule a reason to look again.
     wanted: str
+    #: The backups that only an earlier `keep` keeps. None if no turn has told, as up to 0.4.
+    expiring: list[ExpiryStatus] | None
 
 
 class BackupReport(TypedDict):
@@ -61,6 +68,9 @@ class BackupReport(TypedDict):
     findings: Findings | None
     #: False for 0.3, whose backups and prunes ignore lines.
     knows_lines: bool
+    #: It changes with the schedule's `keep`. It is "" without a schedule, and from a release up to
+    #: 0.4, which applies a weaker rule at once.
+    keep_token: str
 
 
 SILENCE: Final[BackupReport] = {
@@ -70,12 +80,16 @@ SILENCE: Final[BackupReport] = {
     "running": None,
     "findings": None,
     "knows_lines": False,
+    "keep_token": "",
 }
 
 
 def aged(findings: Findings, passed_s: float) -> Findings:
     def older(age_s: float | None) -> float | None:
         return None if age_s is None else age_s + passed_s
+
+    def sooner(group: ExpiryStatus) -> ExpiryStatus:
+        return group | {"in_s": max(group["in_s"] - int(passed_s), 0)}
 
     if proof := findings["proof"]:
         proof = proof | {
@@ -86,7 +100,21 @@ def aged(findings: Findings, passed_s: float) -> Findings:
         "found_ago_s": findings["found_ago_s"] + passed_s,
         "age_s": findings["age_s"] + passed_s,
         "proof": proof,
+        "expiring": findings["expiring"] and [sooner(each) for each in findings["expiring"]],
     }
+
+
+def fitted(groups: list[ExpiryStatus]) -> list[ExpiryStatus]:
+    """Return the groups with fewer ids. The last takes in those for which there is no space."""
+    shown = groups[:EXPIRY_GROUPS_MAX]
+    if beyond := groups[EXPIRY_GROUPS_MAX:]:
+        count = sum(each["count"] for each in (shown[-1], *beyond))
+        shown[-1] = shown[-1] | {"count": count}
+    ids_max = EXPIRY_IDS_MAX // max(len(shown), 1)
+    return [
+        each | {"ids": each["ids"][:ids_max], "kept_by": each["kept_by"][:KEEP_CHARACTERS_MAX]}
+        for each in shown
+    ]
 
 
 def damage_of(findings: Findings) -> ProblemStatus | None:

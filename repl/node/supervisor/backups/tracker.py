@@ -9,6 +9,7 @@ from typing import Final
 from repl.api.commands import BackupChecked, BackupFound, BackupProgress
 from repl.api.schema import BackupRunStatus, BackupStatus, ProblemStatus, conform
 from repl.config.backups import BackupSettings
+from repl.messages.expiry import ExpiryStatus
 from repl.node.clock import volume_now_s
 from repl.node.ipc import Message
 from repl.node.supervisor.backups import reports
@@ -68,11 +69,14 @@ class Tracker:
         proof = conform(ProofReport, shortened(vars(told) | fields))
         self._publish(self.findings() | {"proof": proof})
 
+    def on_expiring(self, groups: list[ExpiryStatus]) -> None:
+        self._publish(self.findings() | {"expiring": reports.fitted(groups)})
+
     def on_found(self, found: BackupFound, place: str = "") -> None:
         """Take note of the store's newest backup. One that is known already keeps its age."""
         findings = self.findings()
         if found.store_id != findings["store_id"]:
-            findings |= {"proof": None}
+            findings |= {"proof": None, "expiring": None}
         findings |= {"store_id": found.store_id[:32], "place": place}
         if found.id and found.id != findings["id"]:
             findings |= {"age_s": found.age_s, "made_at_s": found.made_at_s}
@@ -100,7 +104,7 @@ class Tracker:
         self._runs = {name: each for name, each in self._runs.items() if each[1] > since_s}
         return {name: run for name, (run, _) in self._runs.items()}
 
-    def report(self, is_busy: bool = False) -> BackupReport:
+    def report(self, is_busy: bool = False, keep_token: str = "") -> BackupReport:
         schedule, findings = self._schedule(), self.findings()
         return {
             "store": schedule.store if schedule else "",
@@ -109,6 +113,7 @@ class Tracker:
             "running": next(iter(self.runs().values()), None),
             "findings": findings if findings["token"] else None,
             "knows_lines": True,
+            "keep_token": keep_token if schedule else "",
         }
 
     def on_report(self, fields: Message) -> None:
@@ -118,6 +123,8 @@ class Tracker:
             if not self.theirs["knows_lines"]:  # it has dropped these
                 found |= {"proof": ours["proof"], "wanted": ours["wanted"]}
                 found |= {"store_id": ours["store_id"], "place": ours["place"]}
+            if found["expiring"] is None and found["store_id"] == ours["store_id"]:
+                found |= {"expiring": ours["expiring"]}
             self._keep(found)
 
     def status(self) -> BackupStatus | None:

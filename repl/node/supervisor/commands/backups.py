@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import asdict
 
 from repl.api.commands import (
     BackupChecked,
     BackupDue,
+    BackupExpiring,
+    BackupForecast,
     BackupFound,
     BackupOnPeer,
     BackupProgress,
@@ -15,7 +18,9 @@ from repl.api.commands import (
     StoreList,
 )
 from repl.cluster.catalogue.keys import PLACED_KEYS
+from repl.messages.errors import NoSuchThing, UsageError
 from repl.node.supervisor.commands.call import Call, handles
+from repl.system.typed_json import JsonReader
 
 
 @handles(StoreList)
@@ -45,6 +50,26 @@ async def note_backup(call: Call, command: BackupFound) -> JsonObject:
 async def note_check(call: Call, command: BackupChecked) -> JsonObject:
     call.volumes[call.name].backups.on_checked(command)
     return {}
+
+
+@handles(BackupExpiring)
+async def note_expiry(call: Call, command: BackupExpiring) -> JsonObject:
+    call.volumes[call.name].backups.on_expiring(command)
+    return {}
+
+
+@handles(BackupForecast)
+async def forecast_expiry(call: Call, command: BackupForecast) -> JsonObject:
+    call.require_up(command)
+    what = f"Cannot list the backups of {call.name}."
+    try:
+        keep = JsonReader().read(dict[str, int], json.loads(command.keep), "keep")
+    except (ValueError, RecursionError):
+        raise UsageError(what, "`keep` is no JSON object of counts") from None
+    if (store := call.config.stores.get(command.store)) is None:
+        why = f"{call.config.node.name} has no store {command.store}"
+        raise NoSuchThing(what, why, "add its [stores.NAME] table there", code="NO_SUCH_STORE")
+    return {"expiring": await call.volumes[call.name].backups.forecast(store, keep)}
 
 
 @handles(BackupDue)

@@ -25,8 +25,8 @@ from repl.config.settings import Config, PeerSettings, VolumeSettings, load_conf
 from repl.messages.errors import ConfigMistake, Refused, ReplError, TimedOut, UsageError
 from repl.messages.sanitize import escaped_strings
 from repl.node.supervisor import file_work
+from repl.node.supervisor.reload import expiry, reading
 from repl.node.supervisor.reload import plan as plans
-from repl.node.supervisor.reload import reading
 from repl.node.supervisor.reload.listeners import Listeners
 from repl.node.supervisor.reload.plan import ReloadPlan
 from repl.node.supervisor.reload_steps import Prepare
@@ -176,11 +176,13 @@ class Reloader:
         notes = [*wanted.notes, *plans.rename_notes(self.config, plan)]
         if len(self.config.volumes) == 1 and len(wanted.volumes) > 1:
             notes.append("With several volumes, an NBD client must name its export.")
+        before = self.config
         if not dry_run:
             notes += await self._apply(plan, order)
             self.file_volumes, self._file_peers = set(files.volumes), files.peers
             self._texts, self._failure, self._loaded_s = texts, None, time.time()
         notes += plans.size_notes(wanted, self._last_volumes())
+        notes += await expiry.notes(before, plan.config, self._volumes, dry_run=dry_run)
         result: ReloadResult = {
             "file": file,
             "dry_run": dry_run,
