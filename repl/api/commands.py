@@ -366,6 +366,7 @@ class SnapshotRollback(
 
     name: SnapshotName = ""
     abandon: Annotated[bool, "true to end a rollback that cannot go on"] = False
+    dry_run: cluster_commands.DryRun = False
 
 
 class SnapshotHold(Command, verb="snapshot-hold", route="", result="reason", timeout_s=55):
@@ -521,6 +522,7 @@ class RestoreBegin(
 
     standby: Annotated[str, "for a standby: its status object `standby`, as JSON"] = ""
     keeps_undo: Annotated[bool, "true if a standby's later updates must not delete `undo`"] = False
+    dry_run: cluster_commands.DryRun = False
 
 
 class RestoreWrite(Command, verb="restore-write", result="reason", timeout_s=120, is_local=True):

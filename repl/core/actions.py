@@ -279,14 +279,34 @@ class RollBack:
 
 
 @dataclass
+class RehearseRollBack:
+    """Only tell whether a `RollBack` could begin."""
+
+    action: RollBack
+
+    def apply(self, parts: Parts, number: int) -> None:
+        rollback = parts.snapshots.rollback
+        if self.action.abandons:
+            parts.state.answer(number, rollback.judge_abandoning())
+        else:
+            rollback.rehearse(number, self.action.name, self.action.undo_name)
+
+
+@dataclass
 class BeginRestore:
     """The caller must first check that the volume has no client."""
 
     undo_name: str
     standby: str = ""
+    #: Only tell whether it could begin.
+    dry_run: bool = False
 
     def apply(self, parts: Parts, number: int) -> None:
-        parts.snapshots.restore.begin(number, self.undo_name, self.standby)
+        restore = parts.snapshots.restore
+        if self.dry_run:
+            parts.state.answer(number, restore.judge(self.undo_name, self.standby))
+        else:
+            restore.begin(number, self.undo_name, self.standby)
 
 
 @dataclass

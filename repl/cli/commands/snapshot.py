@@ -17,9 +17,8 @@ from repl.attach.host import shell
 from repl.attach.host.host import Host
 from repl.attach.mount import image
 from repl.attach.operations import attachments
-from repl.cli import lost, parameters
+from repl.cli import lost, parameters, previews
 from repl.cli.commands.grow import size_hint
-from repl.cli.confirm import confirm_by_name
 from repl.cli.output import Session, format_time, pass_session
 from repl.cli.progress_line import ProgressLine
 from repl.messages.errors import NoSuchThing, Refused, UsageError
@@ -192,27 +191,38 @@ def delete(session: Session, volume: str, name: str) -> None:
     is_flag=True,
     help="In place of NAME: end a rollback that cannot go on, and serve its mixture of two states.",
 )
+@previews.DRY_RUN
 @pass_session
 def rollback(
-    session: Session, volume: str, name: str | None, confirm: str | None, abandon: bool
+    session: Session,
+    volume: str,
+    name: str | None,
+    confirm: str | None,
+    abandon: bool,
+    dry_run: bool,
 ) -> None:
     """Give VOL the data of the snapshot NAME, on both nodes.
 
     First stop the volume's services and clients. All snapshots stay, and a new one keeps the
     present data, so the rollback can be undone. It goes on if this command is interrupted.
     """
+    from repl.cli import overwrites
+    from repl.cluster.catalogue.consequences import rollback_to
+
     if abandon == (name is not None):
         why = "it needs either the name of a snapshot or --abandon"
         raise UsageError(f"Cannot roll {volume} back.", why, f"replctl snapshot list {volume}")
-    if abandon:
-        loss = "the volume keeps parts of two states, which may damage its files"
-    else:
-        found = _find(session, volume, name)
-        taken, size_bytes = format_time(found["made_at_s"]), found["size_bytes"]
-        loss = f"all that was written since {taken} leaves the volume, and stays only in a snapshot"
+    targets = [] if abandon else [_find(session, volume, name)]
+    stake = rollback_to(volume, name or "", targets)
+    check = SnapshotRollback(name=name or "", abandon=abandon, dry_run=True)
     command = f"replctl snapshot rollback {volume} {name or '--abandon'} --confirm {volume}"
     has_lost = not abandon and lost.warn_of_undo(session.client, volume)
-    confirm_by_name(volume, confirm, command, lambda: f"If you go on, {loss}.", loss)
+    if dry_run:
+        previews.show(session, overwrites.dry_run(session.client, stake, check))
+        return
+    previews.confirm(
+        volume, confirm, command, lambda: overwrites.describe_stake(session.client, stake, check)
+    )
     request = SnapshotRollback(name=name or "", abandon=abandon)
     with ProgressLine(plain=True) as line:
         while not (reply := session.client.run(request, volume))["done"]:
@@ -221,7 +231,7 @@ def rollback(
                 line.show(volume, describe_rollback(state), 100 * share)
     session.object(reply)
     session.say(f"{volume} is rolled back to {name}." if name else f"{volume} is served as it is.")
-    if name and (hint := size_hint(session, volume, size_bytes)):
+    if name and (hint := size_hint(session, volume, targets[0]["size_bytes"])):
         session.say(hint)
     if reply["undo"]:
         session.say(lost.way_back(volume, reply["undo"], has_lost))

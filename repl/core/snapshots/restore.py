@@ -75,19 +75,23 @@ class Restore:
         The caller must first check that the volume has no client. `standby` is what it has read
         from the generation.
         """
-        volume, verdict = self._volume, self._rollback.judge()
+        volume = self._volume
         undo_name = self._rollback.unused(undo_name)
-        if verdict.ok and standby != self._rollback.standby:
-            verdict = standby_refusal(volume, self._state)
-        if verdict.ok:
-            verdict = self._cuts.judge(undo_name, ROLLBACK)
-        if not verdict.ok:
+        if not (verdict := self.judge(undo_name, standby)).ok:
             volume.answer(number, verdict)
             return
         self.id, self._undo_name = volume.random_id(), undo_name
         self._rollback.hold()
         volume.outbox.abandon_clients = True  # any that has connected since the caller's check
         self._run(number, self._begin())
+
+    def judge(self, undo_name: str, standby: str) -> Verdict:
+        """Return whether `begin` would accept these arguments now."""
+        if not (verdict := self._rollback.judge()).ok:
+            return verdict
+        if standby != self._rollback.standby:
+            return standby_refusal(self._volume, self._state)
+        return self._cuts.judge(self._rollback.unused(undo_name), ROLLBACK)
 
     def _begin(self) -> Steps:
         taken: Awaited[Verdict] = Awaited()

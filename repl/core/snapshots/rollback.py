@@ -136,15 +136,7 @@ class Rollback:
         undo_name: for the snapshot of the present data. It gets a number if it is taken.
         """
         volume, snapshot = self._volume, self._exchange.find(name)
-        verdict = self.judge()
-        if verdict.ok and self._state.is_standby:
-            verdict = refused("IS_STANDBY", volume.reason("is-standby"))
-        if verdict.ok:
-            verdict = self._cuts.judge(self.unused(undo_name), ROLLBACK)
-        if verdict.ok and snapshot is None:
-            verdict = refused("NO_SUCH_SNAPSHOT", volume.reason("no-such-snapshot", name=name))
-        if verdict.ok and snapshot is not None and snapshot.kind == BACKUP:
-            verdict = refused("SNAPSHOT_FAILED", volume.reason("snapshot-of-backup", name=name))
+        verdict = self._judge_start(name, undo_name)
         if not verdict.ok or snapshot is None:
             volume.answer(number, verdict)
             return
@@ -153,16 +145,57 @@ class Rollback:
         volume.outbox.abandon_clients = True  # any that has connected since the caller's check
         self._procedure.start(self._prepare(snapshot, undo_name))
 
+    def _judge_start(self, name: str, undo_name: str) -> Verdict:
+        volume = self._volume
+        if not (verdict := self.judge()).ok:
+            return verdict
+        if self._state.is_standby:
+            return refused("IS_STANDBY", volume.reason("is-standby"))
+        if not (verdict := self._cuts.judge(self.unused(undo_name), ROLLBACK)).ok:
+            return verdict
+        if (snapshot := self._exchange.find(name)) is None:
+            return refused("NO_SUCH_SNAPSHOT", volume.reason("no-such-snapshot", name=name))
+        if snapshot.kind == BACKUP:
+            return refused("SNAPSHOT_FAILED", volume.reason("snapshot-of-backup", name=name))
+        return verdict
+
+    def rehearse(self, number: int, name: str, undo_name: str) -> None:
+        """Give the verdict of `start` without changing anything, and without reading the data."""
+        volume = self._volume
+        snapshot = self._exchange.find(name)
+        verdict = self._judge_start(name, undo_name)
+        if not verdict.ok or snapshot is None:
+            volume.answer(number, verdict)
+            return
+        if (refusal := self.refusal_of_members(snapshot, 0)) is not None:
+            volume.answer(number, refusal)
+            return
+        target: Snapshot = snapshot
+
+        def measured(result: SnapshotResult) -> None:
+            if result.error:
+                cause = volume.reason("target-unreadable", error=result.error)
+                volume.answer(number, refused("SNAPSHOT_FAILED", cause))
+                return
+            lack = self.refusal_of_members(target, result.count_bytes)
+            volume.answer(number, granted() if lack is None else lack)
+
+        self._keeper.submit(jobs.Measure(target.id), measured)
+
     def abandon(self, number: int) -> None:
         """Serve the volume as a rollback that cannot go on has left it."""
-        volume, verdict = self._volume, self.judge()
-        if verdict.ok and not self._state.is_rolling_back:
-            verdict = refused("NO_SUCH_SNAPSHOT", volume.reason("not-rolling-back"))
-        if verdict.ok:
+        if (verdict := self.judge_abandoning()).ok:
             self._number = number
             self._procedure.start(self._finish(None))
         else:
-            volume.answer(number, verdict)
+            self._volume.answer(number, verdict)
+
+    def judge_abandoning(self) -> Verdict:
+        """Return whether `abandon` can begin now."""
+        verdict = self.judge()
+        if verdict.ok and not self._state.is_rolling_back:
+            return refused("NO_SUCH_SNAPSHOT", self._volume.reason("not-rolling-back"))
+        return verdict
 
     def judge(self) -> Verdict:
         """Return whether a rollback or a restore can begin now."""

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from repl.api import standby
 from repl.api.commands import (
     HolderFreeze,
     HolderThaw,
     JsonObject,
     RestoreBegin,
     SnapshotCreate,
+    SnapshotList,
     SnapshotRollback,
 )
+from repl.cluster.catalogue import consequences
+from repl.cluster.catalogue.consequences import Overwrite, Seen
+from repl.cluster.catalogue.preview import Overwritten
 from repl.node.supervisor.commands.call import Call, handles
 
 
@@ -33,10 +38,24 @@ async def thaw(call: Call, command: HolderThaw) -> JsonObject:
 @handles(SnapshotRollback)
 async def roll_back(call: Call, command: SnapshotRollback) -> JsonObject:
     call.require_up(command)
-    return await call.volumes.snapshots.roll_back(call.name, command)
+    result = await call.volumes.snapshots.roll_back(call.name, command)
+    if not command.dry_run:
+        return result
+    listed = (await call.worker.run(SnapshotList()))["snapshots"]
+    return _preview(call, consequences.rollback_to(call.name, command.name, listed))
 
 
 @handles(RestoreBegin)
 async def begin_restore(call: Call, command: RestoreBegin) -> JsonObject:
     call.require_up(command)
-    return await call.volumes.snapshots.begin_restore(call.name, command)
+    result = await call.volumes.snapshots.begin_restore(call.name, command)
+    if not command.dry_run:
+        return result
+    listed = (await call.worker.run(SnapshotList()))["snapshots"]
+    leftovers = list(filter(standby.is_leftover, listed))
+    return _preview(call, Overwrite(Overwritten(call.name, "a backup"), leftovers))
+
+
+def _preview(call: Call, request: Overwrite) -> JsonObject:
+    """Return the result of a dry run that the primary has accepted, so the volume is unused."""
+    return consequences.of(request, Seen(uses={call.config.node.name: ""})).as_result()

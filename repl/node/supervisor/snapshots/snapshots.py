@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from functools import partial
 from shlex import quote
-from typing import Final
+from typing import Annotated, Final
 
 from repl.api.commands import (
     RestoreBegin,
@@ -18,6 +18,7 @@ from repl.api.commands import (
     SnapshotList,
     SnapshotRollback,
 )
+from repl.api.declaration import PeerCommand
 from repl.api.schema import ProblemStatus, VolumeStatus
 from repl.config.settings import VolumeSettings
 from repl.config.snapshots import surplus
@@ -40,6 +41,17 @@ VOLUMES_MAX: Final = 16
 LOOK_S = 2.0
 RETRY_S = 60.0
 FIRST_RETRY_S = 4.0
+
+
+class RehearseRollback(PeerCommand, verb="rollback-rehearse"):
+    """Refuse if a rollback could not begin.
+
+    A peer ignores the arguments that it does not know, so an older one would take a
+    `SnapshotRollback` with `dry_run` for the real request. It refuses an unknown verb.
+    """
+
+    name: Annotated[str, "the snapshot's name"] = ""
+    abandon: Annotated[bool, "true for the end of a rollback that cannot go on"] = False
 
 
 @dataclass(slots=True)
@@ -101,6 +113,7 @@ class NodeSnapshots:
         return {
             SnapshotCreate: partial(self._on_peer_create, volume),
             SnapshotRollback: partial(self._on_peer_rollback, volume),
+            RehearseRollback: partial(self._on_peer_rehearsal, volume),
         }
 
     # Creating.
@@ -190,7 +203,15 @@ class NodeSnapshots:
         subject = self._subject_of(volume)
         if not _is_primary_on_peer(await subject.worker.await_volume()):
             return await self._roll_back_here(subject, command)
+        if command.dry_run:
+            rehearsal = RehearseRollback(name=command.name, abandon=command.abandon)
+            return await subject.services.run_on_peer(rehearsal)
         return await subject.services.run_on_peer(command)
+
+    async def _on_peer_rehearsal(self, volume: str, command: RehearseRollback) -> Message:
+        dry_run = SnapshotRollback(name=command.name, abandon=command.abandon, dry_run=True)
+        await self._roll_back_here(self._subject_of(volume), dry_run)
+        return {}
 
     async def _on_peer_rollback(self, volume: str, command: SnapshotRollback) -> Message:
         return shortened(await self._roll_back_here(self._subject_of(volume), command))

@@ -39,12 +39,13 @@ async def begin(call: Call, command: RestoreBegin) -> JsonObject:
         # A later release may have added fields, which the caller has not seen.
         text = call.volume.snapshots.standby
         is_known = standby.decode(text) == standby.decode(command.standby)
-        return await call.ask(
-            actions.BeginRestore(undo_name, text if is_known else command.standby)
-        )
+        followed = text if is_known else command.standby
+        return await call.ask(actions.BeginRestore(undo_name, followed, command.dry_run))
 
     verdict = await retry(attempt, call.is_wanted)
-    require_granted(_what(call), verdict)
+    result = require_granted(_what(call), verdict)
+    if command.dry_run:
+        return result
     fields = verdict.cause.fields
     export = f"{call.served.name}@{restore_export.name_of(fields['restore_id'])}"
     return {"ticket": fields["restore_id"], "export": export, "undo": fields["undo"]}

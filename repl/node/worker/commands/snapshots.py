@@ -148,6 +148,10 @@ async def roll_back(call: Call, command: SnapshotRollback) -> JsonObject:
     served, what = call.served, f"Cannot roll {call.served.name} back"
     undo_name = time.strftime("before-rollback-%Y%m%d-%H%M%S", time.gmtime())
     action = actions.RollBack(command.name, command.abandon, undo_name)
+    if command.dry_run:
+        require_no_clients(call, what)
+        rehearsal = actions.RehearseRollBack(action)
+        return require_granted(what, await retry(lambda: call.ask(rehearsal)))
     if action not in served.jobs:
         require_no_clients(call, what)
     verdict = await call.follow(action, action)

@@ -1,0 +1,39 @@
+"""The dry run and the confirmation of a command that replaces a volume's data."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from repl.api.client import Client
+from repl.api.declaration import Command
+from repl.cluster.catalogue import consequences
+from repl.cluster.catalogue.consequences import Overwrite, Seen
+from repl.cluster.catalogue.preview import Preview, describe
+from repl.messages.errors import DaemonUnreachable, ReplError
+
+
+def dry_run(client: Client, request: Overwrite, check: Command) -> dict[str, Any]:
+    """Return the result of a dry run. Raises the refusal of `check`, which is the daemon's part."""
+    volume = request.data.volume
+    client.run(check, volume)
+    return consequences.of(request, Seen(uses={_primary_of(client, volume): ""})).as_result()
+
+
+def describe_stake(client: Client, request: Overwrite, check: Command) -> str:
+    """Return the preview for a prompt. A refusal is part of it, and is left to the real request."""
+    volume = request.data.volume
+    use = ""
+    try:
+        client.run(check, volume)
+    except DaemonUnreachable:
+        raise
+    except ReplError as error:
+        if error.code != "ROLLBACK_CLIENTS":
+            note = f"It is not known whether {volume} is in use: {error.why or error.what}."
+            return describe(consequences.of(request, Seen()) + Preview(notes=(note,)))
+        use = error.why
+    return describe(consequences.of(request, Seen(uses={_primary_of(client, volume): use})))
+
+
+def _primary_of(client: Client, volume: str) -> str:
+    return str(client.volume(volume).get("export", {}).get("primary") or "its primary")

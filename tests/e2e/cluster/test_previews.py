@@ -1,0 +1,165 @@
+"""Dry runs and the only copy of a snapshot, on real daemons."""
+
+import shutil
+
+import pytest
+
+from repl.api.client import Client
+from repl.api.cluster_commands import ClusterMove
+from tests.e2e.cluster.test_commands import DATA, start, transfer
+from tests.e2e.cluster.test_disks import add_disks, backing_on
+from tests.e2e.cluster.test_wastebasket import create, wait_down
+from tests.support import libnbd
+from tests.support.daemon import wait_for
+from tests.support.listing import code_of, ctl, error_of, follow, listed, wait_listed
+from tests.support.nodes import Nodes
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def pair():
+    """The volume db, with data, on two nodes that have two disks each."""
+    with Nodes.make(2, lease_s=2) as nodes:
+        add_disks(nodes)
+        alpha, _beta = start(nodes)
+        create(alpha)
+        transfer(alpha, "db", DATA)
+        yield nodes
+
+
+def break_snapshots(node):
+    """Put a file where the node would store snapshots, and return it."""
+    place = node.state_dir / "snapshots"
+    shutil.rmtree(place, ignore_errors=True)
+    place.touch()
+    return place
+
+
+def holders(node):
+    return {
+        each["name"]: each["nodes"] for each in ctl(node, "snapshot", "list", "db")["snapshots"]
+    }
+
+
+def take_only_on_alpha(nodes):
+    obstacle = break_snapshots(nodes["beta"])
+    ctl(nodes["alpha"], "snapshot", "create", "db", "monday")
+    assert holders(nodes["alpha"]) == {"monday": ["alpha"]}
+    return obstacle
+
+
+def other_disk(node):
+    (disk,) = {node.backings, *node.more_disks} - {backing_on(node).parent}
+    return disk
+
+
+def move_within(node):
+    return "move", "db", f"--from={node.name}", f"--to={node.name}", f"--disk={other_disk(node)}"
+
+
+def preview_of(node, *arguments):
+    reply = ctl(node, *arguments, "--dry-run")
+    assert reply["dry_run"]
+    return reply["preview"]
+
+
+def names_in(preview, kind, key="name"):
+    return [each[key] for each in preview[kind]]
+
+
+def test_a_snapshot_that_keeps_lacking_degrades_the_volume_until_the_advice_is_followed(pair):
+    alpha, _beta = pair
+    obstacle = take_only_on_alpha(pair)
+    status = alpha.wait_volume(lambda v: v["health"]["cause"] == "snapshots", "degraded", "db")
+    assert status["snapshots"]["missing"] == [{"node": "beta", "count": 1, "newest": "monday"}]
+    wait_listed(alpha, "db", lambda volume: volume["level"] == "degraded")
+    obstacle.unlink()
+    for number in (1, 2):
+        follow(pair, status["findings"][0]["next"], number)
+    wait_listed(alpha, "db", lambda volume: volume["level"] == "ok")
+    assert holders(alpha) == {"monday": ["alpha", "beta"]}
+
+
+def test_a_move_or_drain_within_a_node_removes_an_only_copy_only_when_confirmed(pair):
+    alpha, beta = pair
+    take_only_on_alpha(pair)
+    old = backing_on(alpha)
+    drain = "disk", "drain", "alpha", str(old.parent), "--in-place"
+    for request in (move_within(alpha), drain):
+        error = ctl(beta, *request, exit_status=7)["error"]
+        assert error["code"] == "SNAPSHOTS_AT_STAKE" and "db@monday" in error["why"]
+        assert names_in(preview_of(beta, *request), "snapshots") == ["monday"]
+    assert code_of(beta, *drain, "--confirm=db") == "NOT_CONFIRMED"
+    assert backing_on(alpha) == old and holders(alpha) == {"monday": ["alpha"]}
+    ctl(beta, *drain, "--confirm=alpha")
+    assert backing_on(alpha) != old and not holders(alpha)
+
+
+def test_a_snapshot_that_gets_an_only_copy_after_the_request_stops_the_removal(pair):
+    alpha, beta = pair
+    old = backing_on(alpha)
+    request = move_within(alpha)
+    # The replica cannot go while it is primary, and it stays primary while it has a client.
+    client = libnbd.load().NBD()
+    client.connect_uri(alpha.uri("db"))
+    ctl(beta, *request, "--background")
+    take_only_on_alpha(pair)
+    client.shutdown()
+    wait_listed(beta, "db", lambda volume: volume["primary"] == "beta")
+    waiting = ClusterMove(name="db", leaving="alpha", only_wait=True, wait_s=1)
+
+    def hindrance():
+        (lag,) = Client(str(beta.control)).run(waiting)["waiting"]
+        assert (lag["code"], lag["is_stuck"]) == ("SNAPSHOTS_AT_STAKE", True)
+        return lag
+
+    advice = wait_for(hindrance, deadline_s=60)["next"]
+    assert backing_on(alpha) == old and holders(alpha) == {"monday": ["alpha"]}
+    follow(pair, advice, 2)
+    assert backing_on(alpha) != old
+
+
+def test_dry_runs_name_the_losses_refuse_like_the_request_and_change_nothing():
+    with Nodes.make(3, lease_s=2) as nodes:
+        alpha, beta, gamma = start(nodes)
+        create(alpha)
+        ctl(alpha, "snapshot", "create", "db", "monday")
+        transfer(alpha, "db", DATA)
+        stored = (alpha.state_dir / "catalogue.json").read_text()
+        disk = str(beta.backings)
+
+        preview = preview_of(gamma, "set", "db", "snapshot_size=0")
+        assert (names_in(preview, "snapshots"), preview["unused"]) == (["monday"], ["db"])
+        for request in (
+            ("move", "db", "--from=beta"),
+            ("node", "drain", "beta", "--replicas"),
+            ("disk", "drain", "beta", disk),
+        ):
+            preview = preview_of(gamma, *request)
+            assert (names_in(preview, "replicas", "node"), preview["snapshots"]) == (["beta"], [])
+        assert not preview_of(gamma, "node", "drain", "alpha")["replicas"]
+        for node in nodes:
+            preview = preview_of(node, "snapshot", "rollback", "db", "monday")
+            assert names_in(preview, "overwritten", "volume") == ["db"]
+
+        client = libnbd.load().NBD()
+        client.connect_uri(alpha.uri("db"))
+        assert names_in(preview_of(gamma, "set", "db", "spin=false"), "in_use", "node") == ["alpha"]
+        for request in (
+            ("set", "db", "no_such_key=1", "--confirm=db"),
+            ("move", "db", "--from=beta", "--to=alpha"),
+            ("node", "remove", "beta"),
+            ("disk", "drain", "beta", "/none"),
+            ("snapshot", "rollback", "db", "monday", "--confirm=db"),
+        ):
+            assert error_of(gamma, *request, "--dry-run") == error_of(gamma, *request)
+        client.shutdown()
+
+        beta.kill()
+        wait_down(gamma, "beta")
+        preview = preview_of(gamma, "node", "remove", "beta")
+        assert preview["unknown"] == [{"volume": "db", "node": "beta"}]
+        assert (alpha.state_dir / "catalogue.json").read_text() == stored
+        assert list(holders(alpha)) == ["monday"] and transfer(alpha, "db") == DATA
+        assert listed(gamma, "db")["nodes"] == ["alpha", "beta"]
