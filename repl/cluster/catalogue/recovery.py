@@ -8,15 +8,17 @@ A step that gives up a copy which may be newer says so. docs/internals/catalogue
 from __future__ import annotations
 
 import enum
+import itertools
 import shlex
+import time
 from dataclasses import dataclass
 from typing import Any, Final
 
 from repl.cluster.catalogue import rebuilding, restoring, survivors
 from repl.cluster.catalogue.entries import NodeState, Trouble, VolumeEntry
-from repl.cluster.catalogue.reports import ClusterView, KeptReport
+from repl.cluster.catalogue.reports import ClusterView
 from repl.cluster.catalogue.survivors import Condition, Survivor
-from repl.cluster.catalogue.wastebasket import Worth
+from repl.cluster.catalogue.wastebasket import Kept, Worth
 from repl.messages.errors import Refused
 
 #: The refusals of a promotion that `--peer-dead` lifts, and those that need `--lose-data`.
@@ -235,7 +237,7 @@ def _adopt_step(
     others = [each for each in found if each is not nameless]
     words = f"to use the backing on {nameless.node} as it is"
     rivals = [each.node for each in others if not each.condition.is_gone]
-    rivals += [node for node, each in _kept(view, volume) if each.kept.worth.is_usable]
+    rivals += [node for node, each in _kept(view, volume) if each.worth.is_usable]
     if rivals:
         words += f", and give up any writes that only {' or '.join(dict.fromkeys(rivals))} has"
     # `adopt` takes only a blank replica or a removed node as evidence that no data is there.
@@ -299,24 +301,63 @@ def _discard(volume: VolumeEntry) -> str:
 # No replica has data.
 
 
-def _kept(view: ClusterView, volume: VolumeEntry) -> list[tuple[str, KeptReport]]:
-    """Return the volume's former replicas in the wastebaskets, unless their data is gone."""
-    return [
-        (node, each)
-        for node in view.keepers()
-        for each in view.reports[node].wastebasket
-        if each.kept.entry_id == volume.id and not survivors.is_kept_gone(view, node, each.kept)
+def _kept(view: ClusterView, volume: VolumeEntry) -> list[tuple[str, Kept]]:
+    """Return the wastebaskets' copies that may be of this volume, the last one to arrive first.
+
+    A file that no metadata describes has only its name, and its own id in place of a volume's.
+    """
+    found = [
+        (node, kept)
+        for node, kept in view.kept()
+        if kept.name == volume.name and kept.entry_id in (volume.id, kept.id)
+        if not survivors.is_kept_gone(view, node, kept)
     ]
+    return sorted(found, key=lambda each: -each[1].since_s)
+
+
+def _undelete(volume: VolumeEntry, kept: Kept, new_name: str = "") -> str:
+    """Return the command that brings back a copy. With the volume's id, it takes the newest one."""
+    command = f"replctl undelete {volume.name} --id {kept.entry_id:016x}"
+    if new_name:
+        command += f" --as {new_name}"
+    return f"{command} --lose-data"
 
 
 def _salvage(view: ClusterView, volume: VolumeEntry) -> list[Step]:
     """Return the step that saves a former replica as another volume, and gives up nothing."""
-    for node, each in _kept(view, volume):
-        if view.is_up(node) and each.kept.worth.is_usable:
+    for node, kept in _kept(view, volume):
+        if view.is_up(node) and kept.worth.is_usable:
             words = f"or save what the former replica on {node} has, without the later writes"
-            command = f"replctl undelete {volume.name} --id {volume.id:016x} --as NAME --lose-data"
-            return [Step(words, command)]
+            return [Step(words, _undelete(volume, kept, "NAME"))]
     return []
+
+
+def _use_kept(view: ClusterView, volume: VolumeEntry, kept: list[tuple[str, Kept]]) -> list[Step]:
+    """Return the ways to use a former replica. If another copy may be newer, both are kept."""
+    node, last = kept[0]
+    until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(last.since_s))
+    copy = f"the former replica on {node}, which has no writes after {until}"
+    replace = f"{_delete(volume)} && {_undelete(volume, last)}"
+    if last.entry_id != volume.id:
+        copy += f", and may be of an earlier volume named {volume.name}"
+    has_rival = bool(_store_of(volume)) or len({each.entry_id for _node, each in kept}) > 1
+    if not has_rival:
+        return [Step(f"use {copy}", replace)]
+    rival = "a backup" if _store_of(volume) else "another copy"
+    names = (f"{volume.name[:50]}-former-{number}" for number in itertools.count(1))
+    new_name = next(each for each in names if view.catalogue.named(each) is None)
+    keep = f"{rival} may be newer than {copy}, so first save that replica as a volume"
+    use = f"or use that replica as {volume.name}, and give up any later writes that {rival} has"
+    return [Step(keep, _undelete(volume, last, new_name)), Step(use, replace)]
+
+
+def _store_of(volume: VolumeEntry) -> str:
+    """Return the name of the store to which the volume's schedule backs it up, or ""."""
+    return str(volume.settings.get("backup", {}).get("store", ""))
+
+
+def _delete(volume: VolumeEntry) -> str:
+    return f"replctl delete {volume.name} --confirm {volume.name}"
 
 
 def _without_replicas(
@@ -326,25 +367,22 @@ def _without_replicas(
     kept = _kept(view, volume)
     if steps := _await_former_replicas(view, volume, kept):
         return Advice(State.WAITING, why, (*steps, *_salvage(view, volume)))
-    delete = f"replctl delete {name} --confirm {name}"
     if kept:
-        words = f"use the former replica on {kept[0][0]}, which lacks the later writes"
-        undelete = f"replctl undelete {name} --id {volume.id:016x} --lose-data"
-        return Advice(State.WASTEBASKET, why, (Step(words, f"{delete} && {undelete}"),))
+        return Advice(State.WASTEBASKET, why, tuple(_use_kept(view, volume, kept)))
     if old := view.older_than_0_5(each.node for each in found if view.is_up(each.node)):
         words = f"upgrade {' and '.join(old)}: only release 0.5 can confirm that a replica is lost"
         return Advice(State.WAITING, why, (Step(words),))
-    if (schedule := volume.settings.get("backup")) and schedule.get("store"):
+    if store := _store_of(volume):
         words = "restore its latest backup, which lacks the writes since then"
-        steps = _restore(view, volume, words, shlex.quote(schedule["store"]), f"{name}@latest")
+        steps = _restore(view, volume, words, shlex.quote(store), f"{name}@latest")
         return Advice(State.BACKUP, why, tuple(steps))
     steps = [Step(f"no copy of {name} is known, because it has no backup schedule")]
     steps += _restore(view, volume, "if a store has a backup of it", "STORE", f"{name}@latest")
-    return Advice(State.NO_COPY, why, (*steps, Step("otherwise its data is lost", delete)))
+    return Advice(State.NO_COPY, why, (*steps, Step("otherwise its data is lost", _delete(volume))))
 
 
 def _await_former_replicas(
-    view: ClusterView, volume: VolumeEntry, kept: list[tuple[str, KeptReport]]
+    view: ClusterView, volume: VolumeEntry, kept: list[tuple[str, Kept]]
 ) -> list[Step]:
     """Return the steps for the former replicas that cannot be used now."""
     retired = [each.replica.node for each in volume.retired if not each.is_given_up]
@@ -356,13 +394,11 @@ def _await_former_replicas(
         elif view.state_of(node) is not NodeState.REMOVED:
             steps += [Step(f"bring back {node}, which has a former replica"), _remove(node)]
     for node, each in kept:
-        if view.is_up(node) and each.kept.worth is Worth.MISSING:
+        if view.is_up(node) and each.worth is Worth.MISSING:
             name = volume.name
-            forget = f"replctl delete {name} --id {volume.id:016x} --former-on {node}"
-            words = "if that disk is lost for good, give up all former replicas on that node"
-            steps.append(
-                Step(f"mount the disk of the former replica {each.kept.backing} on {node}")
-            )
+            forget = f"replctl delete {name} --purge --id {each.id:016x}"
+            words = "if that disk is lost for good, give up that copy"
+            steps.append(Step(f"mount the disk of the former replica {each.backing} on {node}"))
             steps.append(Step(words, f"{forget} --confirm {name}"))
     return steps
 

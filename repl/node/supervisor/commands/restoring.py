@@ -164,7 +164,12 @@ async def _require_restored(member: Member, entry: VolumeEntry, backup_id: str) 
     """Return the volume id of this node's replica, if that holds the backup. Raises ReplError."""
     listing = await member.inquiry.run(member.node, SnapshotList(), entry.name)
     names = (snapshot_name(backup_id), snapshot_name(SALVAGED_STEM + backup_id))
-    is_restored = any(e["kind"] == "restored" and e["name"] in names for e in listing["snapshots"])
+    # A restore ends with a snapshot, whose bookmark stays when that is deleted.
+    marks = [each["name"] for each in listing["snapshots"] if each["kind"] == "restored"]
+    marks += [
+        name for name, id_ in listing.get("bookmarks", {}).items() if id_ in listing["restored"]
+    ]
+    is_restored = any(each in marks for each in names)
     if not is_restored or listing["summary"].get("rollback"):
         raise Refused(
             f"{entry.name} admits no client yet.",
