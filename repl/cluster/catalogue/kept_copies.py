@@ -7,9 +7,11 @@ other: they have diverged, or too little is known of one.
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from repl.cluster.catalogue import survivors
 from repl.cluster.catalogue.entries import NodeState, PlacedReplica, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView
 from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth
@@ -39,6 +41,8 @@ class KeptFacts:
     kept: Kept
     #: None without usable metadata.
     history: History | None = None
+    #: Its file is missing, although its directory has the mark of a disk.
+    is_erased: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +59,15 @@ class Inventory:
 Inventories = Mapping[str, Inventory | None]
 
 
+class Obstacle(enum.Enum):
+    """Why a copy cannot be used now."""
+
+    NODE_DOWN = "that node is down"
+    NODE_SILENT = "that node does not answer"
+    NOT_PUT_AWAY = "it is not in the wastebasket yet"
+    UNMOUNTED = "its disk may not be mounted"
+
+
 @dataclass(frozen=True, slots=True)
 class KeptCopy:
     """A replica that a wastebasket has, or that may still arrive in one."""
@@ -62,13 +75,15 @@ class KeptCopy:
     node: str
     kept: Kept
     history: History | None = field(default=None, compare=False)
-    #: Why it cannot be used now, whatever it holds. Empty if it can.
-    obstacle: str = ""
+    #: Why it cannot be used now, whatever it holds.
+    obstacle: Obstacle | None = None
+    #: Its file is gone from a disk that is mounted.
+    is_lost: bool = False
 
     @property
     def is_ready(self) -> bool:
         """Whether an undelete can use it now."""
-        return self.kept.worth.is_usable and not self.obstacle
+        return self.kept.worth.is_usable and self.obstacle is None
 
     @property
     def snapshots(self) -> frozenset[int]:
@@ -81,12 +96,22 @@ def with_name(view: ClusterView, inventories: Inventories, name: str) -> list[Ke
     for node in view.keepers():
         inventory = inventories.get(node)
         if inventory is not None:
-            found += [KeptCopy(node, each.kept, each.history) for each in inventory.kept]
+            found += [_answered(view, node, each) for each in inventory.kept]
             continue
         obstacle = _why_silent(view, inventories, node)
-        reported = view.reports[node].wastebasket
-        found += [KeptCopy(node, each.kept, obstacle=obstacle) for each in reported]
+        for kept in (each.kept for each in view.reports[node].wastebasket):
+            unmounted = Obstacle.UNMOUNTED if kept.worth is Worth.MISSING else None
+            found.append(KeptCopy(node, kept, obstacle=obstacle or unmounted))
     return [each for each in found if each.kept.name == name]
+
+
+def _answered(view: ClusterView, node: str, facts: KeptFacts) -> KeptCopy:
+    kept = facts.kept
+    if kept.worth is not Worth.MISSING:
+        return KeptCopy(node, kept, facts.history)
+    # The answer shows that a mark is there now, and the report that it is the disk's own.
+    is_lost = facts.is_erased and survivors.is_kept_gone(view, node, kept)
+    return KeptCopy(node, kept, facts.history, Obstacle.UNMOUNTED, is_lost)
 
 
 def outstanding(
@@ -116,29 +141,27 @@ def outstanding(
     return found
 
 
-def _why_silent(view: ClusterView, inventories: Inventories, node: str) -> str:
+def _why_silent(view: ClusterView, inventories: Inventories, node: str) -> Obstacle | None:
     if inventories.get(node) is not None:
-        return ""
+        return None
     if not view.is_up(node):
-        return f"{node} is down"
-    return f"{node} does not answer" if node in inventories else ""
+        return Obstacle.NODE_DOWN
+    return Obstacle.NODE_SILENT if node in inventories else None
 
 
 def _why_outstanding(
     view: ClusterView, inventories: Inventories, name: str, replica: PlacedReplica
-) -> str:
-    """Return why a replica may exist although no wastebasket lists it. Empty if it is gone."""
+) -> Obstacle | None:
+    """Return why a replica may exist although no wastebasket lists it. None if it is gone."""
     node = replica.node
-    if why := _why_silent(view, inventories, node):
-        return why
+    if obstacle := _why_silent(view, inventories, node):
+        return obstacle
     inventory = inventories.get(node)
     is_held = replica.id in inventory.held if inventory else view.report_of(name, replica)
     if is_held:
-        return f"{node} has not moved it into its wastebasket yet"
+        return Obstacle.NOT_PUT_AWAY
     disk = view.disk_at(node, replica.folder)
-    if disk is not None and disk.trouble is not None:
-        return f"its disk {replica.folder} is {disk.state}"
-    return ""
+    return Obstacle.UNMOUNTED if disk is not None and disk.trouble is not None else None
 
 
 def covers(one: KeptCopy, other: KeptCopy) -> bool:

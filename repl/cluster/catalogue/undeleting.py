@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import shlex
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -15,7 +17,7 @@ from repl.cluster.catalogue.entries import (
     Revival,
     VolumeEntry,
 )
-from repl.cluster.catalogue.kept_copies import Inventories, KeptCopy
+from repl.cluster.catalogue.kept_copies import Inventories, KeptCopy, Obstacle
 from repl.cluster.catalogue.placement import RandomId
 from repl.cluster.catalogue.reports import ClusterView
 from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth, file_suffix, spared_for
@@ -128,7 +130,7 @@ def choose(view: ClusterView, order: Undelete, inventories: Inventories) -> Choi
     named = kept_copies.with_name(view, inventories, order.name)
     source_id = _source_id(view, order, [each.kept for each in named])
     volume = view.catalogue.volumes.get(source_id)
-    copies = _comparable(order, source_id, named)
+    copies = [each for each in _comparable(order, source_id, named) if not each.is_lost]
     if volume is not None and volume.name == order.name:
         copies += kept_copies.outstanding(view, inventories, volume, named)
     copies = kept_copies.ranked(copies)
@@ -176,6 +178,9 @@ def _describe(copy: KeptCopy, copies: Sequence[KeptCopy]) -> str:
     facts = [kept.cause.value, f"its data is {kept.worth.value}"]
     if kept.counter:
         facts.append(f"generation {kept.counter}")
+    if kept.cause is DiscardCause.FOUND:
+        written = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(kept.since_s))
+        facts.append(f"it has no metadata, and was last changed {written}")
     if copy.snapshots:
         facts.append(f"snapshots: {len(copy.snapshots)}")
     for other in copies:
@@ -183,15 +188,9 @@ def _describe(copy: KeptCopy, copies: Sequence[KeptCopy]) -> str:
         if is_newer and kept.worth is not Worth.INCOMPLETE:
             facts.append(f"{other.kept.id:016x} has all its writes")
             break
-    if obstacle := _obstacle_of(copy):
-        facts.append(obstacle)
+    if copy.obstacle is not None:
+        facts.append(copy.obstacle.value)
     return f"{kept.id:016x} on {copy.node}: {', '.join(facts)}"
-
-
-def _obstacle_of(copy: KeptCopy) -> str:
-    if copy.kept.worth is Worth.MISSING and not copy.obstacle:
-        return f"its disk may not be mounted on {copy.node}"
-    return copy.obstacle
 
 
 def _advice_without_copy(
@@ -200,14 +199,44 @@ def _advice_without_copy(
     if any(each.is_ready for each in copies):
         return _advice_to_choose(order, copies, volume)
     absent = [each for each in copies if each.kept.worth is not Worth.INCOMPLETE]
-    if absent:
-        return f"{_advice_to_wait(absent)};  see:  replctl list --deleted"
-    return "replctl list --deleted;  or restore a backup:  replctl backup list STORE"
+    if not absent:
+        return (
+            f"no copy of {order.name} is kept (replctl list --deleted). If a store has a backup "
+            f"of it:  replctl backup restore --all STORE {order.name}"
+        )
+    steps = _steps_to_reach(absent)
+    steps += filter(None, map(_step_to_give_up, absent))
+    return "   Or ".join(dict.fromkeys(steps))
 
 
-def _advice_to_wait(absent: Sequence[KeptCopy]) -> str:
-    causes = dict.fromkeys(map(_obstacle_of, absent))
-    return f"repeat the command when the newest copy is available ({'; '.join(causes)})"
+def _steps_to_reach(copies: Sequence[KeptCopy]) -> list[str]:
+    """Return what makes each of these copies usable, if it is not."""
+    steps = []
+    for copy in copies:
+        node = copy.node
+        action = {
+            Obstacle.NODE_DOWN: f"bring back {node}",
+            Obstacle.NODE_SILENT: f"wait until {node} answers",
+            Obstacle.NOT_PUT_AWAY: f"wait until {node} has stopped its replica",
+            Obstacle.UNMOUNTED: f"mount the disk of {copy.kept.backing} on {node}",
+        }
+        if copy.obstacle is not None:
+            steps.append(f"{action[copy.obstacle]}, and repeat the command")
+    return list(dict.fromkeys(steps))
+
+
+def _step_to_give_up(copy: KeptCopy) -> str:
+    """Return the command which declares that an absent copy is lost; "" if it will return."""
+    node = copy.node
+    kept = copy.kept
+    if copy.obstacle is Obstacle.NODE_DOWN:
+        return f"if {node} is lost for good, give up its data:  replctl node remove {node}"
+    if copy.obstacle is not Obstacle.UNMOUNTED:
+        return ""
+    command = f"replctl delete {kept.name} --purge --id {kept.id:016x} --confirm {kept.name}"
+    if kept.worth is not Worth.MISSING:  # no wastebasket lists it
+        command = f"replctl disk mark {node} {shlex.quote(os.path.dirname(kept.backing))}"
+    return f"if that disk of {node} is lost for good, give up its copy:  {command}"
 
 
 def _advice_to_choose(
@@ -224,10 +253,7 @@ def _advice_to_choose(
     for copy in () if only else copies:
         if copy.is_ready and not any(kept_copies.covers(each, copy) for each in offered):
             offered.append(copy)
-    steps = []
-    rivals = kept_copies.passed_over(offered[0], copies)
-    if absent := [each for each in rivals if not each.is_ready]:
-        steps.append(_advice_to_wait(absent))
+    steps = _steps_to_reach(kept_copies.passed_over(offered[0], copies))
     for copy in offered:
         command = f"replctl undelete {order.name} --id {copy.kept.id:016x}"
         if order.new_name != order.name:

@@ -137,6 +137,11 @@ def test_a_refusal_lists_each_copy_and_offers_each_fork():
     ]
 
 
+def test_a_file_that_is_gone_from_a_mounted_disk_is_not_waited_for():
+    node, facts = copy("a", "ab", "a", worth=Worth.MISSING)
+    assert outcome([(node, replace(facts, is_erased=True)), BEHIND[1]], LOSING) == "b"
+
+
 def test_a_current_copy_needs_no_answer_from_its_peer():
     assert outcome([copy("a", "ab", worth=Worth.CURRENT)], down="b") == "a"
 

@@ -28,7 +28,7 @@ from repl.cluster.catalogue.encoding import Unreadable
 from repl.cluster.catalogue.entries import PlacedReplica, VolumeEntry
 from repl.cluster.catalogue.kept_copies import History, KeptFacts
 from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth, worth_of
-from repl.config import kinds
+from repl.config import disk_marks, kinds
 from repl.config.constants import NAME_PATTERN
 from repl.core.model.outbox import Commit
 from repl.core.model.record import VolumeRecord
@@ -265,12 +265,14 @@ def history_of(record: VolumeRecord, snapshots: Iterable[int]) -> History | None
 def facts_of(item: Item) -> KeptFacts:
     """Return a kept replica with its lineage, as another node needs it to rank the copies."""
     kept = replace(item.kept, settings={})
+    mark = os.path.join(os.path.dirname(kept.backing), disk_marks.MARK_NAME)
+    is_erased = os.path.exists(mark) and not os.path.exists(kept.backing)
     if item.record is None or kept.cause is DiscardCause.FOUND:
-        return KeptFacts(kept)
+        return KeptFacts(kept, is_erased=is_erased)
     history = history_of(item.record, (each.id for each in item.snapshots or ()))
     if history is None:  # a half copy is of no use, even if its disk comes back
         return KeptFacts(replace(kept, worth=Worth.INCOMPLETE))
-    return KeptFacts(kept, history)
+    return KeptFacts(kept, history, is_erased)
 
 
 def read_all(state_dir: str, known: Mapping[int, Item]) -> dict[int, Item]:
