@@ -80,6 +80,26 @@ def order(
     return reply | {"changed": first.get("changed", True)}
 
 
+def cancel_move(client: Client, name: str, send: Callable[[], Reply]) -> Reply:
+    """Return the result of `send`, which cancels a move. Raises Refused if the move has finished.
+
+    The new replica may join before the cancellation reaches the primary. The entry then no longer
+    tells that there was a move, so only a listing from before can show it.
+    """
+    volumes = request(client, commands.ClusterList())["volumes"]
+    before = next((each for each in volumes if each["name"] == name and each["move"]), None)
+    reply = send()
+    after = reply["entry"]
+    if before is not None and after.get("backings") != before.get("backings"):
+        raise Refused(
+            f"The move of {name} was not cancelled.",
+            f"the new replica on {before['move']['to']} had already replaced the old one",
+            f"replctl list {name}",
+            code="MOVE_FINISHED",
+        )
+    return reply
+
+
 def _lagging(subject: str, lags: list[Reply]) -> ReplError:
     first = max(lags, key=lambda each: (each["is_stuck"], bool(each["code"])))
     lines = list(dict.fromkeys(one_line(f"{each['node']}: {each['why']}") for each in lags))

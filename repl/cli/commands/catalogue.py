@@ -308,7 +308,10 @@ def move(
         preview(session, commands.ClusterMove, name=name, **arguments)
         return
     send = partial(order, session, commands.ClusterMove, name, **waiting, name=name, **arguments)
-    reply = _with_confirmation(send, "volume", name, confirm)
+    if cancel:
+        reply = orders.cancel_move(session.client, name, send)
+    else:
+        reply = _with_confirmation(send, "volume", name, confirm)
     finish(session, reply, f"{name} is {where(reply['entry'])}.")
 
 

@@ -9,6 +9,7 @@ from repl.cluster.catalogue import leftovers, rebuilding
 from repl.cluster.catalogue.entries import Move, NodeState, PlacedReplica, Trouble, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, KeptReport, ReplicaReport
 from repl.cluster.catalogue.wastebasket import Worth, is_purged
+from repl.messages.errors import Refused
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,6 +158,27 @@ def of_move(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
             yield from _of_filling(view, volume, replica)
 
 
+def require_moved(volume: VolumeEntry, leaving: str, to: str, disk: str, device: str) -> None:
+    """Raise Refused if a move has ended, and its replica is not where it was to go.
+
+    `to`, `disk` and `device` are empty if the request has left them open.
+    """
+    if volume.move or volume.relocation or volume.is_deleted:
+        return
+    old = volume.replica_on(leaving)
+    if old is not None and (old.node, old.folder) != (to, disk):
+        failed = [f"{each.newcomer}: {each.why}" for each in volume.setbacks[-1:] if each.why]
+        why = failed[0] if failed else "the move was cancelled"
+        what = f"{volume.name} stays on {leaving}."
+        raise Refused(what, why, "replctl events", code="MOVE_FAILED")
+    new = volume.replica_on(to)
+    is_there = new is not None and disk in ("", new.folder) and device in ("", new.backing)
+    if to and not is_there:
+        what = f"{volume.name} has not moved to {disk or device or 'a disk'} on {to}."
+        places = " and ".join(f"{each.backing} on {each.node}" for each in volume.replicas)
+        raise Refused(what, f"its replicas are {places}", "replctl events", code="MOVE_FAILED")
+
+
 def of_cancellation(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
     """Yield what is left until a move is called off. If it was too late for that, see it end."""
     yield from _of_ending(view, volume)
@@ -257,6 +279,14 @@ def _unserved(view: ClusterView, volume: VolumeEntry) -> Lag:
     if all(each.is_blocked for each in reports):
         return _stuck(volume.nodes[0], why, f"replctl list {name}")
     return Lag(volume.nodes[0], why)
+
+
+def of_node_state(view: ClusterView, node: str, wanted: NodeState) -> Iterator[Lag]:
+    """Yield what is left of a request for this state, which a later request may have replaced."""
+    if (state := view.state_of(node)) is wanted:
+        yield from of_node(view, node)
+    else:
+        yield _stuck(node, f"another request has made it {state.value} meanwhile", "replctl list")
 
 
 def of_node(view: ClusterView, node: str) -> Iterator[Lag]:

@@ -145,7 +145,11 @@ CODES = {
         "move VOL --from NODE`.",
     ),
     "MOVE_STARTED": Code(event=("info", "A replica moves away from a node that is drained.")),
-    "MOVE_FINISHED": Code(event=("info", "A new replica has joined in place of an old one.")),
+    "MOVE_FINISHED": Code(
+        error="The move could not be cancelled, because it had gone too far.",
+        event=("info", "A new replica has joined in place of an old one."),
+        remedy="If you want the former place back, move the replica again.",
+    ),
     "MOVE_CANCELLED": Code(
         event=("warning", "A move has ended without its new replica."),
         remedy="If nobody has cancelled it, read `replctl events` on the new node.",

@@ -307,16 +307,9 @@ async def move(call: Call, command: commands.ClusterMove) -> JsonObject:
         return [] if current.is_deleted else list(of_request(view, current))
 
     view, lags = await ordering.wait(member, command.wait_s, lags_of)
-    current = view.catalogue.current(entry)
-    left = [
-        r
-        for r in current.replicas
-        if r.node == leaving and (r.node, r.folder) != (command.to, disk)
-    ]
-    if left and not (command.cancel or current.move or current.relocation):
-        failed = [f"{each.newcomer}: {each.why}" for each in current.setbacks[-1:] if each.why]
-        why = failed[0] if failed else "the move was cancelled"
-        raise Refused(f"{name} stays on {leaving}.", why, "replctl events", code="MOVE_FAILED")
+    if not command.cancel:
+        current = view.catalogue.current(entry)
+        effects.require_moved(current, leaving, command.to, disk, command.backing)
     return ordering.result(view, entry, lags, is_changed)
 
 
@@ -366,7 +359,9 @@ async def set_node(call: Call, command: commands.NodeOrder) -> JsonObject:
             await previews.confirm_drain(member, decide, is_confirmed=command.confirm)
         _entry, is_changed = await ordering.change(member, decide)
         await ordering.try_again_on(member, node)
-    _view, lags = await ordering.wait(member, command.wait_s, lambda v: effects.of_node(v, node))
+    _view, lags = await ordering.wait(
+        member, command.wait_s, lambda view: effects.of_node_state(view, node, state)
+    )
     notes = [] if state is NodeState.ACTIVE else leaving_notes(member.voters(), node)
     return ordering.progress(lags, is_changed) | {"notes": notes}
 
