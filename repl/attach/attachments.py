@@ -24,9 +24,10 @@ from repl.attach.host import stack, systemd, usage
 from repl.attach.host.bounded import wait_until
 from repl.attach.host.host import Host
 from repl.attach.host.mounts import Mount
-from repl.attach.host.release import Release
+from repl.attach.host.release import BUSY_S, Release
 from repl.attach.monitor.daemon_liveness import DEAD_AFTER_S
 from repl.attach.registry import (
+    ATTEMPT_SIGNAL,
     FORCE_SIGNAL,
     Folder,
     Phase,
@@ -46,10 +47,13 @@ FORCE_TIMEOUT_S: Final = 20.0
 DETACHING_TIMEOUT_S: Final = 5.0
 #: The same while other processes have the device open. udev opens it, but only briefly.
 HELD_TIMEOUT_S: Final = 0.5
+#: How long a detach waits for processes to close the device. One may be about to exit.
+CLOSE_TIMEOUT_S: Final = 5.0
 #: How long the sync of one filesystem may take before the daemon restarts.
 SYNC_TIMEOUT_S: Final = 20.0
 POLL_PAUSE_S: Final = 0.05
 ANSWER_BYTES_MAX: Final = 64 << 10
+UNSEEN_USER: Final = "a process that this command cannot see, as in another pid namespace"
 
 
 class Started(Protocol):
@@ -254,8 +258,8 @@ class Attachments:
 
         Raises ReplError and leaves the attachment unchanged, with two exceptions:
 
-        - TimedOut: the monitor detaches the device as soon as it is closed. Until then
-          `await_settled` refuses commands that would use it.
+        - TimedOut: the monitor is still flushing the device, and goes on with the detach. Until
+          then `await_settled` refuses commands that would use it.
         - WRITES_LOST: the device is gone, but it was force-detached before it was flushed. With
           `force` that is expected, and not an error.
 
@@ -280,9 +284,30 @@ class Attachments:
         self.check_unused(record.device, volume)
         if record.frozen:
             raise frozen_refusal(volume, record.frozen, f"replctl detach {volume} --force")
-        record.guardian.signal(signal.SIGTERM)
-        self._wait_for_end(record, END_TIMEOUT_S)
+        self._await_closed(record)
+        if not self._attempt_detach(record):
+            raise still_open(record, self._holders(record))
         self._check_flushed(record)
+
+    def _attempt_detach(self, record: Record) -> bool:
+        """Have the monitor detach. Return False if it has kept the device. Raises TimedOut.
+
+        Only the kernel knows all users of a device, and only as it removes it. So the monitor
+        notices a process that `_holders` cannot see, or that has opened the device since.
+        """
+        folder = self.folder(record.volume)
+        before = (folder.load() or record).refusals
+
+        def is_refused() -> bool:
+            found = folder.load()
+            return found is not None and found.refusals != before
+
+        record.guardian.signal(signal.SIGTERM if before is None else ATTEMPT_SIGNAL)
+        if not wait_until(
+            lambda: not record.guardian.alive or is_refused(), END_TIMEOUT_S, POLL_PAUSE_S
+        ):
+            raise self._timeout_error(record)
+        return not record.guardian.alive
 
     def recorded(self) -> list[str]:
         """Return the volumes that have a record, whether or not their monitor lives."""
@@ -301,8 +326,12 @@ class Attachments:
         reason = ""
         if record.device and self._driver_of(folder, record).owns(Path(record.device)):
             reason = Release(self._host, record.device, record.guardian.pid, lambda: True).run()
-        if record.guardian.alive:
-            record.guardian.signal(record.force_signal if reason else signal.SIGTERM)
+        if not reason and not wait_until(
+            lambda: self._attempt_detach(record), BUSY_S, POLL_PAUSE_S
+        ):
+            reason = f"it is still in use by {UNSEEN_USER}"
+        if reason:
+            record.guardian.signal(record.force_signal)
             self._wait_for_end(record, END_TIMEOUT_S)
         self.clear_leftovers(volume, force=True)
         return reason or folder.why_lost(record.guardian)
@@ -343,14 +372,8 @@ class Attachments:
         """Wait briefly for processes to close the device. Raises Refused (DEVICE_IN_USE)."""
         began_s = time.monotonic()
         while holders := self._holders(record):
-            if time.monotonic() - began_s > HELD_TIMEOUT_S:
-                raise Refused(
-                    f"{record.device}, the device of {record.volume}, is in use.",
-                    f"these processes have it open: {', '.join(holders[:8])}",
-                    "stop them, and run the command again   "
-                    f"(or discard unflushed writes:  replctl detach {record.volume} --force)",
-                    code="DEVICE_IN_USE",
-                )
+            if time.monotonic() - began_s > CLOSE_TIMEOUT_S:
+                raise still_open(record, holders)
             time.sleep(POLL_PAUSE_S)
 
     def await_settled(self, volume: str) -> None:
@@ -453,6 +476,22 @@ def not_primary(volume: str, role: str, command: str) -> Refused:
         "another node may be using it, and this replica may be older",
         f"make this node the primary:  {command}",
         code="NOT_PRIMARY",
+    )
+
+
+def still_open(record: Record, holders: list[str]) -> Refused:
+    """Return the error for a detach of a device that processes have open."""
+    if holders:
+        why = f"these processes have it open: {', '.join(holders[:8])}"
+        advice = "stop them, and run the command again"
+    else:
+        why = f"it is open in {UNSEEN_USER}"
+        advice = f"find it on the host with  fuser -v {record.device}  and stop it, then repeat"
+    return Refused(
+        f"{record.device}, the device of {record.volume}, is in use.",
+        why,
+        f"{advice}   (or discard unflushed writes:  replctl detach {record.volume} --force)",
+        code="DEVICE_IN_USE",
     )
 
 

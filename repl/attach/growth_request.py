@@ -17,6 +17,9 @@ from repl.messages.errors import ReplError, from_json
 
 #: Begins the advice for an ext4 that cannot grow while it is mounted.
 GROW_UNMOUNTED: Final = "grow it unmounted:  "
+#: How long a grow waits to learn whether a detach keeps the device.
+ATTEMPT_TIMEOUT_S: Final = 15.0
+POLL_PAUSE_S: Final = 0.05
 
 
 async def grow_attachment(run: Path, volume: str, size_bytes: int) -> str:
@@ -25,6 +28,13 @@ async def grow_attachment(run: Path, volume: str, size_bytes: int) -> str:
     Returns what was done and what is left to the operator; "" if this user sees no attachment.
     """
     folder = Folder(run, volume)
+    try:
+        async with asyncio.timeout(ATTEMPT_TIMEOUT_S):
+            while folder.is_attempting_detach():
+                await asyncio.sleep(POLL_PAUSE_S)
+    except TimeoutError:
+        why = "its device is being detached, and stays if a process has it open"
+        raise not_grown(volume, size_bytes, why, "wait until that has ended") from None
     record = folder.load()
     if record is None or record.phase is Phase.ENDING or not record.guardian.alive:
         return ""

@@ -8,6 +8,7 @@ failover appear to the device's users.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import select
@@ -18,8 +19,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from repl.attach.drivers.driver import DETACH_TIMEOUT_S
+from repl.attach.drivers.kernel import GOING_S
 from repl.attach.drivers.kernel_reconnect import DEAD_CONN_TIMEOUT_S, REQUEST_TIMEOUT_S
 from repl.attach.drivers.nbd_control import (
+    SYSFS,
     NbdControl,
     available,
     device_index,
@@ -27,16 +31,18 @@ from repl.attach.drivers.nbd_control import (
 )
 from repl.attach.host import partitions
 from repl.attach.host.bounded import wait_until
+from repl.attach.host.host import Host
 from repl.attach.keeper import CONNECTIONS, RUNTIME_DIR, Record
 from repl.messages import errors
 from repl.messages.errors import NoSuchThing, Refused, ReplError
+from repl.system.files import opened, read_attribute
 from repl.system.spawn import own_environment, own_program
 
 #: How long a reconnector may take to try each address once and create the device.
 ATTACH_DEADLINE_S: Final = 60.0
 RECONNECTOR_EXIT_S: Final = 10.0
-DETACH_DEADLINE_S: Final = 30.0
 POLL_S: Final = 0.02
+HOLDERS_POLL_S: Final = 0.1
 
 __all__ = ["attach", "available", "detach", "resume"]
 
@@ -92,13 +98,16 @@ def detach(device: Path, *, force: bool = False) -> None:
             )
         if not force:
             _refuse_if_used(device)
+            _refuse_if_open(device)
         record = Record(index)
         # Stop the reconnector first, or it would treat the closed connections as a failure.
         _stop_reconnector(record)
-        kernel.disconnect(index)
-        if not force:
-            # After a forced detach the dead device may stay until its last user closes it.
-            _await_gone(kernel, device, index)
+        if force:
+            # The dead device may stay until its last user closes it.
+            kernel.disconnect(index)
+        elif not _disconnect_if_closed(kernel, device, index):
+            resume(device)
+            raise _still_open(device, "a process has it open")
         record.remove()
     partitions.remove_stale(str(device))
 
@@ -151,6 +160,18 @@ def _refuse_if_used(device: Path) -> None:
         ) from error
 
 
+def _refuse_if_open(device: Path) -> None:
+    """Refuse a device that is open without a claim, as in QEMU. udev opens it only briefly."""
+    wait_until(lambda: not Host().holders([str(device)]), DETACH_TIMEOUT_S, HOLDERS_POLL_S)
+    if holders := Host().holders([str(device)]):
+        raise _still_open(device, f"these processes have it open: {', '.join(holders[:8])}")
+
+
+def _still_open(device: Path, why: str) -> Refused:
+    advice = f"stop its users; fuser -v {device} shows who has it"
+    return Refused(f"{device} is in use.", why, advice, code="DEVICE_IN_USE")
+
+
 def _stop_reconnector(record: Record) -> None:
     number = signal.SIGTERM
     ends = time.monotonic() + RECONNECTOR_EXIT_S
@@ -161,11 +182,17 @@ def _stop_reconnector(record: Record) -> None:
         time.sleep(POLL_S)
 
 
-def _await_gone(kernel: NbdControl, device: Path, index: int) -> None:
-    if not wait_until(lambda: not kernel.is_connected(index), DETACH_DEADLINE_S, POLL_S):
-        raise ReplError(
-            f"{device} is disconnected, but something still holds it.",
-            f"the kernel keeps it until it is closed; {DETACH_DEADLINE_S:g} s were not enough",
-            f"fuser -v {device} shows who has it",
-            code="DEVICE_IN_USE",
-        )
+def _disconnect_if_closed(kernel: NbdControl, device: Path, index: int) -> bool:
+    """Remove the device and return True, unless the kernel knows of another user."""
+
+    def is_gone() -> bool:
+        return not kernel.is_connected(index)
+
+    backend = read_attribute(SYSFS / f"nbd{index}" / "backend")
+    with opened(device):
+        kernel.disconnect_on_close(index, backend)
+    if wait_until(is_gone, DETACH_TIMEOUT_S, POLL_S):
+        return True
+    with contextlib.suppress(OSError):  # its last user has closed it just now
+        kernel.keep_on_close(index, backend)
+    return wait_until(is_gone, GOING_S, POLL_S)

@@ -46,6 +46,8 @@ FOLDER_MODE = 0o700
 UNMOUNT_NAME = "umount.json"
 #: Makes a monitor force-detach its device. No operator sends this signal by habit.
 FORCE_SIGNAL = signal.SIGRTMIN
+#: Makes a monitor detach its device now, or keep it if it is open elsewhere.
+ATTEMPT_SIGNAL = signal.SIGRTMAX
 
 
 class Phase(enum.Enum):
@@ -80,6 +82,11 @@ class Record:
     force_signal: signal.Signals = FORCE_SIGNAL
     #: The number with which this node holds the volume. 0 for a device on the local replica.
     holder: int = 0
+    #: How often the monitor has kept its device after `ATTEMPT_SIGNAL`. None for a monitor of
+    #: release 0.4 or older, which that signal would kill.
+    refusals: int | None = None
+    #: The phase ENDING is such an attempt, so the phase ATTACHED may follow it.
+    is_attempt: bool = False
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self) | {"phase": self.phase.value, "force_signal": self.force_signal.name}
@@ -88,6 +95,7 @@ class Record:
     def from_json(cls, fields: dict[str, Any]) -> Record:
         """Parse the output of `to_json`. Raises KeyError, TypeError or ValueError."""
         program = fields["program"]
+        refusals = fields.get("refusals")
         return cls(
             volume=str(fields["volume"]),
             way=str(fields["way"]),
@@ -100,6 +108,8 @@ class Record:
             frozen=str(fields["frozen"]),
             force_signal=signal.Signals[fields.get("force_signal", "SIGUSR1")],
             holder=int(fields.get("holder", 0)),
+            refusals=None if refusals is None else int(refusals),
+            is_attempt=bool(fields.get("is_attempt", False)),
         )
 
 
@@ -218,6 +228,11 @@ class Folder:
         if record is None or not record.device or not record.guardian.alive:
             return False
         return _target_of(self.link) == record.device
+
+    def is_attempting_detach(self) -> bool:
+        """Return whether the monitor is in a detach that it calls off if the device is open."""
+        record = self.load()
+        return record is not None and record.is_attempt and record.guardian.alive
 
     def write_pid_file(self) -> None:
         """Write `guardian.pid` again. Raises ReplError.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import socket
 import struct
@@ -139,6 +140,12 @@ class OwnedKernel(FakeKernel):
         assert index == 4 and self.settings is not None and backend == self.settings.backend
         assert self.openers, "nobody would ever close it"
         self._ends_when_closed = True
+
+    def keep_on_close(self, index: int, backend: str) -> None:
+        if not self.connected:
+            raise OSError(errno.EINVAL, "not configured, cannot reconfigure")
+        assert index == 4 and self.settings is not None and backend == self.settings.backend
+        self._ends_when_closed = False
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[None]:

@@ -234,6 +234,10 @@ class FakeDriver(Driver):
     def detach(self, device: Path) -> None:
         self.diary.note("detach")
 
+    def cancel_detach(self, device: Path) -> bool:
+        self.diary.note("keep")
+        return True
+
     def force_detach(self, device: Path | None) -> None:
         self.diary.note("cut off")
 

@@ -215,6 +215,18 @@ def test_used_device_is_not_detached(here: Here) -> None:
     assert here.ended_by() == "SIGRTMIN"
 
 
+def test_open_device_is_not_detached(here: Here, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(attaching, "CLOSE_TIMEOUT_S", 0.0)
+    here.attachments.attach("r0", WHERE, "attach")
+    here.host.held_by = ["77 (qemu-system-x86)"]
+    with raises_code("DEVICE_IN_USE", Refused) as refused:
+        here.attachments.detach("r0")
+    assert "77 (qemu-system-x86)" in refused.value.why
+    # The monitor reports the first signal that it gets.
+    here.attachments.detach("r0", force=True)
+    assert here.ended_by() == "SIGRTMIN"
+
+
 def test_frozen_device_is_not_waited_for(here: Here) -> None:
     here.attachments.attach("r0", WHERE, "attach")
     record = here.folder.load()
@@ -318,6 +330,7 @@ def test_detaching_that_takes_too_long_names_who_holds_it(
     here.attachments.attach("r0", WHERE, "attach")
     monkeypatch.setattr(attaching, "END_TIMEOUT_S", 0.2)
     here.started[-1].send_signal(signal.SIGSTOP)
+    monkeypatch.setattr(Attachments, "_await_closed", lambda *_: None)  # dd opens it afterwards
     here.host.held_by = ["77 (dd)"]
     try:
         with pytest.raises(TimedOut) as late:
@@ -383,6 +396,7 @@ def test_open_device_that_outlived_its_monitor_is_taken_only_by_force(
     driver = FakeDriver(here.host.diary)
     driver.name, driver.outlives_monitor = "fuse", True
     monkeypatch.setattr(attaching, "drivers_for", lambda *_: [driver])
+    monkeypatch.setattr(attaching, "CLOSE_TIMEOUT_S", 0.5)
     here.host.held_by = ["77 (dd)"]
     with raises_code("DEVICE_IN_USE", Refused) as refused:
         here.attachments.detach("r0")

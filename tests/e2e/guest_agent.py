@@ -191,6 +191,10 @@ class Agent:
     def detach_guarded(self, device: str) -> None:
         self._driver.detach(Path(device))
 
+    def cancel_guarded(self, device: str) -> bool:
+        is_kept: bool = self._driver.cancel_detach(Path(device))
+        return is_kept
+
     def open_device(self, device: str) -> None:
         self._opened = os.open(device, os.O_WRONLY)
 

@@ -1,8 +1,9 @@
 """The interface of the drivers that turn an NBD export into a block device.
 
-`attach` returns the device once it is usable. `detach` flushes and removes it, and is called only
-for an unused device. `force_detach` fails every pending and future request at once, even if the
-device is in use, and never waits for the daemon.
+`attach` returns the device once it is usable. `detach` flushes it, and has the kernel remove it at
+its last close. If another process keeps it open, `cancel_detach` takes that back. `force_detach`
+fails every pending and future request at once, even if the device is in use, and never waits for
+the daemon.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ NAMES = ("kernel-nbd", "fuse")
 FORMER_NAMES = {"nbdfuse": "fuse"}
 #: An attachment's connections to the daemon: the monitor's, and with kernel nbd the kernel's own.
 CLIENTS = {"kernel-nbd": 2, "fuse": 1}
-DETACH_TIMEOUT_S = 15.0
+#: How long a flushed device may stay open elsewhere. udev opens it, but only briefly.
+DETACH_TIMEOUT_S = 5.0
 POLL_PAUSE_S = 0.02
 
 
@@ -66,7 +68,15 @@ class Driver(ABC):
     def detach(self, device: Path) -> None:
         """Flush the device and remove it.
 
-        Raises ReplError on a timeout, and OSError if the flush fails.
+        Raises OSError if the flush fails. Raises ReplError if the device stays open elsewhere. It
+        then goes at its last close, and another call waits for that again.
+        """
+
+    @abstractmethod
+    def cancel_detach(self, device: Path) -> bool:
+        """Keep a device that `detach` has found open, as if no detach had begun.
+
+        Return False if that is not possible, as when its last user has closed it meanwhile.
         """
 
     @abstractmethod

@@ -28,6 +28,7 @@ from repl.attach.drivers.fuse_mount import (
 from repl.attach.drivers.loop_device import (
     binding_of,
     open_loop,
+    reopen_loop,
     take_file_size,
 )
 from repl.attach.host.processes import ProcessId
@@ -122,6 +123,10 @@ class FuseDriver(Driver):
         # Other users' writes are flushed on close, where errors are not reported.
         if status or self.owns(device):
             raise OSError(errno.EIO, "the relay ended before the device was closed")
+
+    def cancel_detach(self, device: Path) -> bool:
+        self._loop = reopen_loop(str(device), self.mark)
+        return self._loop is not None
 
     def force_detach(self, device: Path | None) -> None:
         # Once the program is dead, the kernel fails all requests to its file, even those in flight.

@@ -101,6 +101,18 @@ class KernelDriver(Driver):
         await_detach(lambda: not self.owns(device), f"{device} is still open somewhere")
         partitions.remove_stale(str(device))
 
+    def cancel_detach(self, device: Path) -> bool:
+        try:
+            with self._control() as control:
+                control.keep_on_close(device_index(device), self._backend)
+        except OSError:
+            return False
+        # The last close may have come just before, and the kernel takes a moment to remove it.
+        if wait_until(lambda: not self.owns(device), GOING_S, POLL_PAUSE_S):
+            return False
+        self._leaving = None
+        return True
+
     def force_detach(self, device: Path | None) -> None:
         self._ending = True
         if device is not None and self.owns(device):

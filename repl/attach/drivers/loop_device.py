@@ -74,6 +74,19 @@ def _bind(path: str, backing: int) -> int | None:
     return descriptor
 
 
+def reopen_loop(device: str, binding: str) -> int | None:
+    """Return a new descriptor of a loop device; None if it no longer has this `binding_of`."""
+    try:
+        descriptor = os.open(device, os.O_RDWR | os.O_CLOEXEC)
+    except OSError:
+        return None
+    # Only a check after the open counts, because an open device is not cleared.
+    if binding_of(device) == binding:
+        return descriptor
+    os.close(descriptor)
+    return None
+
+
 def take_file_size(descriptor: int | None) -> None:
     """Give a loop device the current size of its file. Raises OSError."""
     if descriptor is None:

@@ -156,10 +156,17 @@ class NbdControl:
 
     def disconnect_on_close(self, index: int, backend: str) -> None:
         """Make the kernel disconnect the device on its last close."""
+        self._set_client_flags(index, backend, CFLAG_DISCONNECT_ON_CLOSE)
+
+    def keep_on_close(self, index: int, backend: str) -> None:
+        """Undo `disconnect_on_close`."""
+        self._set_client_flags(index, backend, 0)
+
+    def _set_client_flags(self, index: int, backend: str, flags: int) -> None:
         self._command(
             CMD_RECONFIGURE,
             netlink.u32(ATTR_INDEX, index),
-            netlink.u64(ATTR_CLIENT_FLAGS, CFLAG_DISCONNECT_ON_CLOSE),
+            netlink.u64(ATTR_CLIENT_FLAGS, flags),
             netlink.string(ATTR_BACKEND_IDENTIFIER, backend),
         )
 

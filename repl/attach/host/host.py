@@ -11,9 +11,10 @@ import fcntl
 import os
 import shutil
 import signal
+import stat
 import struct
 import subprocess
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -170,13 +171,16 @@ class Host:
     def holders(self, paths: Sequence[str]) -> list[str]:
         """Return "pid (name)" of each other process that uses a path or anything below it.
 
-        The path of a block device stands for its partitions and stacked devices too.
+        The path of a block device stands for its partitions and stacked devices too, under any
+        name in a `/dev`. A container has its own.
         """
         devices = [path for path in paths if path.startswith("/dev/")]
-        paths = [*paths, *(layer.path for path in devices for layer in stack.layers(path))]
+        layers = [layer for path in devices for layer in stack.layers(path)]
+        paths = [*paths, *(layer.path for layer in layers)]
+        numbers = {layer.number for layer in layers}
         held, me = [], str(os.getpid())
         for entry in Path("/proc").iterdir():
-            if entry.name.isdigit() and entry.name != me and _uses(entry, paths):
+            if entry.name.isdigit() and entry.name != me and _uses(entry, paths, numbers):
                 held.append(f"{entry.name} ({_name_of(entry)})")
         return held
 
@@ -340,14 +344,19 @@ def _namespace_of(process: Path) -> str:
         return ""
 
 
-def _uses(process: Path, paths: Sequence[str]) -> bool:
+def _uses(process: Path, paths: Sequence[str], numbers: Collection[str]) -> bool:
+    """Return whether a process uses one of the paths, or a block device with such a number."""
     links = [process / "cwd", process / "root", process / "exe"]
     with contextlib.suppress(OSError):
         links += list((process / "fd").iterdir())
     for link in links:
-        # Only the link is read: following it could wait for a filesystem that hangs.
+        # Only links into /dev are followed: any other could wait for a filesystem that hangs.
         with contextlib.suppress(OSError):
             target = os.readlink(link)
             if any(target == path or target.startswith(path + "/") for path in paths):
                 return True
+            if numbers and target.startswith("/dev/"):
+                found = os.stat(link)
+                if stat.S_ISBLK(found.st_mode) and stack.spelled(found.st_rdev) in numbers:
+                    return True
     return False

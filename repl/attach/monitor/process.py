@@ -1,7 +1,8 @@
 """The attachment monitor: one process that holds a device, serves it, and removes it.
 
-The monitor runs from `attach` until the device is detached, which happens in one of three ways:
+The monitor runs from `attach` until the device is detached, which happens in one of these ways:
 
+- On `ATTEMPT_SIGNAL` from a command, at once. If the device is open elsewhere, it stays attached.
 - On SIGTERM or SIGINT, as soon as the device is unused.
 - On SIGWINCH from systemd, after the monitor has unmounted it (see `Release`).
 - By force, when the attachment is dead (see `DaemonLiveness`), the program that serves the device
@@ -40,7 +41,7 @@ from repl.attach.monitor.daemon_liveness import DaemonLiveness, DaemonProcess
 from repl.attach.monitor.growth import DeviceGrowth
 from repl.attach.monitor.reconnect import Daemon, DaemonConnection
 from repl.attach.monitor.tunnel import PATIENCE_S, Tunnel
-from repl.attach.registry import FORCE_SIGNAL, Folder, Phase, Record
+from repl.attach.registry import ATTEMPT_SIGNAL, FORCE_SIGNAL, Folder, Phase, Record
 from repl.messages.errors import Refused, ReplError
 from repl.system.background import in_thread
 
@@ -105,7 +106,8 @@ class Monitor:
         me = ProcessId.of(os.getpid())
         self._record = Record(settings.volume, driver.name, me, settings.made_by, Phase.ATTACHING)
         # Until the number is known, any marks the device as a holder's.
-        self._record = replace(self._record, holder=int(tunnel is not None))
+        self._record = replace(self._record, holder=int(tunnel is not None), refusals=0)
+        self._attempt_requested = asyncio.Event()
         self._detach_requested = asyncio.Event()
         self._force_requested = asyncio.Event()
         self._force_reason = "an operator requested it"
@@ -121,6 +123,7 @@ class Monitor:
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, self._detach_requested.set)
         loop.add_signal_handler(signal.SIGINT, self._detach_requested.set)
+        loop.add_signal_handler(ATTEMPT_SIGNAL, self._attempt_requested.set)
         loop.add_signal_handler(FORCE_SIGNAL, self._force_requested.set)
         loop.add_signal_handler(systemd.RELEASE_SIGNAL, self._release_requested.set)
         former_hook = threading.excepthook
@@ -248,7 +251,12 @@ class Monitor:
     async def _unless_interrupted(self, opening: Coroutine[None, None, Offer]) -> Offer:
         """Wait for the first connection, which the daemon may hold forever, or for a signal."""
         task = asyncio.create_task(opening)
-        events = (self._detach_requested, self._force_requested, self._release_requested)
+        events = (
+            self._attempt_requested,
+            self._detach_requested,
+            self._force_requested,
+            self._release_requested,
+        )
         try:
             await _first_of([task], events)
             if not task.done():
@@ -321,16 +329,22 @@ class Monitor:
 
     async def _watch(self, device: Path, reconnecting: asyncio.Task[None]) -> int:
         forcing = [self._force_requested, self._link.client_gone]
-        await _first_of([reconnecting], [*forcing, self._detach_requested])
         while True:
+            await _first_of(
+                [reconnecting], [*forcing, self._attempt_requested, self._detach_requested]
+            )
             if reconnecting.done() or self._force_requested.is_set():
                 return await self._force_detach(device, self._why_forced(reconnecting))
             if self._link.client_gone.is_set():
                 return await self._force_detach(device, f"{self._driver.name} ended")
-            if not self._in_use(device):
-                return await self._detach(device, reconnecting)
-            # A detach was requested, but the device is in use. Check again shortly.
-            await _first_of([reconnecting], forcing, IN_USE_POLL_S)
+            is_attempt = self._attempt_requested.is_set()
+            if not is_attempt and self._in_use(device):
+                await _first_of([reconnecting], forcing, IN_USE_POLL_S)
+                continue
+            status = await self._detach(device, reconnecting, is_attempt=is_attempt)
+            if status is not None:
+                return status
+            self._on_detach_refused(device)
 
     def _why_forced(self, reconnecting: asyncio.Task[None]) -> str:
         """Return why the attachment is dead, or else why force was requested."""
@@ -344,20 +358,26 @@ class Monitor:
             return True
         return self._host.is_claimed(str(device))
 
-    async def _detach(self, device: Path, reconnecting: asyncio.Task[None]) -> int:
-        """Detach the device cleanly, retrying as often as necessary.
+    async def _detach(
+        self, device: Path, reconnecting: asyncio.Task[None], *, is_attempt: bool
+    ) -> int | None:
+        """Detach the device cleanly, and return the exit status.
+
+        If the device is open elsewhere, an attempt keeps it and returns None. Any other detach
+        waits for its last close.
 
         Monitoring continues meanwhile. If the daemon is gone, a process that has the device open
         would otherwise block forever.
         """
-        self._note(replace(self._record, phase=Phase.ENDING))
+        self._note(replace(self._record, phase=Phase.ENDING, is_attempt=is_attempt))
+        detach = partial(self._detach_once, device, is_attempt=is_attempt)
         while True:
-            detaching = asyncio.create_task(asyncio.to_thread(self._driver.detach, device))
+            detaching = asyncio.create_task(asyncio.to_thread(detach))
             await _first_of([detaching, reconnecting], [self._force_requested])
             if not detaching.done():
                 return await self._force_detach_during_flush(device, detaching, reconnecting)
             try:
-                detaching.result()
+                is_detached = detaching.result()
                 break
             except OSError as error:
                 # The failed pages are no longer dirty, so a retry would not write them.
@@ -366,11 +386,30 @@ class Monitor:
             except ReplError as error:
                 # A process has opened the device in the meantime. Wait for it and retry.
                 _log.warning("%s %s.", error.what, error.why)
+        if not is_detached:
+            return None
         _log.info("%s was detached from %s.", self._settings.volume, device)
         return 0
 
+    def _detach_once(self, device: Path, *, is_attempt: bool) -> bool:
+        """Return False if an attempt has kept the device. Blocks, and raises as the driver does."""
+        try:
+            self._driver.detach(device)
+        except ReplError:
+            if is_attempt and not self._is_force_detached and self._driver.cancel_detach(device):
+                return False
+            raise
+        return True
+
+    def _on_detach_refused(self, device: Path) -> None:
+        # A command that has signalled during the attempt takes this refusal as its answer too.
+        self._attempt_requested.clear()
+        refusals = (self._record.refusals or 0) + 1
+        self._note(replace(self._record, phase=Phase.ATTACHED, is_attempt=False, refusals=refusals))
+        _log.warning("%s stays attached: %s is open.", self._settings.volume, device)
+
     async def _force_detach_during_flush(
-        self, device: Path, detaching: asyncio.Task[None], reconnecting: asyncio.Task[None]
+        self, device: Path, detaching: asyncio.Task[bool], reconnecting: asyncio.Task[None]
     ) -> int:
         """Force-detach a device whose clean detach is blocked in a flush.
 
@@ -386,7 +425,7 @@ class Monitor:
     async def _force_detach(self, device: Path, reason: str) -> int:
         volume = self._settings.volume
         self._is_force_detached = True
-        self._note(replace(self._record, phase=Phase.ENDING, frozen=reason))
+        self._note(replace(self._record, phase=Phase.ENDING, frozen=reason, is_attempt=False))
         _log.error("%s is force-detached from %s: %s.", volume, device, reason)
         if isinstance(self._link, RelayLink):
             self._link.drop_client()

@@ -102,6 +102,23 @@ def test_detached_device_was_flushed_and_is_gone(scene: Scene, flushed: list[Pat
     assert not scene.driver.owns(DEVICE)
 
 
+@pytest.mark.parametrize("is_closed_first", [False, True])
+def test_detach_is_cancelled_only_while_the_device_is_still_open(
+    scene: Scene, flushed: list[Path], monkeypatch: pytest.MonkeyPatch, is_closed_first: bool
+) -> None:
+    monkeypatch.setattr("repl.attach.drivers.driver.DETACH_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(kernel, "GOING_S", 0.05)
+    scene.driver.attach(scene.address, "")
+    with contextlib.ExitStack() as user:
+        user.enter_context(scene.kernel.opened())
+        with raises_code("ATTACH_FAILED"):
+            scene.driver.detach(DEVICE)
+        if is_closed_first:
+            user.close()
+        is_kept = scene.driver.cancel_detach(DEVICE)
+    assert is_kept == scene.driver.owns(DEVICE) == (not is_closed_first)
+
+
 def test_device_that_is_open_is_detached_when_it_is_closed(
     scene: Scene, flushed: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:

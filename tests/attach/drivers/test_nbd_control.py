@@ -118,6 +118,14 @@ def test_connect_returns_the_device_that_the_kernel_chose(
             "0c000600 0200000000000000"  # NBD_ATTR_CLIENT_FLAGS: NBD_CFLAG_DISCONNECT_ON_CLOSE
             "07000a00 72300000",
         ),
+        (
+            "keep_on_close",
+            (3, "r0"),
+            "30000000 2000 0500 02000000 00000000"
+            "03010000 08000100 03000000"
+            "0c000600 0000000000000000"  # NBD_ATTR_CLIENT_FLAGS: none
+            "07000a00 72300000",
+        ),
     ],
 )
 def test_command_has_the_bytes_of_the_interface(driver, method, arguments, expected) -> None:

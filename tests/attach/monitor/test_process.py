@@ -8,7 +8,7 @@ import os
 import signal
 import threading
 from collections.abc import Awaitable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import pytest
@@ -21,7 +21,7 @@ from repl.attach.host.mounts import Mount
 from repl.attach.host.processes import ProcessId
 from repl.attach.monitor.history import TAKEN_OVER, Generation
 from repl.attach.monitor.process import FORCE_DETACH_EXIT_STATUS, Monitor, MonitorSettings
-from repl.attach.registry import FORCE_SIGNAL, Folder, Phase
+from repl.attach.registry import ATTEMPT_SIGNAL, FORCE_SIGNAL, Folder, Phase
 from repl.messages.errors import ReplError
 from tests.attach.errors import raises_code
 from tests.attach.fake_nbd import OTHER, SIZE_BYTES, FakeDaemon, FakeNbd
@@ -110,6 +110,46 @@ def test_attached_device_is_announced_and_recorded(guarded: Guarded) -> None:
     assert asyncio.run(run(guarded, guarded.monitor(), story())) == 0
     assert guarded.diary == ["attach", "detach"]
     assert guarded.why_lost() == ""
+
+
+def is_open_at_first(guarded: Guarded) -> None:
+    """Let the driver find the device open at the first detach."""
+
+    def detach(device: Path) -> None:
+        guarded.diary.note("detach")
+        if guarded.diary.count("detach") == 1:
+            raise failure()
+
+    guarded.driver.detach = detach  # type: ignore[method-assign]
+
+
+def test_attempt_keeps_a_device_that_is_open_until_the_next_attempt(guarded: Guarded) -> None:
+    is_open_at_first(guarded)
+
+    async def story() -> None:
+        await guarded.until(Phase.ATTACHED)
+        before = guarded.folder.load()
+        send(ATTEMPT_SIGNAL)
+        while not guarded.folder.load().refusals:
+            await asyncio.sleep(0.01)
+        assert guarded.folder.load() == replace(before, refusals=1)
+        assert guarded.folder.is_linked()
+        assert guarded.diary == ["attach", "detach", "keep"]
+        send(ATTEMPT_SIGNAL)
+
+    assert asyncio.run(run(guarded, guarded.monitor(), story())) == 0
+
+
+def test_attempt_detaches_a_device_that_is_closed_before_it_is_kept(guarded: Guarded) -> None:
+    is_open_at_first(guarded)
+    guarded.driver.cancel_detach = lambda device: False  # type: ignore[method-assign]
+
+    async def story() -> None:
+        await guarded.until(Phase.ATTACHED)
+        send(ATTEMPT_SIGNAL)
+
+    assert asyncio.run(run(guarded, guarded.monitor(), story())) == 0
+    assert guarded.diary == ["attach", "detach", "detach"]
 
 
 def test_used_device_is_detached_when_its_user_is_done(guarded: Guarded) -> None:

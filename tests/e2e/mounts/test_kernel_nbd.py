@@ -7,10 +7,12 @@ synced data survives.
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import signal
 import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -305,6 +307,54 @@ def test_guarded_kernel_device_is_detached_when_it_is_closed(scenario: Scenario)
     with open(pair.alpha.backing("r0"), "rb") as backing:
         assert backing.read(4 << 20) == b"late" * (1 << 20)
     scenario.assert_intact()
+
+
+def assert_outlasts_its_user_and_a_worker(scenario: Scenario) -> None:
+    """Close the opened device, and use it again over a new connection."""
+    pair, guest = scenario.pair, scenario.guest
+    guest.ask("close_device")
+    pair.alpha.signal_worker(signal.SIGKILL)
+    pair.alpha.wait_primary()
+    guest.ask("open_device", scenario.device)
+    guest.ask("write_device", "late", 1 << 10)
+    guest.ask("close_device")
+    with open(pair.alpha.backing("r0"), "rb") as backing:
+        assert backing.read(4 << 10) == b"late" * (1 << 10)
+    scenario.assert_intact()
+
+
+@pytest.mark.slow
+def test_guarded_kernel_device_stays_after_a_cancelled_detach(scenario: Scenario) -> None:
+    pair, guest = scenario.pair, scenario.guest
+    scenario.device = guest.ask("attach_guarded", f"{HOST}:{pair.alpha.nbd_port}", "r0")
+    guest.ask("open_device", scenario.device)
+    with pytest.raises(GuestFailed, match=r"^ATTACH_FAILED"):
+        guest.ask("detach_guarded", scenario.device)
+    assert guest.ask("cancel_guarded", scenario.device)
+    assert_outlasts_its_user_and_a_worker(scenario)
+    guest.ask("detach_guarded", scenario.device)
+    assert not guest.ask("cancel_guarded", scenario.device)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_user_seen", [True, False])
+def test_open_kernel_device_is_left_alone(scenario: Scenario, is_user_seen: bool) -> None:
+    guest = scenario.guest
+    scenario.attach(scenario.pair.alpha)
+    guest.ask("open_device", scenario.device)
+    if is_user_seen:
+        script = (
+            "import pathlib, sys; from repl.attach import kernel_nbd;"
+            "kernel_nbd.detach(pathlib.Path(sys.argv[1]))"
+        )
+        with pytest.raises(GuestFailed, match=r"Refused: .* is in use"):
+            guest.ask("run", os.path.realpath(sys.executable), "-c", script, scenario.device)
+    else:
+        # The search for users leaves out its own process, so only the kernel knows of this one.
+        with pytest.raises(GuestFailed, match=r"^DEVICE_IN_USE"):
+            guest.ask("detach", scenario.device)
+    assert_outlasts_its_user_and_a_worker(scenario)
+    scenario.detach()
 
 
 @pytest.mark.slow

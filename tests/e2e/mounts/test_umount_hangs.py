@@ -150,9 +150,8 @@ def test_device_that_is_open_while_it_is_detached_is_force_detached_with_its_dae
         ) as reader,
     ):
         assert reader.stdout is not None and reader.stdout.readline() == "open\n"
-        with subprocess.Popen(detach_command(alpha)) as detaching:
-            wait_for(lambda: ending(alpha), what="the guardian gives the device back")
-            detaching.send_signal(signal.SIGINT)
+        traces_of(alpha).record.guardian.signal(signal.SIGTERM)
+        wait_for(lambda: ending(alpha), what="the guardian gives the device back")
         refused = refusal(alpha, "attach", "r0")
         assert refused["code"] == "ATTACH_BUSY" and f"{reader.pid} (" in refused["why"]
         alpha.kill()

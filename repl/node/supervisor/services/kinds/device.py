@@ -50,7 +50,10 @@ class DeviceService(AttachedService):
 
     async def why_lost(self) -> str:
         folder = Folder(self._site.run, self._site.volume)
-        return "" if folder.is_linked() else f"{folder.link} does not lead to a working device"
+        # The link returns if an operator's detach is refused.
+        if folder.is_linked() or folder.is_attempting_detach():
+            return ""
+        return f"{folder.link} does not lead to a working device"
 
     async def _await_closed(self, record: Record) -> None:
         """Raise Refused if a process keeps the device open.
