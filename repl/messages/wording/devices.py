@@ -36,8 +36,9 @@ CODES = {
         "VOL` makes one.",
     ),
     "DEVICE_IN_USE": Code(
-        error="The volume's device is mounted or otherwise in use.",
-        remedy="Unmount the device, and close what is stacked on it. `lsblk` shows both.",
+        error="The volume's device is mounted, open in a process, or otherwise in use.",
+        remedy="Unmount the device, and close what is stacked on it. `lsblk` shows both. Stop the "
+        "processes that have it open, which `fuser -v DEVICE` shows.",
     ),
     "MOUNT_DIRECTORY": Code(
         error="The directory cannot be used as a mount point.",
