@@ -140,7 +140,8 @@ class DiskReport:
     #: The disks of a node with the same number share their capacity. 0 if it is unusable.
     filesystem: int = 0
     #: The filesystem's bytes that are free, that the catalogue's files hold, or that the
-    #: wastebasket would yield. The reserve for snapshots and backups is taken off.
+    #: wastebasket would yield. The reserve for snapshots and backups is taken off, and so is what
+    #: the volumes of the node's files may still take.
     capacity_bytes: int = 0
     trouble: Trouble | None = None
 
@@ -268,18 +269,32 @@ class ClusterView:
     def _promised(self) -> Mapping[str, Mapping[str, int]]:
         """By node and directory: the size of the catalogue's files there, when they are full."""
         promised: dict[str, dict[str, int]] = {}
-        for volume in self.catalogue.volumes.values():
-            kept = [each.replica for each in volume.retired]
-            kept += [volume.relocation.newcomer] if volume.relocation else []
-            for replica in kept if volume.is_deleted else (*volume.placed, *kept):
+        for volume in (*self.catalogue.volumes.values(), *self.catalogue.strays.values()):
+            for replica in self._replicas_taking_space(volume):
                 if folder := replica.folder:
                     sizes = promised.setdefault(replica.node, {})
                     sizes[folder] = sizes.get(folder, 0) + volume.size_bytes
         return promised
 
-    def promised_bytes(self, node: str) -> int:
-        """Return the size of all the catalogue's files on a node, when they are full."""
-        return sum(self._promised.get(node, {}).values())
+    def _replicas_taking_space(self, volume: VolumeEntry) -> list[PlacedReplica]:
+        """Return the replicas that a volume needs, and the others that their nodes still hold.
+
+        An entry may name a former replica for ever. Once its node has put it into the wastebasket,
+        the capacity that the node reports accounts for it.
+        """
+        if volume.is_deleted or volume.id in self.catalogue.strays:
+            return [each for each in volume.named_replicas if self._is_held(volume.name, each)]
+        replicas = list(volume.placed)
+        if volume.relocation is not None:
+            replicas.append(volume.relocation.newcomer)
+        retired = (each.replica for each in volume.retired)
+        return replicas + [each for each in retired if self._is_held(volume.name, each)]
+
+    def _is_held(self, name: str, replica: PlacedReplica) -> bool:
+        """Return whether the last report of a replica's node lists it, however old that is."""
+        report = self.reports.get(replica.node)
+        found = report.replicas.get(name) if report else None
+        return found is not None and found.replica_id == replica.id
 
     def disks_of(self, node: str) -> tuple[DiskReport, ...]:
         if (report := self.reports.get(node)) is None:

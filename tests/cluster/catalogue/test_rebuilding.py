@@ -131,8 +131,9 @@ def test_no_replica_goes_to_a_node_that_lacks_the_snapshot_dir():
 @pytest.mark.slow
 def test_fifty_nodes_share_two_thousand_volumes_and_rebuild_after_three_deaths():
     cluster = Cluster(nodes=50, volumes=2000, zones=5)
-    promised = list(map(cluster.view.promised_bytes, cluster.catalogue.nodes))
-    assert max(promised) - min(promised) <= 14 * GIB
+    free_bytes = list(map(cluster.view.room_bytes, cluster.catalogue.nodes))
+    assert min(free_bytes) > 0
+    assert max(free_bytes) - min(free_bytes) <= 14 * GIB
     dead = ["n0", "n5", "n10"]
     cluster.silent_s |= dict.fromkeys(dead, REPLACE_AFTER_S)
     assert not cluster.settle()

@@ -15,7 +15,16 @@ from tests.e2e.cluster.test_safe_orders import as_root
 from tests.e2e.cluster.test_wastebasket import create, fill
 from tests.support.attached import own_mounts
 from tests.support.daemon import MIB, wait_for
-from tests.support.listing import cluster_of, code_of, ctl, error_of, follow, listed, wait_listed
+from tests.support.listing import (
+    cluster_of,
+    code_of,
+    ctl,
+    error_of,
+    follow,
+    kept_by,
+    listed,
+    wait_listed,
+)
 from tests.support.nodes import Nodes
 
 pytestmark = pytest.mark.slow
@@ -103,6 +112,21 @@ def test_replicas_go_where_the_room_is_and_not_to_a_read_only_disk():
             wait_disks(alpha, beta, "read-only", "ok")
             create(alpha)
             assert backing_on(beta).parent == second
+
+
+@as_root
+def test_a_node_that_missed_a_rebuild_and_a_deletion_gets_its_space_back():
+    with own_mounts(), Nodes.make(3, cluster=("replace_after = 1",), lease_s=2) as nodes:
+        sizes = {nodes["gamma"].backings: "128M"}
+        with mounted(nodes, sizes) as (alpha, _beta, gamma):
+            create(alpha, size="64MiB", nodes="alpha,gamma")
+            gamma.kill()
+            wait_listed(alpha, "db", lambda v: v["in_sync"] and "gamma" not in v["nodes"], 120)
+            ctl(alpha, "delete", "db", "--confirm=db", "--background")
+            gamma.start()
+            wait_for(lambda: len(kept_by(alpha)) == 3, what="each node has put it away")
+            ctl(alpha, "delete", "db", "--confirm=db", "--purge")
+            create(alpha, "next", size="64MiB", nodes="alpha,gamma")
 
 
 @as_root

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import shlex
+import stat
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Final
@@ -74,13 +75,29 @@ class Disks:
             self._found.get(f) or (_unusable(node, f, disk_marks.FAILED, _HANGS), 0)
             for f in folders
         ]
+        unwritten_bytes: Mapping[int, int] = {}
+        with contextlib.suppress(OSError):  # no thread can be started
+            unwritten_bytes = await file_work.run(_unwritten_by_file_volumes, config)
         reports = []
         for disk, _held_bytes in found:
             total_bytes = disk.capacity_bytes + spare_bytes.get(disk.filesystem, 0)
             total_bytes += sum(held for each, held in found if each.filesystem == disk.filesystem)
+            total_bytes -= unwritten_bytes.get(disk.filesystem, 0)
             total_bytes = max(0, total_bytes - total_bytes % CAPACITY_STEP_BYTES)
             reports.append(replace(disk, capacity_bytes=total_bytes))
         return tuple(reports)
+
+
+def _unwritten_by_file_volumes(config: Config) -> dict[int, int]:
+    """Return by filesystem what the sparse backings outside the catalogue may still take."""
+    unwritten_bytes: dict[int, int] = {}
+    for path in (each.backing for each in config.volumes.values() if not each.entry_id):
+        with contextlib.suppress(OSError):
+            found = os.stat(path)
+            if stat.S_ISREG(found.st_mode):
+                holes_bytes = max(0, found.st_size - found.st_blocks * 512)
+                unwritten_bytes[found.st_dev] = unwritten_bytes.get(found.st_dev, 0) + holes_bytes
+    return unwritten_bytes
 
 
 def _survey(

@@ -21,7 +21,7 @@ from repl.api.status import (
     is_stopped,
 )
 from repl.cluster.catalogue.answers import Answer
-from repl.cluster.catalogue.entries import Trouble, VolumeEntry
+from repl.cluster.catalogue.entries import Catalogue, Trouble, VolumeEntry
 from repl.cluster.catalogue.keys import of_table
 from repl.cluster.catalogue.reports import (
     FEATURE_LEVEL,
@@ -52,13 +52,24 @@ def with_one_disk(view: ClusterView, node: str, report: NodeReport) -> NodeRepor
     view = replace(view, reports={node: report})
     if not (room_bytes := view.room_bytes(node)):
         return report
-    capacity_bytes = room_bytes + view.promised_bytes(node)
+    capacity_bytes = room_bytes + _subtracted_by_0_3_bytes(view.catalogue, node)
     return replace(report, backings=view.best_disk(node).path, capacity_bytes=capacity_bytes)
 
 
 def existing(paths: Iterable[str]) -> set[str]:
     """Return those of these paths that exist. Blocks."""
     return set(filter(os.path.exists, paths))
+
+
+def _subtracted_by_0_3_bytes(catalogue: Catalogue, node: str) -> int:
+    """Return what release 0.3 takes off a node's capacity. It counts every retired replica."""
+    total_bytes = 0
+    for volume in catalogue.volumes.values():
+        retired = [each.replica for each in volume.retired]
+        for replica in retired if volume.is_deleted else volume.named_replicas:
+            if replica.node == node and not replica.is_device:
+                total_bytes += volume.size_bytes
+    return total_bytes
 
 
 def dir_problems(paths: Iterable[str]) -> dict[str, str]:
