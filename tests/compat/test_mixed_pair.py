@@ -7,7 +7,14 @@ from tests.support.daemon import ROOT, VolumeSpec
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import LedgerClient
 from tests.support.pair import Pair
-from tests.support.released import RELEASE_0_1, RELEASE_0_2, RELEASE_0_3, is_running, released_tree
+from tests.support.released import (
+    RELEASE_0_1,
+    RELEASE_0_2,
+    RELEASE_0_3,
+    RELEASE_0_4,
+    is_running,
+    released_tree,
+)
 
 SIZE_BYTES = 16 << 20
 slow = pytest.mark.slow
@@ -40,6 +47,7 @@ def write(node, ledger, seed, meanwhile=lambda: None):
         pytest.param(RELEASE_0_1, "beta", 2, marks=slow),
         pytest.param(RELEASE_0_2, "alpha", 2, marks=slow),
         pytest.param(RELEASE_0_3, "beta", 2, marks=slow),
+        pytest.param(RELEASE_0_4, "alpha", 2, marks=slow),
     ],
 )
 def test_mixed_pair_fails_over_and_resyncs_in_both_roles(pair, ledger, release, old, failovers):
@@ -69,6 +77,7 @@ def test_mixed_pair_fails_over_and_resyncs_in_both_roles(pair, ledger, release, 
         (RELEASE_0_1, "beta"),
         pytest.param(RELEASE_0_2, "alpha", marks=slow),
         pytest.param(RELEASE_0_3, "alpha", marks=slow),
+        pytest.param(RELEASE_0_4, "beta", marks=slow),
     ],
 )
 def test_pair_upgrades_one_node_at_a_time(pair, ledger, release, first):

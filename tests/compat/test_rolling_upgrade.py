@@ -1,4 +1,4 @@
-"""Three nodes of release 0.3 upgrade one at a time, while their volumes stay in use."""
+"""Three nodes of an earlier release upgrade one at a time, while their volumes stay in use."""
 
 import shutil
 from pathlib import Path
@@ -13,10 +13,11 @@ from tests.support.daemon import ROOT, wait_for
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import RestingClient
 from tests.support.listing import cluster_of, ctl, judge_cluster, listed, wait_all_up, wait_healthy
-from tests.support.released import RELEASE_0_3, released_tree
+from tests.support.released import RELEASE_0_3, RELEASE_0_4, released_tree
 
 #: Gamma is the holder of r0, without a replica. An NBD client follows the primary of db.
 VOLUMES = {"r0": "alpha,beta", "db": "beta,gamma"}
+VERSIONS = {RELEASE_0_3: "0.3.0", RELEASE_0_4: "0.4.0"}
 
 
 def install(node, tree):
@@ -67,12 +68,13 @@ def next_backup(nodes):
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("order", ["alpha-beta-gamma", "gamma-beta-alpha"])
-def test_writers_snapshots_backups_and_a_holder_outlast_a_rolling_upgrade(order):
+@pytest.mark.parametrize("release", VERSIONS)
+def test_writers_snapshots_backups_and_a_holder_outlast_a_rolling_upgrade(release, order):
     with attaching_nodes(3) as nodes:
         alpha, beta, gamma = nodes
         url, key = f"{nodes.folder}/store", f"{nodes.folder}/key"
         for node in nodes:
-            install(node, released_tree(RELEASE_0_3))
+            install(node, released_tree(release))
             store = f'[stores.nas]\nurl = "{url}"\nkey_file = "{key}"\n'
             node.write_config(node.config_text() + store)
         ctl(alpha, "backup", "init", url, "--key-file", key)
@@ -85,7 +87,9 @@ def test_writers_snapshots_backups_and_a_holder_outlast_a_rolling_upgrade(order)
         wait_settled(nodes)
         device = gamma.ctl_ok("attach", "r0", *BY_FUSE).strip()
         ledger, uris = Ledger(2048, seed=3, block_bytes=4096), [beta.uri("db"), gamma.uri("db")]
-        versions, snapshots, backups = {node.name: "0.3.0" for node in nodes}, {}, []
+        versions = {node.name: VERSIONS[release] for node in nodes}
+        snapshots = {}
+        backups = []
 
         def work(stage):
             assert {n["name"]: n["version"] for n in cluster_of(beta)["nodes"]} == versions

@@ -38,7 +38,7 @@ GUARDS = (
     "e2e/replication/test_power_loss.py",
     "e2e/disks/test_wrong_disk.py",
     "compat/test_mixed_pair.py",
-    "compat/test_mixed_cluster.py::test_old_node_takes_part_in_everything[beta]",
+    "compat/test_mixed_cluster.py::test_old_node_takes_part_in_everything[f8d58bd9-beta]",
     "orders/test_orders.py::test_a_fix_that_is_taken_out_is_noticed",
     "e2e/cluster/test_safe_orders.py::test_a_repeated_create",
     "e2e/cluster/test_safe_orders.py::test_a_new_volume_gets_its_filesystem",
@@ -53,6 +53,11 @@ GUARDS = (
     "e2e/cluster/test_moves.py::test_a_dead_primary_is_replaced",
     "e2e/holder/test_catalogue.py",
     "e2e/holder/test_direct.py::test_no_write_on_a_direct_connection_outlives_a_takeover",
+)
+#: Left out of `GUARDS`, because the mixed cluster there runs the same release.
+NO_GUARDS = (
+    "compat/test_mixed_pair.py::test_mixed_pair_fails_over_and_resyncs_in_both_roles[f8d58bd9",
+    "compat/test_mixed_pair.py::test_pair_upgrades_one_node_at_a_time[f8d58bd9",
 )
 #: Their slow tests keep both cores busy, and beside other tests their commands time out.
 ALONE = (
@@ -93,7 +98,9 @@ def tier_of(name, is_slow, duration_s):
     if name.startswith("bench/") and (is_slow or is_long):
         return RELEASE
     if is_slow:
-        return CI if name.startswith(GUARDS) else RELEASE if name.startswith(FOR_RELEASE) else ALL
+        if name.startswith(GUARDS) and not name.startswith(NO_GUARDS):
+            return CI
+        return RELEASE if name.startswith(FOR_RELEASE) else ALL
     if name.startswith(SMOKE):
         return QUICK
     return CI if is_long or name.startswith(NEVER_QUICK) else QUICK

@@ -77,4 +77,5 @@ def test_a_test_that_comes_or_goes_moves_no_other_into_another_part():
 
 def test_rules_name_only_tests_that_exist():
     names = (*rules.SMOKE, *rules.NEVER_QUICK, *rules.GUARDS, *rules.FOR_RELEASE, *rules.CLUSTERS)
-    assert [name for name in (*names, *rules.UNDIVIDED) if not durations.exists(name)] == []
+    names += (*rules.NO_GUARDS, *rules.UNDIVIDED)
+    assert [name for name in names if not durations.exists(name)] == []
