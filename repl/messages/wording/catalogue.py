@@ -119,8 +119,9 @@ CODES = {
         remedy="To keep deleted volumes for the whole of `keep_deleted`, add room.",
     ),
     "SNAPSHOTS_AT_STAKE": Code(
-        error="The change would drop snapshots, and was not confirmed.",
-        remedy="Check the values and their units. `--confirm VOL` drops the snapshots.",
+        error="A setting, a move or a drain would lose snapshots, and was not confirmed.",
+        remedy="`--dry-run` lists them. For `set`, check the values and their units. For a move, "
+        "let the other node fetch them first. `--confirm` gives them up.",
     ),
     "SERVICE_REJECTED": Code(
         error="A service that was added has not started, and was taken out again.",
