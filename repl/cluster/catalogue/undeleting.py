@@ -43,6 +43,8 @@ class Choice:
 
     chosen: KeptCopy
     spared: tuple[KeptCopy, ...]
+    #: It has every write from before the deletion.
+    is_current: bool
 
 
 def _source_id(view: ClusterView, order: Undelete, kept: Sequence[Kept]) -> int:
@@ -144,13 +146,15 @@ def choose(view: ClusterView, order: Undelete, inventories: Inventories) -> Choi
     best = ready[0]
     is_current = kept_copies.is_current(best, copies, volume)
     is_accepted = is_current or order.loses_data
+    if not is_current and any(report.stores for report in view.reports.values()):
+        listing += "\na backup may be newer (replctl backup list STORE)"
     if kept_copies.passed_over(best, meant):
         code = "KEPT_AMBIGUOUS" if is_accepted else "KEPT_NOT_CURRENT"
         raise Refused(what, listing, _advice_to_choose(order, copies, volume), code=code)
     if not is_accepted:
         advice = _advice_to_choose(order, copies, volume, best)
         raise Refused(what, listing, advice, code="KEPT_NOT_CURRENT")
-    return Choice(best, tuple(kept_copies.to_spare(best, copies)))
+    return Choice(best, tuple(kept_copies.to_spare(best, copies)), is_current)
 
 
 def _comparable(order: Undelete, source_id: int, named: Sequence[KeptCopy]) -> list[KeptCopy]:
@@ -303,6 +307,8 @@ def revive(
     second, room_notes = _second_replica(view, volume, kept, random_id)
     volume = replace(volume, replicas=(first, second))
     settings, notes = _usable_settings(view, volume, kept)
+    if not choice.is_current and (store := kept.settings.get("backup", {}).get("store")):
+        notes.append(f"A backup may be newer than this copy:  replctl backup list {store}")
     return replace(volume, settings=settings), [*_spared_notes(view, choice), *room_notes, *notes]
 
 
