@@ -63,6 +63,9 @@ def sentence(cluster: ClusterStatus) -> str:
     nodes = f"{_counted(len(cluster['nodes']), 'node')} up."
     if down:
         nodes = f"{listed(down, _NAMES_MAX)} {'is' if len(down) == 1 else 'are'} down."
+    if unknown := [each["name"] for each in cluster["nodes"] if not is_known(cluster, each)]:
+        silence = f"No current report from {listed(unknown, _NAMES_MAX)}."
+        nodes = f"{nodes} {silence}" if down else silence
     if disks := disk_view.needy(cluster):
         nodes += f" {_counted(len(disks), 'disk')} unusable."
     volumes = f"{_counted(total, 'volume')} healthy." if total else "There is no volume yet."
@@ -85,7 +88,9 @@ def _counted(count: int, noun: str) -> str:
 
 def is_known(cluster: ClusterStatus, node: ListedNode) -> bool:
     """Return whether a node's state is current. Without etcd, only the answering node's is."""
-    return not cluster["stale"] or node["name"] == cluster["node"]
+    if cluster["stale"]:
+        return node["name"] == cluster["node"]
+    return not node["up"] or node.get("is_confirmed", True)
 
 
 def node_row(cluster: ClusterStatus, node: ListedNode) -> tuple[str, ...]:

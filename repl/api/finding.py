@@ -53,6 +53,7 @@ CAUSES: Final = {
     "stale": "Of the cluster: etcd cannot be read.",
     "volume": "Of the cluster: a volume needs attention.",
     "node-down": "Of the cluster: a node is down.",
+    "node-unknown": "Of the cluster: a node has no current report, and does not count as down yet.",
     "disk": "Of the cluster: a node's disk takes no replicas.",
     "voter-down": "Of the cluster: a voter cannot be used.",
     "stray": "Of the cluster: an old copy of the catalogue names a forgotten volume.",

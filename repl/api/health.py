@@ -120,6 +120,9 @@ def _cluster(cluster: ClusterStatus) -> Findings:
             if node["state"] != "removed":
                 step += f"   (if it is lost:  replctl node remove {name})"
             yield Finding(DEGRADED, "node-down", "it is down", step, subject=name)
+        elif not node.get("is_confirmed", True):
+            why, step = "it has not reported lately", f"on {name}:  replctl status"
+            yield Finding(DEGRADED, "node-unknown", why, step, subject=name)
         elif problem := node.get("problem"):
             step = problem["next"] and f"on {name}:  {problem['next']}"
             yield replace(from_problem(DEGRADED, "node", problem), next_step=step, subject=name)

@@ -886,7 +886,10 @@ class ListedNode(TypedDict):
     address: Annotated[str, "Where its peers connect."]
     zone: Annotated[str, "Its `[cluster] zone`; empty without one."]
     state: Annotated[Word, "`active`, `drained`, `evacuated` or `removed`."]
-    up: Annotated[bool, "True if its heartbeat has changed in the last 10 s."]
+    up: Annotated[bool, "False once its heartbeat has not changed for 10 s."]
+    is_confirmed: NotRequired[
+        Annotated[bool, "True if its heartbeat was seen to change within 6 s. Else it is unknown."]
+    ]
     version: Annotated[str, "Its daemon's version."]
     feature_level: NotRequired[Annotated[int, "0 up to release 0.4, and higher for later ones."]]
     room_bytes: Annotated[int, "The largest new replica that fits, if all files fill up."]

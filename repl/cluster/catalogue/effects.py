@@ -1,4 +1,8 @@
-"""Whether an order is in effect, and if not, which node lags and why."""
+"""Whether an order is in effect, and if not, which node lags and why.
+
+An order is done when a function yields nothing. So each must yield a lag for every node whose
+report it needs, unless that report is current and shows the effect.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +13,7 @@ from repl.cluster.catalogue import leftovers, rebuilding
 from repl.cluster.catalogue.entries import Move, NodeState, PlacedReplica, Trouble, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, KeptReport, ReplicaReport
 from repl.cluster.catalogue.wastebasket import Worth, is_purged
+from repl.config import disk_marks
 from repl.messages.errors import Refused
 
 
@@ -20,11 +25,19 @@ class Lag:
     why: str
     trouble: Trouble | None = None
     percent: int | None = None
+    #: Its last report shows the effect, and only a heartbeat must confirm that it still runs.
+    is_unconfirmed: bool = False
 
 
 def _down(node: str, what: str) -> Lag:
     why = f"it is down, and {what} when it returns"
     return Lag(node, why, Trouble("NODE_LAGS", why, "replctl list", is_final=True))
+
+
+def _of_heartbeat(view: ClusterView, node: str) -> Iterator[Lag]:
+    """Yield a lag unless the node's report is current. One that has just died counts as up."""
+    if not view.is_confirmed(node):
+        yield Lag(node, "its next report is awaited", is_unconfirmed=True)
 
 
 def _troubled(node: str, report: ReplicaReport, otherwise: str) -> Lag:
@@ -80,6 +93,8 @@ def of_settings(view: ClusterView, volume: VolumeEntry, counter: int) -> Iterato
             yield Lag(replica.node, "it starts or stops services")
         elif report.is_serving and volume.trial and report.services in ("running", ""):
             yield Lag(replica.node, "it watches the services that were added")
+        else:
+            yield from _of_heartbeat(view, replica.node)
 
 
 def of_creation(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
@@ -90,10 +105,10 @@ def of_creation(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
     if volume.lacks_second:
         volume = replace(volume, replicas=volume.replicas[:1], move=None)
     lags = list(of_settings(view, volume, volume.counter))
-    yield from lags
     reports = [view.report_of(volume.name, each) for each in volume.replicas]
     first = reports[0]
-    if lags or first is None:
+    if first is None or not all(each.is_unconfirmed for each in lags):
+        yield from lags
         return
     if volume.creation is not None:
         work = volume.creation.source and f"it copies {volume.creation.source}"
@@ -102,6 +117,8 @@ def of_creation(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
         yield Lag(volume.nodes[0], first.sentence)
     else:
         yield from _of_readiness(dict(zip(volume.nodes, reports, strict=True)))
+        for replica in volume.replicas:
+            yield from _of_filling(view, volume, replica)
 
 
 def of_revival(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
@@ -109,7 +126,7 @@ def of_revival(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
 
     Its second replica follows as in a rebuild, so that node may be down.
     """
-    lags = [each for each in of_creation(view, volume) if each.node == volume.nodes[0]]
+    lags = list(of_creation(view, replace(volume, replicas=volume.replicas[:1], move=None)))
     if volume.revival is not None and not lags:
         lags.append(Lag(volume.nodes[0], "it brings the replica back"))
     yield from lags
@@ -145,6 +162,8 @@ def _of_removal(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica) 
         if trouble and trouble.is_final and trouble.code not in ("VOLUME_IN_USE", "REPLICA_KEPT"):
             report = replace(report, trouble=None)
         yield _troubled(replica.node, report, f"it {work}")
+    else:
+        yield from _of_heartbeat(view, replica.node)
 
 
 def of_move(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
@@ -207,7 +226,7 @@ def _of_ending(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
         return
     # A move is also the way to give up the replica of a dead node.
     for replica in (each.replica for each in volume.retired if view.is_up(each.replica.node)):
-        lags = list(_of_removal(view, volume, replica))
+        lags = [each for each in _of_removal(view, volume, replica) if not each.is_unconfirmed]
         report = view.report_of(volume.name, replica)
         yield _ended(lags[0], report) if lags else Lag(replica.node, "it puts its replica away")
     yield from _of_readiness({r.node: view.report_of(volume.name, r) for r in volume.replicas})
@@ -233,7 +252,7 @@ def _of_filling(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica) 
     elif report is None:
         yield Lag(node, f"it has not started {name} yet")
     elif report.is_whole:
-        return
+        yield from _of_heartbeat(view, node)
     elif report.is_disconnected:
         why = f"it lacks data of {name}, which an operator has disconnected"
         yield _stuck(node, why, f"on {node}:  replctl connect {name}")
@@ -297,6 +316,7 @@ def of_node(view: ClusterView, node: str) -> Iterator[Lag]:
     if entry.state is NodeState.ACTIVE:
         return
     if view.is_up(node):
+        yield from _of_heartbeat(view, node)
         for report in view.reports[node].replicas.values():
             if report.peer and (entry.state is NodeState.DRAINED or not report.replica_id):
                 yield from _of_handover(view, node, report)
@@ -312,16 +332,16 @@ def _of_takeovers(view: ClusterView, node: str) -> Iterator[Lag]:
 
     The node may have lost only etcd, and still be their primary.
     """
-    others = [view.reports[each] for each in view.reports if view.is_up(each)]
+    others = {each: view.reports[each].replicas for each in view.reports if view.is_up(each)}
     names = [each.name for each in view.catalogue.live if each.replica_on(node)]
     for name in (*names, *leftovers.file_volumes(view, node)):
-        reports = [each.replicas[name] for each in others if name in each.replicas]
+        found = {other: theirs[name] for other, theirs in others.items() if name in theirs}
         # Other pairs may have volumes of the same name in their files.
-        reports = [each for each in reports if each.replica_id or each.peer == node]
-        if any(each.is_serving for each in reports):
-            continue
+        reports = {other: r for other, r in found.items() if r.replica_id or r.peer == node}
         why = f"it does not report, and no other node serves {name}"
-        if all(each.is_blocked for each in reports):
+        if serving := [other for other, each in reports.items() if each.is_serving]:
+            yield from _of_heartbeat(view, serving[0])
+        elif all(each.is_blocked for each in reports.values()):
             yield _stuck(node, why, f"replctl list {name}")
         else:
             yield Lag(node, why)
@@ -357,15 +377,21 @@ def of_disk(view: ClusterView, node: str, path: str) -> Iterator[Lag]:
     elif not view.reports[node].disks:
         yield Lag(node, "it has not reported its disks yet")
     else:
+        yield from _of_heartbeat(view, node)
         yield from (Lag(node, each.why, each) for each in leftovers.on_disk(view, node, path))
 
 
 def of_mark(view: ClusterView, node: str, path: str) -> Iterator[Lag]:
     """Yield what is left until a disk that was just marked is reported as usable."""
+    disk = view.disk_at(node, path)
     if not view.is_up(node):
         yield _down(node, "reports its disk")
-    elif (disk := view.disk_at(node, path)) is not None and disk.trouble is not None:
+    elif disk is not None and disk.trouble is not None:
         yield Lag(node, disk.trouble.why, disk.trouble)
+    elif disk is None or disk.state != disk_marks.OK:
+        yield Lag(node, f"it has not reported {path} as usable yet")
+    else:
+        yield from _of_heartbeat(view, node)
 
 
 def _of_emptying(view: ClusterView, node: str, path: str = "") -> Iterator[Lag]:

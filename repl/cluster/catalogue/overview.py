@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from repl.cluster.catalogue import forgetting, recovery, survivors
 from repl.cluster.catalogue.entries import NodeState, VolumeEntry
-from repl.cluster.catalogue.reports import LATE_AFTER_S, ClusterView, ReplicaReport, primaries_among
+from repl.cluster.catalogue.reports import ClusterView, ReplicaReport, primaries_among
 from repl.messages import pvc
 
 _LEVELS: Final = ("critical", "degraded", "ok")
@@ -75,6 +75,7 @@ def of_node(view: ClusterView, node: str, volumes: list[dict[str, Any]]) -> dict
         "zone": entry.zone,
         "state": entry.state.value,
         "up": view.is_up(node),
+        "is_confirmed": view.is_confirmed(node),
         "version": report.version if report else "",
         "feature_level": report.feature_level if report else 0,
         "room_bytes": view.room_bytes(node),
@@ -192,7 +193,7 @@ def _doubt(view: ClusterView, reports: dict[str, ReplicaReport]) -> tuple[str, s
         if report.level != "ok":
             return f"on {node}: {report.sentence}", _step_of(node, report)
     for node in reports:
-        if view.silent_s[node] >= LATE_AFTER_S:
+        if not view.is_confirmed(node):
             return f"the report of {node} is out of date", f"on {node}:  replctl status"
     return None
 
@@ -234,7 +235,7 @@ def _summary(
         "in_sync": bool(known) and all(each.is_in_sync for each in known.values()),
         "is_redundant": len(known) == len(reports) > 1
         and all(
-            each.is_in_sync and not each.has_damage and view.silent_s[node] < LATE_AFTER_S
+            each.is_in_sync and not each.has_damage and view.is_confirmed(node)
             for node, each in known.items()
         ),
         "level": level,

@@ -209,10 +209,20 @@ class ClusterView:
     catalogue: Catalogue
     reports: Mapping[str, NodeReport]
     silent_s: Mapping[str, float]
+    #: The nodes that have not renewed their report since the daemon's start, or since a request.
+    unconfirmed: frozenset[str] = frozenset()
 
     def is_up(self, node: str) -> bool:
-        """Return whether the node's report is current."""
+        """Return whether the node is not known to be down. Placement and rebuilding go by this."""
         return node in self.reports and self.silent_s.get(node, DOWN_AFTER_S) < DOWN_AFTER_S
+
+    def is_confirmed(self, node: str) -> bool:
+        """Return whether the node's report is current, so that a success or an OK may rest on it.
+
+        A node that is up and not confirmed is unknown.
+        """
+        is_recent = self.is_up(node) and self.silent_s[node] < LATE_AFTER_S
+        return is_recent and node not in self.unconfirmed
 
     def with_down(self, nodes: Iterable[str]) -> ClusterView:
         """Return the view in which these nodes are down too."""

@@ -6,9 +6,19 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import effects, orders, rebuilding
+from repl.api import cluster_view
+from repl.api.finding import Level
+from repl.api.schema import ClusterStatus, conform
+from repl.cluster.catalogue import effects, orders, overview, placement, rebuilding
 from repl.cluster.catalogue.entries import DrainedDisk, NodeState, PlacedReplica, Retired
-from repl.cluster.catalogue.reports import DiskReport, FileVolume, ReplicaReport, UsedPath
+from repl.cluster.catalogue.reports import (
+    LATE_AFTER_S,
+    DiskReport,
+    FileVolume,
+    ReplicaReport,
+    UsedPath,
+)
+from repl.messages.errors import Refused
 from tests.cluster.catalogue.test_disks import OTHER, OWN
 from tests.cluster.catalogue.test_unusable import BROKEN, Scene
 from tests.cluster.catalogue.test_waits import PRIMARY, SECONDARY, verdict
@@ -25,6 +35,7 @@ class TwoDisks(Scene):
         #: By node: further fields of its report, and the replicas that its files define.
         self.fields = {"b": {"disks": (OWN, OTHER)}}
         self.in_files = {}
+        self.unconfirmed = ""
 
     @property
     def view(self):
@@ -37,7 +48,7 @@ class TwoDisks(Scene):
             )
             for node, report in view.reports.items()
         }
-        return replace(view, reports=reports)
+        return replace(view, reports=reports, unconfirmed=frozenset(self.unconfirmed))
 
     def begin_copy_to_other_disk(self):
         self.volume = orders.move(self.view, self.volume, "b", "b", "", self.random_id, "/two")
@@ -234,3 +245,129 @@ def test_a_node_that_is_down_may_still_serve_a_volume_of_its_files():
     scene.in_files["a"]["r0"] = ReplicaReport("r0", peer="b", is_peer_primary=True)
     scene.down = "b"
     assert verdict(scene.set_state("b", NodeState.DRAINED)) != "done"
+
+
+def deleted(scene):
+    scene.states = {}
+    return effects.of_deletion(scene.view, replace(scene.volume, is_deleted=True))
+
+
+WAITS = {
+    "create": lambda it: effects.of_creation(it.view, it.volume),
+    "set": lambda it: effects.of_settings(it.view, it.volume, 0),
+    "move": lambda it: effects.of_move(it.view, it.volume),
+    "delete": deleted,
+    "node drain": lambda it: it.set_state("b", NodeState.DRAINED),
+    "disk drain": lambda it: it.drain_disk("/two"),
+    "disk mark": lambda it: effects.of_mark(it.view, "b", "/two"),
+}
+
+
+@pytest.mark.parametrize("command", WAITS)
+def test_a_report_from_before_the_request_ends_no_wait(command):
+    scene = TwoDisks()
+    assert verdict(WAITS[command](scene)) == "done"
+    scene.unconfirmed = "b"
+    lags = list(WAITS[command](scene))
+    assert verdict(lags) == "waits"
+    assert {(each.node, each.is_unconfirmed) for each in lags} == {("b", True)}
+
+
+def test_a_late_report_ends_no_wait():
+    scene = TwoDisks()
+    view = replace(scene.view, silent_s={"a": 0.0, "b": LATE_AFTER_S})
+    assert verdict(effects.of_settings(view, scene.volume, 0)) == "waits"
+
+
+def test_an_unconfirmed_node_does_not_hide_why_a_creation_has_failed():
+    scene = TwoDisks()
+    scene.states["a"] = {"trouble": BROKEN}
+    scene.unconfirmed = "b"
+    assert any(each.trouble == BROKEN for each in effects.of_creation(scene.view, scene.volume))
+
+
+def test_a_creation_is_not_done_while_its_second_replica_lacks_the_data():
+    scene = TwoDisks()
+    scene.states = {"a": PRIMARY | {"is_in_sync": False}, "b": {}}
+    assert verdict(effects.of_creation(scene.view, scene.volume)) == "waits"
+
+
+def test_a_creation_on_one_replica_is_done_while_the_second_node_is_down():
+    scene = TwoDisks()
+    scene.states = {"a": PRIMARY | {"is_in_sync": False}}
+    scene.down = "b"
+    assert verdict(effects.of_creation(scene.view, scene.volume)) == "stuck"
+    degraded = replace(scene.volume, lacks_second=True)
+    assert verdict(effects.of_creation(scene.view, degraded)) == "done"
+
+
+@pytest.mark.parametrize(("is_serving", "outcome"), [(True, "done"), (False, "waits")])
+def test_an_undeleted_volume_must_be_served_although_its_second_node_is_down(is_serving, outcome):
+    scene = TwoDisks()
+    scene.states = {"a": {"is_whole": True, "is_serving": is_serving}}
+    scene.down = "b"
+    assert verdict(effects.of_revival(scene.view, scene.volume)) == outcome
+
+
+def test_a_mark_is_not_done_before_the_node_reports_that_disk():
+    assert verdict(effects.of_mark(TwoDisks().view, "b", "/three")) == "waits"
+
+
+def test_a_drain_fails_if_another_request_resumes_its_node_or_disk():
+    view = TwoDisks().view
+    assert verdict(effects.of_node_state(view, "a", NodeState.DRAINED)) == "stuck"
+    assert verdict(effects.of_disk(view, "b", "/srv")) == "stuck"
+
+
+@pytest.mark.parametrize(
+    ("leaving", "to", "disk", "device", "has_moved"),
+    [
+        ("b", "", "", "", True),
+        ("b", "c", "", "", True),
+        ("b", "c", "/srv", "", True),
+        ("c", "c", "/srv", "", True),
+        ("a", "", "", "", False),
+        ("b", "d", "", "", False),
+        ("b", "c", "/two", "", False),
+        ("b", "c", "", "/dev/sdb", False),
+        ("b", "b", "/two", "", False),  # b has died in the copy, and c has taken its place
+    ],
+)
+def test_a_move_fails_if_its_replica_ends_in_another_place(leaving, to, disk, device, has_moved):
+    scene = TwoDisks()
+    scene.leave_b()
+    if has_moved:
+        effects.require_moved(scene.volume, leaving, to, disk, device)
+    else:
+        with pytest.raises(Refused) as refusal:
+            effects.require_moved(scene.volume, leaving, to, disk, device)
+        assert refusal.value.code == "MOVE_FAILED"
+
+
+def listing_with(unconfirmed):
+    scene = TwoDisks()
+    for state in scene.states.values():
+        state["level"] = "ok"
+    scene.unconfirmed = unconfirmed
+    return conform(ClusterStatus, overview.of_cluster(scene.view))
+
+
+def test_a_volume_is_healthy_only_if_both_its_nodes_are_confirmed():
+    (volume,) = listing_with("")["volumes"]
+    assert (volume["level"], volume["is_redundant"]) == ("ok", True)
+    (volume,) = listing_with("b")["volumes"]
+    assert (volume["level"], volume["is_redundant"]) == ("degraded", False)
+
+
+def test_an_unconfirmed_node_is_listed_as_unknown_and_degrades_the_cluster():
+    assert cluster_view.level(listing_with("")) is Level.OK
+    cluster = listing_with("d")
+    assert cluster_view.level(cluster) is Level.DEGRADED
+    assert cluster_view.node_row(cluster, cluster["nodes"][3])[1] == "unknown"
+
+
+def test_an_unconfirmed_node_is_not_down():
+    scene = TwoDisks()
+    scene.unconfirmed = "abcd"
+    assert placement.candidates(scene.view, scene.volume, "a") == ["c", "d"]
+    assert all(each["up"] for each in overview.of_cluster(scene.view)["nodes"])

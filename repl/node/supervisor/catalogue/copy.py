@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import math
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable
@@ -49,6 +50,8 @@ class Copy:
         self._etcd: EtcdCatalogue | None = None
         self._turn = asyncio.Lock()
         self.own_report = NodeReport()
+        #: When this node last got a request on the catalogue. A wait needs reports from after it.
+        self.requested_s = -math.inf
         #: Why the last use of etcd has failed. Empty if it has succeeded.
         self.error = "it has not answered yet"
         #: The version of etcd's entries that was found to equal the catalogue.
@@ -67,14 +70,24 @@ class Copy:
         """Whether etcd has answered lately."""
         return self._etcd is not None and time.monotonic() - self._etcd.polled_s < DOWN_AFTER_S
 
-    def view(self) -> ClusterView:
-        """Return the cluster as last read. Without etcd, every other node counts as down."""
+    def view(self, since_s: float = -math.inf) -> ClusterView:
+        """Return the cluster as last read. Without etcd, every other node counts as down.
+
+        A node is confirmed only if it has renewed its report after `since_s`.
+        """
         reports, silent_s = {}, {}
+        unconfirmed = frozenset[str]()
         if self._etcd is not None:
             reports = self._etcd.reports
             silent_s = self._etcd.silent_s(list(self.catalogue.nodes)) if self.is_fresh else {}
+            unconfirmed = self._etcd.unconfirmed(since_s) - {self._node}
+        if not self.own_report.version:  # this node has not looked at its volumes yet
+            unconfirmed |= {self._node}
         return ClusterView(
-            self.catalogue, reports | {self._node: self.own_report}, silent_s | {self._node: 0.0}
+            self.catalogue,
+            reports | {self._node: self.own_report},
+            silent_s | {self._node: 0.0},
+            unconfirmed,
         )
 
     async def refresh(self, *, with_reports: bool) -> ClusterView:

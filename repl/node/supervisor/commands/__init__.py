@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import time
+
+from repl.api.cluster_commands import OrderCommand
 from repl.api.commands import JsonObject
 from repl.api.declaration import Command, Names, arguments_of
 from repl.messages.errors import NoSuchThing, Refused
@@ -17,6 +20,8 @@ async def run(call: Call, command: Command) -> JsonObject:
     for key, argument in arguments_of(type(command)).items():
         if argument.names is not None and (node := getattr(command, key)) is not None:
             _check_name(call, node, argument.names)
+    if call.member is not None and isinstance(command, OrderCommand) and not command.only_wait:
+        call.member.copy.requested_s = time.monotonic()
     try:
         return await handles.table.get(type(command), Call.forward)(call, command)
     except Refused as refusal:

@@ -72,6 +72,7 @@ async def list_cluster(call: Call, _command: commands.ClusterList) -> JsonObject
 async def read_cluster(member: Member) -> JsonObject:
     """Return the whole cluster. Without etcd, `stale` says why it is only what this node knows."""
     stale, _ = await asyncio.gather(member.try_refresh(), member.look_again())
+    stale = stale or await ordering.await_first_heartbeats(member)
     found = {"node": member.node, "stale": stale, "voters": member.voters()}
     return found | overview.of_cluster(member.copy.view())
 

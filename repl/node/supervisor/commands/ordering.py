@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import re
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -114,19 +115,40 @@ async def wait(
     """Wait until nothing lags, or only what will not pass by itself.
 
     The order is recorded by now. So a failure of etcd ends the wait, but refuses nothing.
+    If only heartbeats are missing, the wait may outlast `wait_s` by up to `REPORT_AGE_S`.
     """
     until_s = time.monotonic() + min(max(0, wait_s), WAIT_S_MAX)
+    # A caller that does not wait could never see a heartbeat from after its request.
+    since_s = member.copy.requested_s if wait_s > 0 else -math.inf
     while True:
         try:
-            view = await member.copy.refresh(with_reports=True)
+            await member.copy.refresh(with_reports=True)
         except Refused as refusal:
             why = f"it cannot read the catalogue: {member.copy.error}"
             trouble = Trouble(refusal.code, why, refusal.next_step)
             return member.copy.view(), [Lag(member.node, why, trouble)]
-        lags = list(lags_of(view))
-        if all(map(is_stuck, lags)) or time.monotonic() >= until_s:
-            return view, lags
+        lags = list(lags_of(member.copy.view(since_s)))
+        limit_s = until_s
+        if all(each.is_unconfirmed for each in lags):
+            limit_s = max(until_s, since_s + REPORT_AGE_S)
+        if all(map(is_stuck, lags)) or time.monotonic() >= limit_s:
+            return member.copy.view(), lags
         await asyncio.sleep(POLL_PAUSE_S)
+
+
+async def await_first_heartbeats(member: Member) -> str:
+    """Give each node the time of a heartbeat to confirm the report that a new daemon has found.
+
+    Return why etcd could not be read meanwhile, or "".
+    """
+    while time.monotonic() < member.copy.etcd.watched_s + REPORT_AGE_S:
+        view = member.copy.view()
+        if not any(map(view.is_up, view.unconfirmed)):
+            break
+        await asyncio.sleep(POLL_PAUSE_S)
+        if stale := await member.try_refresh():
+            return stale
+    return ""
 
 
 def is_stuck(lag: Lag) -> bool:
