@@ -20,7 +20,7 @@ from tests.support.attached import own_mounts
 from tests.support.daemon import wait_for
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import RestingClient
-from tests.support.listing import ctl, judge_cluster, listed, wait_all_up, wait_healthy
+from tests.support.listing import ctl, judge_cluster, kept_by, listed, wait_all_up, wait_healthy
 from tests.support.nodes import ClusterNode, Nodes
 from tests.torture.pod import POD, running_pod
 
@@ -36,6 +36,8 @@ DEAD_S = 16.0
 UNDELETED_SHARE = 0.3
 #: The share of those that end with a volume that is created on one replica.
 DEGRADED_SHARE = 0.4
+#: The share of those that end with the loss of both backings of a volume, and its restore.
+RESTORED_SHARE = 0.3
 
 
 class Round:
@@ -61,7 +63,12 @@ class Round:
             ("delete", SPARE, "--confirm", SPARE),
             ("undelete", SPARE),
             ("create", SPARE, "--from", f"{VOLUMES[0]}@first"),
+            ("delete", name, "--purge", "--dry-run"),
         ]
+        # Both ids of a former replica are tried. Neither may cost the live volume anything.
+        for row in kept_by(self._nodes.all[0], name)[:1]:
+            for key in ("id", "copy_id"):
+                waits.append(("delete", name, "--purge", f"--id={row[key]}", "--confirm", name))
         others = [
             ("snapshot", "create", name, self._made),
             ("switch", name, f"--to={holder}"),
@@ -109,6 +116,10 @@ class Round:
     def delete_and_undelete(self, name: str) -> None:
         """Delete a volume that has a ledger, and bring it back beside a fault."""
         alpha = self._nodes.all[0]
+        if self._dice.random() < 0.5:  # no primary can then name the last generation
+            volume = listed(alpha, name)
+            for node in sorted(volume["nodes"], key=lambda each: each == volume["primary"]):
+                ctl(self._nodes[node], "volume", "stop", name)
         ctl(alpha, "delete", name, "--confirm", name)
         with ThreadPoolExecutor() as pool:
             given = pool.submit(self.give, alpha, self._dice.uniform(0, 2), ("undelete", name))
@@ -116,6 +127,39 @@ class Round:
             given.result()
         wait_for(lambda: ctl(alpha, "undelete", name), deadline_s=120)
         self.tidy_up()
+
+    def lose_and_restore(self, name: str) -> None:
+        """Erase every copy of a volume but its backup, and restore that beside a fault."""
+        alpha = self._nodes.all[0]
+        store = str(self._nodes.folder / "store")
+        backup_id = ctl(alpha, "backup", "create", name, store)["id"]
+        for row in kept_by(alpha, name):
+            ctl(alpha, "delete", name, "--purge", f"--id={row['copy_id']}", "--confirm", name)
+        backings = listed(alpha, name)["backings"]
+        for node in backings:
+            self._nodes[node].kill()
+        for node, path in backings.items():
+            os.unlink(path)
+            self._nodes[node].start()
+        wait_all_up(self._nodes.all)
+        words = ("backup", "restore", store, backup_id, "--volume", name, "--if-lost")
+
+        def restore_as_advised() -> bool:
+            volume = listed(alpha, name)
+            steps = (volume["recovery"] or {}).get("steps", ())
+            for step in (each for each in steps if "--if-lost" in each["command"]):
+                self.give(self._nodes[step["node"] or alpha.name], 0, words)
+            assert volume["primary"] and not volume["is_creating"], volume
+            return True
+
+        first = self._nodes[next(iter(backings))]
+        with ThreadPoolExecutor() as pool:
+            given = pool.submit(self.give, first, self._dice.uniform(0, 2), words)
+            self.strike(may_wipe=False)
+            given.result()
+        wait_for(restore_as_advised, deadline_s=180)
+        self.tidy_up()
+        self.done["lost volume"] += 1
 
     def create_degraded(self, name: str, ledger: Ledger) -> None:
         """Make a volume anew while one of its nodes is dead, and write to it beside a fault."""
@@ -195,6 +239,9 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
             if dice.random() < UNDELETED_SHARE:
                 judge_cluster(nodes.all, ledgers)
                 this.delete_and_undelete(VOLUMES[1])
+            if dice.random() < RESTORED_SHARE:
+                judge_cluster(nodes.all, ledgers)
+                this.lose_and_restore(VOLUMES[1])
             if dice.random() < DEGRADED_SHARE:
                 judge_cluster(nodes.all, ledgers)
                 ledgers[VOLUMES[1]] = Ledger(1024, seed=seed + number + 1, block_bytes=4096)
