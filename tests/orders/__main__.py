@@ -1,4 +1,7 @@
-"""`python -m tests.orders [--seeds 1..100] [--mutant NAME] [--trace]`: run until a seed fails."""
+"""`python -m tests.orders [--seeds 1..100] [--kind KIND] [--mutant NAME] [--trace]`.
+
+It runs until a seed fails.
+"""
 
 import argparse
 import itertools
@@ -7,14 +10,18 @@ import sys
 import traceback
 from collections import Counter
 
+from tests.orders.bad_day import BadDay
 from tests.orders.mutants import MUTANTS
-from tests.orders.world import simulate
+from tests.orders.world import World, simulate
+
+KINDS = {"storm": World, "bad-day": BadDay}
 
 
 def main():
     mutants = {each.__name__: each for each in MUTANTS}
     parser = argparse.ArgumentParser(prog="python -m tests.orders")
     parser.add_argument("--seeds", metavar="FIRST[..LAST]", help="by default new ones, for ever")
+    parser.add_argument("--kind", choices=KINDS, help="by default each seed plays both")
     parser.add_argument("--mutant", choices=mutants)
     parser.add_argument("--trace", action="store_true", help="print what has happened")
     options, seen = parser.parse_args(), Counter()
@@ -22,15 +29,17 @@ def main():
     if options.seeds:
         first, _, last = options.seeds.partition("..")
         seeds = range(int(first), int(last or first) + 1)
-    for seed in seeds:
-        world = simulate(seed, *[mutants[options.mutant]] if options.mutant else [])
+    mutant = mutants.get(options.mutant, lambda _world: ())
+    kinds = [options.kind] if options.kind else KINDS
+    for seed, kind in ((seed, kind) for seed in seeds for kind in kinds):
+        world = simulate(seed, mutant, KINDS[kind])
         seen += world.seen + Counter(seed=1)
         print(*world.trace if options.trace else (), sep="\n", end="\n" * options.trace)
         if isinstance(world.failure, BaseException):
             traceback.print_exception(world.failure)
         if world.failure:
-            mutant = f" --mutant {options.mutant}" if options.mutant else ""
-            sys.exit(f"python -m tests.orders --seeds {seed}{mutant} --trace")
+            option = f" --mutant {options.mutant}" if options.mutant else ""
+            sys.exit(f"python -m tests.orders --seeds {seed} --kind {kind}{option} --trace")
     print(", ".join(f"{count} × {what}" for what, count in sorted(seen.items())))
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import os
 import re
 import time
 
@@ -26,11 +27,14 @@ class Operator:
         self._world, self._dice = world, world.dice
         self._given = []
         self._tasks = set()
+        #: The rows that `list --deleted` has shown, also long ago.
+        self._rows = []
         #: The first volume is never deleted, so that it meets many faults.
         self._spares_one = self._dice.random() < 0.6
         # Each seed has its own habits, so that rare sequences are common in some.
         kinds = [self._create, self._create, self._delete, self._undelete, self._set, self._move]
         kinds += [self._node, self._repeat, self._follow, self._guess, self._reuse, self._former]
+        kinds += [self._purge_listed, self._undelete_listed]
         kinds += [self._disk] * 2 * world.has_two_disks
         kinds += [self._stray, self._reuse] * world.forgets
         self._kinds = [self._create, *(each for each in kinds if self._dice.random() < 0.7)]
@@ -61,9 +65,10 @@ class Operator:
     async def _run(self, node, command, volume=""):
         return await self._world.nodes[node].serve(lambda it: it.run_here(command, volume))
 
-    async def _order(self, kind, *, waits_s=None, **arguments):
-        """Give an order as `replctl` does, and stop waiting at some point."""
-        world, node = self._world, self._any_node()
+    async def _order(self, kind, *, waits_s=None, on="", **arguments):
+        """Give an order as `replctl` does, and stop waiting at some point. Return the reply."""
+        world = self._world
+        node = on or self._any_node()
         waits_s = self._dice.choice([0, 5, 40]) if waits_s is None else waits_s
         order = Order(kind(**arguments, wait_s=min(1, waits_s)), time.monotonic())
         self._given.append((kind, arguments))
@@ -80,13 +85,64 @@ class Operator:
         finally:
             world.checks.on_order(kind)
         world.seen[kind.verb] += reply["changed"]
+        notes = reply.get("notes", [])
         while not reply["done"] and time.monotonic() < order.began_s + waits_s:
             if all(each["is_stuck"] for each in reply["waiting"]):
                 break
             reply = await self._run(node, kind(**arguments, wait_s=1, only_wait=True))
+        if reply["done"]:
+            world.checks.check_success(order.command, reply)
+        return reply | {"notes": notes}
 
-    async def _list(self):
+    async def listing(self):
         return await self._run(self._any_node(), orders.ClusterList())
+
+    async def create_plain(self, name, settings):
+        """Create a volume without services, and wait until it is served."""
+        arguments = {"name": name, "size_bytes": SIZE_BYTES, "settings": settings}
+        await self._order(orders.ClusterCreate, waits_s=60, **arguments)
+
+    async def everyday(self, name):
+        """Move a replica or tidy the wastebasket, and wait for the end."""
+        kinds = [self._move_and_wait, self._move_and_wait, self._purge_listed]
+        with contextlib.suppress(ReplError):
+            await self._dice.choice(kinds)(name)
+
+    async def _move_and_wait(self, name):
+        """Move a replica to another node or disk. The node that gets it may die meanwhile."""
+        (volume,) = (await self.listing())["volumes"]
+        node = self._world.nodes[self._dice.choice(volume["nodes"])]
+        arguments = {"name": name, "leaving": node.name}
+        disks = [str(each) for each in node.disks if str(each) not in volume["backings"][node.name]]
+        if disks and self._dice.random() < 0.6:
+            arguments |= {"to": node.name, "disk": disks[0]}
+        if self._dice.random() < 0.4:
+            self._world.faults.strike_copy()
+        await self._order(orders.ClusterMove, waits_s=90, **arguments)
+
+    async def _any_row(self):
+        """Return a row of `list --deleted`, and either of its ids. (None, "") without one."""
+        self._rows = [*self._rows[-3:], *(await self.listing())["deleted"]]
+        if not self._rows:
+            return None, ""
+        row = self._dice.choice(self._rows)
+        return row, row[self._dice.choice(["id", "copy_id"])]
+
+    async def _purge_listed(self, _name):
+        row, listed_id = await self._any_row()
+        if row is None:
+            return
+        if listed_id == row["copy_id"] and os.path.exists(row["backing"]):
+            self._world.checks.erased |= self._world.file_at(row["backing"]).writes
+        await self._order(orders.ClusterDelete, name=row["name"], id=listed_id, purge=True)
+
+    async def _undelete_listed(self, _name):
+        row, listed_id = await self._any_row()
+        if row is None:
+            return
+        arguments = {"name": row["name"], "new_name": self._dice.choice(["", "c", "d"])}
+        arguments |= self._dice.choice([{"id": listed_id}, {"node": row["node"]}])
+        await self._order(orders.ClusterUndelete, lose_data=self._dice.random() < 0.6, **arguments)
 
     async def _create(self, name, **options):
         has_services = name == NAMES[0] or self._world.seed % 2
@@ -101,7 +157,7 @@ class Operator:
 
     async def _create_degraded(self, _name):
         """Create a volume on a node that has just died, and sometimes forget the option."""
-        world, taken = self._world, {each["name"] for each in (await self._list())["volumes"]}
+        world, taken = self._world, {each["name"] for each in (await self.listing())["volumes"]}
         if free := [each for each in (*NAMES, "e", "f", "g") if each not in taken]:
             first, second = self._dice.sample(sorted(world.nodes), 2)
             world.faults.strike_creation(free[0], world.nodes[first], world.nodes[second])
@@ -119,13 +175,13 @@ class Operator:
 
     async def _undelete(self, name):
         name = self._dice.choice(
-            [each["name"] for each in (await self._list())["deleted"]] or [name]
+            [each["name"] for each in (await self.listing())["deleted"]] or [name]
         )
         new_name, loses = self._dice.choice(["", "", "c", "d"]), self._dice.random() < 0.3
         await self._order(orders.ClusterUndelete, name=name, new_name=new_name, lose_data=loses)
 
     async def _former(self, name):
-        for each in (await self._list())["deleted"]:
+        for each in (await self.listing())["deleted"]:
             if each["name"] == name and each["cause"] != "deleted":
                 self._world.checks.given_up.add(int(each["id"], 16))
                 if each["id"].startswith("00000000"):  # no entry names that file
@@ -135,7 +191,7 @@ class Operator:
                 return
 
     async def _stray(self, _name):
-        for each in (await self._list())["strays"]:
+        for each in (await self.listing())["strays"]:
             self._world.seen["stray"] += 1
             await self._order(orders.ClusterDelete, name=each["name"], id=each["id"])
 
@@ -146,7 +202,7 @@ class Operator:
     async def _move(self, name):
         if self._dice.random() < 0.25:
             await self._order(orders.ClusterMove, name=name, cancel=True)
-        for volume in (await self._list())["volumes"]:
+        for volume in (await self.listing())["volumes"]:
             if volume["name"] == name:
                 leaving = self._dice.choice(volume["nodes"])
                 await self._order(orders.ClusterMove, name=name, leaving=leaving)
@@ -154,7 +210,9 @@ class Operator:
     async def _node(self, _name):
         kind = self._dice.choice([orders.NodeDrain, orders.NodeRemove, *[orders.NodeResume] * 3])
         more = {"replicas": self._dice.random() < 0.5} if kind is orders.NodeDrain else {}
-        idle = [each["name"] for each in (await self._list())["nodes"] if each["state"] != "active"]
+        idle = [
+            each["name"] for each in (await self.listing())["nodes"] if each["state"] != "active"
+        ]
         nodes = idle if idle and kind is orders.NodeResume else sorted(self._world.nodes)
         await self._order(kind, node=self._dice.choice(nodes), **more)
 
@@ -192,7 +250,7 @@ class Operator:
 
     async def _follow(self, _name):
         """Run each `adopt` and each `disk mark` that `list` or a node's status advises."""
-        listing = await self._list()
+        listing = await self.listing()
         for disk in (disk for node in listing["nodes"] for disk in node["disks"]):
             for node, path in _MARK.findall(disk["next"]):
                 with contextlib.suppress(ReplError):
@@ -249,6 +307,15 @@ class Faults:
                 return
         if tries and not self._world.is_calm:
             self._later(lambda: self._strike_work(None, tries - 1), 0.5)
+
+    def strike_copy(self, tries=60):
+        """Kill the next node that is amid the copy to a new replica."""
+        for each in self._world.replicas():
+            if each.resync is not None:
+                self._crash(each.node, "dies amid a copy", down_s=[20])
+                return
+        if tries:
+            self._later(lambda: self.strike_copy(tries - 1), 0.5)
 
     def strike_creation(self, name, first, second):
         """Kill the second node. Perhaps let the order return later, to a first that is blank."""

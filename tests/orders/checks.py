@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from repl.api import cluster_commands as orders
 from repl.cluster.catalogue import encoding, placement
-from repl.cluster.catalogue.entries import Catalogue, Horizon, NodeState, VolumeEntry
+from repl.cluster.catalogue.entries import Catalogue, Horizon, NodeEntry, NodeState, VolumeEntry
 from repl.cluster.catalogue.wastebasket import file_suffix
 from repl.core.status import is_solitary
 from repl.node.supervisor.catalogue import stored
@@ -35,6 +35,8 @@ class File:
     def __init__(self, path):
         self.fd = os.open(path, os.O_PATH)
         self.writes = set()
+        #: False while it is blank, half copied, or given up for a resync.
+        self.is_whole = False
 
     @property
     def exists(self):
@@ -61,11 +63,20 @@ class Checks:
         #: By id: the deleted volumes, with the writes from before that, and those that may be gone.
         self.deleted = {}
         self.given_up = set()
+        #: The writes in the kept copies that the operator has erased by their own ids.
+        self.erased = set()
+        #: The writes in the copies that an undelete has passed over. They must not expire.
+        self._spared = set()
+        #: The backings that have been whole, and the volumes that have been served.
+        self._filled = set()
+        self._served = set()
         #: By id: the writes that an undeleted volume must have, and the volumes that it stems from.
         self.inherited = {}
         self.ancestors = {}
         self.entries = {}
         self._horizons = set()
+        #: The nodes that the operator has ever removed, and thereby given up.
+        self._removed = set()
         #: The volumes that may start on one replica, and those with a client.
         self._may_be_degraded, self._used = set(), set()
         #: By replica: since when it has been its volume's only one, beside a free node.
@@ -84,6 +95,13 @@ class Checks:
         """Call it after a fault has destroyed files."""
         self.acknowledged &= self.surviving()
 
+    def observe(self):
+        for replica in self._world.replicas():
+            if replica.is_whole:
+                self._filled.add(replica.settings.backing)
+            if replica.is_primary:
+                self._served.add(replica.settings.entry_id)
+
     def _due(self, volume):
         own = {each for each in self.acknowledged if each.volume == volume}
         return own | (self.inherited.get(volume, set()) & self.acknowledged)
@@ -92,6 +110,8 @@ class Checks:
         order = ORDER.get()
         for key, text in values.items():
             entry = encoding.decode_entry(key.partition("/entries/")[2], text)
+            if isinstance(entry, NodeEntry) and entry.state is NodeState.REMOVED:
+                self._removed.add(entry.name)
             if isinstance(entry, Horizon) and entry not in self._horizons:
                 self._on_horizon(entry)
             if not isinstance(entry, VolumeEntry) or (entry.id, entry.nonce) in self.entries:
@@ -110,6 +130,49 @@ class Checks:
                     self.ancestors[entry.id] |= self._volumes_found(entry.revival)
                 if not order.command.lose_data:
                     self.inherited[entry.id] = self.deleted[entry.origin]
+                self._check_choice(entry, order.command)
+
+    def _check_choice(self, entry, command):
+        """Check that an undelete passes a newer copy over only if the operator has named another.
+
+        Only the wastebaskets of the nodes that count are meant, and only for a deleted volume.
+        """
+        copies = self._kept_files(entry.origin)
+        if (chosen := copies.get(entry.revival.kept_id)) is None:
+            return
+        others = set().union(*(each.writes for each in copies.values() if each.is_whole))
+        passed = (others & self.deleted.get(entry.origin, set())) - chosen.writes
+        is_named = command.node or command.id == f"{entry.revival.kept_id:016x}"
+        self._world.seen["passed over"] += bool(passed)
+        if passed and not is_named:
+            self.fail("newest", f"the undelete of {entry.name} passes over {min(passed)}")
+        self._spared |= passed
+
+    def _kept_files(self, volume):
+        """Return by replica id the files that a volume has had, and that still lie in place."""
+        copies = [each for each in self.entries.values() if each.id == volume]
+        return {
+            replica.id: self._world.file_at(replica.backing)
+            for each in copies
+            for replica in each.named_replicas
+            if os.path.exists(replica.backing) and replica.node not in self._removed
+        }
+
+    def check_success(self, command, reply):
+        """Check that a request has had the effect which `replctl` reports with exit status 0."""
+        self.observe()
+        entry = reply.get("entry")
+        if isinstance(command, orders.ClusterMove) and not command.cancel:
+            for node, backing in entry["backings"].items():
+                if backing not in self._filled:
+                    self.fail("success", f"the move is done, and {node} has never had the data")
+        elif isinstance(command, orders.ClusterCreate | orders.ClusterUndelete):
+            if int(entry["id"], 16) not in self._served:
+                self.fail("success", f"{command.verb} is done, and no node has served the volume")
+        elif isinstance(command, orders.ClusterDelete):
+            is_of_volume = not (command.id or command.former_on)
+            if is_of_volume and int(reply["id"], 16) not in self.deleted:
+                self.fail("success", "delete is done, and the volume has no tombstone")
 
     def _on_horizon(self, horizon):
         """Check that no node that counts has stored a volume as live which this one forgets."""
@@ -139,6 +202,8 @@ class Checks:
         self._world.seen["made alone"] += 1
         self._makers.add(replica.record.node_id)
         volume, first = replica.settings.entry_id, self._copies_of(replica)[0].nodes[0]
+        if self._copies_of(replica)[-1].restored_backup:
+            return
         if volume not in self._may_be_degraded or replica.node.name != first:
             self.fail("created-once", f"{replica} makes the data without an order for that")
         if volume in self._used:
@@ -181,7 +246,11 @@ class Checks:
     def _on_tombstone(self, entry, order):
         verb = order and order.command.verb
         if entry.deletion.is_purged and verb == "delete":
-            self.given_up.add(entry.id)
+            # An id that the operator has found among the deleted volumes means no live one.
+            if entry.id in self.deleted or not order.command.id:
+                self.given_up.add(entry.id)
+            else:
+                self.fail("confirmed", f"the id of a kept copy has erased the live {entry.name}")
         if entry.id in self.deleted:
             return
         if self._due(entry.id) and not (verb == "delete" and order.command.name == entry.name):
@@ -213,11 +282,16 @@ class Checks:
     def check_kept(self):
         """Check that no acknowledged write is gone without an order that names its volume."""
         for write in sorted(self.acknowledged - self.surviving()):
+            if write in self._spared and not (
+                write in self.erased or write.volume in self.given_up
+            ):
+                self.fail("kept", f"{write} is gone with a copy that an undelete has passed over")
             # An undelete has moved the file, so the write is then the new volume's to lose.
             heirs = [each for each, older in self.ancestors.items() if write.volume in older]
             owners = [e for e in heirs if write in self.inherited.get(e, ())] if heirs else None
             for volume in [write.volume] if owners is None else owners:
-                if volume not in self.given_up and not self._may_expire(volume):
+                is_given_up = volume in self.given_up or write in self.erased
+                if not (is_given_up or self._may_expire(volume)):
                     self.fail("kept", f"{write} is gone, which {volume:x} must have")
             self.acknowledged.discard(write)
 
@@ -228,7 +302,7 @@ class Checks:
     def check_serving(self):
         serving = {}
         for replica in self._world.replicas():
-            if not replica.can_acknowledge:
+            if not replica.can_acknowledge or replica.is_restoring:
                 continue
             volume, writes = replica.settings.entry_id, replica.file.writes
             if other := serving.get(volume):

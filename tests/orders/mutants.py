@@ -6,9 +6,21 @@ Each mutant yields (owner, name, value), and names the rules of which one must b
 import contextlib
 from dataclasses import replace
 
-from repl.cluster.catalogue import answers, degraded, forgetting, keys, orders, rebuilding
+from repl.cluster.catalogue import (
+    answers,
+    degraded,
+    effects,
+    forgetting,
+    kept_copies,
+    keys,
+    orders,
+    rebuilding,
+    recovery,
+)
 from repl.cluster.catalogue.entries import Catalogue, Trouble
-from repl.cluster.catalogue.wastebasket import HealthProof
+from repl.cluster.catalogue.wastebasket import HealthProof, Worth
+from repl.core.model.lineage import FIRST_LINE
+from repl.core.model.placement import Placement
 from repl.node.supervisor.catalogue import duties, removal, reporting
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.catalogue.watch import Watch
@@ -142,7 +154,51 @@ def second_waits_for_its_node(_world):
     yield rebuilding, "_find_second", lambda *_arguments: None
 
 
+def copies_are_ranked_by_their_label(_world):
+    """An undelete prefers an `older` copy to an `unknown` one, and looks at no lineage."""
+
+    def rank(copy):
+        return list(Worth).index(copy.kept.worth), -copy.kept.counter
+
+    yield kept_copies, "ranked", lambda copies: sorted(copies, key=rank)
+    yield kept_copies, "covers", lambda _one, _other: True
+
+
+def purge_takes_any_id(_world):
+    """The id in a row of the wastebasket erases the live volume."""
+    yield orders, "require_purgeable", lambda _view, _volume: None
+
+
+def adoption_continues_the_backups(_world):
+    """A blank volume backs up into the fork that has the data."""
+    yield Placement, "first_line", lambda _placement, _generation_id: FIRST_LINE
+
+
+def advice_knows_only_the_pair(_world):
+    """For a volume that no node serves, `list` shows one replica's own step."""
+    yield recovery, "advise", lambda _view, _volume: None
+
+
+def silence_ends_a_move(_world):
+    """A node that is down counts as one that has got its data."""
+    of_filling = effects._of_filling
+
+    def if_up(view, volume, replica):
+        return of_filling(view, volume, replica) if view.is_up(replica.node) else ()
+
+    yield effects, "_of_filling", if_up
+
+
+#: Those that are hunted on bad days.
+OF_BAD_DAYS = {
+    copies_are_ranked_by_their_label: {"newest"},
+    purge_takes_any_id: {"confirmed"},
+    adoption_continues_the_backups: {"backups"},
+    advice_knows_only_the_pair: {"advice-ends", "newest"},
+    silence_ends_a_move: {"success"},
+}
 MUTANTS = {
+    **OF_BAD_DAYS,
     undo_trusts_the_flag: {"ordered"},
     adoption_asks_no_node: {"one-primary", "current", "kept"},
     tombstone_comes_first: {"in-use"},

@@ -25,6 +25,7 @@ listen = "127.0.0.1:{port}", insecure = true }}
 nbd = {{ socket = "{folder}/nbd.sock" }}
 failover = {{ engine = "etcd", endpoints = {voters} }}
 cluster = {{ backings = {disks}, replace_after = {replace_s}, keep_deleted = {keep_s} }}
+stores = {{ far = {{ url = "{folder}/never opened" }} }}
 """
 
 
@@ -102,6 +103,15 @@ class Node:
         shutil.rmtree(self.disk)
         self.disk.mkdir()
 
+    def lose_files(self, *, keeps_marks):
+        for path in (each for disk in self.disks for each in disk.iterdir()):
+            if not (keeps_marks and path.name == disk_marks.MARK_NAME):
+                path.unlink()
+
+    @property
+    def is_unmounted(self):
+        return (self.folder / "away").exists()
+
     def unmount_disk(self):
         if not (away := self.folder / "away").exists():
             self.disk.rename(away)
@@ -152,6 +162,7 @@ class Node:
             "entry_id": f"{settings.entry_id:016x}",
             "is_creating": settings.is_creating,
             "health": {"level": level, "sentence": level},
+            "findings": [{"level": level, "next": status["next"]}],
         }
         return self.member.with_advice(status)
 

@@ -14,6 +14,7 @@ from dataclasses import replace
 
 from repl.api import commands
 from repl.api.placeholders import closed_volume, unknown_volume
+from repl.api.standby import snapshot_name
 from repl.core.handshake import decision, hello
 from repl.core.handshake.decision import Action
 from repl.core.model import lineage
@@ -117,6 +118,8 @@ class Replica:
         #: The replica with which it is in sync, and the resync to it as (source, end).
         self.link = self.resync = None
         self._alone_s = time.monotonic()
+        #: The id of the backup that was restored onto it.
+        self._restored = ""
         self._open(open_replica)
 
     def __repr__(self):
@@ -198,15 +201,29 @@ class Replica:
             placement=Placement(self.settings.may_create, self.settings.volume_id),
         )
 
+    @property
+    def is_whole(self):
+        return self.record is not None and not (self.record.fresh or self.record.inconsistent)
+
+    def _line_of(self, generation_id, origin):
+        """Return the fork of the backups that a new generation belongs to."""
+        if self.record.fresh:
+            placement = Placement(self.settings.may_create, self.settings.volume_id)
+            return placement.first_line(generation_id)
+        line = self.record.generation.line
+        return line.forked(generation_id) if origin in lineage.FORCED_ORIGINS else line
+
     def _new_generation(self, *others, origin=Origin.PROMOTED):
         me, record = self.record.node_id, self.record
         members = tuple(sorted([me, *(each.record.node_id for each in others)]))
         counter = record.generation.counter + 1 if record.lineage else 1
         new = Generation(counter, random_id(), me, members, False, origin, 0)
+        new = replace(new, line=self._line_of(new.id, origin))
         volume_id = record.volume_id or self.settings.volume_id or random_id()
         entries = lineage.extend(record.lineage, new, ())
         for each in (self, *others):
             each._commit(each.record.join(volume_id, entries, released=False))
+            each.file.is_whole = True
         for each in others:
             self._unlink()
             self.link, each.link, each.resync = each, self, None
@@ -241,8 +258,7 @@ class Replica:
         peer, now_s = self._reach(self.peer_name), time.monotonic()
         if self.link is not peer:
             self._unlink()
-        is_whole = not (self.record.fresh or self.record.inconsistent)
-        if is_whole and self.link is None and now_s - self._alone_s > TAKEOVER_S:
+        if self.is_whole and self.link is None and now_s - self._alone_s > TAKEOVER_S:
             is_foreign = self.settings.volume_id not in (0, self.record.volume_id)
             is_due = not (self.is_primary and self.record.alone)
             if is_due and not is_foreign and self._may_continue():
@@ -279,6 +295,7 @@ class Replica:
             record = replace(target.record, known_zeroes=False)
             target._commit(replace(record, inconsistent=True, source_generation=source))
             target.file.writes = {each for each in self.file.writes if each.number % 2}
+            target.file.is_whole = False
         return time.monotonic() >= target.resync[1]
 
     def _move(self):
@@ -305,7 +322,39 @@ class Replica:
         for each in filter(None, (self, self.link)):
             each.file.writes.add(write)
 
+    @property
+    def is_restoring(self):
+        """Whether it is blank on purpose, and admits no client until it has a backup's data."""
+        entry = self.node.member and self.node.member.copy.catalogue.named(self.name)
+        return self.settings.is_creating and bool(entry and entry.restored_backup)
+
+    def restore(self, backup_id, writes):
+        self._restored = backup_id
+        for each in filter(None, (self, self.link)):
+            each.file.writes = set(writes)
+
     # What the supervisor sees.
+
+    @property
+    def _promotion_refusal(self):
+        if self._is_promotable:
+            return ""
+        if not self.is_whole:
+            return "PROMOTE_FRESH" if self.record.fresh else "PROMOTE_INCONSISTENT"
+        is_foreign = self.settings.volume_id not in (0, self.record.volume_id)
+        return "PROMOTE_FOREIGN" if is_foreign else "PROMOTE_NO_EVIDENCE"
+
+    def _own_advice(self, other):
+        """Return the step that the core gives, which knows only of the pair."""
+        if other is not None or self.is_primary:
+            return ""
+        if self.record.fresh:
+            adopt = f"replctl volume adopt {self.name}"
+            return f"{adopt} --discard, then: {adopt}" if self.record.inconsistent else adopt
+        if self._promotion_refusal != "PROMOTE_NO_EVIDENCE":
+            return ""
+        peer = self.peer_name
+        return f"bring back {peer}   If it is dead:  replctl promote {self.name} --peer-dead {peer}"
 
     def last_volume(self):
         settings, record = self.settings, self.record
@@ -321,22 +370,21 @@ class Replica:
             peer["role"] = "primary" if self.link.is_primary else "secondary"
         state = "done" if self._is_swapped else "copying"
         state = "cancelled" if settings.is_move_cancelled and not self._is_swapped else state
-        is_usable = not (record.fresh or record.inconsistent)
-        adopt = f"replctl volume adopt {self.name}"
-        advice = f"{adopt} --discard, then: {adopt}" if record.inconsistent else adopt
+        promotable = {"ok": self._is_promotable, "code": self._promotion_refusal}
         services = self.services
         return status | {
             "role": "primary" if self.is_primary else "secondary",
             "serving": self.is_primary,
             "alone": {"for_s": 1} if self.is_primary and not self.can_acknowledge else None,
-            "disk_state": "up-to-date" if is_usable else "inconsistent",
+            "disk_state": "up-to-date" if self.is_whole else "inconsistent",
             "volume_id": f"{record.volume_id:016x}" if record.volume_id else "",
             "lineage": [f"{each.id:016x}" for each in record.lineage],
             "is_forced": is_forced(record),
             "is_solitary": is_solitary(record),
-            "promotable": status["promotable"] | {"ok": self._is_promotable},
+            "promotable": status["promotable"] | promotable,
+            "generation": {"counter": record.generation.counter if record.lineage else 0, "id": ""},
             "move": {"to": settings.newcomer, "state": state} if settings.newcomer else None,
-            "next": advice if record.fresh and other is None else "",
+            "next": self._own_advice(other),
             "services": {
                 "state": services.state,
                 "entries": [{"service": e.name, "state": services.state} for e in settings.start],
@@ -359,13 +407,30 @@ class Replica:
             raise self.problem
         if isinstance(command, commands.SnapshotList):
             summary, volume_id = {"used_bytes": 0}, f"{self.record.volume_id:016x}"
-            return {"volume_id": volume_id, "snapshots": [], "summary": summary}
+            return {"volume_id": volume_id, "snapshots": self._snapshots(), "summary": summary}
         assert isinstance(command, commands.Promote), command
+        if not self.is_primary and (command.peer_dead or command.lose_data):
+            self._force(command)
         if not self.is_primary:
             if not self._is_promotable:
                 raise Refused("It cannot be promoted.")
             self._promote()
         return {}
+
+    def _snapshots(self):
+        """Return the snapshot that a restore leaves while its volume is being created."""
+        if not (self._restored and self.settings.is_creating):
+            return []
+        return [{"id": "1", "name": snapshot_name(self._restored), "kind": "restored", "nodes": []}]
+
+    def _force(self, command):
+        if not self.is_whole:
+            raise Refused("It is no whole image.", code=self._promotion_refusal)
+        if command.peer_dead and self._reach(self.peer_name) is not None:
+            raise Refused("Its peer is not dead.", code="PEER_IS_CONNECTED")
+        self.world.grants[self.record.generation.id] = self.record.node_id
+        self._new_generation(origin=Origin.DATA_LOST if command.lose_data else Origin.PEER_DEAD)
+        self.primary_s = time.monotonic()
 
     async def switch(self):
         if not (self.is_primary and self.link):
@@ -397,6 +462,8 @@ class Replica:
             if error := self.problem:
                 self._open(open_replica)
                 raise error
+        if command.discard:
+            self.file.is_whole = False
         if command.is_blank:
             self.world.checks.on_made_alone(self)
         if not command.discard:

@@ -2,9 +2,10 @@
 
 import pytest
 
+from tests.orders.bad_day import BadDay
 from tests.orders.checks import Violation
-from tests.orders.mutants import MUTANTS
-from tests.orders.world import simulate
+from tests.orders.mutants import MUTANTS, OF_BAD_DAYS
+from tests.orders.world import World, simulate
 
 #: Where the hunt for each mutant begins. It goes on from there if the code has changed.
 FIRST_SEEDS = {
@@ -26,8 +27,8 @@ FIRST_SEEDS = {
 HUNTED_MAX = 150
 
 
-def assert_passes(seed):
-    world = simulate(seed)
+def assert_passes(seed, kind=World):
+    world = simulate(seed, kind=kind)
     assert world.failure is None, (
         f"python -m tests.orders --seeds {seed} --trace: {world.failure!r}"
     )
@@ -41,6 +42,13 @@ def test_no_order_destroys_data(seed):
     assert_passes(seed)
 
 
+@pytest.mark.parametrize(
+    "seed", [*range(1, 6), *(pytest.param(each, marks=pytest.mark.slow) for each in range(6, 150))]
+)
+def test_the_advice_leads_to_the_newest_data_that_is_left(seed):
+    assert_passes(seed, BadDay)
+
+
 def test_a_seed_repeats_its_run():
     assert simulate(7).trace == simulate(7).trace != []
 
@@ -50,5 +58,6 @@ def test_a_seed_repeats_its_run():
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda each: each.__name__)
 def test_a_fix_that_is_taken_out_is_noticed(mutant):
     first = FIRST_SEEDS.get(mutant.__name__, 1)
-    failures = (simulate(seed, mutant).failure for seed in range(first, first + HUNTED_MAX))
+    kind = BadDay if mutant in OF_BAD_DAYS else World
+    failures = (simulate(seed, mutant, kind).failure for seed in range(first, first + HUNTED_MAX))
     assert any(isinstance(each, Violation) and each.rule in MUTANTS[mutant] for each in failures)

@@ -78,9 +78,10 @@ class World:
         self.checks.excuse_losses()
         self.wiped_since |= {entry_id for entry_id, _nonce in self.checks.entries}
 
-    def _tick(self):
+    def tick(self):
         for replica in self.replicas():
             replica.tick()
+        self.checks.observe()
         self.checks.check_kept()
         self.checks.check_serving()
         self.checks.check_second()
@@ -94,14 +95,16 @@ class World:
                 self.checks.acknowledged.add(write)
                 self.seen["write"] += 1
 
+    def boot_nodes(self, count):
+        self.nodes = {name: Node(self, name, 7000 + at) for at, name in enumerate(NODES[:count])}
+        for node in self.nodes.values():
+            node.boot()
+
     async def run(self):
-        names = NODES[: self.dice.randint(4, 5)]
-        self.nodes = {name: Node(self, name, 7000 + at) for at, name in enumerate(names)}
+        self.boot_nodes(self.dice.randint(4, 5))
         operator = Operator(self)
         self.faults = faults = Faults(self, operator.react)
         order_rate, fault_rate = self.dice.choice([0.08, 0.2]), self.dice.choice([0.012, 0.03])
-        for node in self.nodes.values():
-            node.boot()
         await asyncio.sleep(3)
         operator.start()
         for tick in range(int((STORM_S + CALM_S) / TICK_S)):
@@ -110,7 +113,7 @@ class World:
                 operator.act()
             if not self.is_calm and self.dice.random() < fault_rate:
                 faults.act()
-            self._tick()
+            self.tick()
             if self.failure:
                 return
             await asyncio.sleep(TICK_S)
@@ -123,7 +126,7 @@ class World:
             if self._loop.time() > until_s:
                 self.checks.fail(*found)
             for _tick in range(10):
-                self._tick()
+                self.tick()
                 await asyncio.sleep(TICK_S)
 
     async def end(self):
@@ -173,12 +176,12 @@ class World:
         yield disks, "usable_space", lambda path, _state_dir: (1 + path.endswith("other"), 1 << 30)
 
 
-def simulate(seed, mutant=lambda _world: ()):
+def simulate(seed, mutant=lambda _world: (), kind=World):
     """Run one seed, and return its world. `mutant` yields further stand-ins."""
     loop = runtime.VirtualLoop()
     with tempfile.TemporaryDirectory(prefix="repl-") as folder, contextlib.ExitStack() as stack:
         stack.callback(loop.close)
-        world = World(seed, Path(folder), loop)
+        world = kind(seed, Path(folder), loop)
         stack.enter_context(runtime.virtual(loop, world.dice))
         for owner, name, value in (*world.stand_ins(), *mutant(world)):
             stack.enter_context(mock.patch.object(owner, name, value))
