@@ -168,18 +168,19 @@ def _promote(
     name = volume.name
     report = best.report
     others = [each for each in found if each is not best]
+    other_copies = _other_copies(view, volume)
     if (stranded := _stranded(view, volume)) is not None:
-        return Advice(State.REPLICA, stranded.why, (Step(stranded.next), *_salvage(view, volume)))
+        return Advice(State.REPLICA, stranded.why, (Step(stranded.next), *other_copies))
     if report.is_promotable:
         return Advice(State.REPLICA, why, (Step("", f"replctl promote {name}", best.node),))
     if not (option := _option_to_force(best, others)):
         why = f"no node serves it: {report.sentence}".rstrip(": ")
-        return Advice(State.REPLICA, why, (_own_step(best), *_salvage(view, volume)), best.node)
+        return Advice(State.REPLICA, why, (_own_step(best), *other_copies), best.node)
     rivals = [each for each in others if not each.condition.is_gone]
     force = Step(_giving_up(rivals, others), f"replctl promote {name} {option}", best.node)
     steps = [*(_bring_back(each) for each in rivals), force]
     steps += [_adopt_step(view, volume, e, found) for e in _having(rivals, Condition.NO_METADATA)]
-    return Advice(State.REPLICA, why, (*steps, *_salvage(view, volume)))
+    return Advice(State.REPLICA, why, (*steps, *other_copies))
 
 
 def _stranded(view: ClusterView, volume: VolumeEntry) -> Trouble | None:
@@ -206,6 +207,15 @@ def _option_to_force(best: Survivor, others: list[Survivor]) -> str:
     return f"--peer-dead {report.peer}"
 
 
+def _other_copies(view: ClusterView, volume: VolumeEntry) -> list[Step]:
+    """Return the steps to the copies that a forced replica passes over. They stay as they are."""
+    steps = _salvage(view, volume)
+    if store := _store_of(volume):
+        words = "a backup may have writes that a forced replica lacks, and can still be restored"
+        steps.insert(0, Step(words, f"replctl backup list {shlex.quote(store)}"))
+    return steps
+
+
 def _giving_up(rivals: list[Survivor], others: list[Survivor]) -> str:
     """Return the words before a command that passes over the other replicas."""
     if not rivals:
@@ -227,7 +237,7 @@ def _adopt(
         if each.condition not in (Condition.NO_METADATA, Condition.HALF_COPIED)
     ]
     adoptions = [_adopt_step(view, volume, each, found) for each in nameless]
-    return (*awaited, *adoptions, *_salvage(view, volume))
+    return (*awaited, *adoptions, *_other_copies(view, volume))
 
 
 def _adopt_step(
@@ -251,7 +261,7 @@ def _accept_half_copied(view: ClusterView, volume: VolumeEntry, best: Survivor) 
     promote = f"replctl promote {name} --lose-data {name} --accept-half-copied"
     accept = Step("accept that writes are lost and files may be damaged", promote, best.node)
     words = "or, to use an older copy or a backup, first erase this last replica"
-    return (accept, Step(words, _discard(volume), best.node), *_salvage(view, volume))
+    return (accept, Step(words, _discard(volume), best.node), *_other_copies(view, volume))
 
 
 # A replica may still have data.
@@ -291,7 +301,9 @@ def _return_or_give_up(volume: VolumeEntry, survivor: Survivor) -> list[Step]:
 
 
 def _remove(node: str) -> Step:
-    return Step(f"if {node} is lost for good, give up its data", f"replctl node remove {node}")
+    # The command would wait in vain for the rebuild of a volume that no node serves.
+    command = f"replctl node remove {node} --background"
+    return Step(f"if {node} is lost for good, give up its data", command)
 
 
 def _discard(volume: VolumeEntry) -> str:
@@ -302,7 +314,7 @@ def _discard(volume: VolumeEntry) -> str:
 
 
 def _kept(view: ClusterView, volume: VolumeEntry) -> list[tuple[str, Kept]]:
-    """Return the wastebaskets' copies that may be of this volume, the last one to arrive first.
+    """Return the wastebaskets' copies that may be of this volume, the newest first.
 
     A file that no metadata describes has only its name, and its own id in place of a volume's.
     """
@@ -312,12 +324,12 @@ def _kept(view: ClusterView, volume: VolumeEntry) -> list[tuple[str, Kept]]:
         if kept.name == volume.name and kept.entry_id in (volume.id, kept.id)
         if not survivors.is_kept_gone(view, node, kept)
     ]
-    return sorted(found, key=lambda each: -each[1].since_s)
+    return sorted(found, key=lambda each: (-each[1].counter, -each[1].since_s))
 
 
-def _undelete(volume: VolumeEntry, kept: Kept, new_name: str = "") -> str:
-    """Return the command that brings back a copy. With the volume's id, it takes the newest one."""
-    command = f"replctl undelete {volume.name} --id {kept.entry_id:016x}"
+def _undelete(volume: VolumeEntry, wanted_id: int, new_name: str = "") -> str:
+    """Return the command that brings back one copy, or with a volume's id its newest copy."""
+    command = f"replctl undelete {volume.name} --id {wanted_id:016x}"
     if new_name:
         command += f" --as {new_name}"
     return f"{command} --lose-data"
@@ -328,7 +340,7 @@ def _salvage(view: ClusterView, volume: VolumeEntry) -> list[Step]:
     for node, kept in _kept(view, volume):
         if view.is_up(node) and kept.worth.is_usable:
             words = f"or save what the former replica on {node} has, without the later writes"
-            return [Step(words, _undelete(volume, kept, "NAME"))]
+            return [Step(words, _undelete(volume, kept.entry_id, "NAME"))]
     return []
 
 
@@ -337,7 +349,7 @@ def _use_kept(view: ClusterView, volume: VolumeEntry, kept: list[tuple[str, Kept
     node, last = kept[0]
     until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(last.since_s))
     copy = f"the former replica on {node}, which has no writes after {until}"
-    replace = f"{_delete(volume)} && {_undelete(volume, last)}"
+    replace = f"{_delete(volume)} && {_undelete(volume, last.id)}"
     if last.entry_id != volume.id:
         copy += f", and may be of an earlier volume named {volume.name}"
     has_rival = bool(_store_of(volume)) or len({each.entry_id for _node, each in kept}) > 1
@@ -348,7 +360,7 @@ def _use_kept(view: ClusterView, volume: VolumeEntry, kept: list[tuple[str, Kept
     new_name = next(each for each in names if view.catalogue.named(each) is None)
     keep = f"{rival} may be newer than {copy}, so first save that replica as a volume"
     use = f"or use that replica as {volume.name}, and give up any later writes that {rival} has"
-    return [Step(keep, _undelete(volume, last, new_name)), Step(use, replace)]
+    return [Step(keep, _undelete(volume, last.id, new_name)), Step(use, replace)]
 
 
 def _store_of(volume: VolumeEntry) -> str:

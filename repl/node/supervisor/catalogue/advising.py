@@ -24,9 +24,10 @@ _GUESSES: Final = (
 def in_status(status: VolumeStatus, advice: Advice, node: str) -> VolumeStatus:
     """Return the status of the replica on `node`, with the advice as its next step."""
     status = status | {"recovery": cast(RecoveryStatus, advice.to_json())}
-    if advice.quoted_node == node:
-        return status
     step = advice.next
+    if advice.quoted_node == node:  # its report has only a short form of its own step
+        own = status["next"] or status["promotable"]["next"]
+        return status | {"next": "   ".join(filter(None, [own, *map(str, advice.steps[1:])]))}
     if (problem := status["problem"]) is not None:
         if problem["code"] == "VOLUME_STOPPED":
             return status
