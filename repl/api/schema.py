@@ -13,6 +13,7 @@ while a volume is not open.
 
 from typing import Annotated, NotRequired, TypedDict, TypeVar
 
+from repl.messages.expiry import ExpiryStatus
 from repl.system.typed_json import LENIENT, IfMissing
 
 UNKNOWN = "unknown"
@@ -380,6 +381,9 @@ class BackupStatus(TypedDict):
     ]
     damaged: NotRequired[Annotated[ProblemStatus | None, "Set while a backup is damaged."]]
     notice: NotRequired[Annotated[str, "What else the last check has to tell; may be empty."]]
+    expiring: NotRequired[
+        Annotated[list[ExpiryStatus], "What a weakened `keep` will delete, the earliest first."]
+    ]
 
 
 class SnapshotEntry(TypedDict):

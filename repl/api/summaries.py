@@ -33,6 +33,7 @@ def lines(volume: VolumeStatus) -> list[Line]:
         "Snapshot": snapshots.line(volume),
         "Rollback": snapshots.rollback_line(volume),
         "Backup": backups.line(volume),
+        "Expiring": backups.expiry_line(volume),
         "Notice": backups.notice_line(volume),
         "Standby": backups.standby_line(volume),
         "Undo": disks.undo_line(volume),

@@ -319,7 +319,7 @@ def test_both_nodes_count_the_day_down(wait):
     alpha.on_expiring([group(GRACE_S)])
     beta.on_report(alpha.report())
     wait(HOUR_S)
-    assert alpha.findings()["expiring"] == beta.findings()["expiring"] == [group(23 * HOUR_S)]
+    assert alpha.status()["expiring"] == beta.status()["expiring"] == [group(23 * HOUR_S)]
 
 
 def test_findings_of_a_peer_of_0_4_do_not_hide_the_waiting_backups(wait):
@@ -331,7 +331,7 @@ def test_findings_of_a_peer_of_0_4_do_not_hide_the_waiting_backups(wait):
     report = beta.report()
     del report["findings"]["expiring"]
     alpha.on_report(report)
-    assert alpha.findings()["expiring"] == [group(GRACE_S)]
+    assert alpha.status()["expiring"] == [group(GRACE_S)]
 
 
 @pytest.mark.parametrize(
@@ -356,7 +356,7 @@ def test_the_longest_report_fits_into_a_notice_and_counts_every_backup(changes):
     alpha.on_checked(BackupChecked(damaged=",".join([backup_id] * 9), notice="x" * 9000))
     alpha.set_failure({"code": "BACKUP_INTERRUPTED", "why": "x" * 600, "next": "x" * 600})
     alpha.on_expiring([group(GRACE_S, 999, keep_text(dict.fromkeys(KEEP_RULES, 10**18)))] * changes)
-    assert sum(each["count"] for each in alpha.findings()["expiring"]) == 999 * changes
+    assert sum(each["count"] for each in alpha.status()["expiring"]) == 999 * changes
     for_envelope_and_progress = 350
     length = len(json.dumps(alpha.report(keep_token="0" * 8)))
     assert length + for_envelope_and_progress <= NOTICE_CHARACTERS_MAX

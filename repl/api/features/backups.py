@@ -10,6 +10,7 @@ from repl.api.remarks import ago
 from repl.api.schema import ProblemStatus, VolumeStatus
 from repl.api.status import is_restoring
 from repl.messages import units
+from repl.messages.expiry import describe_expiry
 
 #: The clocks of two sites may differ by this much.
 _SKEW_S = 300
@@ -62,6 +63,13 @@ def line(volume: VolumeStatus) -> str:
 def notice_line(volume: VolumeStatus) -> str:
     """Return what else the last check of the backups has to tell; "" for nothing."""
     return found.get("notice", "") if (found := volume.get("backup")) else ""
+
+
+def expiry_line(volume: VolumeStatus) -> str:
+    """Return which backups a weaker `keep` will delete, and when; "" for none."""
+    found = volume.get("backup")
+    groups = found.get("expiring", []) if found else []
+    return " ".join(describe_expiry(each, time.time()) for each in groups)
 
 
 def standby_line(volume: VolumeStatus) -> str:

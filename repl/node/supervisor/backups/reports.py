@@ -177,4 +177,5 @@ def status_of(
         "proven_age_s": None if proven_s is None or not has_one else int(proven_s),
         "damaged": damage_of(findings),
         "notice": proof["notice"],
+        "expiring": findings["expiring"] or [],
     }
