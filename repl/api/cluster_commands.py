@@ -50,6 +50,12 @@ class ClusterList(
     """Describe all nodes and volumes. The result is a [ClusterStatus](#clusterstatus)."""
 
 
+class FateList(
+    Command, verb="fates", route="GET /v1/cluster/fates", result="volumes", runs_in=_SUPERVISOR
+):
+    """List the deleted and undeleted volumes that the backup stores are to know of."""
+
+
 class ClusterCreate(
     VolumeOrder,
     verb="create",

@@ -109,6 +109,16 @@ class MarkActivation(Job):
 
 
 @dataclass(frozen=True)
+class MarkDeletions(Job):
+    """Tell a store which volumes the catalogue has deleted or undeleted."""
+
+    task = "mark the deleted volumes"
+    url: str
+    key_file: str | None
+    credentials_file: str | None
+
+
+@dataclass(frozen=True)
 class MakeBackup(Job):
     """Back this node's replica up. With `every_s`, take the schedule's turn in the store."""
 

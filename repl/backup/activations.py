@@ -11,6 +11,7 @@ import dataclasses
 from dataclasses import dataclass
 from typing import Final
 
+from repl.backup.manifest import Manifest
 from repl.backup.store import Store
 
 ACTIVATIONS: Final = "activations"
@@ -28,6 +29,15 @@ class Activation:
     line: str = ""
     #: The backup that the standby held.
     backup: str = ""
+    #: The source's newest backup when the mark was stored. Release 0.4 leaves it empty.
+    newest: str = ""
+
+    def outdates(self, backup: Manifest) -> bool:
+        """Return whether the activated volume may have newer data than a backup of its source.
+
+        Under another name it is a volume of its own, so the source's later backups are current.
+        """
+        return self.displaces(backup.volume) or backup.id <= max(self.backup, self.newest)
 
     def displaces(self, volume: str) -> bool:
         """Return whether it has that volume's name, so that their backups would compete."""

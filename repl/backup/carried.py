@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import dataclass, field
 from typing import Any, Final
 
 from repl.api.client import Client
@@ -18,8 +17,11 @@ from repl.messages.errors import ReplError
 
 _PROGRAMS: Final = ("snapshot_before", "snapshot_after")
 _MOUNT_SECRET: Final = re.compile(r"((?:pass|key|secret)\w*=)[^,]*", re.IGNORECASE)
-#: These run something, take an address, or write into a store. Each group is enabled whole or not.
-_ACTIVE: Final = (("start",), _PROGRAMS, ("backup",))
+#: Like `start`, these run something or write into a store. Each group is enabled whole or not.
+_ACTIVE: Final = (_PROGRAMS, ("backup",))
+#: These wait for the data. A schedule would take snapshots of the blank volume, and a limit could
+#: leave no space for the restore's own snapshot.
+_AFTER_DATA: Final = ("snapshots", "snapshot_size")
 
 
 def of_volume(client: Client, volume: str) -> dict[str, Any]:
@@ -48,31 +50,31 @@ def without_secrets(table: dict[str, Any]) -> dict[str, Any]:
     return kept
 
 
-@dataclass(slots=True)
-class Sorted:
-    """A backup's settings as the words KEY=VALUE of `replctl set`."""
-
-    plain: list[str] = field(default_factory=list)
-    #: The groups that need the operator's consent.
-    active: list[list[str]] = field(default_factory=list)
-    #: Those that lack a secret, and that only the operator can complete.
-    incomplete: list[str] = field(default_factory=list)
+def lacks_secret(value: Any) -> bool:
+    """Return whether only the operator can complete this value."""
+    return REMOVED in _inline(value)
 
 
-def sort(settings: dict[str, Any]) -> Sorted:
-    active = {key for group in _ACTIVE for key in group}
-    found = Sorted([word(key, value) for key, value in settings.items() if key not in active])
-    for group in _ACTIVE:
-        words = [word(key, settings[key]) for key in group if key in settings]
-        if any(REMOVED in each for each in words):
-            found.incomplete += words
-        elif words:
-            found.active.append(words)
-    return found
+def plain(settings: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings that need no consent."""
+    active = {"start", *(key for group in _ACTIVE for key in group)}
+    return {key: value for key, value in settings.items() if key not in active}
 
 
-def word(key: str, value: Any) -> str:
-    return f"{key}={_inline(value)}"
+def at_creation(settings: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings that a volume gets before its data."""
+    return {key: value for key, value in plain(settings).items() if key not in _AFTER_DATA}
+
+
+def active_groups(settings: dict[str, Any]) -> list[list[str]]:
+    """Return the words of the programs and of the schedule, which need the operator's consent."""
+    groups = ([word(key, settings[key]) for key in group if key in settings] for group in _ACTIVE)
+    return [each for each in groups if each]
+
+
+def word(key: str, value: Any, sign: str = "=") -> str:
+    """Return a setting as an argument of `replctl set`."""
+    return f"{key}{sign}{_inline(value)}"
 
 
 def _inline(value: Any) -> str:

@@ -3,14 +3,49 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Final
 
-from repl.backup import lines
+from repl.backup import activations, lines
 from repl.backup.manifest import Manifest
-from repl.backup.store import Damaged, Store
+from repl.backup.store import Damaged, Entry, Store
 from repl.messages.errors import NoSuchThing, Refused, UsageError
 
 LATEST: Final = "latest"
+
+
+class NoLatest(Refused):
+    """No backup is known to have a volume's newest data, so the operator must name one."""
+
+    def __init__(
+        self, what: str, why: str, choices: Sequence[Manifest], first_step: str = "", *, code: str
+    ) -> None:
+        ids = " or ".join(each.id for each in choices)
+        steps = filter(None, [first_step, f"name the backup that you mean by its id: {ids}"])
+        super().__init__(what, why, "\n".join(steps), code=code)
+        #: The backups that can be named, and what the operator should try before that.
+        self.choices = choices
+        self.first_step = first_step
+
+
+@dataclass(frozen=True, slots=True)
+class Unreadable:
+    """A damaged manifest that may be the newest of its fork."""
+
+    damage: Damaged
+    id: str
+    #: The tag of its fork, or "" if the index lacks it.
+    line_tag: str
+
+
+@dataclass(frozen=True, slots=True)
+class Forks:
+    """What the store has under one volume's name."""
+
+    #: The newest readable backup of each fork, newest first.
+    heads: list[Manifest]
+    unreadable: list[Unreadable]
 
 
 def is_latest(text: str) -> bool:
@@ -25,11 +60,18 @@ def named(store: Store, text: str, volume: str | None = None) -> Manifest:
     """
     if not is_latest(text):
         return store.manifest(text)
-    if source := text.rpartition("@")[0]:
-        return latest(store, source)
+    source = text.rpartition("@")[0] or _meant_volume(store, volume)
+    backup = latest(store, source)
+    require_no_activation(store, backup)
+    return backup
+
+
+def _meant_volume(store: Store, volume: str | None) -> str:
     known = volumes(store)
-    if len(known) == 1 or volume in known:
-        return latest(store, known[0] if len(known) == 1 else str(volume))
+    if len(known) == 1:
+        return known[0]
+    if volume is not None and volume in known:
+        return volume
     if not known:
         raise no_backup(store, "any volume")
     why = f"the store has backups of {', '.join(known)}"
@@ -40,35 +82,91 @@ def volumes(store: Store) -> list[str]:
     return sorted({each.volume for each in store.manifests(on_damage=lambda _: None)})
 
 
-def latest(store: Store, volume: str, line: str = "", *, other_than: str | None = None) -> Manifest:
-    """Return the newest backup of a volume, or of one of its lines. Raises ReplError.
+def latest(store: Store, volume: str, line: str = "") -> Manifest:
+    """Return the newest backup of a volume, or of one of its forks. Raises ReplError.
 
-    It is refused if two lines compete, or if a manifest that cannot be read may be that backup.
-    other_than: a volume id whose backups do not count.
+    It is refused if two forks compete, or if a manifest that cannot be read may be that backup.
     """
+    forks = read_forks(store, volume)
+    if not line:
+        return only_one(store, volume, lines.contenders(forks.heads), forks.unreadable)
+    found = [each for each in forks.heads if each.line == line]
+    unreadable = [each for each in forks.unreadable if each.line_tag in ("", store.tag(line))]
+    return only_one(store, f"{volume} in the line {line}", found, unreadable)
+
+
+def read_forks(store: Store, volume: str) -> Forks:
     damages: list[Damaged] = []
     heads = [each[0] for each in lines.by_line(store.manifests(damages.append, volume))]
-    tags = {store.tag(each.line) for each in heads}
-    heads = [each for each in heads if each.volume_id != other_than]
-    found = [each for each in heads if each.line == line] if line else lines.contenders(heads)
-    if len(found) > 1:
-        raise Refused(
-            f"Two lines of {volume} compete, so none is the latest.",
-            "\n".join(map(describe, found)),
-            "name the backup that you mean by its id, or for `backup follow` with --line\n"
-            f"if a line is no longer needed:  replctl backup prune {store.backend.words} "
-            "--delete-line LINE",
-            code="LINES_COMPETE",
-        )
-    known = {each.id for each in store.index(volume) if each.line in tags} if damages else set()
+    entries = {each.id: each for each in store.index(volume)} if damages else {}
+    return forks_of(store, volume, heads, damages, entries)
+
+
+def forks_of(
+    store: Store,
+    volume: str,
+    heads: list[Manifest],
+    damages: list[Damaged],
+    entries: Mapping[str, Entry],
+) -> Forks:
+    """Place the damaged manifests among a volume's forks, by their `entries` in the index."""
+    succeeded = {older for each in heads for older in each.succeeds}
+    newest = {store.tag(each.line): each.id for each in heads}
+    #: By the tag of a fork: its newest backup that is damaged, but that another fork continues.
+    continued: dict[str, str] = {}
+    unreadable = []
     for damage in damages:
-        damaged_id = damage.key.partition("/")[2]
-        # In another line, or in one that is not known, it may compete.
-        if not found or damaged_id > found[0].id or not (line or damaged_id in known):
-            raise damage
+        backup_id = damage.key.partition("/")[2]
+        entry = entries.get(backup_id)
+        if entry is None:
+            unreadable.append(Unreadable(damage, backup_id, ""))
+        elif entry.volume != store.tag(volume) or backup_id < newest.get(entry.line, ""):
+            continue
+        elif backup_id in succeeded:
+            continued[entry.line] = max(backup_id, continued.get(entry.line, ""))
+        else:
+            unreadable.append(Unreadable(damage, backup_id, entry.line))
+    return Forks(
+        [each for each in heads if store.tag(each.line) not in continued],
+        [each for each in unreadable if each.id > continued.get(each.line_tag, "")],
+    )
+
+
+def only_one(
+    store: Store, volume: str, found: list[Manifest], unreadable: list[Unreadable]
+) -> Manifest:
+    """Return the only backup that may have a volume's newest data. Raises ReplError."""
+    if len(found) > 1:
+        what = f"Two forks of {volume} compete, so none is the latest."
+        error = NoLatest(what, "\n".join(map(describe, found)), found, code="LINES_COMPETE")
+        error.next_step += "\nfor `backup follow`, name its fork with --line"
+        raise error
     if not found:
-        raise no_backup(store, f"{volume} in the line {line}" if line else volume)
+        raise unreadable[0].damage if unreadable else no_backup(store, volume)
+    for each in unreadable:
+        # Only release 0.3 leaves a backup out of the index, and it knows no forks.
+        if each.line_tag or each.id > found[0].id:
+            what = f"The latest backup of {volume} is not known."
+            why = f"{each.damage.why}, and may have newer data than any that can be read"
+            raise NoLatest(what, why, found, code="BACKUP_DAMAGED")
     return found[0]
+
+
+def require_no_activation(store: Store, backup: Manifest) -> None:
+    """Raise NoLatest if the store knows that a standby has gone on after this backup."""
+    for each in activations.since(store, backup.root_line).values():
+        if not each.outdates(backup):
+            continue
+        why = "a standby of it was activated, and the record of where is damaged"
+        if each.volume:
+            why = f"a standby of it was activated on {each.node} as {each.volume}"
+        raise NoLatest(
+            f"Backup {backup.id} may not have the newest data of {backup.volume}.",
+            f"{why}. That backup lacks what was written there",
+            [backup],
+            "if that site still exists, back the volume up there first. Only if it is lost:",
+            code="LATEST_SUPERSEDED",
+        )
 
 
 def for_standby(store: Store, volume: str, line: str) -> tuple[Manifest | None, Manifest | None]:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from repl.backup import lines, names, proof
+from repl.backup import descent, lines, names, proof
 from repl.backup.manifest import Manifest, id_after, new_id
 from repl.backup.names import DIGEST_BYTES, ZEROES
 from repl.backup.store import (
@@ -193,10 +193,24 @@ class _Backup:
         fresh_at_s = new.made_at_s
         if old is not None and not self._is_full:
             fresh_at_s = old.fresh_at_s if old.fresh_at_s <= new.made_at_s else 0
-        succeeds = lines.succeeded(new.line, heads, passed)
+        # A replica that was built after a restore lacks its bookmark.
+        restored = list(self._store.manifests_of(descent.restored_ids(self._store, new.line)))
+        succeeds = lines.succeeded(new.line, heads, passed + restored)
+        own = [each for each in heads if each.line == new.line]
+        succeeds += self._renamed_ancestors(passed + restored + own)
         self._new = dataclasses.replace(
             new, succeeds=succeeds, fresh_at_s=fresh_at_s, compared_at_s=new.made_at_s
         )
+
+    def _renamed_ancestors(self, ancestors: list[Manifest]) -> list[str]:
+        """Return the ids of those ancestors, and of theirs, that have another volume's name.
+
+        After an undelete under a new name, `restore --all` gives the volume such a backup.
+        """
+        ids = {older for each in ancestors for older in (each.id, *each.succeeds)}
+        ids -= {each.id for each in self._entries}
+        found = self._store.manifests_of(sorted(ids))
+        return [each.id for each in found if each.volume != self._new.volume]
 
     def _want_share(self, wanted: bytearray, base: Manifest, percent: float) -> None:
         """Add the slices that are due to be compared with the snapshot."""

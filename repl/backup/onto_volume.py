@@ -13,9 +13,12 @@ from repl.api.schema import StandbyStatus, VolumeStatus
 from repl.api.standby import SALVAGED_STEM, snapshot_name
 from repl.api.status import read_volume
 from repl.attach.client.extents import data_extents
+from repl.backup import descent
 from repl.backup.apply import Applied, Target, apply
 from repl.backup.manifest import Manifest
 from repl.backup.observer import Observer
+from repl.backup.restore import lost_ranges
+from repl.backup.snapshot import line_of
 from repl.backup.standby import tidy
 from repl.backup.store import Store
 from repl.messages.errors import Refused, from_json
@@ -80,6 +83,10 @@ def apply_onto(
     tidy(
         target, after, (done.undo, *map(snapshot_name, (manifest.id, SALVAGED_STEM + manifest.id)))
     )
+    if after is None and not lost_ranges(store, manifest):
+        line = line_of(target.client, target.volume)["id"]
+        if line != manifest.line:
+            descent.note_restored(store, line, manifest.id)
     return done
 
 

@@ -5,7 +5,7 @@ A volume's snapshots tell how far an earlier run has come:
 - It is blank, or has a blank `before-restore` snapshot: the restore has not been seen to end.
 - It has the bookmark of a restore, and no such snapshot: the data is there.
 
-A replica that has moved lacks that bookmark. So the store also gets a note under the volume's id.
+A replica that has moved lacks that bookmark. So the store keeps a record too (`descent.py`).
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import Any, Final
 
 from repl.api import cluster_commands as commands
@@ -22,70 +21,55 @@ from repl.api.client import Client
 from repl.api.commands import SnapshotDelete, SnapshotList
 from repl.api.standby import RESTORED_STEM, SALVAGED_STEM
 from repl.attach.client.extents import data_extents
-from repl.backup import carried, choosing, lines, onto_volume
+from repl.backup import carried, choosing, descent, lost_volume, onto_volume
 from repl.backup.apply import Target, has_data
+from repl.backup.inventory import Inventory
 from repl.backup.manifest import ID_PATTERN, Manifest
 from repl.backup.observer import Observer
 from repl.backup.restore import lost_ranges
+from repl.backup.restore_settings import SettingsRestore
+from repl.backup.snapshot import line_of
 from repl.backup.standby import make_room
 from repl.backup.store import Damaged, Store
-from repl.messages.errors import DaemonUnreachable, NoSuchThing, Refused, ReplError, UsageError
+from repl.backup.volume_restore import VolumeRestore
+from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
 
 #: Who may connect. It applies before the data is there.
 _GUARD: Final = "clients"
 _UNDO_STEM: Final = "before-restore-"
-RESTORES: Final = "restores"
-
-
-@dataclass(slots=True)
-class VolumeRestore:
-    """One volume's part of the run."""
-
-    name: str
-    backup: Manifest | None = None
-    is_restored_now: bool = False
-    is_salvaged: bool = False
-    has_pvc: bool = False
-    lost: list[dict[str, int]] = field(default_factory=list)
-    #: The settings that wait for consent, and the words KEY=VALUE of those that it has not got.
-    offered: list[list[str]] = field(default_factory=list)
-    off: list[str] = field(default_factory=list)
-    notes: list[str] = field(default_factory=list)
-    error: ReplError | None = None
-
-    def to_json(self) -> dict[str, Any]:
-        return {
-            "volume": self.name,
-            "id": self.backup and self.backup.id,
-            "changed": self.is_restored_now,
-            "salvaged": self.is_salvaged,
-            "lost": self.lost,
-            "off": self.off,
-            "notes": self.notes,
-            "error": self.error and self.error.to_json(),
-        }
+#: The codes with which a cluster refuses a new volume's settings.
+_SETTINGS_CODES: Final = ("USAGE", "SETTING_REFUSED", "VOLUME_EXISTS")
 
 
 def volumes_to_restore(
-    store: Store, ids: tuple[str, ...]
-) -> tuple[list[VolumeRestore], list[Damaged]]:
-    """Return the store's volumes, and the unreadable manifests that may be of further ones.
+    store: Store, inventory: Inventory, words: tuple[str, ...]
+) -> list[VolumeRestore]:
+    """Return the volumes that were running, and those that `words` name. Raises ReplError.
 
-    Each of `ids` takes the place of its volume's latest backup. Raises ReplError.
+    A word is a backup's id, which takes the place of its volume's latest, or a volume's name.
     """
-    chosen = [choosing.named(store, each) for each in ids]
-    if len({each.volume for each in chosen}) < len(chosen):
-        why = "two of the backups are of one volume"
-        raise UsageError("Nothing is restored.", why, f"replctl backup list {store.backend.words}")
-    damages: list[Damaged] = []
-    names = sorted({each.volume for each in store.manifests(damages.append)})
-    tags = set(map(store.tag, names))
-    placed = {each.id for each in store.index() if each.volume in tags} if damages else set()
-    nameless = [each for each in damages if each.key.partition("/")[2] not in placed]
-    if not names:
-        raise nameless[0] if nameless else choosing.no_backup(store, "any volume")
-    volumes = [VolumeRestore(n, next((b for b in chosen if b.volume == n), None)) for n in names]
-    return volumes, nameless
+    running = inventory.census.running
+    volumes = {name: VolumeRestore(name, candidates=heads) for name, heads in running.items()}
+    for word in words:
+        if word in running:
+            continue
+        is_name = not (ID_PATTERN.fullmatch(word) or choosing.is_latest(word))
+        backup = choosing.named(store, f"{word}@{choosing.LATEST}" if is_name else word)
+        name = backup.volume if is_name else inventory.name_for(backup)
+        volume = volumes.setdefault(name, VolumeRestore(name))
+        if volume.backup is not None:
+            why = "two of the backups are of one volume"
+            step = f"replctl backup list {store.backend.words}"
+            raise UsageError("Nothing is restored.", why, step)
+        volume.backup = backup
+    if not volumes and inventory.is_empty:
+        raise next(iter(inventory.nameless), choosing.no_backup(store, "any volume"))
+    return [volumes[name] for name in sorted(volumes)]
+
+
+def command_for(store: Store, backup: Manifest) -> str:
+    """Return the command that restores all volumes, and this backup in place of the latest."""
+    return f"replctl backup restore --all {store.backend.words} {backup.id}"
 
 
 class ClusterRestore:
@@ -98,6 +82,7 @@ class ClusterRestore:
         self._store = store
         self._observer = observer
         self._announce = announce
+        self.settings = SettingsRestore(client, observer)
         try:
             self._node: str = orders.request(client, commands.ClusterList())["node"]
         except ReplError as error:
@@ -109,6 +94,7 @@ class ClusterRestore:
             raise
         #: The volumes that this run has found restored with a replica here.
         self._movable: list[str] = []
+        self.inventory = Inventory(store)
 
     def _order(
         self, kind: type[commands.OrderCommand], name: str, timeout_s: float | None, **more: Any
@@ -124,60 +110,89 @@ class ClusterRestore:
         """Give a volume its data and its plain settings. Raises ReplError."""
         try:
             self._bring_back(volume)
+        except choosing.NoLatest as error:
+            steps = [f"to take {it.id}:  {command_for(self._store, it)}" for it in error.choices]
+            error.next_step = "\n".join(filter(None, [error.first_step, *steps]))
+            raise
         except Damaged as error:
             error.next_step += "\nrepeat this command with --salvage, or with an older backup's id"
             raise
 
     def _bring_back(self, volume: VolumeRestore) -> None:
-        name, store = volume.name, self._store
+        name = volume.name
         entry = self._entry(name)
+        lost_volume.require_not_lost(entry)
         if entry is None or entry.get("is_creating"):
-            volume.backup = volume.backup or choosing.latest(store, name)
-            self._create(volume.backup)
-        own_id: str = self._client.volume(name).get("volume_id", "")
-        note_key = f"{RESTORES}/{store.tag(own_id)}"
-        if (held := store.note(note_key).get("held") or self._held(name)) is None:
-            if volume.backup is None and self._is_source(name, own_id):
-                volume.notes.append("it is left as it is, because the latest backup is its own.")
-                return
-            # A schedule may have backed the blank volume up already.
-            volume.backup = volume.backup or choosing.latest(store, name, other_than=own_id)
-            self._fill(volume, volume.backup)
-            held = SALVAGED_STEM * volume.is_salvaged + volume.backup.id
+            volume.backup = volume.backup or self.inventory.latest(name)
+            self._create(name, volume.backup)
+        # The volume's id proves nothing, because it outlasts the adoption of a blank disk.
+        line = line_of(self._client, name)["id"]
+        held = descent.held(self._store, line) or self._held(name)
+        if held is not None:
+            self._take_up(volume, held)
+        elif volume.backup is None and self._is_source(name, line):
+            volume.notes.append("it is left as it is, because the latest backup is its own.")
+            return
         else:
-            held_id = held.removeprefix(SALVAGED_STEM)
-            if volume.backup is not None and volume.backup.id != held_id:
-                raise has_data(self._store, name)
-            volume.is_salvaged = held != held_id
-            volume.backup = next(store.manifests_of([held_id]), None)
-            self._observer.say(f"{name} has got backup {held_id} before.")
-        with contextlib.suppress(ReplError):  # the store may be read-only
-            if own_id:  # otherwise the note would count for every volume without an id
-                store.write_note(note_key, {"held": held})
+            # A schedule may have backed the blank volume up already.
+            volume.backup = volume.backup or self.inventory.latest(name, without_line=line)
+            self._fill(volume, volume.backup)
+            held = SALVAGED_STEM + volume.backup.id if volume.is_salvaged else volume.backup.id
+        descent.note_held(self._store, line, held)
         self._movable.append(name)
-        self._settle(volume)
+        self.settings.settle(volume, self._entry(name) or {})
 
-    def _is_source(self, name: str, own_id: str) -> bool:
-        """Return whether no other volume of this name has a backup that this one lacks."""
-        heads = [each[0] for each in lines.by_line(self._store.manifests(lambda _: None, name))]
-        return {each.volume_id for each in lines.contenders(heads)} == {own_id}
+    def _take_up(self, volume: VolumeRestore, held: str) -> None:
+        """Go on with a volume to which an earlier run has given its data."""
+        held_id = held.removeprefix(SALVAGED_STEM)
+        if volume.backup is not None and volume.backup.id != held_id:
+            raise has_data(self._store, volume.name)
+        volume.is_salvaged = held != held_id
+        volume.backup = next(self._store.manifests_of([held_id]), None)
+        self._observer.say(f"{volume.name} has got backup {held_id} before.")
 
-    def _create(self, backup: Manifest) -> None:
-        """Create a blank volume that is primary here, because only a primary is restored onto."""
-        name, guard = backup.volume, backup.settings.get(_GUARD)
-        settings = carried.word(_GUARD, guard) if guard else ""
+    def _is_source(self, name: str, line: str) -> bool:
+        """Return whether no other fork of this name has a backup that this one lacks."""
+        return {each.line for each in self.inventory.candidates(name)} == {line}
+
+    def _create(self, name: str, backup: Manifest) -> None:
+        """Create a blank volume with the backup's settings, or with fewer if they are refused.
+
+        The data matters most. `SettingsRestore` reports what the volume then lacks.
+        """
+        wanted = carried.at_creation(backup.settings)
+        # A new cluster may lack that directory.
+        portable = {key: value for key, value in wanted.items() if key != "snapshot_dir"}
+        least = {key: value for key, value in wanted.items() if key == _GUARD}
+        for settings, fewer in ((wanted, portable), (portable, least)):
+            if settings == fewer:
+                continue
+            try:
+                return self._place(name, backup.size_bytes, settings)
+            except ReplError as error:
+                if error.code not in _SETTINGS_CODES:
+                    raise
+        return self._place(name, backup.size_bytes, least)
+
+    def _place(self, name: str, size_bytes: int, settings: dict[str, Any]) -> None:
+        """Create a volume that is primary here, because only a primary is restored onto."""
 
         def attempt(*nodes: str) -> None:
+            words = [
+                carried.word(key, value)
+                for key, value in settings.items()
+                if key != "prefer" or value in nodes
+            ]
             self._order(
                 commands.ClusterCreate,
                 name,
                 orders.TIMEOUT_S,
-                size_bytes=backup.size_bytes,
+                size_bytes=size_bytes,
                 nodes=",".join(nodes),
-                settings=settings,
+                settings="\n".join(words),
             )
 
-        if (preferred := str(backup.settings.get("prefer", self._node))) != self._node:
+        if (preferred := str(settings.get("prefer", self._node))) != self._node:
             with contextlib.suppress(NoSuchThing, Refused, UsageError):
                 return attempt(self._node, preferred)
         while True:
@@ -250,61 +265,3 @@ class ClusterRestore:
         # The blank ones go last, because they tell a repeated run that this one has not ended.
         for undo in dict.fromkeys([done.undo, *self._blank_undos(target)]):
             self._client.run(SnapshotDelete(name=undo), name)
-
-    # The settings.
-
-    def _settle(self, volume: VolumeRestore) -> None:
-        """Set the plain keys that the volume lacks, and note the others."""
-        entry = self._entry(volume.name) or {}
-        if volume.backup is None or "settings" not in entry:
-            return
-        if not volume.backup.position:
-            volume.notes.append("its backup is of release 0.3, and carries no settings.")
-        volume.has_pvc = bool(entry.get("pvc")) or self._give_pvc(volume, volume.backup)
-        lacking = {k: v for k, v in volume.backup.settings.items() if k not in entry["settings"]}
-        if "prefer" in lacking and lacking["prefer"] not in entry["nodes"]:
-            volume.notes.append(
-                f"it no longer prefers {lacking.pop('prefer')}, which has no replica."
-            )
-        found = carried.sort(lacking)
-        if found.plain and self._refusal(volume.name, found.plain):
-            for word in found.plain:
-                self._set(volume, [word])
-        if found.incomplete:
-            volume.notes.append("a backup has no secrets, so fill in each [removed].")
-        volume.offered, volume.off = found.active, volume.off + found.incomplete
-
-    def _give_pvc(self, volume: VolumeRestore, backup: Manifest) -> bool:
-        """Record the claim. It follows the data, so that no pod is given a blank volume."""
-        if backup.pvc and (error := self._refusal(volume.name, [], pvc=backup.pvc)):
-            volume.notes.append(f"its claim is not recorded: {error.what}  [{error.code}]")
-            return False
-        return bool(backup.pvc)
-
-    def _refusal(self, name: str, words: list[str], **more: str) -> ReplError | None:
-        try:
-            self._order(commands.ClusterSet, name, None, settings="\n".join(words), **more)
-        except DaemonUnreachable:
-            raise
-        except ReplError as error:
-            return error
-        return None
-
-    def _set(self, volume: VolumeRestore, words: list[str]) -> None:
-        if error := self._refusal(volume.name, words):
-            volume.notes.append(f"{error.what} {' '.join(error.why.split())}  [{error.code}]")
-            volume.off += words
-
-    def offer(self, volumes: list[VolumeRestore], agrees: Callable[[list[str]], bool]) -> None:
-        """Enable the services, programs and schedules, if the operator `agrees` to their list."""
-        for each in volumes:
-            if each.is_salvaged:  # a program could make more of the damage
-                each.off, each.offered = each.off + [w for g in each.offered for w in g], []
-        shown = [f"{v.name}: {word}" for v in volumes for group in v.offered for word in group]
-        is_agreed = bool(shown) and agrees(shown)
-        for volume in volumes:
-            for group in volume.offered:
-                if is_agreed:
-                    self._set(volume, group)
-                else:
-                    volume.off += group

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from nbdserver.linux.calls import boot_time_s
 from repl.api.client import Client
+from repl.api.cluster_commands import FateList
 from repl.api.commands import (
     BackupChecked,
     BackupExpiring,
@@ -26,7 +27,7 @@ from repl.api.jobs import ForecastExpiry, MakeBackup
 from repl.api.schema import BackupRunStatus, conform
 from repl.api.status import is_in_sync, read_volume
 from repl.attach.daemon_volumes import DaemonVolumes
-from repl.backup import activations, carried, lines, proof, retention, schedule
+from repl.backup import activations, carried, deletions, lines, proof, retention, schedule
 from repl.backup.access import StoreAccess, resolve
 from repl.backup.create import Created, create
 from repl.backup.manifest import Manifest
@@ -36,7 +37,9 @@ from repl.backup.store import Progress, Store
 from repl.config.retention import Uptime, advanced, parse_history
 from repl.messages.errors import Refused, ReplError, TimedOut
 from repl.messages.expiry import NAMED_MAX, ExpiryStatus
+from repl.messages.fates import Fate
 from repl.system.boot import boot_id
+from repl.system.typed_json import JsonReader
 
 PROGRESS_PAUSE_S: Final = 1.0
 POLL_PAUSE_S: Final = 0.25
@@ -131,6 +134,12 @@ def _uptime_clock(boot: str) -> Callable[[], Uptime]:
     return lambda: Uptime(boot, settings_read_s, math.ceil(boot_time_s()))
 
 
+def mark_deletions(client: Client, store: Store) -> None:
+    """Tell a store of the volumes that the catalogue has deleted or undeleted. Raises ReplError."""
+    listed = client.run(FateList())["volumes"]
+    deletions.record(store, JsonReader().read(list[Fate], listed, "volumes"))
+
+
 @dataclass(frozen=True, slots=True)
 class Run:
     """Each way to run it returns the JSON of `replctl backup create`, and raises ReplError."""
@@ -149,6 +158,9 @@ class Run:
         """Back this node's replica up."""
         done = self._create()
         made, store = done.manifest, self.store
+        # The daemons tell only the stores that they know by name. One of 0.4 has nothing to tell.
+        with contextlib.suppress(ReplError):
+            mark_deletions(self.client, store)
         warnings = [schedule.missed(made)] if made.missed_chunks else []
         for each in list(activations.since(store, made.root_line).values())[:1]:
             warnings.append(

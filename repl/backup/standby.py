@@ -10,7 +10,7 @@ from repl.api.commands import Grow, SnapshotDelete, SnapshotList, VerifyShow, Ve
 from repl.api.schema import StandbyStatus
 from repl.api.standby import is_leftover, snapshot_name
 from repl.api.status import is_in_sync, read_volume
-from repl.backup import activations, choosing, lines
+from repl.backup import activations, choosing, descent, lines
 from repl.backup.apply import Target
 from repl.backup.manifest import Manifest
 from repl.backup.snapshot import POLL_PAUSE_S, listed_damage
@@ -88,10 +88,11 @@ def mark_activation(
     # The source may have begun a root that the standby has not agreed to.
     roots = lines.roots_after(heads, followed["line"], line)
     roots.add(followed["root_line"] or choosing.latest(store, source).root_line)
+    newest_id = max((each.id for each in heads), default="")
+    activation = activations.Activation(volume, node, line, followed["backup"], newest_id)
     for root in sorted(roots):
-        activations.mark(
-            store, root, activations.Activation(volume, node, line, followed["backup"])
-        )
+        activations.mark(store, root, activation)
+    descent.note_restored(store, line, followed["backup"])
 
 
 def is_whole(target: Target, standby: StandbyStatus) -> bool:

@@ -74,7 +74,10 @@ class Damaged(Refused):
         elif key.startswith((DRAFTS, CONDEMNED)):
             step = f"when nothing else uses the store:  replctl backup prune {words} --alone"
         elif key in CONFIGS:
-            step = f"put {CONFIG} or {CONFIG_COPY} back from a copy of the store"
+            step = (
+                f"{CONFIG} and {CONFIG_COPY} are the same. Copy a sound one over it, from this "
+                "store or from a copy of the store"
+            )
         what = f"The store {location} is damaged."
         super().__init__(what, f"{key} is {problem}", step, code="BACKUP_DAMAGED")
         self.key = key

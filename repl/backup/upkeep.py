@@ -9,8 +9,9 @@ from typing import Any
 
 from repl.api.client import Client
 from repl.api.commands import BackupDue
-from repl.backup import choosing, lines, proof, schedule
+from repl.backup import choosing, deletions, lines, proof, schedule
 from repl.backup.check import Checked, check, check_some
+from repl.backup.inventory import take_census
 from repl.backup.observer import Observer
 from repl.backup.prune import Pruned, prune
 from repl.backup.store import Damaged, Store
@@ -32,14 +33,27 @@ def list_backups(store: Store) -> tuple[list[dict[str, Any]], list[Damaged], lis
             )
     if store.admits_0_3 and len(heads) > len({each.volume for each in heads}):
         warnings.append(schedule.warning_of_0_3(store))
-    found = [each.summary() | {"is_damaged": each.id in lacking} for each in backups]
+    deleted = take_census(heads, deletions.load(store)).deleted
+    deleted_ids = {each.volume_id for each in deleted}
+    found = [
+        each.summary()
+        | {"is_damaged": each.id in lacking, "is_deleted": each.volume_id in deleted_ids}
+        for each in backups
+    ]
     warnings += [f"backup {each.id} is damaged" for each in backups if each.id in lacking]
-    return found, damaged, warnings
+    return found, damaged, warnings + config_warnings(store)
+
+
+def config_warnings(store: Store) -> list[str]:
+    """Return a warning for `config` and for its copy, if that is damaged."""
+    step = f"replctl backup check {store.backend.words}"
+    return [f"{each.why}. To repair it:  {step}" for each in store.config_damage()]
 
 
 def check_store(client: Client, store: Store, observer: Observer, *, read_data: bool) -> Checked:
     """Check all backups, and tell the store and the schedules. Raises Refused for any damage."""
     began_s = int(time.time())
+    config_damage = _repair_config(store, observer)
     with observer.running("pages") as progress:
         found = check(store, read_data=read_data, progress=progress)
     with contextlib.suppress(ReplError):  # the store may be read-only
@@ -61,7 +75,21 @@ def check_store(client: Client, store: Store, observer: Observer, *, read_data: 
             step,
             code="BACKUP_DAMAGED",
         )
+    if config_damage:
+        raise config_damage[0]
     return found
+
+
+def _repair_config(store: Store, observer: Observer) -> list[Damaged]:
+    """Repair `config` and its copy, and return the damage that stays."""
+    before = store.config_damage()
+    with contextlib.suppress(ReplError):  # the store may be read-only
+        store.repair_config()
+    after = store.config_damage()
+    if not after:
+        for each in before:
+            observer.warn(f"{each.key} was {each.problem}, and is repaired")
+    return after
 
 
 def unwanted_backups(

@@ -169,6 +169,18 @@ def _services(value: Any, place: KeyPosition) -> tuple[ServiceSettings, ...]:
 SERVICES: Final = Kind("a list of services", _services)
 
 
+def exclusive_resource(service: ServiceSettings) -> tuple[str, ...] | None:
+    """Return the mount point, unit or address that only one volume can have, or None.
+
+    A command is told its volume, so several volumes may share it.
+    """
+    if service.kind == "ip":
+        return service.kind, service.words[0].partition("/")[0]
+    if service.kind in ("mount", "unit"):
+        return service.kind, service.words[0]
+    return None
+
+
 def check_services(lists: Mapping[str, Sequence[ServiceSettings]], contents: FileContents) -> None:
     """Report services that get in each other's way. `lists` has each volume's `start`."""
     owners: dict[tuple[str, ...], str] = {}
@@ -179,11 +191,7 @@ def check_services(lists: Mapping[str, Sequence[ServiceSettings]], contents: Fil
         elif sum(service.kind in ("mount", "device") for service in services) > 1:
             contents.report(path, 'attaches the volume twice; keep one "device" or one mount')
         for service in (each for each in services if each.words):
-            identity = (service.kind, service.words[0])
-            if service.kind == "ip":
-                identity = (service.kind, service.words[0].partition("/")[0])
-            # A command is told its volume, so several volumes may share it.
-            claim = (volume, *service.words) if service.kind == "command" else identity
+            claim = exclusive_resource(service) or (volume, *service.words)
             if claim in owners:
                 contents.report(path, f"{service.name!r} is already a service of {owners[claim]}")
             owners.setdefault(claim, volume)

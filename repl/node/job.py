@@ -75,6 +75,14 @@ def perform(client: Client, job: jobs.Job) -> dict[str, Any]:
             from repl.backup.observer import Observer
 
             return update(client, job.volume, Observer())
+        case jobs.MarkDeletions():
+            from repl.backup.access import resolve
+            from repl.backup.run import mark_deletions
+
+            mark_deletions(
+                client, resolve(client, job.url, job.key_file, job.credentials_file).open()
+            )
+            return {}
         case jobs.MarkActivation():
             from repl.backup.following import mark
 

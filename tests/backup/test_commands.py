@@ -75,8 +75,7 @@ def test_a_backup_carries_no_secret():
     }
     kept = carried.without_secrets(table)
     assert "sesame" not in json.dumps(kept) and "noatime" in json.dumps(kept)
-    found = carried.sort(kept)
-    assert (len(found.plain), found.active, len(found.incomplete)) == (1, [], 3)
+    assert [key for key in kept if carried.lacks_secret(kept[key])] == ["start", "snapshot_before"]
 
 
 def test_a_configured_name_needs_no_options_and_no_daemon(run, monkeypatch):

@@ -61,9 +61,10 @@ def restore(
     changes nothing if another copy of the data may be left. It then gives VOL new replicas, which
     admit no client and run no service until the backup is written. Repeat it after an interruption.
 
-    With --all, run it on a node of a cluster. It creates each volume from its latest backup, with
-    its settings, and asks before it enables any service or program. Each ID replaces the latest
-    backup of its volume. No volume with data is changed, so repeat it after an interruption.
+    With --all, run it on a node of a cluster. It creates each volume that was running from its
+    latest backup, with its settings, and asks before it enables any service or program. Each ID
+    replaces the latest backup of its volume. A deleted volume comes back only if you give its name
+    or such an ID. No volume with data is changed, so repeat it after an interruption.
 
     With --salvage, the exit status is 10 if any data is lacking.
     """

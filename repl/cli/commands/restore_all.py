@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 from functools import partial
+from typing import Any
 
 from repl.backup.manifest import Manifest
-from repl.backup.restore_all import ClusterRestore, VolumeRestore, volumes_to_restore
+from repl.backup.restore_all import ClusterRestore, command_for, volumes_to_restore
 from repl.backup.store import Damaged, Store
+from repl.backup.upkeep import config_warnings
+from repl.backup.volume_restore import VolumeRestore
 from repl.cli.output import Session, format_time, report, write
 from repl.cli.salvage import SALVAGED_EXIT_STATUS, show_lost
 from repl.cli.terminal import Terminal
-from repl.messages.errors import DaemonUnreachable, ReplError
+from repl.messages.errors import DaemonUnreachable, Refused, ReplError
 from repl.messages.units import format_size
 
 
@@ -24,7 +26,7 @@ def restore_all(session: Session, store: Store, ids: tuple[str, ...], enable: bo
         session.say(f"{format_size(backup.size_bytes)}, as of {taken}, from backup {backup.id}")
 
     run = ClusterRestore(session.client, store, Terminal(session), announce)
-    volumes, nameless = volumes_to_restore(store, ids)
+    volumes = volumes_to_restore(store, run.inventory, ids)
     for number, volume in enumerate(volumes, 1):
         session.say(f"{volume.name} ({number} of {len(volumes)})")
         try:
@@ -37,8 +39,31 @@ def restore_all(session: Session, store: Store, ids: tuple[str, ...], enable: bo
                 report(error, as_json=False)
         finally:
             show_lost(session, volume.name, volume.lost)
-    run.offer(volumes, partial(_agrees, session, enable))
-    return _conclude(session, volumes, nameless)
+    run.settings.offer(volumes, partial(_agrees, session, enable))
+    deleted = _tell_deleted(session, store, volumes, run.inventory.census.deleted)
+    warnings = [f"{each.why}, so a volume may be lacking" for each in run.inventory.nameless]
+    warnings += config_warnings(store)
+    _conclude(session, volumes, {"deleted": deleted, "warnings": warnings})
+    return _exit_status(volumes, run.inventory.nameless)
+
+
+def _tell_deleted(
+    session: Session, store: Store, volumes: list[VolumeRestore], deleted: list[Manifest]
+) -> list[dict[str, Any]]:
+    """List the deleted volumes that this run has left out, and return their JSON."""
+    restored = {each.backup.volume_id for each in volumes if each.backup}
+    names = {each.name for each in volumes}
+    found = []
+    for backup in (each for each in deleted if each.volume_id not in restored):
+        step = f"to restore it:  {command_for(store, backup)}"
+        if backup.volume in names:
+            command = f"replctl backup restore {store.backend.words} {backup.id} {backup.id}.img"
+            step = f"another volume has its name, so restore it into a file:  {command}"
+        taken = format_time(backup.made_at_s)
+        session.say(f"{backup.volume} was deleted, and is left out. Its last backup is of {taken}.")
+        session.say(f"Next  {step}")
+        found.append(backup.summary() | {"next": step})
+    return found
 
 
 def _agrees(session: Session, enable: bool | None, settings: list[str]) -> bool:
@@ -56,23 +81,33 @@ def _agrees(session: Session, enable: bool | None, settings: list[str]) -> bool:
     return bool(enable)
 
 
-def _conclude(session: Session, volumes: list[VolumeRestore], nameless: list[Damaged]) -> int:
-    warnings = [f"{each.why}, so a volume may be lacking" for each in nameless]
-    failed = [each for each in volumes if each.error]
-    salvaged = [each.name for each in volumes if each.is_salvaged]
+def _conclude(session: Session, volumes: list[VolumeRestore], more: dict[str, Any]) -> None:
     for each in volumes:
         for note in each.notes:
             session.say(f"{each.name}: {note}")
-        if each.off:
-            command = shlex.join(["replctl", "set", each.name, *each.off])
+        if each.declined:
+            command = each.set_command(each.declined)
             session.say(f"{each.name} lacks settings. To add them:  {command}")
+        if not session.as_json:
+            for problem in each.problems:
+                report(problem, as_json=False)
     if any(each.has_pvc for each in volumes):
         session.say("To bind the claims again:  replctl persistent-volumes | kubectl create -f -")
+    failed = [each.name for each in volumes if each.error]
     sentence = f"Volumes with their data: {len(volumes) - len(failed)} of {len(volumes)}."
-    if salvaged:
+    if salvaged := [each.name for each in volumes if each.is_salvaged]:
         sentence += f" Only salvaged: {', '.join(salvaged)}."
+    if incomplete := [each.name for each in volumes if each.is_incomplete]:
+        sentence += f" Lacking settings: {', '.join(incomplete)}."
     if failed:
-        sentence += f" Repeat the command for: {', '.join(each.name for each in failed)}."
-    session.done({"volumes": [each.to_json() for each in volumes], "warnings": warnings}, sentence)
-    errors = [*(each.error for each in volumes if each.error), *nameless]
-    return errors[0].exit_status if errors else SALVAGED_EXIT_STATUS if salvaged else 0
+        sentence += f" Not restored: {', '.join(failed)}."
+    session.done({"volumes": [each.to_json() for each in volumes], **more}, sentence)
+
+
+def _exit_status(volumes: list[VolumeRestore], nameless: list[Damaged]) -> int:
+    """Return the status of the worst outcome: a volume that lacks data comes before a setting."""
+    if errors := [*(each.error for each in volumes if each.error), *nameless]:
+        return errors[0].exit_status
+    if any(each.is_salvaged for each in volumes):
+        return SALVAGED_EXIT_STATUS
+    return Refused.exit_status if any(each.is_incomplete for each in volumes) else 0

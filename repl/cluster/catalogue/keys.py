@@ -17,6 +17,7 @@ from typing import Any, Final
 from repl.cluster.catalogue.entries import VolumeEntry
 from repl.cluster.catalogue.reports import NodeReport
 from repl.config.files import FileContents
+from repl.config.redaction import REMOVED
 from repl.config.schema import KeyPosition, Table
 from repl.config.services import check_services
 from repl.config.settings import VolumeSettings
@@ -50,6 +51,12 @@ def edited(name: str, keys: Keys, changes: Iterable[str]) -> dict[str, Any]:
             raise UsageError(f"{path[0]} cannot be set.", "it has a command of its own", advice)
         if sign != "=" and (match[1] not in _LISTS or not text):
             raise _usage(name, f"{sign} needs a value, and one of the lists {', '.join(_LISTS)}")
+        if sign != "-=" and REMOVED in text:
+            raise UsageError(
+                f"The settings of {name} cannot be used.",
+                f"{match[1]} contains {REMOVED}, which stands for a secret that was left out",
+                f"write the real text in place of each {REMOVED}, and repeat the command",
+            )
         _change(result, path, sign, _value(text, is_list=path[0] in _LISTS))
     _respell_durations(result)
     return result

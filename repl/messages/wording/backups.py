@@ -102,6 +102,19 @@ CODES = {
         error="Two lines of one volume have backups that the other lacks.",
         remedy="Name a backup by its id. `replctl backup list STORE` shows the lines.",
     ),
+    "LATEST_SUPERSEDED": Code(
+        error="A standby of the volume was activated after its newest backup.",
+        remedy="Back the volume up at the site that has taken over. If that site is lost, name a "
+        "backup by its id. After a rehearsal, run `replctl backup create VOL STORE --overrule`.",
+    ),
+    "SETTING_NOT_RESTORED": Code(
+        error="`replctl backup restore --all` has restored a volume without one of its settings.",
+        remedy="Remove the cause that the message names, and run the `replctl set` that it prints.",
+    ),
+    "DELETION_UNMARKED": Code(
+        event=("warning", "A store could not be told of a deleted or undeleted volume yet."),
+        remedy="The daemon tries again by itself. See the cause with `replctl backup list STORE`.",
+    ),
     "STANDBY_OTHER_LINE": Code(
         error="The newest backup of a standby's source is of another line.",
         remedy="If that line has the data to keep, run `replctl backup follow` with `--line`. The "

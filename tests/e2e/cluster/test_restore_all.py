@@ -86,7 +86,7 @@ def test_five_volumes_come_back_from_s3_with_one_command(tmp_path):
 
             contents["b"] = steps.write(alpha, (0, 4096), volume="b")
             ctl(alpha, "move", "c", "--from", "alpha")
-            found = by_name(ctl(alpha, *words[2:], "--enable"))
+            found = by_name(ctl(alpha, *words[2:], "--enable", exit_status=5))
             assert not any(each["changed"] for each in found.values())
             after = {name: listed(alpha, name)["settings"] for name in settings}
             assert after == before | {"d": {}} and "start" in log.read_text()
@@ -108,8 +108,7 @@ def test_each_volume_that_needs_a_decision_gets_one_and_the_others_come_back(tmp
             each["volume"]: each["id"] for each in ctl(alpha, "backup", "list", "far")["backups"]
         }
         chosen, taken = ids["twice"], ids["taken"]
-        for name in ("back", "twice"):
-            ctl(alpha, "delete", name, "--confirm", name)
+        ctl(alpha, "delete", "back", "--confirm", "back")
         ctl(alpha, "undelete", "back")
         wait_healthy(alpha, "back")
         first = next(
@@ -117,6 +116,7 @@ def test_each_volume_that_needs_a_decision_gets_one_and_the_others_come_back(tmp
         )
         made = ctl(alpha, "backup", "create", "back", "far")
         assert (made["parent_line"], made["base"]) == (first["line"], first["id"])
+    with cluster(tmp_path, {"url": tmp_path / "store"}) as (alpha, nodes):
         fill(nodes, "twice")
         assert ctl(alpha, "backup", "prune", "far", "--keep-last", "1")["deleted"] == []
     with cluster(tmp_path, {"url": tmp_path / "store"}) as (alpha, nodes):

@@ -38,6 +38,7 @@ from repl.config import disk_marks
 from repl.messages.errors import NoSuchThing, Refused, ReplError
 from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import holds_on
+from repl.node.supervisor.backups.deletion_marks import DeletionMarker
 from repl.node.supervisor.catalogue import reporting
 from repl.node.supervisor.catalogue.copy import Copy, random_id
 from repl.node.supervisor.catalogue.disks import Disks
@@ -104,6 +105,7 @@ class Member:
         self._duties = Duties(
             self._reconciler, reloader, volumes, wastebasket, inquiry, run, self._wake
         )
+        self.deletion_marker = DeletionMarker(lambda: reloader.config, self.copy.view, volumes.emit)
         self._tasks = Tasks()
         #: By volume: what was seen of it over time, and what holds its move or rebuild up.
         self._watches: defaultdict[str, Watch] = defaultdict(Watch)
@@ -138,9 +140,11 @@ class Member:
         self._tasks.start(self._follow(), "follow the catalogue", essential=True)
         self._tasks.start(self._talk(), "read the catalogue", essential=True)
         self._tasks.start(self.wastebasket.tend(), "tend the wastebasket", essential=True)
+        self.deletion_marker.open()
 
     async def close(self) -> None:
         await self._tasks.close()
+        await self.deletion_marker.close()
         await self._disks.close()
         await self._duties.close()
         await self._reconciler.close()

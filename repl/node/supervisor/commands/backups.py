@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import asdict
 
+from repl.api.cluster_commands import FateList
 from repl.api.commands import (
     BackupChecked,
     BackupDue,
@@ -26,6 +27,12 @@ from repl.system.typed_json import JsonReader
 @handles(StoreList)
 async def list_stores(call: Call, _command: StoreList) -> JsonObject:
     return {"stores": [asdict(each) for each in call.config.stores.values()]}
+
+
+@handles(FateList)
+async def list_fates(call: Call, _command: FateList) -> JsonObject:
+    fates = call.member.deletion_marker.fates() if call.member else []
+    return {"volumes": [asdict(each) for each in fates]}
 
 
 @handles(BackupOnPeer)

@@ -63,7 +63,8 @@ async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
         return effects.of_deletion(view, current) if current.is_deleted else ()
 
     _view, lags = await ordering.wait(member, command.wait_s, lags_of)
-    return ordering.progress(lags, is_changed) | {"id": f"{entry.id:016x}", "notes": []}
+    notes = [] if lags else await member.deletion_marker.notes_on(entry)
+    return ordering.progress(lags, is_changed) | {"id": f"{entry.id:016x}", "notes": notes}
 
 
 async def _await_unused(
@@ -263,6 +264,8 @@ async def undelete(call: Call, command: commands.ClusterUndelete) -> JsonObject:
         return () if current.is_deleted else effects.of_revival(view, current)
 
     view, lags = await ordering.wait(member, command.wait_s, lags_of)
+    if not lags:
+        notes += await member.deletion_marker.notes_on(entry)
     return ordering.result(view, entry, lags, is_changed, notes)
 
 
