@@ -15,7 +15,9 @@ def on_node(view: ClusterView, node: str) -> Iterator[Trouble]:
         why = f"it has a replica of {name}, which is defined in its files and does not move"
         advice = f"replctl import {name};  then repeat the command"
         if not view.is_up(node):
-            advice = f"bring it back and import {name}; or change the `peers` of {name} on its peer"
+            advice = f"give {name} another peer in the files, or remove it:  replctl status {name}"
+        elif view.state_of(node) is NodeState.REMOVED:  # an import ignores a removed node
+            advice = f"replctl node resume {node} && replctl import {name}"
         yield Trouble("NOT_IN_CATALOGUE", why, advice, is_final=True)
 
 

@@ -10,7 +10,7 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from repl.cluster.catalogue import degraded, keys, placement, rebuilding
+from repl.cluster.catalogue import degraded, keys, leftovers, placement, rebuilding
 from repl.cluster.catalogue.entries import (
     Creation,
     Deletion,
@@ -353,6 +353,10 @@ def set_state(view: ClusterView, node: str, state: NodeState) -> NodeEntry:
         if held:
             why = f"it runs, and has replicas, such as of {held[0]}"
             raise Refused(what, why, f"replctl node drain {node} --replicas", code="NODE_IN_USE")
+        for name in leftovers.file_volumes(view, node):
+            why = f"it runs, and its files define the volume {name}"
+            advice = f"replctl import {name} && replctl node drain {node} --replicas"
+            raise Refused(what, why, advice, code="NODE_IN_USE")
         for report in (view.reports[each] for each in view.reports if view.is_up(each)):
             for name in (r.name for r in report.replicas.values() if r.holder == node):
                 advice = f"on {node}, unmount {name}, or:  replctl detach {name}"

@@ -221,6 +221,15 @@ def test_a_node_is_not_emptied_while_its_files_define_a_volume(state, down):
     assert verdict(scene.set_state("b", state)) == "stuck"
 
 
+def test_a_running_node_is_not_removed_while_its_files_define_a_volume():
+    scene = TwoDisks()
+    scene.leave_b()
+    scene.add_file_volume("/else/r0.img")
+    with pytest.raises(Refused) as refusal:
+        orders.set_state(scene.view, "b", NodeState.REMOVED)
+    assert refusal.value.code == "NODE_IN_USE"
+
+
 @pytest.mark.parametrize(
     ("theirs", "down", "outcome"),
     [
