@@ -49,7 +49,7 @@ CODES = {
         "the missing `snapshot_dir` there.",
     ),
     "MOVE_FAILED": Code(
-        error="The move has ended without the new replica. The old one stays.",
+        error="The move has ended without a replica in the place that was asked for.",
         remedy="Read `replctl events` on the new node, correct the cause, and move again.",
     ),
     "NO_SUCH_DISK": Code(

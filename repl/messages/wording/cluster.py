@@ -54,7 +54,7 @@ CODES = {
         remedy="Check the permissions and the free space of the path in the message.",
     ),
     "CLUSTER_START_FAILED": Code(
-        error="A unit could not be enabled, started or stopped.",
+        error="A unit could not be enabled, started or stopped, or does not work once started.",
         remedy="Read the cause in `journalctl --unit UNIT`, remove it, and join again.",
     ),
 }
