@@ -165,13 +165,13 @@ def _why_unusable(backend: Backend, configs: list[bytes], key: bytes | None) -> 
             Store(backend, each, key)
         except ReplError as error:
             errors.append(error)
-    error = next((each for each in errors if each.code == "BACKUP_WRONG_KEY"), errors[0])
+    found = next((each for each in errors if each.code == "BACKUP_WRONG_KEY"), errors[0])
     is_confirmed = len(configs) == 2 and configs[0] == configs[1]
-    if error.code == "BACKUP_WRONG_KEY" and key and not is_confirmed:
+    if found.code == "BACKUP_WRONG_KEY" and key and not is_confirmed:
         # A changed id looks just like another key.
-        error.why += f". Or else its {CONFIG} is damaged: no copy confirms that object"
-        error.next_step += f"\nif this is that key, put {CONFIG} back from a copy of the store"
-    return error
+        found.why += f". Or else its {CONFIG} is damaged: no copy confirms that object"
+        found.next_step += f"\nif this is that key, put {CONFIG} back from a copy of the store"
+    return found
 
 
 class Store:
