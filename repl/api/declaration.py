@@ -25,6 +25,8 @@ VERB_ROUTE: Final = "POST /v1/volumes/NAME/VERB"
 DECLARED: Final[dict[str, type[Command]]] = {}
 #: The handlers check the ranges of numbers, because they can word the refusal better.
 _BODY_READER: Final = JsonReader(takes_any_integer=True)
+#: No argument needs more. A handler could not even turn a far wider number into a float.
+INTEGER_BITS_MAX: Final = 64
 
 
 class Process(enum.Flag):
@@ -169,6 +171,9 @@ def parse_body(command: type[Command], body: bytes) -> dict[str, Any]:
             _BODY_READER.read(expected.kind, value, key)
         except Mismatch:
             raise _usage(verb, f"{key} is {expected.meaning}, not {json.dumps(value)}") from None
+        if isinstance(value, int) and value.bit_length() > INTEGER_BITS_MAX:
+            why = f"{key} is {expected.meaning}, and must fit into {INTEGER_BITS_MAX} bits"
+            raise _usage(verb, why)
         # JSON can express a lone surrogate. UTF-8, which the worker and the log need, cannot.
         if isinstance(value, str) and any(0xD800 <= ord(letter) < 0xE000 for letter in value):
             raise _usage(verb, f"{key} contains a lone surrogate: {json.dumps(value)}")

@@ -75,7 +75,10 @@ def _keep(value: Any, place: KeyPosition) -> tuple[tuple[str, int], ...]:
             place.report(f"{rule!r} is not a rule{hint}")
         elif type(count) is not int or count < 0:
             place.report(f"{rule} must be a whole number, such as 7")
-    return tuple((rule, value[rule]) for rule in KEEP_RULES if value.get(rule))
+    counts = {rule: count for rule, count in value.items() if type(count) is int and count}
+    return tuple(
+        (rule, min(counts[rule], kinds.LIMIT_MAX)) for rule in KEEP_RULES if rule in counts
+    )
 
 
 def _percent(value: Any, _place: KeyPosition) -> float:

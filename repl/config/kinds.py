@@ -19,6 +19,8 @@ SIZE_BYTES_MIN = 1 << 20
 SIZE_BYTES_MAX = 64 << 40
 BLOCK_BYTES = 4096
 RATE_BYTES_PER_S_MAX = 1 << 60
+#: A larger limit of space or of a count means the same, and would fit no frame or stored record.
+LIMIT_MAX = 1 << 60
 PEER_PORT, METRICS_PORT, NBD_PORT = 7790, 9790, 10809
 _FLAG_WORDS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 
@@ -192,6 +194,10 @@ def _size(value: Any, place: KeyPosition) -> int:
     return size_bytes
 
 
+def _space(value: Any, _place: KeyPosition) -> int:
+    return min(units.parse_size(str(value)), LIMIT_MAX)
+
+
 def rate(text: str) -> int:
     """Return a rate limit in bytes per second. Raises ValueError with a message for the user."""
     rate_bytes_per_s = units.parse_rate(text)
@@ -213,6 +219,6 @@ ONLY_ADDRESS = Kind(address(PEER_PORT).form, _addresses)
 ADDRESSES = Kind(f"a list of 1 to {ADDRESSES_PER_PEER_MAX} addresses", _addresses)
 FINGERPRINT = Kind("64 hexadecimal digits, with or without colons; or a list", _fingerprints)
 #: An amount of space, which may be 0.
-SPACE = Kind('bytes, or text like `"4G"`', lambda value, _place: units.parse_size(str(value)))
+SPACE = Kind('bytes, or text like `"4G"`', _space)
 SIZE = Kind('bytes, or text like `"10G"` or `"10GiB"`', _size, placeholder=0)
 RATE = Kind('text like `"100MB/s"` or `"200M"`', lambda value, _place: rate(_text(value)))

@@ -61,6 +61,9 @@ def test_body_that_is_no_usable_object_is_a_usage_error(body: bytes) -> None:
         ("demote", "discard", True),
         ("demote", "hand_over", True),
         ("demote", "by", "uid 7"),
+        pytest.param("grow", "size_bytes", 10**400, id="huge"),
+        pytest.param("grow", "size_bytes", -(10**400), id="huge and negative"),
+        ("grow", "size_bytes", 2**64),
     ],
 )
 def test_unusable_field_is_a_usage_error_that_names_it(verb: str, key: str, value: object) -> None:
