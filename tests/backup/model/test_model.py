@@ -13,13 +13,13 @@ from tests.backup.model.sites import Site
 from tests.backup.model.world import World
 
 
-def play(seed, monkeypatch):
+def play(seed, monkeypatch, steps=World.play):
     dice = random.Random(f"ids {seed}")
     monkeypatch.setattr(secrets, "token_bytes", dice.randbytes)
     monkeypatch.setattr(prune, "UNLISTED_CHUNKS", 2)
     world = World(seed)
     try:
-        world.play()
+        steps(world)
     except AssertionError as error:
         error.add_note(f"seed {seed}")
         raise
@@ -40,6 +40,25 @@ def _by_name(backups):
     return [[b for b in backups if b.volume == name] for name in {b.volume for b in backups}]
 
 
+FAULTS = {
+    "a prune reads no manifest": (prune._Needed, "add_backups", lambda *_: None),
+    "retention counts by name": (lines, "by_line", _by_name),
+    "a standby orders by id": (lines, "is_later", lambda backup, held, _: backup.id > held),
+    "no mark is read": (activations, "since", lambda *_: {}),
+    "nothing is read back": (check._Check, "_problem", lambda *_: ""),
+    "a chunk is reused unread": (Store, "holds", lambda self, key, _: self.backend.has(key)),
+    "the newest line wins": (lines, "contenders", lambda heads: heads[:1]),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", FAULTS)
+def test_the_checkers_notice_a_rule_that_is_taken_out(fault, monkeypatch):
+    monkeypatch.setattr(*FAULTS[fault])
+    with pytest.raises(AssertionError):
+        all(play(seed, monkeypatch) for seed in range(600))
+
+
 def _one_day_for_all(history, keep, uptime, also):
     """Let a second change end with the first one's day."""
     found = advanced(history, keep, uptime, also)
@@ -58,7 +77,7 @@ def _trusting_a_lost_history(store, key, load=retention.load):
     return load(store, key) if store.note(key) else KeepHistory({"last": 1}, [])
 
 
-FAULTS = {
+RULE_FAULTS = {
     "a weaker keep acts at once": (
         schedule,
         "advanced",
@@ -69,19 +88,20 @@ FAULTS = {
     "the day follows the time of day": (Site, "uptime", _time_of_day),
     "a lost history means no change": (retention, "load", _trusting_a_lost_history),
     "the history is not stored": (retention, "save", lambda *_: None),
-    "a prune reads no manifest": (prune._Needed, "add_backups", lambda *_: None),
-    "retention counts by name": (lines, "by_line", _by_name),
-    "a standby orders by id": (lines, "is_later", lambda backup, held, _: backup.id > held),
-    "no mark is read": (activations, "since", lambda *_: {}),
-    "nothing is read back": (check._Check, "_problem", lambda *_: ""),
-    "a chunk is reused unread": (Store, "holds", lambda self, key, _: self.backend.has(key)),
-    "the newest line wins": (lines, "contenders", lambda heads: heads[:1]),
 }
 
 
+@pytest.mark.parametrize(
+    "seeds", [range(5), pytest.param(range(5, 200), marks=pytest.mark.slow)], ids=["few", "many"]
+)
+def test_a_schedule_keeps_for_a_day_what_an_earlier_rule_kept(seeds, monkeypatch):
+    seen = sum((play(seed, monkeypatch, World.play_rules) for seed in seeds), Counter())
+    assert seen["waiting"] and seen["expired"]
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", FAULTS)
-def test_the_checkers_notice_a_rule_that_is_taken_out(fault, monkeypatch):
-    monkeypatch.setattr(*FAULTS[fault])
+@pytest.mark.parametrize("fault", RULE_FAULTS)
+def test_the_checkers_notice_a_day_that_is_too_short_or_never_ends(fault, monkeypatch):
+    monkeypatch.setattr(*RULE_FAULTS[fault])
     with pytest.raises(AssertionError):
-        all(play(seed, monkeypatch) for seed in range(600))
+        all(play(seed, monkeypatch, World.play_rules) for seed in range(100))

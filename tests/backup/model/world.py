@@ -100,6 +100,36 @@ class World:
             self._judge_backups()
         self._judge_calm()
 
+    def play_rules(self):
+        """Play only the steps that matter to one schedule's `keep`.
+
+        In `play`, an operator's prunes leave few backups that a wrong rule could delete.
+        """
+        dice = self.dice
+        site = self.sites[2]
+        for _ in range(STEPS):
+            self.now_s += dice.choice((60, HOUR_S, HOUR_S, 5 * HOUR_S, 11 * HOUR_S))
+            what = dice.choice(
+                ("turn",) * 8 + ("node",) * 4 + ("create", "create", "clock", "harm")
+            )
+            if what == "node":
+                self._change_node(site)
+            elif what == "create":
+                site.back_up()
+            elif what == "clock":
+                site.offset_s = dice.choice(OFFSETS_S)
+            elif what == "harm":
+                for key in list(self.backend.keys("retention")):
+                    self.backend.harm(key, dice.choice(("lost", "rotten", "EIO")), self.now_s)
+            else:
+                fault = dice.choice(("",) * 12 + HONEST + LIES)
+                self.backend.expect(fault, int(dice.expovariate(1 / 10)))
+                with contextlib.suppress(ReplError, Killed):
+                    self._turn(site, is_calm=not fault)
+                self.backend.expect()
+        site.offset_s = 0
+        self._judge_end_of_day(site)
+
     def _happen(self, site):
         dice, backend = self.dice, self.backend
         what = dice.choice(("write",) * 4 + ("harm",) * 3 + ("clock", "lose", "force", "activate"))
