@@ -69,6 +69,7 @@ class Site:
     def reboot(self):
         self._boot = self._world.new_id()
         self._booted_at_s = self._world.now_s - self._world.dice.choice((0, 10**7))
+        self.set_keep(self.history.keep)  # as the daemon does when it reads its state file
 
     def move(self):
         """Go on with a node that has no state."""

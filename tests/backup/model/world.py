@@ -361,8 +361,9 @@ class World:
 
     def _judge_end_of_day(self, site):
         """A weaker rule names what it will delete, and does so after a day."""
+        site.set_keep({})
         site.set_keep({"last": 1})
-        rules = schedule.Rules(HOUR_S, {"last": 1}, 100)
+        rules = schedule.Rules(HOUR_S, {"last": 1}, 100, site.history.earlier)
         with self._leaving(math.inf), contextlib.suppress(ReplError):
             schedule.take_turn(self.store, site, rules, site.clock, site.uptime)
         named = {backup for each in site.standing.expiring for backup in each["ids"]}
