@@ -2,7 +2,7 @@
 
 `advise` decides it from all nodes' reports, so every node gives the same step. It offers the copies
 of the data in this order: a replica, a replica that may return, the wastebasket, and a backup.
-A step that gives up a copy which may be newer says so. docs/internals/catalogue.md has the table.
+A step that gives up a copy which may be newer says so. docs/internals/catalogue.md has the rules.
 """
 
 from __future__ import annotations

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import shutil
 
 import pytest
@@ -19,6 +20,7 @@ from tests.support.listing import (
     wait_listed,
 )
 from tests.support.nodes import Nodes
+from tests.support.small_disk import loop_device_on
 
 pytestmark = pytest.mark.slow
 
@@ -210,6 +212,39 @@ def test_a_lost_node_and_a_new_disk_are_given_up_before_the_restore(nodes):
     assert listed(gamma, "db")["nodes"] == ["beta", "gamma"]
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_new_devices_are_given_up_and_then_hold_the_restored_volume(nodes, tmp_path):
+    with contextlib.ExitStack() as stack:
+        devices = {}
+        for name in ("alpha", "beta"):
+            (tmp_path / name).write_bytes(bytes(4 * MIB))
+            devices[name] = stack.enter_context(loop_device_on(tmp_path / name))
+            stack.callback(nodes[name].clean_up)
+        options = [f"--backing={name}={device}" for name, device in devices.items()]
+        ctl(nodes["alpha"], "create", "db", "4MiB", *options)
+        content = write(nodes)
+        schedule(nodes)
+        for name, device in devices.items():
+            nodes[name].stop()
+            with open(device, "r+b") as file:
+                file.write(bytes(4 * MIB))
+                os.fsync(file.fileno())
+        nodes.start()
+        for name in devices:
+            wait_listed(nodes["gamma"], "db", lambda it, name=name: first_step_of(it) == name)
+            (step, *_) = listed(nodes["gamma"], "db")["recovery"]["steps"]
+            ctl(nodes[step["node"]], *step["command"].split()[1:])
+        follow(nodes, "backup restore")
+        assert read(nodes) == content
+        assert listed(nodes["gamma"], "db")["backings"] == devices
+
+
+def first_step_of(volume):
+    """Return the node of the first step, if that discards a replica."""
+    steps = (volume["recovery"] or {}).get("steps")
+    return steps[0]["node"] if steps and "--discard" in steps[0]["command"] else None
+
+
 def test_every_node_names_the_step_of_the_surviving_replica(nodes):
     alpha, beta, gamma = nodes
     content = create(nodes)
@@ -311,7 +346,7 @@ def test_an_interrupted_restore_admits_no_client_and_starts_no_service(nodes, tm
     aside.rename(chunks[-1])
     follow(nodes, "backup restore")
     assert read(nodes) == content and "start" in log.read_text()
-    assert [e["kind"] for e in ctl(alpha, "snapshot", "list", "db")["snapshots"]] == ["restored"]
+    assert not ctl(alpha, "snapshot", "list", "db")["snapshots"]
 
 
 def test_a_salvaged_volume_is_served_without_its_services(nodes, tmp_path):
