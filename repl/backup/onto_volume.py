@@ -34,6 +34,9 @@ def require_primary(client: Client, volume: str) -> VolumeStatus:
     if isinstance(fields.get("problem"), dict):
         raise from_json(fields["problem"])
     found = read_volume(fields)
+    if (advice := found.get("recovery")) is not None:
+        code = "VOLUME_NOT_SERVED" if found["role"] == "primary" else "NOT_PRIMARY"
+        raise Refused(f"Nothing is changed on {volume}.", advice["why"], advice["next"], code=code)
     if found["role"] != "primary":
         primary = found["export"]["primary"]
         raise Refused(

@@ -212,6 +212,24 @@ def test_a_lost_node_and_a_new_disk_are_given_up_before_the_restore(nodes):
     assert listed(gamma, "db")["nodes"] == ["beta", "gamma"]
 
 
+def test_the_last_node_names_the_steps_and_restores_alone(nodes):
+    alpha, beta, gamma = nodes
+    content = create(nodes)
+    schedule(nodes)
+    beta.freeze()
+    alpha.kill()
+    beta.kill()
+    wait_for(
+        lambda: (
+            "node remove beta" in printed_advice(gamma) and "remove alpha" in printed_advice(gamma)
+        ),
+        deadline_s=60,
+    )
+    assert error_of(gamma, "status", "db")["next"] == printed_advice(gamma)
+    follow(nodes, "node remove alpha", "node remove beta", "backup restore")
+    assert steps.read(gamma, "db") == content
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_new_devices_are_given_up_and_then_hold_the_restored_volume(nodes, tmp_path):
     with contextlib.ExitStack() as stack:
@@ -341,6 +359,7 @@ def test_an_interrupted_restore_admits_no_client_and_starts_no_service(nodes, tm
     with pytest.raises(libnbd.load().Error):
         steps.read(alpha, "db")
     assert alpha.ctl("backup", "restore", "--all", "far").returncode
+    assert error_of(alpha, *RESTORE[:-1], "--confirm", "db")["code"] == "VOLUME_NOT_SERVED"
     assert "start" not in (log.read_text() if log.exists() else "")
     assert backup_ids(alpha) == {good}
     aside.rename(chunks[-1])
