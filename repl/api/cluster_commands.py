@@ -11,7 +11,7 @@ _OF_VOLUME: Final = "done waiting changed entry notes"
 _Node = Annotated[str, "the node's name"]
 _Settings = Annotated[str, "lines of KEY=VALUE, KEY+=VALUE or KEY-=VALUE"]
 _ONLY_COPY: Final = "true to go on although that removes the only copy of a snapshot"
-DryRun = Annotated[bool, "true to change nothing, and return only `dry_run` and `preview`"]
+DryRun = Annotated[bool, "true to change nothing, and return `dry_run` and `preview` instead"]
 
 
 class OrderCommand(Command):
@@ -131,6 +131,8 @@ class ClusterDelete(
         bool, "true to let `purge` with an `id` erase a volume that is not deleted"
     ] = False
     here: Annotated[bool, "true if this node does the work, and not the volume's primary"] = False
+    dry_run: DryRun = False
+    despite_use: Annotated[bool, "true if a dry run is to describe a volume that is in use"] = False
 
 
 class ClusterUndelete(
@@ -166,6 +168,7 @@ class ClusterRestoreBegin(
     backup: Annotated[str, "the backup's id"] = ""
     store: Annotated[str, "its store, for the advice after an interruption"] = ""
     size_bytes: Annotated[int, "its size in bytes"] = 0
+    dry_run: DryRun = False
 
 
 class ClusterRestoreFinish(

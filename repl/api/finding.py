@@ -42,7 +42,7 @@ CAUSES: Final = {
     "no-failover": "An automatic failover would not work now.",
     "no-forwarding": "The peer takes no forwarded requests.",
     "standby": "A standby gets no new backups.",
-    "snapshots": "Snapshots are damaged, were given up, or are short of space.",
+    "snapshots": "Snapshots are damaged, were given up, are short of space, or keep lacking.",
     "schedule": "The schedule of snapshots keeps failing, or `snapshot_after` has failed.",
     "backup": "The scheduled backup has failed, is overdue or is damaged.",
     "link": "The link has had a problem, although the peer is in sync.",

@@ -40,8 +40,7 @@ def prune(store: Store, backup_ids: Iterable[str] = (), *, alone: bool = False) 
     alone: the caller knows that nothing else writes to the store, so what others left is deleted.
     """
     unwanted = set(backup_ids)
-    needed = _Needed(store, unwanted)
-    needed.add_backups(f"{BACKUPS}/{each}" for each in store.backup_ids() if each not in unwanted)
+    needed = _needed_by_others(store, unwanted)
     store.delete_backups(unwanted)
     if alone:
         store.delete([*_unfinished(store), *store.backend.keys(UNFINISHED)])
@@ -58,6 +57,17 @@ def prune(store: Store, backup_ids: Iterable[str] = (), *, alone: bool = False) 
         if name not in needed.names and not store.backend.has(names.key_of(CHUNKS, name))
     )
     return Pruned(deleted_chunks, len(_unfinished(store)))
+
+
+def require_prunable(store: Store, backup_ids: Iterable[str]) -> None:
+    """Raise the refusal that `prune` would give before it deletes a backup. Change nothing."""
+    _needed_by_others(store, set(backup_ids))
+
+
+def _needed_by_others(store: Store, unwanted: set[str]) -> _Needed:
+    needed = _Needed(store, unwanted)
+    needed.add_backups(f"{BACKUPS}/{each}" for each in store.backup_ids() if each not in unwanted)
+    return needed
 
 
 def _delete(store: Store, needed: _Needed, batch: list[bytes]) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import functools
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -115,9 +116,18 @@ def restore(store: Store, manifest: Manifest, path: Path, progress: Progress = n
         store.require_backup(manifest.id)  # a prune may have deleted it meanwhile
         raise
     except OSError as error:
-        raise Refused(
-            f"Backup {manifest.id} cannot be written to {path}.",
-            str(error.strerror),
-            "name a new file in a directory that has room:  df -h",
-            code="RESTORE_FILE",
-        ) from error
+        raise _unwritable(manifest, path, str(error.strerror)) from error
+
+
+def require_writable(manifest: Manifest, path: Path) -> None:
+    """Raise Refused if `restore` could not create its file. Change nothing."""
+    if os.path.lexists(path):
+        raise _unwritable(manifest, path, "it exists, and is not overwritten")
+    if not (path.parent.is_dir() and os.access(path.parent, os.W_OK | os.X_OK)):
+        raise _unwritable(manifest, path, "its directory is missing, or cannot be written")
+
+
+def _unwritable(manifest: Manifest, path: Path, why: str) -> Refused:
+    what = f"Backup {manifest.id} cannot be written to {path}."
+    advice = "name a new file in a directory that has free space:  df -h"
+    return Refused(what, why, advice, code="RESTORE_FILE")

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from repl.api import cluster_commands as commands
@@ -108,8 +108,35 @@ class ClusterRestore:
 
     def bring_back(self, volume: VolumeRestore) -> None:
         """Give a volume its data and its plain settings. Raises ReplError."""
-        try:
+        with self._advising():
             self._bring_back(volume)
+
+    def rehearse(self, volume: VolumeRestore) -> bool:
+        """Choose the backup as `bring_back` would, and return whether it would be written.
+
+        Changes nothing. Raises ReplError.
+        """
+        name = volume.name
+        with self._advising():
+            entry = self._entry(name)
+            lost_volume.require_not_lost(entry)
+            if entry is None or entry.get("is_creating"):
+                volume.backup = volume.backup or self.inventory.latest(name)
+                return True
+            line = line_of(self._client, name)["id"]
+            if (held := descent.held(self._store, line) or self._held(name)) is not None:
+                self._take_up(volume, held)
+                return False
+            if volume.backup is None and self._is_source(name, line):
+                return False
+            volume.backup = volume.backup or self.inventory.latest(name, without_line=line)
+            self._require_blank(name)
+            return True
+
+    @contextlib.contextmanager
+    def _advising(self) -> Iterator[None]:
+        try:
+            yield
         except choosing.NoLatest as error:
             steps = [f"to take {it.id}:  {command_for(self._store, it)}" for it in error.choices]
             error.next_step = "\n".join(filter(None, [error.first_step, *steps]))
@@ -247,12 +274,16 @@ class ClusterRestore:
             )
         ]
 
-    def _fill(self, volume: VolumeRestore, backup: Manifest) -> None:
-        observer, name = self._observer, volume.name
+    def _require_blank(self, name: str) -> Target:
         onto_volume.require_primary(self._client, name)
         target = Target.of(self._client, name)
         if not (self._blank_undos(target) or onto_volume.is_blank(target)):
             raise has_data(self._store, name)
+        return target
+
+    def _fill(self, volume: VolumeRestore, backup: Manifest) -> None:
+        observer, name = self._observer, volume.name
+        target = self._require_blank(name)
         self._announce(backup)
         make_room(target, backup)
         done = onto_volume.patiently(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -21,10 +21,14 @@ from repl.cli import parameters, stores
 from repl.cli.commands import restore, standby
 from repl.cli.output import Session, format_time, pass_session
 from repl.cli.terminal import Terminal
+from repl.cluster.catalogue.preview import LostBackup, Preview, describe
 from repl.config import kinds
 from repl.config.backups import READ_BACK_PERCENT
 from repl.messages.errors import UsageError
 from repl.messages.units import format_size, parse_size
+
+if TYPE_CHECKING:
+    from repl.backup.store import Store
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 CHUNK_SIZES_BYTES = [64 << 10 << shift for shift in range(7)]
@@ -348,8 +352,12 @@ def prune(
     keep = {rule.removeprefix("keep_"): count for rule, count in counts.items() if count}
     unwanted = upkeep.unwanted_backups(store, volume, keep, delete, delete_line)
     reply: dict[str, Any] = {"deleted": sorted(unwanted), "dry_run": dry_run}
-    sentence = f"Backups that would be deleted: {len(unwanted)}."
-    if not dry_run:
+    if dry_run:
+        preview = _preview_prune(store, unwanted)
+        reply |= preview.as_result()
+        session.say(describe(preview, rows_max=None))
+        sentence = f"Backups that would be deleted: {len(unwanted)}."
+    else:
         done = upkeep.delete_backups(session.client, store, unwanted, alone=alone)
         reply |= dataclasses.asdict(done)
         sentence = f"Backups deleted: {len(unwanted)}. Chunks deleted: {done.deleted_chunks}."
@@ -358,3 +366,16 @@ def prune(
     for backup_id in reply["deleted"]:
         session.data(backup_id)
     session.done(reply, sentence)
+
+
+def _preview_prune(store: Store, unwanted: set[str]) -> Preview:
+    """Return what a prune would delete. Raises its refusal."""
+    from repl.backup.prune import require_prunable
+    from repl.cluster.catalogue import consequences
+
+    require_prunable(store, unwanted)
+    # A backup whose manifest is damaged is known only by its id.
+    backups = {backup_id: LostBackup("", backup_id) for backup_id in sorted(unwanted)}
+    for each in store.manifests_of(sorted(unwanted)):
+        backups[each.id] = LostBackup(each.volume, each.id, each.made_at_s)
+    return consequences.of(consequences.Prune(list(backups.values())), consequences.Seen())

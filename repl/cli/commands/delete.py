@@ -8,10 +8,17 @@ import click
 
 from repl.api import cluster_commands as commands
 from repl.api.orders import TIMEOUT_S, Reply, request
-from repl.cli import parameters
-from repl.cli.commands.catalogue import finish, order, require_wastebasket, waiting_options, where
-from repl.cli.confirm import confirm_by_name
+from repl.cli import parameters, previews
+from repl.cli.commands.catalogue import (
+    finish,
+    order,
+    preview,
+    require_wastebasket,
+    waiting_options,
+    where,
+)
 from repl.cli.output import Session, pass_session, write_words
+from repl.cluster.catalogue.preview import Preview, describe
 from repl.messages import units
 from repl.messages.errors import ReplError
 from repl.messages.refusals import live_volume_refusal
@@ -36,6 +43,7 @@ _id_option = click.option(
     help="Erase only the former replica that NODE keeps.",
 )
 @_id_option
+@previews.DRY_RUN
 @waiting_options(TIMEOUT_S)
 @pass_session
 def delete(
@@ -46,6 +54,7 @@ def delete(
     purge: bool,
     former_on: str | None,
     volume_id: str | None,
+    dry_run: bool,
     **waiting: Any,
 ) -> None:
     """Delete VOL from the cluster. Its nodes keep it for a day, for `replctl undelete`.
@@ -64,6 +73,9 @@ def delete(
         arguments |= {"id": volume["id"] if volume else volume_id or "", "purge": purge}
     if volume and purge and not former_on:
         arguments |= _live_purge(cluster, volume, volume_id)
+    if dry_run:
+        preview(session, commands.ClusterDelete, **arguments)
+        return
     keep_s = 0
     if volume and not (purge or former_on):
         keep_s = _say_what_is_kept(cluster, volume)
@@ -71,13 +83,18 @@ def delete(
     for copy in cluster.get("deleted", ()):
         if volume_id and copy.get("copy_id") == volume_id:
             what = f"the copy {volume_id} of {name} on {copy['node']}"
-    stake = f"All data and snapshots of {what} will be ERASED."
-    if keep_s:
-        stake = f"{name} will be deleted. Its nodes keep it for up to {_duration(keep_s)}."
-    stake += f" {name} itself stays." if former_on and volume else ""
+    stake = ""
+    if not confirm and _has_later_daemon(cluster):
+        question = commands.ClusterDelete(**arguments, dry_run=True, despite_use=True)
+        shown = request(session.client, question)
+        stake = describe(Preview.from_json(shown["preview"]))
+        # The request is for what the prompt shows, even if the name passes on meanwhile.
+        arguments["id"] = arguments["id"] or shown["id"]
+    elif not confirm:
+        stake = _describe_for_older_daemon(what, keep_s)
     words = [f"--id {volume_id}"] * bool(volume_id) + [f"--former-on {former_on}"] * bool(former_on)
     command = f"replctl delete {' '.join([name, *words, *['--purge'] * purge])} --confirm {name}"
-    confirm_by_name(name, confirm, command, lambda: stake, "its data is deleted")
+    previews.confirm(name, confirm, command, lambda: stake)
     way_back = f"For up to {_duration(keep_s)}, this brings it back:  replctl undelete {name}"
     try:
         reply = order(session, commands.ClusterDelete, name, **waiting, **arguments)
@@ -100,8 +117,21 @@ def _live_purge(cluster: Reply, volume: Reply, volume_id: str | None) -> dict[st
     """
     if volume_id:
         raise live_volume_refusal(volume["name"], volume_id)
+    return {"is_live": True} if _has_later_daemon(cluster) else {}
+
+
+def _has_later_daemon(cluster: Reply) -> bool:
+    """Return whether the daemon that has given this listing is of a release after 0.4."""
     own = (each for each in cluster["nodes"] if each["name"] == cluster["node"])
-    return {"is_live": True} if any("feature_level" in each for each in own) else {}
+    return any("feature_level" in each for each in own)
+
+
+def _describe_for_older_daemon(what: str, keep_s: int) -> str:
+    fate = f"kept for up to {_duration(keep_s)}" if keep_s else "ERASED"
+    return (
+        f"This deletes {what}. Its data and snapshots will be {fate}.\n"
+        "The running repld is of an older release, and cannot say whether that is in use."
+    )
 
 
 def _duration(seconds: int) -> str:

@@ -4,21 +4,30 @@ from __future__ import annotations
 
 import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from repl.cli import lost, parameters, stores
+from repl.api.cluster_commands import ClusterRestoreBegin
+from repl.api.commands import RestoreBegin, SnapshotList
+from repl.api.orders import request
+from repl.api.standby import is_leftover
+from repl.cli import lost, parameters, previews, stores
 from repl.cli.commands import standby
 from repl.cli.commands.grow import size_hint
-from repl.cli.output import Session, format_time, pass_session
+from repl.cli.output import Session, pass_session
 from repl.cli.salvage import SALVAGED_EXIT_STATUS, show_lost
 from repl.cli.terminal import Terminal
+from repl.cluster.catalogue.preview import Overwritten, Preview
 from repl.messages.errors import ReplError, UsageError
 
 if TYPE_CHECKING:
     from repl.backup.manifest import Manifest
     from repl.backup.store import Store
+    from repl.cluster.catalogue.consequences import Overwrite
+
+#: It has the daemon refuse as it would refuse a restore onto a volume.
+_CHECK: Final = RestoreBegin(dry_run=True)
 
 
 @click.command()
@@ -38,6 +47,7 @@ if TYPE_CHECKING:
     help="With --all: whether the volumes get their services, programs and backup schedules.",
 )
 @click.option("--salvage", is_flag=True, help="Write zeroes for what is damaged, and list that.")
+@previews.DRY_RUN
 @pass_session
 def restore(
     session: Session,
@@ -49,6 +59,7 @@ def restore(
     is_all: bool,
     enable: bool | None,
     salvage: bool,
+    dry_run: bool,
     **where: Any,
 ) -> int:
     """Write the backup ID to the new FILE, as a sparse raw image. It needs no daemon or root.
@@ -71,7 +82,7 @@ def restore(
     from repl.backup import choosing, lost_volume
     from repl.backup.restore import Salvaging, lost_ranges
     from repl.backup.store import Damaged
-    from repl.cli.commands.restore_all import restore_all
+    from repl.cli.commands.restore_all import preview_all, restore_all
 
     if is_all and (volume or confirm):
         raise _usage("--all takes neither --volume nor --confirm")
@@ -85,12 +96,23 @@ def restore(
     file = None if is_all or volume else parameters.PATH.convert(words[1], None, context)
     store = stores.resolve(session, **where).open()
     store = Salvaging(store) if salvage else store
+    if is_all and dry_run:
+        return preview_all(session, store, words)
     if is_all:
         return restore_all(session, store, words, enable)
     if if_lost:
         manifest = lost_volume.choose(store, words[0], str(volume))
     else:
         manifest = choosing.named(store, words[0], volume)
+    if dry_run:
+        if if_lost:
+            reply = _preview_onto_lost(session, store, manifest, str(volume))
+        elif file is None:
+            reply = _preview_onto(session, manifest, str(volume))
+        else:
+            reply = _preview_into(manifest, file)
+        previews.show(session, reply | {"id": manifest.id})
+        return 0
     try:
         if if_lost:
             reply, sentences = _onto_lost(session, store, manifest, str(volume))
@@ -113,6 +135,45 @@ def restore(
 
 def _usage(why: str) -> ReplError:
     return UsageError("Nothing is restored.", why, "replctl backup restore --help")
+
+
+def _preview_into(manifest: Manifest, file: Path) -> dict[str, Any]:
+    from repl.backup.restore import require_writable
+
+    require_writable(manifest, file)
+    note = f"Backup {manifest.id} of {manifest.volume} would be written to the new file {file}."
+    return Preview(notes=(note,)).as_result()
+
+
+def _preview_onto_lost(
+    session: Session, store: Store, manifest: Manifest, volume: str
+) -> dict[str, Any]:
+    question = ClusterRestoreBegin(
+        name=volume,
+        store=store.backend.words,
+        backup=manifest.id,
+        size_bytes=manifest.size_bytes,
+        dry_run=True,
+    )
+    return request(session.client, question)
+
+
+def _preview_onto(session: Session, manifest: Manifest, volume: str) -> dict[str, Any]:
+    from repl.backup.onto_volume import require_room
+    from repl.cli import overwrites
+
+    require_room(session.client, volume, manifest)
+    lost.warn_of_undo(session.client, volume)
+    return overwrites.dry_run(session.client, _overwrite(session, manifest, volume), _CHECK)
+
+
+def _overwrite(session: Session, manifest: Manifest, volume: str) -> Overwrite:
+    from repl.cluster.catalogue.consequences import Overwrite
+
+    source = f"the backup {manifest.id} of {manifest.volume}"
+    listed = session.client.run(SnapshotList(), volume)["snapshots"]
+    leftovers = list(filter(is_leftover, listed))
+    return Overwrite(Overwritten(volume, source, manifest.made_at_s), leftovers)
 
 
 def _into(
@@ -149,12 +210,16 @@ def _onto(
 ) -> tuple[dict[str, Any], list[str]]:
     from repl.backup.apply import Target
     from repl.backup.onto_volume import apply_onto, reply_of, require_room
+    from repl.cli import overwrites
+
+    def describe_stake() -> str:
+        overwrite = _overwrite(session, manifest, volume)
+        return overwrites.describe_stake(session.client, overwrite, _CHECK)
 
     require_room(session.client, volume, manifest)
-    source = f"{manifest.volume} as of {format_time(manifest.made_at_s)}"
     has_lost = lost.warn_of_undo(session.client, volume)
-    loss = f"{source} replaces the data of {volume}, which a snapshot keeps"
-    standby.confirm_loss(volume, confirm, loss)
+    command = f"repeat the command with  --confirm {volume}"
+    previews.confirm(volume, confirm, command, describe_stake)
     done = apply_onto(store, manifest, Target.of(session.client, volume), Terminal(session))
     sentences = [f"{volume} holds {standby.amounts(manifest, done.written_bytes)}."]
     sentences += filter(None, [size_hint(session, volume, manifest.size_bytes)])

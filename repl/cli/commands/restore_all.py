@@ -11,9 +11,11 @@ from repl.backup.restore_all import ClusterRestore, command_for, volumes_to_rest
 from repl.backup.store import Damaged, Store
 from repl.backup.upkeep import config_warnings
 from repl.backup.volume_restore import VolumeRestore
+from repl.cli import previews
 from repl.cli.output import Session, format_time, report, write
 from repl.cli.salvage import SALVAGED_EXIT_STATUS, show_lost
 from repl.cli.terminal import Terminal
+from repl.cluster.catalogue.preview import Preview
 from repl.messages.errors import DaemonUnreachable, Refused, ReplError
 from repl.messages.units import format_size
 
@@ -44,6 +46,37 @@ def restore_all(session: Session, store: Store, ids: tuple[str, ...], enable: bo
     warnings = [f"{each.why}, so a volume may be lacking" for each in run.inventory.nameless]
     warnings += config_warnings(store)
     _conclude(session, volumes, {"deleted": deleted, "warnings": warnings})
+    return _exit_status(volumes, run.inventory.nameless)
+
+
+def preview_all(session: Session, store: Store, ids: tuple[str, ...]) -> int:
+    """Show which backups `restore_all` would write, and return the exit status.
+
+    It writes only onto blank volumes, so it would remove nothing.
+    """
+    run = ClusterRestore(session.client, store, Terminal(session), lambda _backup: None)
+    volumes = volumes_to_restore(store, run.inventory, ids)
+    notes = []
+    for volume in volumes:
+        try:
+            is_written = run.rehearse(volume)
+        except DaemonUnreachable:
+            raise
+        except ReplError as error:
+            volume.error = error
+            notes.append(f"{volume.name} would not be restored.")
+            if not session.as_json:
+                report(error, as_json=False)
+            continue
+        if is_written and volume.backup is not None:
+            taken = format_time(volume.backup.made_at_s)
+            notes.append(f"{volume.name} would get backup {volume.backup.id}, taken {taken}.")
+        else:
+            notes.append(f"{volume.name} would keep its data.")
+    reply = Preview(notes=tuple(notes)).as_result()
+    reply["volumes"] = [each.to_json() for each in volumes]
+    reply["deleted"] = _tell_deleted(session, store, volumes, run.inventory.census.deleted)
+    previews.show(session, reply)
     return _exit_status(volumes, run.inventory.nameless)
 
 

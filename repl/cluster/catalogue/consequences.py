@@ -116,6 +116,15 @@ class Overwrite:
 
 
 @dataclass(frozen=True, slots=True)
+class RestoreLost:
+    """Give a volume whose data is lost the replicas of `new`, to restore a backup onto them."""
+
+    view: ClusterView
+    old: VolumeEntry
+    new: VolumeEntry
+
+
+@dataclass(frozen=True, slots=True)
 class Prune:
     """Delete backups from a store."""
 
@@ -123,7 +132,15 @@ class Prune:
 
 
 Request = (
-    Delete | EraseFormer | ChangeSettings | MoveReplica | CancelMove | Untouched | Overwrite | Prune
+    Delete
+    | EraseFormer
+    | ChangeSettings
+    | MoveReplica
+    | CancelMove
+    | Untouched
+    | Overwrite
+    | RestoreLost
+    | Prune
 )
 
 
@@ -147,6 +164,8 @@ def of(request: Request, seen: Seen) -> Preview:
             return _of_answers(request.name, seen)
         case Overwrite():
             return _of_overwrite(request) + _of_answers(request.data.volume, seen)
+        case RestoreLost():
+            return _of_lost_volume(request) + _of_answers(request.old.name, seen)
         case Prune():
             return Preview(backups=tuple(request.backups))
         case _:
@@ -261,7 +280,7 @@ def _of_erasure(request: EraseFormer) -> Preview:
         for each in request.retired
         if (each.node, each.backing) not in put_away
     ]
-    return Preview(replicas=tuple(replicas))
+    return Preview(replicas=tuple(replicas), notes=(f"All other copies of {request.name} stay.",))
 
 
 # Settings.
@@ -478,6 +497,18 @@ def rollback_to(volume: str, name: str, listed: Sequence[Snapshot]) -> Overwrite
         return Overwrite(Overwritten(volume, "a mixture of two states"), is_undoable=False)
     made_at_s = next((each["made_at_s"] for each in listed if each["name"] == name), 0)
     return Overwrite(Overwritten(volume, f"the snapshot {name}", made_at_s))
+
+
+def _of_lost_volume(request: RestoreLost) -> Preview:
+    name = request.old.name
+    reused = {each.id for each in request.new.placed}
+    replicas = [
+        LostReplica(name, each.node, each.backing, _kept_s(request.view, each.node))
+        for each in request.old.placed
+        if each.id not in reused
+    ]
+    note = f"No replica holds the data of {name}. It would get new ones."
+    return Preview(replicas=tuple(replicas), notes=(note,))
 
 
 def _of_overwrite(request: Overwrite) -> Preview:

@@ -26,7 +26,7 @@ from repl.link.causes import LinkCause, LinkFailure
 from repl.link.dialer import Dialer
 from repl.link.preamble import NO_VOLUME, Preamble
 from repl.messages import errors
-from repl.messages.errors import NoSuchThing, Refused, ReplError, TimedOut
+from repl.messages.errors import NoSuchThing, Refused, ReplError, TimedOut, UsageError
 from repl.messages.sanitize import escaped
 from repl.node.caller import Caller
 from repl.node.supervisor.remote_callers import NODE_STATUS, VOLUME_STATUS, CallTls
@@ -108,6 +108,15 @@ class RemoteNodes:
                     await connection.send(request)
                     reply = await connection.receive(RESPONSE_BYTES_MAX)
             return _result_of(reply)
+        except UsageError as error:
+            if not (error.what.startswith(request["verb"]) and error.why.startswith("unknown key")):
+                raise
+            raise Refused(
+                f"{node} has not run the command.",
+                f"its release lacks an argument of the request: {error.why.partition(';')[0]}",
+                f"upgrade {node}:  replctl version",
+                code="PEER_TOO_OLD",
+            ) from None
         except LinkFailure as failure:
             raise _not_reached(node, failure.cause) from None
         except (OSError, ValueError) as failure:

@@ -1,18 +1,21 @@
 """Dry runs and the only copy of a snapshot, on real daemons."""
 
 import shutil
+from pathlib import Path
 
 import pytest
 
 from repl.api.client import Client
-from repl.api.cluster_commands import ClusterMove
+from repl.api.cluster_commands import ClusterDelete, ClusterMove
+from repl.messages.errors import ReplError
 from tests.e2e.cluster.test_commands import DATA, start, transfer
 from tests.e2e.cluster.test_disks import add_disks, backing_on
-from tests.e2e.cluster.test_wastebasket import create, wait_down
+from tests.e2e.cluster.test_wastebasket import create, delete, wait_down
 from tests.support import libnbd
 from tests.support.daemon import wait_for
-from tests.support.listing import code_of, ctl, error_of, follow, listed, wait_listed
+from tests.support.listing import code_of, ctl, error_of, follow, kept_by, listed, wait_listed
 from tests.support.nodes import Nodes
+from tests.support.released import RELEASE_0_4, released_tree
 
 pytestmark = pytest.mark.slow
 
@@ -163,3 +166,78 @@ def test_dry_runs_name_the_losses_refuse_like_the_request_and_change_nothing():
         assert (alpha.state_dir / "catalogue.json").read_text() == stored
         assert list(holders(alpha)) == ["monday"] and transfer(alpha, "db") == DATA
         assert listed(gamma, "db")["nodes"] == ["alpha", "beta"]
+
+
+def test_each_kind_of_deletion_shows_what_it_takes_before_it_takes_anything():
+    with Nodes.make(3, lease_s=2) as nodes:
+        alpha, _beta, gamma = start(nodes)
+        create(alpha)
+        ctl(alpha, "snapshot", "create", "db", "monday")
+        ctl(alpha, "move", "db", "--from=beta", "--to=gamma")
+        (copy,) = wait_for(lambda: kept_by(gamma))
+
+        preview = preview_of(gamma, "delete", "db")
+        assert (names_in(preview, "volumes"), names_in(preview, "snapshots")) == (
+            ["db"],
+            ["monday"],
+        )
+        assert sorted(names_in(preview, "replicas", "node")) == ["alpha", "beta", "gamma"]
+        assert all(names_in(preview, "replicas", "kept_s"))
+        assert not any(names_in(preview_of(gamma, "delete", "db", "--purge"), "replicas", "kept_s"))
+        for words in (["--former-on=beta"], ["--purge", f"--id={copy['copy_id']}"]):
+            preview = preview_of(gamma, "delete", "db", *words)
+            assert (names_in(preview, "replicas", "node"), preview["volumes"]) == (["beta"], [])
+
+        client = libnbd.load().NBD()
+        client.connect_uri(alpha.uri("db"))
+        assert code_of(gamma, "delete", "db", "--dry-run") == "VOLUME_IN_USE"
+        why = ctl(gamma, "delete", "db", exit_status=7)["error"]["why"]
+        assert "db is in use on alpha" in why and "db@monday" in why
+        client.shutdown()
+        assert listed(gamma, "db")["in_sync"] and len(kept_by(gamma)) == 1
+
+        delete(gamma)
+        wait_for(lambda: len(kept_by(gamma)) == 3)
+        preview = preview_of(gamma, "delete", "db", "--purge")
+        assert names_in(preview, "replicas", "former_snapshots") == [1, 1, 1]
+        assert len(kept_by(gamma)) == 3
+
+
+def test_an_older_primary_gets_real_requests_and_runs_no_dry_run():
+    with Nodes.make(3, lease_s=2) as nodes:
+        nodes["alpha"].root = released_tree(RELEASE_0_4)
+        alpha, _beta, gamma = start(nodes)
+        create(alpha)
+        ctl(alpha, "snapshot", "create", "db", "monday")
+        rollback = ("snapshot", "rollback", "db", "monday")
+        assert names_in(preview_of(gamma, "delete", "db", "--purge"), "snapshots") == ["monday"]
+        assert code_of(gamma, *rollback, "--dry-run") == "PEER_TOO_OLD"
+        with pytest.raises(ReplError):
+            Client(str(alpha.control)).run(ClusterDelete(name="db", dry_run=True))
+        assert list(holders(alpha)) == ["monday"]
+        assert ctl(gamma, *rollback, "--confirm=db")["undo"]
+        assert delete(gamma)["changed"]
+
+
+def test_dry_runs_of_the_restores_of_a_cluster_create_nothing(pair, tmp_path):
+    alpha, beta = pair
+    store = str(tmp_path / "store")
+    ctl(alpha, "backup", "init", store, "--no-key")
+    backup_id = ctl(alpha, "backup", "create", "db", store)["id"]
+    if_lost = ("backup", "restore", store, backup_id, "--volume=db", "--if-lost")
+    assert code_of(alpha, *if_lost, "--dry-run") == code_of(alpha, *if_lost)
+    backings = listed(alpha, "db")["backings"]
+    for node in pair:
+        node.stop()
+        Path(backings[node.name]).unlink()
+    start(pair)
+    wait_listed(
+        alpha, "db", lambda volume: "--if-lost" in volume["next"] or "delete" in volume["next"]
+    )
+    assert sorted(names_in(preview_of(alpha, *if_lost), "replicas", "node")) == ["alpha", "beta"]
+    assert listed(beta, "db")["backings"] == backings
+
+    delete(alpha)
+    reply = ctl(alpha, "backup", "restore", "--all", store, backup_id, "--dry-run")
+    assert [(each["volume"], each["id"]) for each in reply["volumes"]] == [("db", backup_id)]
+    assert not listed(alpha)

@@ -15,6 +15,7 @@ from repl.api.commands import JsonObject, ServicesStart, ServicesStop, caller_go
 from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue import effects, encoding, kept_copies, orders, placement, undeleting
 from repl.cluster.catalogue.answers import Answers
+from repl.cluster.catalogue.consequences import Delete
 from repl.cluster.catalogue.effects import Lag
 from repl.cluster.catalogue.entries import Deletion, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView
@@ -23,7 +24,7 @@ from repl.messages.errors import Refused, ReplError, TimedOut, UsageError
 from repl.node.supervisor.catalogue import removal
 from repl.node.supervisor.catalogue.copy import random_id
 from repl.node.supervisor.catalogue.member import Member
-from repl.node.supervisor.commands import ordering
+from repl.node.supervisor.commands import ordering, previews
 from repl.node.supervisor.commands.call import Call, handles
 from repl.node.supervisor.relay import SERVICES_TIMEOUT_S
 
@@ -35,6 +36,9 @@ CLIENT_LEAVES_S: Final = 3.0
 async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
     member = ordering.member_of(call, f"replctl volume remove {command.name}")
     entry_id = ordering.id_in(command)
+    if command.dry_run and command.only_wait:
+        why = "dry_run and only_wait exclude each other"
+        raise UsageError(f"{command.name} is not deleted.", why, "replctl delete --help")
     view = await member.copy.settled()
     if (copy := kept_copies.with_id(view, command.name, entry_id)) is not None:
         return await _erase_copy(member, view, command, *copy)
@@ -45,6 +49,11 @@ async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
     # A node that passes a deletion on to the primary has made this check, and always adds the id.
     if is_final and entry_id and not (command.is_live or command.here):
         orders.require_purgeable(view, entry)
+    if command.dry_run:
+        if not (entry.is_deleted or command.despite_use):
+            await _await_unused(member, entry)
+        preview = await previews.of_deletion(member, Delete(view, entry, command.purge))
+        return preview.as_result() | {"id": f"{entry.id:016x}"}
     is_changed = False
     if not (entry.is_deleted or command.only_wait):
         answers = await _await_unused(member, entry)
@@ -169,6 +178,9 @@ async def _erase_copy(
     if command.only_wait:  # the erasure has ended before its request was answered
         return ordering.progress([], False) | result
     kept_copies.require_erasable(view, node, kept, command.former_on, is_purge=command.purge)
+    if command.dry_run:
+        preview = previews.of_erasure(view, kept.name, kept.entry_id, node, kept.id)
+        return preview.as_result() | {"id": result["id"]}
     order = commands.KeptErase(entry_id=kept.entry_id, by=command.operator)
     if not view.older_than_0_5([node]):
         order = commands.KeptErase(**vars(order), kept_id=kept.id)
@@ -215,6 +227,9 @@ async def _erase_former(
         if not (view.is_up(node) or is_named):
             what, advice = f"Nothing of {command.name} was erased.", "repeat it when that is up"
             raise Refused(what, f"{node} is down", advice, code="NODE_UNREACHABLE")
+        if command.dry_run:
+            preview = previews.of_erasure(view, command.name, entry_id, node)
+            return preview.as_result() | {"id": f"{entry_id:016x}"}
         if view.is_up(node) and view.are_upgraded([node]):
             order = commands.KeptErase(entry_id=entry_id, by=command.operator)
             is_changed = bool((await member.inquiry.run(node, order))["count"])

@@ -10,7 +10,15 @@ from functools import partial
 from typing import Final, TypeVar
 
 from repl.cluster.catalogue import consequences
-from repl.cluster.catalogue.consequences import CancelMove, ChangeSettings, MoveReplica, Untouched
+from repl.cluster.catalogue.consequences import (
+    CancelMove,
+    ChangeSettings,
+    Delete,
+    EraseFormer,
+    MoveReplica,
+    Seen,
+    Untouched,
+)
 from repl.cluster.catalogue.entries import NodeEntry, NodeState, VolumeEntry
 from repl.cluster.catalogue.preview import Preview
 from repl.cluster.catalogue.reports import ClusterView
@@ -51,6 +59,35 @@ async def of_settings(member: Member, change: ChangeSettings) -> Preview:
     may_drop = consequences.may_drop_snapshots(change.old, change.new)
     seen = await survey(member.inquiry, change.old, with_snapshots=may_drop)
     return consequences.of(change, seen)
+
+
+async def of_deletion(member: Member, request: Delete) -> Preview:
+    """Return what a deletion or a purge would destroy."""
+    view = request.view
+    volume = request.volume
+    if not volume.is_deleted:
+        return consequences.of(request, await survey(member.inquiry, volume, with_snapshots=True))
+    keepers = [node for node, kept in view.kept() if kept.entry_id == volume.id]
+    return consequences.of(request, _down_among(view, [*volume.named_nodes, *keepers]))
+
+
+def of_erasure(view: ClusterView, name: str, entry_id: int, node: str, kept_id: int = 0) -> Preview:
+    """Return what the erasure of a node's former replicas would destroy, or that of one of them."""
+    reports = view.reports[node].wastebasket if node in view.reports else ()
+    kept = [
+        (node, each)
+        for each in reports
+        if each.kept.entry_id == entry_id and kept_id in (0, each.kept.id)
+    ]
+    entry = view.catalogue.volumes.get(entry_id)
+    retired = entry.retired if entry is not None and not kept_id else ()
+    replicas = [each.replica for each in retired if each.replica.node == node]
+    return consequences.of(EraseFormer(name, kept, replicas), _down_among(view, [node]))
+
+
+def _down_among(view: ClusterView, nodes: Sequence[str]) -> Seen:
+    """Return as silent those nodes whose reports on their wastebaskets may be outdated."""
+    return Seen(listings={node: None for node in nodes if not view.is_up(node)})
 
 
 async def _of_volumes(

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import Final
 
 from repl.api import cluster_commands as commands
 from repl.api.commands import Adopt, JsonObject, SnapshotList
 from repl.api.standby import SALVAGED_STEM, snapshot_name
-from repl.cluster.catalogue import effects, encoding, orders, recovery, restoring
+from repl.cluster.catalogue import consequences, effects, encoding, orders, recovery, restoring
+from repl.cluster.catalogue.consequences import RestoreLost, Seen
 from repl.cluster.catalogue.effects import Lag
 from repl.cluster.catalogue.entries import VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, NodeReport
@@ -20,7 +21,7 @@ from repl.config.constants import NAME_PATTERN
 from repl.messages.errors import Refused, ReplError, UsageError
 from repl.node.supervisor.catalogue.copy import random_id
 from repl.node.supervisor.catalogue.member import Member
-from repl.node.supervisor.commands import ordering
+from repl.node.supervisor.commands import ordering, previews
 from repl.node.supervisor.commands.call import Call, handles
 
 #: A node looks at its disks before it reports, and one of them may hang.
@@ -43,6 +44,10 @@ async def report_here(call: Call, command: commands.ReportHere) -> JsonObject:
 async def begin(call: Call, command: commands.ClusterRestoreBegin) -> JsonObject:
     member = ordering.member_of(call, _IN_FILES)
     entry = await _target_of(member, command)
+    if command.dry_run:
+        decide = await _beginning(member, entry, _request_of(command, member.node))
+        view, new = await previews.rehearse(member, decide)
+        return consequences.of(RestoreLost(view, entry, new), Seen()).as_result()
     is_changed = False
     if not command.only_wait:
         request = _request_of(command, member.node)
@@ -75,9 +80,10 @@ def _request_of(command: commands.ClusterRestoreBegin, node: str) -> restoring.R
     return restoring.Restore(node, command.store, command.backup, size_bytes, int(time.time()))
 
 
-async def _begin(
+async def _beginning(
     member: Member, asked: VolumeEntry, request: restoring.Restore
-) -> tuple[VolumeEntry, bool]:
+) -> Callable[[ClusterView], VolumeEntry]:
+    """Ask the nodes, and return the function that decides on the entry by their answers."""
     answers = await _fresh_reports(member, asked)
 
     def decide(view: ClusterView) -> VolumeEntry:
@@ -90,6 +96,13 @@ async def _begin(
         recovery.require_lost(answered, entry)
         return restoring.begin(answered, entry, request, random_id)
 
+    return decide
+
+
+async def _begin(
+    member: Member, asked: VolumeEntry, request: restoring.Restore
+) -> tuple[VolumeEntry, bool]:
+    decide = await _beginning(member, asked, request)
     first = decide(member.copy.view()).replicas[0]
     if first.id in (each.id for each in asked.placed) and not asked.restored_backup:
         # A blank device is used again. It cannot be adopted with the mark of a first resync.

@@ -1,0 +1,39 @@
+"""The dry runs of `replctl backup` that need no daemon."""
+
+from pathlib import Path
+
+from tests.backup import test_commands
+from tests.backup.scene import file_of, published
+
+run = test_commands.run
+filled = test_commands.filled
+
+
+def test_a_dry_run_of_a_prune_has_its_released_fields_and_the_preview(run, filled):
+    store, ids = filled
+    reply = run("prune store --key-file key --keep-last 1 --dry-run")
+    assert (reply["deleted"], reply["dry_run"]) == (ids[:1], True)
+    (backup,) = reply["preview"]["backups"]
+    assert (backup["id"], backup["volume"]) == (ids[0], store.manifest(ids[0]).volume)
+    assert published(store) == ["ab", "ac"]
+
+
+def test_a_dry_run_refuses_a_prune_that_a_damaged_backup_prevents(run, filled):
+    store, ids = filled
+    (page,) = store.manifest(ids[1]).stored_pages()
+    file_of(store, page).unlink()
+    prune = f"prune store --key-file key --delete {ids[0]}"
+    assert run(f"{prune} --dry-run")["error"] == run(prune)["error"]
+
+
+def test_a_dry_run_of_a_restore_writes_no_file(run, filled):
+    _store, ids = filled
+    assert run(f"restore store {ids[0]} image --key-file key --dry-run")["id"] == ids[0]
+    assert not Path("image").exists()
+
+
+def test_a_dry_run_refuses_a_restore_into_a_file_that_exists(run, filled):
+    _store, ids = filled
+    Path("image").touch()
+    restore = f"restore store {ids[0]} image --key-file key"
+    assert run(f"{restore} --dry-run")["error"] == run(restore)["error"]
