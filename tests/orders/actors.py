@@ -86,6 +86,9 @@ class Operator:
             world.checks.on_order(kind)
         world.seen[kind.verb] += reply["changed"]
         notes = reply.get("notes", [])
+        found = reply.get("id") or reply.get("entry", {}).get("id")
+        if found and kind is not orders.ClusterUndelete:  # the wait is for this very volume
+            arguments = arguments | {"id": found}
         while not reply["done"] and time.monotonic() < order.began_s + waits_s:
             if all(each["is_stuck"] for each in reply["waiting"]):
                 break
