@@ -144,7 +144,7 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         level=status["health"]["level"],
         sentence=status["health"]["sentence"],
         next=_next_step(status),
-        services=services["state"] if services and services["entries"] else "",
+        services=services["state"] if services and services["state"] != "none" else "",
         user=_user_of(status),
         holder=_holder_of(status),
         move=move["state"] if move else "",

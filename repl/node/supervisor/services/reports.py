@@ -105,14 +105,17 @@ def status_of(
 ) -> ServicesStatus | None:
     """Return `services` of the volume's status; None if neither node has any."""
     peer_state = None if theirs is None else theirs["state"]
-    if not runner.services and peer_state in (None, NONE):
+    # The last service may have left the list, and still be stopping.
+    has_state = bool(runner.services) or runner.state is State.STOPPING
+    if not has_state and peer_state in (None, NONE):
         return None
     blockers = [{"node": site.node, **each} for each in _own_blockers(runner, site)]
     blockers += [{"node": peer, **each} for each in (theirs["blockers"] if theirs else ())]
     start = theirs["start"] if theirs else None
     # The catalogue has one list for both, so a node lags or has refused it.
     of_catalogue = f"replctl list {site.volume}" if site.is_in_catalogue else ""
-    if not runner.services or peer_state == NONE:
+    lacks_list = peer_state == NONE if runner.services else peer_state not in (None, NONE)
+    if lacks_list:
         lacking = peer if runner.services else site.node
         blockers.append(
             {
@@ -135,7 +138,7 @@ def status_of(
             }
         )
     status: ServicesStatus = {
-        "state": runner.state.value if runner.services else NONE,
+        "state": runner.state.value if has_state else NONE,
         "peer_state": peer_state,
         "error": None if runner.error is None else error_status(runner.error),
         "entries": [
