@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, assert_never
 
-from repl.cluster.catalogue import keys, placement
+from repl.cluster.catalogue import expiry, keys, placement
 from repl.cluster.catalogue.answers import Answers, reports_in
 from repl.cluster.catalogue.entries import PlacedReplica, VolumeEntry
 from repl.cluster.catalogue.preview import (
@@ -73,6 +73,8 @@ class ChangeSettings:
 
     old: VolumeEntry
     new: VolumeEntry
+    #: What the store has said, if the change weakens the backups' `keep`.
+    backups: expiry.Forecast | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +157,8 @@ def of(request: Request, seen: Seen) -> Preview:
         case EraseFormer():
             return _of_erasure(request) + _of_answers(request.name, seen)
         case ChangeSettings():
-            return _of_settings(request, seen) + _of_answers(request.old.name, seen)
+            backups = expiry.preview(request.old, request.new, request.backups)
+            return _of_settings(request, seen) + backups + _of_answers(request.old.name, seen)
         case MoveReplica():
             return _of_move(request, seen) + _of_answers(request.volume.name, seen)
         case CancelMove():

@@ -118,6 +118,11 @@ CODES = {
         event=("warning", "A replica in the wastebasket was erased early, for its room."),
         remedy="To keep deleted volumes for the whole of `keep_deleted`, add room.",
     ),
+    "BACKUPS_AT_STAKE": Code(
+        error="A weaker `keep` may delete backups, and a node of the volume would not wait a day.",
+        remedy="Upgrade the volume's nodes to release 0.5, and repeat the command. To delete "
+        "backups without that, use `replctl backup prune`.",
+    ),
     "SNAPSHOTS_AT_STAKE": Code(
         error="A setting, a move or a drain would lose snapshots, and was not confirmed.",
         remedy="`--dry-run` lists them. For `set`, check the values and their units. For a move, "

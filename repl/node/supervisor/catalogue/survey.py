@@ -3,10 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import time
 from collections.abc import Collection
 
+from repl.api.commands import BackupForecast
+from repl.api.schema import conform
 from repl.cluster.catalogue.consequences import Listing, Seen, uses_in
 from repl.cluster.catalogue.entries import VolumeEntry
+from repl.cluster.catalogue.expiry import Forecast, weaker_schedule
+from repl.cluster.catalogue.reports import ClusterView
+from repl.messages.errors import ReplError
+from repl.messages.expiry import ExpiryStatus
 from repl.node.supervisor.catalogue.inquiry import Inquiry
 
 
@@ -29,3 +37,35 @@ async def survey(
 
     listings = await asyncio.gather(*map(listing_of, volume.nodes))
     return Seen(dict(zip(volume.nodes, listings, strict=True)), uses_in(answers))
+
+
+async def forecast(
+    inquiry: Inquiry, view: ClusterView, old: VolumeEntry, new: VolumeEntry
+) -> Forecast | None:
+    """Ask the volume's nodes which backups a change would delete. None if it can delete none."""
+    if (schedule := weaker_schedule(old, new)) is None:
+        return None
+    command = BackupForecast(store=schedule.store, keep=json.dumps(dict(schedule.keep)))
+    asked_at_s = int(time.time())
+    answers: list[list[ExpiryStatus]] = []
+    failures: list[str] = []
+
+    async def ask(node: str) -> None:
+        if view.older_than_0_5([node]):
+            failures.append(f"{node} cannot tell before it is upgraded")
+        elif not view.is_up(node):
+            failures.append(f"{node} is down")
+        else:
+            try:
+                found = await inquiry.run(node, command, old.name)
+            except ReplError as error:
+                failures.append(f"on {node}: {error.what.rstrip('.')}: {error.why}")
+            else:
+                answers.append([conform(ExpiryStatus, each) for each in found["expiring"]])
+
+    # Both are asked, because a store may be a directory that only one of them has.
+    await asyncio.gather(*map(ask, old.nodes))
+    if not answers:
+        return Forecast(schedule, asked_at_s, None, "; ".join(sorted(failures)))
+    longest = max(answers, key=lambda groups: sum(each["count"] for each in groups))
+    return Forecast(schedule, asked_at_s, longest)

@@ -15,7 +15,7 @@ from repl.api.commands import Grow, JsonObject, SnapshotList
 from repl.api.schema import SnapshotEntry
 from repl.attach.mount.filesystems import MAKERS
 from repl.cluster.catalogue import answers as live
-from repl.cluster.catalogue import consequences, effects, keys, orders, overview, placement
+from repl.cluster.catalogue import consequences, effects, expiry, keys, orders, overview, placement
 from repl.cluster.catalogue.consequences import ChangeSettings, Seen
 from repl.cluster.catalogue.effects import Lag
 from repl.cluster.catalogue.entries import Creation, Deletion, NodeState, VolumeEntry
@@ -27,7 +27,7 @@ from repl.messages.errors import NoSuchThing, Refused, UsageError
 from repl.messages.units import format_size
 from repl.node.supervisor.catalogue.copy import random_id
 from repl.node.supervisor.catalogue.member import Member
-from repl.node.supervisor.catalogue.survey import survey
+from repl.node.supervisor.catalogue.survey import forecast, survey
 from repl.node.supervisor.commands import ordering, previews
 from repl.node.supervisor.commands.call import Call, handles
 
@@ -210,24 +210,28 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
         return changed if command.pvc is None else orders.with_pvc(changed, command.pvc)
 
     if command.dry_run:
-        _view, new = await previews.rehearse(member, _on_current(old, edited))
-        return (await previews.of_settings(member, ChangeSettings(old, new))).as_result()
+        view, new = await previews.rehearse(member, _on_current(old, edited))
+        backups = await forecast(member.inquiry, view, old, new)
+        expiry.require_grace(view, old, new, backups)
+        return (await previews.of_settings(member, ChangeSettings(old, new, backups))).as_result()
     seen = Seen()
-    is_checked = not (command.only_wait or command.confirm)
-    new = orders.change(member.copy.view(), old, changes) if is_checked else old
-    if consequences.may_drop_snapshots(old, new):
+    new = old if command.only_wait else orders.change(member.copy.view(), old, changes)
+    if consequences.may_drop_snapshots(old, new) and not command.confirm:
         seen = await survey(member.inquiry, old, with_snapshots=True)
+    backups = await forecast(member.inquiry, member.copy.view(), old, new)
 
     def decide(view: ClusterView, volume: VolumeEntry) -> VolumeEntry:
         changed = edited(view, volume)
+        expiry.require_grace(view, volume, changed, backups)
         if not command.confirm:
-            consequences.require_harmless(ChangeSettings(volume, changed), seen)
+            consequences.require_harmless(ChangeSettings(volume, changed, backups), seen)
         return changed
 
     entry, is_changed = await _changed(member, command, old, decide)
     if command.pvc is not None and not changes:  # no node has anything to apply
         return ordering.result(member.copy.view(), entry, [], is_changed)
     notes = [] if command.only_wait else keys.idle_removals(old, changes)
+    notes += expiry.notes(old.name, backups)
     return await _settle(member, command, entry, is_changed, notes, changes)
 
 

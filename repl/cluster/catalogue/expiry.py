@@ -1,0 +1,90 @@
+"""Which backups a change of a volume's schedule would delete, and when that must be refused."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from repl.cluster.catalogue import keys
+from repl.cluster.catalogue.entries import VolumeEntry
+from repl.cluster.catalogue.preview import LostBackup, Preview
+from repl.cluster.catalogue.reports import ClusterView
+from repl.config import retention
+from repl.config.backups import BackupSettings
+from repl.messages.errors import Refused
+from repl.messages.expiry import NAMED_MAX, ExpiryStatus, describe_expiry, describe_unknown_expiry
+
+
+@dataclass(frozen=True, slots=True)
+class Forecast:
+    """What the store has said about the backups that a new schedule would not keep."""
+
+    schedule: BackupSettings
+    asked_at_s: int
+    #: None if no node could ask the store. `why` then has the reason.
+    groups: Sequence[ExpiryStatus] | None
+    why: str = ""
+
+
+def weaker_schedule(old: VolumeEntry, new: VolumeEntry) -> BackupSettings | None:
+    """Return the new schedule if it can delete a backup that the old settings leave alone."""
+    schedule = keys.parsed(new).backup
+    return schedule if retention.weakens(keys.parsed(old).backup, schedule) else None
+
+
+def _forecast_for(old: VolumeEntry, new: VolumeEntry, given: Forecast | None) -> Forecast | None:
+    """Return the forecast that holds for this change; None if the change deletes no backup."""
+    if (schedule := weaker_schedule(old, new)) is None:
+        return None
+    if given is None or given.schedule != schedule:
+        return Forecast(schedule, 0, None, "another request has changed the schedule meanwhile")
+    return given
+
+
+def preview(old: VolumeEntry, new: VolumeEntry, given: Forecast | None) -> Preview:
+    """Return the backups that the change would delete, each with its time."""
+    if (forecast := _forecast_for(old, new, given)) is None:
+        return Preview()
+    if forecast.groups is None:
+        return Preview(notes=(describe_unknown_expiry(old.name, forecast.why),))
+    backups = [
+        LostBackup(old.name, backup_id, deleted_at_s=forecast.asked_at_s + group["in_s"])
+        for group in forecast.groups
+        for backup_id in group["ids"]
+    ]
+    return Preview(backups=tuple(backups))
+
+
+def notes(volume: str, forecast: Forecast | None) -> list[str]:
+    """Return what a change that has been made says about the backups."""
+    if forecast is None:
+        return []
+    if forecast.groups is None:
+        return [describe_unknown_expiry(volume, forecast.why)]
+    return [describe_expiry(each, forecast.asked_at_s) for each in forecast.groups]
+
+
+def require_grace(
+    view: ClusterView, old: VolumeEntry, new: VolumeEntry, given: Forecast | None
+) -> None:
+    """Raise Refused if a node of release 0.4 would delete backups at once, or might."""
+    forecast = _forecast_for(old, new, given)
+    outdated = view.older_than_0_5(each.node for each in old.placed)
+    if forecast is None or not outdated:
+        return
+    if forecast.groups is None:
+        loss = f"it is not known which backups the new keep would delete: {forecast.why}"
+    elif ids := [each for group in forecast.groups for each in group["ids"]]:
+        more = f" and {len(ids) - NAMED_MAX} more" if len(ids) > NAMED_MAX else ""
+        loss = f"the new keep would delete {', '.join(ids[:NAMED_MAX])}{more}"
+    else:
+        return
+    nodes = " and ".join(outdated)
+    options = " ".join(f"--keep-{rule} {count}" for rule, count in forecast.schedule.keep)
+    raise Refused(
+        f"Not done: this change of {old.name} can delete backups at once.",
+        f"{loss}\nrelease 0.4 or older runs on {nodes}, and would not wait for a day",
+        f"upgrade {nodes}, and repeat the command. To delete backups without that, see:  "
+        f"replctl backup prune {forecast.schedule.store} --volume {old.name} {options} --dry-run",
+        code="BACKUPS_AT_STAKE",
+    )

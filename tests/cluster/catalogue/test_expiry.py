@@ -1,0 +1,88 @@
+"""What `set` says about backups, and when it refuses to weaken their `keep`."""
+
+from dataclasses import replace
+
+import pytest
+
+from repl.cluster.catalogue import consequences, expiry, keys, orders
+from repl.cluster.catalogue.consequences import ChangeSettings, Seen
+from repl.cluster.catalogue.preview import LostBackup
+from repl.cluster.catalogue.reports import FEATURE_LEVEL
+from repl.messages.errors import Refused
+from tests.cluster.catalogue.test_unusable import Scene
+
+SCHEDULE = ("backup.store=far", "backup.every=1h")
+OLD = (*SCHEDULE, "backup.keep={ last = 14 }")
+WEAK = "backup.keep={ weekly = 4 }"
+GROUP = {"in_s": 86400, "count": 2, "ids": ["one", "two"], "kept_by": "{ last = 14 }"}
+
+
+def view_of(*outdated):
+    view = Scene().view
+    reports = {
+        node: replace(
+            report, stores=("far", "near"), feature_level=0 if node in outdated else FEATURE_LEVEL
+        )
+        for node, report in view.reports.items()
+    }
+    return replace(view, reports=reports)
+
+
+def change_of(*changes, before=OLD, groups=(GROUP,)):
+    old = orders.change(view_of(), Scene().volume, before)
+    new = orders.change(view_of(), old, changes)
+    return ChangeSettings(old, new, expiry.Forecast(keys.parsed(new).backup, 1000, groups, "why"))
+
+
+def is_refused(change, *outdated):
+    try:
+        expiry.require_grace(view_of(*outdated), change.old, change.new, change.backups)
+    except Refused as refusal:
+        assert refusal.code == "BACKUPS_AT_STAKE"
+        return True
+    return False
+
+
+@pytest.mark.parametrize(
+    ("before", "changes", "expected"),
+    [
+        (OLD, [WEAK], True),
+        (SCHEDULE, [WEAK], True),
+        ((), OLD, True),
+        (OLD, ["backup.store=near"], True),
+        (OLD, ["backup.keep={ last = 14, weekly = 4 }"], False),
+        (OLD, ["backup.every=1d"], False),
+        (OLD, ["backup.keep="], False),
+        (OLD, ["backup="], False),
+        ((), SCHEDULE, False),
+    ],
+)
+def test_beside_0_4_only_a_weakening_is_refused(before, changes, expected):
+    assert is_refused(change_of(*changes, before=before), "b") == expected
+
+
+def test_upgraded_nodes_take_a_weakening_even_if_the_store_cannot_be_asked():
+    assert not is_refused(change_of(WEAK)) and not is_refused(change_of(WEAK, groups=None))
+
+
+def test_beside_0_4_a_weakening_that_deletes_nothing_is_taken():
+    assert not is_refused(change_of(WEAK, groups=[]), "b")
+
+
+def test_beside_0_4_a_weakening_is_refused_if_the_store_cannot_be_asked():
+    assert is_refused(change_of(WEAK, groups=None), "b")
+
+
+def test_a_forecast_for_another_rule_does_not_count():
+    harmless = change_of("backup.keep={ last = 13 }", groups=[]).backups
+    assert is_refused(replace(change_of(WEAK), backups=harmless), "b")
+
+
+def test_the_preview_has_each_backup_with_its_time():
+    change = change_of(WEAK)
+    expected = tuple(LostBackup(change.old.name, each, 0, 87400) for each in GROUP["ids"])
+    assert consequences.of(change, Seen()).backups == expected
+
+
+def test_the_preview_says_that_the_store_could_not_be_asked():
+    assert consequences.of(change_of(WEAK, groups=None), Seen()).notes
