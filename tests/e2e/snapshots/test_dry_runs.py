@@ -57,3 +57,27 @@ def test_an_older_primary_refuses_a_dry_run_and_still_runs_the_real_rollback():
         assert read(alpha, "r0") == content and list(holders(alpha)) == ["one"]
         ctl(beta, *ROLLBACK, "--confirm=r0")
         assert read(alpha, "r0") == read(alpha, "r0@one")
+
+
+def test_a_restore_deletes_the_snapshots_that_its_dry_run_names(served, tmp_path):
+    alpha = served.alpha
+    store = str(tmp_path / "store")
+    write(alpha, (0, MIB))
+    ctl(alpha, "backup", "init", store, "--no-key")
+    ctl(alpha, "backup", "create", "r0", store)
+    ctl(alpha, "backup", "follow", store, "r0", "r0", "--confirm=r0")
+    (served_name,) = (name for name in holders(alpha) if name.startswith("restored-"))
+    # The activation leaves the standby's snapshot over, because that has a reader.
+    with connected(alpha, f"r0@{served_name}"):
+        ctl(alpha, "backup", "activate", "r0")
+    content = write(alpha, (0, MIB))
+    backup_id = ctl(alpha, "backup", "create", "r0", store)["id"]
+    before = set(holders(alpha))
+    restore = ("backup", "restore", store, backup_id, "--volume=r0")
+    with connected(alpha):
+        assert code_of(alpha, *restore, "--dry-run") == "ROLLBACK_CLIENTS"
+        assert "r0 is in use" in ctl(alpha, *restore, exit_status=7)["error"]["why"]
+    named = {each["name"] for each in ctl(alpha, *restore, "--dry-run")["preview"]["snapshots"]}
+    assert set(holders(alpha)) == before and read(alpha, "r0") == content
+    ctl(alpha, *restore, "--confirm=r0")
+    assert named and before - set(holders(alpha)) == named
