@@ -114,6 +114,7 @@ EXCUSED = {
     "repl/cli/commands/role.py:_held_by_device": "It adds a path that an older daemon leaves out.",
     "repl/link/causes.py:_of_tls_error": "The reason is a constant of OpenSSL.",
     "repl/system/tls/files.py:problem_of": "The reason is a constant of OpenSSL.",
+    "repl/node/supervisor/remote_nodes.py:_call": "Release 0.4 calls an unknown argument USAGE.",
     "repl/node/supervisor/services/reports.py:_own_blockers": "It looks for an option in the "
     "error of a `replctl mount`, whose JSON has no finer code.",
 }
