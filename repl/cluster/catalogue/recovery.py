@@ -237,7 +237,9 @@ def _adopt(
         if each.condition not in (Condition.NO_METADATA, Condition.HALF_COPIED)
     ]
     adoptions = [_adopt_step(view, volume, each, found) for each in nameless]
-    return (*awaited, *adoptions, *_other_copies(view, volume))
+    words = "or, to use an older copy or a backup, first give up that backing"
+    discards = [Step(words, _discard(volume), each.node) for each in nameless]
+    return (*awaited, *adoptions, *_other_copies(view, volume), *discards)
 
 
 def _adopt_step(
@@ -245,7 +247,9 @@ def _adopt_step(
 ) -> Step:
     name = volume.name
     others = [each for each in found if each is not nameless]
-    words = f"to use the backing on {nameless.node} as it is"
+    words = f"to use the backing on {nameless.node} as it is, which may be outdated or half copied"
+    if volume.move is not None and nameless.replica == volume.move.newcomer:
+        words += " (a move was still filling it)"
     rivals = [each.node for each in others if not each.condition.is_gone]
     rivals += [node for node, each in _kept(view, volume) if each.worth.is_usable]
     if rivals:
@@ -327,12 +331,9 @@ def _kept(view: ClusterView, volume: VolumeEntry) -> list[tuple[str, Kept]]:
     return sorted(found, key=lambda each: (-each[1].counter, -each[1].since_s))
 
 
-def _undelete(volume: VolumeEntry, wanted_id: int, new_name: str = "") -> str:
+def _undelete(volume: VolumeEntry, wanted_id: int, new_name: str) -> str:
     """Return the command that brings back one copy, or with a volume's id its newest copy."""
-    command = f"replctl undelete {volume.name} --id {wanted_id:016x}"
-    if new_name:
-        command += f" --as {new_name}"
-    return f"{command} --lose-data"
+    return f"replctl undelete {volume.name} --id {wanted_id:016x} --as {new_name} --lose-data"
 
 
 def _salvage(view: ClusterView, volume: VolumeEntry) -> list[Step]:
@@ -344,23 +345,32 @@ def _salvage(view: ClusterView, volume: VolumeEntry) -> list[Step]:
     return []
 
 
-def _use_kept(view: ClusterView, volume: VolumeEntry, kept: list[tuple[str, Kept]]) -> list[Step]:
-    """Return the ways to use a former replica. If another copy may be newer, both are kept."""
-    node, last = kept[0]
-    until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(last.since_s))
-    copy = f"the former replica on {node}, which has no writes after {until}"
-    replace = f"{_delete(volume)} && {_undelete(volume, last.id)}"
-    if last.entry_id != volume.id:
-        copy += f", and may be of an earlier volume named {volume.name}"
-    has_rival = bool(_store_of(volume)) or len({each.entry_id for _node, each in kept}) > 1
-    if not has_rival:
-        return [Step(f"use {copy}", replace)]
-    rival = "a backup" if _store_of(volume) else "another copy"
-    names = (f"{volume.name[:50]}-former-{number}" for number in itertools.count(1))
+def _save(view: ClusterView, volume: VolumeEntry, node: str, kept: Kept) -> Step:
+    """Return the step that makes a volume of a former replica.
+
+    It gets another name. The lost volume would have to be deleted to free its own, and that would
+    let this last copy expire.
+    """
+    until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(kept.since_s))
+    words = f"save the former replica on {node} as a volume, although it has no write after {until}"
+    if kept.entry_id != volume.id:
+        words += f" and may be of an earlier volume named {volume.name}"
+    if _store_of(volume):
+        words = f"a backup may be newer, and is restored next, but first {words}"
+    names = (f"{_stem_of_saved(volume)}{number}" for number in itertools.count(1))
     new_name = next(each for each in names if view.catalogue.named(each) is None)
-    keep = f"{rival} may be newer than {copy}, so first save that replica as a volume"
-    use = f"or use that replica as {volume.name}, and give up any later writes that {rival} has"
-    return [Step(keep, _undelete(volume, last.id, new_name)), Step(use, replace)]
+    return Step(words, _undelete(volume, kept.id, new_name))
+
+
+def _stem_of_saved(volume: VolumeEntry) -> str:
+    return f"{volume.name[:50]}-former-"
+
+
+def _saved(view: ClusterView, volume: VolumeEntry) -> list[str]:
+    """Return the volumes that were made of this one's former replicas."""
+    undeleted = [each for each in view.catalogue.live if each.origin]
+    stem = _stem_of_saved(volume)
+    return [e.name for e in undeleted if e.origin == volume.id or e.name.startswith(stem)]
 
 
 def _store_of(volume: VolumeEntry) -> str:
@@ -380,17 +390,24 @@ def _without_replicas(
     if steps := _await_former_replicas(view, volume, kept):
         return Advice(State.WAITING, why, (*steps, *_salvage(view, volume)))
     if kept:
-        return Advice(State.WASTEBASKET, why, tuple(_use_kept(view, volume, kept)))
+        return Advice(State.WASTEBASKET, why, (_save(view, volume, *kept[0]),))
     if old := view.older_than_0_5(each.node for each in found if view.is_up(each.node)):
         words = f"upgrade {' and '.join(old)}: only release 0.5 can confirm that a replica is lost"
         return Advice(State.WAITING, why, (Step(words),))
+    saved = " and ".join(_saved(view, volume))
     if store := _store_of(volume):
         words = "restore its latest backup, which lacks the writes since then"
+        if saved:
+            words += f" and may be older than {saved}"
         steps = _restore(view, volume, words, shlex.quote(store), f"{name}@latest")
         return Advice(State.BACKUP, why, tuple(steps))
-    steps = [Step(f"no copy of {name} is known, because it has no backup schedule")]
-    steps += _restore(view, volume, "if a store has a backup of it", "STORE", f"{name}@latest")
-    return Advice(State.NO_COPY, why, (*steps, Step("otherwise its data is lost", _delete(volume))))
+    lack = f"no copy of {name} is known, because it has no backup schedule"
+    end = "otherwise its data is lost"
+    if saved:
+        lack = f"all that is known to be left of {name} is in {saved}"
+        end = f"otherwise remove {name}, and use that in its place"
+    steps = _restore(view, volume, "if a store has a backup of it", "STORE", f"{name}@latest")
+    return Advice(State.NO_COPY, why, (Step(lack), *steps, Step(end, _delete(volume))))
 
 
 def _await_former_replicas(

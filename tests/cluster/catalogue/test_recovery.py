@@ -266,6 +266,18 @@ def test_a_former_replica_does_not_take_the_place_of_a_backup_that_may_be_newer(
     assert Scene("erased", "erased").keep().commands[0] == ("", command)
 
 
+def test_no_step_deletes_a_volume_whose_last_copy_could_then_expire():
+    assert "replctl delete" not in Scene("erased", "erased", settings={}).keep().advice.next
+
+
+def test_the_volume_that_a_former_replica_was_saved_as_is_named_as_the_last_copy():
+    scene = Scene("erased", "erased", settings={})
+    saved = VolumeEntry(8, "saved", 1 << 20, (), origin=9)
+    catalogue = replace(scene.view.catalogue, volumes={8: saved, 9: scene.volume})
+    advice = recovery.advise(replace(scene.view, catalogue=catalogue), scene.volume)
+    assert "saved" in advice.steps[0].words
+
+
 def test_a_restore_keeps_the_entry_and_the_old_files_but_not_the_volume_id():
     scene = Scene("erased", "blank")
     old = scene.volume

@@ -315,12 +315,17 @@ def test_a_former_replica_is_saved_before_the_newer_backup_is_restored(nodes):
     assert (read(nodes), read(nodes, "db-former-1")) == (content, former)
 
 
-def test_a_former_replica_becomes_the_volume_that_has_no_backup(nodes):
+def test_a_former_replica_is_saved_if_the_volume_has_no_backup(nodes):
     former = create(nodes)
     ctl(nodes["alpha"], "move", "db", "--from", "beta", "--to", "gamma")
     lose_both(nodes, names=("alpha", "gamma"))
-    follow(nodes, "delete db")
-    assert read(nodes) == former
+    follow(nodes, "undelete")
+    assert read(nodes, "db-former-1") == former
+    wait_listed(
+        nodes["gamma"],
+        "db",
+        lambda it: "db-former-1" in it["next"] and "undelete" not in it["next"],
+    )
 
 
 def test_without_a_backup_the_advice_ends_with_no_copy(nodes):

@@ -10,6 +10,7 @@ import pytest
 
 from tests.e2e.cluster.test_commands import DATA, start, transfer
 from tests.e2e.cluster.test_wastebasket import create, delete, wait_down
+from tests.e2e.lost_volume import first_step
 from tests.support import libnbd
 from tests.support.attached import own_mounts
 from tests.support.daemon import wait_for
@@ -193,9 +194,10 @@ def test_the_advice_keeps_the_only_copy_although_it_has_lost_its_metadata(nodes)
     shutil.rmtree(beta.state_dir)
     alpha.wipe()
     nodes.start()
-    advice = wait_listed(gamma, "db", lambda volume: "adopt" in volume["next"])["next"]
+    advice = wait_listed(gamma, "db", lambda volume: volume["next"].endswith("adopt db"))["next"]
     assert code_of(beta, "volume", "adopt", "db", "--discard", "--confirm=db") == "ADOPT_LAST_COPY"
-    wait_for(lambda: follow(nodes, advice, 2))
+    node, (command,) = first_step(advice)
+    ctl(nodes[node], *command)
     assert transfer(nodes[wait_healthy(gamma, "db")["primary"]], "db") == DATA
 
 

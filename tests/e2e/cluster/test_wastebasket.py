@@ -17,6 +17,7 @@ from tests.support.listing import (
     cluster_of,
     code_of,
     ctl,
+    follow,
     kept_by,
     listed,
     wait_healthy,
@@ -126,11 +127,10 @@ def test_a_replaced_replica_stays_when_the_volume_has_lost_its_own():
         for node in (alpha, gamma):
             node.wipe()
         nodes.start()
-        wait_for(lambda: "--lose-data" in listed(beta, "db")["next"], what="the advice is there")
+        advice = wait_listed(beta, "db", lambda v: "db-former-1" in v["next"])["next"]
         assert code_of(alpha, "volume", "adopt", "db") == "OTHER_REPLICA_HAS_DATA"
-        advice = listed(beta, "db")["next"].rpartition("replctl ")[2].replace("NAME", "saved")
-        ctl(beta, *advice.split())
-        assert transfer(beta, "saved") == DATA
+        follow(nodes, advice)
+        assert transfer(beta, "db-former-1") == DATA
 
 
 @pytest.mark.slow
