@@ -17,7 +17,14 @@ _PLACE = re.compile(r"\bon (n\d):  ")
 #: What an operator does with the hands, and the node that it concerns.
 _BY_HAND = re.compile(r"(?:bring back|mount the disk .*? on) (n\d)")
 #: The options that take no value.
-_FLAGS = ("--lose-data", "--discard", "--if-lost", "--purge", "--accept-half-copied")
+_FLAGS = (
+    "--background",
+    "--lose-data",
+    "--discard",
+    "--if-lost",
+    "--purge",
+    "--accept-half-copied",
+)
 
 
 @dataclass(frozen=True)
