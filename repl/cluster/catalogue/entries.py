@@ -335,7 +335,7 @@ def _rank(entry: Entry) -> tuple[int, bool, int, int, int]:
     later = [entry.deletion, entry.origin, entry.revival, entry.trial, entry.rejection]
     inner = [entry.creation and entry.creation.is_guarded, entry.move and entry.move.is_ordered]
     later += [
-        entry.expendable_snapshots,
+        bool(entry.expendable_snapshots),
         entry.lacks_second,
         bool(entry.creation and entry.creation.store),
     ]
