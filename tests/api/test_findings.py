@@ -69,7 +69,7 @@ def cluster(*, silent_s=0.0, problem=None, down="", **of_beta):
     [
         ({}, [], ""),
         ({"silent_s": 3.0}, [], ""),
-        ({"silent_s": 7.0}, [("volume", "db")], "on alpha:"),
+        ({"silent_s": 7.0}, [("volume", "db"), ("node-unknown", "alpha")], "on alpha:"),
         (
             {"level": "degraded", "is_in_sync": False, "next": "N"},
             [("volume", "db")],

@@ -124,12 +124,16 @@ def of_creation(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
 def of_revival(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
     """Yield what is left until an undeleted volume is served, with its services running.
 
-    Its second replica follows as in a rebuild, so that node may be down.
+    Its second replica follows as in a rebuild, so that node may be down. Only a serving primary
+    removes `revival`. A stray that is taken back has none: its replicas only start again, and an
+    operator may have to promote one.
     """
-    lags = list(of_creation(view, replace(volume, replicas=volume.replicas[:1], move=None)))
-    if volume.revival is not None and not lags:
-        lags.append(Lag(volume.nodes[0], "it brings the replica back"))
-    yield from lags
+    first_only = replace(volume, replicas=volume.replicas[:1], move=None)
+    if volume.revival is None:
+        yield from of_settings(view, first_only, volume.counter)
+    else:
+        lags = [each for each in of_creation(view, first_only) if not each.is_unconfirmed]
+        yield from lags or [Lag(volume.nodes[0], "it brings the replica back")]
 
 
 def of_deletion(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:

@@ -10,7 +10,7 @@ from repl.api import cluster_view
 from repl.api.finding import Level
 from repl.api.schema import ClusterStatus, conform
 from repl.cluster.catalogue import effects, orders, overview, placement, rebuilding
-from repl.cluster.catalogue.entries import DrainedDisk, NodeState, PlacedReplica, Retired
+from repl.cluster.catalogue.entries import DrainedDisk, NodeState, PlacedReplica, Retired, Revival
 from repl.cluster.catalogue.reports import (
     LATE_AFTER_S,
     DiskReport,
@@ -310,12 +310,20 @@ def test_a_creation_on_one_replica_is_done_while_the_second_node_is_down():
     assert verdict(effects.of_creation(scene.view, degraded)) == "done"
 
 
-@pytest.mark.parametrize(("is_serving", "outcome"), [(True, "done"), (False, "waits")])
-def test_an_undeleted_volume_must_be_served_although_its_second_node_is_down(is_serving, outcome):
+@pytest.mark.parametrize(("revival", "outcome"), [(Revival("a", 1), "waits"), (None, "done")])
+def test_an_undelete_is_done_once_a_primary_has_recorded_it_with_the_second_node_down(
+    revival, outcome
+):
     scene = TwoDisks()
-    scene.states = {"a": {"is_whole": True, "is_serving": is_serving}}
+    scene.volume = replace(scene.volume, revival=revival)
     scene.down = "b"
     assert verdict(effects.of_revival(scene.view, scene.volume)) == outcome
+
+
+def test_a_stray_is_taken_back_although_its_first_replica_is_blank():
+    scene = TwoDisks()
+    scene.states = {"a": {}, "b": {"is_whole": True}}
+    assert verdict(effects.of_revival(scene.view, scene.volume)) == "done"
 
 
 def test_a_mark_is_not_done_before_the_node_reports_that_disk():
