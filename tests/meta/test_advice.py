@@ -96,6 +96,14 @@ EXCUSED = {
         ),
         "The bare command goes into a message that has the loss and the harmless way.",
     ),
+    **dict.fromkeys(
+        (
+            "repl/cluster/catalogue/recovery.py:_accept_half_copied",
+            "repl/cluster/catalogue/recovery.py:_discard",
+            "repl/cluster/catalogue/recovery.py:_undelete",
+        ),
+        "A `Step` joins it to its words. `tests/cluster/catalogue/test_recovery.py` checks those.",
+    ),
     "repl/attach/mount/mount.py:_undo_mkfs": "The volume was blank before this mkfs.",
     "repl/cluster/setup/voter.py:": "It is a script, and removes its own marker.",
     "repl/disk/replica/growth.py:__init__": (

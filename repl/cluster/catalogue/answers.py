@@ -165,10 +165,11 @@ def require_adoptable(
         if kept.entry_id == volume.id and kept.worth.is_usable
     ]
     if whys and not loses_data:
-        force = f"on {node}:  replctl volume adopt {name} --lose-data --confirm {name}"
-        advice = way_on or f"bring that replica into service (replctl list {name})"
-        if force not in advice:
-            advice += f"   Or lose the writes that only the other replicas have, {force}"
+        advice = (
+            f"{way_on or f'bring that replica into service (replctl list {name})'}   "
+            f"Or lose the writes that only the other replicas have, on {node}:  "
+            f"replctl volume adopt {name} --lose-data --confirm {name}"
+        )
         raise Refused(what, "\n".join(whys), advice, code="OTHER_REPLICA_HAS_DATA")
 
 

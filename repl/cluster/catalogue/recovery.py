@@ -264,7 +264,7 @@ def _accept_half_copied(view: ClusterView, volume: VolumeEntry, best: Survivor) 
     name = volume.name
     promote = f"replctl promote {name} --lose-data {name} --accept-half-copied"
     accept = Step("accept that writes are lost and files may be damaged", promote, best.node)
-    words = "or, to use an older copy or a backup, first erase this last replica"
+    words = "or, to use an older copy or a backup, first give up this last replica"
     return (accept, Step(words, _discard(volume), best.node), *_other_copies(view, volume))
 
 

@@ -29,6 +29,7 @@ from repl.cluster.catalogue.reports import (
 )
 from repl.cluster.catalogue.wastebasket import DiscardCause, Kept, Worth
 from repl.messages.errors import Refused
+from tests.meta.test_advice import LOSS
 
 SCHEDULE = {"backup": {"store": "far", "every": "1h"}, "start": ["mount:/srv/v"]}
 RESTORE = ("a", "replctl backup restore far v@latest --volume v --if-lost")
@@ -145,6 +146,14 @@ def test_a_restore_is_advised_and_permitted_only_if_both_replicas_are_gone():
         assert ("backup restore" in scene.advice.next) == is_lost, (a, b)
         if not is_lost:
             assert code_of(scene.restore) == "VOLUME_NOT_LOST", (a, b)
+
+
+def test_each_step_that_forces_or_gives_up_a_replica_names_the_loss():
+    risky = ("--lose-data", "--peer-dead", "node remove", "disk mark")
+    for a, b in itertools.product(REPORTS, repeat=2):
+        for step in Scene(a, b).advice.steps:
+            if any(each in step.command for each in risky):
+                assert LOSS.search(step.words) or "outdated" in step.words, step
 
 
 def test_the_advice_is_never_empty_and_adopts_only_a_backing_without_metadata():

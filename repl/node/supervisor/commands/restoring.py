@@ -143,12 +143,12 @@ def _until_writable(view: ClusterView, entry: VolumeEntry) -> Iterator[Lag]:
     if not entry.restored_backup:
         return
     first = entry.replicas[0]
-    lags = [e for e in effects.of_settings(view, entry, entry.counter) if e.node == first.node]
     report = view.report_of(entry.name, first)
-    if lags or report is None:
-        yield from lags
+    if report is None or report.counter < entry.counter:
+        yield Lag(first.node, "it has not started the new replica yet")
     elif not (report.is_serving and report.volume_id == entry.volume_id):
-        yield Lag(first.node, "it prepares the volume", report.trouble)
+        why = report.trouble.why if report.trouble else "it prepares the volume"
+        yield Lag(first.node, why, report.trouble)
 
 
 @handles(commands.ClusterRestoreFinish)
