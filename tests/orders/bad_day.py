@@ -175,6 +175,10 @@ class BadDay(World):
                 return
             advice = await self._advice(refusal)
             self.note(f"advice: {advice}")
+            if advice.startswith(f"all that is known to be left of {NAME} is in "):
+                self.seen["saved as another volume"] += 1
+                self._check_served()
+                return
             if advice.startswith(f"no copy of {NAME} is "):
                 self.seen["no copy"] += 1
                 self._check_nothing_left(advice)

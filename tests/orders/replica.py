@@ -61,6 +61,8 @@ class Services:
     def state(self):
         if self.has_started:
             return "running" if time.monotonic() - self.started_s > 4 else "starting"
+        if not self._replica.settings.start:
+            return "none"
         return "held" if self.holds and self._replica.is_primary else "stopped"
 
     @property
