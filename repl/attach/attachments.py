@@ -483,14 +483,13 @@ def still_open(record: Record, holders: list[str]) -> Refused:
     """Return the error for a detach of a device that processes have open."""
     if holders:
         why = f"these processes have it open: {', '.join(holders[:8])}"
-        advice = "stop them, and run the command again"
     else:
-        why = f"it is open in {UNSEEN_USER}"
-        advice = f"find it on the host with  fuser -v {record.device}  and stop it, then repeat"
+        why = f"it is open in {UNSEEN_USER}; on the host, fuser -v {record.device} shows it"
     return Refused(
         f"{record.device}, the device of {record.volume}, is in use.",
         why,
-        f"{advice}   (or discard unflushed writes:  replctl detach {record.volume} --force)",
+        "stop its users, and run the command again   "
+        f"(or discard unflushed writes:  replctl detach {record.volume} --force)",
         code="DEVICE_IN_USE",
     )
 
