@@ -38,6 +38,19 @@ class DeletionMarks:
     deleted: Mapping[str, str]
     successors: Mapping[str, Sequence[Successor]]
 
+    def including(self, fates: Iterable[Fate]) -> DeletionMarks:
+        """Return the marks as if these fates had been recorded."""
+        deleted = dict(self.deleted)
+        successors = {origin: list(found) for origin, found in self.successors.items()}
+        for each in fates:
+            tag = self.tag(each.volume_id)
+            if each.is_deleted:
+                deleted[tag] = ""
+            if each.origin_id:
+                known = successors.setdefault(self.tag(each.origin_id), [])
+                known.insert(0, Successor(tag, each.name))
+        return DeletionMarks(self.tag, deleted, successors)
+
     def is_deleted(self, backup: Manifest) -> bool:
         """Return whether the volume was deleted, and has made no backup since."""
         last_id = self.deleted.get(self.tag(backup.volume_id))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from repl.backup import choosing, deletions, lines
@@ -11,6 +11,7 @@ from repl.backup.choosing import Forks, Unreadable
 from repl.backup.deletions import DeletionMarks
 from repl.backup.manifest import Manifest
 from repl.backup.store import Damaged, Store
+from repl.messages.fates import Fate
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,11 +51,14 @@ def take_census(heads: list[Manifest], marks: DeletionMarks) -> Census:
 
 
 class Inventory:
-    """All volumes of a store. The constructor reads every manifest. Raises ReplError."""
+    """All volumes of a store. The constructor reads every manifest. Raises ReplError.
 
-    def __init__(self, store: Store) -> None:
+    fates: the deletions and undeletes that count even if the store has no mark of them.
+    """
+
+    def __init__(self, store: Store, fates: Sequence[Fate] = ()) -> None:
         self._store = store
-        self._marks = deletions.load(store)
+        self._marks = deletions.load(store).including(fates)
         damages: list[Damaged] = []
         #: By the volume's name in the manifests.
         self._forks: dict[str, Forks] = {}

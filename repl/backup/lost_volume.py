@@ -6,20 +6,23 @@ backup do the volume's services start. So an interruption leaves nothing that pa
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from repl.api import cluster_commands as commands
 from repl.api import orders
 from repl.api.client import Client
 from repl.api.commands import SnapshotDelete, SnapshotList
-from repl.backup import carried, choosing, onto_volume
+from repl.backup import carried, choosing, lines, onto_volume
 from repl.backup.apply import Applied, Target
+from repl.backup.inventory import Inventory
 from repl.backup.manifest import Manifest
 from repl.backup.observer import Observer
 from repl.backup.restore import lost_ranges
 from repl.backup.standby import make_room
 from repl.backup.store import Store
-from repl.messages.errors import NoSuchThing, Refused, ReplError
+from repl.messages.errors import Refused, ReplError
+from repl.messages.fates import Fate
 
 
 def require_not_lost(listed: dict[str, Any] | None) -> None:
@@ -29,18 +32,36 @@ def require_not_lost(listed: dict[str, Any] | None) -> None:
         raise Refused(what, advice["why"], advice["next"], code="VOLUME_NOT_SERVED")
 
 
-def choose(store: Store, text: str, name: str) -> Manifest:
-    """Return the backup that `text` names. Raises ReplError, which says if the store has none."""
-    try:
-        # A plain `latest` would also take the store's only volume, whatever its name.
-        return choosing.named(store, f"{name}@{text}" if text == choosing.LATEST else text, name)
-    except NoSuchThing as error:
-        if error.code == "NO_SUCH_BACKUP" and name not in choosing.volumes(store):
-            error.why = f"so no copy of {name} is known, unless another store or a standby has one"
-            error.next_step = (
-                f"if none has, its data is lost:  replctl delete {name} --confirm {name}"
-            )
-        raise
+def choose(store: Store, text: str, name: str, fates: Sequence[Fate]) -> Manifest:
+    """Return the backup that `text` names. Raises ReplError, which says if the store has none.
+
+    The volume's latest backup is the one that `restore --all` would give it. Its name alone does
+    not tell that: a deleted volume may have had the name, and an undelete may have changed it.
+    fates: what the catalogue knows of that. The store may not have been told yet.
+    """
+    if text not in (choosing.LATEST, f"{name}@{choosing.LATEST}"):
+        return choosing.named(store, text, name)
+    inventory = Inventory(store, fates)
+    if name in inventory.census.running:
+        return inventory.latest(name)
+    forks = choosing.read_forks(store, name)
+    if forks.unreadable:
+        raise forks.unreadable[0].damage
+    raise _no_copy(store, name, lines.contenders(forks.heads))
+
+
+def _no_copy(store: Store, name: str, namesakes: list[Manifest]) -> ReplError:
+    """Return the error for a volume without a backup. `namesakes` are of deleted volumes."""
+    error = choosing.no_backup(store, name)
+    error.why = f"so no copy of {name} is known, unless another store or a standby has one"
+    error.next_step = f"if none has, its data is lost:  replctl delete {name} --confirm {name}"
+    for each in namesakes:
+        command = (
+            f"replctl backup restore {store.backend.words} {each.id} --volume {name} --if-lost"
+        )
+        error.why += f"\nbackup {each.id} is of an earlier volume of that name, which was deleted"
+        error.next_step += f"\nor, if you want the data of that earlier volume:  {command}"
+    return error
 
 
 def restore(

@@ -134,10 +134,14 @@ def _uptime_clock(boot: str) -> Callable[[], Uptime]:
     return lambda: Uptime(boot, settings_read_s, math.ceil(boot_time_s()))
 
 
+def known_fates(client: Client) -> list[Fate]:
+    """Return the volumes that the catalogue has deleted or undeleted. Raises ReplError."""
+    return JsonReader().read(list[Fate], client.run(FateList())["volumes"], "volumes")
+
+
 def mark_deletions(client: Client, store: Store) -> None:
     """Tell a store of the volumes that the catalogue has deleted or undeleted. Raises ReplError."""
-    listed = client.run(FateList())["volumes"]
-    deletions.record(store, JsonReader().read(list[Fate], listed, "volumes"))
+    deletions.record(store, known_fates(client))
 
 
 @dataclass(frozen=True, slots=True)

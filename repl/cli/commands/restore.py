@@ -81,6 +81,7 @@ def restore(
     """
     from repl.backup import choosing, lost_volume
     from repl.backup.restore import Salvaging, lost_ranges
+    from repl.backup.run import known_fates
     from repl.backup.store import Damaged
     from repl.cli.commands.restore_all import preview_all, restore_all
 
@@ -101,7 +102,7 @@ def restore(
     if is_all:
         return restore_all(session, store, words, enable)
     if if_lost:
-        manifest = lost_volume.choose(store, words[0], str(volume))
+        manifest = lost_volume.choose(store, words[0], str(volume), known_fates(session.client))
     else:
         manifest = choosing.named(store, words[0], volume)
     if dry_run:

@@ -1,0 +1,65 @@
+"""A lost volume gets its own latest backup, and not that of whatever had its name."""
+
+import pytest
+
+from repl.backup import deletions, lost_volume
+from repl.messages.fates import Fate
+from tests.backup.scene import Memory, new_store
+from tests.backup.test_latest import back_up, damage, error_of
+
+DELETED = Fate("db", "old", is_deleted=True)
+
+
+@pytest.fixture
+def store():
+    return new_store(Memory())
+
+
+@pytest.fixture(params=["store", "catalogue"])
+def choose(request, store):
+    """Choose a backup while only the store, or only the catalogue, knows these fates."""
+
+    def chosen(text, name, *fates):
+        if request.param == "catalogue":
+            return lost_volume.choose(store, text, name, fates)
+        deletions.record(store, fates)
+        return lost_volume.choose(store, text, name, ())
+
+    return chosen
+
+
+@pytest.mark.parametrize("text", ["latest", "db@latest"])
+def test_the_backup_of_a_deleted_namesake_is_not_taken(store, choose, text):
+    old = back_up(store, "db", "old")
+    error = error_of(choose, text, "db", DELETED)
+    assert error.code == "NO_SUCH_BACKUP"
+    assert f"{old.id} --volume db --if-lost" in error.next_step
+
+
+def test_the_backup_of_a_deleted_namesake_is_taken_by_its_id(store, choose):
+    old = back_up(store, "db", "old")
+    assert choose(old.id, "db", DELETED) == old
+
+
+def test_a_deleted_namesake_does_not_compete(store, choose):
+    back_up(store, "db", "old")
+    own = back_up(store, "db", "new")
+    assert choose("db@latest", "db", DELETED) == own
+
+
+@pytest.mark.parametrize("name", ["db", "renamed"])
+def test_an_undeleted_volume_gets_the_backup_from_before_its_deletion(store, choose, name):
+    old = back_up(store, "db", "old")
+    assert choose(f"{name}@latest", name, DELETED, Fate(name, "new", False, "old", "db")) == old
+
+
+def test_a_damaged_backup_beside_a_deleted_namesake_is_not_called_no_copy(store, choose):
+    back_up(store, "db", "old")
+    damage(store, back_up(store, "db", "new"))
+    assert error_of(choose, "db@latest", "db", DELETED).code == "BACKUP_DAMAGED"
+
+
+def test_the_only_volume_of_a_store_is_not_taken_for_another(store, choose):
+    back_up(store, "web", "other")
+    error = error_of(choose, "latest", "db")
+    assert "replctl delete db" in error.next_step
