@@ -12,6 +12,7 @@ from unittest import mock
 from repl.cluster.catalogue import forgetting
 from repl.disk.replica import other_users, spare_room
 from repl.node.supervisor import file_work
+from repl.node.supervisor.backups import child
 from repl.node.supervisor.catalogue import disks
 from repl.node.supervisor.services import host_jobs
 from repl.node.supervisor.wastebasket import door, files, keeper
@@ -156,6 +157,9 @@ class World:
             await asyncio.sleep(self.dice.uniform(0.2, 2))
             return {}
 
+        async def run_store_job(_control, _job):
+            return {}
+
         def stepping(work):
             def step(*arguments):
                 work(*arguments)
@@ -165,6 +169,7 @@ class World:
 
         yield file_work, "run", run
         yield host_jobs, "run", run_job
+        yield child, "run", run_store_job
         yield files, "rename", stepping(files.rename)
         yield door, "_unlink", stepping(door._unlink)
         yield files, "boot_id", lambda: "the only boot"
