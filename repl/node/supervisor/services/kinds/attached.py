@@ -8,9 +8,12 @@ from repl.api.jobs import (
     DetachVolume,
     Job,
 )
+from repl.attach.drivers import nbd_control
+from repl.attach.drivers.fuse_mount import why_no_fuse
+from repl.attach.host.processes import has_capability
 from repl.config.services import ServiceSettings
 from repl.messages.errors import ReplError
-from repl.node.supervisor.services import host_jobs, local_device
+from repl.node.supervisor.services import host_jobs, local_device, programs
 from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.site import Site
 
@@ -25,6 +28,27 @@ class AttachedService(Service):
     def __init__(self, settings: ServiceSettings, site: Site) -> None:
         super().__init__(settings, site)
         self._is_cut_off = False
+        #: The host has shown that it can load the nbd module.
+        self._has_nbd_module = False
+
+    async def _check_drivers(self) -> None:
+        """Raise SERVICE_UNAVAILABLE unless some driver could make the volume's block device."""
+        if self._site.attachment() is not None or not (why := why_no_fuse()):
+            return
+        if not await self._can_use_nbd():
+            why = f"no driver can make its block device: nbd is not available, and {why}"
+            raise self._unavailable(why, "modprobe nbd || modprobe -a fuse loop")
+
+    async def _can_use_nbd(self) -> bool:
+        if not has_capability(nbd_control.CAP_SYS_ADMIN):
+            return False
+        if nbd_control.LOADED.exists() or self._has_nbd_module:
+            return True
+        # The daemon's unit hides the modules' files, but not from the job that attaches.
+        command = ["modprobe", "--quiet", "--dry-run", nbd_control.MODULE]
+        ran = await programs.run_on_host(command, {}, self._site.run, is_routine=True)
+        self._has_nbd_module = not ran.status
+        return self._has_nbd_module
 
     async def cut_off(self) -> None:
         self._is_cut_off = True

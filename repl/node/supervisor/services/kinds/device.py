@@ -24,6 +24,7 @@ class DeviceService(AttachedService):
     async def check(self) -> None:
         if os.geteuid() != 0:
             raise self._unavailable("only root may attach a volume", "run repld as root")
+        await self._check_drivers()
 
     async def start(self) -> None:
         self._is_cut_off = False

@@ -76,6 +76,7 @@ class MountService(AttachedService):
             check_options(self.settings.options)
         except ReplError as error:
             raise self._unavailable(error.why, "correct its options in `start`") from None
+        await self._check_drivers()
         if self._site.attachment() is None:  # else the directory may be a frozen filesystem
             await self._inspect(self._find_obstacle)
 
