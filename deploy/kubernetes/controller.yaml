@@ -41,9 +41,11 @@ spec:
             - {name: run, mountPath: /run/repl, mountPropagation: HostToContainer}
         - name: provisioner
           image: csi-provisioner
+          # Without --strict-topology, a request names the StorageClass's allowedTopologies in place
+          # of the pod's node.
           args: [--csi-address=/csi/csi.sock, --leader-election, --timeout=90s, --worker-threads=10,
-                 --immediate-topology=false, --extra-create-metadata, --enable-capacity,
-                 --capacity-ownerref-level=-1, --capacity-poll-interval=30s]
+                 --strict-topology, --immediate-topology=false, --extra-create-metadata,
+                 --enable-capacity, --capacity-ownerref-level=-1, --capacity-poll-interval=30s]
           env:
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
           securityContext: *confined

@@ -42,10 +42,11 @@ class Volumes:
         source = _source_of(request, name)
         with self._turns.at(name):
             try:
-                if (old := self._cluster.find(name)) is None:
+                if (old := self._cluster.find(name)) is not None:
+                    _require_same(old, request.capacity_range, filesystem, source, settings)
+                if old is None or self._give_up_placement(name, request):
                     result = self._order(request, name, filesystem, source, settings)
                 else:
-                    _require_same(old, request.capacity_range, filesystem, source, settings)
                     result = self._run(ClusterCreate(name=name, only_wait=True, wait_s=WAIT_S))
             except (ReplError, CallFailed):
                 if self._cluster.find(name) is None:
@@ -57,6 +58,33 @@ class Volumes:
                 raise CallFailed(StatusCode.ABORTED, f"{name} is still being created: {why}.")
             self._end_cloning(name, source)
         return {"volume": _described(result["entry"])}
+
+    def _give_up_placement(self, name: str, request: Message) -> bool:
+        """Delete an unfinished volume that waits for a dead node, if other nodes can take it.
+
+        Return whether it is deleted. The provisioner repeats only a call that has never succeeded,
+        so no pod has used the volume. Its tombstone stops the dead node's replica at its return.
+        """
+        nodes, volumes, stale = self._cluster.read()
+        volume = volumes.get(name)
+        # A volume that is being restored from a backup counts as being created too.
+        if stale or volume is None or not volume["is_creating"] or volume.get("recovery"):
+            return False
+        # A volume that starts on one replica does not wait for its second node.
+        needed = 1 if request.parameters.get(arguments.ALLOW_DEGRADED) == "true" else 2
+        has_started = needed == 1 and volume["primary"]
+        if has_started or all(nodes[each]["up"] for each in volume["nodes"]):
+            return False
+        zones = {
+            each["zone"] or f"@{each['name']}"
+            for each in nodes.values()
+            if each["up"] and each["state"] == "active"
+            if each["name"] in volume["nodes"] or each["room_bytes"] >= volume["size_bytes"]
+        }
+        if len(zones) < needed:
+            return False
+        self._run(ClusterDelete(name=name, id=volume["id"], wait_s=5))
+        return True
 
     def _renew(self, volume: Listed, settings: str) -> None:
         """Repeat an unfinished order. A node that returns does not act on an old one."""

@@ -8,6 +8,7 @@ from repl.csi.cluster import DRIVER_NAME, NODE_KEY
 from repl.csi.warden.api import ATTACHMENTS
 from repl.messages.units import parse_size
 from tests.e2e.csi.kubernetes import LabApi
+from tests.e2e.csi.topology import requirement
 from tests.support.csi import BLOCK, EXT4, Driver
 
 STORAGE, VOLUMES = "/apis/storage.k8s.io/v1", "/api/v1/persistentvolumes"
@@ -102,7 +103,7 @@ class Sidecars(threading.Thread):
             capacity_range={"required_bytes": parse_size(f"{size}B")},
             volume_capabilities=[_capability(wanted, filesystem)],
             volume_content_source=source,
-            accessibility_requirements={"preferred": [{"segments": self._segments(host)}]},
+            accessibility_requirements=requirement(its_class, self._segments(host)),
         ).volume
         (topology,) = volume.accessible_topology
         terms = [{"key": k, "operator": "In", "values": [v]} for k, v in topology.segments.items()]

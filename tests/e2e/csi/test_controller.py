@@ -8,9 +8,10 @@ from repl.api.client import Client
 from repl.api.cluster_commands import ClusterCreate
 from repl.csi.cluster import ANYWHERE, NODE_KEY
 from repl.node.supervisor.catalogue import stored
+from tests.e2e.csi.topology import requirement, shipped_class
 from tests.support.csi import BLOCK, EXT4, driver_on
 from tests.support.daemon import MIB, wait_for
-from tests.support.listing import listed, wait_all_up
+from tests.support.listing import ctl, listed, wait_all_up
 from tests.support.nodes import Nodes
 
 pytestmark = [pytest.mark.timeout(600)]
@@ -44,7 +45,7 @@ def twice(call, **fields):
 
 
 def test_a_volume_begins_on_its_pods_node_grows_and_goes(nodes, driver):
-    wanted = {"preferred": [{"segments": ANYWHERE | {NODE_KEY: "beta"}}]}
+    wanted = requirement(shipped_class(), ANYWHERE | {NODE_KEY: "beta"})
     fields = order("a", parameters={"snapshots.daily": "7"}, accessibility_requirements=wanted)
     volume = twice(driver.until_done, method="CreateVolume", **fields).volume
     assert (volume.volume_id, volume.capacity_bytes) == ("a", 8 * MIB)
@@ -165,6 +166,7 @@ def test_a_repeated_call_keeps_a_creation_from_expiring_while_a_node_is_down(nod
         return next((each.creation.began_s for each in entries if each.name == "late"), 0)
 
     wait_all_up([alpha, beta])
+    ctl(alpha, "node", "drain", "gamma")  # so that no other node can take beta's place
     beta.kill()  # it still counts as up
     first = ClusterCreate(name="late", size_bytes=8 * MIB, nodes="alpha,beta", wait_s=0)
     Client(str(alpha.control)).run(first)
@@ -178,3 +180,21 @@ def test_a_repeated_call_keeps_a_creation_from_expiring_while_a_node_is_down(nod
     beta.start()
     driver.until_done("CreateVolume", **order("late"))
     driver.DeleteVolume(volume_id="late")
+    ctl(alpha, "node", "resume", "gamma")
+
+
+@pytest.mark.slow
+def test_a_claim_whose_node_has_just_died_is_placed_again_under_a_new_id(nodes, driver):
+    alpha, beta, _gamma = nodes
+    wait_all_up(nodes.all)
+    beta.kill()  # it still counts as up
+    first = ClusterCreate(name="again", size_bytes=8 * MIB, nodes="beta,alpha", wait_s=0)
+    first_id = Client(str(alpha.control)).run(first)["entry"]["id"]
+    wanted = requirement(shipped_class(), ANYWHERE | {NODE_KEY: "beta"})
+    driver.until_done("CreateVolume", **order("again", accessibility_requirements=wanted))
+    found = listed(alpha, "again")
+    assert found["id"] != first_id and sorted(found["nodes"]) == ["alpha", "gamma"]
+    beta.start()
+    wait_all_up(nodes.all)
+    assert "again" not in [each["name"] for each in beta.status()["volumes"]]
+    driver.DeleteVolume(volume_id="again")
