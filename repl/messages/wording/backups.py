@@ -108,7 +108,7 @@ CODES = {
         "backup by its id. After a rehearsal, run `replctl backup create VOL STORE --overrule`.",
     ),
     "SETTING_NOT_RESTORED": Code(
-        error="`replctl backup restore --all` has restored a volume without one of its settings.",
+        error="A volume was restored by `backup restore --all` without one of its settings.",
         remedy="Remove the cause that the message names, and run the `replctl set` that it prints.",
     ),
     "DELETION_UNMARKED": Code(

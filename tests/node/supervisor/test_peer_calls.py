@@ -113,7 +113,11 @@ TURN = {"store": "far", "now_s": 5, "every_s": 60}
             "snapshot-create",
             {"name": "s", "together": "", "backup": True},
         ),
-        (SnapshotRollback(name="s"), "snapshot-rollback", {"name": "s", "abandon": False}),
+        (
+            SnapshotRollback(name="s"),
+            "snapshot-rollback",
+            {"name": "s", "abandon": False, "dry_run": False},
+        ),
         (BackupOnPeer(**BACKUP), "backup-on-peer", BACKUP | {"here": False}),
         (TakeTurn(**TURN), "backup-scheduled", TURN),
         (ExchangeReports(report=SILENCE), "backup-report", SILENCE),

@@ -49,7 +49,8 @@ def test_rows_that_need_attention_come_first_and_one_cause_is_told_once():
     assert column(found["nodes"], "name")[:2] == ["delta", "gamma"]
     assert column(found["nodes"], "level") == ["critical", "critical", "ok", "ok"]
     assert found["verdict"]["level"] == "critical"
-    assert [word for word, _ in found["advice"]] == ["Why"] * 3 + ["Why", "Next"] * 2
+    words = [word for word, _ in found["advice"]]
+    assert words == ["Why", "Next"] + ["Why"] * 2 + ["Why", "Next"] * 2
 
 
 def test_advice_stays_short_if_each_volume_has_a_cause_of_its_own():
