@@ -60,7 +60,7 @@ def order(
         lags = reply["waiting"]
         is_late = timeout is not None and time.monotonic() - began_s >= timeout
         if is_late or all(each["is_stuck"] for each in lags):
-            raise _lagging(subject, lags)
+            raise _lagging(subject, lags, _notes(first, reply))
         shown = next(each for each in lags if not each["is_stuck"])
         percent = min(shown["percent"] or 0, progress.PERCENT_MAX)
         done = f" ({shown['percent']} %)" if shown["percent"] is not None else ""
@@ -76,8 +76,12 @@ def order(
                 raise
             time.sleep(REQUEST_S)
     if "notes" in reply:
-        reply["notes"] = list(dict.fromkeys([*first["notes"], *reply["notes"]]))
+        reply["notes"] = _notes(first, reply)
     return reply | {"changed": first.get("changed", True)}
+
+
+def _notes(first: Reply, last: Reply) -> list[str]:
+    return list(dict.fromkeys([*first.get("notes", ()), *last.get("notes", ())]))
 
 
 def cancel_move(client: Client, name: str, send: Callable[[], Reply]) -> Reply:
@@ -100,13 +104,14 @@ def cancel_move(client: Client, name: str, send: Callable[[], Reply]) -> Reply:
     return reply
 
 
-def _lagging(subject: str, lags: list[Reply]) -> ReplError:
+def _lagging(subject: str, lags: list[Reply], notes: list[str]) -> ReplError:
+    """Return the error for a change that lags. It is recorded, so its `notes` still apply."""
     first = max(lags, key=lambda each: (each["is_stuck"], bool(each["code"])))
     lines = list(dict.fromkeys(one_line(f"{each['node']}: {each['why']}") for each in lags))
     code = first["code"] if first["is_stuck"] and is_error_code(first["code"]) else "NODE_LAGS"
     return (TimedOut if code == "NODE_LAGS" else Refused)(
         f"The change of {subject} is recorded, but is not in effect everywhere.",
-        "\n".join(lines[:8]),
+        "\n".join([*lines[:8], *map(one_line, notes)]),
         one_line(first["next"]) or "it goes on by itself; watch it:  replctl list",
         code=code,
     )

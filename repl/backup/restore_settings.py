@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from repl.api import cluster_commands as commands
@@ -100,18 +100,35 @@ class SettingsRestore:
 
     def offer(self, volumes: list[VolumeRestore], agrees: Callable[[list[str]], bool]) -> None:
         """Enable the services, programs and schedules, if the operator `agrees` to their list."""
+        self._offers = [self._after_trial(each) for each in self._offers]
         # A program could make more of the damage of a salvaged volume.
         whole = [each for each in self._offers if not each.volume.is_salvaged]
         shown = [f"{each.volume.name}: {word}" for each in whole for word in each.words]
         is_agreed = bool(shown) and agrees(shown)
-        listed = orders.request(self._client, commands.ClusterList())["volumes"]
-        running = {each["name"]: enabling.services_in(each.get("settings", {})) for each in listed}
+        running = self._services_by_volume()
         claims = self._claims(volumes, running)
         for each in self._offers:
             is_wanted = is_agreed and not each.volume.is_salvaged
             self._offer_services(each, claims, running, is_wanted)
             for group in each.groups:
                 self._offer_group(each.volume, group, is_wanted)
+
+    def _services_by_volume(self) -> dict[str, list[Any]]:
+        listed = orders.request(self._client, commands.ClusterList())["volumes"]
+        return {each["name"]: enabling.services_in(each.get("settings", {})) for each in listed}
+
+    def _after_trial(self, offer: _Offer) -> _Offer:
+        """Return the offer as it is once the cluster has tried the volume's present services.
+
+        An interrupted run may have added one that is still starting, and is removed if it fails.
+        """
+        volume = offer.volume
+        if not offer.present or volume.backup is None:
+            return offer
+        self._refusal(volume.name, [])  # a request that changes nothing waits all the same
+        present = self._services_by_volume().get(volume.name, offer.present)
+        lacking = enabling.lacking(enabling.services_in(volume.backup.settings), present)
+        return replace(offer, present=present, lacking=lacking)
 
     def _claims(
         self, volumes: list[VolumeRestore], running: dict[str, list[Any]]

@@ -8,7 +8,7 @@ from tests.e2e.cluster.test_restore_all import by_name, cluster, fill, read
 from tests.support.attached import own_mounts
 from tests.support.daemon import wait_for
 from tests.support.immutable import make_removable
-from tests.support.listing import code_of, ctl, listed, wait_healthy
+from tests.support.listing import code_of, ctl, error_of, listed, wait_healthy
 
 pytestmark = pytest.mark.slow
 
@@ -56,6 +56,18 @@ def test_a_delete_says_that_the_store_is_away_and_the_store_learns_of_it_later(t
         (tmp_path / "away").rename(place)
         wait_for(lambda: ctl(alpha, "backup", "list", "far")["backups"][0]["is_deleted"])
         assert ctl(alpha, *RESTORE_ALL)["volumes"] == []
+
+
+def test_a_delete_says_that_the_store_is_away_although_a_node_is_down(tmp_path):
+    place = tmp_path / "store"
+    with cluster(tmp_path, {"url": place}) as (alpha, nodes):
+        ctl(alpha, "backup", "init", "far", "--no-key")
+        fill(nodes, "db", "--nodes=alpha,beta")
+        place.rename(tmp_path / "away")
+        nodes["beta"].kill()
+        error = error_of(alpha, "delete", "db", "--confirm", "db")
+        assert error["code"] == "NODE_LAGS"
+        assert "The store far may not know" in error["why"]
 
 
 def test_a_store_that_no_node_names_learns_of_a_deletion_with_the_next_backup(tmp_path):
@@ -173,3 +185,20 @@ def test_a_service_that_cannot_be_enabled_leaves_the_earlier_ones_running(tmp_pa
             run_advice(alpha, found[name]["problems"][0]["next"].replace("[removed]", "sesame"))
             assert listed(alpha, name)["settings"] == {"start": services}
         ctl(alpha, *RESTORE_ALL, "--enable")
+
+
+def test_a_repeated_run_waits_for_the_service_that_an_interrupted_one_was_starting(tmp_path):
+    store = {"url": tmp_path / "store"}
+    program = tmp_path / "program"
+    program.write_text("#!/bin/sh\n")
+    program.chmod(0o755)
+    service = f"start+=command:{program}"
+    with cluster(tmp_path, store) as (alpha, nodes):
+        ctl(alpha, "backup", "init", "far", "--no-key")
+        fill(nodes, "db", service)
+        ctl(alpha, "delete", "db", "--confirm", "db")
+        ctl(alpha, *RESTORE_ALL, "db")
+        program.write_text('#!/bin/sh\n[ "$1" = stop ] || { sleep 8; exit 1; }\n')
+        ctl(alpha, "set", "db", service, "--background")
+        found = by_name(ctl(alpha, *RESTORE_ALL, "db", "--enable", exit_status=5))
+        assert "SERVICE_REJECTED" in found["db"]["problems"][0]["why"]

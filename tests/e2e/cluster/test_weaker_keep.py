@@ -8,7 +8,7 @@ from repl.backup.directory import Directory
 from repl.backup.store import Store
 from tests.e2e.snapshots.test_scheduled_backups import children, ids, is_done
 from tests.support.daemon import wait_for
-from tests.support.listing import code_of, ctl, listed, wait_all_up, wait_healthy
+from tests.support.listing import code_of, ctl, error_of, listed, wait_all_up, wait_healthy
 from tests.support.nodes import Nodes
 from tests.support.released import RELEASE_0_4, released_tree
 
@@ -85,3 +85,11 @@ def test_beside_a_node_of_0_4_a_change_that_would_delete_backups_is_refused(tmp_
         assert code_of(alpha, "set", "db", "backup.keep={ last = 4 }") == "BACKUPS_AT_STAKE"
         (tmp_path / "away").rename(tmp_path / "store")
         assert len(ids(store)) == 3
+
+
+def test_the_backups_are_named_although_a_node_is_down(tmp_path):
+    with three_backups(tmp_path, 3) as (nodes, store):
+        nodes["beta"].kill()
+        error = error_of(nodes["alpha"], "set", "db", WEAK)
+        assert error["code"] == "NODE_LAGS"
+        assert all(each in error["why"] for each in sorted(ids(store))[:2])

@@ -72,7 +72,8 @@ async def delete(call: Call, command: commands.ClusterDelete) -> JsonObject:
         return effects.of_deletion(view, current) if current.is_deleted else ()
 
     _view, lags = await ordering.wait(member, command.wait_s, lags_of)
-    notes = [] if lags else await member.deletion_marker.notes_on(entry)
+    is_last_reply = all(map(ordering.is_stuck, lags))
+    notes = await member.deletion_marker.notes_on(entry) if is_last_reply else []
     return ordering.progress(lags, is_changed) | {"id": f"{entry.id:016x}", "notes": notes}
 
 
@@ -279,7 +280,7 @@ async def undelete(call: Call, command: commands.ClusterUndelete) -> JsonObject:
         return () if current.is_deleted else effects.of_revival(view, current)
 
     view, lags = await ordering.wait(member, command.wait_s, lags_of)
-    if not lags:
+    if all(map(ordering.is_stuck, lags)):
         notes += await member.deletion_marker.notes_on(entry)
     return ordering.result(view, entry, lags, is_changed, notes)
 
