@@ -160,11 +160,14 @@ def require_no_activation(store: Store, backup: Manifest) -> None:
         why = "a standby of it was activated, and the record of where is damaged"
         if each.volume:
             why = f"a standby of it was activated on {each.node} as {each.volume}"
+        step = "if that site still exists, back the volume up there first"
+        if not each.displaces(backup.volume):
+            step += f", and restore {each.volume}@{LATEST} instead"
         raise NoLatest(
             f"Backup {backup.id} may not have the newest data of {backup.volume}.",
             f"{why}. That backup lacks what was written there",
             [backup],
-            "if that site still exists, back the volume up there first. Only if it is lost:",
+            f"{step}. Only if it is lost:",
             code="LATEST_SUPERSEDED",
         )
 

@@ -144,3 +144,10 @@ def test_a_store_learns_nothing_of_a_volume_that_it_has_no_backup_of(store):
     before = dict(store.backend.objects)
     deletions.record(store, [Fate("db", "other", True), Fate("web", "web", True, "gone", "web")])
     assert store.backend.objects == before
+
+
+def test_the_advice_after_an_activation_under_another_name_leads_to_that_volume(store):
+    made = back_up(store, "db", "home")
+    activations.mark(store, "home", Activation("db-far", "gamma", "far", made.id))
+    advice = error_of(choosing.named, store, "db@latest").next_step
+    assert "db-far@latest" in advice
