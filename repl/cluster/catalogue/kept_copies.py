@@ -32,6 +32,8 @@ class History:
     #: The node ids of the replicas that were in sync in its newest generation.
     members: tuple[int, ...]
     snapshots: tuple[int, ...] = ()
+    #: The restore of a lost volume changes it, and begins an unrelated lineage.
+    volume_id: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +174,8 @@ def covers(one: KeptCopy, other: KeptCopy) -> bool:
     theirs = other.history
     if mine is None or theirs is None:
         return one.kept.worth is Worth.CURRENT or _has_succeeded(one.kept, other.kept)
+    if mine.volume_id != theirs.volume_id:
+        return False
     if not set(theirs.sufficient).isdisjoint(mine.whole):
         return True
     if mine.generations[0] == theirs.generations[0]:

@@ -87,9 +87,19 @@ def already_back(view: ClusterView, order: Undelete) -> VolumeEntry | None:
         return live
     if live is not None or orders.in_files(view, order.new_name):
         why = f"the cluster has a volume named {order.new_name}"
-        advice = f"give it another name:  replctl undelete {order.name} --as NAME"
+        advice = f"give it another name:  {_under_another_name(order)}"
         raise Refused(what, why, advice, code="VOLUME_EXISTS")
     return None
+
+
+def _under_another_name(order: Undelete) -> str:
+    """Return the same command with `--as NAME`. Without its options, it may use another copy."""
+    command = f"replctl undelete {order.name}"
+    if order.entry_id:
+        command += f" --id {order.entry_id:016x}"
+    if order.node:
+        command += f" --from {order.node}"
+    return f"{command} --as NAME{' --lose-data' if order.loses_data else ''}"
 
 
 def taken_back(view: ClusterView, order: Undelete) -> VolumeEntry:
@@ -142,7 +152,11 @@ def choose(view: ClusterView, order: Undelete, inventories: Inventories) -> Choi
     listing = "\n".join(_describe(each, copies) for each in copies)
     if not ready:
         why = listing or "no node keeps a replica of the last volume with that name"
-        raise NoSuchThing(what, why, _advice_without_copy(order, copies, volume), code="NOT_KEPT")
+        if order.entry_id and not listing:
+            why = f"no node keeps a copy of {order.name} with the id {order.entry_id:016x}"
+        others = [each for each in named if each not in copies and not each.is_lost]
+        advice = _advice_without_copy(order, copies, volume, others)
+        raise NoSuchThing(what, why, advice, code="NOT_KEPT")
     best = ready[0]
     is_current = kept_copies.is_current(best, copies, volume)
     is_accepted = is_current or order.loses_data
@@ -198,11 +212,25 @@ def _describe(copy: KeptCopy, copies: Sequence[KeptCopy]) -> str:
 
 
 def _advice_without_copy(
-    order: Undelete, copies: Sequence[KeptCopy], volume: VolumeEntry | None
+    order: Undelete,
+    copies: Sequence[KeptCopy],
+    volume: VolumeEntry | None,
+    others: Sequence[KeptCopy],
 ) -> str:
+    """Return the way on if no copy that the request means can be used.
+
+    others: the kept copies of the other volumes that had this name.
+    """
     if any(each.is_ready for each in copies):
         return _advice_to_choose(order, copies, volume)
     absent = [each for each in copies if each.kept.worth is not Worth.INCOMPLETE]
+    namesakes = [each.kept for each in others if each.kept.worth is not Worth.INCOMPLETE]
+    if namesakes and not absent:
+        last = max(namesakes, key=lambda each: (each.since_s, each.entry_id))
+        return (
+            f"other copies with that name are kept (replctl list {order.name} --deleted). "
+            f"For the last volume that has one:  {_with_id(order, last.entry_id)}"
+        )
     if not absent:
         return (
             f"no copy of {order.name} is kept (replctl list --deleted). If a store has a backup "
@@ -211,6 +239,14 @@ def _advice_without_copy(
     steps = _steps_to_reach(absent)
     steps += filter(None, map(_step_to_give_up, absent))
     return "   Or ".join(dict.fromkeys(steps))
+
+
+def _with_id(order: Undelete, wanted_id: int) -> str:
+    """Return the command that brings back this copy, or this volume, under the requested name."""
+    command = f"replctl undelete {order.name} --id {wanted_id:016x}"
+    if order.new_name != order.name:
+        command += f" --as {order.new_name}"
+    return command
 
 
 def _steps_to_reach(copies: Sequence[KeptCopy]) -> list[str]:
@@ -247,21 +283,20 @@ def _advice_to_choose(
     order: Undelete,
     copies: Sequence[KeptCopy],
     volume: VolumeEntry | None,
-    only: KeptCopy | None = None,
+    meant: KeptCopy | None = None,
 ) -> str:
-    """Return a command for each usable copy that no earlier one covers, or for `only`.
+    """Return a command for each usable copy that no earlier one covers, and for the `meant` one.
 
     A copy that is absent and may be newer is named first.
     """
-    offered = [only] if only else []
-    for copy in () if only else copies:
-        if copy.is_ready and not any(kept_copies.covers(each, copy) for each in offered):
+    offered: list[KeptCopy] = []
+    for copy in copies if meant is None else [*kept_copies.passed_over(meant, copies), meant]:
+        is_covered = any(kept_copies.covers(each, copy) for each in offered)
+        if copy.is_ready and (copy is meant or not is_covered):
             offered.append(copy)
     steps = _steps_to_reach(kept_copies.passed_over(offered[0], copies))
     for copy in offered:
-        command = f"replctl undelete {order.name} --id {copy.kept.id:016x}"
-        if order.new_name != order.name:
-            command += f" --as {order.new_name}"
+        command = _with_id(order, copy.kept.id)
         if kept_copies.is_current(copy, copies, volume):
             steps.append(f"use the copy on {copy.node}:  {command}")
         else:

@@ -1,6 +1,7 @@
 """Which kept copy an undelete uses, and what becomes of the others."""
 
 import itertools
+import re
 from dataclasses import replace
 
 import pytest
@@ -220,3 +221,43 @@ def test_a_repeated_undelete_succeeds_only_for_the_same_copy():
         with pytest.raises(ReplError) as refusal:
             undeleting.already_back(view, other)
         assert refusal.value.code == "VOLUME_EXISTS"
+
+
+def refusal_of(copies, order, **state):
+    view, inventories = cluster(copies, **state)
+    with pytest.raises(ReplError) as refusal:
+        undeleting.choose(view, order, inventories)
+    return refusal.value
+
+
+def test_the_copies_of_an_earlier_volume_are_named_if_the_last_one_has_none():
+    purged = VolumeEntry(8, "db", 1 << 20, (), is_deleted=True, deletion=Deletion(200, 0, True))
+    refusal = refusal_of(BEHIND, PLAIN, entries=(TOMBSTONE, purged))
+    assert refusal.next_step.endswith(f"replctl undelete db --id {TOMBSTONE.id:016x}")
+
+
+def test_a_mistyped_id_is_not_taken_for_the_loss_of_all_copies():
+    refusal = refusal_of(BEHIND, replace(PLAIN, entry_id=0xBAD))
+    assert refusal.next_step.endswith(f"replctl undelete db --id {TOMBSTONE.id:016x}")
+
+
+def test_the_newer_copy_is_offered_before_the_older_one_that_was_named():
+    advice = refusal_of(BEHIND, replace(PLAIN, entry_id=IDS["b"])).next_step
+    assert re.findall(r"--id (\w+)", advice) == [f"{IDS[node]:016x}" for node in "ab"]
+
+
+def test_the_advice_to_take_another_name_keeps_the_choice_of_the_copy():
+    live = VolumeEntry(8, "db", 1 << 20, REPLICAS)
+    order = replace(LOSING, entry_id=IDS["b"], node="b")
+    view, _inventories = cluster(BEHIND, entries=(TOMBSTONE, live))
+    with pytest.raises(ReplError) as refusal:
+        undeleting.already_back(view, order)
+    advice = refusal.value.next_step
+    assert advice.endswith(f"undelete db --id {IDS['b']:016x} --from b --as NAME --lose-data")
+
+
+def test_a_copy_from_before_a_restore_is_not_passed_over():
+    node, facts = copy("c", "cb", "c")
+    before = node, replace(facts, history=replace(facts.history, volume_id=8))
+    restored = [copy(each, "ab", worth=Worth.CURRENT) for each in "ab"]
+    assert outcome([*restored, before]) == "KEPT_AMBIGUOUS"

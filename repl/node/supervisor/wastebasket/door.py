@@ -47,7 +47,9 @@ def _unproven(item: Item, proof: HealthProof) -> str:
     if record is None or item.kept.cause is DiscardCause.FOUND or item.kept.worth is Worth.MISSING:
         return "it is not known what it holds"
     if record.volume_id not in (0, proof.volume_id):
-        return "it belongs to another volume"
+        return (
+            "it is from before the volume was restored, and may hold writes that the volume lacks"
+        )
     if not is_dispensable(record, with_ancestor(proof.generations, item.ancestry)):
         return "it may hold acknowledged writes that the volume lacks"
     if item.snapshots is None:

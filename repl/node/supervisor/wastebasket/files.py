@@ -153,12 +153,19 @@ def put_away(state_dir: str, node: str, held: VolumeEntry, entry: VolumeEntry) -
     size_bytes = held.size_bytes
     with contextlib.suppress(ReplError):  # unreadable metadata identifies nothing
         record = read_record(state_dir, name)
-        if record is None or (entry.volume_id and record.volume_id not in (0, entry.volume_id)):
+        if record is None:
+            return
+        is_superseded = bool(entry.volume_id) and record.volume_id not in (0, entry.volume_id)
+        # A restore gives the entry a new volume id. A replica that it had given up may still exist.
+        has_returned = record.volume_id == held.volume_id and os.path.exists(replica.backing)
+        if is_superseded and not has_returned:
             return
         is_member = entry.is_deleted and replica in entry.placed
         final = entry.deletion.generation if entry.deletion else 0
         cause = DiscardCause.DELETED if is_member else DiscardCause.RETIRED
         worth = worth_of(whole_generations(record, boot_id()), final, is_retired=not is_member)
+        if is_superseded and worth is Worth.OLDER:  # it may well be newer than the backup
+            worth = Worth.UNKNOWN
         size_bytes, counter = record.size_bytes, record.lineage[0].counter if record.lineage else 0
     kept = Kept(
         replica.id,
@@ -259,6 +266,7 @@ def history_of(record: VolumeRecord, snapshots: Iterable[int]) -> History | None
         sufficient=tuple(each for each in generations if is_dispensable(record, (each,))),
         members=record.generation.members,
         snapshots=tuple(snapshots),
+        volume_id=record.volume_id,
     )
 
 

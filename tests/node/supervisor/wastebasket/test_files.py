@@ -177,3 +177,31 @@ def test_another_file_at_the_same_path_is_not_erased(tmp_path):
     other.rename(site.replica.backing)
     site.erase()
     assert Path(site.replica.backing).read_bytes() == b"x" * SIZE_BYTES
+
+
+def retire_for_a_restore(site):
+    """Put the replica away for an entry that a restore has given a new volume id."""
+    entry = replace(site.held, volume_id=VOLUME_ID + 1, retired=(Retired(site.replica),))
+    files.put_away(site.state_dir, "alpha", site.held, entry)
+
+
+def test_a_replica_that_returns_after_a_restore_comes_back_with_its_snapshots(tmp_path):
+    site = Site(tmp_path)
+    retire_for_a_restore(site)
+    assert [each.kept.id for each in files.read_all(site.state_dir, {}).values()] == [5]
+    site.bring_back()
+    assert "state/snapshots/new@alpha@07/delta" in site.files()
+
+
+def test_the_health_of_a_restored_volume_erases_no_replica_from_before(tmp_path):
+    site = Site(tmp_path)
+    retire_for_a_restore(site)
+    with pytest.raises(Refused):
+        site.erase(HealthProof(VOLUME_ID + 1, (GENERATION_ID,), frozenset()))
+
+
+def test_a_restore_leaves_no_copy_to_wait_for_if_the_backing_is_gone(tmp_path):
+    site = Site(tmp_path)
+    os.unlink(site.replica.backing)
+    retire_for_a_restore(site)
+    assert not files.read_all(site.state_dir, {})
