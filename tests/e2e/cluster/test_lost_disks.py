@@ -387,3 +387,26 @@ def test_a_salvaged_volume_is_served_without_its_services(nodes, tmp_path):
     assert reply["lost"] and "start" not in listed(gamma, "db")["settings"]
     ctl(alpha, "set", "db", *reply["off"])
     assert listed(gamma, "db")["settings"]["start"] == [f"command:{program}"]
+
+
+def test_no_snapshot_or_backup_is_made_of_an_unfinished_restore(nodes, tmp_path):
+    alpha, _beta, gamma = nodes
+    content = create(nodes)
+    (good,) = schedule(nodes)
+    ctl(alpha, "set", "db", "snapshots.monthly=1")
+    lose_both(nodes)
+    wait_advice(gamma, "backup restore")
+    chunk = max((tmp_path / "store").glob("chunks/*/*"), key=lambda each: each.stat().st_size)
+    chunk.rename(aside := tmp_path / "aside")
+    assert error_of(alpha, *RESTORE)["code"] == "BACKUP_DAMAGED"
+    assert error_of(alpha, "snapshot", "create", "db", "blank")["code"] == "VOLUME_BUSY"
+    assert error_of(alpha, "backup", "create", "db", "far")["code"] == "VOLUME_BUSY"
+    assert backup_ids(alpha) == {good}
+    aside.rename(chunk)
+    ctl(alpha, *RESTORE)
+
+    def scheduled():
+        return [name for name in steps.holders(alpha, "db") if name.startswith("monthly")]
+
+    name = wait_for(scheduled, what="the scheduled snapshot")[0]
+    assert steps.read(alpha, f"db@{name}") == content

@@ -168,6 +168,8 @@ class NodeSnapshots:
 
         The work goes on if the caller leaves, so that `snapshot_after` still runs.
         """
+        for subject in subjects:
+            _require_filled(subject.settings)
         outcome: asyncio.Future[Taken | ReplError] = asyncio.get_running_loop().create_future()
 
         async def work() -> None:
@@ -253,6 +255,8 @@ class NodeSnapshots:
         last = self._failures.get(volume)
         if not wanted or (self._done.get(volume) == state and last is None):
             return
+        if subject.settings.is_creating:  # a blank snapshot would stand for the whole period
+            return
         if last and last.settings == subject.settings and time.monotonic() < last.retry_at_s:
             return
         try:
@@ -295,6 +299,17 @@ class NodeSnapshots:
                 # One that is in use goes with the next.
                 with _unless("SNAPSHOT_IN_USE", "NO_SUCH_SNAPSHOT"):
                     await worker.run(SnapshotDelete(name=name))
+
+
+def _require_filled(volume: VolumeSettings) -> None:
+    """Raise Refused while a restore or a copy fills the volume. A backup needs a snapshot too."""
+    if volume.is_copying:
+        raise Refused(
+            f"Cannot take a snapshot of {volume.name}.",
+            "it has not got its data yet, because its restore or copy has not finished",
+            f"replctl list {volume.name}",
+            code="VOLUME_BUSY",
+        )
 
 
 async def _require_unused(subject: Subject, what: str) -> None:
