@@ -300,11 +300,14 @@ def move(
     if volume.creation is not None or volume.revival is not None:
         raise Refused(what, "it is being created", "replctl list", code="VOLUME_BUSY")
     staying = next(each for each in volume.replicas if each.node != leaving)
+    replica = next(each for each in volume.replicas if each.node == leaving)
     if (report := view.report_of(name, staying)) is None or report.is_unusable:
         why = f"the replica that would stay, on {staying.node}, is down or has failed"
         advice = f"replace that one:  replctl move {name} --from {staying.node}"
+        if (own := view.report_of(name, replica)) is None or own.is_unusable:
+            why += f", like the one on {leaving}"
+            advice = f"replctl list {name}"
         raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
-    replica = next(each for each in volume.replicas if each.node == leaving)
     if (trouble := rebuilding.left_alone(view, volume, replica, report)) is not None:
         raise Refused(what, trouble.why, trouble.next, code=trouble.code)
     if (refusal := placement.stranded_by(view, volume, leaving)) is not None:

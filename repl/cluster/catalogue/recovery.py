@@ -87,7 +87,9 @@ def advise(view: ClusterView, volume: VolumeEntry) -> Advice | None:
     found = survivors.of_volume(view, volume)
     if volume.restored_backup:
         return _finish_restore(view, volume, found)
-    if volume.creation is not None or volume.revival is not None or volume.is_deleted:
+    if volume.creation is not None or volume.is_deleted:
+        return None
+    if volume.revival is not None and view.is_up(volume.revival.node):
         return None
     if view.primaries_of(volume) or _is_up_to_the_pair(found):
         return None
@@ -325,15 +327,24 @@ def _kept(view: ClusterView, volume: VolumeEntry) -> list[tuple[str, Kept]]:
     found = [
         (node, kept)
         for node, kept in view.kept()
-        if kept.name == volume.name and kept.entry_id in (volume.id, kept.id)
+        if (kept.name == volume.name and kept.entry_id in (volume.id, kept.id))
+        or _is_left_by_undelete(view, volume, kept)
         if not survivors.is_kept_gone(view, node, kept)
     ]
     return sorted(found, key=lambda each: (-each[1].counter, -each[1].since_s))
 
 
-def _undelete(volume: VolumeEntry, wanted_id: int, new_name: str) -> str:
+def _is_left_by_undelete(view: ClusterView, volume: VolumeEntry, kept: Kept) -> bool:
+    """Return whether a copy is of the deleted volume from which only this one was undeleted."""
+    if kept.entry_id != volume.origin:
+        return False
+    others = (each for each in view.catalogue.live if each.id != volume.id)
+    return not any(volume.origin in (each.id, each.origin) for each in others)
+
+
+def _undelete(kept: Kept, wanted_id: int, new_name: str) -> str:
     """Return the command that brings back one copy, or with a volume's id its newest copy."""
-    return f"replctl undelete {volume.name} --id {wanted_id:016x} --as {new_name} --lose-data"
+    return f"replctl undelete {kept.name} --id {wanted_id:016x} --as {new_name} --lose-data"
 
 
 def _salvage(view: ClusterView, volume: VolumeEntry) -> list[Step]:
@@ -341,7 +352,7 @@ def _salvage(view: ClusterView, volume: VolumeEntry) -> list[Step]:
     for node, kept in _kept(view, volume):
         if view.is_up(node) and kept.worth.is_usable:
             words = f"or save what the former replica on {node} has, without the later writes"
-            return [Step(words, _undelete(volume, kept.entry_id, "NAME"))]
+            return [Step(words, _undelete(kept, kept.entry_id, "NAME"))]
     return []
 
 
@@ -353,13 +364,13 @@ def _save(view: ClusterView, volume: VolumeEntry, node: str, kept: Kept) -> Step
     """
     until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(kept.since_s))
     words = f"save the former replica on {node} as a volume, although it has no write after {until}"
-    if kept.entry_id != volume.id:
+    if kept.entry_id not in (volume.id, volume.origin):
         words += f" and may be of an earlier volume named {volume.name}"
     if _store_of(volume):
         words = f"a backup may be newer, and is restored next, but first {words}"
     names = (f"{_stem_of_saved(volume)}{number}" for number in itertools.count(1))
     new_name = next(each for each in names if view.catalogue.named(each) is None)
-    return Step(words, _undelete(volume, kept.id, new_name))
+    return Step(words, _undelete(kept, kept.id, new_name))
 
 
 def _stem_of_saved(volume: VolumeEntry) -> str:
@@ -424,7 +435,7 @@ def _await_former_replicas(
             steps += [Step(f"bring back {node}, which has a former replica"), _remove(node)]
     for node, each in kept:
         if view.is_up(node) and each.worth is Worth.MISSING:
-            name = volume.name
+            name = each.name
             forget = f"replctl delete {name} --purge --id {each.id:016x}"
             words = "if that disk is lost for good, give up that copy"
             steps.append(Step(f"mount the disk of the former replica {each.backing} on {node}"))

@@ -69,6 +69,7 @@ def begin(
         retired=(*volume.retired, *former),
         move=None,
         relocation=None,
+        revival=None,
         setbacks=(),
     )
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import answers, keys, overview, recovery, restoring
+from repl.cluster.catalogue import answers, keys, orders, overview, recovery, restoring
 from repl.cluster.catalogue.answers import Answer
 from repl.cluster.catalogue.entries import (
     Catalogue,
@@ -16,6 +16,7 @@ from repl.cluster.catalogue.entries import (
     NodeState,
     PlacedReplica,
     Retired,
+    Revival,
     Trouble,
     VolumeEntry,
 )
@@ -340,3 +341,39 @@ def test_a_restore_whose_node_is_lost_begins_again_once_that_node_is_removed():
 def test_one_node_is_enough_for_a_restore():
     volume = Scene("removed", "removed").restore("c")
     assert volume.nodes[0] == "c" and volume.lacks_second
+
+
+@pytest.mark.parametrize("situation", ["erased", "down"])
+@pytest.mark.parametrize("leaving", "ab")
+def test_a_move_without_any_usable_replica_does_not_advise_the_opposite_move(situation, leaving):
+    scene = Scene("erased", situation)
+    with pytest.raises(Refused) as refusal:
+        orders.move(scene.view, scene.volume, leaving, "", "", scene.random_id)
+    assert refusal.value.next_step == "replctl list v"
+
+
+def undeleted(a, b, name="v"):
+    """Return the scene of a volume that was undeleted from `name`, whose twin copy c keeps."""
+    scene = Scene(a, b).keep(Worth.CURRENT, entry_id=8, name=name, cause=DiscardCause.DELETED)
+    scene.volume = replace(scene.volume, origin=8)
+    return scene
+
+
+@pytest.mark.parametrize("name", ["v", "old"])
+def test_the_copy_that_an_undelete_has_not_used_is_saved_before_a_restore(name):
+    command = f"replctl undelete {name} --id 0000000000000005 --as v-former-1 --lose-data"
+    assert undeleted("removed", "blank", name).commands == [("", command)]
+
+
+@pytest.mark.parametrize(("situation", "words"), [("down", "remove a"), ("removed", "undelete")])
+def test_the_advice_goes_on_if_a_node_dies_during_an_undelete(situation, words):
+    scene = undeleted(situation, "blank")
+    scene.volume = replace(scene.volume, revival=Revival("a", 4))
+    assert words in scene.commands[0][1]
+
+
+def test_a_restore_ends_an_undelete_whose_node_is_lost():
+    scene = Scene("removed", "blank")
+    volume = replace(scene.volume, origin=8, revival=Revival("a", 4))
+    request = restoring.Restore("b", "far", "backup-1", 1 << 20, 100)
+    assert restoring.begin(scene.view, volume, request, scene.random_id).revival is None

@@ -185,10 +185,13 @@ class Member:
         await self.wastebasket.inventory(name)  # it scans the disks
         self._look()
         report = self.copy.own_report
+        entry = self.copy.catalogue.named(name)
+        origin = entry.origin if entry is not None else 0  # that volume may have had another name
+        kept = [e for e in report.wastebasket if e.kept.name == name or e.kept.entry_id == origin]
         return replace(
             report,
             replicas={key: each for key, each in report.replicas.items() if key == name},
-            wastebasket=tuple(each for each in report.wastebasket if each.kept.name == name),
+            wastebasket=tuple(kept),
         )
 
     def known_advice(self, name: str) -> recovery.Advice | None:
