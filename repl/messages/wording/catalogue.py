@@ -110,7 +110,7 @@ CODES = {
         "the listed copies with `--id ID`. The others are kept.",
     ),
     "VOLUME_IS_LIVE": Code(
-        error="`delete --purge --id` has named a volume that is not deleted.",
+        error="The id given to `delete --purge` is that of a live volume.",
         remedy="To erase one kept copy, pass its id from `replctl list --deleted`. To erase the "
         "volume itself, leave `--id` out.",
     ),
