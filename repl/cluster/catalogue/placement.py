@@ -57,7 +57,14 @@ def misfit(
         return f"it has no folder {folder}, which is the snapshot_dir"
     if not is_device and view.room_bytes(node) < volume.size_bytes:
         return _lack_of_room(view, node, view.best_disk(node))
+    if view.older_than_0_5([node]) and _has_expiring_backups(view, volume):
+        return "it runs release 0.4, which would at once delete the backups that are expiring"
     return next(iter(keys.refused_by(report, volume.name, volume.settings).values()), "")
+
+
+def _has_expiring_backups(view: ClusterView, volume: VolumeEntry) -> bool:
+    reports = (view.report_of(volume.name, each) for each in volume.replicas)
+    return any(each is not None and each.has_expiring_backups for each in reports)
 
 
 def _lack_of_room(view: ClusterView, node: str, disk: DiskReport) -> str:

@@ -88,6 +88,8 @@ class ReplicaReport:
     is_blank: bool = False
     #: Its backing was missing when it was opened, and exists now.
     is_backing_back: bool = False
+    #: Some of the volume's backups are kept only by an earlier `keep`, for the rest of its day.
+    has_expiring_backups: bool = False
     #: While no primary is known: its generation's counter, and whether `promote` would be granted.
     generation: int = 0
     is_promotable: bool = False

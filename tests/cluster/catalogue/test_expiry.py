@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from repl.cluster.catalogue import consequences, expiry, keys, orders
+from repl.cluster.catalogue import consequences, expiry, keys, orders, placement
 from repl.cluster.catalogue.consequences import ChangeSettings, Seen
 from repl.cluster.catalogue.preview import LostBackup
-from repl.cluster.catalogue.reports import FEATURE_LEVEL
+from repl.cluster.catalogue.reports import FEATURE_LEVEL, ReplicaReport
 from repl.messages.errors import Refused
 from tests.cluster.catalogue.test_unusable import Scene
 
@@ -86,3 +86,15 @@ def test_the_preview_has_each_backup_with_its_time():
 
 def test_the_preview_says_that_the_store_could_not_be_asked():
     assert consequences.of(change_of(WEAK, groups=None), Seen()).notes
+
+
+@pytest.mark.parametrize(("is_expiring", "is_old"), [(True, True), (True, False), (False, True)])
+def test_no_replica_goes_to_a_node_that_would_prune_the_expiring_backups(is_expiring, is_old):
+    volume = Scene().volume
+    spare = next(node for node in view_of().reports if node not in volume.nodes)
+    view = view_of(spare) if is_old else view_of()
+    replica = volume.replicas[0]
+    report = ReplicaReport(volume.name, replica.id, has_expiring_backups=is_expiring)
+    own = replace(view.reports[replica.node], replicas={volume.name: report})
+    view = replace(view, reports={**view.reports, replica.node: own})
+    assert bool(placement.obstacle(view, volume, spare, replica.node)) == (is_expiring and is_old)

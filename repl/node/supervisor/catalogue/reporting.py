@@ -122,6 +122,7 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
     if not (move and ordered and move["to"] == ordered.newcomer.node):
         move = None
     is_peer_primary = bool(peer and is_connected(peer) and peer["role"] == "primary")
+    backup = status.get("backup")
     # These fields change often, and matter only then.
     has_no_primary = not (is_in_charge(status) or is_peer_primary)
     work = (move and move.get("progress")) or (peer and peer["resync"])
@@ -154,6 +155,7 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         else 0,
         percent=int(progress.percent(work)) if work else None,
         trouble=_trouble_of(status, node),
+        has_expiring_backups=bool(backup and backup.get("expiring")),
         is_blank=status["problem"] is None and status.get("volume_id") == "",
         generation=status["generation"]["counter"] if has_no_primary else 0,
         is_promotable=has_no_primary and status["promotable"]["ok"],
