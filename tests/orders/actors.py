@@ -50,6 +50,9 @@ class Operator:
     def start(self):
         self.act(lambda _name: self._create(NAMES[0]))
 
+    def drain(self, node):
+        self.act(lambda _name: self._order(orders.NodeDrain, node=node))
+
     def react(self):
         if self._follow in self._kinds:
             self.act(self._follow)
@@ -279,6 +282,8 @@ class Faults:
         kinds += [self._outage, self._restore, self._lose_answers, self._busy, self._lack_room]
         kinds += [self._lose_volume, self._cut_off]
         chosen = [self._crash, *(each for each in kinds if self._dice.random() < 0.6)]
+        if world.drains_busy_nodes:
+            chosen.append(self._busy)
         self._kinds = itertools.cycle(self._dice.sample(chosen, len(chosen)))
 
     def act(self):
@@ -393,6 +398,8 @@ class Faults:
             if each.services.state == "running" and not (each.services.holds or each.is_closing):
                 each.services.is_busy = True
                 self._later(lambda it=each.services: setattr(it, "is_busy", False), 20, 60)
+                if self._world.drains_busy_nodes:
+                    self._world.operator.drain(each.node.name)
 
     def _lack_room(self, node):
         if node.is_up:

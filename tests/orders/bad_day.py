@@ -37,7 +37,7 @@ class BadDay(World):
         super().__init__(seed, folder, loop)
         self.keep_s = 86400
         self.replace_after_s = 0
-        self.forgets = self.creates_degraded = False
+        self.forgets = self.creates_degraded = self.drains_busy_nodes = False
         self.has_two_disks = seed % 2 == 0
         self.has_schedule = seed % 5 != 0
         self.backups = backups.Backups(self)

@@ -9,20 +9,35 @@ from tests.orders.world import World, simulate
 
 #: Where the hunt for each mutant begins. It goes on from there if the code has changed.
 FIRST_SEEDS = {
-    "undo_trusts_the_flag": 31,
-    "adoption_asks_no_node": 8,
-    "tombstone_comes_first": 35,
-    "replicas_meet_by_name": 2,
+    "copies_are_ranked_by_their_label": 2,
+    "purge_takes_any_id": 5,
+    "adoption_continues_the_backups": 14,
+    "advice_knows_only_the_pair": 1,
+    "silence_ends_a_move": 4,
+    "undo_trusts_the_flag": 34,
+    "adoption_asks_no_node": 12,
+    "tombstone_comes_first": 39,
+    "replicas_meet_by_name": 18,
     "proof_is_from_the_retirement": 3,
-    "only_a_failed_disk_is_lost": 57,
-    "switch_is_repeated_on_a_timer": 13,
+    "only_a_failed_disk_is_lost": 58,
+    "switch_is_repeated_on_a_timer": 20,
     "no_wait_ends": 3,
-    "horizon_asks_no_node": 4,
-    "strays_are_volumes": 8,
+    "horizon_asks_no_node": 8,
+    "strays_are_volumes": 100,
     "nothing_is_forgotten": 2,
-    "maker_is_known_by_name": 5,
+    "maker_is_known_by_name": 75,
     "one_replica_admits_at_once": 5,
-    "second_waits_for_its_node": 26,
+    "second_waits_for_its_node": 40,
+}
+#: Only every so many seeds play what these mutants need. `World` derives that from the seed.
+STRIDES = {
+    "switch_is_repeated_on_a_timer": 10,
+    "horizon_asks_no_node": 2,
+    "strays_are_volumes": 2,
+    "nothing_is_forgotten": 2,
+    "maker_is_known_by_name": 7,
+    "one_replica_admits_at_once": 7,
+    "second_waits_for_its_node": 7,
 }
 HUNTED_MAX = 150
 
@@ -58,6 +73,8 @@ def test_a_seed_repeats_its_run():
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda each: each.__name__)
 def test_a_fix_that_is_taken_out_is_noticed(mutant):
     first = FIRST_SEEDS.get(mutant.__name__, 1)
+    stride = STRIDES.get(mutant.__name__, 1)
+    seeds = range(first, first + HUNTED_MAX * stride, stride)
     kind = BadDay if mutant in OF_BAD_DAYS else World
-    failures = (simulate(seed, mutant, kind).failure for seed in range(first, first + HUNTED_MAX))
+    failures = (simulate(seed, mutant, kind).failure for seed in seeds)
     assert any(isinstance(each, Violation) and each.rule in MUTANTS[mutant] for each in failures)

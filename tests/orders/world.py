@@ -40,6 +40,8 @@ class World:
         self.forgets = seed % 2 == 0
         self.has_two_disks = seed % 3 == 0
         self.creates_degraded = seed % 7 == 5
+        #: Chance alone seldom drains a node while one of its mounts is busy.
+        self.drains_busy_nodes = seed % 10 == 0
         self.has_lacked_room = self.is_calm = False
         #: By generation id: the one member that may continue it.
         self.grants = {}
@@ -103,7 +105,7 @@ class World:
 
     async def run(self):
         self.boot_nodes(self.dice.randint(4, 5))
-        operator = Operator(self)
+        self.operator = operator = Operator(self)
         self.faults = faults = Faults(self, operator.react)
         order_rate, fault_rate = self.dice.choice([0.08, 0.2]), self.dice.choice([0.012, 0.03])
         await asyncio.sleep(3)
