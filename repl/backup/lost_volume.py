@@ -6,8 +6,10 @@ backup do the volume's services start. So an interruption leaves nothing that pa
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final
 
 from repl.api import cluster_commands as commands
 from repl.api import orders
@@ -23,6 +25,8 @@ from repl.backup.standby import make_room
 from repl.backup.store import Store
 from repl.messages.errors import Refused, ReplError
 from repl.messages.fates import Fate
+
+JOIN_RETRIES: Final = 5
 
 
 def require_not_lost(listed: dict[str, Any] | None) -> None:
@@ -98,11 +102,25 @@ def restore(
     return done, off
 
 
+def beside_a_join(attempt: Callable[[], Applied]) -> Applied:
+    """Repeat a restore that the second replica has hindered by joining just then.
+
+    That replica lacks the snapshot which the attempt had taken to roll back to.
+    """
+    for _ in range(JOIN_RETRIES):
+        try:
+            return attempt()
+        except ReplError as error:
+            if error.code != "SNAPSHOT_NOT_HELD":
+                raise
+        time.sleep(onto_volume.BUSY_PAUSE_S)
+    return attempt()
+
+
 def _write(store: Store, backup: Manifest, target: Target, observer: Observer) -> Applied:
     make_room(target, backup)
-    done = onto_volume.patiently(
-        observer, target.volume, lambda: onto_volume.apply_onto(store, backup, target, observer)
-    )
+    attempt = partial(onto_volume.apply_onto, store, backup, target, observer)
+    done = beside_a_join(partial(onto_volume.patiently, observer, target.volume, attempt))
     # Each attempt has taken a snapshot to roll back to. None of them has data of the volume.
     for each in target.client.run(SnapshotList(), target.volume)["snapshots"]:
         if each["kind"] == "rollback":

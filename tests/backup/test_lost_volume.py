@@ -1,8 +1,11 @@
 """A lost volume gets its own latest backup, and not that of whatever had its name."""
 
+from unittest import mock
+
 import pytest
 
-from repl.backup import deletions, lost_volume
+from repl.backup import deletions, lost_volume, onto_volume
+from repl.messages.errors import Refused
 from repl.messages.fates import Fate
 from tests.backup.scene import Memory, new_store
 from tests.backup.test_latest import back_up, damage, error_of
@@ -63,3 +66,9 @@ def test_the_only_volume_of_a_store_is_not_taken_for_another(store, choose):
     back_up(store, "web", "other")
     error = error_of(choose, "latest", "db")
     assert "replctl delete db" in error.next_step
+
+
+def test_a_restore_is_repeated_if_the_second_replica_joins_amid_it(monkeypatch):
+    monkeypatch.setattr(onto_volume, "BUSY_PAUSE_S", 0)
+    attempt = mock.Mock(side_effect=[Refused("It lacks it.", code="SNAPSHOT_NOT_HELD"), "done"])
+    assert lost_volume.beside_a_join(attempt) == "done"
