@@ -194,7 +194,7 @@ def test_the_advice_keeps_the_only_copy_although_it_has_lost_its_metadata(nodes)
     shutil.rmtree(beta.state_dir)
     alpha.wipe()
     nodes.start()
-    advice = wait_listed(gamma, "db", lambda volume: volume["next"].endswith("adopt db"))["next"]
+    advice = wait_listed(gamma, "db", lambda volume: "adopt db   " in volume["next"])["next"]
     assert code_of(beta, "volume", "adopt", "db", "--discard", "--confirm=db") == "ADOPT_LAST_COPY"
     node, (command,) = first_step(advice)
     ctl(nodes[node], *command)
