@@ -74,6 +74,7 @@ def sentence(cluster: ClusterStatus) -> str:
     findings = health.of_cluster(cluster)
     for cause, words in (
         ("voter-down", "A voter is down"),
+        ("stranger", "Nodes that see a stranger"),
         ("node", "A node needs attention"),
         ("stray", "An entry is a stray"),
     ):

@@ -57,6 +57,7 @@ CAUSES: Final = {
     "disk": "Of the cluster: a node's disk takes no replicas.",
     "voter-down": "Of the cluster: a voter cannot be used.",
     "stray": "Of the cluster: an old copy of the catalogue names a forgotten volume.",
+    "stranger": "A machine has the identity of a node, and is not at that node's address.",
     "node": "Something is wrong with the node apart from its volumes. `code` says what.",
     "none": "Nothing is wrong.",
 }

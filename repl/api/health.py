@@ -73,6 +73,10 @@ def of_node(node: NodeStatus) -> list[Finding]:
 
 
 def _node(node: NodeStatus) -> Findings:
+    if held := node.get("held_back"):
+        yield from_problem(CRITICAL, "stranger" if held["code"] == "STRANGER" else "node", held)
+    for stranger in node.get("strangers", ()):
+        yield from_problem(DEGRADED, "stranger", stranger)
     for listener in node["listeners"]:
         if listener["waiting"]:
             why, step = listener["why"], listener["next"]
@@ -123,7 +127,9 @@ def _cluster(cluster: ClusterStatus) -> Findings:
         elif not node.get("is_confirmed", True):
             why, step = "it has not reported lately", f"on {name}:  replctl status"
             yield Finding(DEGRADED, "node-unknown", why, step, subject=name)
-        elif problem := node.get("problem"):
+        elif (problem := node.get("problem")) and problem["code"] == "STRANGER":
+            yield replace(from_problem(DEGRADED, "stranger", problem), subject=name)
+        elif problem:
             step = problem["next"] and f"on {name}:  {problem['next']}"
             yield replace(from_problem(DEGRADED, "node", problem), next_step=step, subject=name)
         for disk in node.get("disks", ()) if node["up"] else ():

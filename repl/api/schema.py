@@ -1021,6 +1021,12 @@ class NodeStatus(TypedDict):
     missing_volumes: NotRequired[
         Annotated[list[ProblemStatus], "One for each peer that dials for volumes that it lacks."]
     ]
+    strangers: NotRequired[
+        Annotated[list[ProblemStatus], "One for each machine that wrongly has a node's identity."]
+    ]
+    held_back: NotRequired[
+        Annotated[ProblemStatus, "Why the daemon runs nothing: this machine may not be the node."]
+    ]
     certificates: NotRequired[Annotated[list[CertificateStatus], "The certificates in use."]]
     voters: NotRequired[Annotated[list[VoterStatus], "With the engine `etcd`: its voters."]]
     cluster: NotRequired[Annotated[MemberStatus, "With a `[cluster]` table."]]

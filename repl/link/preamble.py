@@ -26,6 +26,8 @@ FLAG_DEVICE = 8
 _FLAGS = (FLAG_TLS, FLAG_FORWARDING, FLAG_CALL, FLAG_DEVICE)
 #: In place of the volume, in the preamble of a call. No volume can have this name.
 NO_VOLUME = "*"
+#: In the same place, in a call that only says that the sender is a stranger with that name.
+FROM_STRANGER = "*stranger"
 #: What the node whose name sorts lower sends first on a connection that the other node has dialled.
 TAKEN = b"REPLTAKE"
 

@@ -27,6 +27,7 @@ from repl.messages.wording import (
     splitbrain,
     status,
     storage,
+    strangers,
     undo,
     verify,
 )
@@ -53,6 +54,7 @@ SUBJECTS: Final = (
     splitbrain,
     status,
     storage,
+    strangers,
     undo,
     verify,
 )

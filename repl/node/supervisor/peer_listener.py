@@ -31,6 +31,7 @@ from repl.node.logs import RepeatLimit, logger
 from repl.node.supervisor.holder_listener import HolderListener
 from repl.node.supervisor.missing_volumes import MissingVolumes
 from repl.node.supervisor.remote_callers import RemoteCallers
+from repl.node.supervisor.strangers import Strangers
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.system.background import spawn
 
@@ -62,7 +63,9 @@ class PeerListener:
         workers: Mapping[str, WorkerProcess],
         callers: RemoteCallers | None = None,
         holders: HolderListener | None = None,
+        strangers: Strangers | None = None,
     ) -> None:
+        self.strangers = strangers or Strangers(lambda *_event, **_fields: None)
         self._callers = callers
         self._holders = holders
         self.missing = MissingVolumes(config.volumes)
@@ -172,6 +175,9 @@ class PeerListener:
         if asked.device:
             await self._take_device(sock, asked, host)
             return
+        if asked.volume == preamble.FROM_STRANGER:
+            await self._take_announcement(sock, asked, host)
+            return
         if asked.call:
             await self._take_call(sock, asked, host)
             return
@@ -226,6 +232,15 @@ class PeerListener:
             await self._holders.take(sock, replace(asked, tls=False))
         else:
             self._drop(host, f"this socket is only for the devices of {me}")
+
+    async def _take_announcement(self, sock: socket.socket, asked: Preamble, host: str) -> None:
+        """Note a machine that has found itself to be a stranger. It repeats that for ever."""
+        me = self._config.node.name
+        is_known = asked.sender in (me, *self._config.peers) and asked.expected == me
+        if is_known and self._wrong_tls(asked, host) is None:
+            self.strangers.on_seen(asked.sender, host.removeprefix("::ffff:"))
+        refusal = self._wrong_node(asked) or ("stranger", f"{me} takes no call of a stranger.")
+        await _send_refusal(sock, preamble.encode_refusal(*refusal))
 
     async def _take_call(self, sock: socket.socket, asked: Preamble, host: str) -> None:
         config, callers = self._config, self._callers

@@ -66,6 +66,7 @@ from repl.node.supervisor.remote_nodes import RemoteNodes
 from repl.node.supervisor.sockets import listen_unix
 from repl.node.supervisor.state_dir import StateDirLock
 from repl.node.supervisor.status_group import OWNER_MODE, StatusGroup
+from repl.node.supervisor.strangers import Strangers
 from repl.node.supervisor.tcp_listener import Serve
 from repl.node.supervisor.volumes import SupervisedVolumes
 from repl.node.supervisor.waiting_clients import with_waiting_clients
@@ -105,7 +106,7 @@ class Supervisor:
         proxy_lost = partial(self._emit, "TLS_PROXY_ENDED")
         self._holders = HolderListener(lambda: self._config, self.workers, proxy_lost)
         self._peer_listener = PeerListener(
-            config, self.workers, self._remote_callers, self._holders
+            config, self.workers, self._remote_callers, self._holders, Strangers(self._emit)
         )
         self.reloader.follow(self._peer_listener.reconfigure)
         self._certificates = CertificateWatch(config, self._emit)
@@ -436,6 +437,7 @@ class Supervisor:
             "listeners": self._listeners.status(),
             "config": self.reloader.status(),
             "missing_volumes": self._peer_listener.missing.problems(self.locate),
+            "strangers": self._peer_listener.strangers.problems(),
             "certificates": self._certificates.status(),
             "uptime_s": round(time.monotonic() - self._started_s, 1),
             "events": self._event_counts(),
