@@ -162,6 +162,13 @@ class ProblemStatus(TypedDict):
     next: Annotated[str, "What to run or do next."]
 
 
+class StrangerStatus(TypedDict):
+    """A machine that has the identity of a volume's peer, and is not that peer."""
+
+    node: Annotated[Word, "The node whose identity it has."]
+    address: Annotated[str, "The machine's IP address."]
+
+
 class RecoveryStep(TypedDict):
     """A command in the advice for a volume. Read `next` for what it gives up."""
 
@@ -738,6 +745,9 @@ class VolumeStatus(TypedDict):
         Annotated[str, "`stopped`, `starting`, `running`, `silent`, `restarting` or `stopping`."]
     ]
     worker_starts_total: NotRequired[Annotated[int, "How often its worker was started."]]
+    strangers: NotRequired[
+        Annotated[list[StrangerStatus], "The machines that have lately posed as its peer."]
+    ]
     waiting_clients: NotRequired[
         Annotated[WaitingClientsStatus | None, "Null while no client on this node waits for it."]
     ]

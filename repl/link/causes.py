@@ -22,6 +22,7 @@ _REFUSALS: Final = {
     "wrong-node": "LINK_WRONG_NODE",
     "unknown-volume": "LINK_UNKNOWN_VOLUME",
     "unknown-sender": "LINK_WRONG_NODE",
+    "stranger": "LINK_STRANGER",
     "tls-required": "LINK_TLS_ONE_SIDED",
     "tls-unknown": "LINK_TLS_ONE_SIDED",
     "plaintext": "LINK_PLAINTEXT",

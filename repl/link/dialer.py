@@ -11,11 +11,13 @@ import contextlib
 import os
 import socket
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 
 from repl.config.addresses import Address
 from repl.config.resolver import Endpoint, Resolver
 from repl.link import causes, preamble
 from repl.link.causes import LinkCause, LinkFailure
+from repl.link.origin import Origin
 from repl.link.preamble import Preamble
 from repl.link.tls import refusal_in
 from repl.system.background import spawn
@@ -36,7 +38,8 @@ class Dialer:
     """The dialer for one peer. It tries the configured `addresses` in rotation.
 
     With `offer_s`, a connection counts only if the peer sends `preamble.TAKEN` within that time.
-    `failed` gets the address and the cause of each failed attempt.
+    `failed` gets the address and the cause of each failed attempt. `origin_on` gives the preamble's
+    origin for a connected socket.
     """
 
     def __init__(
@@ -51,9 +54,11 @@ class Dialer:
         backoff_max_s: float,
         encrypt: Encrypt | None = None,
         offer_s: float | None = None,
+        origin_on: Callable[[socket.socket], Origin | None] = lambda _sock: None,
     ) -> None:
         self._loop = loop
-        self._hello = preamble.encode(hello)
+        self._hello = hello
+        self._origin_on = origin_on
         self._resolvers = [Resolver(Address(host, port)) for host, port in addresses]
         self._connected = connected
         self._failed = failed
@@ -147,7 +152,8 @@ class Dialer:
                 endpoints = (endpoints[first:] + endpoints[:first])[:ADDRESSES_MAX]
                 sock = undo.enter_context(await self._first_to_answer(endpoints))
                 self.is_engaged = True
-                await self._loop.sock_sendall(sock, self._hello)
+                hello = replace(self._hello, origin=self._origin_on(sock))
+                await self._loop.sock_sendall(sock, preamble.encode(hello))
                 ready = sock if self._encrypt is None else await self._encrypt(sock)
             if self._offer_s is not None:
                 await self._wait_until_taken(ready, self._offer_s)
@@ -158,18 +164,18 @@ class Dialer:
         self.is_offering = True
         try:
             async with asyncio.timeout(timeout_s):
-                answer = await self._receive(sock, len(preamble.TAKEN))
+                answer = await self.receive(sock, len(preamble.TAKEN))
                 if not answer:
                     raise LinkFailure(causes.UNANSWERED.code, causes.UNANSWERED.why)
                 if answer != preamble.TAKEN:
-                    raise refusal_in(answer + await self._receive(sock, REFUSAL_BYTES_MAX))
+                    raise refusal_in(answer + await self.receive(sock, REFUSAL_BYTES_MAX))
         except TimeoutError:
             why = f"it did not take the connection within {timeout_s:g} s"
             raise LinkFailure("LINK_SILENT", why) from None
         finally:
             self.is_offering = False
 
-    async def _receive(self, sock: socket.socket | TlsSocket, size_bytes: int) -> bytes:
+    async def receive(self, sock: socket.socket | TlsSocket, size_bytes: int) -> bytes:
         """Return exactly `size_bytes`, or fewer if the connection ends first."""
         room, count = memoryview(bytearray(size_bytes)), 0
         while count < size_bytes:

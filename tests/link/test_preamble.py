@@ -6,8 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from repl.config.addresses import Address
 from repl.core import wire
 from repl.core.wire import HEADER_BYTES, Type
+from repl.link.origin import Origin
 from repl.link.preamble import (
     NAME_BYTES,
     PREAMBLE_BYTES,
@@ -27,6 +29,24 @@ def test_a_preamble_reads_back_as_it_was_written(preamble: Preamble) -> None:
     data = encode(preamble)
     assert len(data) == PREAMBLE_BYTES
     assert decode(data) == preamble
+
+
+@pytest.mark.parametrize("host", ["10.0.0.1", "fd00::1"])
+def test_an_origin_and_a_question_read_back(host: str) -> None:
+    origin = Origin(7, Address(host, 7790))
+    asked = Preamble("*", "alpha", "beta", question=True, origin=origin, host_in_question=host)
+    assert decode(encode(asked)) == asked
+
+
+def test_an_origin_changes_only_bytes_that_older_releases_ignore() -> None:
+    told = Preamble("r0", "alpha", "beta", origin=Origin(7, Address("10.0.0.1", 7790)))
+    assert encode(told)[:204] == encode(GOOD)[:204]
+
+
+@pytest.mark.parametrize("origin", [Origin(1 << 63, Address("::1", 1)), Origin(1, Address("", 1))])
+def test_an_invalid_origin_is_refused(origin: Origin) -> None:
+    with pytest.raises(PreambleError):
+        decode(encode(Preamble("r0", "alpha", "beta", origin=origin)))
 
 
 def test_every_changed_byte_is_noticed() -> None:

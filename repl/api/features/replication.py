@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from repl.api.features.serving import absent_worker
-from repl.api.finding import CRITICAL, DEGRADED, NOTE, Findings, from_problem, from_worker
+from repl.api.finding import CRITICAL, DEGRADED, NOTE, Finding, Findings, from_problem, from_worker
 from repl.api.remarks import describe_slow
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.api.status import (
@@ -57,7 +57,14 @@ def _peers(volume: VolumeStatus) -> Findings:
             yield from_worker(volume, DEGRADED, "peer-slow", slow)
 
 
-RULES: Final = (_replicas, _peers)
+def _strangers(volume: VolumeStatus) -> Findings:
+    # The volume is unharmed. The node has a finding of its own, with the next step.
+    for stranger in volume.get("strangers", ()):
+        what = f"a stranger at {stranger['address']} poses as {stranger['node']}, and is kept out"
+        yield Finding(NOTE, "stranger", what, "replctl explain STRANGER", code="STRANGER")
+
+
+RULES: Final = (_replicas, _peers, _strangers)
 
 
 def _has_no_usable_peer(volume: VolumeStatus) -> bool:

@@ -21,6 +21,12 @@ _FOLLOW: Final = "follow `Next` in the output of: replctl status {volume}"
 
 #: All codes, the most telling first. Of several recent causes, status reports the first in here.
 KINDS: Final[dict[str, Kind]] = {
+    "LINK_STRANGER": Kind(
+        "The peer takes this machine for a copy of the node, because it is not at the node's "
+        "address.",
+        "if this node has moved, correct its address on {peer}, and there run: replctl config "
+        "reload; if this machine is a clone, stop repld on it, and see: replctl explain STRANGER",
+    ),
     "LINK_DISABLED": Kind(
         "An operator ran `replctl disconnect` on one of the nodes.",
         "on {peer}: replctl connect {volume}",

@@ -3,7 +3,8 @@
 It owns an accepted connection until the 256-byte preamble (`repl.link.preamble`) is verified. It
 must never read past the preamble of a connection that it passes on, let one connection delay
 another, or reply to bytes that are not a preamble. If it refuses a well-formed preamble, it sends
-one frame with the reason and logs one line.
+one frame with the reason and logs one line. A copy of a peer's machine is refused here, before it
+can affect a worker or the status of a volume.
 
 On a Unix socket it takes only this node's own devices. The file's mode authenticates them.
 """
@@ -20,17 +21,22 @@ from functools import partial
 from typing import Any, Final
 
 from repl.api.schema import VolumeStatus
+from repl.api.status import is_connected
 from repl.config.addresses import Address
 from repl.config.settings import Config
 from repl.link import preamble
 from repl.link.causes import LinkCause, LinkFailure, code_of_refusal
+from repl.link.origin import address_of
 from repl.link.preamble import Preamble, PreambleError, PreambleVersionError
+from repl.link.recognition import Arrival, Verdict
 from repl.messages.wording.link import KINDS
 from repl.messages.wording.reasons import quoted, several
 from repl.node.logs import RepeatLimit, logger
 from repl.node.supervisor.holder_listener import HolderListener
 from repl.node.supervisor.missing_volumes import MissingVolumes
+from repl.node.supervisor.peer_recognition import PeerRecognition
 from repl.node.supervisor.remote_callers import RemoteCallers
+from repl.node.supervisor.rivals import Rivals
 from repl.node.supervisor.strangers import Strangers
 from repl.node.supervisor.worker_process import WorkerProcess
 from repl.system.background import spawn
@@ -66,6 +72,8 @@ class PeerListener:
         strangers: Strangers | None = None,
     ) -> None:
         self.strangers = strangers or Strangers(lambda *_event, **_fields: None)
+        self.recognition = PeerRecognition(config)
+        self._rivals = Rivals()
         self._callers = callers
         self._holders = holders
         self.missing = MissingVolumes(config.volumes)
@@ -81,8 +89,22 @@ class PeerListener:
     def reconfigure(self, config: Config) -> None:
         """Judge the connections to come by a new configuration."""
         self._config = config
+        self.recognition.reconfigure(config)
         self._mismatches.clear()
         self.missing.on_present(config.volumes)
+
+    def on_connected(self, volume: str, fields: Mapping[str, Any]) -> None:
+        """Take the fields of a worker's event `PEER_CONNECTED`."""
+        peer = fields.get("peer")
+        if peer in self._config.peers and "incoming_from" in fields:
+            self._rivals.on_connected(volume, peer)
+            self.recognition.on_connected(peer, fields["incoming_from"])
+
+    def with_strangers(self, volume: VolumeStatus) -> VolumeStatus:
+        """Return `volume` with the machines that have lately posed as its peer or its newcomer."""
+        settings = self._config.volumes.get(volume["name"])
+        names = () if settings is None else (*settings.peers, settings.newcomer)
+        return volume | {"strangers": self.strangers.of_nodes(names)}
 
     def with_mismatch(self, volume: VolumeStatus) -> VolumeStatus:
         """Return `volume`, with the reason added if this node recently refused its peer.
@@ -119,6 +141,7 @@ class PeerListener:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        await self.recognition.close()
 
     async def serve(self, listening: socket.socket) -> None:
         """Accept peers on a listening socket until cancelled."""
@@ -178,8 +201,17 @@ class PeerListener:
         if asked.volume == preamble.FROM_STRANGER:
             await self._take_announcement(sock, asked, host)
             return
+        if asked.question:
+            await self._answer_question(sock, asked, host)
+            return
+        remote = address_of((host, port))
+        arrival = Arrival(remote.host, asked.origin)
+        verdict = await self._judge(asked, arrival)
+        if verdict in (Verdict.DOUBLE, Verdict.ELSEWHERE):
+            await self._refuse_stranger(sock, asked, arrival, verdict)
+            return
         if asked.call:
-            await self._take_call(sock, asked, host)
+            await self._take_call(sock, asked, arrival)
             return
         # The volume may be stopped during the wait. The peer must learn that at once, because it
         # cannot be promoted while its connection is in the handshake.
@@ -202,10 +234,15 @@ class PeerListener:
             )
             worker = self._workers.get(asked.volume)
             primary = worker is not None and worker.last_volume().get("role") == "primary"
-            await _send_refusal(sock, preamble.encode_refusal(code, sentence, primary=primary))
+            await _send_last(sock, preamble.encode_refusal(code, sentence, primary=primary))
             return
         if not asked.forwarding:
             self._mismatches.pop(asked.volume, None)
+            self._watch_for_rival(asked, arrival)
+        if verdict is Verdict.UNKNOWN:
+            return  # a refusal would show in the status of a peer that has done nothing wrong
+        if not asked.forwarding:
+            self.recognition.on_admitted(asked.sender, remote, arrival)
         worker = self._workers[asked.volume]
         message = {
             "kind": "peer",
@@ -215,6 +252,51 @@ class PeerListener:
         }
         if not worker.pass_socket(message, sock):
             self._drop(host, f"the worker of {asked.volume} cannot accept a connection now")
+
+    async def _answer_question(self, sock: socket.socket, asked: Preamble, host: str) -> None:
+        if refusal := self._wrong_node(asked) or self._wrong_tls(asked, host):
+            await _send_last(sock, preamble.encode_refusal(*refusal))
+        else:
+            await _send_last(sock, self.recognition.reply_to(asked, sock))
+
+    async def _judge(self, asked: Preamble, arrival: Arrival) -> Verdict | None:
+        """Return what the dialer is; None if it will be refused for its names or for TLS."""
+        is_wrong = self._wrong_node(asked) or self._wrong_tls(asked, arrival.source)
+        if is_wrong or asked.sender not in self._config.peers:
+            return None
+        if asked.call:
+            return await self.recognition.judge_caller(asked.sender, arrival)
+        return await self.recognition.judge(asked.sender, arrival)
+
+    async def _refuse_stranger(
+        self, sock: socket.socket, asked: Preamble, arrival: Arrival, verdict: Verdict
+    ) -> None:
+        me, name = self._config.node.name, asked.sender
+        host = _host_of(arrival)
+        if verdict is Verdict.DOUBLE:
+            why = f"another machine answers at the address of {name}"
+        else:
+            why = f"it is not at the address that {me} has for {name}"
+        sentence = f"{me} does not take the machine at {host} for {name}: {why}."
+        self.strangers.on_seen(name, host)
+        text = f"Refused a stranger's connection: {sentence}"
+        self._limit.write(
+            self._log.warning, f"{host} stranger", text, code="stranger", address=host
+        )
+        worker = self._workers.get(asked.volume)
+        primary = worker is not None and worker.last_volume().get("role") == "primary"
+        await _send_last(sock, preamble.encode_refusal("stranger", sentence, primary=primary))
+
+    def _watch_for_rival(self, asked: Preamble, arrival: Arrival) -> None:
+        """Name a dialer that keeps coming although the volume is connected to its peer."""
+        peers = self._workers[asked.volume].last_volume()["peers"]
+        if not any(each["name"] == asked.sender and is_connected(each) for each in peers):
+            return
+        timeouts = self._config.timeouts
+        window_s = timeouts.connect_timeout_s + timeouts.reconnect_backoff_max_s
+        host = _host_of(arrival)
+        if self._rivals.is_rival(asked.volume, asked.sender, host, time.monotonic(), window_s):
+            self.strangers.on_seen(asked.sender, host)
 
     async def _take_device(self, sock: socket.socket, asked: Preamble, host: str) -> None:
         config, me = self._config, self._config.node.name
@@ -240,10 +322,11 @@ class PeerListener:
         if is_known and self._wrong_tls(asked, host) is None:
             self.strangers.on_seen(asked.sender, host.removeprefix("::ffff:"))
         refusal = self._wrong_node(asked) or ("stranger", f"{me} takes no call of a stranger.")
-        await _send_refusal(sock, preamble.encode_refusal(*refusal))
+        await _send_last(sock, preamble.encode_refusal(*refusal))
 
-    async def _take_call(self, sock: socket.socket, asked: Preamble, host: str) -> None:
+    async def _take_call(self, sock: socket.socket, asked: Preamble, arrival: Arrival) -> None:
         config, callers = self._config, self._callers
+        host = arrival.source
         me, refusal = config.node.name, self._wrong_node(asked) or self._wrong_tls(asked, host)
         if refusal is None:
             if config.cluster is None or callers is None:
@@ -254,11 +337,13 @@ class PeerListener:
                 refusal = "busy", f"{me} has too many calls in progress."
             else:
                 await callers.take(sock, config.peers[asked.sender], has_tls=asked.tls)
+                if arrival.origin is not None:
+                    self.recognition.on_authenticated(asked.sender, arrival)
                 return
         code, sentence = refusal
         text = f"Refused a node's call: {sentence}"
         self._limit.write(self._log.warning, f"{host} {code}", text, code=code, address=host)
-        await _send_refusal(sock, preamble.encode_refusal(code, sentence))
+        await _send_last(sock, preamble.encode_refusal(code, sentence))
 
     def _concerned(self, asked: Preamble) -> list[str]:
         """Return the volumes that a refused peer may have meant."""
@@ -333,6 +418,11 @@ class PeerListener:
         )
 
 
+def _host_of(arrival: Arrival) -> str:
+    """Return the address by which an operator finds a dialer. Its source may be a router's."""
+    return arrival.source if arrival.origin is None else arrival.origin.address.host
+
+
 def is_loopback(host: str) -> bool:
     """Return whether a numeric address is a loopback address, including IPv4-mapped ones."""
     return Address(host.partition("%")[0], 0).is_loopback
@@ -349,7 +439,7 @@ async def _read_exactly(sock: socket.socket, size_bytes: int) -> bytes:
     return bytes(received)
 
 
-async def _send_refusal(sock: socket.socket, frame: bytes) -> None:
+async def _send_last(sock: socket.socket, frame: bytes) -> None:
     loop = asyncio.get_running_loop()
     with contextlib.suppress(OSError, TimeoutError):
         async with asyncio.timeout(DRAIN_TIMEOUT_S):

@@ -24,6 +24,7 @@ from repl.config.settings import Config, PeerSettings
 from repl.link.calls import CallConnection
 from repl.link.causes import LinkCause, LinkFailure
 from repl.link.dialer import Dialer
+from repl.link.origin import origin_on, run_id
 from repl.link.preamble import NO_VOLUME, Preamble
 from repl.messages import errors
 from repl.messages.errors import NoSuchThing, Refused, ReplError, TimedOut, UsageError
@@ -149,6 +150,7 @@ class RemoteNodes:
             backoff_max_s=0,
             encrypt=partial(self._tls.secure, peer=peer, server=False) if has_tls else None,
             offer_s=timeout_s,
+            origin_on=lambda sock: origin_on(sock, run_id(), config.node.listen),
         )
         return CallConnection(await dialer.connect_once())
 

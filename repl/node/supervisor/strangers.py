@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
-from repl.api.schema import ProblemStatus
+from repl.api.schema import ProblemStatus, StrangerStatus
 from repl.messages.wording.strangers import ON_A_CLONE
 
 #: A stranger that runs is seen again every few seconds.
@@ -42,6 +42,13 @@ class Strangers:
         return [
             {"code": "STRANGER", "why": _sentence(node, host), "next": f"on {host}, {ON_A_CLONE}"}
             for node, host in sorted(self._seen_s)
+        ]
+
+    def of_nodes(self, nodes: Collection[str]) -> list[StrangerStatus]:
+        """Return `strangers` of a volume whose other replicas are on `nodes`."""
+        self._forget_old()
+        return [
+            {"node": node, "address": host} for node, host in sorted(self._seen_s) if node in nodes
         ]
 
     def _forget_old(self) -> None:

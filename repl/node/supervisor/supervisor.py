@@ -187,6 +187,7 @@ class Supervisor:
         # All file work comes before the control server, so a daemon that answers takes commands.
         if self._member is not None:
             await self._member.load()
+        await self._peer_listener.recognition.load()
         await self._volumes.free_names()
         voters = await file_work.run(moved_votes.load, node.state_dir, self._config.failover)
         await self.reloader.remember_files()
@@ -321,6 +322,8 @@ class Supervisor:
         limit suppressed it.
         """
         code = entry.get("code", "")
+        if code == "PEER_CONNECTED":
+            self._peer_listener.on_connected(volume, entry.get("fields") or {})
         taken = not code or self.events.add(
             code,
             str(entry.get("level", "")),
@@ -472,6 +475,7 @@ class Supervisor:
             volume["failover"] = failover | {"blockers": [*failover["blockers"], *found]}
         volume = self._volumes[name].lifecycle.services.with_services(volume)
         volume = self._volumes.standbys.with_problem(self._peer_listener.with_mismatch(volume))
+        volume = self._peer_listener.with_strangers(volume)
         if (nbd := self._nbd_listener) is not None:
             volume = with_waiting_clients(volume, run, nbd.held(name), nbd.is_retried(volume))
         if self._member is not None and settings and settings.entry_id:
