@@ -229,6 +229,13 @@ class VolumeSettings:
         default=0,
         default_text="no limit",
     )
+    resync_priority: str = setting(
+        kinds.choice("clients", "balanced", "redundancy"),
+        "What a resync or a rebuild may take from clients while the volume lacks a copy: little, "
+        "up to half of the time, or all that it can use. The value on the resync's source "
+        "applies. See [Control a resync](../operations/daily.md#control-a-resync).",
+        default="balanced",
+    )
     undo_bytes_max: int = setting(
         kinds.SPACE,
         "The most space in `state_dir` for the versions that a split-brain resolution, a "

@@ -60,7 +60,7 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         "is_solitary": is_solitary(stored),
         "is_forced": is_forced(stored),
         "serving": serving,
-        "frozen": serving and (parts.writes.frozen or volume.lease.is_lacking or bool(volume.full)),
+        "frozen": serving and (_is_frozen(parts) or volume.lease.is_lacking or bool(volume.full)),
         "disk_full": volume.full,
         "resume_pending": volume.resume_pending,
         "pending_requests": parts.writes.pending,
@@ -90,6 +90,12 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
     for feature in parts.features:
         status |= feature.status_fields()
     return status
+
+
+def _is_frozen(parts: Parts) -> bool:
+    """Return whether new requests wait, other than for a moment beside a resync."""
+    sources = [session.source for session in parts.session_list if session.source is not None]
+    return parts.writes.frozen and not any(each.pace.backlog.holds_clients for each in sources)
 
 
 def _generation(volume: VolumeState) -> dict[str, Any]:

@@ -39,6 +39,7 @@ class WorkerVolume:
     wide_intents: bool = True
     digests: bool = True
     resync_rate_bytes_max: int = 0
+    resync_priority: str = "balanced"
     export: str = "primary"
     undo_bytes_max: int = 4 << 30
     snapshot_dir: str = ""
@@ -160,6 +161,7 @@ class WorkerSettings:
                 ),
                 digests=volume.digests,
                 resync_rate_bytes_max=volume.resync_rate_bytes_max,
+                resync_priority=volume.resync_priority,
                 export=volume.export,
                 undo_bytes_max=volume.undo_bytes_max,
                 snapshot_dir=volume.snapshot_dir,

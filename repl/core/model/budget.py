@@ -2,14 +2,15 @@
 
 Without clients it sets no limit. With clients, background work goes in pieces, and a rest follows
 each. The pieces of all volumes queue for one share of the time. That share follows how much the
-clients lose, and never falls below 1 / (1 + `FACTOR_MAX`).
+clients lose, and never falls below 1 / (1 + `FACTOR_MAX`). A resync that restores redundancy
+can have a guaranteed share beside that one.
 
 The budget guards no data. Workers change its cells without a lock: a lost update costs one rest.
 """
 
 from __future__ import annotations
 
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 #: The clients may lose this share of their time to background work.
 LOSS_MAX: Final = 0.15
@@ -25,9 +26,18 @@ GAP_INTERVAL_S: Final = 5.0
 #: The factor does not fall for this long after any volume has suffered, or after it has fallen.
 HOLD_S: Final = 0.35
 
-#: The cells. All are 0 at first, and all but the factor's are times.
+#: The cells, which are all 0 at first. The last three hold the `Leader`.
 _PRESENT_UNTIL, _FACTOR_ADDED, _HELD_UNTIL, _WORKED_AT, _FREE_AT, _GAP_AT = range(6)
-CELLS: Final = 6
+_LEADER_RANK, _LEADER_SPEED, _LEADER_UNTIL = range(6, 9)
+CELLS: Final = 9
+
+
+class Leader(NamedTuple):
+    """The resync for which the node's other resyncs wait. The lowest rank goes first."""
+
+    rank: float
+    speed_bytes_per_s: float
+    until_s: float
 
 
 class Cells(Protocol):
@@ -90,9 +100,34 @@ class Budget:
         if not self.has_clients(now_s):
             return min(piece_s * self.factor, REST_S_MAX)
         next_s = max(now_s, cells[_FREE_AT]) + piece_s * self.factor
-        if now_s >= cells[_GAP_AT]:
-            cells[_GAP_AT] = now_s + GAP_INTERVAL_S
-            next_s = max(next_s, now_s + GAP_S)
+        next_s = max(next_s, self._gap_end_s(now_s))
         next_s = min(next_s, now_s + REST_S_MAX)
         cells[_FREE_AT] = next_s + piece_s
         return next_s - now_s
+
+    def guaranteed_rest_after(self, now_s: float, piece_s: float, rest_s_max: float) -> float:
+        """Like `rest_after`, for work that does not queue behind other work and rests less."""
+        self._cells[_WORKED_AT] = now_s
+        rest_s = min(piece_s * self.factor, rest_s_max, REST_S_MAX)
+        return max(rest_s, self._gap_end_s(now_s) - now_s)
+
+    def _gap_end_s(self, now_s: float) -> float:
+        """Begin a gap if one is due. Return when the latest gap ends."""
+        cells = self._cells
+        if now_s >= cells[_GAP_AT]:
+            cells[_GAP_AT] = now_s + GAP_INTERVAL_S
+        return cells[_GAP_AT] - GAP_INTERVAL_S + GAP_S
+
+    def leader(self, now_s: float) -> Leader | None:
+        """Return the resync that goes first on this node, if there is one."""
+        cells = self._cells
+        if now_s >= cells[_LEADER_UNTIL]:
+            return None
+        return Leader(cells[_LEADER_RANK], cells[_LEADER_SPEED], cells[_LEADER_UNTIL])
+
+    def set_leader(self, leader: Leader) -> None:
+        """Name the resync that goes first on this node."""
+        cells = self._cells
+        cells[_LEADER_RANK] = leader.rank
+        cells[_LEADER_SPEED] = leader.speed_bytes_per_s
+        cells[_LEADER_UNTIL] = leader.until_s

@@ -10,6 +10,7 @@ The settings outlive a connection. `repl.node` passes them on to the next worker
 
 from __future__ import annotations
 
+import enum
 from dataclasses import dataclass
 from typing import Any
 
@@ -21,6 +22,24 @@ BURST_S = 0.25
 RATE_BYTES_PER_S_MAX = 1 << 60
 
 
+class ResyncPriority(enum.Enum):
+    """The values of `resync_priority`: what a resync may take from the clients of its source."""
+
+    CLIENTS = "clients"
+    BALANCED = "balanced"
+    REDUNDANCY = "redundancy"
+
+
+class Bottleneck(enum.Enum):
+    """What limits the rate of a resync. The values appear in the status."""
+
+    RATE_LIMIT = "rate-limit"
+    CLIENTS = "clients"
+    OTHER_RESYNC = "other-resync"
+    SOURCE_DISK = "source-disk"
+    LINK_OR_TARGET = "link-or-target"
+
+
 @dataclass(frozen=True, slots=True)
 class ThrottleSettings:
     """One node's throttle settings. A rate of 0 means no limit, and `by` names the operator."""
@@ -30,6 +49,8 @@ class ThrottleSettings:
     by: str = ""
     #: Wall-clock time at which the resync was paused, for display.
     since_s: int = 0
+    #: It applies while this node is the source, so the peer is not sent it.
+    priority: ResyncPriority = ResyncPriority.BALANCED
 
 
 class Throttle:

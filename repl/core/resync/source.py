@@ -30,6 +30,7 @@ from repl.core.model.outbox import MapName
 from repl.core.model.states import Phase
 from repl.core.replication.writes import ClientWrites, Reservation, send_zeroes
 from repl.core.resync import listed, recovery
+from repl.core.resync.pace import Pace
 from repl.core.resync.recovery import Form
 from repl.core.state import events, invariants
 from repl.core.state.volume_state import Peer
@@ -38,14 +39,12 @@ from repl.core.wire import FLAG_PUNCH, FLAG_UNLOGGED, PAYLOAD_BYTES_MAX, Fields,
 #: Bytes that may be read or sent and not yet acknowledged.
 WINDOW_BYTES = 4 << 20
 CHUNK_BYTES = PAYLOAD_BYTES_MAX
-#: Client writes queue behind resync data and compete with it for the CPU. While clients write, the
-#: window and the maximum chunk size are divided by these factors. The resync never stops entirely.
+#: Client writes queue behind resync data and compete with it for the CPU. While clients write, a
+#: resync without a guaranteed share divides its window and its chunk size by these factors.
 BUSY_WINDOW_PART = 4
 BUSY_CHUNK_PART = 2
 #: Clients count as writing for this long after their last write.
 BUSY_S = 0.1
-#: A resync ignores the node's budget until it has done this much. A short one so ends at once.
-UNPACED_BYTES = 64 << 20
 #: If more than this share of the recently compared blocks differs, comparing costs more than it
 #: saves. Chunks are then copied outright. One in `COMPARE_ONE_IN` is still compared, to detect when
 #: the share drops again.
@@ -138,10 +137,8 @@ class Source:
         self._chunk_bytes = CHUNK_BYTES
         #: When a client wrote last.
         self._written_s = -BUSY_S
-        #: The bytes of all chunks so far, the start of the running piece, and the end of its rest.
-        self._begun_bytes = 0
-        self._piece_s: float | None = None
-        self._rest_until_s = 0.0
+        self.pace = Pace(peer, writes)
+        self._is_first_pass = True
         #: Moving average of the share of differing blocks per chunk. The newest has weight 1/4.
         self._differing_share = 0.0
         self._not_compared = 0
@@ -259,21 +256,35 @@ class Source:
         if not self._working or self._finishing:
             return
         window_bytes = WINDOW_BYTES
-        if self.target_is_inconsistent and self._volume.now - self._written_s < BUSY_S:
-            window_bytes //= BUSY_WINDOW_PART
-            longest = max(CHUNK_BYTES // BUSY_CHUNK_PART, 1 << self._copy.block_shift)
-            self._chunk_bytes = min(self._chunk_bytes, longest)
-        is_resting = self._is_resting()
-        while not is_resting and self._window_bytes < window_bytes and self._may_read():
+        is_paced = self.target_is_inconsistent
+        if is_paced:
+            # Clients can cause any number of later passes, for which no other volume must wait.
+            left_bytes = (
+                self._copy.set_bytes + self._compare.set_bytes if self._is_first_pass else 0
+            )
+            self.pace.begin_turn(self._window_bytes, left_bytes)
+            if self._volume.now - self._written_s < BUSY_S:
+                window_bytes = self._make_way_for_writes()
+        while self._window_bytes < window_bytes and (not is_paced or self.pace.may_read()):
             chunk = self._next_chunk(self._copy, False)
             if chunk is None:
                 chunk = self._next_chunk(self._compare, self._comparing_pays())
             if chunk is None:
                 break
             self._read(chunk)
+        if is_paced:
+            self.pace.end_turn(mostly_reads=len(self._chunks) > len(self._window))
         is_pending = self._chunks or self._asked or self._reserved or self._unreadable
         if not (self._copy.count or self._compare.count or is_pending):
             self._finish()
+
+    def _make_way_for_writes(self) -> int:
+        """Return the window while clients write. Without a share, also shorten the chunks."""
+        if self.pace.has_share:
+            return self.pace.window_beside_writes(WINDOW_BYTES)
+        longest = max(CHUNK_BYTES // BUSY_CHUNK_PART, 1 << self._copy.block_shift)
+        self._chunk_bytes = min(self._chunk_bytes, longest)
+        return WINDOW_BYTES // BUSY_WINDOW_PART
 
     @property
     def target_is_inconsistent(self) -> bool:
@@ -284,22 +295,6 @@ class Source:
         """
         working = self._peer.phase is Phase.SOURCE
         return working and self.action in (Action.RESYNC_SOURCE, Action.FULL_SOURCE)
-
-    def _is_resting(self) -> bool:
-        """Return whether the budget forbids new reads. Beside clients, one window is a piece."""
-        volume, piece_s = self._volume, self._piece_s
-        if piece_s is not None:
-            if self._window_bytes:
-                return True
-            rest_s = volume.budget.rest_after(volume.now, volume.now - piece_s)
-            self._piece_s, self._rest_until_s = None, volume.now + rest_s
-            volume.outbox.wake_s = rest_s
-        return volume.now < self._rest_until_s
-
-    def _may_read(self) -> bool:
-        if not self.target_is_inconsistent:
-            return True
-        return self._volume.throttle.may_read(self._peer.status.throttle, self._volume.now)
 
     def _comparing_pays(self) -> bool:
         if self._differing_share <= DIFFERING_SHARE_MAX:
@@ -312,19 +307,10 @@ class Source:
         self._chunks[number] = chunk
         self._window_bytes += chunk.length
         if self.target_is_inconsistent:
-            self._spend(chunk.length)
+            self.pace.on_read(chunk.length)
         self._volume.outbox.copies.append(
             (number, chunk.offset, chunk.length, chunk.compare, self._peer.name)
         )
-
-    def _spend(self, count_bytes: int) -> None:
-        volume = self._volume
-        volume.throttle.spent(count_bytes)
-        volume.budget.on_work(volume.now)
-        self._begun_bytes += count_bytes
-        is_paced = self._begun_bytes > UNPACED_BYTES and volume.budget.has_clients(volume.now)
-        if is_paced and self._piece_s is None:
-            self._piece_s = volume.now
 
     def _next_chunk(self, todo: Bitmap, compare: bool) -> _Chunk | None:
         shift = todo.block_shift
@@ -348,6 +334,7 @@ class Source:
     def write_launched(self, offset: int, length: int) -> None:
         """Invalidate the chunks being read that a newly launched client write overlaps."""
         self._written_s = self._volume.now
+        self.pace.backlog.on_write(length)
         end = offset + length
         for chunk in self._chunks.values():
             if chunk.offset < end and offset < chunk.offset + chunk.length:
@@ -513,6 +500,7 @@ class Source:
 
     def ended(self) -> None:
         """Release all reservations, because the connection has ended."""
+        self.pace.on_connection_ended()
         reserved, self._reserved = self._reserved, []
         for reservation in reserved:
             self._writes.release(reservation)
@@ -576,7 +564,9 @@ class Source:
         """Handle the target's new watermarks: free window space and clear durable dirty bits."""
         window = self._window
         while window and window[0][0] <= applied:
-            self._window_bytes -= window.popleft()[1]
+            applied_bytes = window.popleft()[1]
+            self._window_bytes -= applied_bytes
+            self.pace.on_acknowledged(applied_bytes)
             self._peer.progress.moved(self._volume.now)
         while self._lag and self._lag[0][0] <= applied:
             self._lag_bytes -= self._lag.popleft()[1]
@@ -646,6 +636,7 @@ class Source:
     def _finish(self) -> None:
         """Request a sync on both nodes, now that no work is left. `try_end` does the rest."""
         self._finishing = True
+        self._is_first_pass = False
         peer = self._peer
         self._target_durable = peer.sent_seq
         self._here_durable = False
@@ -654,6 +645,7 @@ class Source:
         if peer.durable_seq < peer.sent_seq:
             peer.ask_sync()
         self._volume.syncs.request(self._synced_here)
+        self.pace.on_pass_ended()
 
     def _synced_here(self) -> None:
         self._here_durable = True

@@ -29,7 +29,7 @@ from repl.core import actions, queries
 from repl.core.membership.permits import AskOperator, Manual
 from repl.core.model.budget import CELLS, Budget
 from repl.core.model.fitness import Ailment
-from repl.core.model.throttle import ThrottleSettings
+from repl.core.model.throttle import ResyncPriority, ThrottleSettings
 from repl.core.model.timeouts import Timeouts
 from repl.core.model.undo import Room
 from repl.core.model.verdict import Verdict
@@ -224,8 +224,11 @@ class ServedVolume:
         )
         self._links.reconfigure(settings, keep=(*core.peer_names, core.guest_name))
         self._point_forwarding()
+        present = core.query(queries.throttle_settings)
+        throttle = replace(present, priority=ResyncPriority(settings.volume.resync_priority))
         if rate != before.volume.resync_rate_bytes_max:
-            throttle = replace(core.query(queries.throttle_settings), rate_bytes_per_s=rate)
+            throttle = replace(throttle, rate_bytes_per_s=rate)
+        if throttle != present:
             self._engine.command(actions.SetThrottle(throttle))
 
     def _point_forwarding(self) -> None:
@@ -583,10 +586,11 @@ class ServedVolume:
 
 def _throttle_settings(volume: WorkerVolume) -> ThrottleSettings:
     """Return the resync throttle settings: an operator's if any, otherwise the configured ones."""
+    priority = ResyncPriority(volume.resync_priority)
     if (ordered := volume.resync_order) is None:
-        return ThrottleSettings(rate_bytes_per_s=volume.resync_rate_bytes_max)
+        return ThrottleSettings(rate_bytes_per_s=volume.resync_rate_bytes_max, priority=priority)
     rate, since_s = ordered["rate_limit_bytes_per_s"], int(ordered["since_s"] or 0)
-    return ThrottleSettings(ordered["paused"], rate, ordered["by"], since_s)
+    return ThrottleSettings(ordered["paused"], rate, ordered["by"], since_s, priority)
 
 
 def random_id() -> int:

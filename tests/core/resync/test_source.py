@@ -9,7 +9,8 @@ import pytest
 
 from repl.core.model.outbox import CopyJob, WriteKind
 from repl.core.model.states import Phase
-from repl.core.resync import source
+from repl.core.model.throttle import ResyncPriority, ThrottleSettings
+from repl.core.resync import pace, source
 from repl.core.resync.source import CHUNK_BYTES, WINDOW_BYTES
 from repl.core.wire import Type
 from tests.core.asking import promote
@@ -156,10 +157,11 @@ def test_a_copy_takes_all_of_its_window_only_while_nobody_writes(writes: bool) -
 
 @pytest.mark.parametrize(("unpaced_bytes", "rests"), [(0, True), (SIZE, False)])
 def test_only_a_long_copy_rests_for_the_clients_of_the_node(monkeypatch, unpaced_bytes, rests):
-    monkeypatch.setattr(source, "UNPACED_BYTES", unpaced_bytes)
+    monkeypatch.setattr(pace, "UNPACED_BYTES", unpaced_bytes)
     monkeypatch.setattr(source, "WINDOW_BYTES", EXTENT)
     pair = established_pair()
     alpha = pair.alpha
+    alpha.volume.state.throttle.own = ThrottleSettings(priority=ResyncPriority.CLIENTS)
     pair.cut()
     for offset in range(0, SIZE, EXTENT):
         alpha.write(offset, data(1, EXTENT))

@@ -203,6 +203,7 @@ def test_worker_gets_its_settings_and_its_events_reach_the_log(tmp_path: Path) -
                     "spin": True,
                     "alone": "continue",
                     "resync_rate_bytes_max": 0,
+                    "resync_priority": "balanced",
                     "export": "primary",
                     "cache": "direct",
                     "wide_intents": True,
