@@ -146,6 +146,11 @@ def init(
     help="Replace different settings, certificates and units, and the data of an earlier voter. "
     "Volumes are kept.",
 )
+@click.option(
+    "--cloned",
+    is_flag=True,
+    help="This machine is a clone of another. Set that one's files aside, and join as a new node.",
+)
 @click.option("--no-start", is_flag=True, help="Only install, and print the commands that start.")
 @click.option(
     "--root",
@@ -155,15 +160,18 @@ def init(
     help="Install under DIR and start nothing: for an image, or for a cluster on loopback.",
 )
 @pass_session
-def join(session: Session, file: str, overwrite: bool, no_start: bool, root: Path) -> None:
+def join(
+    session: Session, file: str, overwrite: bool, cloned: bool, no_start: bool, root: Path
+) -> None:
     """Install BUNDLE on this machine, then enable and start the daemon and the voter.
 
     "-" reads the bundle from stdin. The command checks everything before it changes anything, and
     it can be repeated.
     """
     from repl.cluster.setup import bundle as bundles
+    from repl.cluster.setup.cloned import join_cloned
     from repl.cluster.setup.files import FRAGMENTS
-    from repl.cluster.setup.join import join as install
+    from repl.cluster.setup.join import join as join_plainly
 
     try:
         with click.open_file(file, "rb") as stream:
@@ -175,10 +183,14 @@ def join(session: Session, file: str, overwrite: bool, no_start: bool, root: Pat
             "copy this machine's NAME.tgz from the directory that  replctl cluster init  wrote",
             code="CLUSTER_BUNDLE",
         ) from failure
+    install = join_cloned if cloned else join_plainly
     joined = install(bundle, Path(os.path.abspath(root)), overwrite=overwrite, start=not no_start)
     session.object(dataclasses.asdict(joined))
     for warning in joined.warnings:
         session.say(f"Warning: {warning}")
+    if joined.set_aside:
+        session.say(f"The files of the original are kept in {', '.join(joined.set_aside)}.")
+        session.say("They include its keys and its data. Remove them when you need nothing there.")
     if joined.backups:
         session.say(f"The replaced files are kept in {os.path.dirname(joined.backups[0])}.")
     if not (joined.started or joined.commands):

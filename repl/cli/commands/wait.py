@@ -84,14 +84,19 @@ def _wait(
         try:
             fields = session.client.volume(name, request_timeout_s)
         except ReplError as failure:
-            if not isinstance(failure, DaemonUnreachable) and failure.code not in NODES_AWAY:
+            # Such a daemon answers, and opens the volume when its address has come.
+            awaits_address = failure.code == "ADDRESS_WAITING"
+            is_away = isinstance(failure, DaemonUnreachable) or failure.code in NODES_AWAY
+            if not (is_away or awaits_address):
                 raise
             grace_s = STARTING_GRACE_S if outcome is None else UNREACHABLE_GRACE_S
             past_deadline = deadline_s is not None and time.monotonic() >= deadline_s
-            if past_deadline or time.monotonic() - last_contact_s > grace_s:
+            if awaits_address:
+                last_contact_s = time.monotonic()
+            elif past_deadline or time.monotonic() - last_contact_s > grace_s:
                 raise
-            unreachable = Outcome(False, failure.what, failure.next_step)
-            outcome = outcome and unreachable
+            if outcome is not None or awaits_address:
+                outcome = Outcome(False, failure.what, failure.next_step)
         else:
             last_contact_s = time.monotonic()
             volume = read_volume(fields if state in OF_BOTH_NODES else require_here(fields))

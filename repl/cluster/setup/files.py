@@ -15,6 +15,8 @@ from repl.system.files import opened_folder, replace_file
 SETTINGS = "etc/repl"
 DESCRIPTION = f"{SETTINGS}/cluster.json"
 CONFIGURATION = f"{SETTINGS}/repld.toml"
+#: Exists while `cluster join --cloned` sets the files of a clone aside.
+CONVERSION = f"{SETTINGS}/conversion.json"
 FRAGMENTS = f"{SETTINGS}/conf.d"
 NODE_TLS = f"{SETTINGS}/tls"
 VOTER_TLS = f"{SETTINGS}/voter"

@@ -9,7 +9,7 @@ import shlex
 import stat
 import tempfile
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
@@ -46,6 +46,8 @@ class Joined:
     commands: list[str]
     volumes: list[str]
     warnings: list[str]
+    #: On a clone: the directories that now hold the files of its original.
+    set_aside: list[str] = field(default_factory=list)
 
 
 def join(bundle: Bundle, root: Path, *, overwrite: bool, start: bool) -> Joined:
@@ -107,20 +109,25 @@ def _check_machine(plan: JoinPlan) -> None:
     if bundle.is_for_node and not (plan.root / files.CONFIGURATION).exists():
         ports.append(REPLICATION_PORT)
     host.check_address(machine, ports)
+    check_certificates(bundle)
+    if files.VOTER_UNIT in plan.units:
+        _check_voter(plan)
+
+
+def check_certificates(bundle: Bundle) -> None:
+    """Raise Refused unless the bundle's certificates are valid by this machine's clock."""
     now = datetime.datetime.now(datetime.UTC)
     for name, data in bundle.credentials.items():
         if name.endswith(".crt"):
             since, until = validity_of_pem(data)
             if not since <= now <= until:
                 raise Refused(
-                    f"The certificates of {machine.name} are not valid now.",
+                    f"The certificates of {bundle.machine.name} are not valid now.",
                     f"they are valid from {since:%F %R} to {until:%F %R} UTC, and this machine's "
                     f"clock says {now:%F %R}",
                     "set the clock, or make new bundles:  replctl cluster renew --dir DIR",
                     code="CLUSTER_BUNDLE",
                 )
-    if files.VOTER_UNIT in plan.units:
-        _check_voter(plan)
 
 
 def _check_voter(plan: JoinPlan) -> None:

@@ -172,6 +172,12 @@ def _conflict(what: str, why: str, next_step: str) -> Refused:
 
 def _installed(bundle: Bundle, root: Path) -> Cluster | None:
     """Return the installed description, if it is one of the bundle's cluster."""
+    if (root / files.CONVERSION).exists():
+        raise _conflict(
+            "This machine is partly a clone.",
+            "a run of `cluster join --cloned` was interrupted",
+            "run the command again with --cloned",
+        )
     path = root / files.DESCRIPTION
     if (data := files.read_if_present(path)) is None:
         return None
@@ -185,7 +191,8 @@ def _installed(bundle: Bundle, root: Path) -> Cluster | None:
         raise _conflict(
             f"This machine has joined as {name}.",
             f"the bundle is for {bundle.machine.name}",
-            f"use {name}.tgz. To try a cluster on one host, give each machine its own --root DIR",
+            f"use {name}.tgz, or add --cloned if this machine is a clone of {name}. To try a "
+            "cluster on one host, give each machine its own --root DIR",
         )
     if cluster.serial > bundle.cluster.serial:
         raise _conflict(

@@ -5,6 +5,7 @@ It passes flags, because etcd turns its JSON gateway off when it reads a configu
 
 from __future__ import annotations
 
+import ipaddress
 from collections.abc import Iterable
 from shlex import quote
 
@@ -22,7 +23,7 @@ _SCRIPT = """\
 #!/bin/sh
 # Starts the etcd voter of {name}. `replctl cluster` writes this file.
 set -eu
-
+{address_check}
 # A voter that starts empty a second time has forgotten its votes, and two such voters would found
 # a second cluster.
 members={members}
@@ -62,6 +63,28 @@ exec {etcd} \\
     --initial-cluster="$members" \\
     {flags}
 """
+
+#: /proc lists the machine's IPv4 addresses as text, and its IPv6 addresses as 32 digits.
+_ADDRESS_CHECK = """
+# A clone of this machine must not vote in its name. etcd fails by itself on an address that the
+# machine lacks, unless the kernel lets it bind any.
+if grep -qs 1 /proc/sys/net/{family}/ip_nonlocal_bind && ! {has_address}; then
+    echo 'This machine lacks {address}, the address of its voter.' >&2
+    exit 1
+fi
+"""
+
+
+def _address_check(machine: Machine) -> str:
+    if machine.is_on_loopback:
+        return ""
+    number = ipaddress.ip_address(machine.address)
+    if number.version == 6:
+        has_address = f"grep -q ^{number.packed.hex()} /proc/net/if_inet6"
+    else:
+        has_address = f"grep -B1 '/32 host LOCAL' /proc/net/fib_trie | grep -qwF {number}"
+    family = f"ipv{number.version}"
+    return _ADDRESS_CHECK.format(family=family, has_address=has_address, address=number)
 
 
 def election_timeout_ms(lease_s: float) -> int:
@@ -114,6 +137,7 @@ def start_script(cluster: Cluster, machine: Machine, prefix: str = "", etcd: str
         }
     return _SCRIPT.format(
         name=machine.name,
+        address_check=_address_check(machine),
         data=quote(f"{prefix}/{files.VOTER_DATA}"),
         log=quote(f"{prefix}/{files.VOTER_LOG}"),
         permit=quote(f"{prefix}/{files.VOTER_PERMIT}"),

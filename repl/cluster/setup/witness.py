@@ -10,6 +10,7 @@ from repl.api.schema import ProblemStatus
 from repl.cluster.setup import description, files
 from repl.cluster.setup.description import Cluster, Machine
 from repl.config.constants import CONTROL_DEFAULT
+from repl.system.machine import has_host
 from repl.system.tls.files import TlsFiles
 
 _LOG = "journalctl --unit repl-voter"
@@ -30,6 +31,14 @@ class Witness:
 
     def find_problem(self) -> ProblemStatus | None:
         """Ask the voter. Return what keeps it from voting, or soon will. Raises ReplError."""
+        # On a clone, the voter at that address would be the original's.
+        if not has_host(self.machine.address):
+            return {
+                "code": "VOTER_DOWN",
+                "why": f"this machine lacks {self.machine.address}, the address of the witness",
+                "next": f"give it that address. If it is a clone of {self.machine.name}:  "
+                "replctl cluster join --cloned BUNDLE",
+            }
         names = files.tls_names(str(self.root / files.VOTER_TLS), self.machine.name)
         with files.reported(self.root / files.VOTER_TLS):
             return asyncio.run(_find_problem(self.cluster, self.machine, TlsFiles(*names)))

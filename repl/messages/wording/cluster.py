@@ -22,6 +22,10 @@ CODES = {
         remedy="Join with this machine's own bundle. If its address has changed, run `replctl "
         "cluster replace NAME=IP`.",
     ),
+    "CLUSTER_NOT_CLONED": Code(
+        error="`cluster join --cloned` was run on a machine that may be the original.",
+        remedy="Run it on the clone. `replctl status` there says that the machine is not the node.",
+    ),
     "CLUSTER_CONFLICT": Code(
         error="The installed files or the running voters do not match the cluster.",
         remedy="The message names the difference. If the bundle is right, join with `--overwrite`.",

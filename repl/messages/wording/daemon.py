@@ -75,6 +75,7 @@ CODES = {
         remedy="Find the other process with `ss -lnp` and stop it, or configure another address.",
     ),
     "ADDRESS_WAITING": Code(
+        error="The daemon runs nothing until this machine has the node's address.",
         event=("warning", "The daemon cannot listen on a TCP address, and keeps trying."),
         remedy="Give the machine that address, or correct it in the configuration. `ip address` "
         "shows those that it has.",

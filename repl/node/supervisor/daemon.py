@@ -21,10 +21,13 @@ from repl.messages.errors import ReplError, UsageError
 from repl.node import logs, signals
 from repl.node.event_loop import new_event_loop
 from repl.node.supervisor import systemd
+from repl.node.supervisor.admission import gate
+from repl.node.supervisor.admission.examiner import Examiner
 from repl.node.supervisor.failures import FailureWatch
 from repl.node.supervisor.launcher import WORKER_COMMAND
 from repl.node.supervisor.reload.hangups import Hangups
 from repl.node.supervisor.supervisor import Supervisor
+from repl.node.tasks import Tasks
 from repl.system import log_stream
 from repl.system.background import spawn
 from repl.system.spawn import open_closed_streams, tolerate_narrow_locale
@@ -87,22 +90,45 @@ def run_before_workers() -> None:
 async def run(config: Config, worker_command: Sequence[str]) -> None:
     """Run the node until SIGTERM or SIGINT, then stop it cleanly. SIGHUP reloads it.
 
-    Raises ReplError if it cannot start, or if it was stopped by an internal error.
+    On a machine that may be a clone, the node does not start until that is ruled out.
+    Raises ReplError if it cannot start, or if it has stopped by itself.
     """
     loop = asyncio.get_running_loop()
     stop_asked = asyncio.Event()
     for number in signals.STOP:
         loop.add_signal_handler(number, stop_asked.set)
     failures = FailureWatch(loop, stop_asked.set)
+    hangups = Hangups(loop)
+    signals.report(signals.IGNORED, logs.logger("node").info, hangups.on_signal)
+    examiner = Examiner(config, stop_asked.set)
+    pinging = spawn(loop, _ping_systemd(), "ping systemd's watchdog")
+    try:
+        if await gate.admit(examiner, hangups, stop_asked):
+            await _run_node(examiner, worker_command, hangups, stop_asked)
+    finally:
+        pinging.cancel()
+    if failures.fatal is not None:
+        raise failures.fatal
+    if examiner.refusal is not None:
+        raise examiner.refusal
+
+
+async def _run_node(
+    examiner: Examiner, worker_command: Sequence[str], hangups: Hangups, stop_asked: asyncio.Event
+) -> None:
+    config = examiner.config
+    log = logs.logger("node")
     supervisor = Supervisor(config, worker_command=worker_command)
-    log, hangups = logs.logger("node"), Hangups(loop)
-    signals.report(signals.IGNORED, log.info, hangups.on_signal)
+    if supervisor._member is not None:
+        supervisor._member.check_listing = examiner.check_listing
+    supervisor.reloader.follow(examiner.reconfigure)
     supervisor.reloader.follow(lambda new: systemd.notify(f"STATUS={len(new.volumes)} volumes"))
     await supervisor.start()
     for note in config.notes:
         log.info(note)
-    reloading = spawn(loop, hangups.serve(supervisor.reloader), "reload on SIGHUP", essential=True)
-    pinging = spawn(loop, _ping_systemd(), "ping systemd's watchdog")
+    tasks = Tasks()
+    tasks.start(hangups.serve(supervisor.reloader.reload), "reload on SIGHUP", essential=True)
+    tasks.start(examiner.follow(), "record this machine")
     try:
         systemd.notify(f"READY=1\nSTATUS={len(config.volumes)} volumes")
         await stop_asked.wait()
@@ -110,10 +136,7 @@ async def run(config: Config, worker_command: Sequence[str]) -> None:
         systemd.notify("STOPPING=1")
     finally:
         await supervisor.stop()
-        reloading.cancel()
-        pinging.cancel()
-    if failures.fatal is not None:
-        raise failures.fatal
+        tasks.cancel()
 
 
 async def _ping_systemd() -> None:

@@ -205,6 +205,7 @@ def test_clusters_may_share_a_prefix_unless_one_is_a_clone():
             shutil.rmtree(clone.state_dir)
             clone.backing().unlink()
             subprocess.run(["cp", "-a", node.state_dir, node.backing(), clone.folder], check=True)
+            (clone.state_dir / "machine.json").unlink()  # the operator confirms the new machine
         first.start()
         second.start()
         primaries = (first.alpha, second.alpha)

@@ -10,7 +10,7 @@ import contextlib
 import secrets
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -86,6 +86,8 @@ class Member:
         #: The supervisor sets these: the node's worst finding apart from volumes, and the voters.
         self.own_problem: Callable[[], Trouble | None] = lambda: None
         self.voters: Callable[[], list[VoterStatus]] = list
+        #: Takes the catalogue's address of this node. Returns whether this machine is the node.
+        self.check_listing: Callable[[str], Awaitable[bool]] = _accept_listing
         self._has_looked = asyncio.Event()
         self._woken, self._has_news = asyncio.Event(), asyncio.Event()
         self._busy_until_s = 0.0
@@ -526,7 +528,10 @@ class Member:
         self._has_reports = needs_reports
         if not was_fresh:
             self._wake()
-        if (entry := self._own_entry(view)) != view.catalogue.nodes.get(self.node):
+        listed = view.catalogue.nodes.get(self.node)
+        if listed is not None and not await self.check_listing(listed.address):
+            return
+        if (entry := self._own_entry(view)) != listed:
             await copy.change(self._own_entry)
         if entry.counter:
             await self._publish()
@@ -669,6 +674,10 @@ class Member:
         else:
             code, text = "MOVE_CANCELLED", f"the move from {leaving} to {to} is given up"
         self._volumes.emit(name, code, text, leaving=leaving, to=to)
+
+
+async def _accept_listing(_address: str) -> bool:
+    return True
 
 
 def _trouble_of(error: ReplError, node: str) -> Trouble:

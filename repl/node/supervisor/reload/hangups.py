@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Awaitable, Callable
 
 from repl.api.commands import Reload
 from repl.messages.errors import ReplError
-from repl.node.supervisor.reload.reloader import Reloader
 
 
 class Hangups:
@@ -24,13 +24,13 @@ class Hangups:
         with contextlib.suppress(RuntimeError):  # the loop is closed: the process is ending
             self._loop.call_soon_threadsafe(self._arrived.set)
 
-    async def serve(self, reloader: Reloader) -> None:
+    async def serve(self, reload: Callable[[Reload], Awaitable[object]]) -> None:
         """Reload after each signal, until cancelled."""
         while True:
             await self._arrived.wait()
             self._arrived.clear()
             try:
-                await reloader.reload(Reload(by=self._by))
+                await reload(Reload(by=self._by))
             except ReplError:
                 continue  # an event has reported it
             except Exception as error:  # A bug in a reload must not stop the volumes.

@@ -1,0 +1,187 @@
+"""A node's machine is cloned, and the clone boots with a new address. The tests share a cluster."""
+
+import contextlib
+import json
+import shutil
+import subprocess
+
+import pytest
+
+from repl.cluster.setup import files
+from tests.support.daemon import wait_for
+from tests.support.lab import PEER_PORT
+from tests.support.lab_cluster import ClusterLab, InstalledNode
+from tests.support.lab_machine import LabMachine
+from tests.support.listing import cluster_of, code_of, ctl, listed, wait_healthy
+
+pytestmark = pytest.mark.slow
+
+CRITICAL = 11
+
+
+@pytest.fixture(scope="module")
+def lab():
+    with ClusterLab.make() as lab:
+        ctl(lab.alpha, "create", "r0", "16MiB", "--nodes=alpha,beta")
+        wait_healthy(lab.alpha, "r0")
+        yield lab
+
+
+@contextlib.contextmanager
+def clone_of(lab, node, number):
+    """Yield a copy of a running node's disks, in a machine that is on and runs nothing yet."""
+    machine = LabMachine(f"clone{number}", number, lab.folder / f"clone{number}", lab.switch)
+    node.machine.freeze()
+    try:
+        parts = [node.folder / part for part in ("etc", "srv", "var")]
+        subprocess.run(["cp", "-a", *parts, machine.folder], check=True)
+    finally:
+        node.machine.thaw()
+    clone = InstalledNode(node.name, machine.folder, node.volumes, PEER_PORT)
+    clone.machine = machine
+    try:
+        machine.boot()
+        machine.call("mkdir", "-p", "/run/repl")
+        yield clone
+    except BaseException:
+        print(clone.log_tail(60))
+        raise
+    finally:
+        if machine.is_on:
+            machine.power_off()
+        shutil.rmtree(machine.folder)
+
+
+def move_listen(node, old, new):
+    text = node.config_path.read_text()
+    assert f'listen = "{old}:' in text
+    node.config_path.write_text(text.replace(f'listen = "{old}:', f'listen = "{new}:'))
+
+
+def held_back(node):
+    return node.status().get("held_back", {}).get("code")
+
+
+def strangers_on(node):
+    return " ".join(each["why"] for each in node.status()["strangers"])
+
+
+def listed_node(asked, name):
+    return next(each for each in cluster_of(asked)["nodes"] if each["name"] == name)
+
+
+def replica_files(node):
+    paths = [*node.backings.glob("*.img"), *node.state_dir.glob("volumes/*")]
+    return {path.name: path.read_bytes() for path in paths}
+
+
+def serve_on_alpha(lab):
+    wait_healthy(lab.beta, "r0")
+    wait_for(lambda: ctl(lab.beta, "switch", "r0", "--to=alpha"))
+
+
+def test_a_clone_is_named_on_every_node_and_on_itself(lab):
+    with clone_of(lab, lab.alpha, 10) as clone:
+        clone.start()
+        for node in lab.nodes:
+            wait_for(lambda node=node: "10.0.0.10 has the identity of alpha" in strangers_on(node))
+        wait_for(lambda: "join --cloned" in lab.beta.ctl("list").stdout)
+        assert held_back(clone) == "STRANGER"
+        assert clone.ctl("status", "--check").returncode == CRITICAL
+        assert "join --cloned" in clone.ctl("status").stdout
+        assert code_of(clone, "list") == "STRANGER"
+
+
+def test_a_clone_does_not_stand_in_for_a_node_that_is_down(lab):
+    serve_on_alpha(lab)
+    with clone_of(lab, lab.alpha, 11) as clone:
+        before = replica_files(clone)
+        lab.power_off(lab.alpha)
+        try:
+            clone.start()
+            wait_for(lambda: not listed_node(lab.beta, "alpha")["up"], what="alpha counts as down")
+            wait_for(lambda: listed(lab.beta, "r0")["primary"] == "beta")
+            assert code_of(clone, "delete", "r0", "--confirm", "r0")
+            assert replica_files(clone) == before
+        finally:
+            lab.boot(lab.alpha)
+
+
+def test_a_clone_with_a_corrected_address_does_not_take_the_name_of_a_node_that_is_down(lab):
+    delta = lab.node("delta")
+    with clone_of(lab, delta, 12) as clone:
+        move_listen(clone, "10.0.0.4", "10.0.0.12")
+        delta.kill()
+        try:
+            clone.start()
+            wait_for(lambda: "10.0.0.12 has the identity of delta" in strangers_on(lab.beta))
+            assert listed_node(lab.beta, "delta")["address"] == "10.0.0.4:7790"
+        finally:
+            delta.start()
+
+
+def test_the_voter_of_a_clone_does_not_start_where_any_address_can_be_bound(lab):
+    with clone_of(lab, lab.alpha, 13) as clone:
+        # The setting belongs to the machine's network namespace.
+        setting = "echo 1 > /proc/sys/net/ipv4/ip_nonlocal_bind"
+        assert clone.machine.call("sh", "-c", setting).returncode == 0
+        started = clone.machine.call("sh", f"/{files.VOTER_SCRIPT}", timeout=20)
+        assert started.returncode and "10.0.0.1" in started.stderr
+        clone.start()
+        assert held_back(clone) == "STRANGER"
+
+
+def test_a_node_whose_address_comes_late_is_no_stranger(lab):
+    delta = lab.node("delta")
+    delta.kill()
+    delta.machine.call("ip", "address", "del", "10.0.0.4/24", "dev", "eth0")
+    delta.start()
+    status = delta.status()
+    delta.machine.call("ip", "address", "add", "10.0.0.4/24", "dev", "eth0")
+    assert "held_back" not in status
+    lab.wait_listed()
+
+
+def test_the_conversion_is_refused_on_the_real_node(lab):
+    ctl(lab.alpha, "cluster", "add", "zeta=10.0.0.20", f"--dir={lab.directory}")
+    bundle = lab.directory / "zeta.tgz"
+    lab.alpha.machine.call("ip", "address", "add", "10.0.0.20/32", "dev", "lo")
+    assert code_of(lab.alpha, "cluster", "join", "--cloned", bundle) == "CLUSTER_NOT_CLONED"
+
+
+def test_a_clone_becomes_a_new_node_and_keeps_its_files(lab):
+    with clone_of(lab, lab.alpha, 14) as clone:
+        (backing,) = clone.backings.glob("*.img")
+        data = backing.read_bytes()
+        clone.start()
+        clone.stop()
+        ctl(lab.alpha, "cluster", "add", "epsilon=10.0.0.14", f"--dir={lab.directory}")
+        ctl(clone, "cluster", "join", "--cloned", "--no-start", lab.directory / "epsilon.tgz")
+        clone.start()
+        wait_for(lambda: listed_node(clone, "epsilon")["room_bytes"])
+        ctl(clone, "create", "r1", "4MiB", "--nodes=epsilon,gamma")
+        ctl(clone, "delete", "r1", "--confirm", "r1")
+        assert (clone.backings / "cloned-from-alpha" / backing.name).read_bytes() == data
+
+
+def test_a_replaced_machine_that_returns_leaves_the_name_to_its_successor(lab):
+    delta = lab.node("delta")
+    with clone_of(lab, delta, 15) as successor:
+        delta.stop()
+        ctl(lab.alpha, "cluster", "replace", "delta=10.0.0.15", f"--dir={lab.directory}")
+        bundle = lab.directory / "delta.tgz"
+        ctl(successor, "cluster", "join", "--overwrite", "--no-start", bundle)
+        successor.start()
+        wait_for(lambda: listed_node(lab.beta, "delta")["address"] == "10.0.0.15:7790")
+        successor.stop()
+
+        delta.start(wait=False)
+        delta.await_exit()
+        delta.start()  # as systemd does
+        assert held_back(delta) == "STRANGER"
+        assert listed_node(lab.beta, "delta")["address"] == "10.0.0.15:7790"
+
+        # The operator says that this machine is the node after all.
+        (delta.state_dir / "machine.json").unlink()
+        wait_for(lambda: listed_node(lab.beta, "delta")["address"] == "10.0.0.4:7790")
+        assert json.loads((delta.state_dir / "machine.json").read_text())["node"] == "delta"
