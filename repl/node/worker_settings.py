@@ -19,6 +19,7 @@ from repl.config.addresses import Address, parse_address
 from repl.config.settings import Config, TimeoutSettings, VolumeSettings
 from repl.core.model.failover import FailoverPolicy
 from repl.core.model.placement import Move, Placement
+from repl.link import origin
 from repl.node.ipc import Message
 from repl.system.tls.files import TlsFiles
 
@@ -117,6 +118,14 @@ class WorkerSettings:
     newcomer: WorkerPeer | None = None
     #: See `Placement.is_switching`.
     is_switching: bool = False
+    #: The supervisor's run id, and the host of `[node] listen`. See `repl.link.origin`.
+    run_id: int = 0
+    listen_peer_host: str = ""
+
+    @property
+    def listen(self) -> Address | None:
+        port = self.listen_peer_port
+        return None if port is None else Address(self.listen_peer_host, port)
 
     @property
     def peer_names(self) -> tuple[str, ...]:
@@ -177,6 +186,8 @@ class WorkerSettings:
             newcomer=newcomer,
             tls=config.tls,
             listen_peer_port=None if config.node.listen is None else config.node.listen.port,
+            listen_peer_host="" if config.node.listen is None else config.node.listen.host,
+            run_id=origin.run_id(),
             insecure=config.node.insecure,
             timeouts=config.timeouts,
             when_secondary=config.nbd.when_secondary,

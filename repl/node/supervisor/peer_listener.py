@@ -88,6 +88,9 @@ class PeerListener:
 
     def reconfigure(self, config: Config) -> None:
         """Judge the connections to come by a new configuration."""
+        for name, peer in self._config.peers.items():
+            if name not in config.peers or config.peers[name].addresses != peer.addresses:
+                self.strangers.forget(name)
         self._config = config
         self.recognition.reconfigure(config)
         self._mismatches.clear()
@@ -278,7 +281,9 @@ class PeerListener:
         else:
             why = f"it is not at the address that {me} has for {name}"
         sentence = f"{me} does not take the machine at {host} for {name}: {why}."
-        self.strangers.on_seen(name, host)
+        # A node of a cluster that has a new address may dial just before this node learns of it.
+        if verdict is Verdict.DOUBLE or self._keeps_dialling(preamble.NO_VOLUME, name, host):
+            self.strangers.on_seen(name, host)
         text = f"Refused a stranger's connection: {sentence}"
         self._limit.write(
             self._log.warning, f"{host} stranger", text, code="stranger", address=host
@@ -292,11 +297,14 @@ class PeerListener:
         peers = self._workers[asked.volume].last_volume()["peers"]
         if not any(each["name"] == asked.sender and is_connected(each) for each in peers):
             return
+        host = _host_of(arrival)
+        if self._keeps_dialling(asked.volume, asked.sender, host):
+            self.strangers.on_seen(asked.sender, host)
+
+    def _keeps_dialling(self, volume: str, peer: str, host: str) -> bool:
         timeouts = self._config.timeouts
         window_s = timeouts.connect_timeout_s + timeouts.reconnect_backoff_max_s
-        host = _host_of(arrival)
-        if self._rivals.is_rival(asked.volume, asked.sender, host, time.monotonic(), window_s):
-            self.strangers.on_seen(asked.sender, host)
+        return self._rivals.is_rival(volume, peer, host, time.monotonic(), window_s)
 
     async def _take_device(self, sock: socket.socket, asked: Preamble, host: str) -> None:
         config, me = self._config, self._config.node.name

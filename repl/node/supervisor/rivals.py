@@ -1,4 +1,4 @@
-"""Dialers that are neither refused as strangers nor ever become the peer.
+"""Dialers that keep trying, and never become the peer.
 
 A node dials only while it has no connection. So a dialer that keeps trying, although no handshake
 follows, is a second machine with the peer's name. That is the only sign of a copy that runs

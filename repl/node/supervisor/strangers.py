@@ -36,6 +36,10 @@ class Strangers:
         if is_new:
             self._emit("STRANGER", _sentence(node, host), node=node, address=host)
 
+    def forget(self, node: str) -> None:
+        """Forget the strangers of a node whose address has changed. One may be the node now."""
+        self._seen_s = {key: at_s for key, at_s in self._seen_s.items() if key[0] != node}
+
     def problems(self) -> list[ProblemStatus]:
         """Return `strangers` of the node's status."""
         self._forget_old()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 from collections.abc import Callable
 from functools import partial
@@ -16,6 +17,7 @@ from repl.link import causes, tcp_state
 from repl.link.causes import LinkCause
 from repl.link.connection import PeerConnection
 from repl.link.diagnosis import INCOMING, Diagnosis
+from repl.link.origin import address_of
 from repl.messages.events import Note, event
 from repl.messages.wording.link import KINDS
 from repl.node.worker.connector import Connector
@@ -52,6 +54,7 @@ class PeerLink:
             settings,
             forwarding=False,
             is_connected=self._is_connected,
+            ping=self._ping,
             connected=self._attach,
             failed=self._on_failed,
         )
@@ -66,6 +69,8 @@ class PeerLink:
         #: The last sample of the current connection, or else of the previous one.
         self._tcp: tcp_state.TcpState | None = None
         self._reported: set[str] = set()
+        #: The remote address of the last connection; empty if this node has dialled it.
+        self.incoming_from = ""
 
     def use(self, engine: DataPath | None) -> None:
         """Connect `engine` from now on. With None, neither dial nor accept a connection."""
@@ -121,6 +126,14 @@ class PeerLink:
     def _is_connected(self) -> bool:
         return self._current is not None and not self._current[0].closed
 
+    def _ping(self) -> Callable[[], bool] | None:
+        engine = self._engine
+        if engine is None or engine.volume.query(queries.hello_of, self._peer.name) is None:
+            return None
+        answers: list[Callable[[], bool] | None] = []
+        engine.run_turn(lambda: answers.append(engine.volume.probe_peer(self._peer.name)))
+        return answers[0] if answers else None
+
     def _attach(self, sock: socket.socket | TlsSocket, is_dialled: bool) -> None:
         engine, name = self._engine, self._peer.name
         assert engine is not None
@@ -128,6 +141,7 @@ class PeerLink:
             self._record_end("replaced by a newer connection")
         if is_dialled:
             self._diagnosis.on_reached()
+        self.incoming_from = "" if is_dialled else _remote_address(sock)
         connection = PeerConnection(
             self._loop,
             sock,
@@ -238,3 +252,11 @@ class PeerLink:
         if tcp is not None and cause.code in ("LINK_STALLS", "LINK_SILENT"):
             return cause.check(volume, name, tcp.host, tcp.ping_bytes)
         return cause.check(volume, name, self._peer.addresses[0].host)
+
+
+def _remote_address(sock: socket.socket | TlsSocket) -> str:
+    raw = sock.raw if isinstance(sock, TlsSocket) else sock
+    with contextlib.suppress(OSError):
+        if raw.family != socket.AF_UNIX:
+            return str(address_of(raw.getpeername()))
+    return "an unknown address"

@@ -78,6 +78,13 @@ class PeerLinks:
         if is_moving and engine and engine.volume.query(queries.wanted_peers) != self._wanted:
             self._loop.call_soon(self._follow_core)  # a new connection must not begin in a turn
 
+    def on_note(self, note: Note) -> None:
+        """Pass on an event of the data path. That of a handshake gets the connection's source."""
+        if note.code == "PEER_CONNECTED" and note.fields["peer"] in self._links:
+            source = self._links[note.fields["peer"]].incoming_from
+            note = note._replace(fields=note.fields | {"incoming_from": source})
+        self._on_event(note)
+
     def on_lost(self, name: str, reason: str) -> None:
         """Handle the end of a connection."""
         if name in self._links:

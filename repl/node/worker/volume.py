@@ -182,7 +182,7 @@ class ServedVolume:
             self._loop,
             core,
             files,
-            on_note=self._on_event,
+            on_note=self._links.on_note,
             on_change=self._changed,
             on_lost=self._links.on_lost,
             on_fatal=self._on_fatal,

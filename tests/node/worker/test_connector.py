@@ -9,7 +9,7 @@ import pytest
 
 from repl.config.addresses import Address
 from repl.config.settings import TimeoutSettings
-from repl.link import dialer, preamble
+from repl.link import challenge, dialer, preamble
 from repl.node.event_loop import new_event_loop
 from repl.node.worker.connector import Connector
 from repl.node.worker_settings import WorkerPeer, WorkerSettings, WorkerVolume
@@ -34,6 +34,8 @@ class Side:
         self.listener.setblocking(False)
         self.port = self.listener.getsockname()[1]
         self.current, self.used, self.arrived, self.failures = None, 0, 0, []
+        #: How the current connection reacts to a ping. None: it is still in its handshake.
+        self.answers, self.pings = None, 0
 
     def start(self, peer, port, folder):
         loop, name = asyncio.get_running_loop(), self.name
@@ -46,6 +48,7 @@ class Side:
             WorkerSettings(name, WorkerVolume("r0", 1, ""), "", other, tls, timeouts=TIMEOUTS),
             forwarding=False,
             is_connected=lambda: self.current is not None,
+            ping=self.ping,
             connected=self.use,
             failed=lambda _source, cause: self.failures.append(cause.code),
         )
@@ -62,6 +65,10 @@ class Side:
                     await asyncio.sleep(dice.random() * self.delay_s)
                     self.connector.take(sock.dup())
                     self.arrived += 1
+
+    def ping(self):
+        self.pings += 1
+        return None if self.answers is None else lambda: self.answers
 
     def use(self, sock, _is_dialled):
         if self.current is not None:
@@ -124,13 +131,13 @@ def test_each_loss_is_followed_by_exactly_one_connection(folder, can_dial):
     play(script)
 
 
-def test_offer_replaces_no_connection_but_is_taken_when_that_ends(folder):
+def test_offer_replaces_no_handshake_but_is_taken_when_that_ends(folder):
     async def script(alpha, beta):
         alpha.start("beta", PORTS.take(), folder)
         beta.start("alpha", alpha.port, folder)
         await until(lambda: alpha.current and beta.current)
         beta.lose()
-        await until(lambda: alpha.connector._offer)
+        await until(lambda: alpha.connector._waiting)
         assert (alpha.used, beta.current) == (1, None)
         alpha.lose()
         await until(lambda: beta.current)
@@ -148,5 +155,53 @@ def test_connection_that_was_given_up_replaces_no_other(folder):
             stale.sendall(bytes(preamble.PREAMBLE_BYTES) + b"an old HELLO")
         await until(lambda: beta.arrived == 2)
         assert (beta.used, beta.ends) == (1, alpha.ends)
+
+    play(script)
+
+
+async def with_newcomer(alpha, beta, folder, name, *, answers):
+    """Connect the two, and let a second machine dial the one called `name`. Return both."""
+    host, other = (alpha, beta) if name == "alpha" else (beta, alpha)
+    host.start(other.name, PORTS.take(), folder)
+    other.start(host.name, host.port, folder)
+    await until(lambda: alpha.current and beta.current)
+    host.answers = answers
+    newcomer = Side(other.name, host.stack)
+    newcomer.start(host.name, host.port, folder)
+    await until(lambda: host.pings)
+    return host, newcomer
+
+
+@pytest.mark.parametrize("name", ["alpha", "beta"])
+def test_connection_that_answers_is_not_replaced(folder, name):
+    async def script(alpha, beta):
+        host, _newcomer = await with_newcomer(alpha, beta, folder, name, answers=True)
+        await until(lambda: host.connector._waiting is None)
+        assert (host.used, alpha.ends) == (1, beta.ends)
+
+    play(script)
+
+
+@pytest.mark.parametrize("name", ["alpha", "beta"])
+def test_silent_connection_is_replaced(folder, name, monkeypatch):
+    monkeypatch.setattr(challenge, "SILENCE_S", 0.01)
+
+    async def script(alpha, beta):
+        host, newcomer = await with_newcomer(alpha, beta, folder, name, answers=False)
+        await until(lambda: host.used == 2 and newcomer.current)
+        assert host.ends == newcomer.ends
+
+    play(script)
+
+
+@pytest.mark.parametrize("name", ["alpha", "beta"])
+def test_connection_that_is_reset_is_replaced_without_the_wait(folder, name, monkeypatch):
+    monkeypatch.setattr(challenge, "SILENCE_S", 2 * DEADLINE_S)
+
+    async def script(alpha, beta):
+        host, newcomer = await with_newcomer(alpha, beta, folder, name, answers=False)
+        (beta if host is alpha else alpha).use(None, False)
+        await until(lambda: host.used == 2 and newcomer.current)
+        assert host.ends == newcomer.ends
 
     play(script)

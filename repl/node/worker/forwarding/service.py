@@ -58,9 +58,17 @@ class Forwarding:
             settings,
             forwarding=True,
             is_connected=lambda: self.backend.link is not None,
+            ping=self._ping,
             connected=lambda sock, _is_dialled: self.backend.add_link(sock),
             failed=lambda _source, cause: self._on_failure(cause.why),
         )
+
+    def _ping(self) -> Callable[[], bool]:
+        """Return a test of whether more arrives on the link. Each side pings at every tick."""
+        link = self.backend.link
+        assert link is not None
+        received_bytes = link.received_bytes
+        return lambda: link.received_bytes > received_bytes
 
     def use(self, data_path: DataPath | None) -> None:
         """Take the volume's data path before its first hello, or None when it closes."""
