@@ -39,9 +39,7 @@ def status(session: Session, volume: str | None) -> int:
     is_ready = bool(reports) and all(report["ready"] for report in reports)
     session.object({"node": node, "ready": is_ready, "volumes": reports})
     told: dict[tuple[str, ...], str] = {}
-    session.data(
-        "\n\n".join(_render(each, told) for each in reports) or "No volumes are configured."
-    )
+    session.data("\n\n".join(_render(each, told) for each in reports) or _without_volumes(session))
     return 0 if is_ready else Level.DEGRADED.value
 
 
@@ -75,6 +73,21 @@ def _volumes(session: Session, name: str | None) -> tuple[str, list[VolumeStatus
             session.client.volume(name)
         ]
     return str(reply.get("node")), cast(list[VolumeStatus], volumes)
+
+
+def _without_volumes(session: Session) -> str:
+    """Return the text for a node without volumes. Errors that concern etcd lead here too."""
+    lines = ["No volumes are configured."]
+    status = session.client.status()
+    for problem in status["cluster"]["problems"] if "cluster" in status else ():
+        if problem["code"] == "CATALOGUE_UNAVAILABLE":
+            lines.append(f"  {problem['code']} on {one_line(status['node'])}")
+            lines += _why_and_next(problem["why"], problem["next"])
+    return "\n".join(lines)
+
+
+def _why_and_next(why: str, next_step: str) -> list[str]:
+    return [f"    Why   {one_line(why)}", f"    Next  {one_line(next_step)}"]
 
 
 def _report(volume: VolumeStatus, node: str) -> dict[str, Any]:
@@ -114,8 +127,7 @@ def _render(report: dict[str, Any], told: dict[tuple[str, ...], str]) -> str:
             lines.append(f"{title}, as for {first}")
             continue
         lines.append(title)
-        lines.append(f"    Why   {one_line(blocker['why'])}")
-        lines.append(f"    Next  {one_line(blocker['next'])}")
+        lines += _why_and_next(blocker["why"], blocker["next"])
     return "\n".join(lines)
 
 

@@ -20,6 +20,7 @@ from repl.api.schema import ProblemStatus, VoterStatus
 from repl.cluster.etcd import causes, moved_votes
 from repl.cluster.etcd.causes import EtcdError
 from repl.cluster.etcd.client import EtcdClient
+from repl.cluster.etcd.voter_search import VoterSearch
 from repl.cluster.etcd.voter_state import (
     QUOTA_DEFAULT_BYTES,
     NoLeaderError,
@@ -34,6 +35,8 @@ from repl.messages.sanitize import escaped
 POLL_INTERVAL_S: Final = 2.0
 #: The interval for a voter whose last poll failed.
 RETRY_INTERVAL_S: Final = 1.0
+#: The interval between two searches for the voters, while most known ones cannot be used.
+SEARCH_INTERVAL_S: Final = 4.0
 #: One failed poll may be an election, or a connection that the voter had closed.
 FAILURES_UNTIL_DOWN: Final = 2
 #: A voter is behind if it lacks an entry that another had this long before. A claim that needs its
@@ -71,7 +74,7 @@ class VoterWatch:
     """The last known state of each voter. `emit` takes an event's code, text and fields.
 
     `endpoints` are the voters if they are no longer those of `settings`. `keep` stores the voters
-    after a vote has moved.
+    after a vote has moved. `search` finds them after moves that the node has missed.
     """
 
     def __init__(
@@ -81,7 +84,11 @@ class VoterWatch:
         emit: Callable[..., None],
         endpoints: Sequence[str] = (),
         keep: Callable[[Sequence[str]], object] | None = None,
+        search: VoterSearch | None = None,
     ) -> None:
+        self._search = search
+        #: The voters that the search has found, until `run` has stopped polling the former ones.
+        self._found: list[str] = []
         self._client, self._settings, self._emit, self._keep = client, settings, emit, keep
         self._configured = [str(each) for each in settings.endpoints]
         #: Each endpoint is in exactly one of `_views` and `_why_down`.
@@ -117,14 +124,40 @@ class VoterWatch:
 
     async def run(self) -> None:
         """Poll the voters, and follow a vote that moves, until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            if self._search is not None:
+                group.create_task(self._search_while_lost(self._search))
+            while True:
+                await self._poll_until_moved()
+                if self._found:
+                    self._change_to(self._found)
+                    self._found = []
+                else:
+                    await self._follow_members()
+
+    async def _poll_until_moved(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            polls = [group.create_task(self._follow(each)) for each in self._endpoints]
+            await self._has_moved.wait()
+            for task in polls:
+                task.cancel()
+        self._has_moved.clear()
+
+    async def _search_while_lost(self, search: VoterSearch) -> None:
         while True:
-            self._has_moved.clear()
-            async with asyncio.TaskGroup() as group:
-                polls = [group.create_task(self._follow(each)) for each in self._endpoints]
-                await self._has_moved.wait()
-                for task in polls:
-                    task.cancel()
-            await self._follow_members()
+            await asyncio.sleep(SEARCH_INTERVAL_S)
+            if self._has_majority:
+                search.unverified = []
+            elif found := await search.find(self._endpoints):
+                self._found = found
+                self._has_moved.set()
+
+    def _change_to(self, endpoints: list[str]) -> None:
+        self._use(endpoints)
+        text = f"The voters are now {', '.join(endpoints)}."
+        self._emit("VOTERS_CHANGED", text, endpoints=endpoints)
+        if self._keep is not None:
+            self._keep(endpoints)
 
     def _lists_other_voters(self, view: VoterState) -> bool:
         urls = view.voting_urls
@@ -149,11 +182,7 @@ class VoterWatch:
             if mark is None and view.voting_urls != frozenset(self._configured):
                 self._unmarked = view.voting_urls
                 return
-            self._use(sorted(view.voting_urls))
-            text = f"The voters are now {', '.join(self._endpoints)}."
-            self._emit("VOTERS_CHANGED", text, endpoints=self._endpoints)
-            if self._keep is not None:
-                self._keep(self._endpoints)
+            self._change_to(sorted(view.voting_urls))
             return
 
     async def _follow(self, endpoint: str) -> None:
@@ -176,6 +205,8 @@ class VoterWatch:
             self._emit("VOTER_BACK", f"The voter {endpoint} is back.", endpoint=endpoint)
         self._why_down.pop(endpoint, None)
         self._views[endpoint] = view
+        if self._search is not None and self._client.has_majority(view.cluster_id):
+            self._search.on_majority(view.cluster_id)
         for url, name in view.names.items():
             if url in self._hosts and _PLAIN_NAME.fullmatch(name):
                 self._names[url] = name
@@ -270,6 +301,13 @@ class VoterWatch:
 
     def _down_blocker(self, down: dict[str, EtcdError]) -> Blocker:
         """Return one blocker for all the voters that do not answer as they should."""
+        lost_search = None if self._has_majority else self._search
+        if lost_search is not None and lost_search.unverified:
+            why = (
+                f"the votes have moved to {', '.join(lost_search.unverified)}, and this node "
+                "cannot verify that those voters are its own"
+            )
+            return Blocker("VOTER_DOWN", why, lost_search.join_advice)
         silent = [each for each, why in down.items() if not isinstance(why, NoLeaderError)]
         hosts = self._hosts_of(silent or down)
         if remedy := causes.joined(down).remedy:
@@ -284,6 +322,8 @@ class VoterWatch:
                     f"--from {name}   Or:  replctl cluster replace {name} --dir DIR,  "
                     "where DIR is the directory that `cluster init` wrote)"
                 )
+            elif lost_search is not None:
+                fix += f"   (if the voters have changed meanwhile, {lost_search.join_advice})"
         return Blocker("VOTER_DOWN", self._why(down), fix)
 
     def _behind_blocker(self, behind: Mapping[str, EtcdError]) -> Blocker:

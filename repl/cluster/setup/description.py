@@ -14,7 +14,7 @@ import secrets
 from dataclasses import dataclass
 from typing import Any
 
-from repl.config import kinds
+from repl.config import constants, kinds
 from repl.config.addresses import Address, numeric_host
 from repl.config.constants import NAME_PATTERN, NAME_RULE
 from repl.system.typed_json import JsonReader
@@ -24,7 +24,9 @@ from repl.system.typed_json import JsonReader
 FORMAT = 2
 _ROLES = ("is_node", "is_voter", "zone")
 VOTER_COUNTS = (3, 5)
-REPLICATION_PORT, VOTER_CLIENT_PORT, VOTER_PEER_PORT = 7790, 7791, 7792
+REPLICATION_PORT = 7790
+VOTER_CLIENT_PORT = constants.VOTER_CLIENT_PORT
+VOTER_PEER_PORT = 7792
 LEASE_S_MIN, LEASE_S_MAX = 0.5, 30.0
 _ID = re.compile(r"[0-9a-f]{16}")
 _READER = JsonReader(needs_exact_keys=True, takes_any_integer=True)

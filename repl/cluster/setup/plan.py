@@ -149,10 +149,12 @@ def _stored_voters(plan: JoinPlan) -> set[str]:
 
 
 def _has_lost_track(plan: JoinPlan) -> bool:
-    """Return whether so many votes have moved that the daemon cannot follow by itself."""
-    stored = _stored_voters(plan)
-    kept = stored & {each.client_url for each in plan.voters}
-    return plan.moved is not None and 2 * len(kept) <= len(stored)
+    """Return whether the daemon has not followed a move. It reads the voters only at its start.
+
+    One missed move is enough to cut it off, while another of its voters is down.
+    """
+    present = {each.client_url for each in plan.voters}
+    return plan.moved is not None and _stored_voters(plan) != present
 
 
 def _has_vote(plan: JoinPlan) -> bool:

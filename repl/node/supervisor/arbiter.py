@@ -19,6 +19,7 @@ from repl.cluster.etcd.batching import SharedReads, read_all
 from repl.cluster.etcd.causes import EtcdError
 from repl.cluster.etcd.client import EtcdClient, client_context
 from repl.cluster.etcd.position import PositionMeter
+from repl.cluster.etcd.voter_search import VoterSearch
 from repl.cluster.etcd.voters import VoterWatch
 from repl.config.failover import FailoverSettings, Login
 from repl.config.settings import Config
@@ -62,6 +63,7 @@ class EtcdArbiter:
         voters: Sequence[str] = (),
     ) -> None:
         self._store_voters = partial(moved_votes.store, state_dir, settings)
+        self._store_cluster_id = partial(moved_votes.store_cluster_id, state_dir, settings)
         self._storing = asyncio.Lock()
         self._prefix = settings.prefix
         self._node = node
@@ -74,7 +76,11 @@ class EtcdArbiter:
         self._shared = SharedReads[_Asked](self._start_reads)
         self._volumes: WeakSet[WorkerProcess] = WeakSet()
         self._tasks = Tasks()
-        self._watch = VoterWatch(self.client, settings, emit, voters, self._on_new_voters)
+        self.search = VoterSearch(self.client, node, self._on_new_cluster_id)
+        search = self.search if moved_votes.can_move(settings) else None
+        if search is not None:
+            self._tasks.start(self._load_cluster_id(state_dir, settings), "read etcd's cluster id")
+        self._watch = VoterWatch(self.client, settings, emit, voters, self._on_new_voters, search)
         self._tasks.start(self._watch.run(), "watch the etcd voters")
         if settings.warning:
             emit("VOTERS_ON_LOOPBACK", f"For trying it out only: {settings.warning}.")
@@ -85,13 +91,22 @@ class EtcdArbiter:
         await self.client.close()
 
     def _on_new_voters(self, voters: Sequence[str]) -> None:
-        self._tasks.start(self._keep_voters(voters), "store the voters")
+        self._tasks.start(self._keep(partial(self._store_voters, voters)), "store the voters")
 
-    async def _keep_voters(self, voters: Sequence[str]) -> None:
-        # After a failure, the next start learns them from etcd again.
+    async def _load_cluster_id(self, state_dir: str, settings: FailoverSettings) -> None:
+        stored = await file_work.run(moved_votes.load_cluster_id, state_dir, settings)
+        # The voters may have answered sooner than the disk.
+        self.search.cluster_id = self.search.cluster_id or stored
+
+    def _on_new_cluster_id(self, cluster_id: str) -> None:
+        store = partial(self._store_cluster_id, cluster_id)
+        self._tasks.start(self._keep(store), "store etcd's cluster id")
+
+    async def _keep(self, store: Callable[[], None]) -> None:
+        # After a failure, the next start learns it from etcd again.
         async with self._storing:
             with suppress(OSError):
-                await file_work.run(self._store_voters, voters)
+                await file_work.run(store)
 
     def add(self, _config: Config, worker: WorkerProcess, _lifecycle: Lifecycle) -> None:
         worker.serve_register = self.serve
@@ -169,6 +184,10 @@ class EtcdArbiter:
     def voters(self) -> list[VoterStatus]:
         """Return `voters` of the node's status."""
         return self._watch.voters()
+
+    def remedy(self) -> str:
+        """Return the next step for a node that cannot use etcd, or "" if the voters show none."""
+        return next((each.next_step for each in self._watch.blockers()), "")
 
     def blockers(self, _volume: str) -> Iterable[Blocker]:
         """Return the failover blockers that concern the voters."""

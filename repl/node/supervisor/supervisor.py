@@ -244,6 +244,8 @@ class Supervisor:
             assert isinstance(self._volumes.arbiter, EtcdArbiter)
             self._stack.push_async_callback(self._member.close)
             self._member.voters = self._volumes.arbiter.voters
+            self._member.etcd_remedy = self._volumes.arbiter.remedy
+            self._volumes.arbiter.search.node_addresses = self._member.node_addresses
             self._member.open(self._volumes.arbiter.client)
 
     def _serve_privately(self, serve: Serve, path: str, lack: str) -> None:

@@ -86,6 +86,8 @@ class Member:
         #: The supervisor sets these: the node's worst finding apart from volumes, and the voters.
         self.own_problem: Callable[[], Trouble | None] = lambda: None
         self.voters: Callable[[], list[VoterStatus]] = list
+        #: The supervisor sets this too: what to do if etcd cannot be used, or "".
+        self.etcd_remedy: Callable[[], str] = str
         #: Takes the catalogue's address of this node. Returns whether this machine is the node.
         self.check_listing: Callable[[str], Awaitable[bool]] = _accept_listing
         self._has_looked = asyncio.Event()
@@ -292,10 +294,22 @@ class Member:
         found = [*self._reconciler.troubles.values(), *self._rebuild_troubles.values()]
         found += [t for n, t in self._duties.troubles.items() if n in self._duties.failed_switches]
         found += [k.trouble for k in report.wastebasket if k.trouble and k.trouble.is_final]
-        if not self._reconciler.is_informed:
-            why = f"this node has not read the catalogue, so it may lack volumes: {self.copy.error}"
-            found.append(Trouble("CATALOGUE_UNAVAILABLE", why, "replctl failover status"))
+        if not (self._reconciler.is_informed and self.copy.is_fresh):
+            found.append(self._etcd_trouble())
         return [*found, *report.troubles]
+
+    def _etcd_trouble(self) -> Trouble:
+        if self._reconciler.is_informed:
+            effect = "this node cannot use etcd, so its copy of the catalogue may be outdated"
+        else:
+            effect = "this node has not read the catalogue, so it may lack volumes"
+        why = f"{effect}: {self.copy.error or 'etcd does not answer'}"
+        next_step = self.etcd_remedy() or "replctl failover status"
+        return Trouble("CATALOGUE_UNAVAILABLE", why, next_step)
+
+    def node_addresses(self) -> list[str]:
+        """Return the addresses of the nodes in this node's copy of the catalogue."""
+        return [each.address for each in self.copy.catalogue.nodes.values()]
 
     # This node.
 
