@@ -5,11 +5,24 @@ While the status shows a resync, it is unfinished, whatever its numbers say.
 
 from __future__ import annotations
 
-from repl.api.schema import PeerStatus, ProgressStatus, ResyncStatus, VerifyRunStatus
+from repl.api.schema import (
+    CopyStatus,
+    PeerStatus,
+    ProgressStatus,
+    ResyncStatus,
+    VerifyRunStatus,
+)
 from repl.messages import units
 
 PERCENT_MAX = 99.9
 """The highest percentage of an unfinished resync, at the printed precision."""
+
+_BOTTLENECKS = {
+    "clients": "clients",
+    "rate-limit": "the rate limit",
+    "source-disk": "the source's disk",
+    "link-or-target": "the link or the target's disk",
+}
 
 
 def percent(work: ProgressStatus) -> float:
@@ -22,7 +35,25 @@ def of_resync(peer: PeerStatus, resync: ResyncStatus) -> list[str]:
     """Return the remainder, then the rate and the time left, or why it makes no progress."""
     if peer["replication_state"] == "paused":
         return _parts(resync, resync["stalled"] or "paused")
-    return _parts(resync, resync["stalled"] and f"stalled: {resync['stalled']}")
+    if resync["stalled"]:
+        return _parts(resync, f"stalled: {resync['stalled']}")
+    return of_copy(resync)
+
+
+def of_copy(copy: CopyStatus) -> list[str]:
+    """Return the same for a rebuild or a move."""
+    if copy["limited_by"] == "other-resync":
+        return _parts(copy, "waiting: the resync of another volume goes first")
+    return _parts(copy, "")
+
+
+def bottleneck(copy: CopyStatus, *, is_planned: bool = False) -> list[str]:
+    """Return what limits the rate, if that is known. No setting speeds up a planned move."""
+    if (words := _BOTTLENECKS.get(copy["limited_by"])) is None:
+        return []
+    if copy["limited_by"] == "clients" and not is_planned:
+        words += f" (resync_priority = {copy['priority']})"
+    return [f"limited by {words}"]
 
 
 def of_verify(run: VerifyRunStatus) -> list[str]:

@@ -138,7 +138,20 @@ class ProgressStatus(TypedDict):
     rate_limit_bytes_per_s: Annotated[int, "The rate limit in force; 0 for none."]
 
 
-class ResyncStatus(ProgressStatus):
+class CopyStatus(ProgressStatus):
+    """The progress of a resync, a rebuild or a move, and what decides its rate."""
+
+    priority: Annotated[
+        str, "The source's `resync_priority`; `clients` for a planned move; empty if none is known."
+    ]
+    limited_by: Annotated[
+        str,
+        "What has limited it in the last seconds: `clients`, `other-resync`, `rate-limit`, "
+        "`source-disk` or `link-or-target`. Empty at first, and while it is paused.",
+    ]
+
+
+class ResyncStatus(CopyStatus):
     """A resync in progress. Its rate limit may be that of either node."""
 
     stalled: Annotated[str, "Why it makes no progress; empty while it does."]
@@ -656,7 +669,7 @@ MoveStatus = TypedDict(
         "to": Annotated[Word, "The node whose replica succeeds it."],
         "state": Annotated[Word, "`waiting`, `copying`, `done` or `cancelled`."],
         "why": Annotated[str, "What it waits for; empty otherwise."],
-        "progress": Annotated[ProgressStatus | None, "The resync of the new replica."],
+        "progress": Annotated[CopyStatus | None, "The resync of the new replica."],
     },
 )
 MoveStatus.__doc__ = "A move or a replacement of the peer's replica."
@@ -707,6 +720,9 @@ class VolumeStatus(TypedDict):
         Annotated[bool, "True if this node gave its peer a promotion grant when it stopped."]
     ]
     frozen_s_total: NotRequired[Annotated[float, "The total time spent waiting for permits."]]
+    without_redundancy_s_total: NotRequired[
+        Annotated[float, "The time since the worker's start in which the peer was not in sync."]
+    ]
     permits: NotRequired[
         Annotated[list[PermitStatus], "The permits since all peers were in sync, newest first."]
     ]

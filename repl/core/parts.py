@@ -30,6 +30,7 @@ from repl.core.replication.eager import Eagerness
 from repl.core.replication.pinning import Pinning
 from repl.core.replication.receiver import Receiver
 from repl.core.replication.writes import ClientWrites
+from repl.core.resync.exposure import Exposure
 from repl.core.snapshots.snapshots import Snapshots
 from repl.core.state import events
 from repl.core.state.feature import Feature, PollTime
@@ -124,6 +125,7 @@ class Parts:
             self.growth,
             self.holding,
             self.snapshots,
+            Exposure(state),
         ]
         #: The feature that handles each kind of frame at once, and in the ordered stream.
         self.frame_owners = {kind: each for each in self.features for kind in each.frames}

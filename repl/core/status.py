@@ -17,6 +17,7 @@ from repl.core.model.lineage import FORCED_ORIGINS
 from repl.core.model.liveness import LinkAdvice
 from repl.core.model.record import VolumeRecord
 from repl.core.model.states import ConnectionState, Phase, ReplicationState
+from repl.core.model.throttle import Bottleneck
 from repl.core.model.verdict import Verdict, granted, refused
 from repl.core.parts import Parts
 from repl.core.situation import (
@@ -89,6 +90,7 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
     }
     for feature in parts.features:
         status |= feature.status_fields()
+    status["move"] = move_status(parts)
     return status
 
 
@@ -240,7 +242,7 @@ def _peer_status(session: Session) -> dict[str, Any]:
         "contact_lost_before_s": lost_before_s,
         "last_away": last_away and {"from_s": last_away[0], "to_s": last_away[1]},
         "out_of_sync_bytes": behind.set_bytes,
-        "resync": _resync(peer, behind.set_bytes),
+        "resync": _resync(session, behind.set_bytes),
         "resync_sent_bytes_total": session.resync_sent_bytes,
         "broken_connections_total": session.broken_connections,
         "last_handshake": None
@@ -254,15 +256,42 @@ def _peer_status(session: Session) -> dict[str, Any]:
     }
 
 
-def _resync(peer: Peer, behind_bytes: int) -> dict[str, Any] | None:
+def _resync(session: Session, behind_bytes: int) -> dict[str, Any] | None:
     """Return the progress of this connection's resync, as source or target, or None."""
+    peer = session.peer
     if peer.phase not in (Phase.SOURCE, Phase.TARGET):
         return None
     volume, stall = peer.volume, pause_reason(peer) or why_stalled(peer)
-    return peer.progress.forecast(behind_bytes, volume.now) | {
+    progress = peer.progress.forecast(behind_bytes, volume.now) | {
         "stalled": stall.why if stall else "",
         "rate_limit_bytes_per_s": volume.throttle.limit(peer.status.throttle),
     }
+    return progress | _pace(session)
+
+
+def move_status(parts: Parts, link_why: str = "") -> dict[str, Any] | None:
+    """Return the `move` object. `link_why` says why the newcomer is not connected."""
+    move, guest = parts.moves.status(link_why), parts.state.guest
+    if move is not None and move["progress"] is not None and guest is not None:
+        move["progress"] |= _pace(parts.sessions[guest.name])
+    return move
+
+
+def _pace(session: Session) -> dict[str, Any]:
+    """Return a resync's priority and its bottleneck. A target knows them from its source."""
+    peer, source = session.peer, session.source
+    if source is None:
+        priority = peer.status.resync_priority
+        limited_by = peer.status.resync_limited_by
+    else:
+        priority = source.pace.priority.value if source.target_is_inconsistent else ""
+        limited_by = source.pace.watch.limited_by
+    fields: dict[str, Any] = {"priority": priority, "limited_by": limited_by}
+    if paused_on(peer):
+        fields["limited_by"] = ""
+    elif limited_by == Bottleneck.OTHER_RESYNC.value:
+        fields["eta_s"] = None  # the present rate says nothing about it
+    return fields
 
 
 def _alone(parts: Parts) -> dict[str, Any] | None:

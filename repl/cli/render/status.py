@@ -13,7 +13,14 @@ from repl.api import explanations, headline, health, progress, summaries
 from repl.api.features import replication, serving
 from repl.api.finding import Finding, Level
 from repl.api.schema import PeerStatus, VolumeStatus
-from repl.api.status import has_diverged, is_connected, is_split_brain, read_node, unfinished_verify
+from repl.api.status import (
+    has_diverged,
+    is_connected,
+    is_in_sync,
+    is_split_brain,
+    read_node,
+    unfinished_verify,
+)
 from repl.api.summaries import Line
 from repl.cli.render import details
 from repl.cli.render.page import BOLD, COLUMNS, GREEN, RED, YELLOW, Page
@@ -133,6 +140,13 @@ def _progress(volume: VolumeStatus, is_unicode: bool) -> Iterable[Line]:
             drawn = bar(progress.percent(resync), is_unicode)
             yield "Resync", f"{drawn}  {way.get(peer['replication_state'], '')}"
             yield "", progress.line(resync, progress.of_resync(peer, resync))
+            yield from (("", words) for words in progress.bottleneck(resync))
+    if (move := volume.get("move")) and (copy := move["progress"]):
+        is_planned = is_in_sync(volume)
+        drawn = bar(progress.percent(copy), is_unicode)
+        yield "Move" if is_planned else "Rebuild", f"{drawn}  to {move['to']}"
+        yield "", progress.line(copy, progress.of_copy(copy))
+        yield from (("", words) for words in progress.bottleneck(copy, is_planned=is_planned))
     if run := unfinished_verify(volume):
         drawn, name = bar(progress.percent(run), is_unicode), progress.run_name(run)
         yield run["kind"].capitalize(), drawn if name == run["kind"] else f"{drawn}  {name}"

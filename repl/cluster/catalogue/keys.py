@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from repl.cluster.catalogue.entries import VolumeEntry
-from repl.cluster.catalogue.reports import NodeReport
+from repl.cluster.catalogue.reports import ClusterView, NodeReport
 from repl.config.files import FileContents
 from repl.config.redaction import REMOVED
 from repl.config.schema import KeyPosition, Table
@@ -88,6 +88,21 @@ def idle_removals(volume: VolumeEntry, changes: Iterable[str]) -> list[str]:
         for change in changes
         if (match := _CHANGE.fullmatch(change)) and match[2] == "-="
         if edited(volume.name, volume.settings, [change]) == volume.settings
+    ]
+
+
+def notes_on_old_nodes(view: ClusterView, volume: VolumeEntry) -> list[str]:
+    """Return a note if the volume has a key that one of its nodes does not know yet.
+
+    Release 0.4 runs such a volume, and keeps the key when it writes the entry.
+    """
+    old = view.older_than_0_5(each.node for each in volume.placed)
+    if "resync_priority" not in volume.settings or not old:
+        return []
+    return [
+        f"resync_priority needs release 0.5 on {' and '.join(old)}. Until the upgrade, a resync "
+        f"from there makes way for clients, and `replctl set {volume.name}` works only on "
+        "upgraded nodes."
     ]
 
 

@@ -33,6 +33,9 @@ class ReportedStatus(NamedTuple):
     #: The room in the peer's undo area; None if the peer reports none.
     undo_room: Room | None = None
     offers_rest: bool = False
+    #: What limits the resync of which the peer is the source, and that resync's priority.
+    resync_limited_by: str = ""
+    resync_priority: str = ""
 
     def updated(self, fields: Fields) -> ReportedStatus:
         """Return the status after another STATUS frame. Raises `PeerError`."""
@@ -42,7 +45,13 @@ class ReportedStatus(NamedTuple):
             settings_from(fields),
             room_from(fields),
             fields.flag("rests") if fields.has("rests") else self.offers_rest,
+            _text_or(fields, "resync_limited_by", self.resync_limited_by),
+            _text_or(fields, "resync_priority", self.resync_priority),
         )
+
+
+def _text_or(fields: Fields, name: str, former: str) -> str:
+    return fields.text(name, 40) if fields.has(name) else former
 
 
 @dataclass(slots=True)

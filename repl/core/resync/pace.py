@@ -144,6 +144,10 @@ class Pace:
             return
         may_lead = not self._is_throttled
         must_wait = self._precedence.must_wait(now_s, self.priority, left_bytes, may_lead=may_lead)
+        if self._waits_for_other and not must_wait:
+            self._peer.progress.begin(
+                now_s
+            )  # the wait must not spoil the estimate of the time left
         self._waits_for_other = must_wait and self._begun_bytes > UNPACED_BYTES
 
     def window_beside_writes(self, window_bytes: int) -> int:

@@ -625,6 +625,11 @@ METRICS: Final = (
         lambda volume: volume.get("frozen_s_total", 0),
     ),
     _VOLUME.metric(
+        "repl_volume_without_redundancy_seconds_total",
+        "Time in which the volume had a peer that was not in sync. A worker's start resets it.",
+        lambda volume: volume.get("without_redundancy_s_total", 0),
+    ),
+    _VOLUME.metric(
         "repl_failover_ready",
         "1 while an automatic failover would work. Always 0 without an engine.",
         lambda volume: not blockers_of(volume, ""),

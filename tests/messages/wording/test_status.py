@@ -15,6 +15,19 @@ NOW_S = datetime.datetime(2026, 11, 22, 12, 0, 0).timestamp()
 PROBLEM = {"code": "SOME_CODE", "why": "the cause", "next": "the step"}
 RUN = {"kind": "verify", "state": "running", "done_bytes": GIB, "remaining_bytes": 3 * GIB}
 DIFFERS = {"differing_bytes": 8192, "range_count": 2, "verified_s": int(NOW_S) - 86_400}
+MOVE = {
+    "from": "beta",
+    "to": "gamma",
+    "state": "copying",
+    "progress": {
+        "done_bytes": 1 << 30,
+        "remaining_bytes": 3 << 30,
+        "rate_bytes_per_s": 100_000_000,
+        "eta_s": 32,
+        "priority": "balanced",
+        "limited_by": "clients",
+    },
+}
 PAUSE = {"paused": True, "by": "uid 0", "since_s": NOW_S - 60}
 
 
@@ -296,6 +309,30 @@ TEXTS = {
     "no estimate": (
         status(resyncing(eta_s=None)),
         "62.1 % 6.1 GiB left 212 MB/s time left not known yet",
+    ),
+    "limited by clients": (
+        status(resyncing(limited_by="clients", priority="balanced")),
+        "62.1 % 6.1 GiB left 212 MB/s about 33 s left\n"
+        "limited by clients (resync_priority = balanced)",
+    ),
+    "limited by the target": (
+        status(resyncing(limited_by="link-or-target")),
+        "62.1 % 6.1 GiB left 212 MB/s about 33 s left\nlimited by the link or the target's disk",
+    ),
+    "behind another resync": (
+        status(resyncing(limited_by="other-resync")),
+        "62.1 % 6.1 GiB left waiting: the resync of another volume goes first",
+    ),
+    "a rebuild": (
+        status(away() | {"move": MOVE}),
+        "Rebuild [#######-----------------------] to gamma\n"
+        "25.0 % 3 GiB left 100 MB/s about 32 s left\n"
+        "limited by clients (resync_priority = balanced)",
+    ),
+    "a planned move": (
+        status(volume(move=MOVE)),
+        "Move [#######-----------------------] to gamma\n"
+        "25.0 % 3 GiB left 100 MB/s about 32 s left\nlimited by clients",
     ),
     "no rate": (
         status(resyncing(rate_bytes_per_s=0)),

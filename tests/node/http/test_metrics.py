@@ -52,6 +52,7 @@ R2: JsonObject = R0 | {
     "frozen": True,
     "alone": {"peer": "beta", "for_s": 3.0},
     "frozen_s_total": 12.5,
+    "without_redundancy_s_total": 90.5,
     "worker_starts_total": 2,
     "forwarding": recorded.forwarding(primary_only_clients=1)["forwarding"],
     "failover": {"armed": True, "paused": False, "blockers": []},
@@ -238,6 +239,12 @@ def test_clients_are_counted_by_route_and_have_no_label_of_their_own() -> None:
     assert found["repl_forwarding_closed_clients_total", "data-lost", "r2"] == 1
     assert found["repl_forwarding_replayed_requests_total", "r2"] == 32
     assert ("repl_forwarding_requests_total", "r0") not in found
+
+
+def test_the_seconds_without_redundancy_are_counted() -> None:
+    found = asyncio.run(scraped())
+    name = "repl_volume_without_redundancy_seconds_total"
+    assert (found[name, "r0"], found[name, "r2"]) == (0, 90.5)
 
 
 def test_orders_waits_and_copies_are_shown() -> None:

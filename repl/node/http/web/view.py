@@ -26,6 +26,7 @@ from repl.api.status import (
     has_diverged,
     is_connected,
     is_forwarding,
+    is_in_sync,
     is_split_brain,
     unfinished_verify,
 )
@@ -194,7 +195,12 @@ def _progress(volume: VolumeStatus) -> Iterator[JsonObject]:
             way = {"sync-source": "to", "sync-target": "from"}.get(
                 peer["replication_state"], "with"
             )
-            yield _bar(f"Resync {way} {peer['name']}", resync, progress.of_resync(peer, resync))
+            parts = progress.of_resync(peer, resync) + progress.bottleneck(resync)
+            yield _bar(f"Resync {way} {peer['name']}", resync, parts)
+    if (move := volume.get("move")) and (copy := move["progress"]):
+        is_planned = is_in_sync(volume)
+        parts = progress.of_copy(copy) + progress.bottleneck(copy, is_planned=is_planned)
+        yield _bar(f"{'Move' if is_planned else 'Rebuild'} to {move['to']}", copy, parts)
     if run := unfinished_verify(volume):
         yield _bar(progress.run_name(run).capitalize(), run, progress.of_verify(run))
 

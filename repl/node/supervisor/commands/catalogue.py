@@ -232,6 +232,7 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
         return ordering.result(member.copy.view(), entry, [], is_changed)
     notes = [] if command.only_wait else keys.idle_removals(old, changes)
     notes += expiry.notes(old.name, backups)
+    notes += keys.notes_on_old_nodes(member.copy.view(), entry)
     return await _settle(member, command, entry, is_changed, notes, changes)
 
 

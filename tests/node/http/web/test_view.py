@@ -95,3 +95,13 @@ def test_witness_is_critical_without_a_majority(usable, level):
 
 def test_node_without_volumes_or_peers_has_no_link():
     assert view()["links"] == view(recorded.volume(peers=[]))["links"] == []
+
+
+def test_a_rebuild_shows_its_rate_its_time_left_and_its_bottleneck():
+    copy = {"remaining_bytes": 1 << 30, "rate_bytes_per_s": 10**7, "eta_s": 107}
+    copy |= {"limited_by": "clients", "priority": "balanced"}
+    found = view(recorded.alone("a") | {"move": {"to": "gamma", "progress": copy}})
+    (bar,) = found["volumes"][0]["progress"]
+    assert "gamma" in bar["title"]
+    for figure in ("10 MB/s", describe_duration(107), "clients", "balanced"):
+        assert figure in bar["detail"]
