@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# Puts a Debian kernel for the emulated machine of the tests (tests/e2e/emulated.py) into FOLDER: the
-# image as `vmlinuz` and the few modules that the machine loads. Nothing is installed, the kernel of
-# this machine stays what it is. Costs a few milliseconds when it is there already.
+# Puts the kernel of a Debian release into FOLDER/SUITE, for the emulated machine of the tests
+# (tests/e2e/emulated.py): the image as `vmlinuz` and the few modules that the machine loads. Nothing
+# is installed, and this machine's apt keeps its sources. Costs a few milliseconds when it is there
+# already.
 #
-#   fetch-guest-kernel.sh FOLDER [PACKAGE.deb]
+#   fetch-guest-kernel.sh FOLDER SUITE [PACKAGE.deb]
 #
-# The package is Debian's smallest kernel with the nbd driver, 26 MB, fetched through apt unless it is
-# given.
+# The package is that release's smallest kernel with the nbd driver, about 30 MB. It is fetched through
+# apt unless it is given.
 set -euo pipefail
 
 readonly META_PACKAGE=linux-image-cloud-amd64
@@ -18,8 +19,9 @@ readonly MODULES="/(nbd|drbd|lru_cache|libcrc32c|$NFS|$SMB|$VIRTIO)\\.ko\$"
 say() { printf 'set-up: %s\n' "$*" >&2; }
 is_complete() { [[ -f $folder/complete && $(<"$folder/complete") == "$MODULES" ]]; }
 
-folder=$1
-given=${2:-}
+suite=$2
+folder=$1/$suite
+given=${3:-}
 ! is_complete || exit 0
 
 mkdir -p "$folder"
@@ -31,25 +33,35 @@ flock 9
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# The metapackage's only dependency is the kernel that is current.
-current_package() {
-    apt-cache depends "$META_PACKAGE" 2>/dev/null | awk '$1 == "Depends:" { print $2; exit }'
+# apt with the sources of that release alone, and with lists of its own.
+private_apt() {
+    "$1" -q -o Dir::Etc::SourceList="$work/sources.list" -o Dir::Etc::SourceParts=- \
+        -o Dir::Etc::Preferences=- -o Dir::Etc::PreferencesParts=- -o APT::Default-Release= \
+        -o Dir::State="$work" -o Dir::State::status="$work/status" -o Dir::Cache="$work" \
+        -o APT::Architecture=amd64 -o Acquire::Languages=none -o Debug::NoLocking=true "${@:2}"
 }
 
-update() { "$(dirname "$0")/await-apt.sh" apt-get -q update >>"$work/log"; }
+# The metapackage's only dependency is the kernel that is current.
+current_package() {
+    private_apt apt-cache depends "$META_PACKAGE" | awk '$1 == "Depends:" { print $2 }'
+}
+
 download() {
-    local package
+    local keys=/usr/share/keyrings/debian-archive-keyring.gpg package
+    echo "deb [signed-by=$keys] $("$(dirname "$0")/debian-mirror.sh") $suite main" >"$work/sources.list"
+    : >"$work/status"
+    mkdir -p "$work"/{lists,archives}/partial
+    private_apt apt-get update || return
     package=$(current_package)
-    [[ -n $package ]] && (cd "$work" && apt-get -q download "$package") >"$work/log" 2>&1
+    [[ -n $package ]] && (cd "$work" && private_apt apt-get download "$package")
 }
 
 if [[ -z $given ]]; then
-    say "fetching a kernel for the emulated machine of the tests (26 MB)"
-    # The lists may be missing, or older than the archive.
-    if ! download && ! { update && download; }; then
-        [[ ! -e $work/log ]] || tail -n 5 "$work/log" >&2
-        say "apt gave no $META_PACKAGE. By hand: get the package that it depends on, then"
-        say "  $0 $folder PACKAGE.deb"
+    say "fetching the kernel of Debian $suite for the emulated machine of the tests (30 MB)"
+    if ! download >"$work/log" 2>&1; then
+        tail -n 5 "$work/log" >&2
+        say "apt gave no $META_PACKAGE of $suite. By hand: get the package that it depends on, then"
+        say "  $0 $1 $suite PACKAGE.deb"
         exit 1
     fi
     given=("$work"/linux-image-*.deb)

@@ -201,7 +201,7 @@ if [[ ${1-} == demo ]]; then
     exit
 fi
 install_packages "$DEMO_PACKAGES$TEST_PACKAGES"
-deploy/setup/fetch-guest-kernel.sh .cache/guest-kernel
+deploy/setup/fetch-guest-kernel.sh .cache/guest-kernel bookworm
 deploy/setup/fetch-etcd.sh .cache/etcd
 deploy/setup/fetch-services.sh .cache/services
 deploy/setup/fetch-clients.sh .cache/clients bookworm

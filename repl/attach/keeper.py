@@ -8,7 +8,7 @@ disconnected. SIGTERM stops the process but leaves the device, which `--resume` 
 `repl.attach.kernel_nbd` starts and stops it.
 
 The process must never block on its own device. It therefore locks its memory, exempts itself from
-write-back throttling, and opens no file after it has started.
+write-back throttling, and after it has started opens no file in the thread that reconnects.
 """
 
 from __future__ import annotations
@@ -217,7 +217,7 @@ def _resumed(kernel: NbdControl, device: Path) -> tuple[Reconnector, Record]:
 
 
 def _write_through(reconnector: Reconnector, record: Record) -> None:
-    """Write the record now, and again whenever the server address changes."""
+    """Write the record now, and again whenever the server's address or size changes."""
 
     def write() -> None:
         plan = reconnector.plan
@@ -231,7 +231,7 @@ def _write_through(reconnector: Reconnector, record: Record) -> None:
             }
         )
 
-    reconnector.on_move = write
+    reconnector.on_change = write
     write()
 
 

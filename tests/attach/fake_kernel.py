@@ -7,6 +7,7 @@ import errno
 import os
 import socket
 import struct
+import threading
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -31,9 +32,16 @@ class FakeKernel:
     #: What the next RECONFIGUREs are refused with.
     refusals: list[OSError] = field(default_factory=list)
     offered: int = 0
+    #: Whether a resize began while a request was unanswered. Linux 6.12 would deadlock if that
+    #: request needed a new connection.
+    has_resized_too_early: bool = False
 
     def __post_init__(self) -> None:
         self._event_in, self._event_out = os.pipe2(os.O_NONBLOCK)
+        #: Clear it for a request that gets its answer only over the next connection.
+        self.answered = threading.Event()
+        self.answered.set()
+        self.awaited = threading.Event()
 
     def close(self) -> None:
         for slot in self.slots:
@@ -50,17 +58,13 @@ class FakeKernel:
         self.connected = True
         return 4
 
-    def reconfigure(
-        self, index: int, backend: str, descriptors: Sequence[int], size_bytes: int | None = None
-    ) -> None:
+    def reconfigure(self, index: int, backend: str, descriptors: Sequence[int]) -> None:
         assert index == 4
         assert self.settings is not None
         assert backend == self.settings.backend
         self.offered += 1
         if self.refusals:
             raise self.refusals.pop()
-        if size_bytes is not None:
-            self.size_bytes = size_bytes
         if self.unaware:
             self.unaware -= 1
             return
@@ -70,10 +74,28 @@ class FakeKernel:
                 self.dead.discard(slot)
                 self.slots[slot].close()
                 self.slots[slot] = self._adopted(descriptor)
+                self.answered.set()
+
+    def resize(self, index: int, backend: str, size_bytes: int, dead_conn_timeout_s: int) -> None:
+        assert self.settings is not None
+        assert dead_conn_timeout_s == self.settings.dead_conn_timeout_s
+        if self.refusals:
+            raise self.refusals.pop()
+        if not self.answered.is_set():
+            self.has_resized_too_early = True
+        self.size_bytes = size_bytes
+
+    def await_requests(self, index: int) -> None:
+        self.awaited.set()
+        self.answered.wait()
+
+    def has_size(self, index: int, size_bytes: int) -> bool:
+        return self.size_bytes >= size_bytes
 
     def disconnect(self, index: int) -> None:
         assert index == 4
         self.connected = False
+        self.answered.set()
         for slot in range(len(self.slots)):
             self._shut_down(slot)
 

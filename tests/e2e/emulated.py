@@ -54,15 +54,17 @@ class EmulatedMachine:
         options: Sequence[str] = (),
         additions: guest_image.Additions = guest_image.NO_ADDITIONS,
         popen: Callable[..., subprocess.Popen[bytes]] = subprocess.Popen,
+        linux: str = guest_image.DEFAULT_LINUX,
     ) -> Iterator[EmulatedMachine]:
         """Boot a guest whose files lie in `folder`, and end it when the block is left.
 
         `options` are further arguments of QEMU, and `popen` starts it. With `-incoming`, the guest
-        does not boot, and answers only after a migration has brought it here.
+        does not boot, and answers only after a migration has brought it here. `linux` is a key of
+        `guest_image.SUITES`.
         """
         folder.mkdir(exist_ok=True)
-        kernel = guest_image.kernel()
-        guest_image.build(folder / "initramfs", additions)
+        kernel = guest_image.kernel(linux)
+        guest_image.build(folder / "initramfs", linux, additions)
         with (folder / "qemu.log").open("wb") as said:
             process = popen(
                 [*_command(kernel, folder), *options],

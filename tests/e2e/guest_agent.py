@@ -195,6 +195,19 @@ class Agent:
         is_kept: bool = self._driver.cancel_detach(Path(device))
         return is_kept
 
+    def start_enlarging_guarded(self, device: str, size_bytes: int) -> None:
+        arguments = (Path(device), size_bytes)
+        threading.Thread(target=self._driver.enlarge, args=arguments, daemon=True).start()
+
+    def resize_at_once(self, device: str, size_bytes: int, dead_conn_timeout_s: int) -> None:
+        """Send the kernel's resize without first waiting for the device's requests."""
+        from repl.attach.drivers import nbd_control
+
+        index = nbd_control.device_index(Path(device))
+        backend = self.read(f"/sys/block/nbd{index}/backend").strip()
+        with nbd_control.open_control() as control:
+            control.resize(index, backend, size_bytes, dead_conn_timeout_s)
+
     def open_device(self, device: str) -> None:
         self._opened = os.open(device, os.O_WRONLY)
 

@@ -26,6 +26,9 @@ from tests.support.daemon import ROOT
 from tests.support.patience import PATIENCE
 
 KERNEL_FOLDER = ROOT / ".cache" / "guest-kernel"
+#: The versions of Linux that a guest can run, each with the Debian release that ships it.
+SUITES = {"6.1": "bookworm", "6.12": "trixie"}
+DEFAULT_LINUX = "6.1"
 FETCH = ROOT / "deploy" / "setup" / "fetch-guest-kernel.sh"
 FETCH_DEADLINE_S = 180.0 * PATIENCE
 #: Where the project's own modules lie in the guest.
@@ -35,10 +38,12 @@ AGENT = ROOT / "tests" / "e2e" / "guest_agent.py"
 ENTRY_MODULES = ("repl.attach.kernel_nbd", "repl.attach.keeper", "repl.attach.drivers.kernel")
 #: Found by name at run time; `runpy` is what `python -m` begins with.
 UNNAMED_MODULES = ("runpy", "encodings.ascii", "encodings.idna", "encodings.latin_1")
-COMMANDS = ("mkfs.ext4",)
+COMMANDS = ("mkfs.ext4", "tee")
 SEARCH_PATH = f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin"
 #: The modules to load; what they depend on is loaded first.
 KERNEL_MODULES = ("virtio_pci", "virtio_net", "virtio_blk", "nbd")
+#: Those that a kernel has built in.
+BUILT_IN = {"6.1": (), "6.12": ("virtio_pci",)}
 
 #: Imports what the guest will import and lists the files that this took.
 LISTING = """
@@ -110,19 +115,19 @@ def _padded(data: bytes) -> bytes:
     return data + bytes(-len(data) % 4)
 
 
-def kernel() -> Path:
+def kernel(linux: str) -> Path:
     """Return the kernel's image, fetched if it is not there yet."""
-    subprocess.run([FETCH, KERNEL_FOLDER], check=True, timeout=FETCH_DEADLINE_S)
-    return KERNEL_FOLDER / "vmlinuz"
+    subprocess.run([FETCH, KERNEL_FOLDER, SUITES[linux]], check=True, timeout=FETCH_DEADLINE_S)
+    return KERNEL_FOLDER / SUITES[linux] / "vmlinuz"
 
 
-def build(image: Path, additions: Additions = NO_ADDITIONS) -> None:
+def build(image: Path, linux: str, additions: Additions) -> None:
     """Write the initramfs to `image`."""
     archive = Archive()
     for folder in ("/dev", "/proc", "/sys", "/run", "/tmp", "/mnt"):
         archive.add_folder(folder)
     archive.add_device("/dev/console", stat.S_IFCHR | 0o600, 5, 1)
-    _add_kernel_modules(archive, (*KERNEL_MODULES, *additions.kernel_modules))
+    _add_kernel_modules(archive, linux, (*KERNEL_MODULES, *additions.kernel_modules))
     interpreter = Path(os.path.realpath(sys.executable))
     binaries = {str(path): path for path in (interpreter, *_add_python(archive, interpreter))}
     binaries |= {f"/bin/{name}": _command(name) for name in (*COMMANDS, *additions.commands)}
@@ -198,9 +203,9 @@ def _libraries(binaries: Sequence[Path]) -> list[Path]:
     return [Path(found) for found in sorted(set(re.findall(r"(/\S+) \(0x", done.stdout)))]
 
 
-def _add_kernel_modules(archive: Archive, names: Iterable[str]) -> None:
+def _add_kernel_modules(archive: Archive, linux: str, names: Iterable[str]) -> None:
     order: list[str] = []
-    folder = KERNEL_FOLDER / "modules"
+    folder = KERNEL_FOLDER / SUITES[linux] / "modules"
 
     def visit(name: str) -> None:
         content = (folder / f"{name}.ko").read_bytes()
@@ -212,7 +217,8 @@ def _add_kernel_modules(archive: Archive, names: Iterable[str]) -> None:
             archive.add_file(f"/modules/{name}.ko", content)
 
     for name in names:
-        visit(name)
+        if name not in BUILT_IN[linux]:
+            visit(name)
     archive.add_file("/modules/order", "\n".join(order).encode())
 
 

@@ -15,7 +15,6 @@ import os
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -38,6 +37,9 @@ from repl.system.files import opened, read_attribute
 
 #: How long the kernel may take to remove a closed device. It usually takes milliseconds.
 GOING_S: Final = 1.0
+#: How long a grow waits for the device's requests. After a reconnect, the kernel resends a request
+#: only when its timeout has expired.
+ENLARGE_S: Final = 2.0 * REQUEST_TIMEOUT_S
 
 
 class KernelDriver(Driver):
@@ -85,11 +87,8 @@ class KernelDriver(Driver):
         return device
 
     def enlarge(self, device: Path, size_bytes: int) -> None:
-        reconnector = self._reconnector
-        assert reconnector is not None
-        reconnector.offer = replace(reconnector.offer, size_bytes=size_bytes)
-        with self._control() as control:
-            control.reconfigure(device_index(device), self._backend, [], size_bytes)
+        assert self._reconnector is not None
+        self._reconnector.enlarge(size_bytes, ENLARGE_S)
 
     def detach(self, device: Path) -> None:
         if self.owns(device):

@@ -9,6 +9,7 @@ Invariants:
 - The kernel gets no new connection until the dead ones are drained (see `KernelSocket`).
 - All live connections of a device go to one address, so I/O never alternates between two servers.
 - A device never shrinks, and never loses a feature that it was created with.
+- The reconnecting thread never resizes the device (see `Resizer`).
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import select
 import socket
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from struct import Struct
 from typing import Final
 
@@ -34,6 +35,7 @@ from nbdserver.protocol import (
 )
 from repl.attach.client.connect import NoConnection
 from repl.attach.client.handshake import Offer
+from repl.attach.drivers.kernel_resize import Resizer
 from repl.attach.drivers.nbd_control import DeviceSettings, NbdControl
 from repl.attach.host.bounded import wait_until
 from repl.system import shared_sockets
@@ -168,9 +170,10 @@ class Reconnector:
         self.plan = plan
         self.index = -1
         self.offer = Offer(0, 0)
-        #: The current or last server address. `on_move` is called when it changes.
+        #: The current or last server address.
         self.address = plan.addresses[0]
-        self.on_move: Callable[[], None] = lambda: None
+        #: Called when a new connection has changed `address` or `offer`.
+        self.on_change: Callable[[], None] = lambda: None
         self._kernel = kernel
         self._dial = dial
         self._events = kernel.listen()
@@ -182,6 +185,7 @@ class Reconnector:
         self._adoption_shows = True
         self._backoff_s = BACKOFF_S_MIN
         self._logged_reason = ""
+        self._resizer = Resizer(kernel, self._resize)
 
     # Setup.
 
@@ -251,11 +255,32 @@ class Reconnector:
         self.index, self.offer, self.address = index, offer, address
         self._links = [None] * connections
         self._suspects = set(range(connections))
+        # The earlier reconnector may have ended before the device had grown.
+        self._resizer.request(index, offer.size_bytes)
 
     @property
     def connections(self) -> int:
         """The number of the device's connections, live or dead."""
         return len(self._links)
+
+    # Growth.
+
+    def enlarge(self, size_bytes: int, timeout_s: float) -> None:
+        """Enlarge the device, while another thread runs `keep`. Raises OSError.
+
+        After BlockingIOError, the device still grows once its requests are answered.
+        """
+        self._require_size(size_bytes)
+        self._resizer.wait(timeout_s)
+
+    def _require_size(self, size_bytes: int) -> None:
+        """Accept no smaller server from now on, and begin to enlarge the device."""
+        self.offer = replace(self.offer, size_bytes=max(size_bytes, self.offer.size_bytes))
+        self._resizer.request(self.index, size_bytes)
+
+    def _resize(self, size_bytes: int) -> None:
+        plan = self.plan
+        self._kernel.resize(self.index, plan.backend, size_bytes, plan.dead_conn_timeout_s)
 
     # Reconnection.
 
@@ -274,6 +299,7 @@ class Reconnector:
         if not self._kernel.is_connected(self.index):
             raise DeviceGone
         slot = next((at for at in range(len(self._links)) if self._needs_replacement(at)), None)
+        self._resizer.on_connections(are_alive=slot is None)
         if slot is None:
             self._logged_reason = ""
             self._pause(pause_s)
@@ -289,6 +315,7 @@ class Reconnector:
 
     def close(self) -> None:
         """Close our descriptors. The connections that the kernel uses stay open."""
+        self._resizer.close()
         for link in self._links:
             if link is not None:
                 link.close()
@@ -338,7 +365,7 @@ class Reconnector:
         taken = False
         try:
             self._check(offer)
-            taken = self._give(fresh, offer, patiently=old is not None)
+            taken = self._give(fresh, patiently=old is not None)
         finally:
             if not taken:
                 fresh.close()
@@ -350,9 +377,12 @@ class Reconnector:
         self._suspects.discard(slot)
         if old is not None:
             old.close()
-        if address != self.address:
+        has_grown = offer.size_bytes > self.offer.size_bytes
+        if has_grown:
+            self._require_size(offer.size_bytes)
+        if has_grown or address != self.address:
             self.address = address
-            self.on_move()
+            self.on_change()
         log.info("/dev/nbd%d has a new connection to %s", self.index, address)
 
     def _check(self, offer: Offer) -> None:
@@ -367,27 +397,20 @@ class Reconnector:
             if self.offer.flags & ~offer.flags & flag:
                 raise NoConnection(f"it does not offer {words}, which the device relies on")
 
-    def _give(self, fresh: KernelSocket, offer: Offer, *, patiently: bool) -> bool:
+    def _give(self, fresh: KernelSocket, *, patiently: bool) -> bool:
         """Offer a connection to the kernel and return whether it was adopted. Raises DeviceGone.
 
         patiently: retry, because a connection is known to be dead and the kernel may not have
             noticed yet.
         """
-        size_bytes = offer.size_bytes if offer.size_bytes > self.offer.size_bytes else None
         ends = time.monotonic() + ADOPTION_S
         while True:
             try:
-                self._kernel.reconfigure(
-                    self.index, self.plan.backend, [fresh.fileno()], size_bytes
-                )
+                self._kernel.reconfigure(self.index, self.plan.backend, [fresh.fileno()])
             except OSError as error:
                 if not self._kernel.is_connected(self.index):
                     raise DeviceGone from error
                 raise NoConnection(f"the kernel refuses a new connection: {error}") from error
-            if size_bytes is not None:
-                log.info("/dev/nbd%d has grown to %d bytes", self.index, size_bytes)
-                self.offer = Offer(size_bytes, self.offer.flags, self.offer.minimum_block_bytes)
-                size_bytes = None
             if fresh.adopted or not self._adoption_shows:
                 return True
             if not patiently:

@@ -13,6 +13,9 @@ The kernel behaves as follows (Linux 5.19 and newer, drivers/block/nbd.c):
 - A socket is dead when a send or receive fails, or a request on it times out. New requests then
   wait up to the dead-connection timeout for RECONFIGURE. Requests already sent are resent only when
   their own request timeout expires. If no socket is replaced in time, every request fails.
+- RECONFIGURE applies a size first, then the timeouts, then the sockets. Linux 6.12 waits for all
+  requests of the device before it applies a size, and runs no other command of any device
+  meanwhile. Linux 6.1 does not wait.
 - LINK_DEAD is multicast for each socket that dies, but not for a requested disconnect.
 
 Source: Linux include/uapi/linux/nbd-netlink.h and nbd.h.
@@ -21,9 +24,11 @@ Source: Linux include/uapi/linux/nbd-netlink.h and nbd.h.
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import socket
 import subprocess
+import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,6 +37,7 @@ from typing import Final
 from repl.attach.drivers import netlink
 from repl.attach.host.processes import has_capability
 from repl.messages.errors import NoSuchThing, PermissionRefused, Refused
+from repl.system.files import read_attribute
 
 NETLINK_GENERIC: Final = 16
 SOL_NETLINK: Final = 270
@@ -42,6 +48,9 @@ ANSWER_DEADLINE_S: Final = 30.0
 MODULE: Final = "nbd"
 LOADED: Final = Path("/sys/module", MODULE)
 SYSFS: Final = Path("/sys/block")
+SECTOR_BYTES: Final = 512
+#: The dead-connection timeout during a resize.
+RESIZE_DEAD_CONN_TIMEOUT_S: Final = 5
 
 CAP_SYS_ADMIN: Final = 21
 
@@ -67,6 +76,8 @@ ATTR_BACKEND_IDENTIFIER: Final = 10
 SOCK_ITEM: Final = 1
 SOCK_FD: Final = 1
 CFLAG_DISCONNECT_ON_CLOSE: Final = 2
+
+log = logging.getLogger("repl.attach")
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,12 +107,13 @@ class NbdControl:
     """A netlink connection to the kernel's nbd driver.
 
     Raises FileNotFoundError if the driver is not loaded. A refused command raises OSError with the
-    kernel's errno; the reason is in dmesg.
+    kernel's errno; the reason is in dmesg. Several threads may send commands.
     """
 
     def __init__(self, open_socket: Callable[[], socket.socket] = netlink_socket) -> None:
         #: The number of the last request. The first one asks for the family.
         self._sequence = 1
+        self._one_at_a_time = threading.Lock()
         self._open_socket = open_socket
         self._commands = open_socket()
         self._events: socket.socket | None = None
@@ -138,17 +150,53 @@ class NbdControl:
         )
         return device_in(reply)
 
-    def reconfigure(
-        self, index: int, backend: str, descriptors: Sequence[int], size_bytes: int | None = None
-    ) -> None:
-        """Offer sockets to replace dead ones, and optionally resize the device."""
-        self._command(
-            CMD_RECONFIGURE,
-            netlink.u32(ATTR_INDEX, index),
-            netlink.string(ATTR_BACKEND_IDENTIFIER, backend),
-            b"" if size_bytes is None else netlink.u64(ATTR_SIZE_BYTES, size_bytes),
-            _sockets(descriptors) if descriptors else b"",
-        )
+    def reconfigure(self, index: int, backend: str, descriptors: Sequence[int]) -> None:
+        """Offer sockets to replace dead ones."""
+        self._command(CMD_RECONFIGURE, _device(index, backend), _sockets(descriptors))
+
+    def resize(self, index: int, backend: str, size_bytes: int, dead_conn_timeout_s: int) -> None:
+        """Set the device's size. Call `await_requests` first.
+
+        The kernel may take no connection during a resize. So a request that needs one then fails
+        after `RESIZE_DEAD_CONN_TIMEOUT_S`. Afterwards `dead_conn_timeout_s` applies again.
+        """
+        device = _device(index, backend)
+        size = netlink.u64(ATTR_SIZE_BYTES, size_bytes)
+        short_timeout = netlink.u64(ATTR_DEAD_CONN_TIMEOUT, RESIZE_DEAD_CONN_TIMEOUT_S)
+        usual_timeout = netlink.u64(ATTR_DEAD_CONN_TIMEOUT, dead_conn_timeout_s)
+        with self._one_at_a_time:
+            # One system call runs both commands, so no signal can leave the short timeout behind.
+            shorten = self._request(CMD_RECONFIGURE, device, short_timeout)
+            resize = self._request(CMD_RECONFIGURE, device, size, usual_timeout)
+            try:
+                self._ask(shorten + resize)
+            except OSError:
+                # The kernel skips the rest of a command whose size it refuses.
+                self._ask(self._request(CMD_RECONFIGURE, device, usual_timeout))
+                raise
+
+    @staticmethod
+    def await_requests(index: int) -> None:
+        """Wait for the device's requests as a resize would, but hold up no other command.
+
+        A kernel that waits before a resize does so before any change of a queue's limits. So this
+        writes one limit back unchanged.
+        """
+        limit = SYSFS / f"nbd{index}" / "queue" / "rotational"
+        # No signal interrupts that wait. In a thread it would keep this process from ending.
+        try:
+            subprocess.run(
+                ["tee", limit], input=limit.read_bytes(), capture_output=True, check=True
+            )
+        except (OSError, subprocess.CalledProcessError) as error:
+            # A container may have /sys read-only. `resize` still bounds the wait.
+            log.warning("cannot wait for the requests of /dev/nbd%d: %s", index, error)
+
+    @staticmethod
+    def has_size(index: int, size_bytes: int) -> bool:
+        """Return whether the device is at least that large."""
+        sectors = int(read_attribute(SYSFS / f"nbd{index}" / "size") or 0)
+        return sectors >= size_bytes // SECTOR_BYTES
 
     def disconnect(self, index: int) -> None:
         """Fail the device's requests, send NBD_CMD_DISC and shut its sockets down."""
@@ -206,12 +254,15 @@ class NbdControl:
         return (SYSFS / f"nbd{index}" / "pid").exists()
 
     def _command(self, command: int, *attributes: bytes) -> netlink.Command:
+        with self._one_at_a_time:
+            return self._ask(self._request(command, *attributes))
+
+    def _request(self, command: int, *attributes: bytes) -> bytes:
         self._sequence += 1
-        family = self._family.number
-        return self._ask(netlink.request(family, VERSION, command, attributes, self._sequence))
+        return netlink.request(self._family.number, VERSION, command, attributes, self._sequence)
 
     def _ask(self, request: bytes) -> netlink.Command:
-        """Send a command, wait for its acknowledgement, and return its reply (empty if none)."""
+        """Send commands, await the last one's acknowledgement, and return its reply, if any."""
         self._commands.send(request)
         answer = netlink.Command(0, ())
         while True:
@@ -233,6 +284,10 @@ def device_in(command: netlink.Command) -> int:
     Raises netlink.MalformedMessage.
     """
     return netlink.u32_in(command.first(ATTR_INDEX))
+
+
+def _device(index: int, backend: str) -> bytes:
+    return netlink.u32(ATTR_INDEX, index) + netlink.string(ATTR_BACKEND_IDENTIFIER, backend)
 
 
 def _sockets(descriptors: Sequence[int]) -> bytes:

@@ -33,8 +33,8 @@ _log = logging.getLogger("repl.attach")
 class DeviceGrowth:
     """Serves the requests of `grow_attachment` for one device, one at a time.
 
-    `enlarge` gives the device a larger size, and raises OSError. `why_frozen` says why its I/O is
-    blocked, or returns "".
+    `enlarge` gives the device a larger size, and raises OSError, or BlockingIOError if it is only
+    delayed. `why_frozen` says why its I/O is blocked, or returns "".
     """
 
     def __init__(
@@ -81,6 +81,9 @@ class DeviceGrowth:
             async with asyncio.timeout(SIZE_TIMEOUT_S):
                 while stack.size_bytes(device) < size_bytes:
                     await asyncio.sleep(POLL_PAUSE_S)
+        except BlockingIOError as error:
+            why = f"{device} cannot grow yet: {error.strerror}"
+            raise not_grown(volume, size_bytes, why, f"see replctl status {volume}") from error
         except OSError as error:
             why = f"the kernel does not enlarge {device}: {error.strerror or 'it kept its size'}"
             remedy = "unmount and detach the volume, and mount it"

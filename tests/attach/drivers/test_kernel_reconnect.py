@@ -23,6 +23,7 @@ from repl.attach.drivers import kernel_reconnect
 from repl.attach.drivers.kernel_reconnect import AttachPlan, DeviceGone, KernelSocket, Reconnector
 from repl.node.supervisor.nbd_listener import WORKER_WAIT_S
 from tests.attach.fake_kernel import FakeKernel, fill
+from tests.support.daemon import wait_for
 
 FLAGS = NBD_FLAG_HAS_FLAGS | NBD_FLAG_SEND_FLUSH | NBD_FLAG_SEND_FUA | NBD_FLAG_SEND_TRIM
 MULTI = FLAGS | NBD_FLAG_CAN_MULTI_CONN
@@ -184,7 +185,7 @@ def test_dead_connection_is_replaced_from_where_the_living_lead(bench: Bench) ->
 def test_device_moves_as_a_whole_when_all_connections_are_dead(bench: Bench) -> None:
     first, second = bench.servers.ports
     moves = []
-    bench.reconnector.on_move = lambda: moves.append(bench.reconnector.address)
+    bench.reconnector.on_change = lambda: moves.append(bench.reconnector.address)
     bench.servers.serving[first] = False
     for slot in (0, 1):
         bench.kernel.lose(slot)
@@ -331,11 +332,83 @@ def test_server_that_promises_less_is_not_used(bench: Bench, worse: Offer) -> No
     assert bench.kernel.size_bytes == SIZE_BYTES
 
 
-def test_device_grows_with_the_volume(bench: Bench) -> None:
+def wait_grown(bench: Bench) -> None:
+    wait_for(lambda: bench.kernel.size_bytes == 2 * SIZE_BYTES, what="the device has grown")
+
+
+def test_waiting_request_gets_its_connection_before_the_device_grows(bench: Bench) -> None:
+    bench.servers.offer = Offer(2 * SIZE_BYTES, MULTI)
+    bench.kernel.answered.clear()
+    bench.kernel.lose(0)
+    bench.steps(2)
+    wait_grown(bench)
+    assert not bench.kernel.has_resized_too_early
+
+
+def test_larger_size_is_recorded_for_a_later_reconnector(bench: Bench) -> None:
+    sizes = []
+    bench.reconnector.on_change = lambda: sizes.append(bench.reconnector.offer.size_bytes)
     bench.servers.offer = Offer(2 * SIZE_BYTES, MULTI)
     bench.kernel.lose(0)
     bench.steps(1)
+    assert sizes == [2 * SIZE_BYTES]
+
+
+@pytest.mark.parametrize(
+    ("device_bytes", "recorded_bytes"), [(SIZE_BYTES, 2 * SIZE_BYTES), (2 * SIZE_BYTES, SIZE_BYTES)]
+)
+def test_resumed_device_ends_with_the_larger_of_its_own_and_its_recorded_size(
+    bench: Bench, device_bytes: int, recorded_bytes: int
+) -> None:
+    bench.reconnector.close()
+    bench.kernel.size_bytes = device_bytes
+    bench.servers.offer = Offer(2 * SIZE_BYTES, MULTI)
+    bench.reconnector = Reconnector(bench.plan, bench.kernel, bench.servers.dial)
+    bench.reconnector.resume(4, 2, Offer(recorded_bytes, MULTI), bench.servers.addresses[0])
+    bench.steps(3)
+    bench.reconnector._resizer.wait(20)
     assert bench.kernel.size_bytes == 2 * SIZE_BYTES
+
+
+def test_connection_that_dies_while_the_device_waits_to_grow_is_replaced(bench: Bench) -> None:
+    bench.steps(1)
+    bench.kernel.answered.clear()
+    bench.servers.offer = Offer(2 * SIZE_BYTES, MULTI)
+    with pytest.raises(BlockingIOError):
+        bench.reconnector.enlarge(2 * SIZE_BYTES, WAIT_S)
+    assert bench.kernel.awaited.wait(20)
+    bench.kernel.lose(0)
+    bench.steps(2)
+    wait_grown(bench)
+    assert not bench.kernel.has_resized_too_early
+
+
+def test_device_without_a_connection_is_not_resized(bench: Bench) -> None:
+    bench.servers.serving = dict.fromkeys(bench.servers.ports, False)
+    bench.kernel.lose(0)
+    bench.steps(1)
+    with pytest.raises(BlockingIOError):
+        bench.reconnector.enlarge(2 * SIZE_BYTES, WAIT_S)
+    bench.reconnector.close()
+    with pytest.raises(OSError, match="disconnected"):
+        bench.reconnector._resizer.wait(20)
+    assert bench.kernel.size_bytes == SIZE_BYTES
+
+
+def test_refused_resize_is_reported_and_can_be_repeated(bench: Bench) -> None:
+    bench.steps(1)
+    bench.kernel.refusals = [OSError(22, "Invalid argument")]
+    with pytest.raises(OSError, match="Invalid argument"):
+        bench.reconnector.enlarge(2 * SIZE_BYTES, 20)
+    bench.reconnector.enlarge(2 * SIZE_BYTES, 20)
+    assert bench.kernel.size_bytes == 2 * SIZE_BYTES
+
+
+def test_device_grows_with_the_volume(bench: Bench) -> None:
+    bench.servers.offer = Offer(2 * SIZE_BYTES, MULTI)
+    bench.kernel.lose(0)
+    bench.steps(2)
+    wait_grown(bench)
     # The device does not shrink back.
     bench.servers.offer = Offer(SIZE_BYTES, MULTI)
     bench.kernel.lose(0)

@@ -33,7 +33,7 @@ class Driver:
     def _run(self) -> None:
         while datagram := self._sock.recv(1 << 16):
             self.datagrams.append(datagram)
-            (request,) = netlink.messages_in(datagram)
+            request = netlink.messages_in(datagram)[-1]
             self.requests.append(netlink.command_in(request))
             for answer in self.answers.pop(0):
                 number = struct.pack("=I", request.sequence)
@@ -102,11 +102,15 @@ def test_connect_returns_the_device_that_the_kernel_chose(
             "10000780 0c000180 0800010007000000",
         ),
         (
-            "reconfigure",
-            (0, "r0", [], 4096),
+            "resize",
+            (0, "r0", 4096, 600),
             "30000000 2000 0500 02000000 00000000"
             "03010000 08000100 00000000 07000a00 72300000"
-            "0c000200 0010000000000000",  # NBD_ATTR_SIZE_BYTES
+            "0c000800 0500000000000000"  # NBD_ATTR_DEAD_CONN_TIMEOUT
+            "3c000000 2000 0500 03000000 00000000"
+            "03010000 08000100 00000000 07000a00 72300000"
+            "0c000200 0010000000000000"  # NBD_ATTR_SIZE_BYTES
+            "0c000800 5802000000000000",
         ),
         ("disconnect", (1,), "1c000000 2000 0500 02000000 00000000 02010000 08000100 01000000"),
         (
@@ -145,6 +149,15 @@ def test_refusal_of_the_kernel_is_an_oserror(
     # And the next command is not answered by an old answer.
     control.disconnect(7)
     assert kernel.requests[-1].command == nbd_control.CMD_DISCONNECT
+
+
+def test_refused_resize_restores_the_dead_connection_timeout(driver) -> None:
+    control, kernel, _ = driver
+    kernel.answers += [[refusal(22)], [ACKNOWLEDGEMENT]]
+    with pytest.raises(OSError, match="Invalid argument"):
+        control.resize(7, "r0", 4096, 600)
+    assert kernel.requests[-1].first(nbd_control.ATTR_SIZE_BYTES) is None
+    assert kernel.requests[-1].first(nbd_control.ATTR_DEAD_CONN_TIMEOUT) == struct.pack("=Q", 600)
 
 
 def test_disconnecting_on_close_changes_a_device_that_lives(

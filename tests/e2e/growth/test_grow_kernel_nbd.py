@@ -11,18 +11,18 @@ import pytest
 from tests.e2e import guest_image
 from tests.e2e.emulated import HOST, EmulatedMachine
 from tests.e2e.growth.test_grow import grow
-from tests.e2e.mounts.test_kernel_nbd import MOUNT_POINT, Scenario
+from tests.e2e.mounts.test_kernel_nbd import GROWN_BYTES, KERNELS, MOUNT_POINT, Scenario
 
 SCRIPT = Path(__file__).with_name("grow_guest.py")
-GROWN_BYTES = 512 << 20
 
 
-@pytest.fixture
-def guest(tmp_path_factory, monkeypatch):
+@pytest.fixture(params=KERNELS)
+def guest(request, tmp_path_factory, monkeypatch):
     modules = ("repl.attach.monitor.growth", "concurrent.futures.thread")
     monkeypatch.setattr(guest_image, "ENTRY_MODULES", (*guest_image.ENTRY_MODULES, *modules))
     additions = guest_image.Additions(("resize2fs", "sync", "df"), {"/grow.py": SCRIPT})
-    with EmulatedMachine.boot(tmp_path_factory.mktemp("guest"), additions=additions) as machine:
+    folder = tmp_path_factory.mktemp("guest")
+    with EmulatedMachine.boot(folder, additions=additions, linux=request.param) as machine:
         yield machine
 
 

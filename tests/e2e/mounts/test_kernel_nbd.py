@@ -1,7 +1,7 @@
 """A filesystem on a kernel nbd device, in an emulated machine, served by a live pair of nodes.
 
 Every test checks that the filesystem sees no error whatever happens to the server, and that all
-synced data survives.
+synced data survives. Each runs on Linux 6.1 and on 6.12.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from pathlib import Path
 
 import pytest
 
+from repl.attach.drivers.kernel_reconnect import DEAD_CONN_TIMEOUT_S
 from tests.e2e.emulated import HOST, EmulatedMachine, GuestFailed
+from tests.e2e.growth.test_grow import grow
 from tests.support.attached import partition_table
 from tests.support.daemon import MIB, Node, wait_for
 from tests.support.pair import Pair
@@ -35,12 +37,17 @@ E2FSCK_DEADLINE_S = 60.0 * PATIENCE
 #: After this many polls without progress, the writer counts as blocked.
 LOOKS = 10
 
+GROWN_BYTES = 512 * MIB
+SECTOR_BYTES = 512
+KERNELS = ["6.1", pytest.param("6.12", marks=pytest.mark.slow)]
 
-@pytest.fixture(scope="module")
-def guest() -> Iterator[EmulatedMachine]:
+
+@pytest.fixture(scope="module", params=KERNELS)
+def guest(request: pytest.FixtureRequest) -> Iterator[EmulatedMachine]:
     folder = Path(tempfile.mkdtemp(prefix="repl-guest-"))
     try:
-        with EmulatedMachine.boot(folder) as guest:
+        with EmulatedMachine.boot(folder, linux=request.param) as guest:
+            assert guest.ask("read", "/proc/sys/kernel/osrelease").startswith(f"{request.param}.")
             yield guest
     finally:
         shutil.rmtree(folder)
@@ -109,6 +116,11 @@ class Scenario:
         self.guest.ask("detach", self.device)
         assert not self.guest.ask("exists", f"/sys/block/{name}/pid")
         assert not self.guest.ask("exists", f"/run/repl/kernel-nbd/{name}.json")
+
+    def wait_grown(self) -> None:
+        path = f"/sys/block/{self.device.removeprefix('/dev/')}/size"
+        sectors = GROWN_BYTES // SECTOR_BYTES
+        wait_for(lambda: int(self.guest.ask("read", path)) == sectors, what="the device has grown")
 
     def log(self) -> str:
         text = self.guest.ask("kernel_log")
@@ -370,6 +382,78 @@ def test_guarded_kernel_device_that_is_force_detached_fails_at_once(scenario: Sc
     assert "Input/output error" in error or "Read-only file system" in error
     guest.ask("unmount", MOUNT_POINT)
     wait_for(lambda: not guest.ask("owns_guarded", scenario.device), what="the device is gone")
+
+
+@pytest.mark.slow
+def test_kernel_device_with_a_waiting_request_fails_over_to_a_grown_volume(
+    scenario: Scenario,
+) -> None:
+    pair = scenario.pair
+    scenario.attach(pair.alpha, pair.beta)
+    scenario.write_files()
+    grow(pair.alpha, GROWN_BYTES)
+    pair.wait_in_sync()
+    pair.alpha.kill()
+    scenario.wait_blocked()
+    pair.beta.promote("r0", "--peer-dead", "alpha")
+    scenario.wait_written(5)
+    scenario.wait_grown()
+    scenario.stop_and_unmount()
+    scenario.detach()
+    scenario.assert_intact(pair.beta)
+
+
+def enlarge_while_a_request_is_unanswered(scenario: Scenario) -> None:
+    pair, guest = scenario.pair, scenario.guest
+    scenario.device = guest.ask("attach_guarded", f"{HOST}:{pair.alpha.nbd_port}", "r0")
+    scenario.write_files()
+    grow(pair.alpha, GROWN_BYTES)
+    pair.alpha.signal_worker(signal.SIGSTOP)
+    scenario.wait_blocked()
+    guest.ask("start_enlarging_guarded", scenario.device, GROWN_BYTES)
+    scenario.wait_blocked()
+
+
+@pytest.mark.slow
+def test_guarded_kernel_device_grows_although_its_connection_dies_meanwhile(
+    scenario: Scenario,
+) -> None:
+    enlarge_while_a_request_is_unanswered(scenario)
+    scenario.pair.alpha.signal_worker(signal.SIGKILL)
+    scenario.wait_written(5)
+    scenario.wait_grown()
+    scenario.stop_and_unmount()
+    scenario.guest.ask("detach_guarded", scenario.device)
+    scenario.pair.wait_in_sync()
+    scenario.assert_intact(*scenario.pair.nodes)
+
+
+@pytest.mark.slow
+def test_kernel_device_that_waits_to_grow_can_be_force_detached(scenario: Scenario) -> None:
+    guest = scenario.guest
+    enlarge_while_a_request_is_unanswered(scenario)
+    scenario.pair.alpha.kill()
+    guest.ask("cut_off_guarded", scenario.device)
+    guest.ask("stop_writing")
+    guest.ask("unmount", MOUNT_POINT)
+    wait_for(lambda: not guest.ask("owns_guarded", scenario.device), what="the device is gone")
+
+
+@pytest.mark.slow
+def test_resize_ends_if_the_connection_dies_in_the_kernels_last_step(scenario: Scenario) -> None:
+    """No new connection can reach the kernel then, so the resize must not wait for one."""
+    pair, guest = scenario.pair, scenario.guest
+    scenario.device = guest.ask("attach_guarded", f"{HOST}:{pair.alpha.nbd_port}", "r0")
+    scenario.write_files()
+    # The connection dies when the unanswered request times out, which is after the resize began.
+    pair.alpha.signal_worker(signal.SIGSTOP)
+    scenario.wait_blocked()
+    guest.ask("resize_at_once", scenario.device, GROWN_BYTES, DEAD_CONN_TIMEOUT_S)
+    scenario.wait_grown()
+    pair.alpha.kill()
+    guest.ask("cut_off_guarded", scenario.device)
+    guest.ask("stop_writing")
+    guest.ask("unmount", MOUNT_POINT)
 
 
 @pytest.mark.slow
