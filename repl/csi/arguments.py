@@ -109,6 +109,8 @@ def filesystem_for(capabilities: Sequence[Message]) -> str:
 def settings_of(parameters: Mapping[str, str]) -> list[str]:
     """Return the parameters of a StorageClass as lines of `replctl set`."""
     own = without_kubernetes(parameters)
+    # The provisioner puts this deprecated key into the capabilities, and passes it on as well.
+    own = {key: value for key, value in own.items() if key.lower() != "fstype"}
     if own.pop(ALLOW_DEGRADED, "false") not in ("true", "false"):
         raise invalid(f'The parameter {ALLOW_DEGRADED} is "true" or "false".')
     for key, value in own.items():

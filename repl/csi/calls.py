@@ -14,6 +14,9 @@ from repl.messages import errors
 #: A call waits this long for an earlier one on the same volume.
 TURN_WAIT_S: Final = 10.0
 
+#: These tell a sidecar that the operation may still be under way.
+PENDING: Final = (StatusCode.ABORTED, StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED)
+
 #: The status for an error of `repld`: by its code, or else by its class.
 _BY_CODE: Final = {
     "VOLUME_EXISTS": StatusCode.ALREADY_EXISTS,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import Counter
+from collections.abc import Iterator
 from typing import Final
 
 from grpc import StatusCode
@@ -13,7 +14,7 @@ from repl.api.cluster_commands import ClusterCreate, ClusterDelete
 from repl.api.commands import Grow, SnapshotCreate, SnapshotDelete
 from repl.cluster.catalogue import keys
 from repl.csi import arguments
-from repl.csi.calls import CallFailed, Turns, invalid, unless
+from repl.csi.calls import PENDING, CallFailed, Turns, failure_of, invalid, unless
 from repl.csi.cluster import ANYWHERE, NODE_KEY, Cluster, Listed, condition_of
 from repl.csi.protocol import Fields, Message
 from repl.csi.snapshots import CLONE_PREFIX, is_ordered
@@ -41,23 +42,37 @@ class Volumes:
         settings = "\n".join(arguments.settings_of(request.parameters))
         source = _source_of(request, name)
         with self._turns.at(name):
-            try:
-                if (old := self._cluster.find(name)) is not None:
-                    _require_same(old, request.capacity_range, filesystem, source, settings)
+            if (old := self._cluster.find(name)) is not None:
+                _require_same(old, request.capacity_range, filesystem, source, settings)
+            with self._failing_by_what_is_left(name, source):
                 if old is None or self._give_up_placement(name, request):
                     result = self._order(request, name, filesystem, source, settings)
                 else:
                     result = self._run(ClusterCreate(name=name, only_wait=True, wait_s=WAIT_S))
-            except (ReplError, CallFailed):
-                if self._cluster.find(name) is None:
-                    self._end_cloning(name, source)
-                raise
-            if result["entry"]["is_creating"]:
-                self._renew(result["entry"], settings)
-                why = "; ".join(f"{each['node']}: {each['why']}" for each in result["waiting"])
-                raise CallFailed(StatusCode.ABORTED, f"{name} is still being created: {why}.")
-            self._end_cloning(name, source)
+                if result["entry"]["is_creating"]:
+                    self._renew(result["entry"], settings)
+                    why = "; ".join(f"{each['node']}: {each['why']}" for each in result["waiting"])
+                    raise CallFailed(StatusCode.ABORTED, f"{name} is still being created: {why}.")
+                self._end_cloning(name, source)
         return {"volume": _described(result["entry"])}
+
+    @contextlib.contextmanager
+    def _failing_by_what_is_left(self, name: str, source: str) -> Iterator[None]:
+        """Clean up after a failure that leaves no volume. Report any other as pending.
+
+        After a final status, the provisioner assumes that there is no volume. If the claim is then
+        deleted, nothing would ever delete the volume.
+        """
+        try:
+            yield
+        except (ReplError, CallFailed) as error:
+            if self._cluster.find(name) is None:
+                self._end_cloning(name, source)
+                raise
+            failure = error if isinstance(error, CallFailed) else failure_of(error)
+            if failure.status in (*PENDING, StatusCode.ALREADY_EXISTS):
+                raise
+            raise CallFailed(StatusCode.ABORTED, str(failure)) from error
 
     def _give_up_placement(self, name: str, request: Message) -> bool:
         """Delete an unfinished volume that waits for a dead node, if other nodes can take it.
@@ -180,7 +195,7 @@ class Volumes:
             self._cluster.volume(name)
             size_bytes = arguments.size_in(request.capacity_range, self._cluster.size_bytes(name))
             # A device or a filesystem that does not follow is left to the Node service.
-            with unless("GROW_INCOMPLETE"):
+            with unless("GROW_INCOMPLETE"), _lack_of_space_as_final():
                 while not self._run(Grow(size_bytes=size_bytes), name)["done"]:
                     if time.monotonic() > deadline_s:
                         break
@@ -234,6 +249,21 @@ class Volumes:
             "available_capacity": min(total_bytes // 2, total_bytes - most_bytes),
             "maximum_volume_size": {"value": sorted([0, 0, *largest.values()])[-2]},
         }
+
+
+@contextlib.contextmanager
+def _lack_of_space_as_final() -> Iterator[None]:
+    """Report a size that does not fit as OUT_OF_RANGE.
+
+    After RESOURCE_EXHAUSTED, the resizer would insist on that size even if the claim is lowered.
+    """
+    try:
+        yield
+    except ReplError as error:
+        failure = failure_of(error)
+        if failure.status is not StatusCode.RESOURCE_EXHAUSTED:
+            raise
+        raise CallFailed(StatusCode.OUT_OF_RANGE, str(failure)) from error
 
 
 def _source_of(request: Message, name: str) -> str:

@@ -27,6 +27,12 @@ def claim(lab, name, size="32Mi", its_class="repl", mode="Filesystem", notes=Non
     lab.api.create(f"{DEFAULT}/persistentvolumeclaims", name, metadata=about, spec=spec)
 
 
+def volume_of(lab, claim_name):
+    """Return the name of a bound claim's volume, in Kubernetes and in the cluster."""
+    found = lab.api.call("GET", f"{DEFAULT}/persistentvolumeclaims/{claim_name}")
+    return found["spec"]["volumeName"]
+
+
 def events_of(lab, seen):
     found = lab.api.items(
         f"{DEFAULT}/events", fieldSelector=f"involvedObject.uid={seen['metadata']['uid']}"

@@ -6,23 +6,21 @@ import grpc
 
 from repl.csi.cluster import DRIVER_NAME, NODE_KEY
 from repl.csi.warden.api import ATTACHMENTS
-from repl.messages.units import parse_size
+from tests.e2e.csi import sidecar_requests as sent
 from tests.e2e.csi.kubernetes import LabApi
-from tests.e2e.csi.topology import requirement
-from tests.support.csi import BLOCK, EXT4, Driver
+from tests.support.csi import Driver
 
 STORAGE, VOLUMES = "/apis/storage.k8s.io/v1", "/api/v1/persistentvolumes"
 CAPACITIES = f"{STORAGE}/namespaces/repl/csistoragecapacities"
 #: On a claim: the snapshot to restore. It stands for a `dataSource`.
 SOURCE_KEY = "test/snapshot"
-
-
-def _capability(spec, filesystem):
-    return BLOCK if spec["volumeMode"] == "Block" else EXT4 | {"mount": {"fs_type": filesystem}}
+SELECTED_NODE_KEY = "volume.kubernetes.io/selected-node"
+#: On an attachment. The attacher detaches by it when the node's driver is no longer registered.
+NODE_ID_KEY = "csi.alpha.kubernetes.io/node-id"
 
 
 class Sidecars(threading.Thread):
-    """The controller pod on `leader` gets the calls. A volume has its claim's name."""
+    """The controller pod on `leader` gets the calls."""
 
     def __init__(self, lab):
         super().__init__(daemon=True)
@@ -64,24 +62,33 @@ class Sidecars(threading.Thread):
         for each in self.api.items(ATTACHMENTS):
             self._try(self._attach, each, volumes, holders)
         for claim in self.api.items("/api/v1/persistentvolumeclaims"):
-            if claim["metadata"]["name"] not in volumes:
+            if sent.volume_name(claim) not in volumes:
                 self._try(self._provision, claim, classes[claim["spec"]["storageClassName"]])
         for node in self.api.items(f"{STORAGE}/csinodes"):
             for name in classes if node["spec"].get("drivers") else ():
                 if (name, node["metadata"]["name"]) not in self._offered:
-                    self._offer(name, node["metadata"]["name"])
+                    self._offer(classes[name], node["metadata"]["name"])
 
     def _segments(self, host):
         labels = self.api.call("GET", f"/api/v1/nodes/{host}")["metadata"]["labels"]
         assert NODE_KEY in labels, f"{host} has no topology"
         return {key: value for key, value in labels.items() if key.startswith(DRIVER_NAME)}
 
-    def _offer(self, name, host):
+    def _node_id(self, attachment):
+        """Return the id that the node's driver has registered, or else the one that was used."""
+        host = attachment["spec"]["nodeName"]
+        for each in self.api.items(f"{STORAGE}/csinodes", fieldSelector=f"metadata.name={host}"):
+            for driver in each["spec"].get("drivers") or ():
+                if driver["name"] == DRIVER_NAME:
+                    return driver["nodeID"]
+        notes = attachment["metadata"].get("annotations", {})
+        assert NODE_ID_KEY in notes, f"{host} has no driver"
+        return notes[NODE_ID_KEY]
+
+    def _offer(self, its_class, host):
+        name = its_class["metadata"]["name"]
         segments = self._segments(host)
-        room = self.driver.GetCapacity(
-            accessible_topology={"segments": segments},
-            volume_capabilities=[{"mount": {}, "access_mode": {}}],
-        )
+        room = self.driver.GetCapacity(**sent.get_capacity(its_class, segments))
         assert room.available_capacity
         fields = {"storageClassName": name, "nodeTopology": {"matchLabels": segments}}
         fields["capacity"] = str(room.available_capacity)
@@ -90,40 +97,31 @@ class Sidecars(threading.Thread):
         self._offered.add((name, host))
 
     def _provision(self, claim, its_class):
-        about, wanted = claim["metadata"], claim["spec"]
-        name, notes = about["name"], about.get("annotations", {})
-        if not (host := notes.get("volume.kubernetes.io/selected-node")):
+        notes = claim["metadata"].get("annotations", {})
+        if not (host := notes.get(SELECTED_NODE_KEY)):
             return
-        filesystem, source = its_class["parameters"]["csi.storage.k8s.io/fstype"], None
+        source = None
         if SOURCE_KEY in notes:
             source = {"snapshot": {"snapshot_id": notes[SOURCE_KEY]}}
-        size = wanted["resources"]["requests"]["storage"]
-        volume = self.driver.CreateVolume(
-            name=name,
-            capacity_range={"required_bytes": parse_size(f"{size}B")},
-            volume_capabilities=[_capability(wanted, filesystem)],
-            volume_content_source=source,
-            accessibility_requirements=requirement(its_class, self._segments(host)),
-        ).volume
-        (topology,) = volume.accessible_topology
-        terms = [{"key": k, "operator": "In", "values": [v]} for k, v in topology.segments.items()]
-        spec = {key: wanted[key] for key in ("accessModes", "storageClassName", "volumeMode")}
-        spec["capacity"] = {"storage": str(volume.capacity_bytes)}
-        spec["csi"] = {"driver": DRIVER_NAME, "volumeHandle": name, "fsType": filesystem}
-        spec["nodeAffinity"] = {"required": {"nodeSelectorTerms": [{"matchExpressions": terms}]}}
-        spec["claimRef"] = {key: about[key] for key in ("namespace", "name", "uid")}
-        self.api.create(VOLUMES, name, spec=spec)
+        request = sent.create_volume(claim, its_class, self._segments(host), source)
+        volume = self.driver.CreateVolume(**request).volume
+        assert volume.capacity_bytes >= request["capacity_range"]["required_bytes"]
+        assert volume.HasField("content_source") == (source is not None)
+        spec = sent.persistent_volume(claim, its_class, DRIVER_NAME, volume)
+        self.api.create(VOLUMES, request["name"], spec=spec)
 
     def _attach(self, attachment, volumes, holders):
         """Also publish again where the hold is gone, much sooner than the attacher would."""
-        about, spec = attachment["metadata"], attachment["spec"]
-        name, path = spec["source"]["persistentVolumeName"], f"{ATTACHMENTS}/{about['name']}"
-        fields = {"volume_id": name, "node_id": spec["nodeName"]}
-        if "deletionTimestamp" in about:
-            self.driver.ControllerUnpublishVolume(**fields)
+        path = f"{ATTACHMENTS}/{attachment['metadata']['name']}"
+        volume = volumes[attachment["spec"]["source"]["persistentVolumeName"]]
+        node_id = self._node_id(attachment)
+        is_held = node_id in holders.get(volume["csi"]["volumeHandle"], ())
+        if "deletionTimestamp" in attachment["metadata"]:
+            self.driver.ControllerUnpublishVolume(**sent.unpublish(volume, node_id))
             self.api.patch(path, metadata={"finalizers": None})
-        elif not attachment["status"]["attached"] or spec["nodeName"] not in holders.get(name, ()):
-            self.api.patch(path, metadata={"finalizers": ["external-attacher/csi-repl-nbd"]})
-            capability = _capability(volumes[name], volumes[name]["csi"]["fsType"])
-            self.driver.ControllerPublishVolume(**fields, volume_capability=capability)
+        elif not (attachment["status"]["attached"] and is_held):
+            about = {"finalizers": ["external-attacher/csi-repl-nbd"]}
+            about["annotations"] = {NODE_ID_KEY: node_id}
+            self.api.patch(path, metadata=about)
+            self.driver.ControllerPublishVolume(**sent.publish(volume, node_id))
             self.api.patch(f"{path}/status", status={"attached": True})

@@ -6,9 +6,11 @@ import pytest
 
 from repl.api.client import Client
 from repl.api.cluster_commands import ClusterCreate
-from repl.csi.cluster import ANYWHERE, NODE_KEY
+from repl.csi.cluster import ANYWHERE, DRIVER_NAME, NODE_KEY
 from repl.node.supervisor.catalogue import stored
-from tests.e2e.csi.topology import requirement, shipped_class
+from tests.e2e.cluster.test_commands import DATA, first_read, transfer
+from tests.e2e.csi import sidecar_requests as sent
+from tests.e2e.csi.sidecar_requests import requirement, shipped_class
 from tests.support.csi import BLOCK, EXT4, driver_on
 from tests.support.daemon import MIB, wait_for
 from tests.support.listing import ctl, listed, wait_all_up
@@ -101,6 +103,52 @@ def test_each_wrong_request_has_its_code_and_makes_nothing(nodes, driver):
     assert not driver.GetCapacity(accessible_topology={"segments": {NODE_KEY: "no"}}).ListFields()[
         1:
     ]
+
+
+def provision(driver, claim, source=None):
+    """Create a claim's volume for a pod on alpha, and return the PersistentVolume's `spec`."""
+    request = sent.create_volume(claim, shipped_class(), ANYWHERE | {NODE_KEY: "alpha"}, source)
+    volume = twice(driver.until_done, method="CreateVolume", **request).volume
+    assert volume.capacity_bytes >= request["capacity_range"]["required_bytes"]
+    assert volume.HasField("content_source") == (source is not None)
+    return sent.persistent_volume(claim, shipped_class(), DRIVER_NAME, volume)
+
+
+@pytest.mark.slow
+def test_the_sidecars_requests_take_a_claim_through_its_whole_life(nodes, driver):
+    room = driver.GetCapacity(**sent.get_capacity(shipped_class(), ANYWHERE | {NODE_KEY: "alpha"}))
+    assert room.maximum_volume_size.value > 8 * MIB
+    volume = provision(driver, sent.new_claim("data-db.example-0", "5M"))
+    name = volume["csi"]["volumeHandle"]
+    assert listed(nodes["alpha"], name)["primary"] == "alpha"
+    assert "default/data-db.example-0" in nodes["alpha"].ctl_ok("list")
+    transfer(nodes["alpha"], name, DATA)
+    driver.until_done("ControllerPublishVolume", **sent.publish(volume, "alpha"))
+    wait_for(lambda: driver.ListVolumes().entries[0].status.published_node_ids == ["alpha"])
+    grown = driver.until_done("ControllerExpandVolume", **sent.expand(name, "9M"))
+    assert grown.capacity_bytes >= 9_000_000
+    driver.until_done("ControllerUnpublishVolume", **sent.unpublish(volume, "alpha"))
+    snapshot_id = driver.until_done(
+        "CreateSnapshot", **sent.create_snapshot(name)
+    ).snapshot.snapshot_id
+    assert driver.ListSnapshots(snapshot_id=snapshot_id).entries[0].snapshot.ready_to_use
+    for source in ({"snapshot": {"snapshot_id": snapshot_id}}, {"volume": {"volume_id": name}}):
+        copy = provision(driver, sent.new_claim("copy", "9Mi"), source)["csi"]["volumeHandle"]
+        assert transfer(nodes[listed(nodes["alpha"], copy)["primary"]], copy) == DATA
+        driver.until_done("DeleteVolume", volume_id=copy)
+    driver.until_done("DeleteSnapshot", snapshot_id=snapshot_id)
+    driver.until_done("DeleteVolume", volume_id=name)
+
+
+@pytest.mark.slow
+def test_the_resizer_may_give_up_a_size_that_does_not_fit(nodes, driver):
+    name = provision(driver, sent.new_claim("typo"))["csi"]["volumeHandle"]
+    wait_for(lambda: listed(nodes["alpha"], name)["in_sync"])
+    status = driver.status("ControllerExpandVolume", **sent.expand(name, "60Ti"))
+    grown = driver.until_done("ControllerExpandVolume", **sent.expand(name, "16Mi"))
+    driver.until_done("DeleteVolume", volume_id=name)
+    assert status not in ("OK", *sent.MAY_STILL_EXPAND)
+    assert grown.capacity_bytes == 16 * MIB
 
 
 @pytest.mark.slow
@@ -198,3 +246,25 @@ def test_a_claim_whose_node_has_just_died_is_placed_again_under_a_new_id(nodes, 
     wait_all_up(nodes.all)
     assert "again" not in [each["name"] for each in beta.status()["volumes"]]
     driver.DeleteVolume(volume_id="again")
+
+
+@pytest.mark.slow
+def test_the_replica_that_a_dead_node_had_made_never_serves_the_new_volume(nodes, driver):
+    alpha, beta, gamma = nodes
+    wait_all_up(nodes.all)
+    alpha.freeze()  # so that the creation cannot finish
+    Client(str(gamma.control)).run(
+        ClusterCreate(name="left", size_bytes=8 * MIB, nodes="beta,alpha", wait_s=0)
+    )
+    wait_for(lambda: beta.volume("left")["is_creating"], what="beta has made its replica")
+    beta.kill()
+    alpha.thaw()
+    wait_all_up([alpha, gamma])
+    driver.until_done("CreateVolume", **order("left"))
+    primary = nodes[listed(gamma, "left")["primary"]]
+    transfer(primary, "left", DATA)
+    beta.start()
+    assert first_read([beta], "left") in (None, DATA)
+    wait_for(lambda: "left" not in [each["name"] for each in beta.status()["volumes"]])
+    assert transfer(primary, "left") == DATA
+    driver.until_done("DeleteVolume", volume_id="left")

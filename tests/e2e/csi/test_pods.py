@@ -15,8 +15,9 @@ from repl.api.commands import Fence, Release
 from repl.csi import protocol
 from repl.csi.warden.api import ATTACHMENTS
 from repl.csi.warden.objects import REPLACE_KEY
+from tests.e2e.csi import sidecar_requests as sent
 from tests.e2e.csi.kubernetes import DEADLINE_S, PROGRAMS, KubernetesLab, build_image, until
-from tests.e2e.csi.pods import DEFAULT, Workload, claim, events_of, wait_settled
+from tests.e2e.csi.pods import DEFAULT, Workload, claim, events_of, volume_of, wait_settled
 from tests.e2e.csi.sidecars import SOURCE_KEY, STORAGE, VOLUMES, Sidecars
 from tests.support import probes
 from tests.support.daemon import MIB
@@ -97,7 +98,7 @@ def test_the_pods_of_a_killed_node_move_unless_they_have_opted_out(lab, capsys):
     assert "NotReplaced" in events_of(lab, staying)
     lab.kubectl("delete", "pod", "forced-0", "--force")
     forced.judge(waiting, forced.writing(after=waiting))
-    assert listed(lab.beta, "kept")["holder"] == "alpha"
+    assert listed(lab.beta, volume_of(lab, "kept"))["holder"] == "alpha"
     assert not kept.lines(staying, "failed"), "the pod has outlived its machine's power"
     lab.boot("alpha")
     kept.goes_on(staying)
@@ -131,28 +132,29 @@ def test_a_pod_whose_device_has_failed_is_replaced_unless_failover_is_paused(lab
     work = start(lab, "statefulsets", "failing")
     pods = [work.writing()]
     wait_settled(lab)
-    lab.alpha.ctl_ok("failover", "pause", "failing")
-    lab.alpha.ctl_ok("detach", "failing", "--force", "--keep-hold")
+    volume = volume_of(lab, "failing")
+    lab.alpha.ctl_ok("failover", "pause", volume)
+    lab.alpha.ctl_ok("detach", volume, "--force", "--keep-hold")
     until(lambda: "NotReplaced" in events_of(lab, pods[0]))
     # kubelet then stages the volume again, but the container keeps its dead device.
     lab.restart_kubelet("alpha")
-    until(lab.path_on("alpha", "/run/repl/devices/failing").is_symlink, "a new device")
+    until(lab.path_on("alpha", f"/run/repl/devices/{volume}").is_symlink, "a new device")
     assert "DeviceFailed" not in events_of(lab, pods[0])
-    lab.alpha.ctl_ok("failover", "resume", "failing")
+    lab.alpha.ctl_ok("failover", "resume", volume)
     pods.append(work.writing(after=pods[-1]))
 
-    monitor = lab.path_on("alpha", "/run/repl/attached/failing/guardian.pid").read_text()
+    monitor = lab.path_on("alpha", f"/run/repl/attached/{volume}/guardian.pid").read_text()
     os.kill(lab.alpha.machine.outside_pid(int(monitor)), signal.SIGKILL)
     pods.append(work.writing(after=pods[-1]))
 
     # The hold ends, as when a degraded primary loses its power.
-    Client(str(lab.beta.control)).run(Release(node="alpha"), "failing")
+    Client(str(lab.beta.control)).run(Release(node="alpha"), volume)
     pods.append(work.writing(after=pods[-1]))
 
     # As if the node had returned between a fence and the removal of its pod.
-    status = lab.alpha.volume("failing")
+    status = lab.alpha.volume(volume)
     fence = Fence(volume_id=status["volume_id"], **status["holder"])
-    Client(str(lab.beta.control)).run(fence, "failing")
+    Client(str(lab.beta.control)).run(fence, volume)
     (attachment,) = lab.api.items(ATTACHMENTS)
     pods.append(work.writing(after=pods[-1]))
     assert lab.api.items(ATTACHMENTS)[0]["metadata"]["uid"] != attachment["metadata"]["uid"]
@@ -172,12 +174,13 @@ def test_a_drain_waits_while_its_node_has_the_only_current_replica(lab):
     work = start(lab, "statefulsets", "drained")
     pods = [work.writing()]
     wait_settled(lab)
+    volume = volume_of(lab, "drained")
     lab.sidecars.leader = "beta"
     drain("alpha", PATIENTLY)
     pods.append(work.writing(after=pods[-1]))
     assert_waits("beta")  # in sync, but alpha may stop at any moment
 
-    lab.beta.ctl_ok("resync", "drained", "pause")
+    lab.beta.ctl_ok("resync", volume, "pause")
     lab.power_off("alpha")
     work.goes_on(pods[-1])
     lab.boot("alpha")
@@ -186,9 +189,9 @@ def test_a_drain_waits_while_its_node_has_the_only_current_replica(lab):
     assert_waits("beta")
     lab.sidecars.leader = "alpha"
     drain("beta", "--pod-selector=app!=repl-guard", PATIENTLY)
-    lab.beta.ctl_ok("resync", "drained", "resume")
+    lab.beta.ctl_ok("resync", volume, "resume")
     drain("beta", PATIENTLY)
-    assert listed(lab.beta, "drained")["in_sync"]
+    assert listed(lab.beta, volume)["in_sync"]
     work.judge(*pods, work.writing(after=pods[-1]))
 
 
@@ -212,18 +215,19 @@ def test_a_pod_rides_through_restarts_failovers_and_a_grow_and_others_read_it(la
     wait_settled(lab)
 
     driver, path = lab.sidecars.driver, f"{DEFAULT}/persistentvolumeclaims/first"
-    size, wanted = {"storage": "640Mi"}, {"required_bytes": 640 * MIB}
+    volume = volume_of(lab, "first")
+    size = {"storage": "640Mi"}
     lab.api.patch(path, spec={"resources": {"requests": size}})
-    driver.until_done("ControllerExpandVolume", volume_id="first", capacity_range=wanted)
-    lab.sidecars.api.patch(f"{VOLUMES}/first", spec={"capacity": size})
+    driver.until_done("ControllerExpandVolume", **sent.expand(volume, "640Mi"))
+    lab.sidecars.api.patch(f"{VOLUMES}/{volume}", spec={"capacity": size})
     status = {"allocatedResourceStatuses": {"storage": "NodeResizePending"}}
     lab.sidecars.api.patch(f"{path}/status", status=status | {"allocatedResources": size})
     until(lambda: lab.api.call("GET", path)["status"]["capacity"] == size)
-    (mount,) = lab.path_on(host, "/var/lib/kubelet/pods").glob("*/volumes/*csi/first/mount")
+    (mount,) = lab.path_on(host, "/var/lib/kubelet/pods").glob(f"*/volumes/*csi/{volume}/mount")
     assert os.statvfs(mount).f_blocks * os.statvfs(mount).f_frsize > 500 * MIB
 
     synced = work.lines(work.goes_on(pod), "synced")
-    snapshot = driver.until_done("CreateSnapshot", source_volume_id="first", name="kept").snapshot
+    snapshot = driver.until_done("CreateSnapshot", **sent.create_snapshot(volume)).snapshot
     claim(lab, "second", "640Mi", "own", notes={SOURCE_KEY: snapshot.snapshot_id})
     copy = Workload(lab, "pods", "second")
     assert copy.lines(copy.writing(), "found")[: len(synced)] == synced
