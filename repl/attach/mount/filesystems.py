@@ -7,6 +7,9 @@ least as large as any driver's sectors, so that they also mount on the other nod
 
 from __future__ import annotations
 
+import ctypes
+import errno
+import os
 import struct
 from dataclasses import dataclass
 from typing import Final
@@ -29,6 +32,9 @@ _USAGE_FILESYSTEM: Final = "filesystem"
 _SUPERBLOCKS_BYTES: Final = 2048
 _EXT_SUPERBLOCK: Final = 1024
 _EXT_64BIT: Final = 0x80
+#: fsopen(2) has this number on all architectures but Alpha and MIPS, where it fails with ENOSYS.
+_SYS_FSOPEN: Final = 430
+_FSOPEN_CLOEXEC: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +89,22 @@ def probe(host: Host, device: str) -> Content | None:
     if table and not kind:
         return Content(other=f"a {table} partition table", partitioned=True)
     return Content(other=kind or "a signature", signature=kind)
+
+
+def lacks_driver(host: Host, kind: str) -> bool:
+    """Return whether this host certainly cannot mount a filesystem of that kind.
+
+    The kernel is asked as at a mount, so it loads the module if it has one. That works in a
+    container too, where the modules' files are out of sight.
+    """
+    if host.has(f"mount.{kind}"):
+        return False
+    libc = ctypes.CDLL(None, use_errno=True)
+    descriptor = libc.syscall(_SYS_FSOPEN, os.fsencode(kind), _FSOPEN_CLOEXEC)
+    if descriptor < 0:
+        return ctypes.get_errno() == errno.ENODEV
+    os.close(descriptor)
+    return False
 
 
 def check_maker(host: Host, kind: str) -> None:

@@ -124,10 +124,10 @@ CODES = {
         "itself, and `replctl services start VOL` tries at once.",
     ),
     "SERVICE_UNAVAILABLE": Code(
-        error="A service lacks its directory, unit, program or interface on a node.",
-        blocker="A service lacks its directory, unit, program or interface on the node.",
-        remedy="Provide the directory, unit, program or interface on the node that reports it. If "
-        "the interface has no carrier, check its cable.",
+        error="A node lacks something that a service needs, such as a program, a user or a driver.",
+        blocker="The node lacks something that a service needs, such as a program or a driver.",
+        remedy="Provide what the message names, on the node that reports it. If "
+        "an interface has no carrier, check its cable.",
     ),
     "SERVICES_MISSING": Code(
         blocker="Only one of the nodes has a `start` list.", remedy=_SAME_LIST

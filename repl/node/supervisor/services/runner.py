@@ -27,6 +27,7 @@ from repl.node.supervisor.services.kinds.attached import AttachedService
 from repl.node.supervisor.services.kinds.command import CommandService
 from repl.node.supervisor.services.kinds.device import DeviceService
 from repl.node.supervisor.services.kinds.mount import MountService, is_mounted
+from repl.node.supervisor.services.kinds.needs import Prelude
 from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.kinds.unit import UnitService
 from repl.node.supervisor.services.leftovers import Leftovers
@@ -381,13 +382,19 @@ class Runner:
         if self._has_given_up and self.error is not None:
             raise self.error
 
-    async def check(self) -> list[ReplError]:
-        """Look for obstacles now, and return them."""
+    async def check(self, *, is_routine: bool = False) -> list[ReplError]:
+        """Look for obstacles now, and return them. A routine check repeats less of the last one."""
         obstacles, before = [], (dict(self._started), self._running_since_s)
+        earlier: list[ServiceSettings] = []
         for service in self.services:
-            check = service.check_running if service in self._started else service.check
+            prelude = Prelude.of(earlier)
+            earlier.append(service.settings)
             try:
-                await _limited(service, "start", check(), CHECK_TIMEOUT_S)
+                if service in self._started:
+                    await _limited(service, "start", service.check_running(), CHECK_TIMEOUT_S)
+                else:
+                    await _limited(service, "start", service.check(), CHECK_TIMEOUT_S)
+                    await service.check_needs(prelude, is_routine=is_routine)
             except ReplError as error:
                 obstacles.append(error)
         if before == (self._started, self._running_since_s):  # else they may be out of date
@@ -553,7 +560,7 @@ class Runner:
         while True:
             await self.look_for_losses()
             if self._starting is None and not self._is_start_due:
-                await self.check()
+                await self.check(is_routine=True)
             looked_s = time.monotonic()
             if self.state is State.RUNNING and looked_s - self._running_since_s > RESTARTS_SPAN_S:
                 self._reset_backoffs()

@@ -12,6 +12,7 @@ from tests.support.services import Scripted
 SYSTEMCTL = """#!/bin/sh
 cd "$(dirname "$0")"
 case "$*" in
+*ActiveState,LoadState*absent.*) echo LoadState=not-found;;
 *LoadState*app.service) echo loaded;;
 *LoadState*) echo not-found;;
 *ActiveState*) cat properties;;

@@ -14,14 +14,17 @@ import json
 import time
 from typing import Any, Final
 
+from repl.attach.host.processes import has_capability
 from repl.config.services import ServiceSettings
 from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.kinds import neighbours
+from repl.node.supervisor.services.kinds.needs import Lack, Prelude
 from repl.node.supervisor.services.kinds.neighbours import Interface
 from repl.node.supervisor.services.kinds.service import Service
 from repl.node.supervisor.services.site import Site
 from repl.node.tasks import Tasks
+from repl.system.files import read_attribute
 
 RENEWAL_PAUSE_S: Final = 0.4
 UNCONFIRMED_PAUSE_S: Final = 0.05
@@ -31,6 +34,8 @@ EXPIRY_MARGIN_S: Final = 2.0
 ANNOUNCEMENTS: Final = 4
 #: An interface may be without carrier, or refuse the address, this long. Links flap.
 FLAP_S: Final = 5.0
+CAP_NET_ADMIN: Final = 12
+CAP_NET_RAW: Final = 13
 
 Fields = dict[str, Any]
 
@@ -54,6 +59,20 @@ class AddressService(Service):
     async def check(self) -> None:
         await self._own_interfaces()
         await self._interface()
+
+    async def _find_lack(self, prelude: Prelude) -> Lack | None:
+        advice = "run repld as root, with that capability"
+        if not has_capability(CAP_NET_ADMIN):
+            return Lack("adding an address needs CAP_NET_ADMIN", advice)
+        interface = await self._interface()
+        if not has_capability(CAP_NET_RAW) and await self._link(interface) is not None:
+            return Lack("announcing an address needs CAP_NET_RAW", advice)
+        # An earlier service may set the interface up.
+        if self._host.version == 6 and not (prelude.runs_units or prelude.runs_commands):
+            setting = f"net/ipv6/conf/{interface}/disable_ipv6"
+            if read_attribute(f"/proc/sys/{setting}") == "1":
+                return Lack(f"IPv6 is disabled on {interface}", f"sysctl {setting}=0")
+        return None
 
     async def check_running(self) -> None:
         if self._down_since_s is not None and time.monotonic() - self._down_since_s > FLAP_S:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from repl.messages.errors import ReplError
 from repl.node.supervisor.services import programs
+from repl.node.supervisor.services.kinds.needs import Lack, Prelude
 from repl.node.supervisor.services.kinds.service import Service
 from repl.system.background import in_thread
 
@@ -17,10 +18,22 @@ class CommandService(Service):
     """A service in the style of an init script. No shell interprets its arguments."""
 
     async def check(self) -> None:
-        directory = self._site.directory
-        # A program on the volume exists only while the volume is mounted.
-        if not (directory and Path(self.settings.words[0]).is_relative_to(directory)):
+        if not self._is_on_volume:
             await self._inspect(self._find_obstacle)
+
+    @property
+    def _is_on_volume(self) -> bool:
+        """Whether the program exists only while the volume is mounted."""
+        directory = self._site.directory
+        return bool(directory) and Path(self.settings.words[0]).is_relative_to(directory)
+
+    async def _find_lack(self, prelude: Prelude) -> Lack | None:
+        if self._is_on_volume:
+            return None
+        program = self.settings.words[0]
+        return await self._search_in_thread(
+            lambda: prelude.lack_of_interpreter(program) or prelude.lack_of_env_interpreter(program)
+        )
 
     def _find_obstacle(self) -> ReplError | None:
         program = self.settings.words[0]

@@ -20,7 +20,7 @@ from repl.api.jobs import (
     UnmountVolume,
 )
 from repl.attach.host import mounts, stack
-from repl.attach.host.host import Host
+from repl.attach.host.host import Host, tool_missing
 from repl.attach.host.immutable import protect_if_bare, unprotect
 from repl.attach.host.mounts import Mount
 from repl.attach.mount import filesystems
@@ -30,6 +30,7 @@ from repl.messages.errors import ReplError
 from repl.node.supervisor.services import programs
 from repl.node.supervisor.services.kinds import filesystem_growth
 from repl.node.supervisor.services.kinds.attached import BUSY_S, RETRY_PAUSE_S, AttachedService
+from repl.node.supervisor.services.kinds.needs import Lack, Prelude
 from repl.node.supervisor.services.site import Site
 from repl.system.background import in_thread
 
@@ -41,6 +42,8 @@ _UNSHOWN_PREFIXES: Final = ("x-", "X-", "comment=")
 #: The mount point may be on the very disk that hangs. Its attribute is not worth a longer wait.
 ATTRIBUTE_TIMEOUT_S: Final = 2.0
 PROBE_TIMEOUT_S: Final = 1.0
+#: The programs without which no volume is mounted and unmounted.
+_TOOLS: Final = ("blkid", "mount", "umount")
 
 
 def is_mounted(site: Site) -> bool:
@@ -98,6 +101,24 @@ class MountService(AttachedService):
                 why = f"a mount on {directory} would hide {needed}"
                 return self._unavailable(why, "choose another directory in `start`")
         return None
+
+    async def _find_lack(self, prelude: Prelude) -> Lack | None:
+        return await self._search_in_thread(self._lack_of_tool_or_driver)
+
+    def _lack_of_tool_or_driver(self) -> Lack | None:
+        host = Host()
+        for tool in _TOOLS:
+            if not host.has(tool):
+                return Lack(f"{tool} is not installed", tool_missing(tool).next_step)
+        # A secondary has no block device, but its backing has the same content.
+        content = filesystems.probe(host, str(self._site.backing))
+        if content is None or not content.filesystem:
+            return None
+        kind = content.filesystem
+        if not filesystems.lacks_driver(host, kind):
+            return None
+        why = f"{self._site.volume} holds {kind}, and this kernel has no driver for that"
+        return Lack(why, f"install the kernel's modules, then:  modprobe {shlex.quote(kind)}")
 
     async def start(self) -> None:
         self._is_cut_off = False

@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from typing import Final
 
 from repl.config.services import ServiceSettings
 from repl.messages.errors import Refused, ReplError
+from repl.node.supervisor.services.kinds.needs import Lack, Prelude
 from repl.node.supervisor.services.site import Site
 from repl.system.background import in_thread
+
+#: How long a routine check trusts that a service has its needs. Finding that out starts programs.
+NEEDS_PAUSE_S: Final = 30.0
+NEEDS_TIMEOUT_S: Final = 2.0
 
 
 class Service(ABC):
@@ -30,10 +37,39 @@ class Service(ABC):
         self.is_attended = False
         self._site = site
         self._inspection: asyncio.Future[ReplError | None] | None = None
+        self._search: asyncio.Future[Lack | None] | None = None
+        self._needs_due_s = 0.0
 
     @abstractmethod
     async def check(self) -> None:
         """Raise SERVICE_UNAVAILABLE if a start on this node is bound to fail. Changes nothing."""
+
+    async def check_needs(self, prelude: Prelude, *, is_routine: bool) -> None:
+        """Raise SERVICE_UNAVAILABLE if this node lacks something that the start is going to use.
+
+        This is a forecast, so no start waits for it. What cannot be found out counts as present.
+        """
+        if is_routine and time.monotonic() < self._needs_due_s:
+            return
+        try:
+            async with asyncio.timeout(NEEDS_TIMEOUT_S):
+                lack = await self._find_lack(prelude)
+        except OSError:  # the timeout too
+            lack = None
+        if lack is not None:
+            self._needs_due_s = 0.0
+            raise self._unavailable(lack.why, lack.next_step)
+        self._needs_due_s = time.monotonic() + NEEDS_PAUSE_S
+
+    async def _find_lack(self, prelude: Prelude) -> Lack | None:
+        """Return what this node lacks beyond what `check` has found. Raises OSError."""
+        return None
+
+    async def _search_in_thread(self, find_lack: Callable[[], Lack | None]) -> Lack | None:
+        """Run a search that may block. While an earlier one hangs, start no other."""
+        if self._search is None or self._search.done():
+            self._search = in_thread(find_lack, f"find the needs of {self.name}")
+        return await asyncio.shield(self._search)
 
     async def check_running(self) -> None:  # noqa: B027
         """Raise SERVICE_UNAVAILABLE if the service is of no use, and a restart would not help."""

@@ -6,7 +6,9 @@ import shlex
 
 from repl.attach.host import systemd
 from repl.node.supervisor.services import programs
+from repl.node.supervisor.services.kinds.needs import Lack, Prelude
 from repl.node.supervisor.services.kinds.service import Service
+from repl.node.supervisor.services.kinds.unit_needs import PROPERTIES, UnitNeeds
 
 #: The exit status of systemctl for a unit that does not exist.
 _NOT_INSTALLED = 5
@@ -34,6 +36,17 @@ class UnitService(Service):
             why = "does not exist" if state == "not-found" else f"cannot be loaded ({state})"
             status = f"systemctl status {shlex.quote(self._unit)}"
             raise self._unavailable(f"the unit {self._unit} {why}", status)
+
+    async def _find_lack(self, prelude: Prelude) -> Lack | None:
+        needs = UnitNeeds(self._unit, await _show(self._unit, PROPERTIES))
+        if needs.is_active:
+            return None
+        # An earlier command may install a unit.
+        if not prelude.runs_commands:
+            for required in needs.required_units():
+                if lack := await _lack_of_unit(required):
+                    return lack
+        return await self._search_in_thread(lambda: needs.first_lack(prelude))
 
     async def start(self) -> None:
         self._is_waiting = False
@@ -75,3 +88,20 @@ class UnitService(Service):
         if ran.status and (verb, ran.status) != ("stop", _NOT_INSTALLED):
             why = ran.lines[0] if ran.lines else ran.last_line
             raise self.failure(verb, why, f"journalctl --unit {shlex.quote(self._unit)}")
+
+
+async def _show(unit: str, properties: str) -> list[str]:
+    """Return the lines NAME=VALUE for these properties; none if systemd does not answer."""
+    ran = await programs.run(["systemctl", "show", f"--property={properties}", "--", unit])
+    return [] if ran.status else ran.lines
+
+
+async def _lack_of_unit(required: str) -> Lack | None:
+    found = await _show(required, "ActiveState,LoadState")
+    if "ActiveState=active" in found:
+        return None
+    for state, words in (("not-found", "does not exist"), ("masked", "is masked")):
+        if f"LoadState={state}" in found:
+            why = f"it requires the unit {required}, which {words}"
+            return Lack(why, f"systemctl status {shlex.quote(required)}")
+    return None
