@@ -96,7 +96,7 @@ def is_replicating_to(parts: Parts, peer: str) -> bool:
 
 
 def move(parts: Parts, link_why: str) -> dict[str, Any] | None:
-    return parts.moves.status(link_why)
+    return status.move_status(parts, link_why)
 
 
 def findings(parts: Parts) -> dict[str, Any] | None:
