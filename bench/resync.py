@@ -8,7 +8,7 @@ import time
 from bench import fio
 from bench.contender import Served
 from bench.processes import ContenderBroke
-from tests.support.daemon import DeadlineMissed, Json
+from tests.support.daemon import DeadlineMissed, Json, Node
 from tests.support.pair import is_in_sync
 
 VOLUME = "r0"
@@ -29,6 +29,7 @@ def begin(served: Served, size_bytes: int) -> None:
     primary = served.nodes[0]
     try:
         primary.wait_volume(is_in_sync, "is in sync", VOLUME)
+        _prefer_clients(primary)
         primary.ctl_ok("disconnect", VOLUME)
         fio.run(fio.fill_arguments(served.uri, size_bytes))
         os.sync()
@@ -36,6 +37,17 @@ def begin(served: Served, size_bytes: int) -> None:
         primary.wait_volume(is_copying, "copies to its peer", VOLUME)
     except (DeadlineMissed, AssertionError) as error:
         raise ContenderBroke(str(error)) from error
+
+
+def _prefer_clients(node: Node) -> None:
+    """These rows show the least that a resync can cost. Older commits know no other priority."""
+    text = node.config_path.read_text()
+    has_key = "resync_priority" in (node.root / "repl/config/settings.py").read_text()
+    if has_key and "resync_priority" not in text:
+        table = f"[volumes.{VOLUME}]\n"
+        assert table in text, text
+        node.write_config(text.replace(table, f'{table}resync_priority = "clients"\n'))
+        node.ctl_ok("config", "reload")
 
 
 def end(served: Served) -> tuple[int, float]:

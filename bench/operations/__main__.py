@@ -25,6 +25,7 @@ LONG_NAMES = (
     "volumes",
     "holders",
     "drbd",
+    "resync_priority",
 )
 
 
