@@ -119,8 +119,8 @@ async def _run_node(
     config = examiner.config
     log = logs.logger("node")
     supervisor = Supervisor(config, worker_command=worker_command)
-    if supervisor._member is not None:
-        supervisor._member.check_listing = examiner.check_listing
+    if supervisor.member is not None:
+        supervisor.member.check_listing = examiner.check_listing
     supervisor.reloader.follow(examiner.reconfigure)
     supervisor.reloader.follow(lambda new: systemd.notify(f"STATUS={len(new.volumes)} volumes"))
     await supervisor.start()

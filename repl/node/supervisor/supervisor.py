@@ -138,6 +138,11 @@ class Supervisor:
     def _config(self) -> Config:
         return self.reloader.config
 
+    @property
+    def member(self) -> Member | None:
+        """This node's part in the catalogue. None without a `[cluster]` table."""
+        return self._member
+
     async def start(self) -> None:
         """Start everything. Raises ReplError, with nothing left running or changed."""
         try:
