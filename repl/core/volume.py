@@ -42,6 +42,7 @@ from repl.core.model.timeouts import PAUSE_S, Timeouts
 from repl.core.model.undo import Room
 from repl.core.parts import Parts
 from repl.core.rest import Rest
+from repl.core.resync import resuming
 from repl.core.resync.source import Source
 from repl.core.state import invariants, undo
 from repl.core.state.feature import Opening
@@ -172,6 +173,7 @@ class Volume:
                 peer.mark_intents_in(state.maps.remaining, hot=False)
                 if trust is Trust.UNPROVEN:
                     state.maps.remaining.mark_all()
+        resuming.on_opened(state, has_crashed=has_crashed, trust=trust)
         if trust is Trust.REFUTED:
             is_only = state.record.alone and not state.record.inconsistent
             assert not is_only, "the only replica is the operator's to judge"
@@ -226,6 +228,8 @@ class Volume:
             state.syncs.request_background()
         if state.commits.is_due:
             self.parts.eagerness.check()
+            if state.guest is not None and state.intents.has_cleared:
+                resuming.before_intents_are_cleared(state.guest)
         box = state.outbox
         box.commit = state.commits.take(state.record)
         if state.failed:

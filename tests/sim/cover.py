@@ -55,7 +55,7 @@ _COMPARED_BYTES = 64 << 10
 
 
 @dataclass(slots=True)
-class _Side:
+class Side:
     """One node as it would be, or is, when it meets the other."""
 
     node: Node
@@ -139,7 +139,7 @@ class Cover:
         names = dict(zip(("alpha", "beta"), self._world.nodes, strict=True))
         cut = frozenset(names[place] for place in choice.choice(_CUTS))
         alpha, beta = (
-            self._dead(node, node.name in cut, choice) for node in self._world.nodes.values()
+            self.restarted(node, node.name in cut, choice) for node in self._world.nodes.values()
         )
         when = f"if {' and '.join(sorted(cut)) or 'no machine'} lost power now"
         try:
@@ -150,7 +150,7 @@ class Cover:
             return
         source, target = (alpha, beta) if plot.source is alpha.volume else (beta, alpha)
         when = f"{when}: {plot.rule}"
-        self._check_blocks(plot.blocks, source, target, when)
+        self.check_blocks(plot.blocks, source, target, when)
         self._check_winner(source, target, when, cut)
 
     def check_apart(self) -> None:
@@ -182,7 +182,7 @@ class Cover:
                 for write in side.volume.parts.writes._applying.values():
                     # It waits for room here, and will be carried out or become a suspect.
                     blocks.mark(write.offset, write.length)
-            self._check_blocks(blocks, source, target, when)
+            self.check_blocks(blocks, source, target, when)
         self._check_winner(source, target, when, frozenset())
 
     def _is_swapping(self) -> bool:
@@ -195,16 +195,16 @@ class Cover:
 
     # The two sides.
 
-    def _present(self, node: Node) -> _Side | None:
+    def _present(self, node: Node) -> Side | None:
         """The node as it is: running without contact, or down."""
         if not node.running:
-            return self._dead(node, False, self._choice)
+            return self.restarted(node, False, self._choice)
         phase = node.core.state.peers[node.peer].phase
         if phase is not Phase.DOWN or node.core.failed or node.core.state.is_changing_generation:
             return None
-        return _Side(node, node.core)
+        return Side(node, node.core)
 
-    def _dead(self, node: Node, loses_power: bool, choice: random.Random) -> _Side:
+    def restarted(self, node: Node, loses_power: bool, choice: random.Random) -> Side:
         """The node as it would be after a crash and a restart now."""
         meta, lost = node.meta.copy(), {}
         if loses_power:
@@ -219,11 +219,12 @@ class Cover:
         boot = node.boot_number + loses_power
         trust = judge_backing(node, loaded, lambda at, length: _read(node, lost, at, length))
         volume = node.open(loaded, boot, lambda: self._ids.getrandbits(62) + 1, trust)
-        return _Side(node, volume, lost)
+        return Side(node, volume, lost)
 
     # What must be so.
 
-    def _check_blocks(self, blocks: Bitmap, source: _Side, target: _Side, when: str) -> None:
+    def check_blocks(self, blocks: Bitmap, source: Side, target: Side, when: str) -> None:
+        """Raise a `Violation` if a block differs that `blocks` lacks."""
         shift, size_bytes = blocks.block_shift, blocks.size_bytes
         for block in self._differing(source, target, shift):
             if not blocks.is_set(block):
@@ -236,7 +237,7 @@ class Cover:
                         f"{target.node.name}, and no map says so",
                     )
 
-    def _differing(self, one: _Side, other: _Side, shift: int) -> Iterable[int]:
+    def _differing(self, one: Side, other: Side, shift: int) -> Iterable[int]:
         """Blocks that differ on the disks, or may by what would be lost."""
         mine, theirs = one.node.data.image, other.node.data.image
         found = {place >> shift for place in (*one.lost, *other.lost)}
@@ -251,7 +252,7 @@ class Cover:
                     )
         return sorted(found)
 
-    def _check_winner(self, source: _Side, target: _Side, when: str, cut: frozenset[str]) -> None:
+    def _check_winner(self, source: Side, target: Side, when: str, cut: frozenset[str]) -> None:
         """What the source holds is what both will hold: it must have what was promised."""
         line = source.node.ledger
         if target.node.ledger is not line or _begins_a_line(source):
@@ -269,7 +270,7 @@ def _hides_a_failure(node: Node) -> bool:
     return node.hidden_failure
 
 
-def _begins_a_line(side: _Side) -> bool:
+def _begins_a_line(side: Side) -> bool:
     """Whether a word that gives up data is stored there, and nobody has heard of that yet."""
     node, entries = side.node, side.volume.record.lineage
     if node.request is None or not entries or entries[0].primary != node.node_id:

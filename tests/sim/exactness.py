@@ -106,7 +106,7 @@ class Exactness:
         decision = target.core.state.peers[target.peer].decision
         if self._excuse or len(self._crashed) > 1 or decision is None:
             return
-        if decision.action is Action.FULL_TARGET:
+        if decision.action is Action.FULL_TARGET or decision.rule == "copy-resumes":
             self._excuse = "a full resync"
             return
         shift = target.core.maps.remaining.block_shift

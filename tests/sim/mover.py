@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 #: The moments of a swap, in their order.
 STAGES = ("copying", "frozen", "asked", "released", "created", "stored", "joined")
+#: The part of "copying" in which the newcomer has synced some blocks, and lacks others.
+HALF_COPIED = "half-copied"
 _LOOK_S = 0.4
 
 
@@ -291,7 +293,10 @@ class Mover:
             return "released" if self._world.other(staying).laws.record.released else "asked"
         if core.parts.moves._is_frozen:
             return "frozen"
-        return "copying" if guest is not None and guest.mirroring else ""
+        if guest is None or not guest.mirroring:
+            return ""
+        is_half = guest.progress.done_bytes and not guest.source.is_complete
+        return HALF_COPIED if is_half and HALF_COPIED in self.on_stage else "copying"
 
 
 _FORCED = (Origin.PEER_DEAD, Origin.DATA_LOST)

@@ -17,7 +17,7 @@ from repl.core.model.findings import RunState
 from repl.core.resync import source
 from tests.sim import actions
 from tests.sim.actions import ACTIONS, Values, action
-from tests.sim.mover import STAGES
+from tests.sim.mover import HALF_COPIED, STAGES
 from tests.sim.plan import NODE_NAMES, Plan, Step
 from tests.sim.snapshots import seeds as snapshots
 from tests.sim.violation import Rule, Violation
@@ -32,11 +32,14 @@ PAUSE_S_MAX = 0.5
 #: What can happen to any of the three nodes without an operator.
 _FAULTS = ("crash", "power", "fuse", "stop", "pause", "hang", "slow", "fill", "metadata-fails")
 _STRIKES = (*_FAULTS, "kill", "cut", "stall", "demote", "burst", "cancel-move")
+#: What interrupts a copy. After some of these, the other node becomes primary for a while.
+_BREAKS = ("crash", "power", "fuse", "stop", "cut", "stall", "pause", "hang", "demote")
 
 
 def with_moves(plan: Plan) -> Plan:
     """Return the plan with moves among its steps, and with faults aimed at their swaps."""
     choice = random.Random(f"moves {plan.seed}")
+    breaks = random.Random(f"broken copies {plan.seed}")
 
     def step(name: str, wait_s: float) -> Step:
         return Step(name, choice.choice(NODE_NAMES), wait_s, ACTIONS[name].draw(choice))
@@ -50,6 +53,8 @@ def with_moves(plan: Plan) -> Plan:
             group.append(step(kind, choice.choice((0.05, 0.5, 2.0, 4.0))))
             extras = ("spare", "spare", "cancel-move", "promote-spare")
             group += [step(name, choice.random()) for name in extras if choice.random() < 0.25]
+            if breaks.random() < 0.5:
+                group.insert(0, Step("amid-copy", NODE_NAMES[0], 0.0, _draw_break(breaks)))
             place = choice.randint(0, len(kept)) if number else 0
             kept[place:place] = group
         rounds.append(tuple(kept))
@@ -130,6 +135,17 @@ def at_swap(scenario: Scenario, _node: Node, values: Values) -> None:
             ACTIONS[cast(str, name)].do(scenario, node, tuple(parameters))
 
     world.mover.on_stage[cast(str, stage)] = strike
+
+
+def _draw_break(choice: random.Random) -> Values:
+    victim = choice.choice(("staying", "newcomer"))
+    return (victim, *_draw_fault(choice, _BREAKS))
+
+
+@action("amid-copy", _draw_break, own_seeds=True)
+def amid_copy(scenario: Scenario, node: Node, values: Values) -> None:
+    """A fault strikes when the newcomer of the next move has synced a part of its copy."""
+    at_swap(scenario, node, (HALF_COPIED, *values))
 
 
 # Calm.

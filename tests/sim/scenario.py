@@ -29,6 +29,7 @@ from tests.sim.node import Node
 from tests.sim.operators import Operators
 from tests.sim.overlaps import Overlaps, Pair
 from tests.sim.plan import Plan, Step
+from tests.sim.resuming import Resuming
 from tests.sim.snapshots import restores
 from tests.sim.snapshots import seeds as snapshots
 from tests.sim.verifying import seeds as verifying
@@ -218,6 +219,8 @@ class Scenario:
             client.start()
         self.run(0.5)
         self._cover.start()
+        if world.mover is not None:
+            Resuming(world, self._cover).start()
 
     def _make_image(self, node: Node) -> None:
         choice, size_bytes = self.world.dice.world, self.plan.geometry.size_bytes

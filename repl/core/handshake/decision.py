@@ -181,19 +181,28 @@ def _freshness(mine: Hello, theirs: Hello) -> Decision | None:
     holder = theirs if mine.fresh else mine
     if holder.inconsistent:
         return _refuse(reason("fresh-meets-inconsistent", volume=mine.volume, node=holder.node))
-    action = Action.FULL_TARGET if mine.fresh else Action.FULL_SOURCE
-    return Decision(action, reason("one-fresh", node=holder.node))
+    if mine.is_copy_resumable and theirs.is_copy_resumable and _share_token(mine, theirs):
+        return _copy(mine.fresh, False, reason("copy-resumes", node=holder.node))
+    return _copy(mine.fresh, True, reason("one-fresh", node=holder.node))
 
 
-def _contact(mine: Hello, theirs: Hello) -> Decision | None:
-    met_mine = mine.known_peer_id == theirs.node_id and bool(mine.tokens)
-    met_theirs = theirs.known_peer_id == mine.node_id and bool(theirs.tokens)
-    if not (met_mine or met_theirs):
-        return None
+def _has_met(one: Hello, other: Hello) -> bool:
+    return one.known_peer_id == other.node_id and bool(one.tokens)
+
+
+def _share_token(mine: Hello, theirs: Hello) -> bool:
+    """Whether both nodes remember the same last contact, so that neither is a restored image."""
+    if not (_has_met(mine, theirs) and _has_met(theirs, mine)):
+        return False
     # The node with the lower id creates the tokens and stores each before offering it. So it always
     # knows the other node's newest token, while the other node may be one token behind.
     maker, taker = sorted((mine, theirs), key=lambda side: side.node_id)
-    if met_mine and met_theirs and taker.tokens[0] in maker.tokens:
+    return taker.tokens[0] in maker.tokens
+
+
+def _contact(mine: Hello, theirs: Hello) -> Decision | None:
+    are_strangers = not (_has_met(mine, theirs) or _has_met(theirs, mine))
+    if are_strangers or _share_token(mine, theirs):
         return None
     return _refuse(reason("no-common-contact", advice=_comparison(mine, theirs)))
 

@@ -93,6 +93,8 @@ class Hello:
     saves: bool = False
     #: Whether the sender keeps the blank-space rule. Release 0.2 zeroes new space without a check.
     checks_blank: bool = False
+    #: As in the sender's record of the other node. None if its release resumes no copy.
+    is_copy_resumable: bool | None = None
 
     @property
     def fresh(self) -> bool:
@@ -144,6 +146,7 @@ def build(
         tokens=known.tokens,
         base_from=known.base_from,
         base_to=known.base_to,
+        is_copy_resumable=known.is_copy_resumable,
         discarded_id=discarded_id if record.fresh else 0,
         arbiter=arbiter,
         lease_ms=int(lease_s * 1000),
@@ -297,6 +300,8 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["crashed"] = hello.crashed
     if hello.checks_blank:
         body["checks_blank"] = True
+    if hello.is_copy_resumable is not None:
+        body["resumable"] = hello.is_copy_resumable
     return body
 
 
@@ -339,6 +344,7 @@ def from_json(body: dict[str, Any]) -> Hello:
         moves=fields.has("moves") and fields.flag("moves"),
         saves=fields.has("saves") and fields.flag("saves"),
         checks_blank=fields.has("checks_blank") and fields.flag("checks_blank"),
+        is_copy_resumable=fields.flag("resumable") if fields.has("resumable") else None,
         voided_holder=_holder_number(fields, "voided_holder"),
         may_create=not fields.has("may_create") or fields.flag("may_create"),
         wanted_volume_id=fields.number("wanted_volume_id") if fields.has("wanted_volume_id") else 0,

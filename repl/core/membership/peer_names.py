@@ -41,7 +41,7 @@ def with_newcomer(record: VolumeRecord, name: str, peer: str) -> VolumeRecord:
     """Return the record with an entry for a newcomer. It has no base, so its resync is full."""
     known = next((each for each in record.peers if each.name == name), None)
     if known is not None:
-        return record.with_peer(replace(known, base_from=0, base_to=0, heir_of=0))
+        return record.with_peer(replace(known.with_base(0), heir_of=0))
     return _fit(replace(record, peers=(*record.peers, PeerRecord(name))), (peer, name), PEERS_MAX)
 
 

@@ -51,6 +51,15 @@ class PeerRecord:
     heir_of: int = 0
     #: `Peer.is_exact` at the last clean close. It is false while the volume is open.
     is_exact: bool = False
+    #: One of the two replicas is blank and is being copied from the other, and this node has kept
+    #: its part of the resume rule since that began. See `repl/core/resync/resuming.py`.
+    is_copy_resumable: bool = False
+
+    def with_base(self, generation_id: int) -> PeerRecord:
+        """Start the dirty bitmap anew from a generation that the peer has stored, or 0 for none."""
+        return replace(
+            self, base_from=generation_id, base_to=generation_id, is_copy_resumable=False
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +188,7 @@ class VolumeRecord:
         """
         rebooted = not boot_id or (not self.fresh and self.boot_id != boot_id)
         peers = tuple(
-            known if known.name in configured_peers else replace(known, base_from=0, base_to=0)
+            known if known.name in configured_peers else known.with_base(0)
             for known in (replace(each, is_exact=False) for each in self.peers)
         )
         voids_hold = rebooted and not self.clean and self.hold.node
@@ -203,6 +212,11 @@ class VolumeRecord:
         """Replace the record of one peer."""
         peers = tuple(known if old.name == known.name else old for old in self.peers)
         return replace(self, peers=peers)
+
+    def forget_copies(self) -> VolumeRecord:
+        """Make each unfinished copy from or to this replica compare the whole volume again."""
+        peers = tuple(replace(known, is_copy_resumable=False) for known in self.peers)
+        return self if peers == self.peers else replace(self, peers=peers)
 
     def with_snapshots(self, area_id: int, serial: int, length: int) -> VolumeRecord:
         """Name the snapshot area, and record how far it has come."""
@@ -345,13 +359,17 @@ class VolumeRecord:
     def mark_failed(self) -> VolumeRecord:
         """Record a disk error, after which no block can be trusted."""
         return replace(
-            self, inconsistent=True, everything_suspect=True, is_primary=False, source_generation=0
+            self.forget_copies(),
+            inconsistent=True,
+            everything_suspect=True,
+            is_primary=False,
+            source_generation=0,
         )
 
     def invalidate(self) -> VolumeRecord:
         """Distrust every block, so that the next handshake starts a full comparison."""
         return replace(
-            self,
+            self.forget_copies(),
             inconsistent=True,
             everything_suspect=True,
             source_generation=0,

@@ -24,6 +24,7 @@ from repl.core.model.record import VolumeRecord
 from repl.core.model.states import Ending, Phase
 from repl.core.moves import newcomers
 from repl.core.replication.writes import ClientWrites
+from repl.core.resync import resuming
 from repl.core.snapshots.snapshots import Snapshots
 from repl.core.state.durability import Waiter
 from repl.core.state.feature import Feature, PollTime
@@ -107,7 +108,7 @@ class Moves(Feature):
         if move is None or not move.is_swapped_in(record):
             is_kept = record.moved_to in volume.peers
             volume.change_record(record.confirm_move() if is_kept else record.forget_move())
-            if volume.guest is not None:
+            if volume.guest is not None and not resuming.is_tracked(volume.guest):
                 volume.set_base(volume.guest.name, 0)
 
     def on_placed(self, before: Move | None) -> None:
@@ -406,8 +407,11 @@ class Moves(Feature):
         elif guest.phase is not Phase.SOURCE or guest.source is None:
             why = self._objection or _why_away(guest, link_why)
         else:
-            progress = guest.progress.forecast(guest.source.remaining_bytes, volume.now) | {
-                "rate_limit_bytes_per_s": volume.throttle.limit(guest.status.throttle)
+            remaining_bytes = guest.source.remaining_bytes
+            progress = guest.progress.forecast(remaining_bytes, volume.now) | {
+                # Earlier connections have copied a part, which this one's progress does not count.
+                "done_bytes": max(0, volume.size_bytes - remaining_bytes),
+                "rate_limit_bytes_per_s": volume.throttle.limit(guest.status.throttle),
             }
             cause = self._why_no_swap(guest) if _is_copied(guest) else None
             if cause is None or cause.name == "newcomer-lacks-snapshots":

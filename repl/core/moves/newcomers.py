@@ -27,7 +27,8 @@ def objection(guest: Peer, decision: Decision) -> Reason | None:
         return guest.reason("newcomer-other-arbiter")
     is_known = any(peer.node_id == theirs.node_id for peer in volume.peers.values())
     is_larger = theirs.size_bytes > volume.size_bytes and not theirs.fresh
-    if is_known or is_larger or decision.action is not Action.FULL_SOURCE:
+    is_resumed = theirs.fresh and decision.action is Action.RESYNC_SOURCE
+    if is_known or is_larger or not (decision.action is Action.FULL_SOURCE or is_resumed):
         return guest.reason("newcomer-not-blank")
     return None
 

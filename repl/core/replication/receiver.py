@@ -115,7 +115,7 @@ class Receiver:
         passes any unusual frame to `frame`, which processes it or reports what is wrong.
         """
         peer, volume = self._peer, self._volume
-        if self._held or self._inbox or not peer.receiving:
+        if self._held or self._inbox or not peer.receiving or volume.guest is not None:
             return first
         generation, size_bytes, name = self._generation(), volume.size_bytes, peer.name
         intents, pins, jobs, log = (
@@ -339,6 +339,9 @@ class Receiver:
                 self._volume.coverage.on_hole_zeroed(offset, length)
             self._queue(job)
             return
+        if self._volume.guest is not None:
+            # The copy to the newcomer resumes when this node is primary again.
+            self._volume.guest.mark_unsent(offset, length)
         if kind in _RESYNC:
             self.on_resynced(seq, offset, length)
         else:

@@ -396,9 +396,12 @@ class ClientWrites:
 
         A peer may have reported them already, so no log has them.
         """
-        for peer in self._volume.peers.values():
-            for write in self._applying.values():
+        guest = self._volume.guest
+        for write in self._applying.values():
+            for peer in self._volume.peers.values():
                 peer.mark_dirty(write.intent_offset, write.intent_bytes)
+            if guest is not None:
+                guest.mark_unsent(write.intent_offset, write.intent_bytes)
 
     def abandon(self) -> None:
         """Drop all requests without a reply, after a forced step-down or a disk failure."""

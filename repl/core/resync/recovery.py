@@ -65,6 +65,8 @@ def owed_by_target(source: Peer) -> list[Bitmap]:
     volume, record, theirs = source.volume, source.volume.record, source.their_hello
     assert theirs is not None
     dirty, suspect = volume.maps.dirty[source.name], volume.intents.suspect
+    if record.fresh:
+        return []  # the source marks what a blank replica lacks, and a crash here has added more
     follows_source = not record.fresh and record.generation.primary == source.node_id
     if is_exact(source):
         return [] if follows_source and theirs.is_exact else [dirty]

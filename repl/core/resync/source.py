@@ -29,7 +29,7 @@ from repl.core.model.differences import BLOCK_BYTES, Span
 from repl.core.model.outbox import MapName
 from repl.core.model.states import Phase
 from repl.core.replication.writes import ClientWrites, Reservation, send_zeroes
-from repl.core.resync import listed, recovery
+from repl.core.resync import listed, recovery, resuming
 from repl.core.resync.pace import Pace
 from repl.core.resync.recovery import Form
 from repl.core.state import events, invariants
@@ -126,7 +126,8 @@ class Source:
         #: bitmap until the target is durable up to `_kept_seq`.
         self._kept = Bitmap(blank.size_bytes, blank.block_shift, blank.page_bytes)
         self._kept_seq = 0
-        #: For a newcomer: its unapplied writes as (seq, bytes), and those that were not sent.
+        #: For a newcomer: its unapplied writes as (seq, bytes), and the changes that it was not
+        #: sent in this pass.
         self._lag: deque[tuple[int, int]] = deque()
         self._lag_bytes = 0
         self._skipped = Bitmap(blank.size_bytes, blank.block_shift, blank.page_bytes)
@@ -187,6 +188,8 @@ class Source:
                 self._dirty.merge(blocks)  # so that the target shows what is left
         if self.action is Action.RESYNC_SOURCE:
             invariants.map_covers(volume.record, peer.name, their_hello)
+            if their_hello.fresh:
+                resuming.revisit_listed(peer)
         if self.action is Action.RESYNC_SOURCE or (self._is_recovery and peer.keeps_log):
             for page_no in self._dirty.set_pages():
                 peer.send(Type.MAP, offset=page_no, source=self._dirty.page(page_no))
@@ -218,6 +221,8 @@ class Source:
         if self._form is Form.AS_RESYNC:
             # The target has stored that it is inconsistent, so this is the best replica left.
             volume.change_record(volume.record.finish_crash_recovery())
+        if self.action is Action.FULL_SOURCE:
+            resuming.begin(peer)
         peer.trust_newest_only()
         volume.commits.when_stored(volume.record, peer.on_this_connection(self._begin))
 
@@ -345,13 +350,18 @@ class Source:
     def takes_write(self, offset: int, length: int, payload_bytes: int) -> bool:
         """Return whether a newcomer is sent this write. Otherwise the next pass copies it."""
         if self._lag_bytes >= LAG_BYTES_MAX:
-            # A dirty bit would be cleared by a chunk that was sent before this write.
-            self._skipped.mark(offset, length)
-            self.write_launched(offset, length)
+            self.skip(offset, length)
             return False
         self._lag.append((self._peer.sent_seq + 1, payload_bytes + FRAME_COST_BYTES))
         self._lag_bytes += payload_bytes + FRAME_COST_BYTES
         return True
+
+    def skip(self, offset: int, length: int) -> None:
+        """Leave a change that the target is not sent to the next pass."""
+        # The dirty bit alone would be cleared by a chunk that was sent before this change.
+        self._skipped.mark(offset, length)
+        self._dirty.mark(offset, length)
+        self.write_launched(offset, length)
 
     def chunk_read(self, number: int, hole_end: int, digests: bytes | None) -> None:
         """Send a chunk that the data path has read, or retry it if it is stale.
@@ -500,6 +510,9 @@ class Source:
 
     def ended(self) -> None:
         """Release all reservations, because the connection has ended."""
+        if self._peer.is_guest:
+            for offset in self._lost:
+                self._dirty.mark(offset, min(BLOCK_BYTES, self._dirty.size_bytes - offset))
         self.pace.on_connection_ended()
         reserved, self._reserved = self._reserved, []
         for reservation in reserved:
@@ -602,17 +615,30 @@ class Source:
     def _done(self, offset: int, length: int) -> None:
         before_bytes = self._dirty.set_bytes
         self._dirty.clear(offset, length)
-        self._peer.progress.done(before_bytes - self._dirty.set_bytes, self._volume.now)
+        if self._peer.is_guest:
+            self._keep_unsent(offset, length)
+        done_bytes = max(0, before_bytes - self._dirty.set_bytes)
+        self._peer.progress.done(done_bytes, self._volume.now)
+
+    def _keep_unsent(self, offset: int, length: int) -> None:
+        """Keep the blocks dirty whose change may be newer than what a newcomer has got."""
+        for span in self._volume.rewritten:
+            self._dirty.mark(*span)
+        if self._skipped.count:
+            for piece_bytes, is_skipped in self._skipped.extents(offset, length):
+                if is_skipped:
+                    self._dirty.mark(offset, piece_bytes)
+                offset += piece_bytes
 
     @property
     def remaining_bytes(self) -> int:
         """What is left to copy or compare."""
-        return self._dirty.set_bytes + self._skipped.set_bytes
+        return self._dirty.set_bytes
 
     @property
     def is_complete(self) -> bool:
         """Whether the target is equal once it has applied what was sent."""
-        return self._finishing and not (self._dirty.count or self._skipped.count)
+        return self._finishing and not self._dirty.count
 
     # Wait states that `why_stalled` cannot see from the `Peer`.
 
@@ -657,9 +683,7 @@ class Source:
             return
         if peer.durable_seq < self._target_durable:
             return
-        if self._skipped.count:
-            self._dirty.merge(self._skipped)
-            self._skipped.clear_all()
+        self._skipped.clear_all()
         if self._dirty.count:
             # Blocks were marked dirty or skipped in the meantime. Compare them in another pass.
             self._finishing = False

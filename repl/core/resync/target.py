@@ -16,7 +16,7 @@ from repl.core.model.lineage import Lineage, Relation
 from repl.core.model.outbox import MapName
 from repl.core.model.states import Phase
 from repl.core.replication.receiver import Receiver
-from repl.core.resync import listed, recovery
+from repl.core.resync import listed, recovery, resuming
 from repl.core.state import events
 from repl.core.state.volume_state import Peer
 from repl.core.wire import Fields, Frame, PeerError, Type
@@ -57,8 +57,12 @@ class Target:
         remaining = volume.maps.remaining
         for owed in recovery.owed_by_target(peer):
             remaining.merge(owed)
+        is_resumed = volume.record.fresh and bool(source_generation) and not self._whole
         if self._whole:
             remaining.mark_all()
+            resuming.begin(peer)
+        elif is_resumed and not resuming.is_tracked(peer):
+            raise PeerError("START: this replica is blank, and has no copy to resume")
         else:
             listed.keep_if_overwritten(volume, fields)
         self._receiver.hold()
@@ -70,7 +74,17 @@ class Target:
             # applied. At first contact START names no generation: both replicas are new and equal.
             volume.hooks.on_becoming_target()
             volume.change_record(volume.record.become_target(source_generation))
-        volume.commits.request(self._ready, with_maps=True)
+        if is_resumed:
+            # The source does not send again the client writes that this node has acknowledged.
+            volume.syncs.request(self._on_earlier_frames_durable)
+        else:
+            volume.commits.request(self._ready, with_maps=True)
+
+    def _on_earlier_frames_durable(self) -> None:
+        if self._receiver.is_alive:
+            # Otherwise a crash would compare the intents of all earlier connections again.
+            self._volume.intents.clear_suspects()
+            self._volume.commits.request(self._ready, with_maps=True)
 
     def _ready(self) -> None:
         if not self._receiver.is_alive:

@@ -31,7 +31,11 @@ def record_may_follow(stored: VolumeRecord, next_record: VolumeRecord) -> None:
 
 def map_covers(record: VolumeRecord, peer: str, theirs: Hello) -> None:
     """Assert that the peer's dirty bitmap covers all that it lacks (the bitmap-base rule)."""
-    shown, known = theirs.lineage[0].id, record.peer(peer)
+    known = record.peer(peer)
+    if theirs.fresh:
+        assert known.is_copy_resumable, f"resume rule: changes were not marked for {peer}"
+        return
+    shown = theirs.lineage[0].id
     covered = known.node_id == theirs.node_id and within(
         record.lineage, shown, known.base_from, known.base_to
     )

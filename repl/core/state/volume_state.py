@@ -161,6 +161,7 @@ class ResyncObserver(Protocol):
     def write_launched(self, offset: int, length: int) -> None: ...
     def acked(self, applied: int, durable: int) -> None: ...
     def keep_marked(self) -> None: ...
+    def skip(self, offset: int, length: int) -> None: ...
     def takes_write(self, offset: int, length: int, payload_bytes: int) -> bool: ...
     @property
     def is_complete(self) -> bool: ...
@@ -271,6 +272,11 @@ class VolumeState:
         #: The differences that a verify has listed. No write or resync overwrites them unasked.
         self.listed: Differences = ()
 
+        # Owner: verify/replica.py
+        #: The ranges (offset, length) that a heal or a repair is about to write, or has written and
+        #: not synced. No write intent covers them.
+        self.rewritten: list[tuple[int, int]] = []
+
         # Owner: membership/placement.py
         self.placement = placement
 
@@ -322,16 +328,16 @@ class VolumeState:
         0 invalidates the base. By the bitmap-base rule, the bitmap is valid only for a peer whose
         generation lies between `base_from` and `base_to`.
         """
-        known = self.record.peer(peer)
-        self.update_peer(replace(known, base_from=generation_id, base_to=generation_id))
+        self.update_peer(self.record.peer(peer).with_base(generation_id))
 
     def offer(self, peer: str) -> None:
         """Extend the base of the peer's dirty bitmap to the current generation.
 
-        The bitmap-base rule requires this once the peer may have received that generation.
+        The bitmap-base rule requires this once the peer may have received that generation. A blank
+        peer counts as a member from then on, so the resume rule no longer describes its bitmap.
         """
         known = self.record.peer(peer)
-        self.update_peer(replace(known, base_to=self.record.generation.id))
+        self.update_peer(replace(known, base_to=self.record.generation.id, is_copy_resumable=False))
 
     def limit_width(self) -> None:
         """Allow wide write intents only while a peer could recover this node's crash exactly.
@@ -594,6 +600,10 @@ class Peer:
         self.source: ResyncObserver | None = None
         self.status = ReportedStatus()
 
+        # Owner: membership/token_renewal.py
+        #: The renewed contact token that the peer has not confirmed yet, or 0.
+        self.offered_token = 0
+
         # Owner: membership/handover.py
         #: The peer has sent LEAVE on this connection.
         self.is_leaving = False
@@ -670,6 +680,12 @@ class Peer:
         self.volume.maps.dirty[self.name].mark(offset, length)
         if self.missed.blocks is not None:
             self.missed.blocks.mark(offset, length)
+
+    def mark_unsent(self, offset: int, length: int) -> None:
+        """Record a change that the peer is not sent, although a resync to it may be running."""
+        self.mark_dirty(offset, length)
+        if self.source is not None:
+            self.source.skip(offset, length)
 
     @property
     def mirroring(self) -> bool:
@@ -760,7 +776,7 @@ class Peer:
                 self.needed_since_s = since_s
 
     def trust_newest_only(self) -> None:
-        """Forget the older contact token. Both nodes must have stored the newest one.
+        """Forget the older contact token. Both nodes must have stored that of the handshake.
 
         From then on, a disk image taken during an earlier contact is detected. This must happen
         before a resync clears its first bitmap bit, because a restored image would lack that block
@@ -768,7 +784,7 @@ class Peer:
         """
         volume = self.volume
         known = volume.record.peer(self.name)
-        if len(known.tokens) > 1:
+        if len(known.tokens) > 1 and not self.offered_token:
             volume.update_peer(replace(known, tokens=known.tokens[:1]))
 
     # The stream to the peer.

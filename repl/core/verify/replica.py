@@ -33,9 +33,8 @@ class LocalReplica:
         self.state = state
         self.digests = Digests(volume, self._number)
         self._jobs: dict[int, Then] = {}
-        #: The spans that are about to be written, or written and not yet durable.
-        self._changing: list[Span] = []
-        #: Those of them that an operator's repair changes. A heal leaves the digests true.
+        #: Those of `VolumeState.rewritten` that an operator's repair changes. A heal leaves the
+        #: digests true.
         self.repairing: list[Span] = []
         #: Whether the next repair of a block is the first of its run.
         self.keeps_version = False
@@ -70,11 +69,25 @@ class LocalReplica:
         elif step is VerifyStep.ADOPT and self.digests.is_target:
             self._save(request.spans, partial(self._leave_out, request, is_valid, then))
         else:
-            if step is VerifyStep.ADOPT:
-                self._copy_to_guest_again(
-                    [each for each in request.spans if self._is_damaged(each)]
-                )
+            self._change_digests(request, is_valid, then)
+
+    def _change_digests(
+        self, request: VerifyRequest, is_valid: Callable[[], bool], then: Then
+    ) -> None:
+        """Carry out a request about digests. A newcomer has zeroes where it adopts damage."""
+        volume = self._volume
+        is_adoption = request.step is VerifyStep.ADOPT
+        adopted = [each for each in request.spans if is_adoption and self._is_damaged(each)]
+        if volume.guest is None or not adopted:
             self.digests.carry_out(request, is_valid, then)
+            return
+
+        def answer_once_marked(result: VerifyResult) -> None:
+            volume.commits.request(lambda: then(result), with_maps=True)
+
+        self._mark_for_guest(adopted)
+        self._reconnect_guest(adopted)
+        self.digests.carry_out(request, is_valid, answer_once_marked)
 
     def _leave_out(self, request: VerifyRequest, is_valid: Callable[[], bool], then: Then) -> None:
         if not is_valid():
@@ -102,8 +115,17 @@ class LocalReplica:
     def _is_damaged(self, span: Span) -> bool:
         return bool(overlapping(self.state.damaged, span[0], sum(span)))
 
-    def _copy_to_guest_again(self, spans: list[Span]) -> None:
-        """No repair reaches a newcomer. Its next connection compares all that it has."""
+    def _mark_for_guest(self, spans: list[Span]) -> None:
+        """Have these blocks copied to a newcomer again, which no repair reaches."""
+        if self._volume.guest is not None:
+            for offset, length in spans:
+                self._volume.guest.mark_dirty(offset, length)
+
+    def _reconnect_guest(self, spans: list[Span]) -> None:
+        """End the connection of a newcomer that may have the former content of these blocks.
+
+        Its snapshots share that content. It compares them on each new connection.
+        """
         guest = self._volume.guest
         source = None if guest is None else guest.source
         if guest is not None and source is not None and any(map(source.may_have_sent, spans)):
@@ -112,7 +134,7 @@ class LocalReplica:
     def exempt(self) -> None:
         """Keep the backing's samples out of the listed ranges, and those that a repair changes."""
         listed = [(start, end - start) for start, end, _ in self._volume.listed]
-        self._volume.outbox.add_verify_job(jobs.Exempt([*listed, *self._changing]))
+        self._volume.outbox.add_verify_job(jobs.Exempt([*listed, *self._volume.rewritten]))
 
     def _mark_for_backups(self, spans: Iterable[Span]) -> None:
         """Count the blocks that this replica supplies as changed here too.
@@ -151,7 +173,7 @@ class LocalReplica:
 
         def on_written(result: VerifyResult) -> None:
             # A newcomer has the right content of a bad sector, unless that was lost.
-            self._copy_to_guest_again([e for e in spans if not is_mend or self._is_damaged(e)])
+            self._reconnect_guest([e for e in spans if not is_mend or self._is_damaged(e)])
             volume.syncs.request(lambda: on_durable(result))
 
         def on_durable(result: VerifyResult) -> None:
@@ -161,15 +183,16 @@ class LocalReplica:
 
         def end(result: VerifyResult) -> None:
             for span in spans:
-                self._changing.remove(span)
+                self._volume.rewritten.remove(span)
             for span in repaired:
                 self.repairing.remove(span)
             self.exempt()
             then(result)
 
         repaired = spans if request.step is VerifyStep.REPAIR else []
-        self._changing += spans
+        self._volume.rewritten += spans
         self.repairing += repaired
+        self._mark_for_guest(spans)
         self.exempt()
         for offset, length in spans:
             volume.gate.mark_only(offset, length)
@@ -178,4 +201,5 @@ class LocalReplica:
                 volume.commits.pins.admits(offset, length, None)
             elif volume.coverage.is_on:
                 volume.coverage.on_repair(offset, length)
-        volume.commits.request(write, with_maps=volume.gate.is_on or volume.coverage.is_on)
+        has_marks = volume.gate.is_on or volume.coverage.is_on or volume.guest is not None
+        volume.commits.request(write, with_maps=has_marks)

@@ -35,6 +35,7 @@ TEMPLATES = {
     "files, on {node}: "
     f"{_HALF_COPIED}",
     "one-fresh": "One replica is new; {node} has the data.",
+    "copy-resumes": "One replica is new, and its copy from {node} continues where it stopped.",
     "no-common-contact": "The two nodes do not remember the same last contact: one of them was "
     "restored from a backup, a snapshot or a clone. → {advice:next}",
     "both-inconsistent": "Both replicas are inconsistent. → bring a consistent replica back; if "

@@ -719,8 +719,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "forget-the-old-token-before-the-peer-has-the-new",
         "TokenRenewal.tick",
-        "tokens=(self._offered, *known.tokens)",
-        "tokens=(self._offered,)",
+        "tokens=(peer.offered_token, *known.tokens)",
+        "tokens=(peer.offered_token,)",
         Rule.CONVERGENCE,
     ),
     # Claims.
@@ -1711,7 +1711,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "forget-what-a-newcomer-was-not-sent",
         "Source.takes_write",
-        "self._skipped.mark(offset, length)",
+        "self.skip(offset, length)",
         "pass",
         *_DATA,
         Rule.SNAPSHOT,
@@ -1787,11 +1787,44 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     _mutant(
         "repair-behind-a-newcomer",
-        "LocalReplica._copy_to_guest_again",
-        "guest is not None and source is not None and",
-        "False and",
+        "LocalReplica._mark_for_guest",
+        "self._volume.guest is not None",
+        "False",
         Rule.SPREAD,
         features="digests,moves",
+    ),
+    # Resuming a copy.
+    _mutant(
+        "resume-without-the-writes-of-another-primary",
+        "Receiver._numbered",
+        "self._volume.guest is not None",
+        "False",
+        *_DATA,
+        features="moves",
+    ),
+    _mutant(
+        "clear-intents-before-the-newcomers-bitmap-is-stored",
+        "before_intents_are_cleared",
+        "with_maps=True",
+        "with_maps=False",
+        *_DATA,
+        features="moves",
+    ),
+    _mutant(
+        "clear-the-intent-of-a-write-on-its-way-to-the-newcomer",
+        "before_intents_are_cleared",
+        "seq <= guest.acked_seq",
+        "True",
+        *_DATA,
+        features="moves",
+    ),
+    _mutant(
+        "resume-without-the-writes-that-the-newcomer-has-lost",
+        "on_opened",
+        "has_crashed and volume.record.fresh",
+        "False",
+        *_DATA,
+        features="moves",
     ),
     # The metadata file.
     _mutant(

@@ -31,7 +31,7 @@ from repl.core.model.record import (
 from repl.disk.replica.metadata.record_json import FormatError, from_json, to_json
 from repl.disk.replica.stamp import Stamp
 
-FORMAT_VERSION = 10
+FORMAT_VERSION = 11
 #: Older versions are read too; see `_migrate`.
 FORMAT_VERSION_MIN = 1
 #: The size of a sampled piece. It divides every extent size, so one write intent covers a piece.
@@ -300,6 +300,8 @@ def _migrate(fields: Any, version: int) -> None:
     if version < 10 and isinstance(samples := fields.get("samples"), dict):
         for key in ("pieces", "pins"):
             _add_to_each(samples.get(key), {"digests": "", "since": 0, "after": 0})
+    if version < 11 and isinstance(record := fields.get("facts"), dict):
+        _add_to_each(record.get("peers"), {"is_copy_resumable": False})
 
 
 def _add_to_each(objects: Any, keys: dict[str, Any]) -> None:
