@@ -1,4 +1,4 @@
-"""A secondary that could not make a block device says so before a failover depends on it."""
+"""A secondary that lacks a driver or an interpreter says so before a failover depends on it."""
 
 import os
 
@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.attached import attaching_pair, mount_point
 from tests.support.daemon import MIB, wait_for
-from tests.support.services import blockers, configure
+from tests.support.services import SCRIPT, Scripted, blockers, configure
 
 pytestmark = pytest.mark.slow
 
@@ -31,3 +31,15 @@ def test_a_secondary_without_any_driver_blocks_the_failover_of_its_services(kind
         wait_for(lambda: ("beta", "SERVICE_UNAVAILABLE") in blockers(alpha))
         assert ("alpha", "SERVICE_UNAVAILABLE") not in blockers(alpha)
         assert alpha.volume()["health"]["level"] != "ok"
+
+
+def test_a_secondary_without_a_scripts_interpreter_blocks_the_failover_and_a_switch(small_pair):
+    alpha, beta = small_pair.nodes
+    scripts = {node.name: Scripted(node.folder) for node in small_pair.nodes}
+    for node in small_pair.nodes:
+        configure(node, scripts[node.name].entry("a"))
+    scripts["beta"].program.write_text(SCRIPT.replace("/bin/sh", "/bin/repl-test-missing"))
+    small_pair.start_in_sync(primary=alpha)
+    wait_for(lambda: ("beta", "SERVICE_UNAVAILABLE") in blockers(alpha))
+    assert "SERVICE_UNAVAILABLE" in beta.ctl("--json", "switch", "r0").stdout
+    assert "stop a" not in scripts["alpha"].calls()

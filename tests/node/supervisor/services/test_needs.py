@@ -97,6 +97,7 @@ async def test_unit_that_lacks_something_is_an_obstacle(stage, line, named):
         [command("ExecStartEx", f"/usr/bin/{MISSING}"), "RootDirectory=/jail"],
         [command("ExecStartEx", f"@/{MISSING}"), command("ExecStartPreEx", "/bin/sh")],
         [command("ExecStartEx", f"@/{MISSING}"), "Wants=build.service"],
+        [command("ExecStartEx", f"@/{MISSING}"), r'Requires="opt-my\\x2dapp.mount"'],
         [f"WorkingDirectory=!@/{MISSING}"],
         [f"WorkingDirectory=@/{MISSING}", f"StateDirectory={MISSING}"],
         [f"WorkingDirectory=/run/{MISSING}"],

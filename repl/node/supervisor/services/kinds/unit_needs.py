@@ -73,7 +73,8 @@ class UnitNeeds:
         return next(filter(None, self._lacks(prelude)), None)
 
     def _lacks(self, prelude: Prelude) -> Iterator[Lack | None]:
-        pulled_in = self._words("Wants", *_REQUIREMENTS)
+        # systemctl quotes a name that has a backslash.
+        pulled_in = [each.strip('"') for each in self._words("Wants", *_REQUIREMENTS)]
         if any(each.endswith((".service", ".mount")) and each != "-.mount" for each in pulled_in):
             prelude = replace(prelude, runs_units=True)
         preparations = self._commands("ExecStartPreEx")
