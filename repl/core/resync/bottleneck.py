@@ -38,8 +38,17 @@ class BottleneckWatch:
         self._since_s = now_s
         if self._period_s >= PERIOD_S:
             self._report(self._main_bottleneck().value, priority.value)
-            self._seconds = dict.fromkeys(Bottleneck, 0.0)
-            self._period_s = 0.0
+            self._begin_period()
+
+    def on_paused(self) -> None:
+        """Forget the bottleneck, because it may be another after the pause."""
+        self._present = None
+        self._begin_period()
+        self._report("", self.priority)
+
+    def _begin_period(self) -> None:
+        self._seconds = dict.fromkeys(Bottleneck, 0.0)
+        self._period_s = 0.0
 
     def _main_bottleneck(self) -> Bottleneck:
         deliberate = max(_DELIBERATE, key=self._seconds.__getitem__)

@@ -145,9 +145,8 @@ class Pace:
         may_lead = not self._is_throttled
         must_wait = self._precedence.must_wait(now_s, self.priority, left_bytes, may_lead=may_lead)
         if self._waits_for_other and not must_wait:
-            self._peer.progress.begin(
-                now_s
-            )  # the wait must not spoil the estimate of the time left
+            # The wait must not spoil the estimate of the time left.
+            self._peer.progress.begin(now_s)
         self._waits_for_other = must_wait and self._begun_bytes > UNPACED_BYTES
 
     def window_beside_writes(self, window_bytes: int) -> int:
@@ -196,6 +195,10 @@ class Pace:
         mostly_reads: most of the chunks in flight wait for this node's disk.
         """
         priority = self.priority
+        if self._volume.throttle.own.paused or self._peer.status.throttle.paused:
+            self.watch.on_paused()
+            self.backlog.update(None)
+            return
         self.watch.observe(self._present_bottleneck(mostly_reads), priority)
         self.backlog.update(self._backlog_limit(priority))
 
@@ -203,9 +206,7 @@ class Pace:
         if not self.has_share or self._waits_for_other:
             return None
         if self._is_throttled:
-            # A paused resync must not slow the clients. A limited one still needs its rate.
-            is_paused = self._volume.throttle.own.paused or self._peer.status.throttle.paused
-            return None if is_paused else LONG_BACKLOG_BYTES
+            return LONG_BACKLOG_BYTES  # it needs no more to reach its rate limit
         is_own_turn = self._step is _Step.QUEUED or self._step is _Step.READING
         if priority is ResyncPriority.REDUNDANCY or is_own_turn:
             return SHORT_BACKLOG_BYTES

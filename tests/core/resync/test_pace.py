@@ -183,9 +183,8 @@ def test_a_resync_that_waits_for_another_is_not_reported_as_stalled():
         (lambda timed: setattr(timed, "depth", SATURATING), "clients"),
         (lambda timed: timed.set(rate_bytes_per_s=20 * BLOCK), "rate-limit"),
         (lambda timed: setattr(timed.alpha, "hold_copies", True), "source-disk"),
-        (lambda timed: timed.set(paused=True), ""),
     ],
-    ids=["target", "clients", "limit", "source", "paused"],
+    ids=["target", "clients", "limit", "source"],
 )
 def test_both_nodes_name_what_limits_the_resync(prepare, limited_by):
     timed = TimedPair(BALANCED)
@@ -194,3 +193,12 @@ def test_both_nodes_name_what_limits_the_resync(prepare, limited_by):
     for node in timed.pair.nodes:
         status = timed.resync_status(node)
         assert (status["limited_by"], status["priority"]) == (limited_by, "balanced")
+
+
+def test_a_pause_does_not_pass_for_the_rate_limit_afterwards():
+    timed = TimedPair(BALANCED)
+    timed.set(paused=True)
+    timed.run(2.2)
+    timed.set(paused=False)
+    timed.run(0.1)
+    assert [timed.resync_status(node)["limited_by"] for node in timed.pair.nodes] == ["", ""]
