@@ -22,6 +22,7 @@ from tests.support.ledger import Ledger
 from tests.support.ledger_client import RestingClient
 from tests.support.listing import ctl, judge_cluster, kept_by, listed, wait_all_up, wait_healthy
 from tests.support.nodes import ClusterNode, Nodes
+from tests.torture import priorities
 from tests.torture.pod import POD, running_pod
 
 VOLUMES = ("a", "b")
@@ -58,6 +59,7 @@ class Round:
             ("node", "drain", node),
             ("node", "drain", node, "--replicas"),
             ("set", name, f"snapshots.daily={dice.randint(1, 9)}"),
+            ("set", name, f"resync_priority={dice.choice(priorities.PRIORITIES)}"),
             ("create", SPARE, "4MiB"),
             ("create", SPARE, "4MiB", "--allow-degraded"),
             ("delete", SPARE, "--confirm", SPARE),
@@ -196,6 +198,7 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
     done, played = Counter[str](), 0
     with (
         contextlib.nullcontext() if os.geteuid() else own_mounts(),
+        priorities.short_resyncs_paced(),
         Nodes.make(4, cluster=("replace_after = 2",), lease_s=2) as nodes,
     ):
         nodes.start()

@@ -50,7 +50,9 @@ class Hardware:
         if node.name == "alpha":
             # So the faults of either disk reach the snapshots of one node.
             option = f'snapshot_dir = "{node.disk_folder}"'
-            node.volumes = tuple(replace(each, options=(option,)) for each in node.volumes)
+            node.volumes = tuple(
+                replace(each, options=(*each.options, option)) for each in node.volumes
+            )
         path = f"{ip.parent}:{os.environ['PATH']}"
         node.popen = partial(subprocess.Popen, env=os.environ | {"PATH": path})
         configure(node, f"ip:10.0.0.9/24 dev {INTERFACE}")

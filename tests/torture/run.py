@@ -10,6 +10,7 @@ import contextlib
 import heapq
 import itertools
 import math
+import random
 import re
 import secrets
 import shutil
@@ -22,7 +23,7 @@ from pathlib import Path
 
 from tests.support.daemon import ROOT, Node, wait_for
 from tests.support.ledger_client import LedgerClient
-from tests.torture import cluster
+from tests.torture import cluster, priorities
 from tests.torture.demand import demand_service
 from tests.torture.faults import FAULTS, nothing_to_mend
 from tests.torture.plan import (
@@ -91,6 +92,9 @@ def play_round(scene: Scene, plan: RoundPlan, tally: Tally) -> None:
     Raises an AssertionError with what is wrong.
     """
     snapshots, preferred = scene.snapshots, scene.pair.nodes[plan.preferred]
+    dice = random.Random(f"priorities {plan.strikes}")
+    for node in scene.pair.nodes:
+        priorities.draw(node, dice)
     clients = _start_writing(scene, plan)
     wait_for(lambda: snapshots.create(scene.primary), what="a pair that is well takes a snapshot")
     rot = Rot(scene, plan) if plan.rotten else None
