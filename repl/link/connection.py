@@ -24,7 +24,6 @@ from repl.core import wire
 from repl.core.model.states import Ending
 from repl.core.wire import HEADER_BYTES, PAYLOAD_BYTES_MAX, Frame, PeerError
 from repl.link.framed_socket import FramedSocket
-from repl.link.send_window import SendWindow
 from repl.system.tls.stream import TlsSocket
 
 RECEIVE_BUFFER_BYTES = 2 << 20
@@ -57,18 +56,8 @@ class PeerConnection(FramedSocket):
         #: The size of the last large payload. It is 0 once a receive has brought small ones only.
         self._large_bytes = 0
         self._kept = False
-        self._send_window = SendWindow()
         #: The data path sets this if the core has ended the connection.
         self.ending = Ending.CLOSED
-
-    @property
-    def congested(self) -> bool:
-        """Whether the queue exceeds what the link carries in about two seconds (`SendWindow`)."""
-        return self._queued_bytes - self.sent_bytes > self._send_window.unsent_bytes_max
-
-    def tick(self, now_s: float) -> None:
-        """Update the estimate of the link's throughput. Call it several times a second."""
-        self._send_window.look(now_s, self.sent_bytes, self.unsent_bytes)
 
     def keep_received(self) -> None:
         """Keep the receive buffer intact after this turn: the caller still uses slices of it."""

@@ -3,12 +3,16 @@
 It sends frames without copying their payloads: a payload stays in its owner's buffer until the
 kernel has accepted it. A turn costs one send, however many frames it carries. A subclass decodes
 the received bytes, and decides when their memory may be used again.
+
+The kernel gets no more than the `SendWindow` allows. Otherwise TCP would fill the queue at the
+link's bottleneck, in which the pings of all volumes and etcd's heartbeats wait too.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import socket
 import ssl
 from abc import ABC, abstractmethod
@@ -17,6 +21,8 @@ from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from nbdserver.linux import calls
+from repl.link import tcp_state
+from repl.link.send_window import WINDOW_BYTES_MAX, SendWindow
 from repl.system.tls.stream import TlsSocket
 
 SOCKET_BUFFER_BYTES = 4 << 20
@@ -25,6 +31,14 @@ SO_SNDBUFFORCE = 32
 SO_RCVBUFFORCE = 33
 #: Buffers per sendmsg (Linux IOV_MAX).
 BUFFERS_PER_SEND: Final = 1024
+#: So few bytes are sent even into a full window: a ping, an ACK, or the last frame before a close.
+SMALL_BYTES_MAX: Final = 1024
+#: The kernel does not announce that data was acknowledged, so a full window is polled. The interval
+#: starts at `POLL_S_MIN` and doubles, up to the horizon divided by `POLLS_PER_HORIZON`.
+POLL_S_MIN: Final = 0.001
+POLLS_PER_HORIZON: Final = 8
+#: How often a busy connection asks the kernel for its round trip and its segment size.
+PATH_INTERVAL_S: Final = 0.1
 
 _send_pieces: Final = calls.send_pieces
 _receive_into: Final = calls.receive_into
@@ -77,6 +91,18 @@ class FramedSocket(ABC):
         self.error: OSError | None = None
         self.received_bytes = 0
         self.sent_bytes = 0
+        self.window = SendWindow()
+        #: Called after the timer has measured the window, which may have opened or shrunk.
+        self.on_window: Callable[[], None] = _nothing
+        #: None for a socket that does not use TCP. Its window is always open.
+        self._tcp = tcp_state.tcp_socket_of(sock)
+        #: As of the last `measure`: the bytes that have reached the peer, and that plus the window.
+        self.delivered_bytes = 0
+        self._limit_bytes = 0
+        self._path_due_s = 0.0
+        self._poll_s = POLL_S_MIN
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_due_s = math.inf
         tune(sock, peer_timeout_s)
 
     @abstractmethod
@@ -107,6 +133,64 @@ class FramedSocket(ABC):
         """The number of queued bytes that the kernel has not accepted yet."""
         return self._queued_bytes - self.sent_bytes
 
+    @property
+    def free_bytes(self) -> int:
+        """How much more the window takes, as of the last `measure`. It can be negative."""
+        return self._limit_bytes - self._queued_bytes
+
+    @property
+    def window_bytes(self) -> int:
+        """The size of the window, as of the last `measure`."""
+        return self._limit_bytes - self.delivered_bytes
+
+    def measure(self) -> None:
+        """Ask the kernel what has reached the peer, and update the window."""
+        tcp = self._tcp
+        if tcp is None or self.closed:
+            self.delivered_bytes = self.sent_bytes
+            self._limit_bytes = self.sent_bytes + WINDOW_BYTES_MAX
+            return
+        now_s = self._loop.time()
+        window = self.window
+        if now_s >= self._path_due_s:
+            self._path_due_s = now_s + PATH_INTERVAL_S
+            round_trip_s, segment_bytes = tcp_state.path_of(tcp)
+            window.set_path(round_trip_s, segment_bytes)
+        # With TLS the kernel counts slightly more than the plaintext, which errs on the safe side.
+        waiting_bytes = tcp_state.unacknowledged_bytes(tcp)
+        if self._tls is not None:
+            waiting_bytes += self._tls.backlog_bytes
+        if not waiting_bytes:
+            self._poll_s = POLL_S_MIN
+        self.delivered_bytes = self.sent_bytes - waiting_bytes
+        window.update(now_s, self.sent_bytes, self.delivered_bytes)
+        self._limit_bytes = self.delivered_bytes + window.size_bytes
+        if window.is_grown:
+            # An idle connection must not keep the window of a busy one.
+            self._measure_within(window.horizon_s / POLLS_PER_HORIZON)
+
+    def await_window(self) -> None:
+        """Have `on_window` called soon, because something waits for the window to open."""
+        if not self.closed:
+            self._measure_within(self._poll_s)
+
+    def _measure_within(self, delay_s: float) -> None:
+        due_s = self._loop.time() + delay_s
+        if due_s < self._timer_due_s:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer_due_s = due_s
+            self._timer = self._loop.call_at(due_s, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self._timer_due_s = math.inf
+        self._poll_s = min(2 * self._poll_s, self.window.horizon_s / POLLS_PER_HORIZON)
+        self.measure()
+        if self._outgoing and not self._writing:
+            self._send()
+        self.on_window()
+
     def set_timeout(self, peer_timeout_s: float) -> None:
         """Change how long the kernel waits for the peer to accept data."""
         if not self.closed:
@@ -115,8 +199,8 @@ class FramedSocket(ABC):
     def send(self, pieces: Sequence[Piece], owners: Sequence[Owner] = ()) -> None:
         """Send the pieces after any that are already queued. Call it once per turn.
 
-        Pieces that the kernel does not accept now are sent when the socket becomes writable, and
-        `owners` are retained until then. Does nothing on a closed connection.
+        Pieces that the window or the kernel does not accept now are sent later, and `owners` are
+        retained until then. Does nothing on a closed connection.
         """
         if self.closed:
             return
@@ -152,6 +236,8 @@ class FramedSocket(ABC):
         self._loop.remove_reader(self._fd)
         if self._writing:
             self._loop.remove_writer(self._fd)
+        if self._timer is not None:
+            self._timer.cancel()
         self._sock.close()
         self._outgoing.clear()
         self._queued_bytes = self.sent_bytes
@@ -195,11 +281,17 @@ class FramedSocket(ABC):
     def _send(self) -> None:
         outgoing = self._outgoing
         while outgoing:
+            pieces = outgoing if self._queued_bytes <= self._limit_bytes else self._allowed_pieces()
+            if not pieces:
+                self.await_window()
+                if self._tls is None or not self._tls.backlog:
+                    return
+                break
             try:
                 if self._is_bare:
-                    count = _send_pieces(self._fd, outgoing)
+                    count = _send_pieces(self._fd, pieces)
                 else:
-                    count = self._sock.sendmsg(outgoing[:BUFFERS_PER_SEND])
+                    count = self._sock.sendmsg(pieces[:BUFFERS_PER_SEND])
             except (BlockingIOError, InterruptedError):
                 break
             except OSError as error:
@@ -213,6 +305,18 @@ class FramedSocket(ABC):
         if (outgoing or backlog) and not self._writing:
             self._writing = True
             self._loop.add_writer(self._fd, self._writable)
+
+    def _allowed_pieces(self) -> list[Piece]:
+        """Return the start of the queue that the window takes now. It may be empty."""
+        if self.unsent_bytes <= SMALL_BYTES_MAX or self._tcp is None:
+            return self._outgoing
+        self.measure()
+        if self._queued_bytes <= self._limit_bytes:
+            return self._outgoing
+        allowed_bytes = self._limit_bytes - self.sent_bytes
+        if allowed_bytes <= SMALL_BYTES_MAX:
+            return []
+        return _first_bytes(self._outgoing, allowed_bytes)
 
     def _sent(self, count: int) -> None:
         self.sent_bytes += count
@@ -249,6 +353,22 @@ class FramedSocket(ABC):
         if not self.closed:
             self.close()
             self._report_lost(reason)
+
+
+def _nothing() -> None:
+    """Ignore a change of the window."""
+
+
+def _first_bytes(pieces: list[Piece], count: int) -> list[Piece]:
+    """Return the first `count` bytes of `pieces`, without copying them."""
+    first: list[Piece] = []
+    for piece in pieces:
+        if len(piece) >= count:
+            first.append(memoryview(piece)[:count])
+            break
+        first.append(piece)
+        count -= len(piece)
+    return first
 
 
 def _drop_sent(pieces: list[Piece], count: int) -> None:

@@ -1,44 +1,135 @@
-"""The limit on a peer's send queue: about what the link carries in two seconds.
+"""How many bytes a connection may have on their way: what it has just delivered, and a little more.
 
-With a fixed byte limit, the queue could take a minute to drain on a slow link. Everything that
-waits for the peer, such as the end of a resync, would be delayed by as much.
+A ping waits behind everything that was sent before it, in the process, in the socket and at the
+link's bottleneck. The bottleneck's queue also holds the data of other volumes, whose workers know
+nothing of each other. The window bounds all of that with one rule:
 
-This module only computes the limit from byte counts and times. `DataPath` enforces it by making
-clients wait.
+    window = allowance + the bytes that were delivered within the last horizon
+
+Connections that share a link cannot together deliver more than it carries. So their windows add up
+to one horizon of the link's time, plus their allowances, however many they are. An idle connection
+has delivered nothing, so it starts again from its allowance. While the link keeps up, the window
+doubles with each round trip.
+
+Connections can also take turns, each with a burst that fills a horizon. So bytes that were on their
+way for longer than a horizon count for less, in proportion.
+
+This module only computes. `FramedSocket` measures, and holds back what exceeds the window. The data
+path's `Pacer` makes clients wait, so that little has to be held back.
 """
 
 from __future__ import annotations
 
-#: The range of the limit. The minimum leaves space for a resync window and some writes.
-UNSENT_BYTES_MIN = 4 << 20
-UNSENT_BYTES_MAX = 64 << 20
-UNSENT_S_MAX = 2.0
-#: Samples that are closer together than this give no usable rate.
-LOOK_S_MIN = 0.05
+from collections import deque
+from typing import Final, NamedTuple
+
+#: The horizon is this part of the lease, and at most `HORIZON_S_MAX`.
+HORIZONS_PER_LEASE: Final = 20
+HORIZON_S_MAX: Final = 0.1
+#: On a long link, the horizon must exceed the round trip, or the window could not grow. It is then
+#: this many round trips, up to `STRETCH_MAX` ordinary horizons.
+HORIZON_ROUND_TRIPS: Final = 1.5
+STRETCH_MAX: Final = 5
+SAMPLES_PER_HORIZON: Final = 16
+
+#: The smallest allowance takes 16 ms at 10 Mbit/s.
+ALLOWANCE_BYTES_MIN: Final = 20 << 10
+#: A link that has proven to be fast gets a larger one, so that a burst after an idle time needs
+#: fewer round trips. It is the most that was delivered in a horizon, divided by `ALLOWANCE_PART`.
+ALLOWANCE_BYTES_MAX: Final = 64 << 10
+ALLOWANCE_PART: Final = 16
+#: A delay of so many horizons takes the larger allowance away.
+OVERLOAD_HORIZONS: Final = 2
+WINDOW_BYTES_MAX: Final = 64 << 20
+
+
+class _Sample(NamedTuple):
+    at_s: float
+    sent_bytes: int
+    delivered_bytes: int
 
 
 class SendWindow:
-    """The send queue limit of one connection. It starts low and doubles while the link keeps up."""
+    """The window of one connection. `size_bytes` is as of the last `update`."""
 
     def __init__(self) -> None:
-        self.unsent_bytes_max = 2 * UNSENT_BYTES_MIN
-        self._queued = False
-        self._at_s = -LOOK_S_MIN
-        self._sent_bytes = 0
+        self.size_bytes = ALLOWANCE_BYTES_MIN
+        self._allowance_bytes = ALLOWANCE_BYTES_MIN
+        self._two_segments_bytes = 0
+        self._ordinary_horizon_s = HORIZON_S_MAX
+        #: The round trip as last reported, and the one that the horizon follows.
+        self._reported_round_trip_s = 0.0
+        self._round_trip_s = 0.0
+        #: The samples of the last horizon, oldest first.
+        self._samples: deque[_Sample] = deque()
+        #: The samples whose sent bytes are not all delivered, oldest first.
+        self._under_way: deque[_Sample] = deque()
+        #: How long the bytes that were delivered last had been on their way.
+        self._delay_s = 0.0
+        self._delivered_bytes = 0
 
-    def look(self, now_s: float, sent_bytes: int, unsent_bytes: int) -> None:
-        """Update the limit from the total bytes sent and the bytes queued now.
+    @property
+    def horizon_s(self) -> float:
+        """The time whose deliveries count. Data waits about this long on a busy link."""
+        ordinary_s = self._ordinary_horizon_s
+        stretched_s = min(HORIZON_ROUND_TRIPS * self._round_trip_s, STRETCH_MAX * ordinary_s)
+        return max(ordinary_s, stretched_s)
 
-        Call it several times a second.
+    @property
+    def is_grown(self) -> bool:
+        """Whether the window is well above its allowance, and so is valid only for a short time."""
+        return self.size_bytes > self._least_bytes * 5 // 4
+
+    @property
+    def _least_bytes(self) -> int:
+        # A receiver may delay its TCP acknowledgement by 40 ms until it has two segments.
+        return max(self._allowance_bytes, self._two_segments_bytes)
+
+    def set_lease(self, lease_s: float) -> None:
+        """Take the time within which a ping must be answered."""
+        self._ordinary_horizon_s = min(lease_s / HORIZONS_PER_LEASE, HORIZON_S_MAX)
+
+    def set_path(self, round_trip_s: float, segment_bytes: int) -> None:
+        """Take the shortest round trip of the last minutes, and the size of a TCP segment."""
+        self._two_segments_bytes = 2 * segment_bytes
+        self._reported_round_trip_s = round_trip_s
+        self._round_trip_s = min(self._round_trip_s, round_trip_s)
+
+    def update(self, now_s: float, sent_bytes: int, delivered_bytes: int) -> None:
+        """Take the totals that the kernel has accepted, and that the peer's kernel has received.
+
+        Rare calls make the window smaller than it could be, but never larger.
         """
-        elapsed_s = now_s - self._at_s
-        if elapsed_s < LOOK_S_MIN:
-            return
-        if not unsent_bytes:
-            self.unsent_bytes_max = min(UNSENT_BYTES_MAX, self.unsent_bytes_max * 2)
-        elif self._queued:
-            # Data was queued at both samples, so the bytes sent between them measure the link's
-            # throughput.
-            taken_bytes = int((sent_bytes - self._sent_bytes) / elapsed_s * UNSENT_S_MAX)
-            self.unsent_bytes_max = min(max(taken_bytes, UNSENT_BYTES_MIN), UNSENT_BYTES_MAX)
-        self._queued, self._at_s, self._sent_bytes = unsent_bytes > 0, now_s, sent_bytes
+        horizon_s = self.horizon_s
+        samples = self._samples
+        while samples and samples[0].at_s < now_s - horizon_s:
+            samples.popleft()
+        if not samples:
+            # Only after an idle time may the round trip rise. Under a lasting load it includes the
+            # queue, and a horizon that followed it would lengthen that queue, and so itself.
+            self._round_trip_s = self._reported_round_trip_s
+        if not samples or now_s - samples[-1].at_s >= horizon_s / SAMPLES_PER_HORIZON:
+            samples.append(_Sample(now_s, sent_bytes, delivered_bytes))
+            if not self._under_way or self._under_way[-1].sent_bytes < sent_bytes:
+                self._under_way.append(samples[-1])
+        self._measure_delay(now_s, delivered_bytes)
+        recent_bytes = max(0, delivered_bytes - samples[0].delivered_bytes)
+        if self._delay_s > horizon_s:
+            recent_bytes = int(recent_bytes * horizon_s / self._delay_s)
+        if self._delay_s > OVERLOAD_HORIZONS * horizon_s:
+            # The link is no longer as fast as it once was, or more connections share it.
+            self._allowance_bytes = ALLOWANCE_BYTES_MIN
+        earned_bytes = min(recent_bytes // ALLOWANCE_PART, ALLOWANCE_BYTES_MAX)
+        self._allowance_bytes = max(self._allowance_bytes, earned_bytes)
+        self.size_bytes = min(self._least_bytes + recent_bytes, WINDOW_BYTES_MAX)
+
+    def _measure_delay(self, now_s: float, delivered_bytes: int) -> None:
+        """Find out when the last delivered byte was first seen as sent."""
+        under_way = self._under_way
+        if delivered_bytes > self._delivered_bytes:
+            self._delivered_bytes = delivered_bytes
+            while under_way and under_way[0].sent_bytes < delivered_bytes:
+                under_way.popleft()
+            self._delay_s = now_s - under_way[0].at_s if under_way else 0.0
+        while under_way and under_way[0].sent_bytes <= delivered_bytes:
+            under_way.popleft()

@@ -134,6 +134,8 @@ class Restore:
 
     snapshot_id: int
     cursor: int
+    #: No write has more data than this.
+    write_bytes_max: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Final, cast
 
 from repl.core.model.differences import overlapping
 from repl.core.model.intents import Intents
@@ -251,6 +251,17 @@ class ClientWrites:
         held = len(self._held) + len(self._awaiting_lease) + len(self.slots.waiting)
         begun = len(self.in_flight) + len(self._surveyed) + len(self._zeroings.waiting)
         return begun + len(self._blocked) + len(self._unacknowledged) + held
+
+    def unsent_bytes(self) -> int:
+        """Return the payload of the writes that are held or queued, or wait for their intents."""
+        size_bytes = 0
+        for entry in (*self.in_flight.values(), *self.slots.waiting, *self._blocked):
+            if isinstance(entry, Write) and entry.kind is _WRITE and not entry.launched:
+                size_bytes += entry.length
+        for _method, arguments in self._held:
+            if _WRITE in arguments[1:2]:  # they are those of `write`
+                size_bytes += cast(int, arguments[3])
+        return size_bytes
 
     def write(self, op: Op, kind: WriteKind, offset: int, length: int, fua: bool) -> None:
         """Accept a write of `length` > 0 bytes inside the volume."""

@@ -270,7 +270,10 @@ class Source:
             self.pace.begin_turn(self._window_bytes, left_bytes)
             if self._volume.now - self._written_s < BUSY_S:
                 window_bytes = self._make_way_for_writes()
+        load = self._volume.link_load
         while self._window_bytes < window_bytes and (not is_paced or self.pace.may_read()):
+            if not load.takes_read(self._peer.name, len(self._chunks)):
+                break
             chunk = self._next_chunk(self._copy, False)
             if chunk is None:
                 chunk = self._next_chunk(self._compare, self._comparing_pays())
@@ -278,7 +281,9 @@ class Source:
                 break
             self._read(chunk)
         if is_paced:
-            self.pace.end_turn(mostly_reads=len(self._chunks) > len(self._window))
+            waits_for_link = self._peer.name in load.backed_up
+            mostly_reads = len(self._chunks) > len(self._window) and not waits_for_link
+            self.pace.end_turn(mostly_reads=mostly_reads)
         is_pending = self._chunks or self._asked or self._reserved or self._unreadable
         if not (self._copy.count or self._compare.count or is_pending):
             self._finish()
@@ -319,12 +324,17 @@ class Source:
 
     def _next_chunk(self, todo: Bitmap, compare: bool) -> _Chunk | None:
         shift = todo.block_shift
+        chunk_bytes = self._chunk_bytes
+        if not compare:
+            # A ping cannot overtake a frame, so a slow link gets small ones.
+            piece_bytes = self._volume.link_load.piece_bytes(self._peer.name)
+            chunk_bytes = min(chunk_bytes, max(piece_bytes, 1 << shift))
         position = 0
         while (run := todo.next_run(position)) is not None:
             first, last = run
             start = first << shift
             reach = min(last << shift, todo.size_bytes)
-            end = min(start + self._chunk_bytes, reach)
+            end = min(start + chunk_bytes, reach)
             if self._writes.applying(start, end):
                 # A client write is in flight here. Skip the range; a later call picks it up.
                 position = (end + (1 << shift) - 1) >> shift
@@ -349,7 +359,7 @@ class Source:
 
     def takes_write(self, offset: int, length: int, payload_bytes: int) -> bool:
         """Return whether a newcomer is sent this write. Otherwise the next pass copies it."""
-        if self._lag_bytes >= LAG_BYTES_MAX:
+        if self._lag_bytes >= LAG_BYTES_MAX or self._peer.name in self._volume.link_load.flooded:
             self.skip(offset, length)
             return False
         self._lag.append((self._peer.sent_seq + 1, payload_bytes + FRAME_COST_BYTES))

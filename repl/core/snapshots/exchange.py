@@ -252,7 +252,8 @@ class Exchange:
         unfit = {ids[1], *(self._undecided() if peer.is_guest else ())}
         is_held = all(map(index.find, ids)) and not unfit.intersection(ids, index.doubted)
 
-        work: jobs.Send | jobs.Lend | jobs.Sum = jobs.Send(*ids, cursor, wire.PAYLOAD_BYTES_MAX)
+        bytes_max = min(wire.PAYLOAD_BYTES_MAX, self._volume.link_load.piece_bytes(peer.name))
+        work: jobs.Send | jobs.Lend | jobs.Sum = jobs.Send(*ids, cursor, bytes_max)
         if fields.has("sum_against"):
             work = jobs.Sum(ids[0], fields.number("sum_against"), cursor)
             is_held = bool(index.find(ids[0])) and work.base_id not in index.doubted

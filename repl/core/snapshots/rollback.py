@@ -25,6 +25,7 @@ from repl.core.snapshots.keeper import Keeper
 from repl.core.snapshots.state import SnapshotState
 from repl.core.state.durability import Waiter
 from repl.core.state.volume_state import VolumeState
+from repl.core.wire import PAYLOAD_BYTES_MAX
 from repl.messages.wording.reasons import Reason, reason
 
 #: The wait before a snapshot that could not be read is tried again.
@@ -282,10 +283,12 @@ class Rollback:
         cursor: int | None = 0
         while cursor is not None and not read.value.error:
             read = Awaited()
-            self._keeper.submit(jobs.Restore(snapshot_id, cursor), read.set)
+            self._keeper.submit(jobs.Restore(snapshot_id, cursor, self._piece_bytes()), read.set)
             # The next blocks are read while the last ones are written.
             yield lambda: read() and not writes.pending  # noqa: B023
             for op, offset, length, is_zeroing in read.value.writes:
+                if not is_zeroing:
+                    yield from self._spend_credit(length)
                 kind = WriteKind.TRIM if is_zeroing else WriteKind.WRITE
                 writes.write(op, kind, offset, length, False)
                 self._done_bytes += length
@@ -295,6 +298,19 @@ class Rollback:
             return
         self._problem = None
         yield from self._finish(name or reason("image-before-resync").why, undo_name)
+
+    def _piece_bytes(self) -> int:
+        """Return the size of a write that delays no ping to any peer."""
+        volume = self._volume
+        sizes = [volume.link_load.piece_bytes(name) for name in volume.peers]
+        return min(sizes, default=PAYLOAD_BYTES_MAX)
+
+    def _spend_credit(self, size_bytes: int) -> Steps:
+        """Wait until the link takes another write, as a client would."""
+        load = self._volume.link_load
+        if not load.ask():
+            yield load.ask
+        load.credit_bytes -= size_bytes
 
     def _finish(self, name: str | None, undo_name: str = "") -> Steps:
         """Store a generation without `rollback_to`. `name` is None if the rollback is abandoned."""

@@ -32,6 +32,7 @@ from repl.core.model.fitness import FitnessReport
 from repl.core.model.gate import Gate
 from repl.core.model.intents import Intents
 from repl.core.model.lineage import sole_and_answered
+from repl.core.model.link_load import LinkLoad
 from repl.core.model.liveness import Liveness, RejoinBackoff
 from repl.core.model.missed import MissedWrites
 from repl.core.model.outbox import Op, Outbox, SendJob
@@ -216,6 +217,7 @@ class VolumeState:
         self.syncs = Syncs()
         self.throttle = Throttle(throttle_settings, now_s)
         self.budget = budget or Budget()
+        self.link_load = LinkLoad()
 
         # Owner: volume.py
         self.now = now_s

@@ -375,6 +375,7 @@ class _Check:
         self._compare()
 
 
-def split(start: int, end: int) -> list[Span]:
+def split(start: int, end: int, bytes_max: int = PIECE_BYTES_MAX) -> list[Span]:
     """Return the pieces that make up a range."""
-    return [(at, min(PIECE_BYTES, end - at)) for at in range(start, end, PIECE_BYTES)]
+    step = min(PIECE_BYTES, bytes_max)
+    return [(at, min(step, end - at)) for at in range(start, end, step)]

@@ -123,6 +123,13 @@ class Sweep:
         self.is_over |= here.is_declined or there.is_declined
         self._end_rest()
 
+    def _piece_bytes(self) -> int:
+        """Return the size of a piece whose repair delays no ping, with `CHECKS_MAX` in flight."""
+        peer = self._replicas.other
+        if peer is None:
+            return pieces.PIECE_BYTES
+        return self._volume.link_load.piece_bytes(peer.name)
+
     def advance(self) -> None:
         """Report the chunks that are done, and start as much work as the limits allow."""
         while not self.is_over and self._chunks and not self._chunks[0].pending:
@@ -196,7 +203,7 @@ class Sweep:
         for unit, start in enumerate(range(request.offset, end, UNIT_BYTES)):
             flags = b"".join(each.stored[unit : unit + 1] for each in (here, there))
             if unequal >> unit & 1 or any(each & CONTRADICTS for each in flags):
-                spans = pieces.split(start, min(start + UNIT_BYTES, end))
+                spans = pieces.split(start, min(start + UNIT_BYTES, end), self._piece_bytes())
                 self._suspects += [(chunk, span) for span in spans]
                 chunk.pending += len(spans)
                 agreed += bytes(DIGEST_BYTES)

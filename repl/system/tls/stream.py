@@ -58,6 +58,11 @@ class TlsSocket:
         return len(self._unsent) > 0
 
     @property
+    def backlog_bytes(self) -> int:
+        """The number of those bytes."""
+        return len(self._unsent)
+
+    @property
     def raw(self) -> socket.socket:
         """The TCP socket, for queries."""
         return self._sock

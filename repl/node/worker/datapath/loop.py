@@ -16,6 +16,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final, cast
 
 from nbdserver.connection import Connection
@@ -63,6 +64,7 @@ from repl.node.worker.datapath.client_writes import ClientWriter
 from repl.node.worker.datapath.growth import Grower
 from repl.node.worker.datapath.latency import ReplicaLatency
 from repl.node.worker.datapath.own_writes import OwnWrites
+from repl.node.worker.datapath.pacing import Pacer
 from repl.node.worker.datapath.peer_writes import Applier
 from repl.node.worker.datapath.probes import Prober
 from repl.node.worker.datapath.resync_reads import ResyncReader
@@ -152,7 +154,6 @@ class DataPath:
         self._reconnect_barrier = ReconnectBarrier(
             loop, (limits or Limits()).leave_s, lambda _gone: None
         )
-        self._stalled: list[Sequence[Request]] = []
         self._answers: dict[int, Callable[[Verdict], None]] = {}
         self._answer_number = 0
         #: Why direct I/O or io_uring is not used; empty if neither was refused.
@@ -169,6 +170,7 @@ class DataPath:
         )
         self.verify_host = VerifyHost(loop, volume, files, self.run_turn)
         self._resync_reader = ResyncReader(volume, backing, disk, failed, self.verify_host.expected)
+        self._pacer = Pacer(volume, self._peers, self._resync_reader, self._feed)
         verified = volume.verification.job_done
         self._verify_jobs = VerifyJobs(self.verify_host, backing, disk, verified, failed)
         self.grower = Grower(loop, volume, files, self.run_turn)
@@ -264,8 +266,7 @@ class DataPath:
         self._watch_clients()
         is_unused = self.used_s < self.volume.now and not self.disk.pending
         self.volume.tick(self.is_at_rest and is_unused)
-        for peer in self._peers.values():
-            peer.tick(self.volume.now)
+        self._pacer.tick()
         self._reader.forget_holes()
         self._check_free_space()
         self._watch_backing()
@@ -368,16 +369,13 @@ class DataPath:
         self._on_change()
 
     def submit(self, connection: Connection, requests: Sequence[Request]) -> None:
-        """Run a turn for a client's requests, or queue them while a peer is congested."""
+        """Run a turn for a client's requests. Writes may have to wait for the link (`Pacer`)."""
         self.execute(requests, connection.requests_in_flight, connection.bytes_in_flight)
 
     def execute(self, requests: Sequence[Request], in_flight: int, size_bytes: int) -> None:
         """Like `submit`, for requests of any `Responder`. The numbers describe its load."""
-        if self._stalled or self._congested():
-            self._stalled.append(requests)
-            return
         self._now()
-        self._feed(requests)
+        self._feed(self._pacer.admit(requests, not self._running))
         count = max(in_flight, len(self.volume.writes_in_flight))
         self.run()
         self.spin.after_turn(self.volume.now, count, size_bytes)
@@ -429,13 +427,6 @@ class DataPath:
         """The names of the connected NBD clients, for display."""
         return sorted(connection.peer_name for connection in self.clients)
 
-    def _congested(self) -> bool:
-        """Return whether requests must wait for a peer's send queue to drain."""
-        for peer in self._peers.values():
-            if peer.congested and peer is not self._peers.get(self.volume.guest_name):
-                return True
-        return False
-
     # Peers.
 
     def add_peer(self, name: str, peer: PeerConnection) -> None:
@@ -460,11 +451,18 @@ class DataPath:
         while self._arrived and not self._applier.orphans:
             name, peer = self._arrived.popitem()
             self._peers[name] = peer
+            peer.on_window = partial(self._on_window, name)
+            self._pacer.on_connected(name)
             if name != self.volume.guest_name:
                 self.latency.on_connected()
             self.volume.peer_up(name)
             peer.start()
             self.run()
+
+    def _on_window(self, name: str) -> None:
+        self._pacer.on_window(name)
+        if self._pacer.is_waiting:
+            self.run_turn(_nothing)
 
     def drop_peer(self, name: str, reason: str) -> None:
         """End the connection to a peer, if there is one."""
@@ -552,10 +550,13 @@ class DataPath:
         volume = self.volume
         try:
             self._after_outbox()  # a result of the disk may have ended either wait
-            while (box := volume.take()) is not volume.open_outbox:
-                self._carry_out(box)
-                volume.give_back(box)
-                self._after_outbox()
+            while True:
+                while (box := volume.take()) is not volume.open_outbox:
+                    self._carry_out(box)
+                    volume.give_back(box)
+                    self._after_outbox()
+                if not (self._pacer.is_waiting and self._pacer.release()):
+                    break
         finally:
             self._running = False
         self.disk.submit()
@@ -564,8 +565,6 @@ class DataPath:
         if volume_now_s() - volume.now > SLOW_TURN_S and volume.now != self._slow_at_s:
             self._slow_at_s = volume.now
             self.slow_turns += 1
-        if self._stalled and (not self._congested() or self.volume.is_changing_holder):
-            self._loop.call_soon(self._resume_stalled)
 
     def _after_outbox(self) -> None:
         if self._sync_waiting and not self._applier.sync_waits:
@@ -599,7 +598,7 @@ class DataPath:
         if box.apply:
             self._applier.apply(box.apply)
         if box.copies:
-            self._resync_reader.read(box.copies)
+            self._pacer.read(box.copies)
             self.spin.stop()
         if box.sync:
             # The sync must cover every frame that the core has issued so far, so frames that are
@@ -632,6 +631,7 @@ class DataPath:
         if box.changed and self._was_resting and not self.volume.is_resting:
             self._tick_after(0.0)
         if box.changed or box.answers or box.drop:
+            self._pacer.expire_credit()
             self._on_change()
 
     def _send(self, jobs_by_peer: dict[str, list[SendJob]]) -> None:
@@ -727,10 +727,13 @@ class DataPath:
             connection.send_replies()
 
     def _abandon(self, box: Outbox) -> None:
+        forgotten = cast("list[Request]", box.forget)
         if box.abandon_clients:
             self.abandon_clients()
-        for request in box.forget:
-            connection = request.connection  # type: ignore[attr-defined]
+            # A write that began later could land behind a rollback, or under another holder.
+            forgotten = forgotten + self._pacer.take_all_writes()
+        for request in forgotten:
+            connection = request.connection
             if connection is not None:
                 connection.abandon("the volume is not served here any more")
                 connection.reply(request)
@@ -747,15 +750,6 @@ class DataPath:
             peer.ending = ending
             peer.close()
             self._loop.call_soon(self._on_lost, name, reason)
-
-    def _resume_stalled(self) -> None:
-        if self.closed:
-            return
-        stalled, self._stalled = self._stalled, []
-        self._now()
-        for requests in stalled:
-            self._feed(requests)
-        self.run()
 
 
 def _is_zeroes(source: Any, start: int, end: int) -> bool:

@@ -81,6 +81,12 @@ class ResyncReader:
         self._pool = ChunkPool(ByteBudget(POOL_BYTES_MAX), POOL_BYTES_MAX, SPARE_BYTES_MAX)
         #: The last data range (start, end) that a thread found.
         self._data = (0, 0)
+        #: The chunks that the disk is reading and whose data will be sent: number → (peer, length).
+        self._reading: dict[int, tuple[str, int]] = {}
+
+    def reading_bytes(self, peer: str) -> int:
+        """Return how much data the reads in progress may send to this peer."""
+        return sum([length for name, length in self._reading.values() if name == peer])
 
     def read(self, jobs: list[CopyJob]) -> None:
         """Read cached chunks now. The others are reported in later turns."""
@@ -94,9 +100,12 @@ class ResyncReader:
                 # Looking for holes and computing digests are left to a thread.
                 block_bytes = 1 << self._volume.maps.remaining.block_shift if digest else 0
                 work = partial(self._read_chunk, offset, length, block_bytes, cover, is_listed)
+                if not digest:
+                    self._reading[number] = (peer, length)
                 self._disk.call(offset, length, work, self._on_found, (peer, number), changes=False)
             elif not self._read_cached(peer, number, offset, length, owner):
                 data = owner.view[:length]
+                self._reading[number] = (peer, length)
                 self._disk.read(offset, length, data, self._on_read, (peer, number, owner))
 
     def turn_ended(self) -> None:
@@ -135,6 +144,7 @@ class ResyncReader:
 
     def _on_read(self, io: Io) -> None:
         peer, number, owner = cast("tuple[str, int, Chunk]", io.context)
+        del self._reading[number]
         self._report(peer, number, io.length, owner, io.error)
 
     def _report(
@@ -211,6 +221,7 @@ class ResyncReader:
 
     def _on_found(self, io: Io) -> None:
         peer, number = cast("tuple[str, int]", io.context)
+        self._reading.pop(number, None)
         if io.error is not None:
             self._on_error(peer, number, io.error)
             return

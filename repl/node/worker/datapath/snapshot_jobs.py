@@ -7,7 +7,7 @@ through the disk queue. All saves whose blocks have been read then share one wri
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Final, Protocol, cast
@@ -225,7 +225,7 @@ class SnapshotJobs:
             found, cursor = reading.restore(area, work.snapshot_id, work.cursor)
             writes = tuple(
                 (self._make_request(offset, length, data), offset, length, data is None)
-                for offset, length, data in found
+                for offset, length, data in _cut(found, work.write_bytes_max)
             )
             return SnapshotResult(writes=writes, cursor=cursor)
         except Contradicted as error:
@@ -240,6 +240,17 @@ class SnapshotJobs:
             raise bug
         assert result is not None
         self._run_turn(partial(self._core.job_done, number, result))
+
+
+def _cut(writes: list[reading.Write], bytes_max: int) -> Iterator[reading.Write]:
+    """Yield the writes, those with data in pieces of at most `bytes_max`."""
+    for offset, length, data in writes:
+        if data is None:
+            yield offset, length, None
+            continue
+        for start in range(0, length, bytes_max):
+            piece = data[start : start + bytes_max]
+            yield offset + start, len(piece), piece
 
 
 def _share_a_sync(earlier: _Waiting, later: _Waiting) -> bool:

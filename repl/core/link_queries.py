@@ -1,0 +1,39 @@
+"""What the data path asks the core, through `Volume.query`, to keep its send queues short."""
+
+from __future__ import annotations
+
+from repl.core.model.link_load import LinkLoad
+from repl.core.model.states import AGREED
+from repl.core.model.throttle import ResyncPriority
+from repl.core.parts import Parts
+
+
+def shortest_lease_s(parts: Parts) -> float:
+    """Return the time within which a ping must be answered: a lease, or else the peer timeout."""
+    state = parts.state
+    leases_s = [state.lease.length_s, *(peer.terms.lease_s for peer in state.peers.values())]
+    return min([state.timeouts.peer_timeout_s, *(each for each in leases_s if each)])
+
+
+def link_load(parts: Parts) -> LinkLoad:
+    """Return the object through which the data path reports what the links can take."""
+    return parts.state.link_load
+
+
+def receiver_of_writes(parts: Parts) -> str:
+    """Return the peer that gets client writes now or is about to; "" if there is none."""
+    if parts.state.is_primary:
+        for peer in parts.state.peers.values():
+            if peer.is_member or peer.phase in AGREED:
+                return peer.name
+    return ""
+
+
+def unsent_write_bytes(parts: Parts) -> int:
+    """Return the payload of the client writes that are accepted, and have yet to be sent."""
+    return parts.writes.unsent_bytes()
+
+
+def resync_weight(parts: Parts) -> int:
+    """Return how many bytes a resync sends for each byte of client writes, on a full link."""
+    return 3 if parts.state.throttle.own.priority is ResyncPriority.REDUNDANCY else 1
