@@ -13,10 +13,11 @@ import signal
 import subprocess
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 from tests.support.attached import own_mounts
+from tests.support.cloning import held_back, running_clone
 from tests.support.daemon import wait_for
 from tests.support.ledger import Ledger
 from tests.support.ledger_client import RestingClient
@@ -39,6 +40,8 @@ UNDELETED_SHARE = 0.3
 DEGRADED_SHARE = 0.4
 #: The share of those that end with the loss of both backings of a volume, and its restore.
 RESTORED_SHARE = 0.3
+#: The share of those in which a clone of a node runs beside the faults.
+CLONED_SHARE = 0.3
 
 
 class Round:
@@ -228,6 +231,10 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
                 if not os.geteuid():
                     stack.enter_context(running_pod(nodes, ledgers[POD], dice))
                     this.done["pod"] += 1
+                clone_dice = random.Random(f"{seed}/{number}/clone")
+                if clone_dice.random() < CLONED_SHARE:
+                    stack.enter_context(_stranger(clone_dice.choice(nodes.all)))
+                    this.done["clone"] += 1
                 with ThreadPoolExecutor() as pool:
                     given = [pool.submit(this.give, *each) for each in orders]
                     # Only a first fault meets two replicas of each volume, so that one may go.
@@ -252,6 +259,16 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
             volumes = judge_cluster(nodes.all, ledgers)
             done, played = done + this.done, played + 1
     return f"{played} rounds; {', '.join(f'{n} × {what}' for what, n in sorted(done.items()))}"
+
+
+@contextlib.contextmanager
+def _stranger(node: ClusterNode) -> Iterator[None]:
+    """Run a clone of a node. Whatever happens to that node, the clone must run nothing."""
+    print(f"  clone: {node.name}", flush=True)
+    with running_clone(node) as clone:
+        yield
+        assert held_back(clone) == "STRANGER", clone.log_tail()
+        assert "Traceback" not in clone.log_text(), clone.log_text()
 
 
 def _update_standby(nodes: Nodes, *, is_first: bool = False) -> None:

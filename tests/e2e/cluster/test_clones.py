@@ -2,12 +2,16 @@
 
 import contextlib
 import json
+import os
 import shutil
 import subprocess
+import sys
 
 import pytest
 
 from repl.cluster.setup import files
+from tests.e2e import stand_ins
+from tests.support.cloning import held_back
 from tests.support.daemon import wait_for
 from tests.support.lab import PEER_PORT
 from tests.support.lab_cluster import ClusterLab, InstalledNode
@@ -58,10 +62,6 @@ def move_listen(node, old, new):
     node.config_path.write_text(text.replace(f'listen = "{old}:', f'listen = "{new}:'))
 
 
-def held_back(node):
-    return node.status().get("held_back", {}).get("code")
-
-
 def strangers_on(node):
     return " ".join(each["why"] for each in node.status()["strangers"])
 
@@ -90,6 +90,16 @@ def test_a_clone_is_named_on_every_node_and_on_itself(lab):
         assert clone.ctl("status", "--check").returncode == CRITICAL
         assert "join --cloned" in clone.ctl("status").stdout
         assert code_of(clone, "list") == "STRANGER"
+
+
+def test_the_volumes_and_the_voters_are_healthy_beside_a_clone(lab):
+    with clone_of(lab, lab.alpha, 17) as clone:
+        (clone.state_dir / "machine.json").unlink()  # as on a clone of release 0.4
+        assert clone.machine.call("sh", f"/{files.VOTER_SCRIPT}").returncode
+        clone.start()
+        wait_for(lambda: "10.0.0.17" in strangers_on(lab.beta))
+        wait_for(lambda: listed(lab.beta, "r0")["level"] == "ok")
+        wait_for(lambda: all(each["usable"] for each in cluster_of(lab.beta)["voters"]))
 
 
 def test_a_clone_does_not_stand_in_for_a_node_that_is_down(lab):
@@ -142,11 +152,51 @@ def test_a_node_whose_address_comes_late_is_no_stranger(lab):
     lab.wait_listed()
 
 
+def test_a_node_behind_nat_is_no_stranger(lab):
+    delta = lab.node("delta")
+    direct = delta.config_path.read_text()
+    public = "10.0.0.40"
+    for node in lab.nodes[:3]:
+        rules = f"""table ip translation {{ chain out {{
+            type nat hook output priority -100; ip daddr {public} dnat to 10.0.0.4; }}; }}"""
+        assert node.machine.call("nft", rules).returncode == 0
+    behind = direct.replace('listen = "10.0.0.4:', 'listen = "0.0.0.0:')
+    behind = behind.replace("\n[cluster]\n", f'\n[cluster]\naddress = "{public}:7790"\n')
+    for text, host in ((behind, public), (behind, public), (direct, "10.0.0.4")):
+        delta.stop()
+        delta.config_path.write_text(text)
+        delta.start()
+        assert held_back(delta) is None
+        wait_for(lambda host=host: listed_node(lab.beta, "delta")["address"] == f"{host}:7790")
+
+
 def test_the_conversion_is_refused_on_the_real_node(lab):
     ctl(lab.alpha, "cluster", "add", "zeta=10.0.0.20", f"--dir={lab.directory}")
     bundle = lab.directory / "zeta.tgz"
     lab.alpha.machine.call("ip", "address", "add", "10.0.0.20/32", "dev", "lo")
     assert code_of(lab.alpha, "cluster", "join", "--cloned", bundle) == "CLUSTER_NOT_CLONED"
+
+
+def test_the_conversion_ends_the_units_of_the_original_and_starts_the_new_daemon(lab):
+    with clone_of(lab, lab.alpha, 16) as clone:
+        systemctl = clone.folder / "bin/systemctl"
+        systemctl.parent.mkdir()
+        stand_in = f"{sys.executable} {stand_ins.__file__}"
+        systemctl.write_text(f'#!/bin/sh\nexec {stand_in} systemctl "$@"\n')
+        systemctl.chmod(0o755)
+        path = f"PATH={systemctl.parent}:{lab.folder / 'bin'}:{os.environ['PATH']}"
+
+        def run(*words):
+            done = clone.machine.call("env", path, *words, timeout=120)
+            assert done.returncode == 0, done.stderr
+
+        run("mkdir", "-p", "/run/systemd/system")
+        run("systemctl", "enable", "--now", "repld.service")
+        assert wait_for(lambda: held_back(clone)) == "STRANGER"
+        ctl(lab.alpha, "cluster", "add", "eta=10.0.0.16", f"--dir={lab.directory}")
+        run("replctl", "cluster", "join", "--cloned", str(lab.directory / "eta.tgz"))
+        assert clone.status()["node"] == "eta"
+        assert listed_node(lab.beta, "eta")["up"]
 
 
 def test_a_clone_becomes_a_new_node_and_keeps_its_files(lab):

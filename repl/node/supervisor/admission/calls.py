@@ -23,7 +23,7 @@ ACCEPT_PAUSE_S: Final = 0.5
 
 
 async def does_namesake_answer(config: Config, address: Address, *, is_stranger: bool) -> bool:
-    """Return whether a daemon with this node's name answers at an address. Every release does.
+    """Return whether a daemon with this node's name answers at an address.
 
     is_stranger: also tell that daemon that this machine is one.
     """
