@@ -10,6 +10,7 @@ from functools import cache
 from typing import Any
 
 from repl.config.addresses import Address, numeric_host
+from repl.system.machine import has_host
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,19 +46,12 @@ def origin_on(sock: socket.socket, own_run_id: int, listen: Address | None) -> O
 
 def is_own_host(host: str) -> bool:
     """Return whether `host` is a numeric address of this machine."""
-    number = numeric_host(host)
+    number = numeric_host(host.partition("%")[0])
     if number is None:
         return False
-    if number.version == 6 and number.is_link_local and "%" not in host:
-        return any(is_own_host(f"{host}%{index}") for index, _name in socket.if_nameindex())
-    try:
-        found = socket.getaddrinfo(str(number), 0, flags=socket.AI_NUMERICHOST)
-        family, *_, sockaddr = found[0]
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.bind(sockaddr)
-    except OSError:
-        return False
-    return True
+    if number.version == 6 and number.is_link_local:
+        return any(has_host(str(number), index) for index, _name in socket.if_nameindex())
+    return has_host(str(number))
 
 
 def plain_host(host: str) -> str:

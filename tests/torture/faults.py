@@ -6,6 +6,7 @@ None. A mend may be called when the node has died or was started again meanwhile
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 from collections.abc import Callable
@@ -13,12 +14,13 @@ from functools import partial
 from typing import Any
 
 from tests.support import libnbd
+from tests.support.clones import clone_of, has_shaken_hands
 from tests.support.daemon import Node, wait_for
 from tests.support.failing_disk import KINDS
 from tests.support.pair import is_in_sync
 from tests.support.small_disk import fill_up, make_room
 from tests.torture.plan import Kind
-from tests.torture.rules import VOLUME, WELL_DEADLINE_S
+from tests.torture.rules import VOLUME, WELL_DEADLINE_S, TortureFailed
 from tests.torture.scene import SIZE_BYTES, Mend, Scene, send
 
 #: A full disk leaves this much room.
@@ -324,6 +326,24 @@ def _replace_content(scene: Scene, victim: Node, content: bytes) -> Mend | None:
     return nothing_to_mend
 
 
+def run_clone(scene: Scene, node: Node) -> Mend | None:
+    """Start a copy of the node. It must never get to a handshake, whatever befalls the real one."""
+    stack = scene.pair.mounts.enter_context(contextlib.ExitStack())
+    clone = stack.enter_context(clone_of(node, scene.pair.folder / "clone"))
+    other = scene.pair.other(node)
+    clone.peer = (other.name, other.peer_port)  # around the proxy, so that no cut link shields it
+    clone.failover = ()  # only its connections are under test here
+    clone.write_config()
+    clone.start()
+
+    def mend() -> None:
+        with stack:
+            if has_shaken_hands(clone):
+                raise TortureFailed(f"{other.name} has shaken hands with a clone of {node.name}")
+
+    return mend
+
+
 def _voter_of(scene: Scene, node: Node) -> int:
     return scene.pair.nodes.index(node)
 
@@ -406,4 +426,5 @@ FAULTS: dict[Kind, Fault] = {
     Kind.FREEZE_STATE: freeze_state,
     Kind.FILL_STATE: fill_state,
     Kind.LOSE_CARRIER: lose_carrier,
+    Kind.CLONE: run_clone,
 }

@@ -63,6 +63,7 @@ class Kind(enum.Enum):
     FREEZE_STATE = "frozen filesystem under state_dir"
     FILL_STATE = "full filesystem under state_dir"
     LOSE_CARRIER = "no carrier for the floating address"
+    CLONE = "a clone runs at another address"
 
 
 #: How often each is drawn.
@@ -96,10 +97,11 @@ WEIGHTS = {
     Kind.FREEZE_STATE: 2,
     Kind.FILL_STATE: 1,
     Kind.LOSE_CARRIER: 2,
+    Kind.CLONE: 3,
 }
-#: These need a pair in sync, since an operator vouches in them, a takeover must follow or a replica
-#: is lost: first in a round or not at all.
-ONLY_FIRST = frozenset({Kind.FAIL_OVER, Kind.TAKE_OVER, Kind.ROLL_BACK, Kind.BLANK})
+#: These need a pair in sync, since an operator vouches in them, a takeover must follow, or a
+#: replica is lost or copied: first in a round or not at all.
+ONLY_FIRST = frozenset({Kind.FAIL_OVER, Kind.TAKE_OVER, Kind.ROLL_BACK, Kind.BLANK, Kind.CLONE})
 #: These need the nodes' `Hardware`.
 SICKNESSES = frozenset(
     {Kind.HANG_DISK, Kind.SLOW_DISK, Kind.FREEZE_STATE, Kind.FILL_STATE, Kind.LOSE_CARRIER}

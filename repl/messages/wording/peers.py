@@ -169,7 +169,11 @@ CODES = {
         event=("info", "A peer with a new name has shown the replica of the former peer.")
     ),
     "PEER_CONNECTED": Code(
-        event=("info", "A peer is connected; the text gives the handshake's decision.")
+        event=(
+            "info",
+            "A peer is connected; the text gives the handshake's decision. `incoming_from` is the "
+            "connection's source address, and empty if this node has dialled.",
+        )
     ),
     "PEER_PROMPT": Code(event=("info", "A peer that was slow replies in time again.")),
     "PEER_IN_SYNC": Code(event=("info", "A peer's replica holds every write.")),

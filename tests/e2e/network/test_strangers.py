@@ -1,10 +1,12 @@
 """A copy of a node never becomes the peer, and the real node still gets in by every way."""
 
 import contextlib
+import shutil
 from pathlib import Path
 
 import pytest
 
+from tests.e2e.cluster.test_moves import begin_move
 from tests.e2e.judging import assert_no_error_reached, assert_promises_kept
 from tests.e2e.machines import ADDRESSES, two_machines
 from tests.support.certificates import make_certificates
@@ -12,6 +14,7 @@ from tests.support.clones import ELSEWHERE, clone_of, has_shaken_hands
 from tests.support.daemon import PORTS, Place, VolumeSpec, wait_for
 from tests.support.ledger_client import LedgerClient
 from tests.support.pair import Pair
+from tests.support.placed import PLACEMENT, Trio, wait_move
 from tests.support.probes import no_network_faults
 from tests.support.released import RELEASE_0_4, released_tree
 
@@ -100,6 +103,29 @@ def test_clone_of_release_0_4_with_the_nodes_own_source_displaces_no_link(ledger
             assert connections <= established_connections(other)
             assert not has_shaken_hands(clone)
         assert_no_error_reached(client)
+
+
+@slow
+def test_clone_of_the_newcomer_does_not_disturb_a_move(ledger):
+    with Trio.make(VolumeSpec()) as trio:
+        alpha, gamma = trio.alpha, trio.gamma
+        trio.pair(alpha, trio.beta).start_in_sync(primary=alpha)
+        with LedgerClient(ledger, alpha.uri()) as client:
+            client.wait_acknowledged(200)
+        alpha.ctl_ok("resync", "r0", "pause")
+        begin_move(alpha, trio.beta, gamma)
+        gamma.wait_answering()
+        wait_for(lambda: gamma.events("PEER_CONNECTED"), what="the newcomer is connected")
+        with clone_of(gamma, trio.folder / "clone") as clone:
+            clone.others = gamma.others
+            clone.write_config()
+            shutil.copy(gamma.folder / PLACEMENT, clone.folder)
+            clone.start()
+            wait_named(alpha, "gamma", ELSEWHERE.address)
+            assert len(gamma.events("PEER_CONNECTED")) == 1
+            alpha.ctl_ok("resync", "r0", "resume")
+            wait_move(alpha, "done")
+            assert not has_shaken_hands(clone)
 
 
 def established_connections(node):

@@ -20,7 +20,7 @@ from repl.config.cluster import ClusterSettings
 from repl.config.settings import Config, PeerSettings
 from repl.messages.errors import NoSuchThing, ReplError
 from repl.node.caller import Caller
-from repl.node.supervisor import remote_callers
+from repl.node.supervisor import remote_callers, remote_nodes
 from repl.node.supervisor.peer_listener import PeerListener
 from repl.node.supervisor.remote_callers import CallTls, RemoteCallers
 from repl.node.supervisor.remote_nodes import RemoteNodes
@@ -91,6 +91,26 @@ async def serving(config: Config) -> AsyncIterator[Callee]:
             await asyncio.wait([task])
             await listener.close()
             await callers.close()
+
+
+def test_call_of_a_clone_is_not_run_and_that_of_the_node_is(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    betas_address = Address("127.0.0.1", PORTS.take())
+    alpha = replace(alpha_in(tmp_path), peers={"beta": PeerSettings("beta", (betas_address,))})
+    beta = replace(alpha.node, name="beta", listen=betas_address)
+    clone = replace(beta, listen=Address("127.0.0.77", betas_address.port))
+
+    async def scenario() -> None:
+        async with serving(alpha) as callee:
+            await calling(alpha, node=beta).run("alpha", Reload(), "")
+            monkeypatch.setattr(remote_nodes, "run_id", lambda: 7)  # another daemon
+            with pytest.raises(ReplError) as refusal:
+                await calling(alpha, node=clone).run("alpha", Reload(), "")
+            assert "127.0.0.77" in refusal.value.why
+            assert len(callee.commands) == 1
+
+    run(scenario)
 
 
 async def code_of(call: Awaitable[object]) -> str:
