@@ -1,17 +1,19 @@
-"""A real API server and controller manager bind the printed PersistentVolumes to their claims."""
+"""A real API server and controller manager bind PersistentVolumes to their claims. No kubelet."""
 
 import pytest
 
+from repl.csi.cluster import ANYWHERE, DRIVER_NAME, NODE_KEY
 from repl.csi.protocol import Mode
+from repl.csi.warden.api import ATTACHMENTS
 from tests.e2e.cluster.test_commands import start
-from tests.e2e.csi.kubernetes import DEADLINE_S, KubernetesLab, until
-from tests.e2e.csi.pods import DEFAULT
-from tests.e2e.csi.sidecars import STORAGE, VOLUMES
+from tests.e2e.csi.kubernetes import DEADLINE_S, MANIFESTS, KubernetesLab, until
+from tests.e2e.csi.pods import DEFAULT, claim, volume_of
+from tests.e2e.csi.sidecars import CAPACITIES, SELECTED_NODE_KEY, STORAGE, VOLUMES, Sidecars
 from tests.e2e.csi.test_claims import provision
 from tests.e2e.holder.scene import attaching_nodes
 from tests.support import probes
-from tests.support.csi import BLOCK, EXT4
-from tests.support.listing import ctl
+from tests.support.csi import BLOCK, EXT4, driver_on
+from tests.support.listing import ctl, listed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(4 * DEADLINE_S)]
 CLAIMS = f"{DEFAULT}/persistentvolumeclaims"
@@ -60,3 +62,31 @@ def test_each_claim_gets_its_own_volume_and_a_stranger_gets_none():
         lab.claim("exported", volumeName="pvc-3")
         wanted = {"waiting": "pvc-1", "raw": "not_a_kubernetes_name", "exported": "pvc-3"}
         until(lambda: lab.bound() == wanted)
+
+
+def test_the_sidecars_account_provisions_and_attaches_by_the_nodes_registered_id():
+    if probes.no_kubernetes():
+        pytest.skip("this needs root, namespaces, and deploy/setup/setup.sh release")
+    with attaching_nodes(2) as nodes, ControlPlane.make(None) as lab:
+        alpha, _beta = start(nodes)
+        lab.kubectl("create", "-f", MANIFESTS / "driver.yaml", "-f", MANIFESTS / "rbac.yaml")
+        labels = ANYWHERE | {NODE_KEY: "beta"}
+        lab.api.create("/api/v1/nodes", "host", metadata={"name": "host", "labels": labels})
+        registered = {"name": DRIVER_NAME, "nodeID": "beta", "topologyKeys": list(labels)}
+        lab.api.create(f"{STORAGE}/csinodes", "host", spec={"drivers": [registered]})
+        sidecars = Sidecars(lab)
+        with driver_on(alpha) as driver:
+            sidecars.driver_on = lambda _host: driver
+            with sidecars:
+                claim(lab, "db", "8Mi", "own", "Block", {SELECTED_NODE_KEY: "host"})
+                until(lambda: "db" in lab.bound() and lab.api.items(CAPACITIES))
+                name = volume_of(lab, "db")
+                assert listed(alpha, name)["primary"] == "beta"
+                spec = {"attacher": DRIVER_NAME, "nodeName": "host"}
+                spec["source"] = {"persistentVolumeName": name}
+                attachment = lab.api.create(ATTACHMENTS, "db", spec=spec)
+                until(lambda: lab.api.items(ATTACHMENTS)[0]["status"]["attached"])
+                until(lambda: listed(alpha, name)["holder"] == "beta")
+                lab.api.call("DELETE", f"{ATTACHMENTS}/{attachment['metadata']['name']}")
+                until(lambda: not lab.api.items(ATTACHMENTS))
+                until(lambda: not listed(alpha, name)["holder"])
