@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from typing import Final
+from urllib.parse import urlsplit
 
 from repl.messages.sanitize import one_line
 
@@ -61,6 +62,11 @@ def refusal(endpoint: str, path: str, message: str, revision: int) -> EtcdError:
         remedy = space_remedy(revision)
     elif "corrupt cluster" in message:
         remedy = CORRUPT_REMEDY
+    elif "rpc not supported for learner" in message:
+        # etcd 3.6 has caught up from a voter of 3.5.1 to 3.5.19, whose database lacks the
+        # promotion. It repairs that only at its start.
+        host = urlsplit(endpoint).hostname
+        remedy = f"on {host}, restart the voter:  systemctl restart repl-voter"
     elif "user name is empty" in message or "authentication failed" in message:
         reason, remedy = f"it refuses the login ({reason})", _LOGIN_REMEDY
     elif "permission denied" in message and path.startswith("/v3/kv/"):

@@ -86,6 +86,20 @@ def test_advice_for_lost_voters_fits_their_state(statuses, name, commands):
     uvloop.run(scenario())
 
 
+def test_voter_that_takes_itself_for_a_learner_is_to_be_restarted():
+    refusal = b'{"code":9,"message":"etcdserver: rpc not supported for learner"}'
+
+    async def scenario():
+        async with mock_voters() as (voters, client, settings):
+            voters[0].answers[MEMBERS] = http(refusal, 400)
+            watch = VoterWatch(client, settings, lambda *_, **__: None)
+            await poll(watch, voters)
+            (blocker,) = watch.blockers()
+            assert blocker.next_step.endswith("systemctl restart repl-voter")
+
+    uvloop.run(scenario())
+
+
 def test_voter_is_down_until_it_answers_and_after_repeated_failures():
     async def scenario():
         async with mock_voters() as (voters, client, settings):
