@@ -36,6 +36,8 @@ def files_of(unit):
 
 def settings(unit, key):
     text = "\n".join(path.read_text() for path in files_of(unit))
+    # A line that ends with a backslash continues after the comments that follow it.
+    text = re.sub(r"\\\n( *#.*\n)*", " ", text)
     instance = unit.partition("@")[2].removesuffix(".service")
     for specifier, value in (("%n", unit), ("%i", instance), ("%I", instance.replace("-", "/"))):
         text = text.replace(specifier, value)

@@ -164,7 +164,7 @@ class _Move:
             await self._check_machine(staying, own, is_old_alive=is_old_alive)
             await self._client.put({moved_votes.MARK_KEY: self._cluster.token})
             self._is_checked = True
-        # etcd allows one learner. Another machine's is left from a move that was given up.
+        # A move has one learner. Another machine's is left from a move that was given up.
         other = next((each for each in members if each.is_learner and each != own), None)
         if other is not None:
             await self._change(staying, "remove", ID=other.id)

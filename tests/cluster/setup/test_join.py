@@ -100,7 +100,6 @@ def test_systemd_accepts_the_units_with_the_real_paths(trial, programs, root):
     assert f"exec {programs}/etcd " in (root / files.VOTER_SCRIPT).read_text()
     verified = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True)
     said = (verified.stdout + verified.stderr).splitlines()
-    said = [line for line in said if "LogFilterPatterns" not in line]  # new in systemd 253
     assert (verified.returncode, said) == (0, [])
 
 

@@ -17,6 +17,7 @@ from repl.api.client import Client
 from repl.messages.errors import ReplError
 from tests.support.cluster import done, loopback_addresses
 from tests.support.daemon import STOP_DEADLINE_S, process_group_members, wait_for
+from tests.support.voter_unit import unit_command
 
 NAMES = ("alpha", "beta", "witness")
 ADDED = ("gamma", "delta")
@@ -30,6 +31,8 @@ class Trial:
         self.folder, self.directory = folder, folder / "cluster"
         *self.addresses, self.spare_address, self.fifth_address = loopback_addresses(5)
         self._processes, self._commands = {}, {}
+        #: Whether the voters start through their unit's command, as under systemd.
+        self.uses_voter_unit = False
         self.machines = list(map("=".join, zip(NAMES, self.addresses, strict=True)))
         self.run("init", self.directory, *self.machines, "--volume", "r0=4MiB", "--lease", "1s")
 
@@ -49,9 +52,12 @@ class Trial:
                 self.start(name, program)
 
     def start(self, name, program):
+        command = self._commands[name, program]
+        if program == "voter" and self.uses_voter_unit:
+            command = unit_command(command[-1], self.folder / name / "run/repl-voter")
         with (self.folder / f"{name}-{program}.log").open("ab") as log:
             self._processes[name, program] = subprocess.Popen(
-                self._commands[name, program], stdout=log, stderr=log, start_new_session=True
+                command, stdout=log, stderr=log, start_new_session=True
             )
 
     def start_advised(self, name, advice):
