@@ -23,7 +23,7 @@ CODES = {
         "cluster replace NAME=IP`.",
     ),
     "CLUSTER_NOT_CLONED": Code(
-        error="`cluster join --cloned` was run on a machine that may be the original.",
+        error="The machine is not known to be a clone, so `cluster join --cloned` leaves it alone.",
         remedy="Run it on the clone. `replctl status` there says that the machine is not the node.",
     ),
     "CLUSTER_CONFLICT": Code(
