@@ -63,13 +63,14 @@ def test_a_large_copy_keeps_the_peer() -> None:
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])
 @pytest.mark.parametrize("volumes", [1, 8])
 def test_deep_queues_cost_no_replica_and_no_election(volumes: int, has_tls: bool) -> None:
-    with shaped_lab(volumes=volumes, has_tls=has_tls, size_bytes=32 * MIB) as lab:
+    depth = 64 // volumes
+    with shaped_lab(volumes=volumes, has_tls=has_tls, size_bytes=depth * MIB) as lab:
         generations = lab.generations()
         term = lab.etcd_term()
         # The second burst follows a time in which the link was fast, and then idle.
         for mbit_per_s in (100, 10):
             with staying_in_sync(lab):
-                flood(lab, mbit_per_s, lab.uris(), depth=32)
+                flood(lab, mbit_per_s, lab.uris(), depth=depth)
         assert lab.generations() == generations
         assert lab.etcd_term() == term
 
