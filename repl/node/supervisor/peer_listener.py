@@ -286,7 +286,7 @@ class PeerListener:
             self.strangers.on_seen(name, host)
         text = f"Refused a stranger's connection: {sentence}"
         self._limit.write(
-            self._log.warning, f"{host} stranger", text, code="stranger", address=host
+            self._log.warning, f"{host} stranger", text, code="STRANGER", address=host
         )
         worker = self._workers.get(asked.volume)
         primary = worker is not None and worker.last_volume().get("role") == "primary"
