@@ -26,6 +26,7 @@ LONG_NAMES = (
     "holders",
     "drbd",
     "resync_priority",
+    "rebuild",
 )
 
 

@@ -209,6 +209,8 @@ def torture(seed: int, rounds: Iterable[int], ends_s: float) -> str:
         ledgers = {name: Ledger(1024, seed=seed, block_bytes=4096) for name in VOLUMES}
         for name in VOLUMES:
             ctl(nodes.all[0], "create", name, "4MiB")
+        # The copies of this volume take seconds, so faults interrupt them and they must resume.
+        ctl(nodes.all[0], "set", VOLUMES[1], "resync_rate_limit=512K")
         ctl(nodes.all[0], "snapshot", "create", VOLUMES[0], "first")
         ctl(nodes.all[0], "backup", "init", str(nodes.folder / "store"), "--no-key")
         ledgers[POD] = ledgers[STANDBY] = Ledger(1024, seed=seed)

@@ -103,7 +103,7 @@ def test_a_rebuild_in_a_cluster_continues_after_a_restart_of_each_daemon():
         alpha, beta, gamma = start(nodes)
         ctl(alpha, "create", "db", str(SIZE_BYTES), "--nodes=alpha,beta")
         wait_healthy(alpha, "db")
-        ctl(alpha, "set", "db", f"resync_rate_limit={SLOW_BYTES_PER_S}")
+        ctl(alpha, "set", "db", "resync_rate_limit=1M")
         steps.write(alpha, (0, SIZE_BYTES), volume="db")
         beta.kill()
         wait_partly_copied(alpha, "db")

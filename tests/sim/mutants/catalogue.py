@@ -542,8 +542,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "take-a-run-of-writes-while-one-waits-for-its-commit",
         "Receiver.writes",
-        "if self._held or self._inbox or not peer.receiving:",
-        "if not peer.receiving:",
+        "if self._held or self._inbox or not peer.receiving",
+        "if not peer.receiving",
         Rule.ORDER,
         Rule.PROTOCOL,
         Rule.LEDGER,
@@ -688,8 +688,8 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "forget-that-this-copy-failed",
         "VolumeRecord.mark_failed",
-        "inconsistent=True, everything_suspect=True, is_primary=False, source_generation=0",
-        "is_primary=False, source_generation=0",
+        "inconsistent=True,\n            everything_suspect=True,",
+        "",
         Rule.ORDER,
         *_DATA,
     ),
