@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from repl.attach.host.host import Host
 from repl.cluster.catalogue import encoding
 from repl.cluster.setup import description, files, host, standing
 from repl.cluster.setup import home as homes
@@ -26,6 +27,7 @@ from repl.cluster.setup.plan import prefix_of
 from repl.cluster.setup.standing import Standing
 from repl.config import disk_marks
 from repl.config.settings import Config, load_config
+from repl.disk.replica.other_users import try_flock
 from repl.messages.errors import Refused
 from repl.system import machine as this_machine
 from repl.system.files import opened, opened_folder
@@ -35,6 +37,13 @@ FORMAT_VERSION: Final = 1
 #: A filesystem's own directory, where the state has one to itself.
 _LOST_AND_FOUND: Final = "lost+found"
 _DAEMON_LOCK: Final = "repld.lock"
+#: The filesystems that several machines can mount at once, as /proc/mounts names them.
+_SHARED_FILESYSTEMS: Final = frozenset(
+    (
+        *("nfs", "nfs4", "cifs", "smb3", "virtiofs", "9p", "vboxsf", "ceph"),
+        *("gfs2", "ocfs2", "lustre", "fuse.glusterfs", "fuse.ceph-fuse", "fuse.sshfs"),
+    )
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +106,7 @@ def _plan(bundle: Bundle, root: Path) -> Conversion | None:
     elif installed is not None and this_machine.has_host(installed.address):
         raise _not_cloned(former, f"it has that machine's address, {installed.address}")
     paths = _old_paths(root, config)
+    _require_own_filesystems(paths)
     state_dir = config.node.state_dir if config else ""
     return Conversion(_unused_name(former, paths), tuple(map(str, paths)), state_dir)
 
@@ -160,6 +170,36 @@ def _is_backing_or_mark(path: Path) -> bool:
     return path.is_file() and (path.suffix == ".img" or path.name == disk_marks.MARK_NAME)
 
 
+def _require_own_filesystems(paths: list[Path]) -> None:
+    """Raise Refused if a file may be the original's own, and no copy of it."""
+    table = Host().mounts()
+    for path in paths:
+        folder = path.parent.resolve()
+        above = [mount for mount in table if folder.is_relative_to(mount.point)]
+        mount = max(reversed(above), key=lambda each: len(each.point), default=None)
+        # The clone has booted from its root, so that one is its own.
+        if mount is not None and mount.point != "/" and mount.kind in _SHARED_FILESYSTEMS:
+            raise _shared(path, f"{mount.point} is a mount of {mount.source} ({mount.kind})")
+
+
+def _require_unused_backings(conversion: Conversion) -> None:
+    """Raise Refused if the original holds a backing, as through a container's bind mount."""
+    for path in map(Path, conversion.paths):
+        if _is_backing_or_mark(path):
+            with opened(path) as descriptor:
+                if not try_flock(descriptor, fcntl.LOCK_SH):
+                    raise _shared(path, "another process has locked it")
+
+
+def _shared(path: Path, why: str) -> Refused:
+    return Refused(
+        f"The real node may use {path} too.",
+        f"{why}; no file was moved",
+        "unmount the shared disk on this machine for good, then repeat the command",
+        code="BACKING_IN_USE",
+    )
+
+
 def _unused_name(former: str, paths: list[Path]) -> str:
     first = f"{KEPT_PREFIX}{former}"
     names = itertools.chain([first], (f"{first}.{number}" for number in itertools.count(2)))
@@ -170,6 +210,7 @@ def _set_aside(conversion: Conversion, root: Path) -> None:
     if root == Path("/") and host.has_systemd():
         _stop_units(root)
     with _without_daemon(conversion.state_dir):
+        _require_unused_backings(conversion)
         stored = encoding.encode(conversion, FORMAT_VERSION).encode()
         files.write(root / files.CONVERSION, stored)
         for path in conversion.paths:

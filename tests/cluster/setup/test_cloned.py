@@ -6,6 +6,8 @@ import os
 
 import pytest
 
+from repl.attach.host.host import Host
+from repl.attach.host.mounts import Mount
 from repl.cluster.setup import cloned, files, home, membership, standing
 from repl.config import disk_marks
 from repl.config.settings import load_config
@@ -122,6 +124,26 @@ def test_a_clone_whose_daemon_runs_refuses(clone):
         fcntl.flock(lock, fcntl.LOCK_EX)
         before = contents(clone.root)
         assert refusal(*clone.command()) == "STATE_DIR_IN_USE"
+    assert contents(clone.root) == before
+
+
+def test_a_backing_that_the_original_uses_on_a_shared_disk_stays_in_place(clone):
+    with open(clone.root / "srv/repl/r0.0123abcd.img") as backing:
+        fcntl.flock(backing, fcntl.LOCK_EX)
+        before = contents(clone.root)
+        assert refusal(*clone.command()) == "BACKING_IN_USE"
+    assert contents(clone.root) == before
+
+
+@pytest.mark.parametrize("folder", ["srv", "srv/repl", "var/lib/repl"])
+def test_files_on_a_network_filesystem_stay_in_place_while_the_original_is_down(
+    clone, monkeypatch, folder
+):
+    share = Mount(str(clone.root / folder), "nfs4", "files:/alpha", "0:99")
+    table = [*Host().mounts(), share]
+    monkeypatch.setattr(Host, "mounts", lambda _host: table)
+    before = contents(clone.root)
+    assert refusal(*clone.command()) == "BACKING_IN_USE"
     assert contents(clone.root) == before
 
 
