@@ -79,15 +79,29 @@ def read_facts(config: Config, home: Home | None, has_address: bool) -> Facts:
         address="" if address is None else str(address),
         has_address=has_address,
         hardware=machine.read_hardware(),
-        source_host=_source_host(config),
+        source_host=_source_host(_others(config)),
         has_former_source=former_source is not None and machine.has_host(str(former_source)),
         assignment="" if joined is None else joined.address,
+        installation_id=joined.voter_id if joined and machine.has_host(joined.address) else "",
     )
 
 
-def _source_host(config: Config) -> str:
+def source_host_by_name(config: Config) -> str:
+    """Return `Facts.source_host` by the others' names. It may wait for the name service."""
+    for other in _others(config):
+        with contextlib.suppress(OSError, UnicodeError):
+            found = socket.getaddrinfo(other.host, other.port, type=socket.SOCK_STREAM)
+            if source := _source_host([Address(str(each[4][0]), other.port) for each in found]):
+                return source
+    return ""
+
+
+def _others(config: Config) -> list[Address]:
     others = [address for peer in config.peers.values() for address in peer.addresses]
-    others += [endpoint.address for endpoint in config.failover.endpoints]
+    return others + [endpoint.address for endpoint in config.failover.endpoints]
+
+
+def _source_host(others: list[Address]) -> str:
     for other in others:
         if numeric_host(other.host) is None or other.is_loopback or "%" in other.host:
             continue

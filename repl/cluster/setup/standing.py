@@ -42,6 +42,8 @@ class Home:
     hardware: Hardware = field(default_factory=Hardware)
     #: `Facts.assignment` at that time.
     assignment: str = ""
+    #: `Facts.installation_id` at that time.
+    installation_id: str = ""
     #: Whether the catalogue has been seen to name `address` for the node.
     is_listed: bool = False
     #: Whether this machine has learned that another one is the node. It holds while that is down.
@@ -61,6 +63,9 @@ class Facts:
     has_former_source: bool = False
     #: Its IP address by the bundle that `cluster join` has installed. Empty without one.
     assignment: str = ""
+    #: The id that `cluster replace` makes anew for the bundle. Empty unless the machine has the
+    #: bundle's address, because a clone has the bundle too.
+    installation_id: str = ""
 
 
 def compare(former: Hardware, present: Hardware) -> Likeness:
@@ -89,7 +94,7 @@ def judge(
     if home is None or is_dialled:
         return Standing.NODE
     is_moved = facts.address != home.address
-    is_reassigned = facts.assignment not in ("", home.assignment)
+    is_reassigned = facts.assignment not in ("", home.assignment) or _is_reinstalled(home, facts)
     if facts.has_address and (is_reassigned or not is_moved):
         return Standing.NODE
     if home.is_elsewhere:
@@ -106,11 +111,19 @@ def judge(
     return Standing.WAITING if home.is_direct else Standing.NODE
 
 
+def _is_reinstalled(home: Home, facts: Facts) -> bool:
+    """Return whether the operator has made this machine the node since it last ran."""
+    return facts.installation_id not in ("", home.installation_id)
+
+
 def home_of(node: str, former: Home | None, facts: Facts) -> Home:
     """Return the record of a machine that is the node."""
     kept = Home(node, facts.address)
     if former is not None and former.address == facts.address and not former.is_elsewhere:
         kept = former
+    if _is_reinstalled(kept, facts):
+        # The catalogue may still name the machine that this one replaces.
+        kept = replace(kept, installation_id=facts.installation_id, is_listed=False)
     is_direct = facts.has_address or kept.is_direct
     return replace(
         kept,

@@ -235,3 +235,24 @@ def test_a_replaced_machine_that_returns_leaves_the_name_to_its_successor(lab):
         (delta.state_dir / "machine.json").unlink()
         wait_for(lambda: listed_node(lab.beta, "delta")["address"] == "10.0.0.4:7790")
         assert json.loads((delta.state_dir / "machine.json").read_text())["node"] == "delta"
+
+
+@pytest.mark.parametrize("has_returned_before", [False, True])
+def test_a_replaced_machine_takes_the_name_back_with_a_new_bundle(lab, has_returned_before):
+    delta = lab.node("delta")
+
+    def replace_with(node, host):
+        ctl(lab.alpha, "cluster", "replace", f"delta={host}", f"--dir={lab.directory}")
+        ctl(node, "cluster", "join", "--overwrite", "--no-start", lab.directory / "delta.tgz")
+        node.start()
+        wait_for(lambda: listed_node(lab.beta, "delta")["address"] == f"{host}:7790")
+
+    number = 19 if has_returned_before else 18
+    with clone_of(lab, delta, number) as successor:
+        delta.stop()
+        replace_with(successor, f"10.0.0.{number}")
+    if has_returned_before:
+        delta.start(wait=False)
+        delta.await_exit()
+    replace_with(delta, "10.0.0.4")
+    assert held_back(delta) is None

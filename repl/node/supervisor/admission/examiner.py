@@ -75,7 +75,13 @@ class Examiner:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(LOOKUP_TIMEOUT_S):
                     has_address = await file_work.run(homes.is_here, address)
-        return await file_work.run(homes.read_facts, config, self._home, has_address)
+        facts = await file_work.run(homes.read_facts, config, self._home, has_address)
+        if not has_address and not facts.source_host:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LOOKUP_TIMEOUT_S):
+                    source_host = await file_work.run(homes.source_host_by_name, config)
+                    facts = replace(facts, source_host=source_host)
+        return facts
 
     async def _find_known_address(self) -> Address | None:
         if self._home is not None:
@@ -102,10 +108,9 @@ class Examiner:
     # While the node runs.
 
     def reconfigure(self, config: Config) -> None:
-        """Take a reload. A new address in it is the operator's word, and makes no stranger."""
-        is_moved = homes.address_of(config) != homes.address_of(self.config)
+        """Take a reload. A new address or bundle is the operator's word, and makes no stranger."""
         self.config = config
-        if is_moved:
+        if config.node.listen is not None:
             self._is_reloaded.set()
 
     async def follow(self) -> None:
@@ -116,8 +121,15 @@ class Examiner:
             self._is_reloaded.clear()
             async with self._turn:
                 if self.refusal is None:
-                    facts = await self._read_facts()
-                    await self._keep(standing.home_of(self.config.node.name, self._home, facts))
+                    await self._refresh()
+
+    async def _refresh(self) -> None:
+        facts = await self._read_facts()
+        home = self._home
+        had_address = home is not None and home.is_direct and home.address == facts.address
+        # A copy of the running machine must not record its hardware as the node's.
+        if facts.has_address or not had_address:
+            await self._keep(standing.home_of(self.config.node.name, home, facts))
 
     async def check_listing(self, listed_address: str) -> bool:
         """Take the node's address in the catalogue. Return whether this machine is the node.
