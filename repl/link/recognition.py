@@ -152,9 +152,11 @@ def _is_plausible(arrival: Arrival, origin: Origin, known: Knowledge) -> bool:
     if seen.run_id == origin.run_id and not seen.was_copied:
         return True  # the daemon has changed its address while it ran
     places = seen.places if current is not None else seen.places[:1]
+    # A place that this node has only dialled has no source, and a name may not resolve now.
+    is_without_nat = current is not None and arrival.source == origin.address.host
     return any(
         place.own == arrival.place.own
-        and (is_from_configured_host or place.source == arrival.source)
+        and (is_from_configured_host or is_without_nat or place.source == arrival.source)
         for place in places
     )
 

@@ -196,3 +196,23 @@ def test_checker_finds_a_wrong_rule(name: str, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(recognition, function, replacement)
     with pytest.raises(AssertionError, match=r"a copy is in|the peer is kept out"):
         check(network)
+
+
+@pytest.mark.parametrize(
+    ("source", "own", "verdict"),
+    [
+        ("10.0.0.1", "10.0.0.1", Verdict.PEER),
+        ("10.0.0.9", "10.0.0.9", Verdict.ELSEWHERE),
+        (ROUTER, "10.0.0.1", Verdict.ELSEWHERE),
+    ],
+)
+def test_only_the_machine_that_was_last_reached_gets_in_while_its_name_does_not_resolve(
+    source, own, verdict
+):
+    configured = (f"alpha.example:{PORT}",)
+    reply = Answer(Origin(1, Address("10.0.0.1", PORT)), has_dialers_host=False)
+    known = Knowledge(
+        configured, frozenset(), recognition.after_dial(None, configured, reply), True
+    )
+    restarted = Arrival(source, Origin(2, Address(own, PORT)))
+    assert recognition.judge(restarted, known, NoAnswer.NOBODY) is verdict
