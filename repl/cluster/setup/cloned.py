@@ -27,7 +27,6 @@ from repl.cluster.setup.plan import prefix_of
 from repl.cluster.setup.standing import Standing
 from repl.config import disk_marks
 from repl.config.settings import Config, load_config
-from repl.disk.replica.other_users import try_flock
 from repl.messages.errors import Refused
 from repl.system import machine as this_machine
 from repl.system.files import opened, opened_folder
@@ -187,8 +186,10 @@ def _require_unused_backings(conversion: Conversion) -> None:
     for path in map(Path, conversion.paths):
         if _is_backing_or_mark(path):
             with opened(path) as descriptor:
-                if not try_flock(descriptor, fcntl.LOCK_SH):
-                    raise _shared(path, "another process has locked it")
+                try:
+                    fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                except BlockingIOError:
+                    raise _shared(path, "another process has locked it") from None
 
 
 def _shared(path: Path, why: str) -> Refused:
