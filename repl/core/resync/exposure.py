@@ -27,8 +27,10 @@ class Exposure(Feature):
         volume = self._volume
         if not volume.peers:
             return False  # it was never meant to have a second copy
-        if not volume.record.lineage and not volume.record.inconsistent:
-            return False  # it has no data yet
+        if not volume.record.lineage:
+            # The volume has no data yet, or the source of this replica's copy does the counting.
+            # Only that node knows whether the copy is a rebuild or a planned move.
+            return False
         return bool(volume.failed) or not volume.established_members()
 
     def status_fields(self) -> dict[str, Any]:
