@@ -270,13 +270,20 @@ def _is_lost(
         return False
     if left_alone(view, volume, replica, primary.report):
         return False
-    report, move = view.report_of(volume.name, replica), volume.move
-    if view.is_unwanted(replica) or (move and move.is_ordered and move.leaving == replica.node):
+    report = view.report_of(volume.name, replica)
+    if _is_to_leave(view, volume, replica):
         is_certain = not view.is_up(replica.node) or bool(report and report.is_unusable)
         return is_certain or primary.peer.lost_s >= DOWN_AFTER_S
     # No shorter time tells a loss from a restart.
     is_late = primary.peer.lost_s >= max(primary.replace_after_s, DOWN_AFTER_S)
     return primary.replace_after_s > 0 and (is_late or bool(report and report.has_failed))
+
+
+def _is_to_leave(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica) -> bool:
+    """Return whether an operator has asked to take this replica from its node."""
+    move = volume.move
+    is_ordered = move is not None and move.is_ordered and move.leaving == replica.node
+    return is_ordered or view.is_unwanted(replica)
 
 
 def _awaits_peer(
@@ -292,6 +299,10 @@ def _awaits_peer(
     if not primary.is_degraded:
         why = f"{why}, and {primary.node} has not continued without it"
         return Trouble("MOVE_BLOCKED", why, f"replctl status {name}")
+    if volume.move is not None and _is_to_leave(view, volume, peer):
+        # A cancellation would discard what the newcomer has copied.
+        advice = f"wait: the move goes on as a rebuild if that stays away:  replctl list {name}"
+        return Trouble("MOVE_BLOCKED", why, advice)
     cancel = f"replctl move {name} --cancel && " if volume.move or volume.relocation else ""
     advice = f"bring that back; or rebuild it:  {cancel}replctl move {name} --from {peer.node}"
     return Trouble("MOVE_BLOCKED", why, advice)

@@ -8,6 +8,7 @@ import pytest
 
 from repl.cluster.catalogue import effects, orders, rebuilding
 from repl.cluster.catalogue.entries import NodeState
+from repl.cluster.catalogue.reports import DOWN_AFTER_S
 from repl.cluster.catalogue.stalls import Stall
 from tests.cluster.catalogue.test_unusable import Scene
 
@@ -102,3 +103,23 @@ def test_the_advice_after_a_death_in_a_move_depends_on_the_newcomer(newcomer, pr
     advice = rebuilding.stranded(scene.view, scene.volume).next
     assert ("--peer-dead a" in advice) is bool(promoted)
     assert advice.startswith(f"on {promoted}:") is bool(promoted)
+
+
+@pytest.mark.parametrize("is_drained", [False, True])
+def test_a_move_that_becomes_a_rebuild_by_itself_is_not_to_be_cancelled(is_drained):
+    """A cancellation would discard what the newcomer has copied."""
+    scene = in_sync()
+    if is_drained:
+        scene.evacuate()
+        scene.decide(Stall(), is_degraded=False)
+    else:
+        scene.order_move()
+    newcomer = scene.volume.move.newcomer
+    scene.states["a"]["is_in_sync"] = False
+
+    assert scene.decide(Stall(5, 5)) == "MOVE_BLOCKED"
+    assert "--cancel" not in scene.trouble.next
+
+    scene.decide(Stall(DOWN_AFTER_S, DOWN_AFTER_S))
+    assert scene.volume.move.is_replacement
+    assert scene.volume.move.newcomer == newcomer
