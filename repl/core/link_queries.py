@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from repl.core.model.link_load import LinkLoad
-from repl.core.model.states import AGREED
+from repl.core.model.states import AGREED, Phase
 from repl.core.model.throttle import ResyncPriority
 from repl.core.parts import Parts
 
@@ -27,6 +27,16 @@ def receiver_of_writes(parts: Parts) -> str:
             if peer.is_member or peer.phase in AGREED:
                 return peer.name
     return ""
+
+
+def may_outrun_receiver(parts: Parts) -> bool:
+    """Return whether writes would be answered now without the peer, as the target of a resync.
+
+    That is not so in a freeze: the peer may be a member when the held writes are sent.
+    """
+    peers = parts.state.peers.values()
+    is_needed = any(peer.is_member or peer.phase is Phase.JOINING for peer in peers)
+    return not (is_needed or parts.writes.frozen)
 
 
 def unsent_write_bytes(parts: Parts) -> int:

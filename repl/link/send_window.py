@@ -67,6 +67,9 @@ class SendWindow:
         #: How long the bytes that were delivered last had been on their way.
         self._delay_s = 0.0
         self._delivered_bytes = 0
+        self._delivered_at_s = 0.0
+        #: As of the last `update`: how long data has been on its way without any being delivered.
+        self.stalled_s = 0.0
 
     @property
     def horizon_s(self) -> float:
@@ -113,6 +116,7 @@ class SendWindow:
             if not self._under_way or self._under_way[-1].sent_bytes < sent_bytes:
                 self._under_way.append(samples[-1])
         self._measure_delay(now_s, delivered_bytes)
+        self._measure_stall(now_s)
         recent_bytes = max(0, delivered_bytes - samples[0].delivered_bytes)
         if self._delay_s > horizon_s:
             recent_bytes = int(recent_bytes * horizon_s / self._delay_s)
@@ -123,11 +127,18 @@ class SendWindow:
         self._allowance_bytes = max(self._allowance_bytes, earned_bytes)
         self.size_bytes = min(self._least_bytes + recent_bytes, WINDOW_BYTES_MAX)
 
+    def _measure_stall(self, now_s: float) -> None:
+        if self._under_way:
+            self.stalled_s = now_s - max(self._under_way[0].at_s, self._delivered_at_s)
+        else:
+            self.stalled_s = 0.0
+
     def _measure_delay(self, now_s: float, delivered_bytes: int) -> None:
         """Find out when the last delivered byte was first seen as sent."""
         under_way = self._under_way
         if delivered_bytes > self._delivered_bytes:
             self._delivered_bytes = delivered_bytes
+            self._delivered_at_s = now_s
             while under_way and under_way[0].sent_bytes < delivered_bytes:
                 under_way.popleft()
             self._delay_s = now_s - under_way[0].at_s if under_way else 0.0

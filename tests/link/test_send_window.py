@@ -174,3 +174,14 @@ def test_the_window_stays_within_its_limits(steps: list[tuple[float, int, int]])
         assert ALLOWANCE_BYTES_MIN <= window.size_bytes <= WINDOW_BYTES_MAX
     window.update(now_s + 1, sent_bytes, sent_bytes)
     assert window.size_bytes <= ALLOWANCE_BYTES_MAX
+
+
+def test_a_stall_counts_neither_an_idle_time_nor_a_slow_delivery():
+    window = SendWindow()
+    window.update(1.0, 1000, 1000)
+    window.update(60.0, 9000, 1000)
+    assert window.stalled_s == 0
+    window.update(62.0, 9000, 2000)
+    assert window.stalled_s == 0
+    window.update(65.0, 9000, 2000)
+    assert window.stalled_s == 3

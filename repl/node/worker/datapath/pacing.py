@@ -20,6 +20,7 @@ from nbdserver.requests import Request
 from repl.core import link_queries
 from repl.core.model.link_load import PIECE_BYTES_MIN, UNLIMITED_BYTES, LinkLoad
 from repl.core.model.outbox import CopyJob
+from repl.core.resync.backlog import SILENT_S
 from repl.core.volume import Volume
 from repl.link.connection import PeerConnection
 from repl.link.send_window import ALLOWANCE_BYTES_MAX
@@ -164,6 +165,8 @@ class Pacer:
             each.measure()
             self._load.set_window(name, each.window_bytes, each.free_bytes)
         self._receiver = self._volume.query(link_queries.receiver_of_writes)
+        if self._is_hung_target(self._receiver):
+            self._receiver = ""
         if not self._receiver:
             self._window_bytes = UNLIMITED_BYTES
             self._unsent_bytes = 0
@@ -174,6 +177,17 @@ class Pacer:
         self._unsent_bytes = self._volume.query(link_queries.unsent_write_bytes)
         free_bytes = ABSENT_WINDOW_BYTES if peer is None else peer.free_bytes
         self._load.credit_bytes = free_bytes - self._unsent_bytes
+
+    def _is_hung_target(self, name: str) -> bool:
+        """Return whether a peer that is no member has stopped taking data.
+
+        Clients would wait until it is dropped. No lease depends on its pings, so their writes queue
+        up for it instead, within the clients' own limits.
+        """
+        peer = self._peers.get(name)
+        if peer is None or peer.window.stalled_s <= SILENT_S:
+            return False
+        return self._volume.query(link_queries.may_outrun_receiver)
 
     @property
     def _piece_bytes(self) -> int:

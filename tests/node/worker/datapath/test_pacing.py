@@ -7,6 +7,8 @@ import pytest
 from nbdserver.protocol import NBD_CMD_FLUSH, NBD_CMD_READ
 from nbdserver.requests import Request
 from repl.core.model.link_load import LinkLoad
+from repl.core.resync.backlog import SILENT_S
+from repl.link.send_window import SendWindow
 from repl.node.worker.datapath.own_writes import OwnWrites
 from repl.node.worker.datapath.pacing import ABSENT_WINDOW_BYTES, Pacer
 
@@ -26,6 +28,7 @@ class Link:
         self.queued_bytes = 0
         self.delivered_bytes = 0
         self.is_polled = False
+        self.window = SendWindow()
 
     @property
     def free_bytes(self):
@@ -109,6 +112,17 @@ def test_a_large_write_goes_out_as_the_link_delivers(scene):
     assert scene.links["beta"].is_polled
     scene.deliver(MIB)
     assert scene.written_bytes == MIB + WINDOW
+
+
+@pytest.mark.parametrize(("is_target", "written_bytes"), [(True, MIB), (False, WINDOW)])
+def test_writes_wait_for_a_stalled_link_only_if_it_leads_to_a_member(
+    scene, is_target, written_bytes
+):
+    scene.facts["may_outrun_receiver"] = is_target
+    scene.write(MIB)
+    scene.links["beta"].window.stalled_s = SILENT_S + 0.1
+    scene.turn()
+    assert scene.written_bytes == written_bytes
 
 
 def test_reads_and_flushes_pass_the_waiting_writes(scene):
