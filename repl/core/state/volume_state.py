@@ -401,6 +401,7 @@ class VolumeState:
     def set_role(self, role: Role) -> None:
         """Switch the role in memory. Only `Roles` does that."""
         self.is_primary = role is Role.PRIMARY
+        self.outbox.changed = True  # the role decides whether the worker connects to a guest
         self.syncs.unsynced.add_unknown()  # a former process, or the peer, may have written
 
     @property
