@@ -24,8 +24,8 @@ from repl.core.state.volume_state import Peer
 UNPACED_BYTES = 64 << 20
 #: With `balanced`, a piece reads for at least this long. With `clients`, it reads one window.
 PIECE_S = 0.1
-#: With `balanced`, the clients' turn lasts at most this many times as long as the piece. It is above
-#: 1 because each change of turns costs the clients a little, and they are to keep half their rate.
+#: With `balanced`, the clients' turn lasts at most this many times as long as the piece. It is
+#: above 1 because each change of turns costs the clients a little, and they are to keep half.
 BALANCED_FACTOR = 1.3
 #: The limit on the backlog during the resync's turn, and during the clients'. These are 16 and 256
 #: writes of 4 KiB.
