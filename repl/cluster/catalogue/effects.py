@@ -217,7 +217,16 @@ def _was_whole(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica) -
     """Return whether the last report of the replica, however old, shows it with the data."""
     last = view.reports.get(replica.node)
     report = last.replicas.get(volume.name) if last else None
-    return report is not None and report.replica_id == replica.id and report.is_whole
+    if report is None or report.replica_id != replica.id:
+        return False
+    return _has_data(view, replica.node, report)
+
+
+def _has_data(view: ClusterView, node: str, report: ReplicaReport) -> bool:
+    """Return whether a report shows a whole replica. Release 0.3 does not have that field."""
+    if view.are_upgraded([node]):
+        return report.is_whole
+    return report.is_whole or report.is_in_sync or report.is_serving
 
 
 def _of_ending(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
@@ -255,7 +264,7 @@ def _of_filling(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica) 
         yield _down(node, f"gets the data of {name}")
     elif report is None:
         yield Lag(node, f"it has not started {name} yet")
-    elif report.is_whole:
+    elif _has_data(view, node, report):
         yield from _of_heartbeat(view, node)
     elif report.is_disconnected:
         why = f"it lacks data of {name}, which an operator has disconnected"
