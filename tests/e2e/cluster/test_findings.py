@@ -150,4 +150,5 @@ def test_list_judges_other_nodes_and_the_voters():
         wait_for(lambda: check(alpha) == 0)
 
         nodes.voters.kill(0)
-        assert [each["cause"] for each in wait_for(findings)] == ["voter-down"]
+        # While the voters elect a leader, the list can be stale instead.
+        wait_for(lambda: [each["cause"] for each in findings()] == ["voter-down"])
