@@ -101,6 +101,7 @@ def test_every_parameter_is_a_setting_of_a_volume():
         "10M",
         "7",
         "10",
+        "redundancy",
     ]
     names = [each.replace("PERIOD", "daily") for each in arguments.PARAMETERS]
     parameters = dict(zip(names, values, strict=True)) | {"csi.storage.k8s.io/pvc/name": "a"}

@@ -247,7 +247,7 @@ def test_a_replaced_machine_takes_the_name_back_with_a_new_bundle(lab, has_retur
         node.start()
         wait_for(lambda: listed_node(lab.beta, "delta")["address"] == f"{host}:7790")
         # Only a machine that has seen itself in the catalogue gives its name up.
-        wait_for(lambda: '"is_listed": true' in (node.state_dir / "machine.json").read_text())
+        wait_for(lambda: json.loads((node.state_dir / "machine.json").read_text())["is_listed"])
 
     number = 19 if has_returned_before else 18
     with clone_of(lab, delta, number) as successor:
