@@ -179,7 +179,16 @@ class TakePlacement:
         before = parts.state.placement
         placement.place(parts.state, parts.generations, self.placement, self.peer)
         parts.moves.on_placed(before.move)
+        parts.third.on_placed()
         parts.state.answer(number, granted())
+
+
+@dataclass
+class Exchange:
+    """Make the follower the secondary, and the secondary the follower."""
+
+    def apply(self, parts: Parts, number: int) -> None:
+        parts.following.exchange(number)
 
 
 @dataclass

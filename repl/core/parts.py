@@ -13,6 +13,9 @@ from repl.core.failover.lease import Lease
 from repl.core.failover.managed import ManagedFailover
 from repl.core.failover.readiness import Readiness
 from repl.core.fitness.fitness import Fitness
+from repl.core.follower.following import Following
+from repl.core.follower.levels import Levels
+from repl.core.follower.third import Third
 from repl.core.growth.growth import Growth
 from repl.core.holder.holding import Holding
 from repl.core.holder.state import HolderState
@@ -116,12 +119,18 @@ class Parts:
             holder,
             self,
         )
+        self.third = Third(state, self.generations, self.roles, self)
+        self.following = Following(state, self.writes, self.generations)
+        self.levels = Levels(state, self._receiver_of)
         #: Each rare event goes to these, in this order.
         self.features: list[Feature] = [
             self.fitness,
             self.verification,
             self.permits,
             self.moves,  # a swap waits until `permits` has ended its question
+            self.third,
+            self.following,
+            self.levels,
             self.growth,
             self.holding,
             self.snapshots,
@@ -179,6 +188,9 @@ class Parts:
             feature.on_peer_changed(peer)
         self.state.limit_width()
 
+    def on_retire_stored(self, peer: Peer) -> bool:
+        return self.following.on_retire_stored(peer)
+
     def awaits_permit(self) -> bool:
         is_claiming = self.failover is not None and self.failover.wait is not None
         return is_claiming or self.permits.question is not None
@@ -187,12 +199,18 @@ class Parts:
 
     def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
         events.stored(self.state, old, new)
+        if new.is_primary and not old.is_primary:
+            # A primary's dirty bitmap for the third replica must be complete.
+            for session in self.session_list:
+                session.receiver.mark_for_third()
         for feature in self.features:
             feature.on_record_stored(old, new)
         self.lease.update()
         if self.failover is not None and new.released:
             # LEAVE follows this commit. The peer then continues without asking the arbiter.
             self.failover.arbiter.disarm("it has handed the volume over to its peer")
+        if self.failover is not None and new.is_follower:
+            self.failover.arbiter.disarm("it is the follower, which takes nothing over")
         if self.failover is not None:
             self.failover.on_record_stored()
 
@@ -234,11 +252,11 @@ class Parts:
             feature.on_becoming_target()
 
     def on_resync_done(self, peer: Peer) -> None:
-        if not peer.is_guest:
+        if not peer.is_guest or peer is self.state.third:
             self.generations.join(peer)
 
     def on_peer_in_sync(self, peer: Peer) -> None:
-        for feature in self.features:
+        for feature in () if peer.is_guest else self.features:
             feature.on_peer_in_sync(peer)
         self.sessions[peer.name].established()
         if self.failover is not None and self.state.placement.volume_id:
@@ -263,6 +281,15 @@ class Parts:
 
     def ask_for_polls(self) -> None:
         self.has_rare_work = True
+
+    def before_intents_clear(self) -> None:
+        self.levels.send_now()
+
+    def change_peer(self) -> None:
+        self.third.change_peer()
+
+    def on_follower_left_out(self, follower: Peer) -> None:
+        self.following.await_rejoin(follower)
 
     def on_checkpoint_aborted(self) -> None:
         self.checkpoints.abort()

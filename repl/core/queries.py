@@ -72,9 +72,9 @@ def refusal_code(parts: Parts, peer: str) -> str:
 
 
 def wanted_peers(parts: Parts) -> list[str]:
-    """Return the nodes that are to be connected now: the peer, and perhaps a newcomer."""
+    """Return the nodes that are to be connected now: the peer, and perhaps the guest."""
     state = parts.state
-    is_wanted = state.guest is not None and parts.moves.wants_guest
+    is_wanted = state.guest is not None and (parts.moves.wants_guest or parts.third.is_wanted)
     return [each.name for each in state.peers_and_guest() if is_wanted or not each.is_guest]
 
 

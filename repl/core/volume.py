@@ -166,13 +166,15 @@ class Volume:
         # After an unclean close, the remaining write intents become dirty bits for every peer
         # outside the in-sync set. Members get a crash-recovery resync instead.
         for peer in state.peers_and_guest():
-            if not peer.is_member and state.record.lineage:
+            if (peer.is_guest or not peer.is_member) and state.record.lineage:
                 peer.mark_intents_in(state.maps.dirty[peer.name], hot=False)
             elif peer.is_member and (was_eager or trust is Trust.UNPROVEN or is_few_and_dated):
                 # These blocks are compared whichever node is the source, and whatever it knows.
                 peer.mark_intents_in(state.maps.remaining, hot=False)
                 if trust is Trust.UNPROVEN:
                     state.maps.remaining.mark_all()
+        if state.third is not None and has_crashed:
+            state.maps.dirty[state.third.name].merge(state.maps.remaining)
         resuming.on_opened(state, has_crashed=has_crashed, trust=trust)
         if trust is Trust.REFUTED:
             is_only = state.record.alone and not state.record.inconsistent

@@ -105,6 +105,8 @@ class Type(enum.IntEnum):
     SNAPSHOT_DATA = 44
     RETIRE = 48
     RETIRE_STORED = 49
+    LEVEL = 50
+    LEVEL_STORED = 51
 
 
 #: The frames whose payload is a JSON object.
@@ -128,6 +130,7 @@ JSON_TYPES: Final = frozenset(
         Type.VERIFY_STATE,
         Type.SNAPSHOTS,
         Type.CUT,
+        Type.LEVEL,
         Type.CUT_ANSWER,
         Type.SNAPSHOT_ASK,
     }
@@ -156,6 +159,7 @@ _BARE_TYPES = frozenset(
         Type.PINNED,
         Type.RETIRE,
         Type.RETIRE_STORED,
+        Type.LEVEL_STORED,
     }
 )
 

@@ -258,12 +258,13 @@ class Register:
         """
         backup = self.history[index][1]
         erased = {claimant(value) for _, value in self.history[index + 1 :]} - {claimant(backup)}
+        replicas = self._world.replicas.values()
         return any(
-            self._world.other(node).node_id in erased
+            any(each.node_id in erased for each in replicas if each is not node)
             and self._seen.get(node.name, _NEVER) <= parse(backup)["serial"]
             and not self._has_lasting_sign(node, self._restored(index, how))
             and not self._shows_restart(node, self._restored(index, how))
-            for node in self._world.nodes.values()
+            for node in replicas
         )
 
     def _shows_restart(self, node: Node, log: Log) -> bool:

@@ -100,7 +100,7 @@ class Client:
             self.leave()
 
     def _attach(self) -> None:
-        nodes = self.world.nodes.values()
+        nodes = self.world.replicas.values()
         self.rides = self.world.dice.forwarding.random() < self.load.rides
         serving = [n for n in nodes if self._is_taken_by(n) and not n.ghosts]
         if serving:

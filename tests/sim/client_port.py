@@ -148,7 +148,9 @@ class ClientPort:
         if op.kind in WRITES:
             node.world.lines.answered_under.add(node.laws.record.generation.id)
         was_behind = node.peer in ledger.behind
-        made = ledger.answered(op, node.world.names_of(members))
+        follower_id = node.laws.record.generation.follower
+        follower = min(node.world.names_of([follower_id])) if follower_id else ""
+        made = ledger.answered(op, node.world.names_of(members), follower)
         if not was_behind and node.peer in ledger.behind:
             node.world.lines.fell_behind(node.peer)
         node.world.check_answer(node, op, members, made)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from repl.core.handshake.decision import SOURCE_ACTIONS, TARGET_ACTIONS, Action, decide
@@ -66,6 +66,9 @@ class Side:
     @property
     def hello(self) -> Hello:
         return self.volume.parts.sessions[self.node.peer]._build_hello()
+
+    def hello_to(self, other: Side, **changes: bool) -> Hello:
+        return replace(self.volume.parts.sessions[other.node.name]._build_hello(), **changes)
 
     def read(self, offset: int, length: int) -> bytearray:
         return _read(self.node, self.lost, offset, length)
@@ -141,6 +144,8 @@ class Cover:
         alpha, beta = (
             self.restarted(node, node.name in cut, choice) for node in self._world.nodes.values()
         )
+        if not _are_a_pair(alpha, beta):
+            return
         when = f"if {' and '.join(sorted(cut)) or 'no machine'} lost power now"
         try:
             plot = Meeting(alpha.volume, beta.volume).plot()
@@ -158,7 +163,7 @@ class Cover:
         if self._is_swapping():
             return
         alpha, beta = (self._present(node) for node in self._world.nodes.values())
-        if alpha is None or beta is None:
+        if alpha is None or beta is None or not _are_a_pair(alpha, beta):
             return
         sizes = [(each.volume.size_bytes, each.volume.record.size_bytes) for each in (alpha, beta)]
         if len({*sizes[0], *sizes[1]}) > 1:
@@ -261,6 +266,13 @@ class Cover:
         unknown = _hides_a_failure(source.node) and target.volume.record.crashed
         durable = unknown or not line.kept_by(spared)
         line.check_written(source.sector, f"{when}: {source.node.name} would win", durable=durable)
+
+
+def _are_a_pair(one: Side, other: Side) -> bool:
+    """Whether each has the other as its peer. With three replicas that need not be so."""
+    peers = (one.volume.peer_names, other.volume.peer_names)
+    is_mutual = peers == ((other.node.name,), (one.node.name,))
+    return is_mutual and not (one.volume.record.is_follower or other.volume.record.is_follower)
 
 
 def _hides_a_failure(node: Node) -> bool:

@@ -97,7 +97,7 @@ class Exactness:
     def check(self, target: Node, jobs: list[ApplyJob]) -> None:
         """Hold the frames that a node is about to apply against the rule."""
         source = self._world.other(target)
-        if self._world.is_spare(target):
+        if self._world.is_spare(target) or self._world.trio is not None:
             return
         if not source.running or source.core.state.peers[target.name].source is None:
             return  # no resync runs, or these frames have outlived their sender

@@ -353,9 +353,9 @@ def is_ready(world: World) -> bool:
 
 def probe_replaced_primary(world: World) -> None:
     """If two nodes have the primary role, send a read and a flush to each."""
-    if not all(node.serving for node in world.nodes.values()):
+    if sum(node.serving for node in world.replicas.values()) < 2:
         return
-    for node in world.nodes.values():
+    for node in world.replicas.values():
         for kind, length in ((OpKind.READ, 512), (OpKind.FLUSH, 0)):
             if node.serving:
                 client = Client(world, Load())

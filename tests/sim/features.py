@@ -29,6 +29,7 @@ from tests.sim.plan import Plan, make_plan
 from tests.sim.sick_disks import with_tampering
 from tests.sim.snapshots.restores import with_restores
 from tests.sim.snapshots.seeds import with_snapshots
+from tests.sim.three import seeds as three
 from tests.sim.verifying.seeds import with_verify
 
 #: Importing these registers their steps.
@@ -48,6 +49,7 @@ FEATURES: dict[str, Callable[[Plan], Plan]] = {
     "snapshots": with_snapshots,
     "restores": with_restores,
     "moves": moves.with_moves,
+    "three": three.with_three,
     "holders": holders.with_holders,
     "pacing": lambda plan: replace(plan, is_paced=True),
     "rest": resting.with_rest,
@@ -68,9 +70,21 @@ _DRAWS: tuple[dict[str, float], ...] = (
     {"pacing": 0.5},
     {"rest": 0.5},
 )
+#: A volume with three replicas has none of these, or moves its replicas in another way.
+_NOT_WITH_THREE = frozenset({"pacemaker", "forwarding", "rest", "moves"})
 #: With more features than this, one round has as many steps as several otherwise.
 _FEW = 2
-_DRILLS = ("moves", "verify", "digests", "growth", "fitness", "forwarding", "snapshots", "restores")
+_DRILLS = (
+    "moves",
+    "three",
+    "verify",
+    "digests",
+    "growth",
+    "fitness",
+    "forwarding",
+    "snapshots",
+    "restores",
+)
 
 
 def features_of(seed: int, wanted: Iterable[str] = ()) -> frozenset[str]:
@@ -95,6 +109,7 @@ def plan_of(seed: int, features: Iterable[str] | None = None) -> Plan:
     """Draw the plan of a seed, with exactly these features or else with its own."""
     drawn = features_of(seed) if features is None else frozenset(features)
     names = drawn | {"snapshots"} if "restores" in drawn else drawn
+    names = (names | {"etcd"}) - _NOT_WITH_THREE if "three" in names else names
     names = names if "etcd" in names else names - {"rest"}
     lies = actions.drawn(lie=True) if "lies" in names else []
     plan = make_plan(seed, actions.drawn(lie=False), lies, actions.drawn(lie=False, aimed=True))

@@ -82,7 +82,7 @@ class Fencing:
             self._restored.discard(node.name)
             self._alone_since_s[node.name] = self._world.clock.now_s
             self._objections.pop(node.name, None)
-        elif kind == Type.LEAVE:
+        elif kind in (Type.LEAVE, Type.RETIRE_STORED):
             self._left.add(node.name)
 
     def on_withdrawn(self, node: Node) -> None:

@@ -180,8 +180,11 @@ class Ledger:
                 history.ops.append(op)
 
     # covers: drbd/suspend-resume-io
-    def answered(self, op: Op, holders: set[str]) -> list[Op]:
-        """A client got its answer: from now on it counts on it. Return what is permanent by it."""
+    def answered(self, op: Op, holders: set[str], follower: str = "") -> list[Op]:
+        """A client got its answer: from now on it counts on it. Return what is permanent by it.
+
+        A follower has the write too. But the members may lose it with their power, and go on.
+        """
         if op.ended is not None:
             raise Violation(Rule.OPS, f"{op} was answered twice, or after its client was gone")
         op.ended = self._now()
@@ -193,7 +196,7 @@ class Ledger:
         if op.kind in WRITES:
             self.acked_writes += 1
             self.acked_alone += len(holders) < 2
-            for node in self._nodes - holders:
+            for node in self._nodes - holders - {follower}:
                 self.behind.add(node)
                 self._without[node] += 1
             # What a node applied before it lost power is in no cache any more.
@@ -223,6 +226,10 @@ class Ledger:
         for op in self._singly:
             if op.only_on != node:
                 op.holders.discard(node)
+
+    def has_kept_power(self, node: str, op: Op) -> bool:
+        """Whether the node has not lost its cache since the request was submitted."""
+        return self._power_lost.get(node, 0) < op.submitted
 
     def copy_lost(self, node: str) -> None:
         """This node's copy is worth nothing any more, what was durable there included."""

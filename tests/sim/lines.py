@@ -79,6 +79,8 @@ class Lines:
                 self._behind_since_s.pop(node.name, None)
             self._generation_stored(node, after.generation)
             self._world.fencing.on_generation_stored(node, after)
+            if self._world.trio is not None:
+                self._world.trio.on_stored(node, before, after)
         if self._world.mover is not None:
             self._world.mover.on_stored(node, before, after)
         self._check_choice(node, before, after)

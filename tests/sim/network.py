@@ -307,6 +307,11 @@ class Network:
         self._sockets += ends
         return ends
 
+    def between(self, first: str, second: str) -> list[Socket]:
+        """Return the open ends of the connections between two nodes."""
+        both = {first, second}
+        return [each for each in self._sockets if {each.owner, each.outgoing.receiver} == both]
+
     def forget(self, socket: Socket) -> None:
         """A closed end."""
         if socket in self._sockets:

@@ -154,6 +154,8 @@ class Node:
 
     @property
     def peer(self) -> str:
+        if self.placement.others:
+            return self.world.trio.peer_of(self)
         if self.placement.move is None:
             return self.configured_peer
         return self.world.mover.peer_of_staying()
@@ -164,7 +166,9 @@ class Node:
     @property
     def linked_names(self) -> tuple[str, ...]:
         move = self.placement.move
-        return (self.configured_peer,) if move is None else (move.leaving, move.newcomer)
+        if move is not None:
+            return move.leaving, move.newcomer
+        return self.placement.others or (self.configured_peer,)
 
     @property
     def port(self) -> PeerPort:
@@ -200,14 +204,16 @@ class Node:
         size_bytes = self.world.geometry.first_bytes or self.data.size_bytes
         growth_work.limit_to(self.data, size_bytes)
         self.meta = metadata_disk(size_bytes)
-        self.started = True
         record = VolumeRecord(
             node_id=self.node_id,
             size_bytes=size_bytes,
             known_zeroes=known_zeroes,
-            peers=(PeerRecord(self.peer),),
+            peers=tuple(map(PeerRecord, self.placement.others or (self.peer,))),
         )
         Metadata.create(self.meta, VOLUME, record, Stamp(BackingKind.FILE, size_bytes))
+        self.started = True
+        if self.world.trio is not None:
+            self.world.trio.on_disks_changed(self)
 
     def take_image(self) -> tuple[DataDisk, SectorDisk]:
         """Return a snapshot of both disks, with what is in the page cache."""
@@ -394,6 +400,8 @@ class Node:
     def _on_disks_changed(self) -> None:
         if self.world.mover is not None:
             self.world.mover.on_disks_changed()
+        if self.world.trio is not None:
+            self.world.trio.on_disks_changed(self)
 
     @property
     def is_armed(self) -> bool:
@@ -597,6 +605,8 @@ class Node:
         if self.core.record.move_generation not in (0, self._swap_id):
             self._swap_id = self.core.record.move_generation
             self.world.mover.on_swap_created(self)
+        if self.world.trio is not None and box.commit is not None and box.commit.record:
+            self.world.trio.on_commit_begins(self, box.commit.record)
         if box.closed:
             self.later(0.0, self._on_closed)
         if box.changed and self._was_resting != self.core.is_resting:

@@ -89,6 +89,8 @@ class Plan:
     fitness_drill: str = ""
     #: There is a third node, and replicas move.
     moves: bool = False
+    #: The volume has three replicas.
+    three: bool = False
     #: In a further round, the only clients are devices that take the volume from each other.
     holders: bool = False
     #: Background work follows the node's budget, and an idle volume dozes.

@@ -11,7 +11,7 @@ import random
 from typing import TYPE_CHECKING
 
 from repl.core.handshake.decision import decide
-from tests.sim.cover import Cover, Side
+from tests.sim.cover import Cover
 
 if TYPE_CHECKING:
     from tests.sim.node import Node
@@ -47,13 +47,9 @@ class Resuming:
         target = self._cover.restarted(newcomer, newcomer.name in cut, self._choice)
         if source.volume.size_bytes != target.volume.size_bytes:
             return  # the newcomer grows first
-        if decide(_hello(source, target), _hello(target, source)).rule != "copy-resumes":
+        if decide(source.hello_to(target), target.hello_to(source)).rule != "copy-resumes":
             return
         blocks = target.volume.maps.remaining.copy()
         blocks.merge(source.volume.maps.dirty[newcomer.name])
         when = f"if {' and '.join(cut) or 'no machine'} lost power now: copy-resumes"
         self._cover.check_blocks(blocks, source, target, when)
-
-
-def _hello(sender: Side, receiver: Side):
-    return sender.volume.parts.sessions[receiver.node.name]._build_hello()

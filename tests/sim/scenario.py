@@ -13,7 +13,17 @@ from repl.core.failover.register import READ_INTERVAL_S, REQUEST_TIMEOUT_S
 from repl.core.model.states import ChangeKind, Role, Task
 from repl.core.model.verdict import Verdict
 from repl.disk.replica.metadata import recovery
-from tests.sim import actions, failover, growth, holders, moves, pacing, resting, sick_disks, unfit
+from tests.sim import (
+    actions,
+    failover,
+    growth,
+    holders,
+    moves,
+    pacing,
+    resting,
+    sick_disks,
+    unfit,
+)
 from tests.sim.bad_sectors import BadSectors
 from tests.sim.cells import Coverage, Row
 from tests.sim.client import Client
@@ -32,6 +42,7 @@ from tests.sim.plan import Plan, Step
 from tests.sim.resuming import Resuming
 from tests.sim.snapshots import restores
 from tests.sim.snapshots import seeds as snapshots
+from tests.sim.three import seeds as three
 from tests.sim.verifying import seeds as verifying
 from tests.sim.verifying.damage import Damage
 from tests.sim.violation import Rule, Violation
@@ -95,6 +106,7 @@ class Scenario:
             swap_ids=plan.swap_ids,
             alone_asks=plan.alone_asks,
             moves=plan.moves,
+            three=plan.three,
             is_paced=plan.is_paced,
         )
         world = self.world
@@ -102,6 +114,8 @@ class Scenario:
             world.set_slow(node, factor)
         for index, node in enumerate(world.nodes.values()):
             node.configured, node.clock_rate = plan.policies[index], plan.clock_rates[index]
+        if plan.three:
+            world.every["gamma"].configured = plan.policies[0]
         if plan.has_engine:
             world.register.set_habits(plan.seed)
             probe = partial(failover.probe_replaced_primary, world)
@@ -177,6 +191,7 @@ class Scenario:
 
         found = {
             "moves": plan.moves and partial(moves.drill, self),
+            "three": plan.three and partial(three.drill, self),
             "tampering": plan.sick_disks and sick_disks.Drill(self).run,
             "verify": plan.verifies and partial(calmed, _read_bad_sectors, verifying.drill),
             "digests": plan.digests and partial(calmed, healing.drill),
@@ -200,13 +215,13 @@ class Scenario:
 
     def _begin(self) -> None:
         world, images = self.world, self.plan.image_on
-        for node in world.nodes.values():
+        for node in world.replicas.values():
             node.make_metadata(known_zeroes=node.name not in images)
         for step in self.plan.opening:
             actions.ACTIONS[step.action].do(self, world.alpha, step.values)
         for name in images:
             self._make_image(world.nodes[name])
-        for node in world.nodes.values():
+        for node in world.replicas.values():
             node.start()
         if images:
             # Let them meet first, where neither knows which copy is the one.
@@ -221,6 +236,8 @@ class Scenario:
         self._cover.start()
         if world.mover is not None:
             Resuming(world, self._cover).start()
+        if world.trio is not None:
+            world.trio.keep_asking(self._cover)
 
     def _make_image(self, node: Node) -> None:
         choice, size_bytes = self.world.dice.world, self.plan.geometry.size_bytes
@@ -294,12 +311,7 @@ class Scenario:
     def _drill(self, name: str, drills: dict[str, Callable[[Scenario, Node, Node], None]]) -> None:
         """Cause one fault in a pair that is ready for it, and require the failover in time."""
         world = self.world
-        # An aim may have struck the arbiter after the other faults had stopped.
-        world.register.heal()
-        # The nodes may not have read the last wipe or restore yet.
-        self.pause_clients(READ_INTERVAL_S + REQUEST_TIMEOUT_S)
-        self.run(READ_INTERVAL_S + REQUEST_TIMEOUT_S)
-        self._wait_until_well()
+        self.prepare_drill()
         primary = world.primary()
         assert primary is not None
         world.fault("world", f"drill: {name}")
@@ -309,6 +321,15 @@ class Scenario:
         for node in world.nodes:
             world.network.release(node)
         self.calm()
+
+    def prepare_drill(self) -> None:
+        """Wait until the nodes are well, and ready for a failover."""
+        # An aim may have struck the arbiter after the other faults had stopped.
+        self.world.register.heal()
+        # The nodes may not have read the last wipe or restore yet.
+        self.pause_clients(READ_INTERVAL_S + REQUEST_TIMEOUT_S)
+        self.run(READ_INTERVAL_S + REQUEST_TIMEOUT_S)
+        self._wait_until_well()
 
     def _wait_until_well(self) -> None:
         """What was aimed may still strike; the time counts from the last fault."""
@@ -334,6 +355,8 @@ class Scenario:
     def _well(self) -> bool:
         world = self.world
         if not world.established() or (self.plan.has_engine and not failover.is_ready(world)):
+            return False
+        if world.trio is not None and not world.trio.is_in_sync:
             return False
         return not any(
             node.stopping
@@ -386,12 +409,14 @@ class Scenario:
         if not last.acked:
             raise Violation(Rule.CONVERGENCE, "the last write was not answered")
         self._wait("sync again", world.established, CONVERGENCE_S)
+        if world.trio is not None:
+            self._wait("the follower", lambda: world.trio.is_in_sync, CONVERGENCE_S)
         if world.dialer is not None:
             self._wait_until_drained()
         if any(node.client_port.in_flight for node in world.nodes.values()):
             raise Violation(Rule.OPS, f"a request was lost: {self._state()}")
         world.check_equal()
-        world.check_durable(world.alpha, world.beta)
+        world.check_durable(*world.replicas.values())
         world.alpha.ledger.narrow(world.alpha.data.image)
         world.excuses.clear()
         client.leave()
@@ -461,7 +486,7 @@ class Scenario:
 
     def _state(self) -> str:
         parts = []
-        for node in self.world.nodes.values():
+        for node in self.world.replicas.values():
             volume = node.volume
             if volume is None:
                 parts.append(f"{node.name} down")
@@ -470,7 +495,7 @@ class Scenario:
             rule = session.decision.rule if session.decision is not None else ""
             parts.append(
                 f"{node.name} {volume.state.role_text} {volume.state.disk_state_text}"
-                f" {session.phase.value} ({rule})"
+                f" {node.peer}: {session.phase.value} ({rule})"
                 f" changes={volume.state.generation_change} task={volume.state.role_task}"
                 f" pending={volume.parts.writes.pending}"
                 f" freezes={sorted(volume.parts.writes._freezes)}"

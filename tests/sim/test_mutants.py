@@ -9,8 +9,9 @@ import pytest
 
 from tests.sim import stored_plans
 from tests.sim.actions import ACTIONS
-from tests.sim.mutants.catalogue import MUTANTS, SEEDS_MAX, Mutant
+from tests.sim.mutants.catalogue import MUTANTS, SEEDS_MAX
 from tests.sim.mutants.hunt import FOUND_BY, PLANS, ROOT, hunt
+from tests.sim.mutants.mutant import Mutant
 from tests.sim.scenario import run_plan
 
 
@@ -46,9 +47,9 @@ def test_the_catalogue_is_long_enough_and_names_are_unique() -> None:
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda known: known.name)
 def test_a_deliberate_bug_applies_to_exactly_one_place(mutant: Mutant) -> None:
-    path, mutated = mutant.apply(ROOT)
-    assert mutated != path.read_text()
-    compile(mutated, path, "exec")
+    for path, mutated in mutant.apply(ROOT).items():
+        assert mutated != path.read_text()
+        compile(mutated, path, "exec")
 
 
 def test_a_bug_that_does_not_apply_is_an_error() -> None:

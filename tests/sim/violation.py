@@ -101,6 +101,8 @@ class Rule(enum.Enum):
     #: A move runs on one replica or on three, holds clients back, leaves no promotable replica, or
     #: reports an outcome that does not last. A retired replica serves.
     MOVE = "move"
+    #: A follower lacks what was acknowledged, or has a vote. One failure costs redundancy.
+    FOLLOWER = "follower"
 
 
 class Violation(AssertionError):

@@ -38,9 +38,11 @@ from tests.sim.network import Link, Network, Socket
 from tests.sim.node import Node
 from tests.sim.pacemaker import Pacemaker
 from tests.sim.snapshots.checker import Checker as SnapshotChecker
+from tests.sim.three.trio import Trio
 from tests.sim.violation import Rule, Violation
 
 NODE_IDS = {"alpha": 11, "beta": 22}
+THIRD_ID = 17
 DIAL_INTERVAL_S = 0.15
 
 
@@ -58,12 +60,15 @@ class World:
         swap_ids: bool = False,
         alone_asks: bool = False,
         moves: bool = False,
+        three: bool = False,
         is_paced: bool = False,
     ) -> None:
         self.is_paced = is_paced
-        self.names = (*NODE_IDS, "gamma") if moves else tuple(NODE_IDS)
+        self.names = (*NODE_IDS, "gamma") if moves or three else tuple(NODE_IDS)
         #: Set in a seed with a third node.
         self.mover: Mover | None = None
+        #: Set in a seed with three replicas.
+        self.trio: Trio | None = None
         self.seed = seed
         self.dice = Dice(seed)
         self.geometry = geometry or Geometry()
@@ -132,27 +137,41 @@ class World:
         if moves:
             self.every["gamma"] = Node(self, "gamma", "alpha", 0)
             self.mover = Mover(self)
+        if three:
+            self.every["gamma"] = Node(self, "gamma", "alpha", THIRD_ID)
+            self._names[THIRD_ID] = "gamma"
+            self.trio = Trio(self)
         self.clock.after(DIAL_INTERVAL_S, self._dial)
 
     # The pair. After a move, `alpha` or `beta` is the node that has taken that place.
 
     @property
     def nodes(self) -> dict[str, Node]:
-        return self.every if self.mover is None else {node.name: node for node in self.mover.pair}
+        roles = self.mover or self.trio
+        return self.every if roles is None else {node.name: node for node in roles.pair}
+
+    @property
+    def replicas(self) -> dict[str, Node]:
+        """The pair, or all three nodes of a volume with three replicas."""
+        return self.nodes if self.trio is None else self.every
 
     @property
     def alpha(self) -> Node:
-        return self.every["alpha"] if self.mover is None else self.mover.pair[0]
+        roles = self.mover or self.trio
+        return self.every["alpha"] if roles is None else roles.pair[0]
 
     @property
     def beta(self) -> Node:
-        return self.every["beta"] if self.mover is None else self.mover.pair[1]
+        roles = self.mover or self.trio
+        return self.every["beta"] if roles is None else roles.pair[1]
 
     def at(self, place: object) -> Node:
         """Return the node in the place that a plan calls "alpha" or "beta"."""
         return self.beta if place == "beta" else self.alpha
 
     def is_spare(self, node: Node) -> bool:
+        if self.trio is not None:
+            return node is self.trio.third
         return self.mover is not None and node is self.mover.spare
 
     # Small services.
@@ -203,6 +222,10 @@ class World:
     def _dial(self) -> None:
         self.clock.after(DIAL_INTERVAL_S * (0.5 + self.dice.world.random()), self._dial)
         if self.network.cut or self.network.stalled or not self.may_replicate:
+            return
+        if self.trio is not None:
+            for first, second in self.trio.wanted_links():
+                self._connect(first, second)
             return
         self._connect(self.alpha, self.beta)
         staying = None if self.mover is None else self.mover.staying
@@ -366,6 +389,8 @@ class World:
         self.check_lone_primary(node, op)
         if self.mover is not None:
             self.mover.check_serves(node, op)
+        if self.trio is not None:
+            self.trio.check_serves(node, op)
         if node.policy.arbiter_id:
             self.fencing.check_alone(node)
         else:
@@ -388,6 +413,8 @@ class World:
     def superseded(self, node: Node) -> bool:
         """Whether the other node went on from this one's copy while it stood still: it answers
         nobody before they have met, and what it was storing then counts for nothing."""
+        if self.trio is not None and self.trio.is_left_behind(node):
+            return True
         other = self.other(node)
         is_revalidating = node.core.is_revalidating
         if not (is_revalidating or node.policy.arbiter_id) or other.ledger is not node.ledger:
@@ -459,6 +486,8 @@ class World:
             if op.kind in WRITES and self._gives_way(holder, node):
                 found = node.data.durable(op.offset, op.length)
                 line.check_lasts(op, found, f"{what} gives way; stable storage there")
+        if self.trio is not None:
+            self.trio.check_follower(node, op, made)
         for listener in self.on_answer:
             listener(node)
 
@@ -503,6 +532,8 @@ class World:
         if not node.running or other.ledger is not node.ledger or not self._stands_still(node):
             return False
         if self.mover is not None and not self.mover.may_vouch(node):
+            return False
+        if self.trio is not None and not self.trio.may_vouch(node):
             return False
         mine, theirs = node.stored_facts(), other.stored_facts()
         if not mine.lineage or not theirs.lineage:
@@ -551,14 +582,15 @@ class World:
     # covers: drbd/resync-after-primary-crash field/dirty-map-emptied field/asymmetric-handshake
     def check_equal(self) -> None:
         """All is quiet: both copies are the same, and hold what was promised."""
-        alpha, beta = self.alpha.data.image, self.beta.data.image
-        if alpha != beta:
-            for start in range(0, len(alpha), 512):
-                if alpha[start : start + 512] != beta[start : start + 512]:
+        alpha = self.alpha.data.image
+        for node in self.replicas.values():
+            image = node.data.image
+            for start in range(0, len(alpha), 512) if image != alpha else ():
+                if alpha[start : start + 512] != image[start : start + 512]:
                     text = f"the copies differ at byte {start} while all is quiet"
                     raise Violation(Rule.EQUAL, text)
-        if self.alpha.ledger is not self.beta.ledger:
-            raise Violation(Rule.KEPT, "the copies are in sync, but of two lines")
+            if node.ledger is not self.alpha.ledger:
+                raise Violation(Rule.KEPT, "the copies are in sync, but of two lines")
         self.alpha.ledger.check(alpha, "all is quiet")
 
     # Operators.

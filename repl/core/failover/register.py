@@ -609,7 +609,7 @@ class RegisterArbiter:
     def _members_are_in_sync(self) -> bool:
         """Whether there are members, and all have stored this generation and share the arbiter."""
         volume, members = self._volume, self._volume.members()
-        if not members or volume.is_changing_generation:
+        if not members or volume.is_changing_generation or volume.record.is_follower:
             return False
         return all(
             peer.is_established and peer.confirmed and peer.terms.shares_arbiter for peer in members

@@ -80,7 +80,8 @@ class Fitness(Feature):
                     dismissal.dismiss(self.state, peer)
 
     def refuse_connection(self, name: str) -> bool:
-        volume, peer = self._volume, self._volume.peers.get(name)
+        volume = self._volume
+        peer = next((each for each in volume.others() if each.name == name), None)
         cannot_store = volume.failed or (volume.full and not volume.is_primary)
         if peer is None or not (cannot_store or self.state.is_shunned(peer)):
             return False

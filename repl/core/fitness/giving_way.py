@@ -227,6 +227,9 @@ class GivingWay:
         """
         volume, theirs = self._volume, peer.their_hello
         assert theirs is not None
+        if peer.is_guest:
+            dismissal.dismiss(self._state, peer)
+            return
         self._knock = None
         may_lack_writes = (
             theirs.cache_lost or theirs.inconsistent or theirs.outdated or theirs.doubt

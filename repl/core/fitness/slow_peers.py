@@ -43,7 +43,7 @@ class SlowPeers:
     def tick(self) -> None:
         """Leave each peer behind that is too slow."""
         volume = self._volume
-        for peer in volume.peers.values():
+        for peer in volume.others():
             if peer.is_established:
                 self._left.discard(peer.name)
             if self._is_too_slow(peer) and self._may_do_without(peer):
@@ -55,7 +55,7 @@ class SlowPeers:
         if slow_s is None or disk.clock_s - disk.lagged_s < PATIENCE_S:
             return False
         # Each new attempt holds up the clients, so it ends at the first stall.
-        return slow_s >= PATIENCE_S or (peer.name in self._left and not peer.is_member)
+        return slow_s >= PATIENCE_S or (peer.name in self._left and not peer.is_named)
 
     def _may_do_without(self, peer: Peer) -> bool:
         volume, failover = self._volume, self._failover

@@ -4,7 +4,7 @@ The node that gets the command has both replicas checked and prepared, and then 
 The other node follows, as it would after an absence. So a crash at any point needs no recovery of
 its own.
 
-The served-size rule: clients get a size only when every member has stored it. Any member may be
+The served-size rule: clients get a size only when every named replica has stored it. Any may be
 promoted, and a client must never find the volume smaller.
 
 A confirmation to overwrite names its nodes, and ends with its command. So a node that follows never
@@ -160,7 +160,7 @@ class Growth(Feature):
         if refusal is not None:
             volume.answer(number, refusal)
             return
-        peers = [peer for peer in volume.peers.values() if peer.phase in AGREED]
+        peers = [peer for peer in volume.others() if peer.phase in AGREED]
         command = self._command = _Command(size_bytes, order.overwrite, [number], peers)
         volume.outbox.changed = True
 
@@ -195,7 +195,9 @@ class Growth(Feature):
             return refused("VOLUME_BUSY", cause)
         if self._problem and self._problem[0] == size_bytes and self._problem[1].code == NOT_BLANK:
             return None  # the peer has this size, and this replica only waits for a confirmation
-        for peer in volume.peers.values():
+        if volume.third is not None and not volume.is_primary:
+            return refused("NOT_PRIMARY", volume.reason("grow-on-primary"))
+        for peer in volume.others():
             if (refusal := self._refusal_by_peer(peer, size_bytes)) is not None:
                 return refusal
         is_connected = any(peer.phase in AGREED for peer in volume.peers.values())
@@ -219,11 +221,12 @@ class Growth(Feature):
     def _refusal_of_overwriting(self, order: GrowOrder) -> Verdict | None:
         """Refuse a confirmation that cannot reach its node, and a peer that would need none."""
         volume, size_bytes = self._volume, order.size_bytes
+        others = {each.name: each for each in volume.others()}
         for name in sorted(order.overwrite - {volume.node}):
-            if name not in volume.peers:
-                cause = reason("no-such-node", known=[volume.node, *volume.peers], peer=name)
+            if name not in others:
+                cause = reason("no-such-node", known=[volume.node, *others], peer=name)
                 return refused("NO_SUCH_PEER", cause)
-            if volume.peers[name].phase not in AGREED and name not in self._unchecking:
+            if others[name].phase not in AGREED and name not in self._unchecking:
                 return refused("PEER_NOT_IN_SYNC", volume.reason("cannot-confirm", peer=name))
         if (order.strict or order.overwrite) and size_bytes > volume.size_bytes:
             for name in sorted(self._unchecking - order.overwrite):
@@ -317,7 +320,7 @@ class Growth(Feature):
         volume, command = self._volume, self._command
         assert command is not None
         parts, size_bytes = [verdict.cause], command.size_bytes
-        for peer in volume.peers.values():
+        for peer in volume.others():
             is_unchecking = peer.name in self._unchecking
             if peer not in command.peers and self.state.size_of(peer) < size_bytes:
                 need = reason("if-room" if is_unchecking else "if-blank", size_bytes=size_bytes)
@@ -482,7 +485,7 @@ class Growth(Feature):
         volume = self._volume
         if self.state.served_bytes < volume.size_bytes and self._smaller_peer() is None:
             is_everywhere = all(
-                self.state.size_of(peer) >= volume.size_bytes for peer in volume.members()
+                self.state.size_of(peer) >= volume.size_bytes for peer in volume.named()
             )
             assert is_everywhere, "served-size rule: a member is smaller"
             self.state.served_bytes, volume.outbox.changed = volume.size_bytes, True
@@ -497,7 +500,7 @@ class Growth(Feature):
         volume = self._volume
         if self.state.served_bytes == volume.size_bytes:
             return None
-        peers = volume.members() if volume.commits.stored.is_primary else volume.peers.values()
+        peers = volume.named() if volume.commits.stored.is_primary else volume.peers.values()
         return next((peer for peer in peers if self.state.size_of(peer) < volume.size_bytes), None)
 
     def tick_before_losses(self) -> None:
@@ -506,7 +509,7 @@ class Growth(Feature):
         if volume.failed:
             self._give_up(volume.reason("grow-disk-failed"))
             return
-        for peer in volume.peers.values():
+        for peer in volume.others():
             self._tick_peer(peer)
         self.update()
         member = self._smaller_peer()

@@ -96,6 +96,7 @@ def decide(mine: Hello, theirs: Hello) -> Decision:
     return (
         _identity(mine, theirs)
         or _freshness(mine, theirs)
+        or _with_third(mine, theirs)
         or _contact(mine, theirs)
         or _inconsistency(mine, theirs)
         or _history(mine, theirs)
@@ -200,6 +201,26 @@ def _share_token(mine: Hello, theirs: Hello) -> bool:
     return taker.tokens[0] in maker.tokens
 
 
+def _with_third(mine: Hello, theirs: Hello) -> Decision | None:
+    """Decide between two of three replicas that are not each other's peer.
+
+    They may never have met, and either may be a restored image. Unless both have kept a bitmap for
+    the other since a contact that both remember, the resync compares everything.
+    """
+    if not (mine.is_to_third or theirs.is_to_third):
+        return None
+    decision = _inconsistency(mine, theirs) or _history(mine, theirs)
+    is_target = decision.action in (Action.SETTLE_TARGET, Action.RESYNC_TARGET)
+    if not is_target and decision.action not in (Action.SETTLE_SOURCE, Action.RESYNC_SOURCE):
+        return decision
+    source, target = (theirs, mine) if is_target else (mine, theirs)
+    have_met = _has_met(source, target) and _has_met(target, source)
+    has_token = have_met and not set(source.tokens).isdisjoint(target.tokens)
+    if has_token and base_is_valid(source, target) and target.base_from:
+        return decision
+    return _copy(is_target, True, reason("third-without-base", node=target.node))
+
+
 def _contact(mine: Hello, theirs: Hello) -> Decision | None:
     are_strangers = not (_has_met(mine, theirs) or _has_met(theirs, mine))
     if are_strangers or _share_token(mine, theirs):
@@ -284,8 +305,8 @@ def _copy(i_am_target: bool, whole: bool, cause: Reason) -> Decision:
 
 
 def _settle(mine: Hello, theirs: Hello) -> Decision:
-    members = mine.lineage[0].members
-    if mine.node_id not in members or theirs.node_id not in members:
+    named = mine.lineage[0].named
+    if mine.node_id not in named or theirs.node_id not in named:
         return _refuse(reason("not-a-member", advice=_comparison(mine, theirs)))
     if mine.is_primary and theirs.is_primary:
         return _refuse(reason("two-primaries", volume=mine.volume))
@@ -314,19 +335,34 @@ def _is_recovery_source(mine: Hello, theirs: Hello) -> bool:
 def _answered_since(one: Hello, other: Hello, ancestor: Generation) -> bool:
     """Whether `one` may hold a write that was acknowledged after `ancestor`.
 
-    That is so in three cases:
+    That is so in these cases:
 
     - A newer generation of `one` has the `answered` mark.
     - `other` was primary of such a generation. Only the primary has the mark, and `other` removed
       the generation from its lineage because it lost writes acknowledged under it
-      (`VolumeRecord.lacking`).
+      (`VolumeRecord.lacking`). With three replicas, see `_may_hide_answers`.
     - Both nodes removed the same generation from their lineages. Each may hold a part of it.
     """
     newer = lineage.since(one.lineage, ancestor.id)
-    if any(entry.answered or entry.primary == other.node_id for entry in newer):
+    if any(entry.answered for entry in newer) or _may_hide_answers(one, other, ancestor):
         return True
     named = {entry.counter for entry in lineage.since(other.lineage, ancestor.id)}
     return not lineage.left_out(newer, ancestor) <= named
+
+
+def _may_hide_answers(one: Hello, other: Hello, ancestor: Generation) -> bool:
+    """Whether a newer generation of `one` counts as `answered` although it lacks the mark.
+
+    With three replicas, a follower may hold a generation that its primary has rewound, which proves
+    nothing. But after a forced promotion on the other side, `one` may hold the last copy of writes
+    that any other primary has acknowledged.
+    """
+    newer = lineage.since(one.lineage, ancestor.id)
+    if not any(entry.follower for entry in (*one.lineage, *other.lineage)):
+        return any(entry.primary == other.node_id for entry in newer)
+    theirs = lineage.since(other.lineage, ancestor.id)
+    is_forced = any(entry.origin in lineage.FORCED_ORIGINS for entry in theirs)
+    return is_forced and any(entry.primary != one.node_id for entry in newer)
 
 
 def _fork(mine: Hello, theirs: Hello) -> Decision:

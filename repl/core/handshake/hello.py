@@ -95,6 +95,10 @@ class Hello:
     checks_blank: bool = False
     #: As in the sender's record of the other node. None if its release resumes no copy.
     is_copy_resumable: bool | None = None
+    #: Whether the sender can be a follower, and knows LEVEL.
+    follows: bool = False
+    #: Whether the sender has three replicas, and the receiver is not its peer.
+    is_to_third: bool = False
 
     @property
     def fresh(self) -> bool:
@@ -122,6 +126,7 @@ def build(
     snapshots: bool = False,
     checks_blank: bool = False,
     placement: Placement = _ANYWHERE,
+    is_to_third: bool = False,
 ) -> Hello:
     """Build this node's hello for `peer`. `primary` is the active role, not the stored one."""
     known = record.peer(peer)
@@ -160,6 +165,8 @@ def build(
         snapshots=snapshots,
         standbys=snapshots,
         moves=True,
+        follows=True,
+        is_to_third=is_to_third,
         checks_blank=checks_blank,
         saves=snapshots and digests,
         voided_holder=record.voided_holder,
@@ -179,6 +186,7 @@ def generation_to_json(generation: Generation) -> dict[str, Any]:
         "parent_line": generation.line.parent,
         "root_line": generation.line.root,
         "followed": generation.followed,
+        "follower": generation.follower,
     }
     return {
         "counter": generation.counter,
@@ -203,7 +211,11 @@ def generation_from_fields(fields: Fields) -> Generation:
         raise PeerError("a generation's counter is beyond all that can be reached")
     if not members or list(members) != sorted(set(members)) or not counter or not identifier:
         raise PeerError("a generation has no members, an unordered set, or a zero id")
+    follower = fields.number("follower") if fields.has("follower") else 0
+    if follower in members:
+        raise PeerError("a generation's follower is a member too")
     return Generation(
+        follower=follower,
         counter=counter,
         id=identifier,
         primary=fields.number("primary"),
@@ -288,6 +300,10 @@ def to_json(hello: Hello) -> dict[str, Any]:
         body["standbys"] = True
     if hello.moves:
         body["moves"] = True
+    if hello.follows:
+        body["follows"] = True
+    if hello.is_to_third:
+        body["to_third"] = True
     if hello.saves:
         body["saves"] = True
     if hello.voided_holder is not None:
@@ -342,6 +358,8 @@ def from_json(body: dict[str, Any]) -> Hello:
         snapshots=fields.has("snapshots") and fields.flag("snapshots"),
         standbys=fields.has("standbys") and fields.flag("standbys"),
         moves=fields.has("moves") and fields.flag("moves"),
+        follows=fields.has("follows") and fields.flag("follows"),
+        is_to_third=fields.has("to_third") and fields.flag("to_third"),
         saves=fields.has("saves") and fields.flag("saves"),
         checks_blank=fields.has("checks_blank") and fields.flag("checks_blank"),
         is_copy_resumable=fields.flag("resumable") if fields.has("resumable") else None,

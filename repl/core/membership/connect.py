@@ -180,7 +180,7 @@ class Session:
         # The peer stays a member. The peer-loss rule applies only when an acknowledgement needs it.
         self._roles.connection_ended(peer)
         self._process_pause.connection_ended(peer)
-        if not peer.is_guest:
+        if peer in volume.others():
             for feature in self._features:
                 feature.on_connection_ended(peer)
 
@@ -278,6 +278,7 @@ class Session:
             is_exact=self.peer.is_exact,
             doubt=self._introduction.trust.doubt,
             placement=volume.placement,
+            is_to_third=self.peer is volume.third,
             **abilities,
         )
 
@@ -383,10 +384,14 @@ class Session:
         """
         peer, volume = self.peer, self._volume
         assert peer.their_hello is not None
-        replaced = peer.is_member and peer.node_id != peer.their_hello.node_id
+        replaced = peer.is_named and peer.node_id != peer.their_hello.node_id
         if not replaced or not volume.is_primary or decision.action is Action.REFUSE:
             return False
-        if not volume.is_changing_generation:
+        if volume.third is not None:
+            # Before it lost its disk, a member may have passed the volume on to the third node. So
+            # it is left behind like one that is absent, which takes a claim.
+            peer.note_needed()
+        elif not volume.is_changing_generation:
             self._generations.lose([peer], peer.reason("peer-new").why)
         return True
 

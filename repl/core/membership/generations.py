@@ -50,6 +50,8 @@ class Generations:
         self._hold: Hold | None = None
         #: The line of the backup that a standby holds, for its activation.
         self.followed_line = 0
+        #: The id of a generation that is being stored while writes go on, or 0.
+        self._unannounced_id = 0
 
     def poll(self) -> None:
         """Run the pending step if its condition is now met. Called once a turn."""
@@ -141,6 +143,10 @@ class Generations:
             return
         # If another member disconnected during the sync, drop it in the same change.
         absent = [s for s in volume.members() if s in lost or not s.connected]
+        if absent and self.may_swap_follower_in:
+            self._swap_follower_in(absent[0], permit)
+            return
+        follower = self._leave_follower_out()
         gone = {peer.node_id for peer in absent}
         members = tuple(m for m in volume.record.generation.members if m not in gone)
         # Check this only now, because the clients that were waiting at the start may have been
@@ -153,14 +159,104 @@ class Generations:
         self._extend(members, volume.record.node_id, Origin.ALONE, permit, answered)
         if waits and not agreed:
             self._writes.on_created_with_mark()
-        volume.commits.request(lambda: self._lose_stored(absent), with_maps=True)
+        volume.commits.request(lambda: self._lose_stored(absent, follower), with_maps=True)
 
-    def _lose_stored(self, lost: list[Peer]) -> None:
+    def _lose_stored(self, lost: list[Peer], follower: Peer | None) -> None:
+        self._release_follower(follower)
         self._end()
         members = self._volume.commits.stored.generation.members
         for peer in lost:
             assert peer.node_id not in members, "peer-loss rule: released before it is stored"
             self._writes.release_waiting(peer)
+
+    # Three replicas: the swap rule, and dropping the follower.
+
+    @property
+    def may_swap_follower_in(self) -> bool:
+        """Whether the follower could become the secondary of this primary now."""
+        volume, follower = self._volume, self._volume.third
+        if follower is None or not (follower.is_follower and follower.is_in_sync):
+            return False
+        # A demotion leaves its secondary behind without a claim, so that node may take over.
+        return volume.is_primary and not (volume.is_changing_role or volume.unconfirmed_peers)
+
+    def _swap_follower_in(self, lost: Peer, permit: str) -> None:
+        volume, follower = self._volume, self._volume.third
+        assert follower is not None
+        volume.hooks.change_peer()
+        members = tuple(sorted({volume.record.node_id, follower.node_id}))
+        # The new-partner rule: only this node will know of later answers.
+        self._extend(members, volume.record.node_id, Origin.JOINED, permit, answered=True)
+        self._store_beside_writes(lost)
+
+    def drop_follower(self) -> None:
+        """Start a generation without the follower, unless the secondary is not in sync now."""
+        volume = self._volume
+        is_busy = volume.is_changing_generation or volume.failed or volume.unconfirmed_peers
+        if is_busy or volume.health.is_disk_lagging or not self._is_secondary_in_sync():
+            return
+        self._begin(ChangeKind.LOSE)
+        follower = self._leave_follower_out()
+        if follower is not None:
+            follower.rejoin_backoff.dropped(volume.now)
+        self._sync(self._drop_follower_synced)
+
+    def _drop_follower_synced(self) -> None:
+        volume = self._volume
+        if not self._is_secondary_in_sync() or volume.unconfirmed_peers:
+            self._end()
+            return
+        follower = self._leave_follower_out()
+        current = volume.record.generation
+        self._extend(current.members, current.primary, Origin.PROMOTED, "", answered=False)
+        self._store_beside_writes(follower)
+
+    def _is_secondary_in_sync(self) -> bool:
+        members = self._volume.members()
+        return self._volume.is_primary and bool(members) and all(m.is_in_sync for m in members)
+
+    def _store_beside_writes(self, left_out: Peer | None) -> None:
+        """Store the new generation, and then release the requests that waited for `left_out`.
+
+        Their replies still wait until each named replica has confirmed the generation.
+        """
+        volume = self._volume
+        self._unannounced_id = volume.record.generation.id
+        for member in volume.members():
+            if member is not left_out:
+                volume.offer(member.name)
+
+        def release() -> None:
+            self._end()
+            if left_out is not None:
+                self._writes.release_waiting(left_out)
+
+        volume.commits.request(release, with_maps=True)
+
+    def announce_if_stored(self) -> None:
+        """Announce a generation that was stored beside writes, before any write carries its id.
+
+        The commit's own callback would be too late, because the same commit can launch writes.
+        """
+        if self._unannounced_id and self._unannounced_id == self._volume.commits.generation_id:
+            self._unannounced_id = 0
+            for each in self._volume.named():
+                if each.is_established:
+                    self.announce(each)
+
+    def _leave_follower_out(self) -> Peer | None:
+        """Disconnect and return the follower, if there is one. The next generation lacks it."""
+        follower = self._volume.third
+        if follower is None or not follower.is_follower:
+            return None
+        follower.drop("this node continues without it")
+        return follower
+
+    def _release_follower(self, follower: Peer | None) -> None:
+        """Stop waiting for a follower that a stored generation lacks only for want of a member."""
+        if follower is not None:
+            self._volume.hooks.on_follower_left_out(follower)
+            self._writes.release_waiting(follower)
 
     # The join rule: add a peer whose replica has become identical.
 
@@ -172,7 +268,7 @@ class Generations:
         if peer.source is not None and peer.source.action is Action.FIRST_CONTACT_SOURCE:
             self._first_contact(peer)
             return
-        if peer.is_member:
+        if peer.is_named:
             # Either the join was stored earlier but never confirmed, or a member's replica was
             # resynced from scratch. Announce the same generation again. From then on the peer may
             # be promoted and continue degraded, so our promotion grant is void.
@@ -185,16 +281,28 @@ class Generations:
             return  # an operator must first confirm, by promoting, that no newer replica is left
         if not volume.hooks.may_join(peer):
             return
+        if peer.is_guest and (volume.is_changing_role or volume.unconfirmed_peers):
+            return
+        if peer.is_guest and not (volume.record.alone or self._is_secondary_in_sync()):
+            return
         if volume.full:
             return  # disk full: writes cannot drain, and a freeze would block all other requests
+        if peer.is_guest and volume.record.alone:
+            volume.hooks.change_peer()  # the first replica to finish becomes the secondary
         self._begin(ChangeKind.JOIN)
         peer.move(Phase.JOINING)
         self._writes.freeze("joining")
         self._step = lambda: self._join_drained(peer)
 
+    def _is_still_joining(self, peer: Peer) -> bool:
+        """Return whether a join goes on. That of a follower ends if the secondary is lost."""
+        if peer.is_guest and not self._is_secondary_in_sync():
+            peer.drop("the secondary is not in sync: the join begins anew")
+        return peer.phase is Phase.JOINING
+
     def _join_drained(self, peer: Peer) -> None:
         volume = self._volume
-        if peer.phase is not Phase.JOINING:
+        if not self._is_still_joining(peer):
             self._join_aborted()
         elif volume.full:
             peer.drop("a write waits for room on this disk: the join begins anew")
@@ -207,17 +315,28 @@ class Generations:
 
     def _join_durable(self, peer: Peer, wanted: int, here: list[bool]) -> None:
         volume = self._volume
-        if peer.phase is not Phase.JOINING:
+        if not self._is_still_joining(peer):
             self._join_aborted()
         elif here[0] and peer.durable_seq >= wanted:
             self._step = None
             assert not volume.maps.dirty[peer.name].count, "join rule: dirty bits are left"
-            # Build the set from the `Peer`s, not the old set, to retire the ids of replaced disks.
-            staying = {member.node_id for member in volume.members()}
-            members = tuple(sorted({volume.record.node_id, peer.node_id, *staying}))
-            self._extend(members, volume.record.generation.primary, Origin.JOINED, "", False)
-            volume.offer(peer.name)
+            self._extend_with(peer)
+            for each in volume.named():
+                volume.offer(each.name)
             volume.commits.request(lambda: self._join_stored(peer), with_maps=True)
+
+    def _extend_with(self, peer: Peer) -> None:
+        volume = self._volume
+        current = volume.record.generation
+        if peer.is_guest:
+            self._extend(current.members, current.primary, Origin.JOINED, "", False, peer.node_id)
+            return
+        # Build the set from the `Peer`s, not the old set, to retire the ids of replaced disks.
+        staying = {member.node_id for member in volume.members()}
+        members = tuple(sorted({volume.record.node_id, peer.node_id, *staying}))
+        # The new-partner rule: this may be another node than the last secondary.
+        answered = volume.third is not None and volume.is_primary
+        self._extend(members, current.primary, Origin.JOINED, "", answered)
 
     def _join_aborted(self) -> None:
         self._end()
@@ -227,6 +346,9 @@ class Generations:
         self._end()
         if peer.phase is Phase.JOINING:
             self.announce(peer)
+        if peer.is_guest:
+            for member in self._volume.established_members():
+                self.announce(member)
         # It is safe to thaw before the peer confirms. Writes follow the announcement in the stream,
         # and the peer applies and acknowledges none until it has stored the generation. Other
         # client requests need not wait for the peer's disk.
@@ -267,8 +389,8 @@ class Generations:
             "volume_id": record.volume_id,
             "lineage": [hellos.generation_to_json(entry) for entry in record.lineage],
         }
-        # Only a member must confirm. A resync target outside the set just notes the generation.
-        peer.send_generation(body, must_confirm=peer.node_id in record.generation.members)
+        # Only a named replica must confirm. Any other resync target just notes the generation.
+        peer.send_generation(body, must_confirm=peer.node_id in record.generation.named)
 
     def confirmed(self, peer: Peer, generation_id: int) -> None:
         """Handle GENERATION_STORED, and complete the peer's join if one is in progress.
@@ -280,14 +402,15 @@ class Generations:
             raise PeerError("GENERATION_STORED: nothing was announced")
         if not volume.record.lineage or generation_id != volume.record.generation.id:
             return
-        peer.on_confirmed()
         volume.set_base(peer.name, generation_id)
+        peer.on_confirmed()
         if peer.phase is Phase.JOINING:
             assert not volume.maps.dirty[peer.name].count, "join rule: dirty bits would be lost"
-            volume.intents.clear_suspects()
-            volume.change_record(volume.record.confirm_join())
+            if not peer.is_guest:
+                volume.intents.clear_suspects()
+                volume.change_record(volume.record.confirm_join())
+                volume.commits.empty(MapName.REMAINING)
             volume.commits.empty(MapName.DIRTY, peer.name)
-            volume.commits.empty(MapName.REMAINING)
             self._writes.on_recovery_ended(peer)
             peer.rejoin_backoff.joined(volume.now)
             volume.hooks.on_peer_in_sync(peer)
@@ -353,7 +476,10 @@ class Generations:
             incomplete = asked.source is not None and asked.source.target_is_inconsistent
             staying += [] if incomplete else [asked]
         me = volume.record.node_id
+        follower = self._leave_follower_out()
         for peer in volume.peers.values():
+            if volume.record.is_follower:
+                peer.set_exact(False)
             if peer not in staying and peer.phase is not Phase.SOURCE:
                 if origin is not Origin.DATA_LOST:
                     peer.assume_missed()
@@ -377,6 +503,7 @@ class Generations:
             self._accept_data_loss()
         for peer in staying:
             volume.offer(peer.name)
+        volume.commits.request(lambda: self._release_follower(follower))
         volume.commits.request(lambda: self._promote_stored(staying, then), with_maps=True)
 
     def _accept_data_loss(self) -> None:
@@ -384,7 +511,7 @@ class Generations:
         volume = self._volume
         volume.change_record(volume.record.accept_data_loss())
         volume.commits.empty(MapName.REMAINING)
-        for peer in volume.peers.values():
+        for peer in volume.others():
             volume.set_base(peer.name, 0)
             peer.set_exact(False)
 
@@ -406,6 +533,9 @@ class Generations:
         """Whether this node is primary, and each peer can follow a new generation or is away."""
         volume = self._volume
         is_busy = volume.is_changing_generation or volume.is_changing_role or volume.failed
+        follower = volume.third
+        if follower is not None and follower.is_follower and not follower.is_in_sync:
+            return False
         return (volume.is_primary and not (is_busy or volume.unconfirmed_peers)) and all(
             peer.is_established and peer.confirmed if peer.is_member else peer.phase in _APART
             for peer in volume.peers.values()
@@ -423,18 +553,25 @@ class Generations:
 
     def _renew_synced(self, then: Step) -> None:
         volume = self._volume
-        current, members = volume.record.generation, volume.members()
+        current, named = volume.record.generation, volume.named()
         if not volume.is_primary or volume.unconfirmed_peers:
             self._end(then)
             return
-        self._extend(current.members, current.primary, Origin.PROMOTED, current.permit, False)
-        for peer in members:
+        self._extend(
+            current.members,
+            current.primary,
+            Origin.PROMOTED,
+            current.permit,
+            answered=False,
+            follower=current.follower,
+        )
+        for peer in named:
             volume.offer(peer.name)
         volume.commits.request(lambda: self._renew_stored(then), with_maps=True)
 
     def _renew_stored(self, then: Step) -> None:
-        for peer in self._volume.peers.values():
-            if peer.mirroring:
+        for peer in self._volume.others():
+            if peer.mirroring and (peer.is_named or not peer.is_guest):
                 self.announce(peer)
         self._end(then)
 
@@ -450,7 +587,13 @@ class Generations:
         self._volume.syncs.request(then)
 
     def _extend(
-        self, members: tuple[int, ...], primary: int, origin: Origin, permit: str, answered: bool
+        self,
+        members: tuple[int, ...],
+        primary: int,
+        origin: Origin,
+        permit: str,
+        answered: bool,
+        follower: int = 0,
     ) -> None:
         """Prepend a new generation to the lineage, in memory.
 
@@ -494,6 +637,7 @@ class Generations:
             holder_number=hold.number,
             line=line,
             followed=followed,
+            follower=follower,
         )
         keep = [
             identifier for peer in record.peers for identifier in (peer.base_from, peer.base_to)

@@ -40,7 +40,9 @@ class Handover:
         peer.absence.has_stopped = fields.has("compares") and not compares
         peer.absence.will_resume = fields.has("resumes") and fields.flag("resumes")
         leaves = peer.on_this_connection(lambda: self._leaves(peer, outdated, compares))
-        if self._volume.role_task is Task.PROMOTING:
+        if peer.is_guest:
+            peer.drop("the follower leaves")  # it has no vote, so its word grants nothing
+        elif self._volume.role_task is Task.PROMOTING:
             # Defer until our promotion ends. A grant taken now would be consumed by the promotion,
             # and a sync done now would miss the writes that this node then acknowledges as primary.
             self._held = leaves

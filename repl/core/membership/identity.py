@@ -273,8 +273,9 @@ def on_peer_decision(peer: Peer, action: Action, token: int) -> None:
     """
     volume = peer.volume
     known = volume.record.peer(peer.name)
-    if token and token not in known.tokens:
-        volume.update_peer(replace(known, tokens=(token, *known.tokens)[:TOKENS_KEPT]))
+    if token:
+        older = [each for each in known.tokens if each != token]
+        volume.update_peer(replace(known, tokens=(token, *older)[:TOKENS_KEPT]))
     is_holder = action not in UNRECORDED and not peer.is_guest
     if volume.record.released and is_holder and not removed_members(volume):
         volume.change_record(volume.record.end_handover())
@@ -283,7 +284,8 @@ def on_peer_decision(peer: Peer, action: Action, token: int) -> None:
 def _choose_token(peer: Peer, mine: tuple[int, ...], theirs: Hello) -> int:
     volume = peer.volume
     known_to_peer = theirs.tokens if theirs.known_peer_id == volume.record.node_id else ()
-    if mine and mine[0] not in known_to_peer[:1] and not theirs.fresh:
+    is_one_behind = not set(mine).isdisjoint(known_to_peer) and mine[0] != known_to_peer[0]
+    if is_one_behind and not theirs.fresh:
         # The peer has not stored our newest token, so offer it again instead of making another. A
         # fresh peer does get a new token: its former replica may have stored the newest one, and an
         # image of that replica must not pass for the new one.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from repl.core.membership.generations import Generations
-from repl.core.model.placement import Move, Placement
+from repl.core.model.placement import Placement
 from repl.core.state.volume_state import VolumeState
 
 
@@ -16,8 +16,8 @@ def place(volume: VolumeState, generations: Generations, placement: Placement, p
     running volume, so settings that would do that leave the move as it is.
     """
     before, record = volume.placement, volume.record
-    if not _keeps_peer(volume, placement.move, peer):
-        placement = replace(placement, move=before.move)
+    if not _keeps_peer(volume, placement, peer):
+        placement = replace(placement, move=before.move, others=before.others)
     volume.placement = placement
     if placement == before:
         return
@@ -34,7 +34,10 @@ def place(volume: VolumeState, generations: Generations, placement: Placement, p
     create_if_alone(volume, generations)
 
 
-def _keeps_peer(volume: VolumeState, move: Move | None, peer: str) -> bool:
+def _keeps_peer(volume: VolumeState, placement: Placement, peer: str) -> bool:
+    if placement.others:
+        return any(name in volume.peers for name in placement.others)
+    move = placement.move
     wanted = peer if move is None else move.peer_in(volume.record)
     return not wanted or wanted in volume.peers
 

@@ -71,7 +71,7 @@ def judge_data_loss(volume: VolumeState) -> Verdict:
 
 def takeover_refusal(volume: VolumeState) -> Verdict | None:
     """Return why this node may not be promoted even if the arbiter rules out its peer, or None."""
-    refusal = _busy_or_unusable(volume) or join_refusal(volume)
+    refusal = _busy_or_unusable(volume) or _follower_refusal(volume) or join_refusal(volume)
     if refusal is None and volume.full:
         return refused("VOLUME_BUSY", volume.reason("full", reason=volume.full))
     if refusal is None and volume.record.released:
@@ -90,6 +90,8 @@ def _judge(volume: VolumeState, request: PromoteRequest) -> Evidence:
     if request.lose_data:
         accepted = reason("damage-accepted" if request.accept_half_copied else "loss-accepted")
         return Evidence(_signed(accepted, request))
+    if request.peer_dead and volume.record.is_follower:
+        return Evidence(_judge_members_dead(volume, request))
     if request.peer_dead:
         return Evidence(_judge_peer_dead(volume, request))
     return _evidence(volume)
@@ -261,6 +263,34 @@ def _judge_peer_dead(volume: VolumeState, request: PromoteRequest) -> Verdict:
     return _signed(reason("confirmed-dead", peer=peer_name), request)
 
 
+def _member_names(volume: VolumeState) -> list[str]:
+    members = volume.record.generation.members
+    return sorted(known.name for known in volume.record.peers if known.node_id in members)
+
+
+def _follower_refusal(volume: VolumeState) -> Verdict | None:
+    """Return a refusal on a follower. It cannot know whether the members have dropped it."""
+    if not volume.record.is_follower:
+        return None
+    members = ",".join(sorted(each.name for each in volume.others()) or _member_names(volume))
+    return refused("PROMOTE_NO_EVIDENCE", volume.reason("is-follower", members=members))
+
+
+def _judge_members_dead(volume: VolumeState, request: PromoteRequest) -> Verdict:
+    """Judge `--peer-dead` on a follower, which must name both members."""
+    refusal = _follower_refusal(volume)
+    assert refusal is not None
+    needed = {*_member_names(volume), *(each.name for each in volume.others())}
+    if set(request.peer_dead.split(",")) != needed:
+        return refusal
+    for each in volume.others():
+        if each.connected:
+            return refused("PEER_IS_CONNECTED", each.reason("peer-not-dead"))
+        if volume.now <= each.promise_ends_s:
+            return refused("PROMOTE_HANDSHAKE", each.reason("lease-runs"))
+    return _signed(reason("confirmed-dead", peer=request.peer_dead), request)
+
+
 def _removed_refusal(volume: VolumeState, removed: list[str]) -> Verdict:
     advice = peer_dead(volume, removed[0])
     cause = volume.reason("member-removed", removed=removed, peer_dead=advice)
@@ -283,9 +313,13 @@ def _refuses_alive(peer: Peer) -> bool:
 
 def _evidence(volume: VolumeState) -> Evidence:
     record = volume.record
+    if (refusal := _follower_refusal(volume)) is not None:
+        return Evidence(refusal)
     removed = [known.name for known in identity.removed_members(volume)]
     if removed:
         return Evidence(_removed_refusal(volume, removed))
+    if volume.third is not None and revalidation.awaits_follower(volume):
+        return Evidence(refused("PROMOTE_HANDSHAKE", volume.third.reason("just-started")))
     for peer in volume.peers.values():
         if peer.phase in (Phase.ESTABLISHED, Phase.SOURCE, Phase.SOURCE_STARTING):
             # Provisional: `Roles.promote` still has to ask this peer.

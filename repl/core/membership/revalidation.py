@@ -35,6 +35,19 @@ def has_to_wait(volume: VolumeState) -> bool:
     return any(_may_report(peer, in_time) for peer in volume.peers.values())
 
 
+def awaits_follower(volume: VolumeState) -> bool:
+    """Whether the follower may still report that an operator has promoted it.
+
+    The two members would otherwise agree on a primary, and serve old data until they met it.
+    """
+    contact, generation = volume.contact, volume.record.generation
+    if volume.third is None or not generation.follower or contact.has_heard_third:
+        return False
+    if generation.id != contact.generation_at_start or volume.third.is_established:
+        return False
+    return volume.now - contact.running_since_s < volume.timeouts.meeting_s
+
+
 def expects_contact(volume: VolumeState) -> bool:
     """Whether a reachable peer may still connect for the first time since a start or pause."""
     in_time = volume.now - volume.contact.running_since_s < volume.timeouts.meeting_s

@@ -241,6 +241,8 @@ class Roles:
             or self._volume.is_primary
         ):
             return
+        if peer.is_guest or revalidation.awaits_follower(self._volume):
+            return
         if peer.phase is Phase.ESTABLISHED and not self._volume.record.is_primary:
             if judge(self._volume, _RESUMING).verdict.ok:
                 self.promote(0, _RESUMING)
@@ -516,6 +518,8 @@ class Roles:
     def _become_secondary(self) -> None:
         """Switch to the secondary role. Only a forced step-down does so before storing it."""
         volume = self._volume
+        if volume.third is not None:
+            volume.third.drop("this node is no longer primary")
         volume.set_role(Role.SECONDARY)
         self._process_pause.end_revalidation()
         self._checkpoints.abort()
@@ -533,6 +537,8 @@ class Roles:
         """Abort the current procedure and cancel a pending resume after a local disk failure."""
         self._volume.cancel_resume()
         self.fail_task("the local replica failed")
+        if self._volume.third is not None:
+            self._volume.third.drop("the local replica failed")
 
     def fail_task(self, reason: str) -> None:
         """Abort the current procedure and fail its command. A clean stop still reports success."""
@@ -581,7 +587,8 @@ def _emit_promoted(volume: VolumeState, request: PromoteRequest, evidence: Reaso
     }
     if request.peer_dead:
         fields["peer_dead"] = request.peer_dead
-        fields["contact_lost_s"] = volume.record.peer(request.peer_dead).contact_lost_s or None
+        dead = [volume.record.peer(name) for name in request.peer_dead.split(",")]
+        fields["contact_lost_s"] = max(known.contact_lost_s for known in dead) or None
     if request.lose_data:
         fields["lose_data"] = True
         fields["accept_half_copied"] = request.accept_half_copied

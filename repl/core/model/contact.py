@@ -17,6 +17,8 @@ class Contact:
         self.generation_at_start = generation_id
         #: Whether this replica has had all of a peer's writes at some moment since that time.
         self.was_made = False
+        #: Whether the third replica has shown since that time that no operator has promoted it.
+        self.has_heard_third = False
         #: A peer reported a newer generation, and no rewind or resync has resolved that yet.
         self.superseded = False
         #: The number of handshakes decided. A `--peer-dead` confirmation may be stale after
@@ -29,4 +31,4 @@ class Contact:
             self.running_since_s += pause_s
         else:
             self.running_since_s, self.generation_at_start = now_s, generation_id
-            self.was_made = False
+            self.was_made = self.has_heard_third = False

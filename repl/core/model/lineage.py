@@ -87,10 +87,18 @@ class Generation:
     line: Line = FIRST_LINE
     #: The former `standby` of an activated volume, until its store knows of the activation.
     followed: str = ""
+    #: The node id of the third replica, which gets every write and has no vote. 0 for none.
+    follower: int = 0
 
     def __post_init__(self) -> None:
         assert self.id > 0 and self.counter > 0, self
         assert self.members == tuple(sorted(set(self.members))) and self.members, self
+        assert self.follower not in self.members, self
+
+    @property
+    def named(self) -> tuple[int, ...]:
+        """The replicas that have every acknowledged write: the members, and the follower."""
+        return (*self.members, self.follower) if self.follower else self.members
 
 
 Lineage = tuple[Generation, ...]

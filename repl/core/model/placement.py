@@ -46,6 +46,20 @@ class Placement:
     move: Move | None = None
     #: This node is taking the volume in a switch, whose way back needs the leaving node.
     is_switching: bool = False
+    #: With three replicas: the two other nodes. The first is the peer of a replica that is new.
+    others: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        assert len(self.others) in (0, 2) and not (self.others and self.move), self
+
+    def guest_in(self, record: VolumeRecord) -> str:
+        """Return the node that is linked to this one without being its peer, or ""."""
+        if self.move is not None:
+            return self.move.guest_in(record)
+        if not self.others:
+            return ""
+        first, second = self.others
+        return first if _peer_among(self.others, record) == second else second
 
     def first_line(self, generation_id: int) -> Line:
         """Return the fork of the backups that a first generation with this id begins.
@@ -60,3 +74,15 @@ class Placement:
     def excludes(self, volume_id: int) -> bool:
         """Whether a replica with this volume id belongs to another volume. A fresh one has 0."""
         return bool(self.volume_id and volume_id) and volume_id != self.volume_id
+
+
+def _peer_among(others: tuple[str, ...], record: VolumeRecord) -> str:
+    """Return the stored peer. Without one, prefer the node that was a member last."""
+    if record.peer_name in others:
+        return record.peer_name
+    names = {known.node_id: known.name for known in record.peers if known.name in others}
+    for generation in record.lineage:
+        for node_id in generation.members:
+            if node_id in names:
+                return names[node_id]
+    return others[0]

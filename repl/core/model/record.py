@@ -122,6 +122,8 @@ class VolumeRecord:
     move_generation: int = 0
     #: The number of a holder whose acknowledged writes this replica may have lost with its power.
     voided_holder: int = 0
+    #: With three replicas: which of the two other nodes is the peer. Otherwise empty.
+    peer_name: str = ""
 
     @property
     def fresh(self) -> bool:
@@ -137,6 +139,11 @@ class VolumeRecord:
     def alone(self) -> bool:
         """Whether the in-sync set is this node only."""
         return bool(self.lineage) and self.lineage[0].members == (self.node_id,)
+
+    @property
+    def is_follower(self) -> bool:
+        """Whether this replica is the follower of its current generation."""
+        return bool(self.lineage) and self.lineage[0].follower == self.node_id
 
     @property
     def hold(self) -> Hold:
@@ -212,6 +219,10 @@ class VolumeRecord:
         """Replace the record of one peer."""
         peers = tuple(known if old.name == known.name else old for old in self.peers)
         return replace(self, peers=peers)
+
+    def with_peer_name(self, name: str) -> VolumeRecord:
+        """Record which of the two other nodes is the peer, or "" without a third replica."""
+        return self if name == self.peer_name else replace(self, peer_name=name)
 
     def forget_copies(self) -> VolumeRecord:
         """Make each unfinished copy from or to this replica compare the whole volume again."""

@@ -44,6 +44,20 @@ class WriteLog:
         while entries and entries[0][0] <= seq:
             entries.popleft()
 
+    def move_to(self, blocks: Bitmap, seq: int) -> int:
+        """Mark and forget the writes up to frame `seq`, and all folded ones.
+
+        Return the number of the last frame that was marked, or 0.
+        """
+        last_seq = self._folded_seq if self._folded.count else 0
+        blocks.merge(self._folded)
+        self._folded.clear_all()
+        entries = self.entries
+        while entries and entries[0][0] <= seq:
+            last_seq, offset, length = entries.popleft()
+            blocks.mark(offset, length)
+        return last_seq
+
     def mark_in(self, blocks: Bitmap) -> None:
         """Set every block of `blocks` that a remembered write touches."""
         blocks.merge(self._folded)

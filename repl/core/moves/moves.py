@@ -51,6 +51,9 @@ class Wiring(Protocol):
     def on_peer_changed(self, peer: Peer) -> None:
         """The guest and the peer have changed places."""
 
+    def on_retire_stored(self, peer: Peer) -> bool:
+        """Return whether an exchange of three replicas has taken this RETIRE_STORED."""
+
     def awaits_permit(self) -> bool:
         """Whether a wait for a permit or a claim still names the peer."""
 
@@ -85,7 +88,6 @@ class Moves(Feature):
         self._sizes = sizes
         self._holder = holder
         self._wiring = wiring
-        self._guests_added = int(volume.guest is not None)
         #: Why this node has refused the newcomer's last HELLO.
         self._objection: Reason | None = None
         self._procedure = Procedure()
@@ -99,6 +101,11 @@ class Moves(Feature):
     def _peer(self) -> Peer:
         return next(iter(self._volume.peers.values()))
 
+    @property
+    def _guest(self) -> Peer | None:
+        """The third node of the move. A third replica is not this feature's concern."""
+        return self._volume.guest if self._volume.third is None else None
+
     # The settings.
 
     def on_opened(self) -> None:
@@ -108,8 +115,8 @@ class Moves(Feature):
         if move is None or not move.is_swapped_in(record):
             is_kept = record.moved_to in volume.peers
             volume.change_record(record.confirm_move() if is_kept else record.forget_move())
-            if volume.guest is not None and not resuming.is_tracked(volume.guest):
-                volume.set_base(volume.guest.name, 0)
+            if self._guest is not None and not resuming.is_tracked(self._guest):
+                volume.set_base(self._guest.name, 0)
 
     def on_placed(self, before: Move | None) -> None:
         """Give the volume the guest that its new placement asks for."""
@@ -128,12 +135,12 @@ class Moves(Feature):
             return
         self._call_off()
         self._retry_at_s, self._retry_s, self._was_slow = 0.0, RETRY_S, False
-        if volume.guest is not None:
-            self._dismiss(volume.guest)
+        if self._guest is not None:
+            self._dismiss(self._guest)
         if move is not None and (name := move.guest_in(volume.record)):
             volume.change_record(peer_names.with_newcomer(volume.record, name, self._peer.name))
-            self._guests_added, self._objection = self._guests_added + 1, None
-            volume.add_guest(name, self._guests_added)
+            self._objection = None
+            volume.add_guest(name)
             volume.hooks.ask_for_polls()
             self._wiring.on_guest_changed()
 
@@ -169,13 +176,15 @@ class Moves(Feature):
 
     def refuse_connection(self, name: str) -> bool:
         volume, guest = self._volume, self._volume.guest
-        if name in volume.peers or (guest is not None and guest.name == name and self.wants_guest):
+        if any(name == each.name for each in volume.others()):
+            return False
+        if guest is not None and guest.name == name and self.wants_guest:
             return False
         volume.outbox.drop.append((name, "it is not the peer now", Ending.CHOSEN))
         return True
 
     def refuse_decision(self, peer: Peer, decision: Decision) -> bool:
-        if not peer.is_guest:
+        if peer is not self._guest:
             return False
         self._objection = newcomers.objection(peer, decision)
         if self._objection is not None:
@@ -185,7 +194,7 @@ class Moves(Feature):
     def on_frame(self, peer: Peer, frame: Frame) -> None:
         if frame[0] is Type.RETIRE:
             newcomers.on_retire(peer)
-        else:
+        elif not self._wiring.on_retire_stored(peer):
             self._on_retire_stored(peer)
 
     def on_goodbye(self, peer: Peer) -> None:
@@ -201,7 +210,7 @@ class Moves(Feature):
 
     @property
     def needs_poll(self) -> bool:
-        return self._volume.guest is not None
+        return self._guest is not None
 
     def poll(self) -> None:
         volume, guest = self._volume, self._volume.guest
@@ -220,7 +229,7 @@ class Moves(Feature):
 
     def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
         """Tell the newcomer of a new generation, which all later frames carry."""
-        volume, guest = self._volume, self._volume.guest
+        volume, guest = self._volume, self._guest
         if (old.moved_to, old.move_generation) != (new.moved_to, new.move_generation):
             volume.outbox.changed = True
         if guest is None or not guest.connected or old.generation.id == new.generation.id:

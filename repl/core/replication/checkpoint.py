@@ -81,7 +81,7 @@ class Checkpoints:
                 [(w.number, w.intent_offset, w.intent_bytes) for w in writes if w.intent_bytes]
             )
         number, self._idle_number = self._idle_number, self._writes.written_number
-        clear_on_peers = [self.begin_on(peer) for peer in volume.members()]
+        clear_on_peers = [self.begin_on(peer) for peer in volume.named()]
         if not (intents.suspect.count or intents.any_ended(number)):
             return
         self._checkpointing = True
@@ -127,6 +127,7 @@ class Checkpoints:
             peer.mark_intents_in(volume.maps.dirty[peer.name], hot=False)
         volume.intents.clear_suspects()
         cleared = volume.intents.clear_up_to(number)
+        volume.hooks.before_intents_clear()
         for clear in clear_on_peers:
             clear()
         self._cleared(cleared, with_maps=bool(outside))
@@ -138,10 +139,12 @@ class Checkpoints:
         """
         if all(peer.is_established for peer in self._volume.peers.values()):
             self._volume.intents.clear_suspects()
+            self._volume.hooks.before_intents_clear()
+            receivers = [each for each in self._volume.others() if each.is_established]
             if self._volume.intents.clear_up_to(self._writes.number):
-                for peer in self._volume.peers.values():
+                for peer in receivers:
                     peer.send_clear_intents(peer.sent_seq)
-            for peer in self._volume.peers.values():
+            for peer in receivers:
                 # Both nodes sample the last writes when they clear these intents.
                 if peer.keeps_log:
                     peer.unpinned.forget(peer.sent_seq)
@@ -166,7 +169,8 @@ class Checkpoints:
         if not volume.intents.any_ended(number):
             return
         self._checkpointing = True
-        mirrors = [peer for peer in volume.peers.values() if peer.mirroring]
+        awaited = [each for each in volume.others() if each.is_named or not each.is_guest]
+        mirrors = [peer for peer in awaited if peer.mirroring]
         clear_on_peers = [self._clear_on_peer_later(peer) for peer in mirrors]
         barrier = self._slots_barrier = Barrier(
             {peer.name for peer in mirrors},
@@ -216,6 +220,7 @@ class Checkpoints:
         # that can be freed; it is then admitted beyond the limit.
         wanted = min(self._writes.slots.wanted, intents.limit)
         cleared = intents.free_slots(number, min(intents.limit // 2, intents.limit - wanted))
+        volume.hooks.before_intents_clear()
         for clear in clear_on_peers:
             clear()
         self._cleared(cleared, with_maps=True)

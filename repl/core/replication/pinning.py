@@ -37,6 +37,9 @@ class Pinning:
         #: `Pins.writes` at the last tick, and since when it has had that value.
         self._seen = 0
         self._seen_s = volume.now
+        #: At the start of the last round: the third replica's connection, the last frame sent on
+        #: it, and the number of the last write.
+        self._third_position = (0, 0, 0)
 
     def tick(self) -> None:
         """Request a sync if a round is due, and clients have gone quiet or written much."""
@@ -78,7 +81,18 @@ class Pinning:
             for peer in volume.peers.values()
             if peer.keeps_log
         ]
+        if volume.third is not None and volume.third.keeps_log:
+            reports.append(volume.third.begin_report(self._written_seq(volume.third), 0))
         volume.syncs.join(lambda: self._on_synced(reports))
+
+    def _written_seq(self, third: Peer) -> int:
+        """Return a frame up to which all writes to the third replica are in the local backing."""
+        connection, seq, number = self._third_position
+        self._third_position = (third.connection_number, third.sent_seq, self._writes.number)
+        written_number = self._writes.written_number
+        if written_number == self._writes.number:
+            return third.sent_seq
+        return seq if connection == third.connection_number and written_number >= number else 0
 
     def _on_synced(self, reports: list[Callable[[], None]]) -> None:
         volume = self._volume

@@ -8,6 +8,9 @@ gate until the snapshots have saved its blocks.
 The receiver logs each client write before it sends the receipt, and until the primary reports it
 as durable and pinned. When the connection ends, the log becomes dirty bits for the primary.
 
+With three replicas it keeps a second log, of every change, for the other receiver. LEVEL shortens
+that log. What is left of it becomes dirty bits when the connection ends, or an intent is cleared.
+
 The data of a resync arrives in the same stream. The frames that start and end a resync, announce a
 generation or concern the roles go up through `Hooks.on_control_frame`, in their place in the order.
 """
@@ -88,6 +91,9 @@ class Receiver:
         self._uncleared_bytes = 0
         #: The client writes that the sender has not reported, or that are not applied here.
         self._log = WriteLog(peer.volume.maps.remaining)
+        #: The changes that the third replica may lack, and the last one that is a dirty bit.
+        self._second_log = WriteLog(peer.volume.maps.remaining)
+        self._marked_seq = 0
         #: `_last_seq` when the log was last bounded. Only a numbered frame makes it longer.
         self._bounded_seq = 0
         self._unsynced_frames_max = BACKGROUND_SYNC_FRAMES
@@ -115,7 +121,7 @@ class Receiver:
         passes any unusual frame to `frame`, which processes it or reports what is wrong.
         """
         peer, volume = self._peer, self._volume
-        if self._held or self._inbox or not peer.receiving or volume.guest is not None:
+        if self._held or self._inbox or not peer.receiving:
             return first
         generation, size_bytes, name = self._generation(), volume.size_bytes, peer.name
         intents, pins, jobs, log = (
@@ -156,7 +162,36 @@ class Receiver:
             self.queued_seq = seq
         self._last_seq = seq
         volume.received_writes += index - first
+        if volume.guest is not None:
+            for frame in frames[first:index]:
+                self._log_for_guest(frame[1], frame[2], frame[3])
         return index
+
+    def _log_for_guest(self, seq: int, offset: int, length: int) -> None:
+        """Remember a change that the guest may lack. This node may become its source."""
+        volume = self._volume
+        if volume.third is not None:
+            self._second_log.entries.append((seq, offset, length))
+        elif volume.guest is not None:
+            volume.guest.mark_unsent(offset, length)
+
+    def mark_for_third(self, seq: int | None = None) -> None:
+        """Turn the second log into dirty bits: up to frame `seq`, or all of it."""
+        third = self._volume.third
+        if third is not None:
+            dirty = self._volume.maps.dirty[third.name]
+            marked_seq = self._second_log.move_to(dirty, self._last_seq if seq is None else seq)
+            self._marked_seq = max(self._marked_seq, marked_seq)
+
+    def on_level(self, seq: int) -> bool:
+        """Forget the changes that the third replica has durably. Raises `PeerError`.
+
+        Return whether that also holds for all of its dirty bits.
+        """
+        if seq > self._last_seq:
+            raise PeerError("LEVEL: it names a frame that was not sent")
+        self._second_log.forget(seq)
+        return self._marked_seq <= seq
 
     def applied(self, seq: int) -> None:
         """Record that the data path has applied or compared frame `seq`. Call in sequence order."""
@@ -176,6 +211,7 @@ class Receiver:
             self._volume.commits.request()  # its intents are already marked
         if (self.resync_started or self._last_seq) and not self._volume.is_primary:
             self._volume.intents.connection_ended()
+        self.mark_for_third()
         if self._peer.keeps_log:
             self._log.mark_in(self._volume.maps.dirty[self._peer.name])
 
@@ -236,6 +272,7 @@ class Receiver:
         if self._bounded_seq != self._last_seq:
             self._bounded_seq = self._last_seq
             self._log.bound()
+            self._second_log.bound()
         if self._reported_seq:
             self._forget_reported()
         # While frames are about to be applied, the receipt waits for the next outbox of this turn.
@@ -300,6 +337,7 @@ class Receiver:
         enough = seq == self._last_seq or self._uncleared_bytes >= CLEAR_INTENTS_BYTES
         if enough:
             self._uncleared_bytes = 0
+        self.mark_for_third(seq)
         if self._volume.intents.rest(seq, everything=enough):
             self._volume.commits.request(with_maps=True)
 
@@ -339,9 +377,7 @@ class Receiver:
                 self._volume.coverage.on_hole_zeroed(offset, length)
             self._queue(job)
             return
-        if self._volume.guest is not None:
-            # The copy to the newcomer resumes when this node is primary again.
-            self._volume.guest.mark_unsent(offset, length)
+        self._log_for_guest(seq, offset, length)
         if kind in _RESYNC:
             self.on_resynced(seq, offset, length)
         else:
@@ -526,6 +562,7 @@ class Receiver:
         # Clear an intent only if its writes are durable on this disk as well as on the primary's.
         if self._volume.is_primary or seq > self._durable_seq:
             return
+        self.mark_for_third(seq)
         if self._peer.phase is Phase.ESTABLISHED and self._volume.intents.clear_up_to(seq):
             self._volume.commits.request()
 

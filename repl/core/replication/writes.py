@@ -30,6 +30,7 @@ from repl.core.model.intents import Intents
 from repl.core.model.outbox import DiskJob, Op, WriteKind
 from repl.core.model.ranges import Ranges
 from repl.core.model.record import VolumeRecord
+from repl.core.model.states import Phase
 from repl.core.model.write import Write
 from repl.core.replication.zeroings import Zeroings, is_small, joined
 from repl.core.state.durability import Barrier, Waiter
@@ -198,6 +199,11 @@ class ClientWrites:
         waiting = self.slots.waiting or self.has_blocked_write
         begun = self.in_flight or self._surveyed
         return not (begun or waiting or self._unacknowledged or self._flushes)
+
+    @property
+    def has_held_replies(self) -> bool:
+        """Whether a finished request waits until the generation allows its reply."""
+        return bool(self._unacknowledged)
 
     @property
     def has_blocked_write(self) -> bool:
@@ -417,7 +423,7 @@ class ClientWrites:
     def abandon(self) -> None:
         """Drop all requests without a reply, after a forced step-down or a disk failure."""
         volume = self._volume
-        for peer in volume.peers.values():
+        for peer in volume.others():
             peer.forget_waiters()
             peer.awaiting.clear()
             peer.unreceived.clear()
@@ -560,9 +566,9 @@ class ClientWrites:
         This is the all-members rule for flushes. If a member is not established, a checkpoint
         barrier (`Waiter.CHECKPOINT`) is abandoned and never calls `then`.
         """
-        members = self._volume.members()
-        barrier = Barrier({peer.name for peer in members}, waiter, then)
-        for peer in members:
+        named = self._volume.named()
+        barrier = Barrier({peer.name for peer in named}, waiter, then)
+        for peer in named:
             peer.require_durable(barrier)
         if waiter is Waiter.FLUSH or waiter is Waiter.WRITE:
             self._volume.syncs.require(barrier.local_done)
@@ -764,7 +770,7 @@ class ClientWrites:
 
     def _holes_may_differ(self) -> bool:
         """Return whether a member acknowledges writes before its replica is known to be equal."""
-        return any(peer.mirroring and not peer.is_established for peer in self._volume.members())
+        return any(peer.mirroring and not peer.is_established for peer in self._volume.named())
 
     def _complete(self, write: Write) -> None:
         del self.in_flight[write.op]
@@ -826,7 +832,8 @@ class ClientWrites:
         this node's place has every write that the flush covers.
         """
         stored, record = self._volume.commits.stored, self._volume.record
-        return not self._volume.unconfirmed_peers and stored.generation.id == record.generation.id
+        is_stored = stored.generation.id == record.generation.id and is_announced(record)
+        return is_stored and not self._volume.unconfirmed_peers
 
     def _may_acknowledge(self) -> bool:
         """Return whether writes may be acknowledged now.
@@ -844,7 +851,7 @@ class ClientWrites:
             # A pending commit that removes the mark may already have reached the disk.
             answered = generation.answered and not self.mark_removals_pending
             answered = answered and generation.id == record.generation.id
-            self._judged = record, stored, answered
+            self._judged = record, stored, answered and is_announced(record)
         return self._judged[2]
 
     def mark_answered(self) -> None:
@@ -856,6 +863,8 @@ class ClientWrites:
         record = self._volume.record
         if self._volume.unconfirmed_peers:
             return  # `reply_to_waiting` retries after the revalidation
+        if not is_announced(record):
+            return  # or after the last confirmation
         if not record.generation.answered:
             self._volume.change_record(self._volume.record.set_answered(True))
             self.marked_ahead = record.generation.id
@@ -908,6 +917,19 @@ class ClientWrites:
             self._volume.outbox.replies += unanswered
 
 
+def is_announced(record: VolumeRecord) -> bool:
+    """Return whether the announcement rule allows replies under the current generation.
+
+    Beside a follower, a generation can begin while requests are in flight. A replica's ACK then
+    does not show that it has stored the generation, so only its confirmation counts.
+    """
+    if not any(entry.follower for entry in record.lineage[:2]):
+        return True
+    current = record.generation
+    confirmed = {known.node_id for known in record.peers if known.base_from == current.id}
+    return confirmed.issuperset({*current.named} - {record.node_id})
+
+
 def replicate(peer: Peer, write: Write, flags: int) -> None:
     """Send a launched write to a peer, or mark it dirty if the peer does not receive it."""
     if not peer.mirroring:
@@ -922,7 +944,7 @@ def replicate(peer: Peer, write: Write, flags: int) -> None:
     else:
         seq = _send_pieces(peer, write, flags)
     peer.note_sent(seq, offset, length)
-    if peer.is_member:
+    if peer.is_named:
         write.waiting += 1
         peer.awaiting.append(seq, write)
         if write.syncs_early:
@@ -930,12 +952,13 @@ def replicate(peer: Peer, write: Write, flags: int) -> None:
 
 
 def _replicate_to_guest(guest: Peer, write: Write) -> None:
-    """Send a write to the third node of a move, or mark it for later. It is never waited for."""
+    """Send a write to the guest, or mark it for later. Only a follower is waited for."""
     source = guest.source
-    if source is None or not guest.mirroring:
+    if guest.is_named or guest.phase is Phase.JOINING:
+        replicate(guest, write, 0)
+    elif source is None or not guest.mirroring:
         guest.mark_dirty(write.intent_offset, write.intent_bytes)
     elif source.takes_write(write.offset, write.length, write.length * (write.kind is _WRITE)):
-        assert not guest.is_member, "guest rule: a write would wait for it"
         replicate(guest, write, 0)
 
 
@@ -949,7 +972,7 @@ def _mark_for_absent(peer: Peer, write: Write) -> None:
         [(write.offset, write.length)] if write.changes is None else write.changes
     ):
         peer.mark_dirty(offset, length)
-    if peer.is_member:
+    if peer.is_named:
         write.waiting += 1
         peer.add_waiting_write(write)
 
@@ -962,16 +985,16 @@ def _replicate_changes(
     A member gets the holes too. It may have space to free there, and its acknowledgement shows that
     it has not been promoted.
     """
-    assert peer.is_established or not peer.is_member, "the member's holes may differ"
+    assert peer.is_established or not peer.is_named, "the member's holes may differ"
     position = write.offset
     for offset, length in [*changes, (write.offset + write.length, 0)]:
-        if position < offset and peer.is_member:
+        if position < offset and peer.is_named:
             send_zeroes(peer, Type.ZERO, position, offset - position, flags | FLAG_HOLE)
         if length:
             seq = send_zeroes(peer, Type.ZERO, offset, length, flags)
             peer.note_sent(seq, offset, length)
         position = offset + length
-    if peer.is_member:
+    if peer.is_named:
         write.waiting += 1
         peer.awaiting.append(peer.sent_seq, write)
 

@@ -67,6 +67,9 @@ def owed_by_target(source: Peer) -> list[Bitmap]:
     dirty, suspect = volume.maps.dirty[source.name], volume.intents.suspect
     if record.fresh:
         return []  # the source marks what a blank replica lacks, and a crash here has added more
+    if volume.third is not None:
+        # This node may have followed another source since, so its own marks always count.
+        return [dirty, suspect] if record.crashed and not is_exact(source) else [dirty]
     follows_source = not record.fresh and record.generation.primary == source.node_id
     if is_exact(source):
         return [] if follows_source and theirs.is_exact else [dirty]
@@ -76,7 +79,11 @@ def owed_by_target(source: Peer) -> list[Bitmap]:
 
 def owed_by_source(target: Peer) -> list[Bitmap]:
     """Return the bitmaps that this node, as a source, must add to its dirty bitmap."""
-    remaining, suspect = target.volume.maps.remaining, target.volume.intents.suspect
+    volume = target.volume
+    remaining, suspect = volume.maps.remaining, volume.intents.suspect
+    if volume.third is not None and (target.is_guest or not volume.record.crashed):
+        # Only a crash loses the logs, and the start after it has marked the intents for the guest.
+        return [remaining]
     return [remaining] if is_exact(target) else [remaining, suspect]
 
 

@@ -702,15 +702,16 @@ class Source:
             return
         if self.action is Action.SETTLE_SOURCE:
             self._end_crash_recovery()
-        elif peer.rejoin_backoff.over(self._volume.now) or peer.is_member:
+        elif peer.rejoin_backoff.over(self._volume.now) or peer.is_named:
             self._volume.hooks.on_resync_done(peer)
 
     def _end_crash_recovery(self) -> None:
         peer, volume = self._peer, self._volume
-        volume.change_record(volume.record.finish_crash_recovery())
-        volume.intents.clear_suspects()
+        if not peer.is_guest:
+            volume.change_record(volume.record.finish_crash_recovery())
+            volume.intents.clear_suspects()
+            volume.commits.empty(MapName.REMAINING)
         volume.commits.empty(MapName.DIRTY, peer.name)
-        volume.commits.empty(MapName.REMAINING)
         volume.set_base(peer.name, volume.record.generation.id)
         peer.move(Phase.JOINING)
         volume.commits.request(self._crash_recovery_stored)

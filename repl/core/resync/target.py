@@ -117,7 +117,7 @@ class Target:
         volume.commits.request(self._joined)
 
     def on_generation(self, fields: Fields) -> None:
-        """Handle GENERATION: store it, and confirm it if this node is one of its members."""
+        """Handle GENERATION: store it, and confirm it if it names this node."""
         peer, volume = self._peer, self._volume
         if not peer.receiving:
             raise PeerError("GENERATION: this node receives none now")
@@ -130,9 +130,18 @@ class Target:
         self._receiver.expect_generation(entries[0].id)
         if entries[0].id != volume.commits.generation_id:
             volume.cancel_resume()
-        if volume.record.node_id not in entries[0].members:
+        if volume.record.node_id not in entries[0].named:
             volume.change_record(volume.record.follow_source(entries[0].id))
             volume.commits.request(self._noted)
+        elif volume.third is not None or any(entry.follower for entry in entries[:2]):
+            # Beside a third replica, a generation can begin without a flush of this one.
+            volume.syncs.request(lambda: self._store_generation(volume_id, entries))
+        else:
+            self._store_generation(volume_id, entries)
+
+    def _store_generation(self, volume_id: int, entries: Lineage) -> None:
+        peer, volume, third = self._peer, self._volume, self._volume.third
+        if not self._receiver.is_alive:
             return
         # Our LEAVE may have crossed this announcement on the wire. Keep `released` set, because the
         # peer will still act on that LEAVE.
@@ -145,6 +154,8 @@ class Target:
             volume.commits.empty(MapName.REMAINING)
             volume.commits.empty(MapName.DIRTY, peer.name)
         volume.set_base(peer.name, entries[0].id)
+        if third is not None and third.node_id in entries[0].named:
+            volume.offer(third.name)
         volume.commits.request(lambda: self._generation_stored(entries[0].id))
 
     def _follow_voided_holder(self) -> None:
@@ -160,7 +171,7 @@ class Target:
         if not mine:
             return
         known = next((entry for entry in entries if entry.id == mine[0].id), mine[0])
-        if (known.members, known.primary) != (mine[0].members, mine[0].primary):
+        if (known.named, known.primary) != (mine[0].named, mine[0].primary):
             raise PeerError("GENERATION: it changes the set or the primary of a known one")
         if self._peer.phase is Phase.ESTABLISHED:
             if len(entries) < 2 or entries[1].id != mine[0].id:

@@ -76,6 +76,7 @@ class Cuts:
         #: The snapshot, from the moment at which a node may store it.
         self._snapshot: Snapshot | None = None
         self._answer: Awaited[str] = Awaited()
+        self._followers_answer: Awaited[str] = Awaited()
 
     @property
     def is_running(self) -> bool:
@@ -129,7 +130,7 @@ class Cuts:
             is_settling = peer.phase in (Phase.HANDSHAKE, Phase.TARGET_STARTING, Phase.TARGET)
             if is_settling or not self._receiver_of(peer).is_idle:
                 return refused("VOLUME_BUSY", reason("changing"))
-        if volume.record.fresh:
+        if volume.record.fresh or volume.record.is_follower:
             return refused("NOT_PRIMARY", volume.reason("snapshot-not-current"))
         is_alone = not volume.members() and bool(volume.peers)
         if volume.resume_pending or (is_alone and revalidation.has_to_wait(volume)):
@@ -187,12 +188,14 @@ class Cuts:
             self._sizes.served_bytes,
         )
         answered, connection = self._ask_peer(snapshot)
+        has_follower_cut = self._ask_follower(snapshot)
         stored: Awaited[str] = Awaited()
         self._keeper.cut(snapshot, stored.set)
         yield stored
         self._on_stored(snapshot, stored.value)
         self._writes.thaw(_FREEZE)
         yield lambda: answered() or not connection()
+        yield has_follower_cut
         if self._was_primary and not answered():
             # Only a member's word, or its removal, shows that no other node has become primary.
             yield self._flush()
@@ -222,7 +225,7 @@ class Cuts:
 
     def _is_settled(self) -> bool:
         volume = self._volume
-        is_whole = all(peer.is_established for peer in volume.members())
+        is_whole = all(peer.is_established for peer in volume.named())
         return is_whole and not volume.is_changing_generation
 
     def _flush(self) -> Awaited[None]:
@@ -241,18 +244,31 @@ class Cuts:
         number = peer.connection_number
         return self._answer, lambda: peer.connection_number == number
 
+    def _ask_follower(self, snapshot: Snapshot) -> Callable[[], bool]:
+        """Send CUT to a follower in sync. Return a test of whether its answer is no longer due."""
+        follower = self._volume.third
+        answer = self._followers_answer = Awaited()
+        if follower is None or not follower.is_established:
+            return lambda: True
+        follower.send_control(Type.CUT, asdict(snapshot))
+        number = follower.connection_number
+        return lambda: answer() or follower.connection_number != number
+
     def _equal_newcomer(self) -> Peer | None:
         """Return a newcomer whose stream leads to this replica's content. No cut waits for it."""
         guest = self._volume.guest
         if guest is None or guest.source is None or self._exchange.of_guest is None:
             return None
+        if guest is self._volume.third:
+            return None  # it fetches snapshots once it is in sync
         return guest if guest.source.is_complete else None
 
-    def on_answer(self, fields: Fields) -> None:
+    def on_answer(self, peer: Peer, fields: Fields) -> None:
         """Handle CUT_ANSWER."""
         snapshot_id, error = fields.number("id"), fields.text("error")
         if self._snapshot is not None and self._snapshot.id == snapshot_id:
-            self._answer.set(error)
+            answer = self._followers_answer if peer.is_guest else self._answer
+            answer.set(error)
 
     def _verdict(self, snapshot: Snapshot, error: str, answered: Awaited[str]) -> Verdict:
         volume, peer, name = self._volume, self._exchange.peer, snapshot.name
@@ -296,6 +312,7 @@ class Cuts:
             is_needed = exchange.needs_anchor or exchange.theirs.needs_anchor
             if exchange.of_guest is not None and self._equal_newcomer() is not None:
                 is_needed |= exchange.of_guest.needs_anchor
+            is_needed |= exchange.of_third.needs_anchor
             if is_needed and is_leader and self.judge("", ANCHOR).ok:
                 self.take(CutOrder("", ANCHOR, self._on_anchored))
         self._procedure.advance()

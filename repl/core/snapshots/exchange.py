@@ -21,7 +21,7 @@ from repl.core.model import snapshot_jobs as jobs
 from repl.core.model.procedure import Awaited, Procedure, Steps
 from repl.core.model.snapshot_index import ANCHOR, BACKUP, DELETED_MAX, IMAGE, Snapshot
 from repl.core.model.snapshot_jobs import SnapshotResult
-from repl.core.model.states import AGREED, Phase
+from repl.core.model.states import AGREED
 from repl.core.snapshots.keeper import Keeper
 from repl.core.snapshots.listing import DAMAGED_MAX, LISTED_MAX, SnapshotListing, listing_from
 from repl.core.snapshots.state import SnapshotState
@@ -36,6 +36,7 @@ RETRY_S_MAX = 3600.0
 ANSWER_S: Final = 60.0
 #: The peer hears of the room in steps of this size.
 ROOM_STEP_BYTES = 1 << 20
+_NO_LISTING: Final = SnapshotListing()
 
 
 class FetchAnswer(enum.IntEnum):
@@ -130,7 +131,20 @@ class Exchange:
         if self.is_current and any(each.id == snapshot_id for each in self.theirs.snapshots):
             assert self.peer is not None
             nodes.append(self.peer.name)
+        if any(each.id == snapshot_id for each in self.of_third.snapshots):
+            assert self._volume.third is not None
+            nodes.append(self._volume.third.name)
         return sorted(nodes)
+
+    @property
+    def of_third(self) -> SnapshotListing:
+        """The listing that the third replica has sent on its present connection, or none."""
+        listing = self.of_guest if self._volume.third is not None else None
+        return listing or _NO_LISTING
+
+    def room_bytes_of(self, peer: Peer) -> int:
+        """Return the space for snapshots that the peer or the guest has reported last."""
+        return self._guest_room_bytes if peer.is_guest else self.their_room_bytes
 
     @property
     def of_guest(self) -> SnapshotListing | None:
@@ -166,7 +180,7 @@ class Exchange:
         # A bookmark counts too, because only an older one's changes are offered to a client.
         index = self._keeper.index
         marked = (each.snapshot for each in index.bookmarks)
-        everything = (*self.theirs.snapshots, *index.snapshots, *marked)
+        everything = (*self.theirs.snapshots, *self.of_third.snapshots, *index.snapshots, *marked)
         return max((each.order for each in everything), default=0) + 1
 
     # Inputs.
@@ -218,7 +232,9 @@ class Exchange:
 
     def on_peer_changed(self, peer: Peer) -> None:
         """Keep the snapshots alike with another node from now on."""
-        self._forget_other_replica(peer)
+        if self._volume.third is None:
+            self._forget_other_replica(peer)
+        self._remember_deleted(self.theirs.deleted)
         self.peer, self.is_peer_old = peer, False
         is_heard = self._guest_heard_on == peer.connection_number
         self._heard_from = peer.node_id if is_heard else 0
@@ -237,12 +253,18 @@ class Exchange:
             self._guest_room_bytes = room_bytes
             if "snapshots" in body and peer.phase in AGREED:
                 self._guests, self._guest_heard_on = listing_from(body), peer.connection_number
+                self._take_deletions_of_third()
             return
         self.their_room_bytes = room_bytes
         if "snapshots" in body and peer.phase in AGREED:
             self.theirs, self._heard_on = listing_from(body), peer.connection_number
             self._heard_from = peer.node_id
             self._volume.outbox.changed = True
+
+    def _take_deletions_of_third(self) -> None:
+        """Pass on the deletions that were ordered on the third replica."""
+        held = {each.id for each in (*self._keeper.index.snapshots, *self.theirs.snapshots)}
+        self._remember_deleted(tuple(each for each in self.of_third.deleted if each in held))
 
     def on_ask(self, peer: Peer, number: int, cursor: int, fields: Fields) -> None:
         """Handle SNAPSHOT_ASK: send the next blocks of a snapshot, their sum, or one range."""
@@ -397,7 +419,7 @@ class Exchange:
         guest = self._volume.guest
         if self.peer is not None and self.is_expected:
             self._told = self._tell_one(self.peer, self._told)
-        if guest is not None and guest.phase is Phase.SOURCE and self._state.keeps_snapshots:
+        if guest is not None and guest.mirroring and self._state.keeps_snapshots:
             self._guest_told = self._tell_one(guest, self._guest_told)
 
     def _tell_one(
@@ -412,7 +434,7 @@ class Exchange:
             self.in_use,
             keeper.is_fetching,
             self.needs_anchor,
-            peer.is_guest,
+            peer.is_guest and peer is not self._volume.third,
             tuple(sorted(self.damaged))[-DAMAGED_MAX:],
             self.checked,
         )

@@ -250,10 +250,12 @@ class Rollback:
         yield from self._restore(snapshot.id, undo_name)
 
     def refusal_of_members(self, snapshot: Snapshot, changed_bytes: int) -> Verdict | None:
-        """Return a refusal if a member lacks the snapshot, or room for the blocks that change."""
+        """Return a refusal if a replica in sync lacks the snapshot, or room for what changes."""
         volume, keeper, exchange = self._volume, self._keeper, self._exchange
         rooms = {volume.node: keeper.limit_bytes - keeper.holdings.used_bytes}
-        rooms |= {peer.name: exchange.their_room_bytes for peer in volume.established_members()}
+        for peer in volume.named():
+            if peer.is_established:
+                rooms[peer.name] = exchange.room_bytes_of(peer)
         needed_bytes = int(changed_bytes * _OVERHEAD)
         for node, room_bytes in rooms.items():
             if node not in exchange.holders(snapshot.id):
@@ -302,7 +304,7 @@ class Rollback:
     def _piece_bytes(self) -> int:
         """Return the size of a write that delays no ping to any peer."""
         volume = self._volume
-        sizes = [volume.link_load.piece_bytes(name) for name in volume.peers]
+        sizes = [volume.link_load.piece_bytes(each.name) for each in volume.others()]
         return min(sizes, default=PAYLOAD_BYTES_MAX)
 
     def _spend_credit(self, size_bytes: int) -> Steps:

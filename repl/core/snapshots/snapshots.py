@@ -67,7 +67,9 @@ class Snapshots(Feature):
         )
         verification.awaits_snapshots = self.check.is_awaited
         verification.damaged_snapshots = self.damaged
-        writes.peer_saves = lambda: bool(self.exchange.theirs.snapshots)
+        writes.peer_saves = lambda: bool(
+            self.exchange.theirs.snapshots or self.exchange.of_third.snapshots
+        )
         self._is_due = True
         #: The commands that wait until a snapshot is gone: (number, snapshot, deadline).
         self._deletions: list[tuple[int, Snapshot, float]] = []
@@ -268,8 +270,8 @@ class Snapshots(Feature):
             self.exchange.on_ask(peer, seq, offset, Fields(kind.name, body))
         elif kind is Type.CUT:
             self.cuts.on_cut(peer, Fields(kind.name, body))
-        elif not peer.is_guest:
-            self.cuts.on_answer(Fields(kind.name, body))
+        elif peer in self._volume.others():
+            self.cuts.on_answer(peer, Fields(kind.name, body))
 
     # Deleting.
 
@@ -293,6 +295,8 @@ class Snapshots(Feature):
         users = [volume.node] if snapshot.id in exchange.in_use else []
         if exchange.is_current and snapshot.id in exchange.theirs.in_use:
             users += volume.peers
+        if volume.third is not None and snapshot.id in exchange.of_third.in_use:
+            users.append(volume.third.name)
         if users:
             return refused(
                 "SNAPSHOT_IN_USE", volume.reason("snapshot-open", name=name, nodes=users)
@@ -334,6 +338,8 @@ class Snapshots(Feature):
         here = {each.id for each in self.keeper.index.snapshots}
         there = {each.id for each in exchange.theirs.snapshots} if exchange.is_current else set()
         holders = [(self._volume.node, here), *((name, there) for name in self._volume.peers)]
+        if (third := self._volume.third) is not None:
+            holders.append((third.name, {each.id for each in exchange.of_third.snapshots}))
         return [
             {
                 "name": each.name,

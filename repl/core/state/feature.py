@@ -152,10 +152,10 @@ class Feature:
         """The peer refuses the connection, which is still open. `Peer.absence` says why."""
 
     def on_connection_ended(self, peer: Peer) -> None:
-        """The connection to the peer, not the guest, has ended."""
+        """The connection to the peer or the third replica, not to a newcomer, has ended."""
 
     def after_goodbye(self, peer: Peer, fields: Fields) -> None:
         """Take the feature's fields of the GOODBYE that has ended the connection."""
 
     def on_peer_changed(self, peer: Peer) -> None:
-        """A move has made this node the peer, and the former peer the guest."""
+        """This node has become the peer, and the former peer the guest."""

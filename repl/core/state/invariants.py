@@ -25,7 +25,7 @@ def record_may_follow(stored: VolumeRecord, next_record: VolumeRecord) -> None:
     old = stored.generation
     for entry in next_record.lineage:
         if entry.id == old.id:
-            same = entry.members == old.members and entry.primary == old.primary
+            same = entry.named == old.named and entry.primary == old.primary
             assert same, f"constant-set rule: generation {old.id:x} changed its set or primary"
 
 

@@ -109,6 +109,15 @@ class Hooks(Protocol):
     def image_id(self) -> int:
         """Return the id of the snapshot of this replica from before its resync, or 0."""
 
+    def before_intents_clear(self) -> None:
+        """This primary is about to tell its receivers that they may clear write intents."""
+
+    def change_peer(self) -> None:
+        """Make the third node the peer, and disconnect the former one."""
+
+    def on_follower_left_out(self, follower: Peer) -> None:
+        """A stored generation leaves out a follower that may be alive."""
+
     def on_checkpoint_aborted(self) -> None:
         """The barrier of the running checkpoint will never complete."""
 
@@ -244,12 +253,16 @@ class VolumeState:
         self.resume_pending = was_primary and record.generation.primary == record.node_id
         self._chunk_number = 0
         self.peers: dict[str, Peer] = {}
-        #: The third node of a move. It is no member, and only `Moves` and a resync deal with it.
+        #: The node that is linked to this one without being its peer: the third node of a move, or
+        #: the third replica. It has no vote.
         self.guest: Peer | None = None
-        guest_name = "" if placement.move is None else placement.move.guest_in(record)
+        #: The guest if it is a third replica, and otherwise None.
+        self.third: Peer | None = None
+        self._guests_added = 0
+        guest_name = placement.guest_in(record)
         for peer_name in maps.dirty:
             if peer_name == guest_name:
-                self._make_guest(peer_name, 1)
+                self._make_guest(peer_name, is_third=bool(placement.others))
             else:
                 self.peers[peer_name] = Peer(self, peer_name, 0)
 
@@ -449,6 +462,17 @@ class VolumeState:
         """Return the peers in the current in-sync set, connected or not."""
         return [peer for peer in self.peers.values() if peer.is_member]
 
+    def others(self) -> list[Peer]:
+        """Return the other replicas of the volume: the peer, and the third one if there is one."""
+        peers = list(self.peers.values())
+        return peers if self.third is None else [*peers, self.third]
+
+    def named(self) -> list[Peer]:
+        """Return the other replicas that a write waits for: the members, and the follower."""
+        if self.third is None:
+            return self.members()
+        return [each for each in self.others() if each.is_named]
+
     def established_members(self) -> list[Peer]:
         """Return the members that are connected and in sync."""
         return [peer for peer in self.members() if peer.is_established]
@@ -464,21 +488,24 @@ class VolumeState:
         peers = list(self.peers.values())
         return peers if self.guest is None else [*peers, self.guest]
 
-    def add_guest(self, name: str, ordinal: int) -> None:
-        """Take this process's guest number `ordinal`. The record must have an entry for it."""
+    def add_guest(self, name: str, *, is_third: bool = False) -> None:
+        """Take a guest, for which the record must have an entry."""
         like = self.maps.remaining
         self.maps.dirty[name] = Bitmap(like.size_bytes, like.block_shift, like.page_bytes)
-        self._make_guest(name, ordinal)
+        self._make_guest(name, is_third=is_third)
         self.outbox.changed = True
 
-    def _make_guest(self, name: str, ordinal: int) -> None:
+    def _make_guest(self, name: str, *, is_third: bool) -> None:
         assert self.guest is None and name not in self.peers
         # Parts that outlive a move tell connections apart by their numbers alone.
-        self.guest = Peer(self, name, ordinal << 32)
+        self._guests_added += 1
+        self.guest = Peer(self, name, self._guests_added << 32)
+        self.third = self.guest if is_third else None
 
     def remove_guest(self) -> None:
         """Forget the guest, which must be disconnected and have no base."""
         guest, self.guest = self.guest, None
+        self.third = None
         assert guest is not None and not guest.connected
         assert not self.record.peer(guest.name).base_to, "bitmap-base rule: no bitmap is kept"
         del self.maps.dirty[guest.name]
@@ -491,6 +518,8 @@ class VolumeState:
         self.guest = self.peers.popitem()[1]
         assert not self.guest.connected
         self.peers[guest.name] = guest
+        if self.third is not None:
+            self.third = self.guest
         self.outbox.changed = True
 
     # Output.
@@ -551,6 +580,8 @@ class Peer:
         self.connection_number = first_connection
         #: Cache for `is_member`: the volume record in memory, the stored record, and the result.
         self._judged: tuple[VolumeRecord | None, VolumeRecord | None, bool] = (None, None, False)
+        #: The result for `is_follower`, for the same two records.
+        self._is_follower = False
         #: `heard_s` for connections that have ended. An earlier process may have heard the peer
         #: until this one started.
         self._heard_before_s = volume.now
@@ -620,7 +651,7 @@ class Peer:
 
     @property
     def is_guest(self) -> bool:
-        """Whether this is the third node of a move, whose word has no effect on this replica."""
+        """Whether this node is linked without being the peer. It then has no vote."""
         return self.volume.guest is self
 
     @property
@@ -648,17 +679,43 @@ class Peer:
             member = any(
                 each.lineage and me in each.generation.members for each in (record, stored)
             )
+            self._is_follower = bool(me) and any(
+                each.lineage and me == each.generation.follower for each in (record, stored)
+            )
             self._judged = record, stored, member
         return self._judged[2]
+
+    @property
+    def is_follower(self) -> bool:
+        """Whether this is the follower of the stored generation, or of the one being stored."""
+        return not self.is_member and self._is_follower
+
+    @property
+    def is_named(self) -> bool:
+        """Whether writes wait for this replica: it is a member, or the follower."""
+        return self.is_member or self._is_follower
+
+    @property
+    def has_stored_generation(self) -> bool:
+        """Whether the peer is known to have stored this node's current generation."""
+        record = self.volume.record
+        return record.peer(self.name).base_from == record.generation.id
+
+    @property
+    def is_in_sync(self) -> bool:
+        """Whether the peer is established, has confirmed the current generation, and stays."""
+        return self.is_established and self.confirmed and not self.is_leaving
 
     @property
     def is_exact(self) -> bool:
         """Whether this node knows all blocks in which the replicas can differ, without its intents.
 
         They are in the bitmaps of the two nodes, or in this connection's logs. That holds from the
-        moment at which the replicas are in sync until this node crashes.
+        moment at which the replicas are in sync until this node crashes. It never holds on a
+        follower, whose receipts the primary does not wait for.
         """
-        return self._is_exact and not self.volume.record.inconsistent
+        record = self.volume.record
+        return self._is_exact and not (record.inconsistent or record.is_follower)
 
     def set_exact(self, is_exact: bool) -> None:
         """Record that this knowledge begins or ends."""
@@ -955,7 +1012,7 @@ class Peer:
             on_done(write)
         barriers, self._waiting_barriers = self._waiting_barriers, []
         for barrier in barriers:
-            if self.is_member and self.is_established:
+            if self.is_named and self.is_established:
                 self.require_durable(barrier)
             else:
                 barrier.peer_done(self.name)

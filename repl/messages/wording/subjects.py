@@ -28,6 +28,7 @@ from repl.messages.wording import (
     status,
     storage,
     strangers,
+    three,
     undo,
     verify,
 )
@@ -55,6 +56,7 @@ SUBJECTS: Final = (
     status,
     storage,
     strangers,
+    three,
     undo,
     verify,
 )

@@ -1,92 +1,20 @@
-"""The list of deliberate bugs. Each is one line of the product made wrong.
-
-A mutant names a function by its qualified name, without the module, so it survives a move. `old`
-must occur exactly once in the functions of that name. `killed_by` are the rules whose checkers may
-find the bug. A mutant that dies of anything else fails its test, since nothing would then be known
-about the checkers.
-"""
+"""The list of deliberate bugs. `mutant.py` says how to write one."""
 
 from __future__ import annotations
 
-import ast
-from collections.abc import Iterator
-from dataclasses import dataclass
-from pathlib import Path
-from typing import Any
-
-from tests.sim.mutants.mutated import PACKAGES
+from tests.sim.mutants import three
+from tests.sim.mutants.mutant import DATA, FORK, Mutant, mutant
 from tests.sim.violation import Rule
 
 #: Seeds within which a mutant must be found.
 SEEDS_MAX = 300
-
-
-@dataclass(frozen=True, slots=True)
-class Mutant:
-    """One deliberate bug."""
-
-    name: str
-    #: `function` or `Class.method`, anywhere in `PACKAGES`.
-    function: str
-    old: str
-    new: str
-    killed_by: frozenset[Rule]
-    #: The others are marked `slow`.
-    quick: bool = False
-    #: The script of `tests/scripts` that leads to the bug, where random seeds would take too long.
-    script: str = ""
-    #: The same with a case of `tests/sim/healing/cases.py`.
-    case: str = ""
-    #: Without either: the features of the seeds that are searched if its stored plan fails.
-    features: str = "none"
-
-    def apply(self, root: Path) -> tuple[Path, str]:
-        """Return the file under `root` that gets the bug, and its new text.
-
-        Raises ValueError unless the bug applies to exactly one place.
-        """
-        places = [
-            (path, head, body, tail)
-            for package in PACKAGES
-            for path in sorted((root / package).rglob("*.py"))
-            for head, body, tail in self._definitions(path.read_text())
-            for _ in range(body.count(self.old))
-        ]
-        if len(places) != 1:
-            raise ValueError(f"{self.name}: {self.function} has {len(places)} times {self.old!r}")
-        path, head, body, tail = places[0]
-        return path, head + body.replace(self.old, self.new) + tail
-
-    def _definitions(self, text: str) -> Iterator[tuple[str, str, str]]:
-        """Yield the text before, of and after each definition of the function."""
-        if self.old not in text:
-            return
-        nodes = [ast.parse(text)]
-        for name in self.function.split("."):
-            nodes = [
-                child for node in nodes for child in node.body if getattr(child, "name", "") == name
-            ]
-        lines = text.splitlines(keepends=True)
-        for node in nodes:
-            first, end = node.lineno - 1, node.end_lineno
-            yield "".join(lines[:first]), "".join(lines[first:end]), "".join(lines[end:])
-
-
-def _mutant(name: str, function: str, old: str, new: str, *rules: Rule, **options: Any) -> Mutant:
-    return Mutant(name, function, old, new, frozenset(rules), **options)
-
-
-#: Whoever loses track of where the copies differ is found by one of these.
-_DATA = (Rule.DIRTY, Rule.EQUAL, Rule.LEDGER)
-#: Two nodes that both continue are found by one of these.
-_FORK = (Rule.TWO_PRIMARIES, Rule.LEDGER, Rule.CLAIM)
 
 #: A digest that does not describe its block is found by one of these.
 _STALE = (Rule.STALE_DIGEST, Rule.ACCUSED, Rule.REPAIR)
 
 MUTANTS: tuple[Mutant, ...] = (
     # Intents.
-    _mutant(
+    mutant(
         "write-without-an-intent",
         "ClientWrites._admit_now",
         "length, write.number):",
@@ -94,14 +22,14 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.ORDER,
         quick=True,
     ),
-    _mutant(
+    mutant(
         "apply-without-an-intent",
         "Receiver._numbered",
         "if self._volume.intents.touch(offset, length, seq, self._ahead_extents(kind)):",
         "if self._volume.intents.touch(offset, length, seq, self._ahead_extents(kind)) or True:",
         Rule.ORDER,
     ),
-    _mutant(
+    mutant(
         "apply-a-run-of-writes-without-intents",
         "Receiver.writes",
         "if not intents.touch(offset, length, seq):",
@@ -109,7 +37,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.ORDER,
         quick=True,
     ),
-    _mutant(
+    mutant(
         "clear-an-intent-under-a-write-in-flight",
         "Intents.clear_up_to",
         "if last <= number and region not in self.coming",
@@ -117,81 +45,81 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.ORDER,
         Rule.DIRTY,
     ),
-    _mutant(
+    mutant(
         "clear-intents-before-they-are-covered-everywhere",
         "Checkpoints._checkpoint",
         "self._writes.barrier(\n            Waiter.CHECKPOINT, lambda: "
         "self._checkpoint_durable(number, generation, clear_on_peers)\n        )",
         "self._checkpoint_durable(number, generation, clear_on_peers)",
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "clear-intents-with-the-dirty-bits-only-in-memory",
         "Checkpoints._checkpoint_durable",
         "self._cleared(cleared, with_maps=bool(outside))",
         "self._cleared(cleared, with_maps=False)",
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "clear-the-intent-of-an-extent-that-is-written-again",
         "Intents.clear_suspects",
         "for region in (*self.hot, *self.coming):",
         "for region in ():",
         Rule.ORDER,
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "let-no-write-wait-for-room",
         "IntentSlots.takes",
         "admitted = not self.waiting and self._intents.has_free_slots(missing)",
         "admitted = True",
         Rule.BOUND,
     ),
-    _mutant(
+    mutant(
         "take-the-room-before-it-is-durable",
         "Intents.has_free_slots",
         "taken = len(self.hot) + self.clearing",
         "taken = len(self.hot)",
         Rule.BOUND,
     ),
-    _mutant(
+    mutant(
         "make-room-before-it-is-covered-everywhere",
         "Checkpoints.free_slots",
         "peer.require_durable(barrier, established=False)",
         "barrier.peer_done(peer.name)",
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "make-room-with-the-dirty-bits-only-in-memory",
         "Checkpoints._slots_durable",
         "self._cleared(cleared, with_maps=True)",
         "self._cleared(cleared, with_maps=False)",
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "widen-a-region-without-its-bits",
         "Intents._widen",
         "self._mark(region)",
         "pass",
         Rule.ORDER,
     ),
-    _mutant(
+    mutant(
         "take-the-data-in-a-trim-for-a-hole",
         "ClientWrites.on_surveyed",
         "write.limit_changes(parts)",
         "write.limit_changes(parts[1:])",
         Rule.ORDER,
-        *_DATA,
+        *DATA,
     ),
     # Long recoveries.
-    _mutant(
+    mutant(
         "leave-out-a-former-primarys-suspects",
         "owed_by_target",
         "if follows_source and is_long else",
         "if is_long else",
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "let-the-target-give-way-before-the-source-has-synced",
         "Source.start",
         "if self._form is Form.AS_RESYNC:",
@@ -199,7 +127,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LEDGER,
         script="long-recovery-syncs-its-source-first",
     ),
-    _mutant(
+    mutant(
         "keep-the-line-through-a-forced-promotion",
         "Generations._extend",
         "line = line.forked(new_id)",
@@ -208,59 +136,59 @@ MUTANTS: tuple[Mutant, ...] = (
         script="both-written-apart",
     ),
     # Exact recovery.
-    _mutant(
+    mutant(
         "write-before-the-receipt",
         "ClientWrites._launch",
         "elif must_know and peer.keeps_log:",
         "elif False:",
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "write-before-an-absent-members-dirty-bits",
         "ClientWrites._await_dirty_bits",
         "with_maps=True",
         "with_maps=False",
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "report-writes-without-a-sync",
         "Pinning._begin",
         "volume.syncs.join(lambda: self._on_synced(reports))",
         "self._on_synced(reports)",
-        *_DATA,
+        *DATA,
         Rule.IDENTITY,
     ),
-    _mutant(
+    mutant(
         "report-writes-that-are-not-on-the-disk",
         "Pinning._begin",
         "self._writes.written_seq(peer)",
         "peer.sent_seq",
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "forget-the-log-when-the-connection-ends",
         "Receiver.ended",
         "if self._peer.keeps_log:",
         "if False:",
-        *_DATA,
+        *DATA,
         script="exact-recovery-of-a-primary",
     ),
-    _mutant(
+    mutant(
         "forget-folded-writes",
         "WriteLog.bound",
         "folded.mark(offset, length)",
         "pass",
-        *_DATA,
+        *DATA,
         script="rolled-back-behind-a-folded-log",
     ),
-    _mutant(
+    mutant(
         "stay-exact-through-a-crash",
         "Peer.__init__",
         "any(known.is_exact for",
         "any(known.node_id for",
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "compare-intents-after-one-crash",
         "is_exact",
         "theirs.is_exact is not None and",
@@ -268,14 +196,14 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.EXACT,
         quick=True,
     ),
-    _mutant(
+    mutant(
         "make-intents-dirty-at-a-takeover",
         "Peer.mark_intents_in",
         "if self.is_exact:",
         "if False:",
         Rule.EXACT,
     ),
-    _mutant(
+    mutant(
         "be-exact-beside-an-unlogged-write",
         "Source._finish",
         "if peer.keeps_log and",
@@ -283,7 +211,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LIVENESS,
         script="write-waits-for-room-through-a-recovery",
     ),
-    _mutant(
+    mutant(
         "forget-an-abandoned-write",
         "ClientWrites.abandon",
         "self.mark_unwritten()",
@@ -291,57 +219,57 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LIVENESS,
         script="write-waits-for-room-through-a-recovery",
     ),
-    _mutant(
+    mutant(
         "ignore-the-intents-of-an-eager-primary",
         "Volume._open",
         "(was_eager or trust",
         "(trust",
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "end-eagerness-before-the-member-knows",
         "Eagerness.check",
         "peer.acked_seq < seq",
         "False",
-        *_DATA,
+        *DATA,
         Rule.LIVENESS,
         script="eager-write-outlives-the-eagerness",
     ),
     # The backing's identity.
-    _mutant(
+    mutant(
         "write-to-a-pinned-block",
         "Pins._release",
         "not (is_stored or ",
         "True or (is_stored or ",
         Rule.IDENTITY,
     ),
-    _mutant(
+    mutant(
         "pin-a-block-that-is-written-meanwhile",
         "Pins._release",
         "self._candidates.remove(block)",
         "pass",
         Rule.IDENTITY,
     ),
-    _mutant(
+    mutant(
         "trust-a-refuted-backing",
         "Volume._open",
         "if trust is Trust.REFUTED:",
         "if False:",
         Rule.IDENTITY,
-        *_DATA,
+        *DATA,
         features="verify,tampering",
     ),
-    _mutant(
+    mutant(
         "forget-writes-that-the-peer-has-not-pinned",
         "Peer.keep_outstanding",
         "if not self.is_leaving:",
         "if False:",
         Rule.IDENTITY,
-        *_DATA,
+        *DATA,
         features="verify,tampering",
     ),
     # Two crashes.
-    _mutant(
+    mutant(
         "give-up-a-source-for-a-bad-sector",
         "Source.target_has",
         "return peer.missed.blocks is not None and",
@@ -349,7 +277,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.BAD_SECTOR,
         features="verify,tampering",
     ),
-    _mutant(
+    mutant(
         "repair-a-sector-from-a-target-that-lacks-it",
         "_Check._current_there",
         "mask ^= 1 << unit",
@@ -357,7 +285,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.REPAIR,
         features="verify",
     ),
-    _mutant(
+    mutant(
         "overwrite-a-listed-difference",
         "spare",
         "blocks.clear(offset, piece_bytes)",
@@ -365,7 +293,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LISTED,
         features="verify,tampering",
     ),
-    _mutant(
+    mutant(
         "keep-no-version-of-a-listed-difference",
         "keep_if_overwritten",
         "keep_listed(volume)",
@@ -374,7 +302,7 @@ MUTANTS: tuple[Mutant, ...] = (
         features="verify,tampering",
     ),
     # Acknowledgements.
-    _mutant(
+    mutant(
         "acknowledge-before-the-peer",
         "replicate",
         "        write.waiting += 1\n        peer.awaiting.append(seq, write)",
@@ -382,7 +310,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LEDGER,
         quick=True,
     ),
-    _mutant(
+    mutant(
         "acknowledge-before-it-is-applied",
         "Receiver.acknowledge",
         "self._peer.send(Type.ACK, self.applied_seq, ",
@@ -390,7 +318,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LEDGER,
         Rule.PROTOCOL,
     ),
-    _mutant(
+    mutant(
         "answer-before-the-mark-is-stored",
         "ClientWrites._may_acknowledge",
         "answered = generation.answered and not self.mark_removals_pending",
@@ -398,14 +326,14 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.ORDER,
         quick=True,
     ),
-    _mutant(
+    mutant(
         "answer-from-the-cache-beside-a-member-that-gives-way",
         "ClientWrites._complete",
         "elif self._recovering_members or write.needs_local_sync:",
         "elif False:",
         Rule.LEDGER,
     ),
-    _mutant(
+    mutant(
         "answer-a-flush-without-the-peer",
         "Peer._release_durable",
         "while self._barriers and self._barriers[0][0] <= self.durable_seq:",
@@ -413,21 +341,21 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LEDGER,
         quick=True,
     ),
-    _mutant(
+    mutant(
         "answer-a-fua-write-like-any-other",
         "ClientWrites._complete",
         "if write.fua:",
         "if False:",
         Rule.LEDGER,
     ),
-    _mutant(
+    mutant(
         "answer-a-flush-without-the-own-disk",
         "ClientWrites.barrier",
         "self._volume.syncs.require(barrier.local_done)",
         "barrier.local_done()",
         Rule.LEDGER,
     ),
-    _mutant(
+    mutant(
         "share-a-sync-that-began-before-the-write",
         "Syncs.require",
         "if not self.unsynced.is_empty:",
@@ -435,111 +363,111 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LEDGER,
     ),
     # Dirty maps.
-    _mutant(
+    mutant(
         "forget-recent-writes-when-the-connection-ends",
         "Peer.keep_outstanding",
         "self.mark_dirty(offset, length)",
         "pass",
-        *_DATA,
+        *DATA,
         quick=True,
     ),
-    _mutant(
+    mutant(
         "forget-writes-that-an-absent-peer-misses",
         "_mark_for_absent",
         "peer.mark_dirty(offset, length)",
         "pass",
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "clear-a-map-when-the-peer-connects",
         "Session.up",
         "self.peer.move(Phase.HANDSHAKE)",
         "self.peer.move(Phase.HANDSHAKE); self._volume.maps.dirty[self.peer.name].clear_all()",
-        *_DATA,
+        *DATA,
     ),
     # Copies and comparisons.
-    _mutant(
+    mutant(
         "leave-out-the-targets-own-intents",
         "owed_by_target",
-        "[dirty, suspect]",
-        "[dirty]",
-        *_DATA,
+        "is_long else [dirty, suspect]",
+        "is_long else [dirty]",
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "leave-out-the-sources-own-intents",
         "owed_by_source",
         "[remaining, suspect]",
         "[remaining]",
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "send-a-chunk-after-the-write-that-made-it-stale",
         "Source.write_launched",
         "chunk.stale = True",
         "chunk.stale = False",
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "trust-the-cursor-of-a-resync",
         "Source._again",
         "todo.mark(chunk.offset, chunk.length)",
         "self._done(chunk.offset, chunk.length)",
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "let-overlapping-writes-pass-each-other",
         "Ranges.claim",
         "(index and ranges[index - 1].end > start) or (not is_last and ranges[index].start < end)",
         "False",
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "let-the-disk-reorder-overlapping-operations",
         "Order.add",
         "if claim.changes or self.changing:",
         "if False:",
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "sync-before-earlier-writes-have-ended",
         "Order.add_sync",
         "if earlier.holds_sync:",
         "if earlier.holds_sync and not earlier.changes:",
-        *_DATA,
+        *DATA,
         Rule.PROTOCOL,
     ),
-    _mutant(
+    mutant(
         "sync-before-earlier-frames-have-begun",
         "Applier.sync_asked",
         "self._before_sync = self._waiting.count",
         "self._before_sync = 0",
-        *_DATA,
+        *DATA,
         Rule.PROTOCOL,
     ),
-    _mutant(
+    mutant(
         "acknowledge-a-frame-in-flight-behind-one-that-has-ended",
         "Applier._on_ended",
         "and self._started.first().ended:",
         "and (self._started.first().ended or self._started.first().changes):",
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "find-no-difference-in-a-comparison",
         "Applier._compare",
         "if mine != theirs:",
         "if False:",
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "take-frames-while-one-waits-for-its-commit",
         "Receiver._process",
         "while self._inbox and not self._held and self.is_alive:",
         "while self._inbox and self.is_alive:",
         Rule.ORDER,
         Rule.PROTOCOL,
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "take-a-run-of-writes-while-one-waits-for-its-commit",
         "Receiver.writes",
         "if self._held or self._inbox or not peer.receiving",
@@ -549,23 +477,23 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LEDGER,
         Rule.EQUAL,
     ),
-    _mutant(
+    mutant(
         "judge-membership-once-for-ever",
         "Peer.is_member",
         "if record is not self._judged[0] or stored is not self._judged[1]:",
         "if self._judged[0] is None:",
-        *_DATA,
+        *DATA,
         Rule.PROTOCOL,
         Rule.ORDER,
     ),
-    _mutant(
+    mutant(
         "overwrite-a-payload-that-is-still-needed",
         "PeerConnection._make_room",
         "if self._start == self._end and not self._kept:",
         "if self._start == self._end:",
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "take-a-frame-with-a-wrong-checksum",
         "decode_frames",
         "if found != checksum:",
@@ -575,43 +503,43 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.PROTOCOL,
     ),
     # Generations.
-    _mutant(
+    mutant(
         "give-a-generation-before-it-is-stored",
         "Peer.send",
         "generation = volume.commits.generation_id",
         "generation = volume.record.generation.id if volume.record.lineage else 0",
         Rule.ORDER,
     ),
-    _mutant(
+    mutant(
         "confirm-a-generation-before-it-is-stored",
-        "Target.on_generation",
+        "Target._store_generation",
         "volume.commits.request(lambda: self._generation_stored(entries[0].id))",
         "volume.commits.request(); self._generation_stored(entries[0].id)",
         Rule.ORDER,
     ),
-    _mutant(
+    mutant(
         "answer-before-the-loss-is-stored",
         "Generations._lose_synced",
-        "volume.commits.request(lambda: self._lose_stored(absent), with_maps=True)",
-        "self._lose_stored(absent); volume.commits.request(with_maps=True)",
+        "volume.commits.request(lambda: self._lose_stored(absent, follower), with_maps=True)",
+        "self._lose_stored(absent, follower); volume.commits.request(with_maps=True)",
         Rule.ORDER,
         Rule.CONVERGENCE,
     ),
-    _mutant(
+    mutant(
         "go-on-alone-without-a-sync",
         "Generations.lose",
         "self._sync(lambda: self._lose_synced(lost, permit, agreed))",
         "self._lose_synced(lost, permit, agreed)",
         Rule.LEDGER,
     ),
-    _mutant(
+    mutant(
         "promote-without-a-sync",
         "Generations.promote",
         "self._sync(lambda: self._promote_synced(origin, permit, then, asked))",
         "self._promote_synced(origin, permit, then, asked)",
         Rule.LEDGER,
     ),
-    _mutant(
+    mutant(
         "join-without-a-sync-at-the-target",
         "Generations._join_durable",
         "elif here[0] and peer.durable_seq >= wanted:",
@@ -620,7 +548,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.DIRTY,
     ),
     # Roles.
-    _mutant(
+    mutant(
         "resume-alone-while-a-member-is-out-of-reach",
         "may_resume_alone",
         "return volume.is_sole_survivor and not (volume.contact.superseded or has_to_wait(volume))",
@@ -631,7 +559,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LEDGER,
         Rule.CONVERGENCE,
     ),
-    _mutant(
+    mutant(
         "agree-to-a-promotion-while-primary",
         "Roles._objection",
         "if volume.is_primary:",
@@ -640,7 +568,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.PROTOCOL,
         Rule.ORDER,
     ),
-    _mutant(
+    mutant(
         "keep-a-release-after-contact",
         "record_handshake",
         "volume.change_record(volume.record.void_grant())",
@@ -650,7 +578,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LEDGER,
         Rule.CONVERGENCE,
     ),
-    _mutant(
+    mutant(
         "promote-an-inconsistent-copy",
         "Roles._start_promotion",
         "volume.record.inconsistent and not self._request.accept_half_copied",
@@ -660,7 +588,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.ROLLBACK,
         features="snapshots",
     ),
-    _mutant(
+    mutant(
         "promote-without-evidence",
         "_evidence",
         "if record.holds_release:",
@@ -670,14 +598,14 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LEDGER,
         quick=True,
     ),
-    _mutant(
+    mutant(
         "forget-that-a-loss-of-power-took-the-cache",
         "VolumeRecord.open",
         "cache_lost=self.cache_lost or (rebooted and not self.clean),",
         "cache_lost=self.cache_lost,",
         Rule.LEDGER,
     ),
-    _mutant(
+    mutant(
         "forget-that-the-process-crashed",
         "_is_recovery_source",
         "return not mine.crashed",
@@ -685,22 +613,22 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.EXACT,
         Rule.LEDGER,
     ),
-    _mutant(
+    mutant(
         "forget-that-this-copy-failed",
         "VolumeRecord.mark_failed",
         "inconsistent=True,\n            everything_suspect=True,",
         "",
         Rule.ORDER,
-        *_DATA,
+        *DATA,
     ),
-    _mutant(
+    mutant(
         "give-up-a-copy-before-the-other-one-is-durable",
         "FullResync.poll",
         "if self._volume.record.inconsistent:",
         "if True:",
         Rule.LEDGER,
     ),
-    _mutant(
+    mutant(
         "give-up-a-copy-as-soon-as-the-connection-ends",
         "FullResync.poll",
         "self._step = _Step.DISCONNECTED",
@@ -708,7 +636,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LEDGER,
     ),
     # Who the peer is.
-    _mutant(
+    mutant(
         "a-blank-peer-is-evidence",
         "needs_confirmation",
         "return lost_history and overwrites_peer",
@@ -716,7 +644,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.STALE,
         Rule.LEDGER,
     ),
-    _mutant(
+    mutant(
         "forget-the-old-token-before-the-peer-has-the-new",
         "TokenRenewal.tick",
         "tokens=(peer.offered_token, *known.tokens)",
@@ -724,92 +652,92 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.CONVERGENCE,
     ),
     # Claims.
-    _mutant(
+    mutant(
         "no-serial-check",
         "RegisterArbiter._observe",
         "elif record.serial < self._serial or (",
         "elif (",
-        *_FORK,
+        *FORK,
         script="failover-restore-erases-a-claim",
     ),
-    _mutant(
+    mutant(
         "count-serials-from-one-after-a-wipe",
         "RegisterArbiter._rewrite",
         "serial = volume.wall_clock_s * SERIALS_PER_S",
         "serial = 0",
-        *_FORK,
+        *FORK,
         script="failover-restore-after-a-wipe",
     ),
-    _mutant(
+    mutant(
         "own-claim-reused",
         "RegisterArbiter._claim",
         "handshakes = volume.contact.handshakes_decided",
         "handshakes = volume.contact.handshakes_decided\n"
         "        if record.claimed_by:\n"
         "            return self._claimant.on_claim_granted(claim, self._name)",
-        *_FORK,
+        *FORK,
         script="failover-own-claim-is-written-again",
     ),
-    _mutant(
+    mutant(
         "claim-outlives-a-handshake",
         "RegisterArbiter._on_claimed",
         "is_void = volume.contact.handshakes_decided != handshakes",
         "is_void = False",
-        *_FORK,
+        *FORK,
         script="failover-handshake-voids-a-claim",
         quick=True,
     ),
-    _mutant(
+    mutant(
         "rewrite-without-a-pong",
         "RegisterArbiter._act",
         "self._send_probe()",
         "self._rewrite() if self._is_rewrite_due() else self._send_probe()",
-        *_FORK,
+        *FORK,
         script="failover-primary-thawed",
     ),
-    _mutant(
+    mutant(
         "armed-at-start",
         "RegisterArbiter.__init__",
         "self.is_armed = self.is_paused = False",
         "self.is_armed, self.is_paused = True, False",
-        *_FORK,
+        *FORK,
         script="failover-unarmed-after-a-boot",
     ),
-    _mutant(
+    mutant(
         "armed-after-leave",
         "Parts.on_record_stored",
         "if self.failover is not None and new.released:",
         "if False:",
-        *_FORK,
+        *FORK,
         script="failover-unarmed-after-a-leave",
     ),
-    _mutant(
+    mutant(
         "continue-without-a-claim",
         "Permits.permit",
         "if permit or peer.terms.shares_arbiter:",
         "if permit:",
-        *_FORK,
+        *FORK,
         features="etcd",
     ),
-    _mutant(
+    mutant(
         "claim-over-the-peers-claim",
         "RegisterArbiter._may_claim",
         "return record.claimed_by in (0, me)",
         "return True",
-        *_FORK,
+        *FORK,
         Rule.KEPT,
         features="etcd",
     ),
-    _mutant(
+    mutant(
         "claim-right-after-a-long-pause",
         "Failover.wanted_claim",
         "if self._process_pause.may_be_replaced:",
         "if False:",
-        *_FORK,
+        *FORK,
         Rule.KEPT,
         script="failover-operator-replaces-a-frozen-primary",
     ),
-    _mutant(
+    mutant(
         "take-over-too-late",
         "Failover._is_silent",
         "return silent_s >= wait_s",
@@ -818,7 +746,7 @@ MUTANTS: tuple[Mutant, ...] = (
         features="etcd",
     ),
     # A restarted daemon, and forced promotions.
-    _mutant(
+    mutant(
         "never-arm-after-a-restart",
         "RegisterArbiter._rearm",
         "if restart.has_run_through(self._position, position):",
@@ -826,7 +754,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LIVENESS,
         script="failover-restart-before-the-takeover",
     ),
-    _mutant(
+    mutant(
         "leave-to-a-dead-peer",
         "Roles._await_sign_of_life",
         "elif peer.live.received_s > since_s:",
@@ -834,48 +762,48 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LIVENESS,
         script="failover-restart-before-the-takeover",
     ),
-    _mutant(
+    mutant(
         "arm-after-a-long-absence",
         "why_lapsed",
         "if not 0 <= away_s <= AWAY_MAX_S:",
         "if False:",
-        *_FORK,
+        *FORK,
         script="failover-restart-after-a-forced-promotion",
     ),
-    _mutant(
+    mutant(
         "arm-with-a-restored-state-dir",
         "why_lapsed",
         "if kept.fingerprint != fingerprint(stored):",
         "if False:",
-        *_FORK,
+        *FORK,
         script="failover-restart-of-a-restored-node",
     ),
-    _mutant(
+    mutant(
         "arm-after-a-restart-of-etcd",
         "has_run_through",
         "return 0 < now.term == seen.term or idle_entries_max <= 1",
         "return True",
-        *_FORK,
+        *FORK,
         script="failover-unarmed-after-a-start",
     ),
-    _mutant(
+    mutant(
         "force-without-waiting",
         "Forcing.refusal",
         "volume.now - self._since_s >= FORCED_WAIT_S",
         "True",
-        *_FORK,
+        *FORK,
         script="failover-restart-after-a-forced-promotion",
     ),
-    _mutant(
+    mutant(
         "force-without-a-claim",
         "RegisterArbiter._write_forced_claim",
         "replace(record, claimed_by=self._volume.record.node_id)",
         "record",
-        *_FORK,
+        *FORK,
         script="failover-forced-promotion-is-recorded",
     ),
     # Serving after an outage.
-    _mutant(
+    mutant(
         "serve-after-an-outage-unasked",
         "Outage.is_due",
         "not policy.serve_after_outage_s or ",
@@ -883,7 +811,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.CLAIM,
         script="failover-both-lose-power",
     ),
-    _mutant(
+    mutant(
         "serve-after-an-outage-at-once",
         "Outage.is_due",
         " or self._left_s(policy) > 0",
@@ -891,7 +819,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.CLAIM,
         script="failover-outage-and-two-return",
     ),
-    _mutant(
+    mutant(
         "serve-after-an-outage-on-both-nodes",
         "RegisterArbiter.shows_peer_ahead",
         "return is_claimed or not",
@@ -899,7 +827,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.CLAIM,
         script="failover-outage-and-two-return",
     ),
-    _mutant(
+    mutant(
         "serve-after-an-outage-while-paused",
         "RegisterArbiter.why_no_outage_claim",
         "if self.is_paused else",
@@ -907,7 +835,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.CLAIM,
         script="failover-outage-with-a-bar",
     ),
-    _mutant(
+    mutant(
         "serve-an-outdated-replica-after-an-outage",
         "Outage._lacks_proof",
         " or record.outdated",
@@ -915,7 +843,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.CLAIM,
         script="failover-outage-of-an-outdated-node",
     ),
-    _mutant(
+    mutant(
         "serve-after-an-outage-and-a-handover",
         "Outage._obstacle",
         "if volume.record.released:",
@@ -923,7 +851,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.CLAIM,
         script="failover-outage-with-a-bar",
     ),
-    _mutant(
+    mutant(
         "hide-a-forced-primary",
         "RegisterArbiter._hides_this_primary",
         "return self._was_given_up(record)",
@@ -932,71 +860,71 @@ MUTANTS: tuple[Mutant, ...] = (
         script="failover-outage-beside-a-forced-primary",
     ),
     # A restored arbiter.
-    _mutant(
+    mutant(
         "trust-a-log-that-has-grown-again",
         "sign_of_restore",
         "if revisions > entries:",
         "if False:",
-        *_FORK,
+        *FORK,
         script="failover-restore-of-the-last-record",
     ),
-    _mutant(
+    mutant(
         "trust-another-cluster-id",
         "sign_of_restore",
         "if now.cluster_id != seen.cluster_id:",
         "if False:",
-        *_FORK,
+        *FORK,
         script="failover-restore-with-a-new-token",
     ),
-    _mutant(
+    mutant(
         "trust-a-lower-revision",
         "sign_of_restore",
         "if now.revision_before < seen.revision_before:",
         "if False:",
-        *_FORK,
+        *FORK,
         script="failover-restore-lowers-the-revision",
     ),
-    _mutant(
+    mutant(
         "trust-a-lower-term",
         "sign_of_restore",
         "if 0 < now.term < seen.term:",
         "if False:",
-        *_FORK,
+        *FORK,
         script="failover-restore-lowers-the-term",
     ),
-    _mutant(
+    mutant(
         "inherit-no-position",
         "RegisterArbiter.__init__",
         "= inherited.position,",
         "= None,",
-        *_FORK,
+        *FORK,
         script="failover-restore-of-the-last-record",
     ),
-    _mutant(
+    mutant(
         "no-position-after-a-claim",
         "RegisterArbiter._swap",
         "needs_fresh_position=bool(record.claimed_by)",
         "needs_fresh_position=False",
-        *_FORK,
+        *FORK,
         script="failover-restore-and-lost-positions",
     ),
-    _mutant(
+    mutant(
         "grant-at-once-without-a-position",
         "RegisterArbiter._on_claimed",
         "self._blind_claims < BLIND_CLAIMS_MAX",
         "False",
-        *_FORK,
+        *FORK,
         script="failover-restore-and-lost-positions",
     ),
-    _mutant(
+    mutant(
         "pong-outlives-a-restore",
         "RegisterArbiter._on_restored",
         "self._probe = None",
         "pass",
-        *_FORK,
+        *FORK,
         script="failover-restore-before-a-late-pong",
     ),
-    _mutant(
+    mutant(
         "never-grant-without-a-position",
         "RegisterArbiter._on_claimed",
         "self._blind_claims += 1",
@@ -1004,7 +932,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LIVENESS,
         script="failover-without-positions",
     ),
-    _mutant(
+    mutant(
         "arm-with-a-position-from-before-a-restore",
         "RegisterArbiter._read",
         "is_fresh = may_arm or ",
@@ -1013,7 +941,7 @@ MUTANTS: tuple[Mutant, ...] = (
         script="failover-restore-in-sync",
     ),
     # Rest.
-    _mutant(
+    mutant(
         "claim-for-a-lease-that-lapsed-at-rest",
         "Failover._has_lost_lease",
         " or self._volume.lease.is_excused",
@@ -1021,7 +949,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LIVENESS,
         script="failover-rest",
     ),
-    _mutant(
+    mutant(
         "believe-any-hint",
         "Rest.on_hint",
         "max(earliest_s, volume.now - silent_s)",
@@ -1030,7 +958,7 @@ MUTANTS: tuple[Mutant, ...] = (
         script="failover-rest",
     ),
     # The lease.
-    _mutant(
+    mutant(
         "read-without-a-lease",
         "ClientWrites.read",
         "elif volume.lease.reads_wait:",
@@ -1039,7 +967,7 @@ MUTANTS: tuple[Mutant, ...] = (
         script="failover-primary-isolated",
         quick=True,
     ),
-    _mutant(
+    mutant(
         "flush-without-a-lease",
         "ClientWrites.flush",
         "elif self._volume.lease.reads_wait:",
@@ -1047,7 +975,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.TWO_PRIMARIES,
         script="failover-primary-isolated",
     ),
-    _mutant(
+    mutant(
         "count-the-pong-of-a-handshake",
         "Lease.ping",
         "if peer.phase in AGREED and",
@@ -1055,7 +983,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LEASE,
         script="failover-pong-of-a-handshake",
     ),
-    _mutant(
+    mutant(
         "take-over-without-waiting",
         "Failover._is_silent",
         "return silent_s >= wait_s",
@@ -1065,64 +993,64 @@ MUTANTS: tuple[Mutant, ...] = (
         features="etcd",
     ),
     # Pacemaker.
-    _mutant(
+    mutant(
         "take-over-without-fencing",
         "ManagedFailover.promote",
         " and self.arbiter.is_peer_stopped",
         "",
-        *_FORK,
+        *FORK,
         script="pacemaker-fencing-off",
     ),
-    _mutant(
+    mutant(
         "use-a-fencing-unarmed",
         "FenceArbiter.is_peer_stopped",
         "self.is_armed and ",
         "",
-        *_FORK,
+        *FORK,
         script="pacemaker-unarmed-after-a-stop",
     ),
-    _mutant(
+    mutant(
         "use-an-old-fencing",
         "FenceArbiter.on_pong",
         "self._outlived_stops = probe.view.stops",
         "pass",
-        *_FORK,
+        *FORK,
         script="pacemaker-old-fencing",
     ),
-    _mutant(
+    mutant(
         "allow-arming-during-a-fencing",
         "FenceArbiter.on_pong",
         "probe.view.is_fencing or ",
         "",
-        *_FORK,
+        *FORK,
         script="pacemaker-late-report",
     ),
-    _mutant(
+    mutant(
         "arm-without-being-allowed",
         "FenceArbiter._arm_if_allowed",
         " == self._was_allowed_on",
         "",
-        *_FORK,
+        *FORK,
         script="pacemaker-late-report",
     ),
-    _mutant(
+    mutant(
         "consent-and-stay-armed",
         "FenceArbiter._consent",
         'self.disarm(f"it lets {peer.name} continue without it")',
         "pass",
-        *_FORK,
+        *FORK,
         script="pacemaker-link-cut",
     ),
-    _mutant(
+    mutant(
         "continue-without-consent",
         "FenceArbiter._claim",
         "elif answer == YES:",
         "elif True:",
-        *_FORK,
+        *FORK,
         script="pacemaker-fencing-off",
     ),
     # Forwarding.
-    _mutant(
+    mutant(
         "release-a-claim-before-it-is-heard",
         "Hosting.reply",
         "self._answered.append(entry)",
@@ -1131,7 +1059,7 @@ MUTANTS: tuple[Mutant, ...] = (
         script="forward-lost-reply",
         quick=True,
     ),
-    _mutant(
+    mutant(
         "replay-an-overwritten-write",
         "AbsenceLog.overlaps",
         ">= 0",
@@ -1139,7 +1067,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.REPLAY,
         script="forward-overwritten",
     ),
-    _mutant(
+    mutant(
         "hide-a-new-writer",
         "Gateway._go_without_peer",
         "has_new_writer = True",
@@ -1147,7 +1075,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.REPLAY,
         script="forward-client-moves",
     ),
-    _mutant(
+    mutant(
         "first-write-without-asking-the-peer",
         "Gateway.request",
         "if writes and not client.writer:",
@@ -1155,7 +1083,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.REPLAY,
         script="forward-client-moves-on-a-slow-link",
     ),
-    _mutant(
+    mutant(
         "trust-the-account-of-a-new-worker",
         "History.has_gap",
         "entry.counter <= accounted_after",
@@ -1163,7 +1091,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.REPLAY,
         script="forward-client-moves-and-primary-restarts",
     ),
-    _mutant(
+    mutant(
         "go-on-in-a-generation-that-the-peer-knows",
         "Gateway._try_without_peer",
         "view.lineage[0].id != self._told_id",
@@ -1171,7 +1099,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.REPLAY,
         script="forward-client-moves-from-a-node-that-was-behind",
     ),
-    _mutant(
+    mutant(
         "welcome-before-the-old-session-has-ended",
         "Gateway._advance",
         " and not self._hosted_running",
@@ -1181,7 +1109,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.PROTOCOL,
         script="forward-new-link-beside-a-hung-disk",
     ),
-    _mutant(
+    mutant(
         "answer-the-peer-alone-without-a-sync",
         "Gateway._hosted_done",
         "if self._alone and",
@@ -1189,7 +1117,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.UNSEEN_LOSS,
         script="forward-lone-primary-loses-power",
     ),
-    _mutant(
+    mutant(
         "ride-through-lose-data",
         "Gateway._prepare_route",
         "if loss is not None:",
@@ -1197,7 +1125,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.UNSEEN_LOSS,
         script="forward-lose-data",
     ),
-    _mutant(
+    mutant(
         "ride-through-a-discarded-history",
         "History.loss_in",
         "if self._seen and all(",
@@ -1205,7 +1133,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.UNSEEN_LOSS,
         script="forward-split-brain",
     ),
-    _mutant(
+    mutant(
         "forward-a-block-device",
         "Gateway._close_stranded",
         "if each.pinned",
@@ -1213,7 +1141,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.PINNED,
         script="forward-block-device",
     ),
-    _mutant(
+    mutant(
         "close-every-client-at-a-demotion",
         "Gateway._close_stranded",
         "if each.pinned",
@@ -1221,7 +1149,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.RIDES,
         script="forward-switch-and-kill",
     ),
-    _mutant(
+    mutant(
         "keep-the-requests-of-a-client-that-left",
         "Gateway.disconnect",
         "self._release_departed()",
@@ -1229,7 +1157,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.KEPT_REQUESTS,
         script="forward-no-primary",
     ),
-    _mutant(
+    mutant(
         "never-replay-to-the-peer",
         "Gateway._on_welcome",
         "self._start_kept()\n        self._send(Ready())\n        self._announce_writers()",
@@ -1239,7 +1167,7 @@ MUTANTS: tuple[Mutant, ...] = (
         features="forwarding",
     ),
     # Verify and repair.
-    _mutant(
+    mutant(
         "compare-a-piece-without-its-reservation",
         "Pieces.check",
         "self._writes.reserve(check.reservation)",
@@ -1248,7 +1176,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.REPAIR,
         features="verify",
     ),
-    _mutant(
+    mutant(
         "write-a-repair-after-its-term",
         "LocalReplica._prepare_write",
         "if is_valid():",
@@ -1256,7 +1184,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.REPAIR,
         features="verify",
     ),
-    _mutant(
+    mutant(
         "give-up-a-reservation-without-a-cancel",
         "Pair.end_term",
         "self.peer.send(Type.VERIFY_CANCEL)",
@@ -1264,7 +1192,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.REPAIR,
         features="verify",
     ),
-    _mutant(
+    mutant(
         "report-a-repair-before-its-sync",
         "LocalReplica._prepare_write",
         "volume.syncs.request(lambda: on_durable(result))",
@@ -1272,7 +1200,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.MISSED_DIFFERENCE,
         features="verify",
     ),
-    _mutant(
+    mutant(
         "skip-a-hole-that-only-one-replica-has",
         "Sweep._on_read",
         "min(here.hole_end, there.hole_end)",
@@ -1280,7 +1208,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.MISSED_DIFFERENCE,
         features="verify",
     ),
-    _mutant(
+    mutant(
         "move-the-cursor-over-an-open-check",
         "Sweep._on_read",
         "chunk.pending += len(spans)",
@@ -1288,7 +1216,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.MISSED_DIFFERENCE,
         features="verify",
     ),
-    _mutant(
+    mutant(
         "repair-in-the-wrong-direction",
         "_Check._copies",
         "self._aim.source_id != self._peer.node_id",
@@ -1297,7 +1225,7 @@ MUTANTS: tuple[Mutant, ...] = (
         features="verify",
     ),
     # Growing.
-    _mutant(
+    mutant(
         "grow-without-zeroing",
         "Resizing._work",
         "done, is_confirmed)",
@@ -1307,7 +1235,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.EQUAL,
         features="growth",
     ),
-    _mutant(
+    mutant(
         "follow-a-size-without-a-check",
         "Resizing._prepare",
         "is_confirmed or self._may_take(size_bytes)",
@@ -1315,7 +1243,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.BLANK,
         features="growth",
     ),
-    _mutant(
+    mutant(
         "take-a-confirmation-for-both-nodes",
         "Growth._ask",
         "peer.name in self._command.overwrite",
@@ -1323,7 +1251,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.BLANK,
         features="growth",
     ),
-    _mutant(
+    mutant(
         "serve-a-size-that-a-member-lacks",
         "Growth.update",
         " and self._smaller_peer() is None",
@@ -1331,7 +1259,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.SIZE,
         features="growth",
     ),
-    _mutant(
+    mutant(
         "forget-the-bitmaps-in-a-grow",
         "Bitmap.resize",
         "self._changed = set(self._pages)",
@@ -1340,7 +1268,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.ORDER,
         features="growth",
     ),
-    _mutant(
+    mutant(
         "trust-wider-intents-before-they-are-stored",
         "Intents._mark",
         " and not self._is_resizing",
@@ -1349,7 +1277,7 @@ MUTANTS: tuple[Mutant, ...] = (
         script="write-while-wider-intents-are-stored",
     ),
     # Fitness.
-    _mutant(
+    mutant(
         "claim-beside-a-waiting-write",
         "Failover.wanted_claim",
         "if volume.health.is_disk_lagging:",
@@ -1357,7 +1285,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LIVENESS,
         script="fitness-both-hang-and-the-secondary-recovers",
     ),
-    _mutant(
+    mutant(
         "withdraw-and-stay-armed",
         "GivingWay._withdraw",
         "volume.hooks.on_withdrawing()",
@@ -1365,7 +1293,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.CLAIM,
         script="fitness-grant-is-not-stored",
     ),
-    _mutant(
+    mutant(
         "withdraw-without-a-grant",
         "_grant",
         '{"grants": withdrawal.generation_id, "by": withdrawal.by}',
@@ -1373,7 +1301,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LIVENESS,
         script="fitness-primary-hangs",
     ),
-    _mutant(
+    mutant(
         "grant-to-a-restored-peer",
         "GivingWay.on_hello",
         "may_grant=is_trusted",
@@ -1381,7 +1309,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LEDGER,
         script="fitness-no-grant-for-a-restored-peer",
     ),
-    _mutant(
+    mutant(
         "ignore-a-hung-commit",
         "Examination._disk_trouble",
         "disk.wait_s > timeout_s",
@@ -1389,7 +1317,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LIVENESS,
         script="fitness-primary-hangs",
     ),
-    _mutant(
+    mutant(
         "give-way-to-a-stuck-peer",
         "GivingWay.is_due",
         "is_only_slow and self._state.disk.wait_s >= WAIT_RATIO * theirs.wait_s",
@@ -1397,7 +1325,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LIVENESS,
         script="fitness-both-hang",
     ),
-    _mutant(
+    mutant(
         "give-way-while-paused",
         "Readiness.would_serve",
         "self._failover.arbiter.is_paused or peer.name in self._paused_on",
@@ -1405,7 +1333,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LIVENESS,
         script="fitness-paused",
     ),
-    _mutant(
+    mutant(
         "claim-with-an-unproven-disk",
         "Failover.wanted_claim",
         " and self._is_disk_proven()",
@@ -1413,7 +1341,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LIVENESS,
         script="fitness-stuck-secondary-never-claims",
     ),
-    _mutant(
+    mutant(
         "keep-a-slow-secondary",
         "SlowPeers._is_too_slow",
         "slow_s >= PATIENCE_S or ",
@@ -1422,7 +1350,7 @@ MUTANTS: tuple[Mutant, ...] = (
         script="fitness-slow-secondary",
     ),
     # Snapshots.
-    _mutant(
+    mutant(
         "write-before-the-save",
         "ClientWrites._pass_gate",
         "if save_number:",
@@ -1430,7 +1358,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.SNAPSHOT,
         features="snapshots",
     ),
-    _mutant(
+    mutant(
         "apply-before-the-save",
         "Receiver._passes_gate",
         "if save_number <= gate.passed:",
@@ -1438,7 +1366,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.SNAPSHOT,
         features="snapshots",
     ),
-    _mutant(
+    mutant(
         "cut-under-writes-in-flight",
         "Cuts._hold",
         "self._writes.drained or not self._is_settled()",
@@ -1447,7 +1375,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.CHANGES,
         features="snapshots",
     ),
-    _mutant(
+    mutant(
         "forget-the-changes-before-a-crash",
         "Keeper.open",
         "if has_crashed:",
@@ -1455,7 +1383,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.CHANGES,
         features="snapshots",
     ),
-    _mutant(
+    mutant(
         "lose-the-changes-of-a-forgotten-bookmark",
         "Area._forget",
         "records.joined(own, more)",
@@ -1463,7 +1391,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.CHANGES,
         features="snapshots",
     ),
-    _mutant(
+    mutant(
         "fetch-a-deleted-snapshot-back",
         "Exchange._tell_one",
         "            self._deleted,\n",
@@ -1471,7 +1399,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.SNAPSHOT_KEPT,
         features="snapshots",
     ),
-    _mutant(
+    mutant(
         "drop-the-mark-of-a-rollback-at-a-promotion",
         "Generations.promote",
         "self._volume.record.generation.rollback_to or image_id",
@@ -1479,7 +1407,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.ROLLBACK,
         features="snapshots",
     ),
-    _mutant(
+    mutant(
         "pin-the-target-only-once-it-is-stored",
         "Snapshots.poll",
         "rollback.update()",
@@ -1488,7 +1416,7 @@ MUTANTS: tuple[Mutant, ...] = (
         features="snapshots",
     ),
     # Restores.
-    _mutant(
+    mutant(
         "serve-before-the-mark-of-a-restore-is-stored",
         "Restore.poll",
         "volume.generation_change is not ChangeKind.RENEW",
@@ -1496,7 +1424,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.ROLLBACK,
         features="restores",
     ),
-    _mutant(
+    mutant(
         "roll-back-under-the-writes-of-a-restore",
         "Rollback._restore",
         "self._keeper.is_loading or writes.pending",
@@ -1504,7 +1432,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.ROLLBACK,
         features="restores",
     ),
-    _mutant(
+    mutant(
         "serve-a-standby",
         "Rollback.update",
         "is_rolling_back or is_standby",
@@ -1512,7 +1440,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.ROLLBACK,
         features="restores",
     ),
-    _mutant(
+    mutant(
         "keep-unsynced-snapshots-at-a-start",
         "Area.load",
         "if index.is_fleeting:",
@@ -1522,7 +1450,7 @@ MUTANTS: tuple[Mutant, ...] = (
         features="restores",
     ),
     # Stored digests.
-    _mutant(
+    mutant(
         "keep-the-digest-of-a-changed-block",
         "Intents.touch",
         "coverage.on_change(offset, length)",
@@ -1530,7 +1458,7 @@ MUTANTS: tuple[Mutant, ...] = (
         *_STALE,
         features="digests",
     ),
-    _mutant(
+    mutant(
         "cover-a-block-that-changed-after-its-read",
         "Coverage.on_change",
         "watch.touched.mark(offset, length)",
@@ -1538,7 +1466,7 @@ MUTANTS: tuple[Mutant, ...] = (
         *_STALE,
         features="digests",
     ),
-    _mutant(
+    mutant(
         "watch-without-the-changes-in-flight",
         "Coverage.watch",
         "watches[-1].touched.mark(offset, length)",
@@ -1546,7 +1474,7 @@ MUTANTS: tuple[Mutant, ...] = (
         *_STALE,
         case="scan_under_a_waiting_write",
     ),
-    _mutant(
+    mutant(
         "keep-the-digests-under-intents-after-a-crash",
         "Digests.on_opened",
         "self._coverage.guards.uncover_after_crash(self._volume.intents.suspect)",
@@ -1554,7 +1482,7 @@ MUTANTS: tuple[Mutant, ...] = (
         *_STALE,
         features="digests",
     ),
-    _mutant(
+    mutant(
         "clear-an-intent-before-uncovered-is-stored",
         "Commits.take",
         "for name in _LAZY_MAPS:",
@@ -1562,7 +1490,7 @@ MUTANTS: tuple[Mutant, ...] = (
         *_STALE,
         case="crash_after_the_intent_is_cleared",
     ),
-    _mutant(
+    mutant(
         "cover-blocks-before-their-digests-are-synced",
         "DigestFile.store",
         "file.sync()",
@@ -1571,7 +1499,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.COVERED,
         features="digests",
     ),
-    _mutant(
+    mutant(
         "take-a-digest-file-that-was-put-back",
         "DigestFile.open",
         "0 < serial <= its_serial <= serial + 1",
@@ -1579,7 +1507,7 @@ MUTANTS: tuple[Mutant, ...] = (
         *_STALE,
         case="put_the_file_back",
     ),
-    _mutant(
+    mutant(
         "trust-the-digests-of-a-target",
         "judge",
         "if is_in_sync else []",
@@ -1589,7 +1517,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.CONVERGENCE,
         case="leave_out_a_block",
     ),
-    _mutant(
+    mutant(
         "accuse-the-replica-that-matches",
         "judge",
         "for_there * (theirs not in valid)",
@@ -1599,7 +1527,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.MISSED_DIFFERENCE,
         features="digests",
     ),
-    _mutant(
+    mutant(
         "send-a-damaged-chunk",
         "ResyncReader._read_chunk",
         "if cover and cover.covered else",
@@ -1607,7 +1535,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.SPREAD,
         case="leave_out_a_block",
     ),
-    _mutant(
+    mutant(
         "leave-the-target-its-old-digest",
         "_Check._on_compared",
         "if lost and self._aim.heals and not self._is_in_sync:",
@@ -1615,7 +1543,7 @@ MUTANTS: tuple[Mutant, ...] = (
         *_STALE,
         case="leave_out_a_block",
     ),
-    _mutant(
+    mutant(
         "heal-only-the-leader",
         "_Check._copies",
         "if self._aim.heals and self._is_in_sync:",
@@ -1623,7 +1551,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.UNHEALED,
         features="digests",
     ),
-    _mutant(
+    mutant(
         "serve-listed-damage",
         "Verification.fetch_damaged",
         "found = overlapping(self.state.damaged, offset, end)",
@@ -1631,7 +1559,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.READ_DAMAGE,
         features="digests",
     ),
-    _mutant(
+    mutant(
         "write-into-listed-damage",
         "ClientWrites._meets_damage",
         "if self.heal_before((offset, length), on_judged):",
@@ -1639,7 +1567,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LAUNDERED,
         features="digests",
     ),
-    _mutant(
+    mutant(
         "mark-a-lost-block-as-zeroes",
         "_Check._prove_loss",
         "proof.expected",
@@ -1649,7 +1577,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     # The holder.
     *(
-        _mutant(name, function, old, new, Rule.HOLDER, features="holders")
+        mutant(name, function, old, new, Rule.HOLDER, features="holders")
         for name, function, old, new in (
             (
                 "keep-the-former-holder-connected",
@@ -1684,7 +1612,7 @@ MUTANTS: tuple[Mutant, ...] = (
         )
     ),
     # Moves.
-    _mutant(
+    mutant(
         "swap-without-a-release",
         "Moves._swap",
         "if leaving.is_member:",
@@ -1692,7 +1620,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.MOVE,
         features="moves,snapshots",
     ),
-    _mutant(
+    mutant(
         "move-on-one-replica",
         "Moves._why_no_swap",
         "if move.is_replacement and not peer.is_established:",
@@ -1700,7 +1628,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.MOVE,
         features="moves,snapshots",
     ),
-    _mutant(
+    mutant(
         "swap-during-a-switch",
         "Moves._why_no_swap",
         "volume.placement.is_switching",
@@ -1708,16 +1636,16 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.MOVE,
         features="moves",
     ),
-    _mutant(
+    mutant(
         "forget-what-a-newcomer-was-not-sent",
         "Source.takes_write",
         "self.skip(offset, length)",
         "pass",
-        *_DATA,
+        *DATA,
         Rule.SNAPSHOT,
         features="moves,snapshots",
     ),
-    _mutant(
+    mutant(
         "wait-for-a-hung-newcomer",
         "Moves._make_durable",
         "volume.now > until_s and",
@@ -1725,7 +1653,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.MOVE,
         features="moves,snapshots",
     ),
-    _mutant(
+    mutant(
         "swap-without-the-snapshots",
         "Moves._why_no_swap",
         "self._snapshots.exchange.lacking_on_guest()",
@@ -1733,17 +1661,17 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.SNAPSHOT_KEPT,
         features="moves,snapshots",
     ),
-    _mutant(
+    mutant(
         "go-on-with-a-swap-that-no-node-has-seen",
         "Moves._before_unseen_swap",
         "if volume.is_primary or",
         "if True or",
         Rule.MOVE,
-        *_FORK,
+        *FORK,
         features="moves,snapshots",
     ),
     # Features beside each other.
-    _mutant(
+    mutant(
         "lose-the-proof-of-damage-in-a-crash",
         "Digests.guard",
         "guards.stored_form(damaged)",
@@ -1751,7 +1679,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.COVERED,
         features="digests",
     ),
-    _mutant(
+    mutant(
         "write-to-a-guarded-block-at-once",
         "Guards.holds_back",
         "return is_held",
@@ -1759,7 +1687,7 @@ MUTANTS: tuple[Mutant, ...] = (
         *_STALE,
         case="crash_after_a_write_to_listed_damage",
     ),
-    _mutant(
+    mutant(
         "leave-out-a-block-without-saving-it",
         "LocalReplica.carry_out",
         "step is VerifyStep.ADOPT and self.digests.is_target",
@@ -1768,7 +1696,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.CHANGES,
         features="digests,snapshots",
     ),
-    _mutant(
+    mutant(
         "overrule-a-good-block-without-saving-it",
         "_Check._overruled",
         "self._peer is None or not self._aim.source_id",
@@ -1777,7 +1705,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.ROLLBACK,
         features="digests,snapshots",
     ),
-    _mutant(
+    mutant(
         "doubt-for-ever",
         "Exchange._comparable",
         "not (index.doubted and self._may_fetch())",
@@ -1785,7 +1713,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.SNAPSHOT_KEPT,
         features="snapshots",
     ),
-    _mutant(
+    mutant(
         "repair-behind-a-newcomer",
         "LocalReplica._mark_for_guest",
         "self._volume.guest is not None",
@@ -1794,40 +1722,40 @@ MUTANTS: tuple[Mutant, ...] = (
         features="digests,moves",
     ),
     # Resuming a copy.
-    _mutant(
+    mutant(
         "resume-without-the-writes-of-another-primary",
-        "Receiver._numbered",
-        "self._volume.guest is not None",
+        "Receiver._log_for_guest",
+        "volume.guest is not None",
         "False",
-        *_DATA,
+        *DATA,
         features="moves",
     ),
-    _mutant(
+    mutant(
         "clear-intents-before-the-newcomers-bitmap-is-stored",
         "before_intents_are_cleared",
         "with_maps=True",
         "with_maps=False",
-        *_DATA,
+        *DATA,
         features="moves",
     ),
-    _mutant(
+    mutant(
         "clear-the-intent-of-a-write-on-its-way-to-the-newcomer",
         "before_intents_are_cleared",
         "seq <= guest.acked_seq",
         "True",
-        *_DATA,
+        *DATA,
         features="moves",
     ),
-    _mutant(
+    mutant(
         "resume-without-the-writes-that-the-newcomer-has-lost",
         "on_opened",
         "has_crashed and volume.record.fresh",
         "False",
-        *_DATA,
+        *DATA,
         features="moves",
     ),
     # The metadata file.
-    _mutant(
+    mutant(
         "overwrite-the-newest-superblock",
         "Metadata._write_record",
         "slot = 1 - self._newest_slot",
@@ -1835,7 +1763,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.METADATA,
         Rule.LINEAGE,
     ),
-    _mutant(
+    mutant(
         "skip-the-sync-of-the-superblock",
         "Metadata._write_record",
         "        self._file.sync()\n        self._newest_slot = slot",
@@ -1846,4 +1774,5 @@ MUTANTS: tuple[Mutant, ...] = (
         Rule.LINEAGE,
         Rule.PROTOCOL,
     ),
+    *three.MUTANTS,
 )

@@ -23,7 +23,8 @@ from pathlib import Path
 from repl.messages.errors import Refused
 from tests.sim import stored_plans
 from tests.sim.features import plan_of
-from tests.sim.mutants.catalogue import MUTANTS, SEEDS_MAX, Mutant
+from tests.sim.mutants.catalogue import MUTANTS, SEEDS_MAX
+from tests.sim.mutants.mutant import Mutant
 from tests.sim.plan import Plan
 from tests.sim.violation import Rule
 
@@ -55,7 +56,7 @@ def hunt(mutant: Mutant, seeds: int = SEEDS_MAX) -> Kill:
         script = ROOT / "tests/scripts" / f"{mutant.script}.txt"
         return _run(mutant, "tests.sim.script", str(script))
     if mutant.case:
-        return _run(mutant, "tests.sim.healing.cases", mutant.case)
+        return _run(mutant, mutant.cases, mutant.case)
     if (known := json.loads(FOUND_BY.read_text()).get(mutant.name)) is not None:
         kill = _run(mutant, "tests.sim", "--plan", str(PLANS / known))
         if is_expected(mutant, kill):
@@ -70,10 +71,10 @@ def is_expected(mutant: Mutant, kill: Kill) -> bool:
 
 
 def _run(mutant: Mutant, *command: str) -> Kill:
-    path, text = mutant.apply(ROOT)
+    changed = {str(path): text for path, text in mutant.apply(ROOT).items()}
     done = subprocess.run(
-        [sys.executable, "-O", "-m", "tests.sim.mutants.mutated", str(path), *command, "--json"],
-        input=text,
+        [sys.executable, "-O", "-m", "tests.sim.mutants.mutated", *command, "--json"],
+        input=json.dumps(changed),
         cwd=ROOT,
         env=os.environ | {"PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": ""},
         capture_output=True,

@@ -1,11 +1,12 @@
-"""`python -m tests.sim.mutants.mutated FILE MODULE [ARGUMENT…]`: run MODULE on a changed product.
+"""`python -m tests.sim.mutants.mutated MODULE [ARGUMENT…]`: run MODULE on a changed product.
 
-The source file FILE is replaced by the standard input. Nothing is copied, so all other modules
-come from their cached bytecode.
+The standard input is a JSON object with the new text of each changed source file, by its path.
+Nothing is copied, so all other modules come from their cached bytecode.
 """
 
 from __future__ import annotations
 
+import json
 import runpy
 import sys
 from importlib.machinery import FileFinder, SourceFileLoader
@@ -16,15 +17,17 @@ PACKAGES = ("repl", "nbdserver")
 
 
 def main() -> None:
-    changed, module = sys.argv[1:3]
-    text, loaded = sys.stdin.read(), []
+    module = sys.argv[1]
+    changed = json.load(sys.stdin)
+    unloaded = set(changed)
 
     class Loader(SourceFileLoader):
         def get_code(self, fullname):
-            if Path(self.path).resolve() != Path(changed):
+            path = str(Path(self.path).resolve())
+            if path not in changed:
                 return super().get_code(fullname)
-            loaded.append(fullname)
-            return compile(text, self.path, "exec", dont_inherit=True)
+            unloaded.discard(path)
+            return compile(changed[path], self.path, "exec", dont_inherit=True)
 
     def find_sources_only(folder: str) -> FileFinder:
         """A compiled module would hide the bug in its source."""
@@ -33,12 +36,12 @@ def main() -> None:
         return FileFinder(folder, (Loader, [".py"]))
 
     sys.path_hooks.insert(0, find_sources_only)
-    sys.argv = sys.argv[2:]
+    sys.argv = sys.argv[1:]
     try:
         runpy.run_module(module, run_name="__main__", alter_sys=True)
     except SystemExit:
-        if not loaded:
-            raise RuntimeError(f"{module} never loaded {changed}") from None
+        if unloaded:
+            raise RuntimeError(f"{module} never loaded {sorted(unloaded)}") from None
         raise
 
 

@@ -31,7 +31,7 @@ from repl.core.model.record import (
 from repl.disk.replica.metadata.record_json import FormatError, from_json, to_json
 from repl.disk.replica.stamp import Stamp
 
-FORMAT_VERSION = 11
+FORMAT_VERSION = 12
 #: Older versions are read too; see `_migrate`.
 FORMAT_VERSION_MIN = 1
 #: The size of a sampled piece. It divides every extent size, so one write intent covers a piece.
@@ -302,6 +302,9 @@ def _migrate(fields: Any, version: int) -> None:
             _add_to_each(samples.get(key), {"digests": "", "since": 0, "after": 0})
     if version < 11 and isinstance(record := fields.get("facts"), dict):
         _add_to_each(record.get("peers"), {"is_copy_resumable": False})
+    if version < 12 and isinstance(record := fields.get("facts"), dict):
+        record["peer_name"] = ""
+        _add_to_each(record.get("lineage"), {"follower": 0})
 
 
 def _add_to_each(objects: Any, keys: dict[str, Any]) -> None:

@@ -51,6 +51,8 @@ def _check_generation(fields: dict[str, Any], where: str) -> None:
     members = fields["members"]
     if not members or members != tuple(sorted(set(members))):
         raise FormatError(f"{where}.members is not an ascending, non-empty list of node ids")
+    if fields["follower"] in members:
+        raise FormatError(f"{where}.follower is a member too")
 
 
 def _check_record(fields: dict[str, Any], where: str) -> None:

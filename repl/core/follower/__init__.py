@@ -1,0 +1,1 @@
+"""The third replica of a volume. See docs/internals/three-replicas.md."""

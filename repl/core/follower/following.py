@@ -1,0 +1,172 @@
+"""What a primary does about its follower: drop it, wait for it, or make it the secondary.
+
+`Generations` creates the generations. The rules are in `docs/internals/three-replicas.md`.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from repl.core.membership.generations import Generations
+from repl.core.model.procedure import Awaited, Procedure, Steps
+from repl.core.model.record import VolumeRecord
+from repl.core.model.states import Phase
+from repl.core.model.verdict import Verdict, granted, refused
+from repl.core.replication.writes import ClientWrites
+from repl.core.state.feature import Feature, PollTime
+from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.wire import Type
+
+_FREEZE: Final = "the former follower is about to join"
+#: The phases of a resync on its source.
+_RESYNCING: Final = (Phase.SOURCE_STARTING, Phase.SOURCE, Phase.JOINING)
+
+
+class Following(Feature):
+    """The follower of this node, while this node is primary."""
+
+    poll_time = PollTime.BEFORE_PEERS
+
+    def __init__(self, volume: VolumeState, writes: ClientWrites, generations: Generations) -> None:
+        self._volume = volume
+        self._writes = writes
+        self._generations = generations
+        #: A follower connects only to a primary, so its absence counts from this time at most.
+        self._primary_since_s = volume.now
+        #: The connection number that the follower had after it was dropped for its silence.
+        self._silent_on = 0
+        #: The replica for which clients wait after it was left out, and since when they do.
+        self._awaited: Peer | None = None
+        self._awaited_since_s = -math.inf
+        self._exchange = Procedure()
+        self._retired: Awaited[None] | None = None
+
+    @property
+    def _peer(self) -> Peer:
+        return next(iter(self._volume.peers.values()))
+
+    # `Feature`, where these methods are described.
+
+    def watch(self) -> None:
+        volume = self._volume
+        if not volume.is_primary:
+            self._primary_since_s = volume.now
+            return
+        if self._writes.has_held_replies:
+            for each in volume.named():
+                if not each.is_established and not each.has_stored_generation:
+                    each.note_needed()
+        if volume.record.generation.follower and self._is_follower_lost():
+            self._generations.drop_follower()
+
+    def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
+        if self._volume.is_primary:
+            # A handshake too can show that a replica has stored the generation.
+            self._writes.reply_to_waiting()
+
+    @property
+    def needs_poll(self) -> bool:
+        return self._awaited is not None or self._exchange.is_running
+
+    @property
+    def prevents_dozing(self) -> bool:
+        return self.needs_poll
+
+    def poll(self) -> None:
+        if self._awaited is not None and not self._is_worth_waiting(self._awaited):
+            self._awaited = None
+            self._writes.thaw(_FREEZE)
+        self._exchange.advance()
+
+    # The no-vote rule: a follower is dropped without a claim.
+
+    def _is_follower_lost(self) -> bool:
+        volume, follower = self._volume, self._volume.third
+        if follower is None or not follower.is_follower:
+            return True
+        if follower.name not in volume.placement.others:
+            return True
+        if follower.connected and volume.now - follower.live.received_s >= volume.lease.length_s:
+            follower.drop("it does not answer")
+            self._silent_on = follower.connection_number
+        if follower.is_established:
+            return False
+        if follower.phase in _RESYNCING:
+            return self._generations.is_overdue(follower)
+        if follower.absence.has_stopped or follower.connection_number == self._silent_on:
+            return True
+        away_s = volume.now - max(follower.absence.since_s, self._primary_since_s)
+        return away_s >= volume.timeouts.reconnect_grace_s
+
+    # The waiting rule.
+
+    def await_rejoin(self, left_out: Peer) -> None:
+        """Hold new requests until a follower that a generation has left out has joined again."""
+        self._awaited = left_out
+        self._awaited_since_s = self._volume.now
+        self._writes.freeze(_FREEZE)
+        self._volume.hooks.ask_for_polls()
+
+    def _is_worth_waiting(self, awaited: Peer) -> bool:
+        volume = self._volume
+        if awaited.is_named or awaited not in volume.others():
+            return False
+        if not (volume.is_primary or volume.is_changing_role):
+            return False
+        limit_s = volume.timeouts.reconnect_grace_s
+        if awaited.phase in _RESYNCING:
+            limit_s += volume.timeouts.peer_timeout_s
+        return volume.now - self._awaited_since_s < limit_s
+
+    # The exchange rule.
+
+    def exchange(self, number: int) -> None:
+        """Make the follower the secondary. The former secondary then rejoins as the follower."""
+        refusal = self._why_no_exchange()
+        if self._exchange.is_running:
+            refusal = refused("VOLUME_BUSY", self._volume.reason("changing"))
+        if refusal is not None:
+            self._volume.answer(number, refusal)
+            return
+        self._exchange.start(self._exchange_steps(number))
+        self._volume.hooks.ask_for_polls()
+
+    def _why_no_exchange(self) -> Verdict | None:
+        volume = self._volume
+        if not volume.is_primary:
+            return refused("NOT_PRIMARY", volume.reason("exchange-needs-primary"))
+        if not (self._generations.may_swap_follower_in and self._peer.is_in_sync):
+            return refused("VOLUME_BUSY", volume.reason("exchange-needs-three"))
+        if volume.is_changing_generation:
+            return refused("VOLUME_BUSY", volume.reason("changing"))
+        return None
+
+    def _exchange_steps(self, number: int) -> Steps:
+        volume, secondary, follower = self._volume, self._peer, self._volume.third
+        assert follower is not None
+        connection = secondary.connection_number
+        until_s = volume.now + volume.timeouts.peer_timeout_s
+        retired = self._retired = Awaited[None]()
+        secondary.send(Type.RETIRE)
+        yield lambda: retired() or secondary.connection_number != connection or volume.now > until_s
+        self._retired = None
+        is_released = retired() and secondary.connection_number == connection
+        if is_released and self._why_no_exchange() is None:
+            permit = secondary.reason("made-way", follower=follower.name)
+            self._generations.lose([secondary], permit.why, agreed=True)
+            yield lambda: not volume.is_changing_generation or bool(volume.failed)
+            yield lambda: follower.confirmed or not follower.is_established
+        elif secondary.connection_number == connection:
+            secondary.drop("the exchange is called off: a handshake takes its release back")
+        if follower.is_member and follower.is_in_sync:
+            volume.answer(number, granted(follower.reason("exchanged")))
+        else:
+            volume.answer(number, refused("VOLUME_BUSY", volume.reason("exchange-needs-three")))
+
+    def on_retire_stored(self, peer: Peer) -> bool:
+        """Handle RETIRE_STORED, and return whether an exchange has asked for it."""
+        if self._retired is None or peer is not self._peer:
+            return False
+        self._retired.end()
+        return True

@@ -1,0 +1,195 @@
+"""The third node of a volume with three replicas: who talks to it, and when it becomes the peer.
+
+Each node has one peer, and the remaining node is its guest. Only a primary sends data to its guest.
+Any other node listens to its guest only to learn that it is primary now.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Protocol
+
+from repl.core.handshake.decision import (
+    AWAITED,
+    SOURCE_ACTIONS,
+    TARGET_ACTIONS,
+    Action,
+    Decision,
+)
+from repl.core.handshake.hello import Hello
+from repl.core.membership import peer_names
+from repl.core.membership.generations import Generations
+from repl.core.membership.roles import Roles
+from repl.core.model.lineage import FORCED_ORIGINS
+from repl.core.model.record import VolumeRecord
+from repl.core.model.states import Phase
+from repl.core.state.feature import Feature
+from repl.core.state.volume_state import Peer, VolumeState
+from repl.core.wire import Type
+from repl.messages.wording.reasons import Reason
+
+#: The code of the GOODBYE frame with which a node declines to replicate with another.
+DECLINED: Final = "NOT_A_SOURCE"
+#: The decisions in which this node's data or lineage would replace the other's, and the reverse.
+_LEADING: Final = SOURCE_ACTIONS | set(AWAITED)
+_FOLLOWING: Final = TARGET_ACTIONS | {Action.YIELD}
+
+
+class Wiring(Protocol):
+    """What this feature needs of the other parts. `Parts` implements it."""
+
+    def on_guest_changed(self) -> None:
+        """The guest has come or gone."""
+
+    def on_peer_changed(self, peer: Peer) -> None:
+        """The guest and the peer have changed places."""
+
+
+class Third(Feature):
+    """The node in `Placement.others` that is not the peer, if the volume has three replicas."""
+
+    def __init__(
+        self, volume: VolumeState, generations: Generations, roles: Roles, wiring: Wiring
+    ) -> None:
+        self._volume = volume
+        self._generations = generations
+        self._roles = roles
+        self._wiring = wiring
+
+    @property
+    def _peer(self) -> Peer:
+        return next(iter(self._volume.peers.values()))
+
+    # The settings.
+
+    def on_opened(self) -> None:
+        """Record which of the two other nodes is the peer."""
+        volume = self._volume
+        peer_name = self._peer.name if volume.third is not None else ""
+        volume.change_record(volume.record.with_peer_name(peer_name))
+
+    def on_placed(self) -> None:
+        """Give the volume the third node that its placement names, and remove any other.
+
+        A follower that is removed stays in the generation until `Following` has dropped it.
+        """
+        volume, third = self._volume, self._volume.third
+        others = volume.placement.others
+        wanted = next((name for name in others if name not in volume.peers), "")
+        if third is not None and third.name != wanted and not third.is_named:
+            third.drop("it no longer holds a replica of this volume")
+            volume.set_base(third.name, 0)
+            volume.remove_guest()
+            self._wiring.on_guest_changed()
+        if wanted and volume.guest is None:
+            record = peer_names.with_newcomer(volume.record, wanted, self._peer.name)
+            volume.change_record(record.with_peer_name(self._peer.name))
+            volume.add_guest(wanted, is_third=True)
+            self._wiring.on_guest_changed()
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether this node is to connect to the third node now.
+
+        A primary without its lease may have been replaced. It must not draw the third node away
+        from its successor.
+        """
+        volume, third = self._volume, self._volume.third
+        if third is None or third.name not in volume.placement.others:
+            return False
+        is_serving = volume.is_primary and not volume.is_changing_role
+        return is_serving and not (volume.lease.is_lacking or volume.unconfirmed_peers)
+
+    # The one-source rule.
+
+    def refuse_decision(self, peer: Peer, decision: Decision) -> bool:
+        objection = self._objection(peer, decision)
+        assert peer.their_hello is not None
+        is_forced = _was_forced_since(self._volume.record, peer.their_hello)
+        if peer is self._volume.third and not is_forced:
+            self._volume.contact.has_heard_third = True
+        if objection is not None:
+            peer.drop(objection.why)
+            peer.send_control(Type.GOODBYE, {"code": DECLINED, "sentence": objection.why[:500]})
+            return True
+        if peer is not self._volume.third or decision.action not in _FOLLOWING:
+            return False
+        if self._volume.is_primary:
+            self._roles.step_down(f"{peer.name} has newer writes; this node becomes its target")
+            return True
+        self.change_peer()
+        return False
+
+    def _objection(self, peer: Peer, decision: Decision) -> Reason | None:
+        """Return why this node does not act on a decision, or None."""
+        volume, theirs = self._volume, peer.their_hello
+        assert theirs is not None
+        if volume.record.is_follower and decision.action in _LEADING:
+            return volume.reason("follower-is-no-source")
+        if peer is not volume.third:
+            return None
+        if not theirs.follows or theirs.arbiter != volume.arbiter_id:
+            return peer.reason("cannot-be-third")
+        if decision.action in _FOLLOWING:
+            is_free = not (volume.is_changing_role or volume.is_changing_generation)
+            may_lead = theirs.is_primary or _was_forced_since(volume.record, theirs)
+            return None if may_lead and is_free else peer.reason("third-is-no-source")
+        if decision.action in _LEADING:
+            return None if self.is_wanted else volume.reason("serves-no-third")
+        return decision.cause
+
+    def on_handshake_recorded(self, peer: Peer, theirs: Hello) -> None:
+        """Void the base that a full resync makes meaningless."""
+        volume, third, decision = self._volume, self._volume.third, peer.decision
+        if third is None or decision is None:
+            return
+        # This replica's former content is unknown, and so is where it differs from the third's.
+        is_overwritten = decision.action is Action.FULL_TARGET
+        # The new contact token would let the next handshake trust a restored image.
+        is_doubted = peer is third and decision.action is Action.FULL_SOURCE and not theirs.fresh
+        if is_overwritten or is_doubted:
+            volume.set_base(third.name, 0)
+
+    def change_peer(self) -> None:
+        """Make the third node the peer. The former peer is disconnected, and becomes the third."""
+        volume, former = self._volume, self._peer
+        assert volume.third is not None
+        former.drop(f"{volume.third.name} is the peer now")
+        if volume.record.is_follower:
+            former.set_exact(False)
+        if volume.record.crashed:
+            # The next resync with the new peer clears these.
+            former.mark_intents_in(volume.maps.dirty[former.name], hot=False)
+            volume.maps.dirty[former.name].merge(volume.maps.remaining)
+        volume.swap_peer_and_guest()
+        volume.change_record(volume.record.with_peer_name(self._peer.name))
+        volume.commits.request(with_maps=True)
+        self._wiring.on_peer_changed(self._peer)
+
+    def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
+        """Tell the receivers of a new generation. Later frames carry it."""
+        self._generations.announce_if_stored()
+        third = self._volume.third
+        if third is None or old.lineage[:1] == new.lineage[:1]:
+            return
+        if third.name not in self._volume.placement.others:
+            return
+        is_new = not old.lineage or old.generation.id != new.generation.id
+        if not is_new or third.is_named or not third.connected:
+            return
+        if third.phase is Phase.SOURCE:
+            self._generations.announce(third)
+        else:
+            third.drop("the generation has changed: the handshake begins anew")
+
+    def tick(self) -> None:
+        """Remove a former follower that the placement no longer names. Retry a resume."""
+        self.on_placed()
+        volume = self._volume
+        if volume.resume_pending and volume.third is not None and self._peer.is_established:
+            self._roles.try_resume(self._peer)
+
+
+def _was_forced_since(record: VolumeRecord, theirs: Hello) -> bool:
+    """Return whether an operator has promoted the other node after this one's last generation."""
+    known = {entry.id for entry in record.lineage}
+    return any(entry.origin in FORCED_ORIGINS and entry.id not in known for entry in theirs.lineage)

@@ -1,0 +1,234 @@
+"""The deliberate bugs in the rules of three replicas, in the order of their page."""
+
+from __future__ import annotations
+
+from tests.sim.mutants.mutant import DATA, FORK, Edit, Mutant
+from tests.sim.violation import Rule
+
+_RULES = frozenset({*DATA, *FORK, Rule.LEASE, Rule.FOLLOWER})
+
+
+def _bug(name: str, case: str, edit: Edit, *also: Edit, rules: frozenset[Rule] = _RULES) -> Mutant:
+    return Mutant(name, *edit, rules, case=case, cases="tests.sim.three.cases", also=also)
+
+
+_FOLLOWER_MAY_BE_PROMOTED = Edit("_follower_refusal", "not volume.record.is_follower", "True")
+_ANY_NODE_SERVES_ITS_GUEST = Edit(
+    "Third.is_wanted", "return is_serving and", "return not is_serving or"
+)
+_ANY_NODE_MAY_LEAD = Edit("Third._objection", "may_lead and is_free", "is_free")
+_SPLIT = frozenset({Rule.CONVERGENCE, Rule.KEPT})
+
+MUTANTS: tuple[Mutant, ...] = (
+    # Naming.
+    _bug(
+        "reply-without-the-follower",
+        "a_write_waits_for_the_follower",
+        Edit("replicate", "if peer.is_named:", "if peer.is_member:"),
+    ),
+    _bug(
+        "flush-without-the-follower",
+        "a_flush_waits_for_the_follower",
+        Edit("ClientWrites.barrier", "self._volume.named()", "self._volume.members()"),
+    ),
+    # No vote.
+    _bug(
+        "follower-takes-over",
+        "a_follower_that_is_cut_off_stays_passive",
+        Edit("takeover_refusal", " or _follower_refusal(volume) or join_refusal(volume)", ""),
+        Edit("RegisterArbiter._members_are_in_sync", " or volume.record.is_follower", ""),
+        Edit("Parts.on_record_stored", "new.is_follower", "False"),
+    ),
+    _bug(
+        "follower-is-a-source",
+        "a_former_primary_is_not_promoted_beside_the_follower",
+        Edit("Third._objection", "volume.record.is_follower and", "False and"),
+        _ANY_NODE_MAY_LEAD,
+    ),
+    _bug(
+        "promote-on-the-followers-consent",
+        "a_former_primary_is_not_promoted_beside_the_follower",
+        Edit(
+            "_evidence",
+            "    survives = ",
+            "    if volume.contact.has_heard_third:\n"
+            '        return Evidence(granted(volume.third.reason("peer-agreed")))\n'
+            "    survives = ",
+        ),
+    ),
+    _bug(
+        "grant-to-the-follower",
+        "a_clean_stop_releases_only_the_secondary",
+        Edit(
+            "Third.tick",
+            "volume = self._volume",
+            "volume = self._volume\n"
+            "        if volume.record.is_follower and not self._peer.connected:\n"
+            "            volume.change_record(volume.record.take_grant())",
+        ),
+        _FOLLOWER_MAY_BE_PROMOTED,
+    ),
+    _bug(
+        "lease-from-the-follower",
+        "a_primary_that_reaches_only_the_follower_serves_nothing",
+        Edit(
+            "Lease._renew",
+            "self._ends_s[peer.name] =",
+            "self._ends_s[next(iter(self._volume.peers))] =",
+        ),
+    ),
+    _bug(
+        "probe-the-follower",
+        "the_follower_does_not_arm_a_replaced_primary",
+        Edit(
+            "RegisterArbiter._members_are_in_sync",
+            "self._volume.members()",
+            "[each for each in self._volume.named() if each.connected]",
+        ),
+        Edit(
+            "RegisterArbiter._send_probe",
+            "self._volume.members()",
+            "[each for each in self._volume.named() if each.connected]",
+        ),
+        Edit(
+            "RegisterArbiter._is_alive",
+            "self._volume.members()",
+            "self._volume.named() if peer.connected",
+        ),
+        Edit(
+            "RegisterArbiter.on_pong",
+            "self._volume.peers",
+            "{each.name: each for each in self._volume.others()}",
+        ),
+        Edit("RegisterArbiter._act", "claim is not None", "claim and self.is_armed"),
+    ),
+    # Announcement.
+    _bug(
+        "reply-before-all-stored",
+        "replies_wait_until_the_secondary_has_stored_the_drop",
+        Edit("is_announced", "return confirmed.issuperset", "return True or confirmed.issuperset"),
+    ),
+    _bug(
+        "store-without-a-sync",
+        "the_secondary_syncs_before_it_stores_the_drop",
+        Edit(
+            "Target.on_generation",
+            "volume.syncs.request(lambda: self._store_generation(volume_id, entries))",
+            "self._store_generation(volume_id, entries)",
+        ),
+    ),
+    # Swap, new partner, and waiting.
+    _bug(
+        "swap-without-a-claim",
+        "a_primary_that_reaches_only_the_follower_serves_nothing",
+        Edit(
+            "Generations._lose_unresponsive",
+            "self._permits.permit(peer)",
+            '"a follower" if self.may_swap_follower_in else self._permits.permit(peer)',
+        ),
+    ),
+    _bug(
+        "swap-while-demoting",
+        "a_demotion_does_not_swap_the_follower_in",
+        Edit("Generations.may_swap_follower_in", "volume.is_changing_role or ", ""),
+    ),
+    _bug(
+        "blank-peer-needs-no-claim",
+        "a_blank_secondary_may_have_passed_the_volume_on",
+        Edit("Session._retires_member", "volume.third is not None", "False"),
+    ),
+    _bug(
+        "new-partner-unanswered",
+        "the_follower_takes_the_place_of_a_dead_secondary",
+        Edit("Generations._swap_follower_in", "answered=True", "answered=False"),
+    ),
+    _bug(
+        "no-wait-for-the-follower",
+        "a_takeover_acknowledges_nothing_on_one_disk",
+        Edit("Following.await_rejoin", "self._writes.freeze(_FREEZE)", "return"),
+    ),
+    _bug(
+        "resume-without-hearing-the-follower",
+        "members_that_return_follow_the_promoted_follower",
+        Edit("awaits_follower", "volume.third is None", "True"),
+    ),
+    # One source, and forks.
+    _bug(
+        "secondary-serves-its-guest",
+        "the_secondary_does_not_resync_the_follower",
+        _ANY_NODE_SERVES_ITS_GUEST,
+        _ANY_NODE_MAY_LEAD,
+    ),
+    _bug(
+        "follow-two-sources",
+        "the_follower_leaves_a_replaced_primary",
+        Edit("Third.change_peer", 'former.drop(f"{volume.third.name} is the peer now")', "pass"),
+    ),
+    _bug(
+        "own-generation-counts-as-answered",
+        "a_rewound_generation_on_the_follower_is_no_split_brain",
+        Edit("_may_hide_answers", "if not any(entry.follower", "if True or any(entry.follower"),
+        rules=_SPLIT,
+    ),
+    _bug(
+        "third-generation-never-answered",
+        "a_forced_follower_does_not_overwrite_the_last_copy",
+        Edit("_may_hide_answers", "return is_forced and", "return False and"),
+        rules=_SPLIT,
+    ),
+    # The second log, and LEVEL.
+    _bug(
+        "no-second-log",
+        "a_takeover_sends_the_follower_the_last_write",
+        Edit(
+            "Receiver._log_for_guest",
+            "self._second_log.entries.append((seq, offset, length))",
+            "pass",
+        ),
+    ),
+    _bug(
+        "resync-not-logged",
+        "a_node_passes_on_what_a_resync_has_brought",
+        Edit(
+            "Receiver._numbered",
+            "self._log_for_guest(seq, offset, length)",
+            "kind in _RESYNC or self._log_for_guest(seq, offset, length)",
+        ),
+    ),
+    _bug(
+        "clear-without-marks",
+        "marks_for_an_absent_follower_outlive_the_intents",
+        Edit("Receiver.mark_for_third", "third is not None", "third is not None and seq is None"),
+    ),
+    _bug(
+        "level-too-early",
+        "a_level_waits_for_the_follower",
+        Edit("Levels._send_durable", "oldest.follower_seq <= follower.durable_seq", "True"),
+    ),
+    _bug(
+        "level-empties-later-marks",
+        "a_level_keeps_the_marks_of_later_writes",
+        Edit("Receiver.on_level", "self._marked_seq <= seq", "True"),
+    ),
+    # Intents.
+    _bug(
+        "no-marks-for-the-guest-after-a-crash",
+        "a_secondary_that_crashes_compares_its_intents_with_the_follower",
+        Edit("Volume._open", "(peer.is_guest or not peer.is_member)", "not peer.is_named"),
+    ),
+    _bug(
+        "follower-is-exact",
+        "a_primary_that_crashes_compares_its_intents_with_the_follower",
+        Edit(
+            "Volume._open",
+            "(peer.is_guest or not peer.is_member)",
+            "not (peer.is_member or (peer.is_follower and state.record.is_primary))",
+        ),
+        Edit("Volume._open", "state.third is not None and has_crashed", "False"),
+    ),
+    _bug(
+        "change-peer-forgets-intents",
+        "a_change_of_peer_keeps_the_intents_for_the_former_one",
+        Edit("Third.change_peer", "if volume.record.crashed:", "if False:"),
+    ),
+)

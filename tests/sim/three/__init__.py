@@ -1,0 +1,1 @@
+"""Volumes with three replicas: their world, their seeds, and directed cases."""

@@ -1,0 +1,527 @@
+"""Three quiet replicas, and situations on them that the checkers alone judge.
+
+Each case is a test of the product as it is. `python -m tests.sim.three.cases NAME` plays one for
+the hunt of a mutant.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+from repl.core import actions as commands
+from repl.core.membership.promotion import PromoteRequest
+from repl.core.model.states import Phase
+from repl.core.model.timeouts import Timeouts
+from tests.sim.arbiter import Path
+from tests.sim.client import Client, Load
+from tests.sim.disk import BLOCK_BYTES, Loss
+from tests.sim.features import plan_of
+from tests.sim.geometry import MIB, Geometry, applied
+from tests.sim.ledger import Op, OpKind
+from tests.sim.network import Link
+from tests.sim.node import Node
+from tests.sim.scenario import Scenario
+from tests.sim.violation import Rule, Violation
+
+AT = 40 * BLOCK_BYTES
+#: Long enough for a takeover, or for a primary to leave another node behind.
+FAILOVER_S = 15.0
+#: Long enough for the write intents of an idle volume to be cleared.
+IDLE_S = 12.0
+
+
+class Three:
+    """Three replicas in sync without load: `a` is primary, `b` secondary, and `c` the follower."""
+
+    def __init__(self, scenario: Scenario) -> None:
+        self.scenario, self.world = scenario, scenario.world
+        self.run = scenario.run
+        scenario._begin()
+        scenario.prepare_drill()
+        self.a = self.world.primary()
+        self.b = self.world.other(self.a)
+        self.c = self.world.trio.third
+        #: The case ends in a split-brain, from which only an operator could recover.
+        self.is_split = False
+
+    def submit(self, node: Node, kind: OpKind = OpKind.WRITE, offset: int = AT) -> Op:
+        """Send one request to a node that serves."""
+        client = Client(self.world, Load(vanish=0.0))
+        client.attach_to(node)
+        length = 0 if kind is OpKind.FLUSH else BLOCK_BYTES
+        op = Op(self.world.next_version(), kind, offset if length else 0, length, False)
+        client.submit(op)
+        self.run(0.1)
+        self.scenario.clients.append(client)
+        return op
+
+    def write(self, node: Node, offset: int = AT) -> None:
+        """Write a block as soon as the node serves, and wait for the reply."""
+        self.until(lambda: node.serving)
+        op = self.submit(node, OpKind.WRITE, offset)
+        self.until(lambda: op.acked)
+
+    def flush(self, node: Node) -> None:
+        op = self.submit(node, OpKind.FLUSH)
+        self.until(lambda: op.acked)
+
+    def try_to_write(self, node: Node) -> None:
+        """Give a node the chance to acknowledge a write that it must not."""
+        if node.serving:
+            self.submit(node)
+        self.run(FAILOVER_S)
+
+    def until(self, condition: Callable[[], object], seconds: float = 30.0) -> None:
+        if not self.world.clock.run_until(self.world.clock.now_s + seconds, condition):
+            raise Violation(Rule.CONVERGENCE, f"waited {seconds:g} s in vain")
+
+    def part(self, node: Node, *others: Node) -> None:
+        """Break the links between one node and others."""
+        for other in others:
+            self.world.fault("link", f"between {node.name} and {other.name} is lost")
+            self.world.trio.parted.add(frozenset((node.name, other.name)))
+            self.world.network.reset(self.world.network.between(node.name, other.name))
+
+    def rejoin(self, node: Node, other: Node) -> None:
+        self.world.trio.parted.discard(frozenset((node.name, other.name)))
+
+    def delay(self, sender: Node, receiver: Node, seconds: float) -> None:
+        """Hold back what one node sends to another on their present connection."""
+        for each in self.world.network.between(sender.name, receiver.name):
+            if each.owner == receiver.name:
+                self.world.network.delay(each.incoming, seconds)
+
+    def hide_etcd(self, node: Node) -> None:
+        self.world.register.set_path(node.name, Path.DOWN)
+
+    def power_off(self, node: Node, loss: Loss = Loss.NONE) -> None:
+        self.world.fault(node.name, "loses power")
+        node.lose_power(loss, self.world.dice.disks)
+
+    def stop(self, node: Node) -> None:
+        node.stop()
+        self.until(lambda: not node.running)
+
+    def await_pair(self, primary: Node, secondary: Node) -> None:
+        """Wait until these two are the members, and a failover would work."""
+        members = tuple(sorted((primary.node_id, secondary.node_id)))
+        self.until(lambda: primary.serving and primary.core.record.generation.members == members)
+        self.until(lambda: primary.is_armed and secondary.is_armed)
+
+    def recover(self) -> None:
+        """End all faults. The three replicas must become equal, and have every write."""
+        if self.is_split:
+            return
+        for client in self.scenario.clients:
+            client.leave()
+        self.scenario.clients[:] = [Client(self.world, Load(vanish=0.0))]
+        self.scenario.clients[0].start()
+        self.world.trio.parted.clear()
+        self.scenario.calm()
+
+
+@contextlib.contextmanager
+def in_sync(*, verbose: bool = False) -> Iterator[Three]:
+    geometry = Geometry(size_bytes=2 * MIB)
+    drawn = plan_of(2, ("three",))
+    policy = replace(drawn.policies[0], lease_s=4.0, prefer="")
+    plan = replace(
+        drawn,
+        geometry=geometry,
+        link=Link(),
+        timeouts=Timeouts(),
+        clients=0,
+        slow=(1.0, 1.0),
+        opening=(),
+        policies=(policy, policy),
+    )
+    with applied(geometry):
+        yield Three(Scenario(plan, verbose=verbose))
+
+
+CASES: dict[str, Callable[[Three], None]] = {}
+
+
+def case(play: Callable[[Three], None]) -> Callable[[Three], None]:
+    CASES[play.__name__] = play
+    return play
+
+
+# Who decides.
+
+
+@case
+def a_write_waits_for_the_follower(three: Three) -> None:
+    three.delay(three.a, three.c, 1.0)
+    three.write(three.a)
+
+
+@case
+def a_flush_waits_for_the_follower(three: Three) -> None:
+    three.write(three.a)
+    three.delay(three.a, three.c, 1.0)
+    three.flush(three.a)
+
+
+@case
+def a_follower_that_is_cut_off_stays_passive(three: Three) -> None:
+    three.power_off(three.b)
+    three.power_off(three.a)
+    three.run(2 * FAILOVER_S)
+
+
+@case
+def a_former_primary_is_not_promoted_beside_the_follower(three: Three) -> None:
+    three.part(three.b, three.a, three.c)
+    three.hide_etcd(three.a)
+    three.a.crash()
+    three.write(three.b)
+    three.a.start()
+    three.run(6.0)
+    three.world.promote(three.a)
+    three.run(3.0)
+    three.try_to_write(three.a)
+
+
+@case
+def a_clean_stop_releases_only_the_secondary(three: Three) -> None:
+    three.part(three.b, three.c)
+    three.stop(three.a)
+    three.write(three.b)
+    three.world.promote(three.c)
+    three.run(3.0)
+
+
+def _replace_the_primary_unseen(three: Three) -> None:
+    """Let `b` take over, while `a` reaches only the follower."""
+    three.hide_etcd(three.a)
+    three.part(three.b, three.a, three.c)
+    three.write(three.b)
+
+
+@case
+def a_primary_that_reaches_only_the_follower_serves_nothing(three: Three) -> None:
+    _replace_the_primary_unseen(three)
+    three.submit(three.a, OpKind.READ)
+    three.try_to_write(three.a)
+
+
+@case
+def the_follower_does_not_arm_a_replaced_primary(three: Three) -> None:
+    _replace_the_primary_unseen(three)
+    three.hide_etcd(three.b)
+    three.world.register.wipe(None)
+    three.world.register.set_path(three.a.name, Path.UP)
+    three.run(FAILOVER_S)
+    three.try_to_write(three.a)
+
+
+@case
+def replies_wait_until_the_secondary_has_stored_the_drop(three: Three) -> None:
+    three.write(three.a)
+    three.c.crash()
+    three.submit(three.a)
+    three.until(lambda: not three.a.core.record.generation.follower)
+    three.delay(three.a, three.b, 1.0)
+    three.run(3.0)
+
+
+@case
+def the_secondary_syncs_before_it_stores_the_drop(three: Three) -> None:
+    three.b.held.add("syncs")
+    three.c.crash()
+    three.submit(three.a)
+    three.until(lambda: not three.a.core.record.generation.follower)
+    three.run(1.0)
+    three.b.release()
+
+
+@case
+def a_demotion_does_not_swap_the_follower_in(three: Three) -> None:
+    three.hide_etcd(three.a)
+    three.hide_etcd(three.c)
+    three.part(three.b, three.a, three.c)
+    three.submit(three.a)
+    three.a.demote(lambda _verdict: None)
+    three.write(three.b)
+    three.run(FAILOVER_S)
+    three.world.promote(three.a)
+    three.run(3.0)
+    three.try_to_write(three.a)
+
+
+@case
+def a_blank_secondary_may_have_passed_the_volume_on(three: Three) -> None:
+    three.hide_etcd(three.a)
+    three.part(three.a, three.b, three.c)
+    three.await_pair(three.b, three.c)
+    three.write(three.b)
+    three.flush(three.b)
+    three.power_off(three.b)
+    three.write(three.c)
+    three.world.replace_disk(three.b, blank=True)
+    three.part(three.b, three.c)
+    three.rejoin(three.a, three.b)
+    three.b.start()
+    three.try_to_write(three.a)
+
+
+@case
+def the_follower_takes_the_place_of_a_dead_secondary(three: Three) -> None:
+    three.power_off(three.b)
+    three.write(three.a)
+    three.await_pair(three.a, three.c)
+
+
+@case
+def a_takeover_acknowledges_nothing_on_one_disk(three: Three) -> None:
+    three.part(three.b, three.c)
+    three.power_off(three.a)
+    three.until(lambda: three.b.serving)
+    op = three.submit(three.b)
+    three.rejoin(three.b, three.c)
+    three.until(lambda: op.acked)
+    if three.b.ledger.acked_alone:
+        raise Violation(Rule.FOLLOWER, "after one failure, a write is acknowledged on one disk")
+
+
+@case
+def an_exchange_needs_no_etcd(three: Three) -> None:
+    for node in (three.a, three.b, three.c):
+        three.hide_etcd(node)
+    three.a.command(commands.Exchange())
+    three.until(lambda: three.b.core.record.is_follower)
+    three.write(three.a)
+
+
+# Who talks to whom.
+
+
+@case
+def the_secondary_does_not_resync_the_follower(three: Three) -> None:
+    three.part(three.a, three.c)
+    three.write(three.a)
+    three.run(5.0)
+
+
+@case
+def the_follower_leaves_a_replaced_primary(three: Three) -> None:
+    three.hide_etcd(three.a)
+    three.part(three.a, three.b)
+    three.write(three.b)
+    three.try_to_write(three.a)
+
+
+@case
+def a_rewound_generation_on_the_follower_is_no_split_brain(three: Three) -> None:
+    a, b, c = three.a, three.b, three.c
+    three.stop(c)
+    three.write(a)
+    c.start()
+    three.until(lambda: a.core.record.generation.follower)
+    three.delay(a, b, 60.0)
+    three.until(lambda: c.core.record.is_follower and c.phase_towards(a) is Phase.ESTABLISHED)
+    three.part(c, a, b)
+    three.power_off(a)
+    three.part(a, b)
+    three.write(b)
+    three.rejoin(a, b)
+    a.start()
+    three.await_pair(b, a)
+    three.stop(b)
+    three.write(a)
+    three.rejoin(a, c)
+    three.await_pair(a, c)
+
+
+def _promote_the_follower(three: Three, offset: int = AT) -> None:
+    names = f"{three.a.name},{three.b.name}"
+    three.world.promote(three.c, PromoteRequest(peer_dead=names))
+    three.write(three.c, offset)
+
+
+@case
+def a_forced_follower_does_not_overwrite_the_last_copy(three: Three) -> None:
+    three.part(three.c, three.a, three.b)
+    three.write(three.a, 0)
+    three.flush(three.a)
+    three.power_off(three.a)
+    three.power_off(three.b)
+    three.hide_etcd(three.b)
+    three.hide_etcd(three.c)
+    three.run(FAILOVER_S)
+    _promote_the_follower(three)
+    three.b.start()
+    three.rejoin(three.b, three.c)
+    three.run(5.0)
+    if three.b.data.image[:BLOCK_BYTES] != three.a.data.image[:BLOCK_BYTES]:
+        raise Violation(Rule.KEPT, "the last copy of an acknowledged write is overwritten")
+    three.is_split = True
+
+
+def _lose_both_members_and_etcd(three: Three, offset: int = AT) -> None:
+    for node in (three.a, three.b, three.c):
+        three.hide_etcd(node)
+    three.power_off(three.a)
+    three.power_off(three.b)
+    three.run(FAILOVER_S)
+    _promote_the_follower(three, offset)
+
+
+def _return_both_members(three: Three) -> None:
+    three.part(three.c, three.a, three.b)
+    three.a.start()
+    three.b.start()
+    three.run(1.0)
+    three.world.trio.parted.clear()
+    for _ in range(50):
+        for node in (three.a, three.b):
+            if node.serving:
+                three.submit(node, OpKind.READ)
+        three.run(0.1)
+
+
+@case
+def members_that_return_follow_the_promoted_follower(three: Three) -> None:
+    _lose_both_members_and_etcd(three)
+    _return_both_members(three)
+
+
+@case
+def members_that_return_follow_a_follower_that_was_promoted_and_demoted(three: Three) -> None:
+    _lose_both_members_and_etcd(three)
+    three.c.demote(lambda _verdict: None)
+    three.run(1.0)
+    _return_both_members(three)
+
+
+# What may differ.
+
+
+def _write_only_to(three: Three, receiver: Node, other: Node) -> None:
+    """Have a write reach one receiver and not the other."""
+    three.delay(three.a, other, 60.0)
+    version = bytes(receiver.data.image[AT : AT + BLOCK_BYTES])
+    three.submit(three.a)
+    three.until(lambda: receiver.data.image[AT : AT + BLOCK_BYTES] != version)
+
+
+@case
+def a_takeover_sends_the_follower_the_last_write(three: Three) -> None:
+    _write_only_to(three, three.b, three.c)
+    three.power_off(three.a)
+    three.await_pair(three.b, three.c)
+
+
+@case
+def a_node_passes_on_what_a_resync_has_brought(three: Three) -> None:
+    three.stop(three.c)
+    three.stop(three.b)
+    three.write(three.a)
+    three.b.start()
+    three.await_pair(three.a, three.b)
+    three.power_off(three.a)
+    three.c.start()
+    three.await_pair(three.b, three.c)
+
+
+@case
+def marks_for_an_absent_follower_outlive_the_intents(three: Three) -> None:
+    three.stop(three.c)
+    three.write(three.a)
+    three.run(IDLE_S)
+    three.b.crash()
+    three.b.start()
+    three.run(5.0)
+
+
+@case
+def a_level_waits_for_the_follower(three: Three) -> None:
+    _write_only_to(three, three.b, three.c)
+    three.run(2.8)
+    three.power_off(three.a)
+    three.await_pair(three.b, three.c)
+
+
+@case
+def a_level_keeps_the_marks_of_later_writes(three: Three) -> None:
+    a, b, c = three.a, three.b, three.c
+    for _ in range(2):  # the second LEVEL waits for its interval
+        three.write(a, MIB)
+        three.flush(a)
+        three.run(0.3)
+    _write_only_to(three, b, c)
+    # A log that has overflowed is marked as a whole when any of its intents is cleared.
+    b.turn(b.core.parts.sessions[a.name].receiver.mark_for_third)
+    three.run(2.0)
+    three.power_off(a)
+    three.await_pair(b, c)
+
+
+@case
+def a_secondary_that_crashes_compares_its_intents_with_the_follower(three: Three) -> None:
+    _write_only_to(three, three.b, three.c)
+    three.power_off(three.a)
+    three.b.crash()
+    three.b.start()
+    three.await_pair(three.b, three.c)
+
+
+@case
+def a_primary_that_crashes_compares_its_intents_with_the_follower(three: Three) -> None:
+    _write_only_to(three, three.b, three.c)
+    three.a.crash()
+    three.part(three.a, three.c)
+    three.rejoin(three.a, three.c)
+    three.a.start()
+    three.run(FAILOVER_S)
+
+
+@case
+def a_change_of_peer_keeps_the_intents_for_the_former_one(three: Three) -> None:
+    _write_only_to(three, three.c, three.b)
+    _lose_both_members_and_etcd(three, MIB)
+    three.a.start()
+    three.until(lambda: len(three.c.core.record.generation.members) == 2)
+    three.run(IDLE_S)
+
+
+@case
+def a_swap_stores_the_marks_for_the_former_secondary(three: Three) -> None:
+    a, b, c = three.a, three.b, three.c
+    three.part(b, a, c)
+    three.hide_etcd(b)
+    three.submit(a)
+    three.until(lambda: c.node_id in a.laws.record.generation.members)
+    three.power_off(a)
+    three.run(FAILOVER_S)
+
+
+def play(name: str, *, verbose: bool = False) -> None:
+    """Play a case, and let the replicas recover. Raises `Violation`."""
+    with in_sync(verbose=verbose) as three:
+        try:
+            CASES[name](three)
+            three.recover()
+        except Violation as error:
+            error.add_note("\n".join(three.world.log[-120:]))
+            raise
+
+
+def main(name: str) -> int:
+    """Print the outcome as the simulator's `--json` does."""
+    failures = []
+    try:
+        play(name)
+    except Violation as error:
+        failures.append({"rule": error.rule.value, "failure": str(error)})
+    print(json.dumps({"seeds": 1, "failures": failures}))
+    return len(failures)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1]))
