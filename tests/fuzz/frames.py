@@ -20,9 +20,9 @@ from tests.fuzz.grammar import Grammar
 
 HEADER_BYTES: Final = 48
 PAYLOAD_BYTES_MAX: Final = 262_144
-TYPES: Final = (*range(1, 34), *range(35, 45), 48, 49)
+TYPES: Final = (*range(1, 34), *range(35, 45), *range(48, 52))
 _DATA = (16, 18)
-_BARE = (9, 12, 13, 14, 15, 17, 19, 22, 24, 25, 29, 30, 33, 38, 39, 48, 49)
+_BARE = (9, 12, 13, 14, 15, 17, 19, 22, 24, 25, 29, 30, 33, 38, 39, 48, 49, 51)
 #: More of an honest conversation adds nothing new.
 _FRAMES_MAX = 400
 

@@ -53,7 +53,7 @@ class Following(Feature):
         if not volume.is_primary:
             self._primary_since_s = volume.now
             return
-        if self._writes.has_held_replies:
+        if volume.third is not None and self._writes.has_held_replies:
             for each in volume.named():
                 if not each.is_established and not each.has_stored_generation:
                     each.note_needed()
@@ -61,7 +61,7 @@ class Following(Feature):
             self._generations.drop_follower()
 
     def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
-        if self._volume.is_primary:
+        if self._volume.is_primary and self._volume.third is not None:
             # A handshake too can show that a replica has stored the generation.
             self._writes.reply_to_waiting()
 

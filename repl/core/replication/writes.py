@@ -954,7 +954,7 @@ def replicate(peer: Peer, write: Write, flags: int) -> None:
 def _replicate_to_guest(guest: Peer, write: Write) -> None:
     """Send a write to the guest, or mark it for later. Only a follower is waited for."""
     source = guest.source
-    if guest.is_named or guest.phase is Phase.JOINING:
+    if guest is guest.volume.third and (guest.is_named or guest.phase is Phase.JOINING):
         replicate(guest, write, 0)
     elif source is None or not guest.mirroring:
         guest.mark_dirty(write.intent_offset, write.intent_bytes)
