@@ -17,7 +17,8 @@ TEMPLATES = {
     + STATUS,
     # Promotion.
     "is-follower": "{node} is the follower of {volume}, and cannot know whether the other two have "
-    "continued without it. → if both are down, and neither served without this replica: "
+    "continued without it. → bring one of them back; or if both are down, and neither served "
+    "without this replica (this gives up any later write): "
     "replctl promote {volume} --peer-dead {members}",
     "grow-on-primary": "only the primary reaches all three replicas of {volume}, and {node} is not "
     "primary. → run the command on the primary",
