@@ -316,6 +316,7 @@ NAMES = {
     Type.CUT: ["id", "order", "name", "kind", "made_at_s", "size_bytes"],
     Type.CUT_ANSWER: ["id", "error"],
     Type.SNAPSHOT_ASK: ["id", "base"],
+    Type.LEVEL: ["seq", "node", "node_id", "token"],
 }
 VALUES: st.SearchStrategy[Any] = (
     JSON
@@ -348,6 +349,7 @@ PLAUSIBLE: dict[Type, dict[str, Any]] = {
     Type.CUT: {"id": 5, "order": 1, "name": "s", "kind": "daily", "made_at_s": 1, "size_bytes": 1},
     Type.CUT_ANSWER: {"id": 5, "error": ""},
     Type.SNAPSHOT_ASK: {"id": 5, "base": 6},
+    Type.LEVEL: {"seq": 0, "node": "gamma", "node_id": 5, "token": 7},
 }
 OFFSETS = st.sampled_from([0, 1, BLOCK, SIZE - BLOCK, SIZE, NUMBER_MAX, (1 << 64) - 1])
 LENGTHS = st.sampled_from([0, 1, BLOCK, SIZE, PAYLOAD_BYTES_MAX, (1 << 64) - 1])
