@@ -5,6 +5,7 @@ import pytest
 from tests.sim.three.cases import CASES, play
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_no_checker_objects(name):
     play(name)
