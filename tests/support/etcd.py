@@ -1,4 +1,4 @@
-"""Three real etcd voters on loopback, in clear text, for a `Pair` with automatic failover.
+"""Real etcd voters on loopback, in clear text, for a `Pair` with automatic failover.
 
 with Voters.make() as voters, Pair.make() as pair:
     voters.serve(pair)
@@ -21,20 +21,21 @@ ETCD = ROOT / ".cache/etcd/etcd"
 
 
 class Voters:
-    """The voters 0, 1 and 2."""
+    """Three or five voters, numbered from 0."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, count=3):
         self.folder = folder
-        self.endpoints = [f"http://127.0.0.1:{PORTS.take()}" for _ in range(3)]
-        self.peer_urls = [f"http://127.0.0.1:{PORTS.take()}" for _ in range(3)]
+        self.numbers = range(count)
+        self.endpoints = [f"http://127.0.0.1:{PORTS.take()}" for _ in self.numbers]
+        self.peer_urls = [f"http://127.0.0.1:{PORTS.take()}" for _ in self.numbers]
         self._processes = {}
 
     @classmethod
     @contextlib.contextmanager
-    def make(cls):
+    def make(cls, count=3):
         """Start the voters without waiting for them; kill them at the end."""
         with tempfile.TemporaryDirectory(prefix="repl-etcd-") as folder:
-            voters = cls(Path(folder))
+            voters = cls(Path(folder), count)
             try:
                 voters.start()
                 yield voters
@@ -54,7 +55,7 @@ class Voters:
 
     def start(self, *numbers):
         """Start these voters, or all, unless they run."""
-        for number in set(numbers or range(3)) - set(self._processes):
+        for number in set(numbers or self.numbers) - set(self._processes):
             client, peer = self.endpoints[number], self.peer_urls[number]
             with open(self.folder / f"v{number}.log", "ab") as log:
                 self._processes[number] = subprocess.Popen(
@@ -86,19 +87,19 @@ class Voters:
             return int(json.load(answer)["dbSize"])
 
     def kill(self, *numbers):
-        for number in set(numbers or range(3)) & set(self._processes):
+        for number in set(numbers or self.numbers) & set(self._processes):
             process = self._processes.pop(number)
             process.kill()
             process.wait()
 
     def send_signal(self, signal_number, *numbers):
-        for number in set(numbers or range(3)) & set(self._processes):
+        for number in set(numbers or self.numbers) & set(self._processes):
             self._processes[number].send_signal(signal_number)
 
     def wipe(self, snapshot=None):
         """Start all voters again without their data, or with that of `etcdctl snapshot save`."""
         self.kill()
-        for number in range(3):
+        for number in self.numbers:
             shutil.rmtree(self.folder / f"v{number}", ignore_errors=True)
             if snapshot is not None:
                 self.etcdctl("snapshot", "restore", snapshot, *self._identity(number))

@@ -1,4 +1,4 @@
-"""Four machines that `replctl cluster` has set up. All are data nodes, and three are voters.
+"""Machines that `replctl cluster` has set up: by default four data nodes, three of them voters.
 
     with ClusterLab.make() as lab:
         alpha, beta, gamma, delta = lab.nodes     # delta runs no voter
@@ -31,7 +31,7 @@ from tests.support.ledger import Ledger
 from tests.support.listing import wait_all_up
 from tests.support.preloaded import CLI, DAEMON
 
-NAMES = ("alpha", "beta", "gamma", "delta")
+NAMES = ("alpha", "beta", "gamma", "delta", "epsilon")
 _REPLCTL = (sys.executable, "-m", CLI)
 
 
@@ -88,24 +88,28 @@ class ClusterLab(BaseLab):
         lease_s: float = 1.0,
         cluster: Mapping[str, str] | None = None,
         can_step: bool = False,
+        node_count: int = 4,
+        voter_count: int = 3,
     ) -> Iterator[ClusterLab]:
         """Yield a running cluster without volumes. `cluster` has texts for keys of `[cluster]`.
 
         can_step: the daemons are those of `tests.support.stepping`, with their nodes' folders.
+        The first `voter_count` nodes are the voters.
         """
+        names = NAMES[:node_count]
         with contextlib.ExitStack() as stack:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="repl-lab-")))
             install_programs(folder / "bin")
-            nodes = tuple(InstalledNode(n, folder / n, (VOLUME,), REPLICATION_PORT) for n in NAMES)
+            nodes = tuple(InstalledNode(n, folder / n, (VOLUME,), REPLICATION_PORT) for n in names)
             stepping = (sys.executable, "-m", "tests.support.stepping")
             for node in nodes if can_step else ():
                 node.wrapper = (*stepping, str(node.folder))
             lab = cls(folder, *nodes[:2])
             lab.all, lab.voters, lab._keys = nodes, {}, dict(cluster or {})
             lab.ledger = Ledger(VOLUME.size_bytes // BLOCK_BYTES, seed=28)
-            lab._build(stack, NAMES, 1, packages=False)
+            lab._build(stack, names, 1, packages=False)
             try:
-                lab._install_all(lease_s)
+                lab._install_all(lease_s, voter_count)
                 yield lab
             except BaseException:
                 lab.print_logs()
@@ -123,14 +127,17 @@ class ClusterLab(BaseLab):
     def node(self, who: object) -> InstalledNode:
         return self.all[NAMES.index(self.machine(who).name)]
 
-    def _install_all(self, lease_s: float) -> None:
+    def _install_all(self, lease_s: float, voter_count: int) -> None:
         for node in self.all:
             node.machine = self.machines[node.name]
             node.machine.boot()
-        *first, last = (f"{node.name}={node.machine.address}" for node in self.all)
+        machines = [f"{node.name}={node.machine.address}" for node in self.all]
+        first = machines[:3]
         self.alpha.ctl_ok("cluster", "init", str(self.directory), *first, f"--lease={lease_s}s")
-        for added in (NAMES[2], last):
+        for added in (NAMES[2], *machines[3:]):
             self.alpha.ctl_ok("cluster", "add", added, f"--dir={self.directory}")
+        if further_voters := [f"--voter={name}" for name in NAMES[3:voter_count]]:
+            self.alpha.ctl_ok("cluster", "rebuild", *further_voters, f"--dir={self.directory}")
         for node in self.all:
             self._join(node)
         for node in self.all:

@@ -98,12 +98,16 @@ class Nodes:
         cluster: tuple[str, ...] = (),
         timeouts: dict[str, float] | None = None,
         lease_s: float = 0.5,
+        voter_count: int = 3,
     ) -> Iterator[Nodes]:
         """Start etcd, and prepare nodes that do not run yet; clean everything up at the end.
 
         tls: between the nodes, and for NBD clients over TCP. cluster: lines for `[cluster]`.
         """
-        with tempfile.TemporaryDirectory(prefix="repl-nodes-") as name, Voters.make() as voters:
+        with (
+            tempfile.TemporaryDirectory(prefix="repl-nodes-") as name,
+            Voters.make(voter_count) as voters,
+        ):
             folder, names = Path(name), NAMES[:count]
             certificates = make_certificates(folder / "tls", *names) if tls else None
             made = tuple(
