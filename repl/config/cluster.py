@@ -5,10 +5,18 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
 from repl.config import kinds
 from repl.config.addresses import Address
-from repl.config.schema import setting
+from repl.config.schema import Kind, setting, shown
+
+
+def replica_count(value: Any) -> int:
+    """Return a volume's number of replicas. Raises ValueError."""
+    if type(value) is not int or value not in (2, 3):
+        raise ValueError(f"must be 2 or 3, not {shown(value)}")
+    return value
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,10 +37,16 @@ class ClusterSettings:
     )
     zone: str = setting(
         kinds.NAME,
-        "What fails together with this node, such as a rack. The replicas of a volume are never "
-        "placed in one zone.",
+        "What fails together with this node, such as a rack. Two replicas are never placed in "
+        "one zone. Three are placed in three zones if possible, and otherwise in two.",
         default="",
         default_text="a zone of its own",
+    )
+    replicas: int = setting(
+        Kind("2 or 3", lambda value, _place: replica_count(value)),
+        "How many replicas a volume gets if it is created through this node without `replicas=`. "
+        "A change does not affect the volumes that exist.",
+        default=2,
     )
     commands: str = setting(
         kinds.PATH,
@@ -42,7 +56,7 @@ class ClusterSettings:
     )
     replace_after_s: float = setting(
         kinds.seconds(1, 30 * 86400, or_off=True),
-        "How long the other replica of this node's primaries may be unusable before it is rebuilt "
+        "How long another replica of this node's primaries may be unusable before it is rebuilt "
         "elsewhere. 0 means never.",
         name="replace_after",
         default=1800.0,

@@ -5,6 +5,7 @@ docs/internals/catalogue.md gives the reasons.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Collection, Iterator, Sequence
 
 from repl.cluster.catalogue import placement
@@ -30,6 +31,40 @@ def pairs(
             for second in seconds:
                 if second != first and not placement.misfit(view, volume, second, first):
                     yield first, second
+
+
+def is_ready(view: ClusterView, node: str) -> bool:
+    """Return whether a node can start a new replica now."""
+    return view.is_up(node) and view.state_of(node) is NodeState.ACTIVE
+
+
+def triples(
+    view: ClusterView, volume: VolumeEntry, wanted: Sequence[str], devices: Collection[str]
+) -> Iterator[tuple[str, str, str]]:
+    """Yield nodes for three replicas, of which the last one or two are away."""
+
+    def fits(node: str) -> bool:
+        is_device = node in devices
+        if node not in view.reports or (is_device and not is_ready(view, node)):
+            return False
+        is_usable = view.state_of(node) in (NodeState.ACTIVE, NodeState.DRAINED)
+        return is_usable and not placement.misfit(view, volume, node, "", is_device=is_device)
+
+    def rank(node: str) -> tuple[bool, bool, bool, int, str]:
+        is_away = not is_ready(view, node)
+        return is_away, node not in devices, node not in wanted, -view.room_bytes(node), node
+
+    able = sorted(filter(fits, view.catalogue.nodes), key=rank)
+    for first in (node for node in able if is_ready(view, node)):
+        rest = [node for node in able if node != first]
+        for second, third in itertools.permutations(rest, 2):
+            is_complete = {*wanted} <= {first, second, third}
+            is_apart = not placement.shares_zone(view, first, second)
+            # Only the first replica may judge that its device is blank without a second.
+            may_start = is_ready(view, second) or third not in devices
+            if is_complete and is_apart and may_start:
+                yield first, second, third
+                break
 
 
 def require_upgraded(view: ClusterView, name: str) -> None:

@@ -6,7 +6,7 @@ report it needs, unless that report is current and shows the effect.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from repl.cluster.catalogue import leftovers, rebuilding
@@ -97,13 +97,18 @@ def of_settings(view: ClusterView, volume: VolumeEntry, counter: int) -> Iterato
             yield from _of_heartbeat(view, replica.node)
 
 
-def of_creation(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
+def of_creation(
+    view: ClusterView, volume: VolumeEntry, *, allows_degraded: bool = False
+) -> Iterator[Lag]:
     """Yield what is left until a new volume is served, and could fail over.
 
-    One that starts on one replica does not wait for the second.
+    One that starts on one replica does not wait for the second. With `allows_degraded`, one with
+    three replicas does not wait for a third whose node is down.
     """
     if volume.lacks_second:
         volume = replace(volume, replicas=volume.replicas[:1], move=None)
+    elif allows_degraded and volume.has_three and not view.is_up(volume.nodes[2]):
+        volume = replace(volume, replicas=volume.replicas[:2], move=None)
     lags = list(of_settings(view, volume, volume.counter))
     reports = [view.report_of(volume.name, each) for each in volume.replicas]
     first = reports[0]
@@ -119,6 +124,36 @@ def of_creation(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
         yield from _of_readiness(dict(zip(volume.nodes, reports, strict=True)))
         for replica in volume.replicas:
             yield from _of_filling(view, volume, replica)
+        if volume.has_three:
+            yield from _of_sync(view, volume, volume.nodes)
+
+
+def _primary_of(view: ClusterView, volume: VolumeEntry) -> tuple[str, ReplicaReport] | None:
+    """Return the one node that reports serving a volume, with that report."""
+    nodes = view.primaries_of(volume)
+    return (nodes[0], view.reports[nodes[0]].replicas[volume.name]) if len(nodes) == 1 else None
+
+
+def _of_sync(view: ClusterView, volume: VolumeEntry, nodes: Iterable[str]) -> Iterator[Lag]:
+    """With three replicas: yield a lag until the primary and these nodes report them in sync."""
+    name = volume.name
+    if (found := _primary_of(view, volume)) is None:
+        yield _unserved(view, volume)
+        return
+    primary, report = found
+    yield from _of_heartbeat(view, primary)
+    for replica in (each for each in volume.placed if each.node in nodes):
+        node = replica.node
+        own = view.report_of(name, replica)
+        if not view.is_up(node):
+            yield _down(node, f"gets the data of {name}")
+        elif own is None:
+            yield Lag(node, f"it has not started {name} yet")
+        elif node in report.in_sync and node in own.in_sync:
+            yield from _of_heartbeat(view, node)
+        else:
+            lag = _troubled(node, own, f"its replica of {name} is not in sync yet")
+            yield _ended(lag, own)
 
 
 def of_revival(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:

@@ -8,9 +8,16 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
-from repl.cluster.catalogue.entries import FORMAT_VERSION, Entry, Horizon, NodeEntry, VolumeEntry
+from repl.cluster.catalogue.entries import (
+    FORMAT_VERSION,
+    THREE_REPLICAS_FORMAT,
+    Entry,
+    Horizon,
+    NodeEntry,
+    VolumeEntry,
+)
 from repl.config.addresses import parse_address
 from repl.config.constants import NAME_PATTERN
 from repl.messages.sanitize import escaped
@@ -18,6 +25,8 @@ from repl.system.typed_json import JsonReader, Mismatch
 
 T = TypeVar("T")
 _READER = JsonReader()
+#: The formats of a volume's entry, and of a file that contains such entries.
+VOLUME_FORMATS: Final = (FORMAT_VERSION, THREE_REPLICAS_FORMAT)
 
 
 class Unreadable(ValueError):
@@ -26,17 +35,21 @@ class Unreadable(ValueError):
 
 def encode(record: Any, version: int = FORMAT_VERSION) -> str:
     """Return a dataclass as ASCII text."""
+    if isinstance(record, VolumeEntry) and record.has_three:
+        version = THREE_REPLICAS_FORMAT
     fields = dataclasses.asdict(record) | {"format": version}
     return json.dumps(fields, default=lambda member: member.value, separators=(",", ":"))
 
 
-def decode(kind: type[T], text: str, version: int = FORMAT_VERSION) -> T:
-    """Invert `encode`. Raises Unreadable."""
+def decode(kind: type[T], text: str, *versions: int) -> T:
+    """Invert `encode`. `versions` replace the formats that it accepts. Raises Unreadable."""
+    if not versions:
+        versions = VOLUME_FORMATS if kind is VolumeEntry else (FORMAT_VERSION,)
     try:
         fields = json.loads(text)
     except (ValueError, RecursionError) as error:
         raise Unreadable("it is not JSON") from error
-    if not isinstance(fields, dict) or fields.get("format") != version:
+    if not isinstance(fields, dict) or fields.get("format") not in versions:
         raise Unreadable("it has the format of another release")
     try:
         return _READER.read(kind, fields, kind.__name__)
@@ -54,12 +67,12 @@ def decode_entry(key: str, text: str) -> Entry:
         nodes = [each.node for each in entry.placed]
         names += [*nodes, *(each.replica.node for each in entry.retired)]
         is_move = entry.move is None or entry.move.leaving in entry.nodes
-        is_pair = len(entry.replicas) == 2 and len(set(nodes)) == len(nodes)
+        is_set = len(entry.replicas) in (2, 3) and len(set(nodes)) == len(nodes)
         is_placed = all(each.id and each.backing.startswith("/") for each in entry.placed)
         if (local := entry.relocation) is not None:
             is_move = entry.move is None and local.leaving == local.newcomer.node in entry.nodes
             is_placed = is_placed and bool(local.newcomer.id) and local.newcomer.backing[:1] == "/"
-        if not (is_move and is_pair and is_placed and entry.id):
+        if not (is_move and is_set and is_placed and entry.id and _is_change_valid(entry)):
             raise Unreadable("its replicas do not fit together")
     else:
         try:
@@ -69,3 +82,12 @@ def decode_entry(key: str, text: str) -> Entry:
     if entry.key != key or not all(map(NAME_PATTERN.fullmatch, names)):
         raise Unreadable("it has an unusable name")
     return entry
+
+
+def _is_change_valid(entry: VolumeEntry) -> bool:
+    """Return whether the fields for a change among three replicas fit the rest of the entry."""
+    if not entry.has_three:
+        return not (entry.is_shrinking or entry.excluded)
+    if entry.move is not None:
+        return entry.excluded in ("", entry.move.leaving)
+    return not entry.excluded or (entry.is_shrinking and entry.excluded in entry.nodes)

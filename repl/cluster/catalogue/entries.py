@@ -16,6 +16,8 @@ from functools import cached_property
 from typing import Any, ClassVar, Final, TypeVar
 
 FORMAT_VERSION: Final = 1
+#: The format of whatever has an entry with three replicas, so that release 0.4 leaves it alone.
+THREE_REPLICAS_FORMAT: Final = 2
 #: An order on a stray raises its counter to a multiple of this, which outranks even a tombstone.
 #: A field would not do, because release 0.3 would drop it.
 COUNTER_LEAP: Final = 1 << 32
@@ -101,11 +103,13 @@ class Creation:
     maker_id: int = 0
     #: The store of the backup that is restored, as `replctl backup` names it. Only for advice.
     store: str = ""
+    #: With three replicas: the creation may end before the third has joined.
+    may_lack_third: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """The replica on `leaving` is to be succeeded by `newcomer`. The other replica stays."""
+    """The replica on `leaving` is to be succeeded by `newcomer`. The other replicas stay."""
 
     leaving: str
     newcomer: PlacedReplica
@@ -199,6 +203,7 @@ class VolumeEntry:
     id: int
     name: str
     size_bytes: int
+    #: Two or three. Their order does not tell which of three is the follower.
     replicas: tuple[PlacedReplica, ...]
     #: The keys of a `[volumes.NAME]` table, without `size`, `backing` and `peers`.
     settings: Mapping[str, Any] = field(default_factory=dict)
@@ -235,6 +240,11 @@ class VolumeEntry:
     pvc: str = ""
     #: The entry's counter at the last change of `pvc`.
     pvc_counter: int = 0
+    #: One of its three replicas is to go. The primary chooses which.
+    is_shrinking: bool = False
+    #: With three replicas, in a move or a shrink: the node that the others no longer replicate
+    #: with. While it is "", a newcomer waits.
+    excluded: str = ""
     counter: int = 0
     nonce: int = 0
 
@@ -246,6 +256,16 @@ class VolumeEntry:
     def nodes(self) -> tuple[str, ...]:
         """The nodes of its replicas, without a newcomer."""
         return tuple(each.node for each in self.replicas)
+
+    @property
+    def has_three(self) -> bool:
+        """Whether it has three replicas, of which one may be blank or about to go."""
+        return len(self.replicas) == 3
+
+    @property
+    def wanted_replicas(self) -> int:
+        """The value of its `replicas` setting."""
+        return 2 if self.is_shrinking else len(self.replicas)
 
     @property
     def placed(self) -> tuple[PlacedReplica, ...]:
@@ -269,9 +289,13 @@ class VolumeEntry:
 
     @property
     def staying(self) -> str:
-        """The node whose replica stays during the move."""
+        """The node whose replica stays during the move of a pair. Of three, two stay."""
         assert self.move is not None
-        return next(node for node in self.nodes if node != self.move.leaving)
+        return self.nodes_without(self.move.leaving)[0]
+
+    def nodes_without(self, node: str) -> tuple[str, ...]:
+        """Return the nodes of its other replicas, without a newcomer."""
+        return tuple(each for each in self.nodes if each != node)
 
     def replica_on(self, node: str) -> PlacedReplica | None:
         """Return the node's replica, which may be a newcomer."""

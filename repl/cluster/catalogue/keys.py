@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from repl.cluster.catalogue.entries import VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, NodeReport
+from repl.config.cluster import replica_count
 from repl.config.files import FileContents
 from repl.config.redaction import REMOVED
 from repl.config.schema import KeyPosition, Table
@@ -32,6 +33,8 @@ PLACED_KEYS: Final = {
     "backing": "replctl move {name} --from NODE --to NODE --backing DEVICE",
     "peers": "replctl move {name} --from NODE --to NODE",
 }
+#: The key that an entry has as the number of its replicas.
+REPLICAS: Final = "replicas"
 _LISTS: Final = ("start", "clients", "snapshot_before", "snapshot_after")
 _TABLE: Final = Table.of(VolumeSettings)
 #: The keys whose value is a duration.
@@ -40,7 +43,10 @@ _CHANGE: Final = re.compile(r"([a-z_]+(?:\.[a-z_]+){0,2})([+-]?=)(.*)", re.DOTAL
 
 
 def edited(name: str, keys: Keys, changes: Iterable[str]) -> dict[str, Any]:
-    """Apply KEY=VALUE, KEY+=VALUE and KEY-=VALUE. KEY= removes a key. Raises UsageError."""
+    """Apply KEY=VALUE, KEY+=VALUE and KEY-=VALUE. KEY= removes a key. Raises UsageError.
+
+    `replicas` is left out: see `replicas_in`.
+    """
     result = copy.deepcopy(dict(keys))
     for change in changes:
         if (match := _CHANGE.fullmatch(change)) is None:
@@ -51,6 +57,8 @@ def edited(name: str, keys: Keys, changes: Iterable[str]) -> dict[str, Any]:
             raise UsageError(f"{path[0]} cannot be set.", "it has a command of its own", advice)
         if sign != "=" and (match[1] not in _LISTS or not text):
             raise _usage(name, f"{sign} needs a value, and one of the lists {', '.join(_LISTS)}")
+        if match[1] == REPLICAS:
+            continue
         if sign != "-=" and REMOVED in text:
             raise UsageError(
                 f"The settings of {name} cannot be used.",
@@ -60,6 +68,23 @@ def edited(name: str, keys: Keys, changes: Iterable[str]) -> dict[str, Any]:
         _change(result, path, sign, _value(text, is_list=path[0] in _LISTS))
     _respell_durations(result)
     return result
+
+
+def replicas_in(name: str, changes: Iterable[str], default: int) -> int | None:
+    """Return the number of replicas that the changes ask for, or None. Raises UsageError.
+
+    default: the number for which `replicas=` without a value asks.
+    """
+    count = None
+    for change in changes:
+        key, sign, text = change.partition("=")
+        if key != REPLICAS or not sign:
+            continue
+        try:
+            count = replica_count(_value(text, is_list=False)) if text else default
+        except ValueError as problem:
+            raise _usage(name, f"{REPLICAS}: {problem}") from None
+    return count
 
 
 def of_table(table: Keys) -> dict[str, Any]:
@@ -226,28 +251,56 @@ def refused_by(node: NodeReport, name: str, keys: Keys) -> dict[str, str]:
     return refused
 
 
+def _others_of(node: str, volume: VolumeEntry) -> tuple[str, ...]:
+    """Return the nodes that a replica is to replicate with; () if the volume is a pair.
+
+    The first two replicas list each other first, which makes them the members of a new volume.
+    """
+    if not volume.has_three:
+        return ()
+    move = volume.move
+    if move is not None and node == move.newcomer.node:
+        return volume.nodes_without(move.leaving)
+    others = volume.nodes_without(node)
+    if volume.excluded not in others:
+        return others
+    staying = tuple(each for each in others if each != volume.excluded)
+    return staying if move is None else (*staying, move.newcomer.node)
+
+
+def _formers_of(node: str, volume: VolumeEntry, others: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the entry's further nodes, any of which may still be the replica's peer."""
+    return tuple(sorted(set(volume.named_nodes) - {node, *others}))
+
+
 def settings_on(node: str, volume: VolumeEntry, *, may_create: bool) -> VolumeSettings:
     """Return the settings with which a node that has a replica runs the volume."""
     replica, move = volume.replica_on(node), volume.move
     assert replica is not None
     settings = parsed(volume)
-    is_staying = move is not None and node == volume.staying
-    if move is None or is_staying:
+    others = _others_of(node, volume)
+    is_staying = move is not None and not others and node == volume.staying
+    if others:
+        peers = others[:1]
+    elif move is None or is_staying:
         peers = tuple(each for each in volume.nodes if each != node)
     else:
         peers = (volume.staying,)
+    if others:
+        settings = replace(settings, others=others, formers=_formers_of(node, volume, others))
     creation, trial = volume.creation, volume.trial
     return replace(
         settings,
         size_bytes=volume.size_bytes,
         backing=replica.backing,
         peers=peers,
-        prefer=settings.prefer if settings.prefer in (node, *peers) else "",
+        prefer=settings.prefer if settings.prefer in (node, *peers, *others) else "",
         start=() if creation else settings.start,
         backup=None if creation else settings.backup,
         former_start=None if trial is None else parsed(with_services(volume, trial.former)).start,
         entry_id=volume.id,
-        may_create=may_create and volume.creation is not None,
+        # The first two replicas make the data, and a third joins them.
+        may_create=may_create and volume.creation is not None and node in volume.nodes[:2],
         is_creating=creation is not None,
         is_copying=creation is not None and bool(creation.source),
         volume_id=volume.volume_id,

@@ -10,7 +10,7 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from repl.cluster.catalogue import degraded, keys, leftovers, placement, rebuilding
+from repl.cluster.catalogue import degraded, keys, leftovers, placement, rebuilding, replica_count
 from repl.cluster.catalogue.entries import (
     Creation,
     Deletion,
@@ -46,6 +46,14 @@ class NewVolume:
     source_nodes: Sequence[str] = ()
     allows_degraded: bool = False
     pvc: str = ""
+    #: `[cluster] replicas`, which counts unless `changes` has that key.
+    default_replicas: int = 2
+
+    @property
+    def replicas(self) -> int:
+        """How many replicas it is to have. Raises UsageError."""
+        count = keys.replicas_in(self.name, self.changes, self.default_replicas)
+        return count or self.default_replicas
 
 
 def find(view: ClusterView, name: str, entry_id: int = 0) -> VolumeEntry:
@@ -72,9 +80,7 @@ def in_files(view: ClusterView, name: str) -> list[str]:
 def create(view: ClusterView, order: NewVolume, asked: str, random_id: RandomId) -> VolumeEntry:
     """Place a new volume. If it can, the node that was `asked` becomes its first primary."""
     name, wanted = order.name, list(dict.fromkeys([*order.nodes, *order.devices]))
-    if len(wanted) > 2 or len(set(order.nodes)) < len(order.nodes):
-        why = f"a volume has two replicas on two nodes, not on {', '.join(order.nodes or wanted)}"
-        raise UsageError(f"Cannot create {name}.", why, "replctl create --help")
+    _require_one_replica_per_node(order, wanted)
     settings = keys.edited(name, {}, order.changes)
     if (old := view.catalogue.named(name)) is not None:
         return _created_again(old, order, wanted)
@@ -85,14 +91,17 @@ def create(view: ClusterView, order: NewVolume, asked: str, random_id: RandomId)
     volume = VolumeEntry(random_id(), name, order.size_bytes, (), settings, creation=creation)
     volume = replace(volume, filesystem=creation.filesystem, source=creation.source)
     volume = with_pvc(volume, order.pvc)
+    if order.replicas == 3:
+        replica_count.require_compatible(volume)
+        replica_count.require_upgraded(view, name)
+        creation = replace(creation, may_lack_third=order.allows_degraded)
     if creation.source:
         wanted = _with_source(view, order, volume)
     try:
-        nodes = placement.choose_pair(view, volume, wanted, list(order.devices))
-        # The first replica makes the data. A device's content counts, because it is not zeroed.
-        ranked = sorted(nodes, key=lambda n: (n not in order.devices, not wanted and n != asked))
+        ranked = _place(view, order, volume, wanted, asked)
     except Refused as refusal:
-        ranked = _degraded_pair(view, order, volume, wanted, refusal)
+        ranked = _place_degraded(view, order, volume, wanted, refusal)
+    if not degraded.is_ready(view, ranked[1]):
         creation = replace(creation, maker_id=view.reports[ranked[0]].state_id)
         volume = replace(volume, lacks_second=True)
     replicas = [
@@ -104,18 +113,50 @@ def create(view: ClusterView, order: NewVolume, asked: str, random_id: RandomId)
     return checked(view, volume)
 
 
-def _degraded_pair(
+def _require_one_replica_per_node(order: NewVolume, wanted: list[str]) -> None:
+    if len(wanted) <= order.replicas and len(set(order.nodes)) == len(order.nodes):
+        return
+    count = "three" if order.replicas == 3 else "two"
+    why = (
+        f"a volume has {count} replicas on {count} nodes, not on {', '.join(order.nodes or wanted)}"
+    )
+    advice = "replctl create --help"
+    if order.replicas < len(wanted) == 3:
+        advice = "name two nodes, or add  replicas=3"
+    raise UsageError(f"Cannot create {order.name}.", why, advice)
+
+
+def _place(
+    view: ClusterView, order: NewVolume, volume: VolumeEntry, wanted: list[str], asked: str
+) -> list[str]:
+    """Return the nodes of a new volume. The first makes the data, and the second is its peer."""
+
+    def rank(node: str) -> tuple[bool, bool]:
+        # A device's content counts, because it is not zeroed.
+        return node not in order.devices, not wanted and node != asked
+
+    devices = list(order.devices)
+    if order.replicas == 2:
+        return sorted(placement.choose_pair(view, volume, wanted, devices), key=rank)
+    first, *rest = sorted(placement.choose_three(view, volume, wanted, devices), key=rank)
+    return [first, *sorted(rest, key=lambda node: placement.shares_zone(view, node, first))]
+
+
+def _place_degraded(
     view: ClusterView, order: NewVolume, volume: VolumeEntry, wanted: list[str], refusal: Refused
 ) -> list[str]:
-    """Return the node on which a volume starts, and one that is away. Otherwise raise `refusal`."""
-    for first, second in degraded.pairs(view, volume, wanted, order.devices):
-        if order.creation.source and first not in order.source_nodes:
+    """Return the nodes on which a volume starts, then those that are away. Or raise `refusal`."""
+    choices = degraded.triples if order.replicas == 3 else degraded.pairs
+    for nodes in choices(view, volume, wanted, order.devices):
+        if order.creation.source and nodes[0] not in order.source_nodes:
             continue
         if order.allows_degraded:
             degraded.require_upgraded(view, order.name)
-            return [first, second]
+            return list(nodes)
+        away = [node for node in nodes if not degraded.is_ready(view, node)]
+        start = "two replicas" if len(nodes) - len(away) == 2 else "one replica"
         refusal.next_step = (
-            f"bring back {second}; or start on one replica, with --allow-degraded, or with "
+            f"bring back {' and '.join(away)}; or start on {start}, with --allow-degraded, or with "
             f'allow_degraded: "true" in a StorageClass; or {refusal.next_step}'
         )
         break
@@ -126,7 +167,7 @@ def _with_source(view: ClusterView, order: NewVolume, volume: VolumeEntry) -> li
     """Return the nodes that a copy needs. The first has the snapshot, and makes the data."""
     able = placement.candidates(view, volume, "")
     firsts = [node for node in (*order.nodes, *able) if node in order.source_nodes]
-    if firsts and len({firsts[0], *order.nodes}) <= 2:
+    if firsts and len({firsts[0], *order.nodes}) <= order.replicas:
         return list(dict.fromkeys([firsts[0], *order.nodes]))
     holders = " or ".join(order.source_nodes)
     raise Refused(
@@ -142,6 +183,8 @@ def _created_again(old: VolumeEntry, order: NewVolume, wanted: list[str]) -> Vol
         keys.edited(old.name, old.settings, order.changes) == old.settings
         and (old.size_bytes, old.source) == (order.size_bytes, order.creation.source)
         and order.creation.filesystem in ("", old.filesystem)
+        and keys.replicas_in(old.name, order.changes, order.default_replicas)
+        in (None, old.wanted_replicas)
         and {*wanted} <= {*old.nodes}
         and order.devices.items() <= {(each.node, each.backing) for each in old.replicas}
     )
@@ -177,6 +220,8 @@ def _replica(
 def checked(view: ClusterView, volume: VolumeEntry) -> VolumeEntry:
     """Return the entry if its settings are valid, and its nodes accept them."""
     keys.check(volume, view.catalogue.live)
+    if volume.has_three:
+        replica_count.require_compatible(volume)
     for node in (each.node for each in volume.placed if each.node in view.reports):
         for key, why in keys.refused_by(view.reports[node], volume.name, volume.settings).items():
             what = f"{node} does not accept the {key} of {volume.name}."

@@ -1,4 +1,8 @@
-"""Which node gets a new replica. The one with the most room wins, never in the other's zone."""
+"""Which node gets a new replica.
+
+The node with the most free space wins. A volume's replicas never all share a zone, and three go
+into three zones if possible. `beside` is the node whose zone a new replica must avoid, or "".
+"""
 
 from __future__ import annotations
 
@@ -57,6 +61,8 @@ def misfit(
         return f"it has no folder {folder}, which is the snapshot_dir"
     if not is_device and view.room_bytes(node) < volume.size_bytes:
         return _lack_of_room(view, node, view.best_disk(node))
+    if volume.has_three and view.lacking_three_replicas([node]):
+        return "its release knows no volumes with three replicas"
     if view.older_than_0_5([node]) and _has_expiring_backups(view, volume):
         return "it runs release 0.4, which would at once delete the backups that are expiring"
     return next(iter(keys.refused_by(report, volume.name, volume.settings).values()), "")
@@ -130,6 +136,51 @@ def candidates(view: ClusterView, volume: VolumeEntry, beside: str) -> list[str]
     return sorted(able, key=lambda node: (node in failed, -view.room_bytes(node), node))
 
 
+def shares_zone(view: ClusterView, node: str, other: str) -> bool:
+    """Return whether two nodes fail together. A node without a zone is one of its own."""
+    entries = view.catalogue.nodes
+    if node not in entries or other not in entries:
+        return False
+    return bool(entries[node].zone) and entries[node].zone == entries[other].zone
+
+
+def beside_of(view: ClusterView, staying: Sequence[str]) -> str:
+    """Return `beside` for a replica that joins those on one or two nodes."""
+    spans_zones = len(staying) == 2 and not shares_zone(view, *staying)
+    return "" if spans_zones else staying[0]
+
+
+def candidates_beside(view: ClusterView, volume: VolumeEntry, staying: Sequence[str]) -> list[str]:
+    """Return the nodes that can take a replica beside one or two others, the best first."""
+    failed = {each.newcomer for each in volume.setbacks if each.why}
+    able = candidates(view, volume, beside_of(view, staying))
+
+    def rank(node: str) -> tuple[bool, bool]:
+        return node in failed, any(shares_zone(view, node, each) for each in staying)
+
+    return sorted((node for node in able if node not in staying), key=rank)
+
+
+def choose_three(
+    view: ClusterView, volume: VolumeEntry, wanted: Sequence[str], devices: Sequence[str]
+) -> tuple[str, str, str]:
+    """Return three nodes for a new volume, with those that are wanted. Raises ReplError.
+
+    The first two become the members. They are in different zones, because a follower that is left
+    alone needs an operator.
+    """
+    for node in wanted:
+        require_able(view, volume, node, "", is_device=node in devices)
+    apart = [node for node in wanted[1:] if not shares_zone(view, node, wanted[0])]
+    if not apart and len(wanted) == 3:
+        require_able(view, volume, wanted[1], wanted[0], is_device=wanted[1] in devices)
+    pair = choose_pair(view, volume, [*wanted[:1], *apart[:1]], devices)
+    for third in (*wanted, *candidates_beside(view, volume, pair)):
+        if third not in pair:
+            return *pair, third
+    raise no_place_beside(view, volume, pair)
+
+
 def choose_pair(
     view: ClusterView, volume: VolumeEntry, wanted: Sequence[str], devices: Sequence[str]
 ) -> tuple[str, str]:
@@ -196,12 +247,20 @@ def stranded_by(view: ClusterView, volume: VolumeEntry, leaving: str) -> Refused
 
 def no_place(view: ClusterView, volume: VolumeEntry, beside: str) -> Refused:
     """Return the error that says why each node cannot take a new replica."""
-    others = [node for node in sorted(view.catalogue.nodes) if node != beside]
+    return no_place_beside(view, volume, [beside] if beside else [])
+
+
+def no_place_beside(view: ClusterView, volume: VolumeEntry, staying: Sequence[str]) -> Refused:
+    """Like `no_place`, beside the replicas on up to two nodes."""
+    beside = beside_of(view, staying) if staying else ""
+    others = [node for node in sorted(view.catalogue.nodes) if node not in staying]
     lines = [f"{node}: {obstacle(view, volume, node, beside)}" for node in others[:_NAMED_MAX]]
     size = units.format_size(volume.size_bytes)
+    replica = "a third replica" if len(staying) == 2 else "a replica"
+    besides = f" than {' and '.join(staying)}" if len(staying) == 2 else ""
     return Refused(
-        f"No {'further ' if beside else ''}node can take a replica of {volume.name} ({size}).",
-        "\n".join(lines) or "the cluster has no other node",
+        f"No {'further ' if staying else ''}node can take {replica} of {volume.name} ({size}).",
+        "\n".join(lines) or f"the cluster has no other node{besides}",
         "make room, or add a node:  replctl cluster add NODE=IP --dir DIR",
         code="NO_PLACE",
     )

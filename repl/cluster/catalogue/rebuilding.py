@@ -81,6 +81,8 @@ def decide(
         return replace(volume, trial=None)
     if report.size_bytes > volume.size_bytes:
         return replace(volume, size_bytes=report.size_bytes)
+    if volume.has_three:
+        return None
     if volume.move is not None:
         return _go_on(view, volume, volume.move, primary)
     other = next(each for each in volume.replicas if each.node != primary.node)

@@ -24,8 +24,10 @@ DOWN_AFTER_S: Final = 10.0
 LATE_AFTER_S: Final = 6.0
 #: The state of a directory that has replicas, and is not in `[cluster] backings`.
 UNLISTED: Final = "unlisted"
-#: What a node of release 0.5 reports as its `feature_level`.
-FEATURE_LEVEL: Final = 1
+#: The `feature_level` from which a node runs volumes with three replicas.
+THREE_REPLICAS_LEVEL: Final = 2
+#: What a node of this release reports as its `feature_level`.
+FEATURE_LEVEL: Final = THREE_REPLICAS_LEVEL
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +97,21 @@ class ReplicaReport:
     is_promotable: bool = False
     #: The code with which `promote` would then be refused, or "".
     promotion: str = ""
+    #: The remaining fields are set only with three replicas. `is_in_sync` then concerns `peer`.
+    #: The members of its generation, the primary first, and that generation's follower or "".
+    members: tuple[str, ...] = ()
+    follower: str = ""
+    #: The nodes that it knows to be in sync, itself included. Only the primary knows all.
+    in_sync: tuple[str, ...] = ()
+    #: It is or last was the follower, so only an operator can promote it.
+    is_follower: bool = False
+    #: The node that its worker links to besides `peer`, or "".
+    third: str = ""
+
+    @property
+    def named(self) -> tuple[str, ...]:
+        """With three replicas: the nodes that its generation lists."""
+        return (*self.members, self.follower) if self.follower else self.members
 
     @property
     def is_stopped(self) -> bool:
@@ -261,6 +278,11 @@ class ClusterView:
         """Return those of these nodes that have not reported release 0.5 or a later one."""
         levels = {node: report.feature_level for node, report in self.reports.items()}
         return [node for node in nodes if levels.get(node, 0) < 1]
+
+    def lacking_three_replicas(self, nodes: Iterable[str]) -> list[str]:
+        """Return those of these nodes that have not reported a release with three replicas."""
+        levels = {node: report.feature_level for node, report in self.reports.items()}
+        return [node for node in nodes if levels.get(node, 0) < THREE_REPLICAS_LEVEL]
 
     def keepers(self) -> list[str]:
         """Return the nodes whose wastebaskets count: all but those that are removed and down."""

@@ -338,10 +338,26 @@ class Duties:
 
 
 def _is_ready(status: VolumeStatus, entry: VolumeEntry) -> bool:
-    """Return whether the volume is served, and its peer is in sync or has been left behind."""
+    """Return whether the volume is served, and its peer is in sync or has been left behind.
+
+    A third replica must have joined. Only a creation can still be undone if it cannot be made.
+    """
+    if _awaits_third(status, entry):
+        return False
     is_alone = not any(is_connected(peer) or peer.get("member", True) for peer in status["peers"])
     may_go_on = is_alone and (entry.lacks_second or not status.get("is_solitary"))
     return status["serving"] and (is_in_sync(status) or may_go_on)
+
+
+def _awaits_third(status: VolumeStatus, entry: VolumeEntry) -> bool:
+    assert entry.creation is not None
+    if not entry.has_three or entry.lacks_second:
+        return False
+    # Only during the creation may a node judge that its device is blank.
+    if entry.creation.may_lack_third and not entry.replicas[2].is_device:
+        return False
+    replicas = status.get("replicas")
+    return not replicas or len(replicas["in_sync"]) < 3
 
 
 def _is_sound(status: VolumeStatus) -> bool:

@@ -126,6 +126,9 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
     # These fields change often, and matter only then.
     has_no_primary = not (is_in_charge(status) or is_peer_primary)
     work = (move and move.get("progress")) or (peer and peer["resync"])
+    replicas = status.get("replicas")
+    third = replicas["third"] if replicas else None
+    work = work or (third and third["resync"])
     return ReplicaReport(
         name=status["name"],
         size_bytes=status["size_bytes"],
@@ -160,6 +163,11 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         generation=status["generation"]["counter"] if has_no_primary else 0,
         is_promotable=has_no_primary and status["promotable"]["ok"],
         promotion=status["promotable"]["code"] if has_no_primary else "",
+        members=tuple(replicas["members"]) if replicas else (),
+        follower=replicas["follower"] if replicas else "",
+        in_sync=tuple(replicas["in_sync"]) if replicas else (),
+        is_follower=bool(replicas and replicas["is_follower"]),
+        third=third["name"] if third else "",
     )
 
 

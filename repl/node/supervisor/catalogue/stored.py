@@ -7,7 +7,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from repl.cluster.catalogue import encoding
-from repl.cluster.catalogue.entries import Horizon, NodeEntry, VolumeEntry
+from repl.cluster.catalogue.entries import (
+    FORMAT_VERSION,
+    THREE_REPLICAS_FORMAT,
+    Horizon,
+    NodeEntry,
+    VolumeEntry,
+)
 from repl.system.files import replace_file
 
 
@@ -31,10 +37,14 @@ def path_of(state_dir: str) -> Path:
 def load(state_dir: str) -> Stored | None:
     """Return the stored catalogue, or None without a file. Raises OSError and Unreadable."""
     with contextlib.suppress(FileNotFoundError):
-        return encoding.decode(Stored, path_of(state_dir).read_bytes().decode("latin-1"))
+        text = path_of(state_dir).read_bytes().decode("latin-1")
+        return encoding.decode(Stored, text, *encoding.VOLUME_FORMATS)
     return None
 
 
 def save(state_dir: str, stored: Stored) -> None:
     """Replace the file durably. Raises OSError."""
-    replace_file(path_of(state_dir), encoding.encode(stored).encode(), 0o600)
+    # After a downgrade, release 0.4 would run such a volume as a pair, and publish its entry.
+    has_three = any(each.has_three for each in (*stored.volumes, *stored.held))
+    text = encoding.encode(stored, THREE_REPLICAS_FORMAT if has_three else FORMAT_VERSION)
+    replace_file(path_of(state_dir), text.encode(), 0o600)

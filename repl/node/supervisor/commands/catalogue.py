@@ -83,7 +83,8 @@ async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
     snapshot = await _snapshot(member, command) if command.source else None
 
     def decide(view: ClusterView) -> VolumeEntry:
-        return orders.create(view, _new_volume(command, snapshot), member.node, random_id)
+        order = replace(_new_volume(command, snapshot), default_replicas=_default_replicas(call))
+        return orders.create(view, order, member.node, random_id)
 
     silent: set[str] = set()
     if command.allow_degraded and not command.only_wait:
@@ -93,17 +94,36 @@ async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
 
     def lags_of(view: ClusterView) -> list[Lag]:
         current = view.catalogue.current(entry)
-        lags = [] if current.is_deleted else list(effects.of_creation(view, current))
+        if current.is_deleted:
+            return []
+        lags = list(effects.of_creation(view, current, allows_degraded=command.allow_degraded))
         return list(filter(ordering.is_stuck, lags)) or lags
 
     view, lags = await ordering.wait(member, command.wait_s, lags_of)
     if lags and ordering.is_stuck(lags[0]):
         await _undo_creation(member, view.catalogue.current(entry), lags[0])
-    note = (
-        f"{entry.name} starts on one replica: if {entry.nodes[0]} loses its disk, it is lost. "
-        f"The second follows as soon as a node can take it:  replctl list {entry.name}"
-    )
-    return ordering.result(member.copy.view(), entry, lags, is_changed, [note] * entry.lacks_second)
+    view = member.copy.view()
+    return ordering.result(view, entry, lags, is_changed, _notes_on_degraded_start(view, entry))
+
+
+def _default_replicas(call: Call) -> int:
+    assert call.config.cluster is not None
+    return call.config.cluster.replicas
+
+
+def _notes_on_degraded_start(view: ClusterView, entry: VolumeEntry) -> list[str]:
+    name = entry.name
+    if entry.lacks_second:
+        return [
+            f"{name} starts on one replica: if {entry.nodes[0]} loses its disk, it is lost. "
+            f"The second follows as soon as a node can take it:  replctl list {name}"
+        ]
+    if entry.has_three and not view.is_up(entry.nodes[2]):
+        return [
+            f"{name} starts on two of its three replicas. The third follows when {entry.nodes[2]} "
+            f"returns, or is rebuilt on another node:  replctl list {name}"
+        ]
+    return []
 
 
 async def _silent_nodes(member: Member, decide: Callable[[ClusterView], VolumeEntry]) -> set[str]:
