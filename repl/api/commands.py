@@ -126,12 +126,40 @@ class Switch(
     timeout_s=120,
     needs_caller=True,
 ):
-    """Move the volume and its services to the other node."""
+    """Move the volume and its services to another node that has a replica."""
 
     to: Annotated[
         str | None, "the new primary, or null for the node that is secondary", Names.NODE
     ] = None
     drop_clients: Flag = False
+
+
+class MakeFollower(
+    Command, verb="make-follower", route="", result="", runs_in=SUPERVISOR, timeout_s=120
+):
+    """Have the follower take a member's place. A primary first switches to its secondary.
+
+    Nothing happens if the node is no member, so a repetition is harmless.
+    """
+
+    node: Annotated[str, "the member that is to become the follower", Names.NODE] = ""
+
+
+class Exchange(Command, verb="exchange", route="", timeout_s=120):
+    """On the primary: make the follower the secondary, and the secondary the follower."""
+
+    #: The follower. If it is the secondary already, nothing happens.
+    node: str
+
+
+class ServicesCheck(
+    Command, verb="services-check", route="", result="", runs_in=SUPERVISOR, timeout_s=60
+):
+    """Refuse if this node, the follower, could not take the volume and run its services."""
+
+
+class ServicesForget(Command, verb="services-forget", route="", result="", runs_in=SUPERVISOR):
+    """Forget the failures of the services on this node, the follower."""
 
 
 class ServicesStart(Command, verb="services-start", result="volume", runs_in=SUPERVISOR):
@@ -668,6 +696,12 @@ class PacemakerNotify(
 
 
 # The whole node.
+
+
+class Ping(Command, verb="ping", route="", result="problem", runs_in=SUPERVISOR, timeout_s=15):
+    """Answer at once; or call another node, and tell in `problem` why that has failed."""
+
+    node: Annotated[str, "the node to call, or empty for none"] = ""
 
 
 class Reload(

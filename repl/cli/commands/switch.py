@@ -18,10 +18,11 @@ from repl.messages.sanitize import one_line
 @parameters.drop_clients
 @pass_session
 def switch(session: Session, volume: str, to: str | None, drop_clients: bool) -> None:
-    """Make the other node the primary of VOL, and run its services there.
+    """Make another node the primary of VOL, and run its services there.
 
     Run it on any node. Without --to, the secondary becomes primary; if neither node is primary,
     this one does. If the new primary cannot be promoted or its services fail, VOL moves back.
+    With three replicas, --to may name the follower, which first takes the secondary's place.
     """
     reply = act_on_services(session.client, volume, Switch(to=to, drop_clients=drop_clients))
     primary = one_line(str(reply.get("primary")))
@@ -42,7 +43,7 @@ def services() -> None:
 def start(session: Session, volume: str) -> None:
     """Start the services of VOL on its primary, after a failure or `services stop`.
 
-    Run it on either node. Both nodes forget their failures.
+    Run it on any node. All nodes forget their failures.
     """
     reply = act_on_services(session.client, volume, ServicesStart())
     found = read_volume(reply.get("volume")).get("services")

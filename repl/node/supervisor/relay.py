@@ -1,6 +1,6 @@
 """Requests about a volume of which this node has no replica. They go to a node that has one.
 
-The callee answers only for its own replicas, so no request goes round.
+The callee answers for its own replica, or asks its primary. So no request goes round.
 """
 
 from __future__ import annotations
@@ -8,7 +8,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, TypeVar
 
-from repl.api.commands import JsonObject, ServicesStart, Switch, VerifyRun, no_replica_here
+from repl.api.commands import (
+    JsonObject,
+    MakeFollower,
+    ServicesStart,
+    Switch,
+    VerifyRun,
+    no_replica_here,
+)
 from repl.api.declaration import Command
 from repl.api.schema import NodeStatus, VolumeStatus
 from repl.messages.errors import NoSuchThing, Refused, ReplError
@@ -18,6 +25,12 @@ from repl.node.supervisor.remote_nodes import NOT_RUN, RemoteNodes
 SERVICES_TIMEOUT_S: Final = 3600.0
 
 _T = TypeVar("_T")
+
+
+def timeout_of(command: Command) -> float | None:
+    """Return how long to wait for another node to run a command; None for the command's time."""
+    waits_for_services = isinstance(command, Switch | MakeFollower | ServicesStart)
+    return SERVICES_TIMEOUT_S if waits_for_services else None
 
 
 class Relay:
@@ -48,7 +61,7 @@ class Relay:
     async def run(self, command: Command, caller_fd: int | None) -> JsonObject:
         if command.is_local or (isinstance(command, VerifyRun) and command.alone):
             raise no_replica_here(self._name, self._nodes)
-        timeout_s = SERVICES_TIMEOUT_S if isinstance(command, Switch | ServicesStart) else None
+        timeout_s = timeout_of(command)
         return await self._first(
             lambda node: self._remote.run(node, command, self._name, timeout_s, caller_fd),
             is_query=command.route.startswith("GET"),

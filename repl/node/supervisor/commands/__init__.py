@@ -7,8 +7,10 @@ import time
 from repl.api.cluster_commands import OrderCommand
 from repl.api.commands import JsonObject
 from repl.api.declaration import Command, Names, arguments_of
+from repl.api.replicas import other_replicas
 from repl.messages.errors import NoSuchThing, Refused
 from repl.node.supervisor.catalogue import advising
+from repl.node.supervisor.commands import primary
 from repl.node.supervisor.commands.call import Call, handles
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 
@@ -19,7 +21,10 @@ async def run(call: Call, command: Command) -> JsonObject:
     """Run a command, or pass it to the worker if it has no handler here. Raises ReplError."""
     for key, argument in arguments_of(type(command)).items():
         if argument.names is not None and (node := getattr(command, key)) is not None:
-            _check_name(call, node, argument.names)
+            for each in node.split(",") if argument.names is Names.MEMBER else [node]:
+                _check_name(call, each, argument.names)
+    if node := await primary.node_to_run(call, command):
+        return await primary.pass_on(call, node, command)
     if call.member is not None and isinstance(command, OrderCommand) and not command.only_wait:
         call.member.copy.requested_s = time.monotonic()
     try:
@@ -37,11 +42,12 @@ async def run(call: Call, command: Command) -> JsonObject:
 def _check_name(call: Call, node: str, names: Names) -> None:
     settings = call.config.volumes[call.name]
     kind, known = "peer", [*settings.peers]
-    if settings.newcomer:  # only the worker knows whether the move is done
-        known = [peer["name"] for peer in call.worker.last_volume()["peers"]]
+    volume = call.worker.last_volume()
+    if settings.newcomer or volume.get("replicas"):  # only the worker knows which node is its peer
+        known = [peer["name"] for peer in other_replicas(volume)]
     if names is Names.NODE:
         kind, known = "node", [call.config.node.name, *known]
-    removed = call.worker.last_volume().get("removed_members", ()) if names is Names.MEMBER else ()
+    removed = volume.get("removed_members", ()) if names is Names.MEMBER else ()
     if node not in known and not any(member["name"] == node for member in removed):
         raise NoSuchThing(
             f"{call.name} has no {kind} {node}",

@@ -6,7 +6,6 @@ import dataclasses
 from pathlib import Path
 
 from repl.api.commands import Acquire, FailedDevices, Fence, JsonObject, Release, Route
-from repl.api.status import is_connected
 from repl.attach.registry import failed_devices, failed_uses
 from repl.cluster.catalogue.entries import NodeState
 from repl.config.addresses import Address
@@ -16,6 +15,7 @@ from repl.messages.errors import NoSuchThing, Refused
 from repl.node.supervisor import file_work
 from repl.node.supervisor.attachment_status import current_record
 from repl.node.supervisor.commands.call import Call, handles
+from repl.node.supervisor.commands.primary import primary_elsewhere
 
 
 @handles(Acquire)
@@ -29,7 +29,7 @@ async def acquire(call: Call, command: Acquire) -> JsonObject:
     if call.member and call.member.copy.view().state_of(command.node) is NodeState.REMOVED:
         why, advice = f"{command.node} is removed", f"replctl node resume {command.node}"
         raise Refused(what, why, advice, code="ATTACH_IMPOSSIBLE")
-    if primary := await _primary_elsewhere(call):
+    if primary := await primary_elsewhere(call):
         return await call.remote_nodes.run(primary, command, name, caller_fd=call.caller_fd)
     if config.volumes[name].is_creating or call.worker.is_closing:
         why = "it is being deleted" if call.worker.is_closing else "it is still being created"
@@ -63,18 +63,9 @@ async def fence(call: Call, command: Fence) -> JsonObject:
 
 
 async def _at_the_primary(call: Call, command: Release | Fence) -> JsonObject:
-    if primary := await _primary_elsewhere(call):
+    if primary := await primary_elsewhere(call):
         return await call.remote_nodes.run(primary, command, call.name, caller_fd=call.caller_fd)
     return await call.forward(command)
-
-
-async def _primary_elsewhere(call: Call) -> str:
-    """Return the peer if it is connected and primary, or else ""."""
-    volume = await call.worker.await_volume()
-    if volume["role"] == "primary" or call.config.cluster is None:
-        return ""
-    primaries = (p["name"] for p in volume["peers"] if is_connected(p) and p["role"] == "primary")
-    return next(primaries, "")
 
 
 @handles(FailedDevices)

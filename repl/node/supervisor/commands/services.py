@@ -8,6 +8,9 @@ from collections.abc import AsyncIterator
 from repl.api.commands import (
     Demote,
     JsonObject,
+    MakeFollower,
+    ServicesCheck,
+    ServicesForget,
     ServicesStart,
     ServicesStop,
     Start,
@@ -15,8 +18,12 @@ from repl.api.commands import (
     Switch,
     caller_gone,
 )
-from repl.messages.errors import Refused
+from repl.api.replicas import is_outside_pair, third_of
+from repl.api.schema import VolumeStatus
+from repl.api.status import is_connected
+from repl.messages.errors import Refused, ReplError
 from repl.node.supervisor.commands.call import Call, handles
+from repl.node.supervisor.commands.primary import pass_on
 from repl.node.supervisor.pacemaker.resource import move_advice
 
 
@@ -68,11 +75,71 @@ async def switch(call: Call, command: Switch) -> JsonObject:
         )
     if not call.is_waiting():
         raise caller_gone(command.verb)
+    volume = await call.worker.await_volume()
+    third = third_of(volume)
+    if third is not None and volume["role"] != "primary":
+        # No primary is connected, or the command would have gone there.
+        node = call.config.node.name
+        if command.to not in (None, node):
+            return await pass_on(call, command.to, command)
+        if is_outside_pair(volume, node):
+            raise _no_primary(volume, node)
+    elif third is not None and third["name"] == command.to and is_connected(third):
+        await call.remote_nodes.run(third["name"], ServicesCheck(by=command.by), call.name)
     return await call.lifecycle.services.switch(command)
 
 
+def _no_primary(volume: VolumeStatus, node: str) -> Refused:
+    name, replicas = volume["name"], volume["replicas"]
+    assert replicas is not None
+    return Refused(
+        f"Cannot switch {name} to {node}.",
+        f"{node} is neither its primary nor its secondary, and is not connected to a primary",
+        f"first:  replctl switch {name} --to {replicas['members'][0]}   "
+        f"(if that fails:  replctl list {name})",
+        code="NOT_PRIMARY",
+    )
+
+
+@handles(MakeFollower)
+async def make_follower(call: Call, command: MakeFollower) -> JsonObject:
+    volume = await call.worker.await_volume()
+    third = third_of(volume)
+    what = f"Cannot make {command.node} the follower of {call.name}."
+    advice = f"replctl status {call.name}"
+    if volume["role"] != "primary":
+        why = f"{call.config.node.name} is not connected to a primary"
+        raise Refused(what, why, advice, code="NOT_PRIMARY")
+    if is_outside_pair(volume, command.node):
+        return {}
+    if third is None:
+        raise Refused(what, "it has no third replica", advice, code="NO_SUCH_PEER")
+    services = call.lifecycle.services
+    if command.node == call.config.node.name:
+        switched = await services.switch(Switch(by=command.by))
+        return await pass_on(call, switched["primary"], command)
+    await services.make_secondary(third["name"])
+    return {}
+
+
+@handles(ServicesCheck)
+async def check_services(call: Call, _command: ServicesCheck) -> JsonObject:
+    await call.lifecycle.services.check()
+    return {}
+
+
+@handles(ServicesForget)
+async def forget_failures(call: Call, _command: ServicesForget) -> JsonObject:
+    await call.lifecycle.services.forget_failures()
+    return {}
+
+
 @handles(ServicesStart)
-async def start_services(call: Call, _command: ServicesStart) -> JsonObject:
+async def start_services(call: Call, command: ServicesStart) -> JsonObject:
+    third = third_of(call.worker.last_volume())
+    if third is not None and is_connected(third):
+        with contextlib.suppress(ReplError):  # that node forgets them by itself later
+            await call.remote_nodes.run(third["name"], ServicesForget(by=command.by), call.name)
     return await call.lifecycle.services.start()
 
 

@@ -10,6 +10,9 @@ The primary leads it, wherever the command was given:
 A secondary calls `give` to ask the primary for this. Every role change is a plain `promote` or
 `demote`, so no lost or late call can make two primaries.
 
+With three replicas, a switch to the follower's node begins with an exchange, which makes that node
+the secondary. If the switch then fails, a second exchange restores the former secondary.
+
 If the primary's disk is stuck or full, also only from the middle of step 2, it cuts its device off
 instead of syncing it. Its demotion is then a withdrawal, which ends the connection and all calls.
 The peer promotes itself, and each side reads the outcome from its own status.
@@ -23,8 +26,9 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Annotated, Final
 
-from repl.api.commands import Demote, Promote
+from repl.api.commands import Demote, Exchange, Promote
 from repl.api.declaration import Command, PeerCommand
+from repl.api.replicas import are_all_in_sync, third_of
 from repl.api.schema import ProblemStatus, VolumeStatus
 from repl.api.status import clients_that_hold, is_withheld
 from repl.api.usage import dropping
@@ -51,6 +55,8 @@ SUCCESSION_S: Final = 30.0
 NEWS_S: Final = 2.0
 #: The pause between attempts to take the role again, after a switch that has left no primary.
 RETURN_PAUSE_S: Final = 2.0
+#: How long a switch waits for the former secondary to join as the follower, after an exchange.
+REJOIN_S: Final = 10.0
 _LOCAL_CLIENT: Final = re.compile(r"unix pid (\d+)")
 
 
@@ -103,7 +109,8 @@ class Switch:
         Without `to`, that is the node which is not primary now. If neither is, it is this node.
         """
         node = self._site.node
-        primary = (await self._status())["export"]["primary"]
+        status = await self._status()
+        primary, third = status["export"]["primary"], third_of(status)
         to = to or (self.peer if primary == node else node)
         if not to:
             why, advice = "it has no peer", f"replctl status {self._volume}"
@@ -111,6 +118,11 @@ class Switch:
         if to == primary:
             self._check_idle()
             result: Message = {}
+        elif primary == node and third is not None and to == third["name"]:
+            result = await self._give_to_follower(to, drop_clients, by)
+        elif to not in (node, self.peer):
+            what, why = f"Cannot switch {self._volume} to {to}.", "its replicas have just changed"
+            raise Refused(what, why, f"replctl status {self._volume}", code="VOLUME_BUSY")
         elif primary == node:
             result = await self.give(drop_clients, by)
         elif primary is not None:
@@ -153,24 +165,50 @@ class Switch:
 
         or_back: take the volume back if the peer's services fail.
         """
-        volume, node, peer = self._volume, self._site.node, self.peer
         with self.exclusive():
-            await self._check_movable(drop_clients)
-            await self._check_peer()
-            self._emit("SWITCH_STARTED", f"{by} moves {volume} to {peer}", peer=peer, by=by)
+            return await self._give(drop_clients, by, or_back, f"replctl switch {self._volume}")
+
+    async def _give(self, drop_clients: bool, by: str, or_back: bool, command: str) -> Message:
+        """Do the work of `give`. `command` is what an operator types to repeat it."""
+        volume, node, peer = self._volume, self._site.node, self.peer
+        await self._check_movable(peer, drop_clients, command)
+        await self._check_peer()
+        self._emit("SWITCH_STARTED", f"{by} moves {volume} to {peer}", peer=peer, by=by)
+        try:
+            result = await self._pass_on(drop_clients, by, or_back)
+        except ReplError as error:
+            outcome = await self._go_back(by)
+            why = f"{error.what.rstrip('.')}: {error.why} [{error.code}]"
+            self._emit("SWITCH_FAILED", f"{why}; {outcome}", peer=peer, error=error.code)
+            what = f"The switch of {volume} to {peer} failed; {outcome}."
+            advice = error.next_step or f"replctl status {volume}"
+            if error.code == "SERVICE_FAILED":
+                advice = then_repeat(error, command)
+            raise ReplError(what, why, advice, code="SWITCH_FAILED") from None
+        self._emit("SWITCHED", f"{volume} has moved from {node} to {peer}", peer=peer, by=by)
+        return {key: result.get(key) is True for key in ("unformatted", "unsynced")}
+
+    async def _give_to_follower(self, follower: str, drop_clients: bool, by: str) -> Message:
+        """Make the follower the secondary, and hand the volume to it. Raises ReplError."""
+        command = f"replctl switch {self._volume} --to {follower}"
+        secondary = self.peer
+        with self.exclusive():
+            await self._check_movable(follower, drop_clients, command)
+            await self._request(Exchange(node=follower))
             try:
-                result = await self._pass_on(drop_clients, by, or_back)
-            except ReplError as error:
-                outcome = await self._go_back(by)
-                why = f"{error.what.rstrip('.')}: {error.why} [{error.code}]"
-                self._emit("SWITCH_FAILED", f"{why}; {outcome}", peer=peer, error=error.code)
-                what = f"The switch of {volume} to {peer} failed; {outcome}."
-                advice = error.next_step or f"replctl status {volume}"
-                if error.code == "SERVICE_FAILED":
-                    advice = then_repeat(error, f"replctl switch {volume}")
-                raise ReplError(what, why, advice, code="SWITCH_FAILED") from None
-            self._emit("SWITCHED", f"{volume} has moved from {node} to {peer}", peer=peer, by=by)
-            return {key: result.get(key) is True for key in ("unformatted", "unsynced")}
+                # The switch works without the third replica, but the volume would have only two.
+                await self._reaches(are_all_in_sync, REJOIN_S)
+                return await self._give(drop_clients, by, True, command)
+            except ReplError:
+                # Otherwise the next failover would go to the node that has just failed.
+                with contextlib.suppress(ReplError):
+                    await self._request(Exchange(node=secondary))
+                raise
+
+    async def make_secondary(self, follower: str) -> None:
+        """Exchange the secondary and the follower. Raises ReplError."""
+        with self.exclusive():
+            await self._request(Exchange(node=follower))
 
     async def _pass_on(self, drop_clients: bool, by: str, or_back: bool) -> Message:
         """Step back, and return when the peer serves. Raises ReplError."""
@@ -221,12 +259,12 @@ class Switch:
         if is_peer_in_sync(status) or not _can_hand_over(status):
             await self._calls.run(CheckSwitch())
 
-    async def _check_movable(self, drop_clients: bool) -> None:
+    async def _check_movable(self, to: str, drop_clients: bool, command: str) -> None:
         volume, node, status = self._volume, self._site.node, await self._status()
-        what, advice = f"Cannot switch {volume} to {self.peer}.", f"replctl status {volume}"
+        what, advice = f"Cannot switch {volume} to {to}.", f"replctl status {volume}"
         if status["role"] != "primary":
             raise Refused(what, f"{node} is no longer primary", advice, code="NOT_PRIMARY")
-        _refuse_unfit(status, self.peer)
+        _refuse_unfit(status, to)
         if not (is_peer_in_sync(status) or _can_hand_over(status)):
             advice = f"replctl wait {volume} --for in-sync"
             why = f"{self.peer} is not in sync"
@@ -237,27 +275,28 @@ class Switch:
         is_useless = self._runner.is_down or self._own_sickness(status) is not None
         is_foreign = record is not None and not await self._is_of_service(record.guardian.pid)
         if record is not None and is_foreign and not (is_useless and drop_clients):
-            raise self._device_in_use(record.device, may_drop=is_useless)
+            raise self._device_in_use(to, record.device, command if is_useless else "")
         if not drop_clients and (clients := await self._foreign_clients(status)):
             raise Refused(
                 what,
                 f"NBD clients hold it on {node}: {', '.join(clients[:8])}",
-                f"stop them, and run the command again   {dropping(f'replctl switch {volume}')}",
+                f"stop them, and run the command again   {dropping(command)}",
                 code="DEMOTE_CLIENTS",
             )
 
-    def _device_in_use(self, device: str, *, may_drop: bool = False) -> Refused:
+    def _device_in_use(self, to: str, device: str, command: str = "") -> Refused:
+        """Return the refusal. `command` is given if `--drop-clients` would let it go on."""
         volume, node = self._volume, self._site.node
         advice = (
             f"on {node}:  replctl umount DIR   (if it is not mounted:  replctl detach {volume})"
         )
-        if may_drop:
+        if command:
             advice = (
                 f"unmount and detach it on {node} once its disk works, and switch again   "
-                f"{dropping(f'replctl switch {volume}')}"
+                f"{dropping(command)}"
             )
         return Refused(
-            f"Cannot switch {volume} to {self.peer}.",
+            f"Cannot switch {volume} to {to}.",
             f"it is attached on {node} as {device}, and no service in `start` removes that device",
             advice,
             code="DEVICE_IN_USE",
@@ -295,7 +334,7 @@ class Switch:
             if had_services and is_switch:
                 may_stay = self._why_cut_off or (is_down and drop_clients)
                 if (record := self._site.attachment()) is not None and not may_stay:
-                    raise self._device_in_use(record.device)
+                    raise self._device_in_use(self.peer, record.device)
                 # The stop may have taken long. Without the peer, there is no way back after this.
                 await self._check_peer()
             deadline_s = time.monotonic() + (CLIENT_LEAVES_S if had_services else 0)
@@ -347,13 +386,17 @@ class Switch:
     # The secondary's side.
 
     async def _on_check(self, _command: CheckSwitch) -> Message:
+        await self.check()
+        return {}
+
+    async def check(self) -> None:
+        """Raise Refused if this node could not take the volume now."""
         self._check_idle()
         _refuse_unfit(await self._worker.await_volume(), self._site.node)
         if obstacles := await self._runner.check():
             error = obstacles[0]
             advice = f"on {self._site.node}:  {error.next_step}"
             raise Refused(error.what, error.why, advice, code="SERVICE_UNAVAILABLE")
-        return {}
 
     async def _ask_for_volume(self, command: GiveVolume) -> Message:
         """Have the primary run the switch. If it withdraws, no reply comes."""
@@ -440,7 +483,7 @@ class Switch:
             timeout_s -= await self._worker.changed(timeout_s)
         return True
 
-    async def _request(self, command: Promote | Demote) -> Message:
+    async def _request(self, command: Promote | Demote | Exchange) -> Message:
         """Change the role. The runner and the NBD listener know the new one on return."""
         try:
             return await self._worker.run(command)

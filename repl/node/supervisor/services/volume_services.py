@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar
 
 from repl.api import commands
 from repl.api.declaration import Command, PeerCommand
+from repl.api.replicas import is_outside_pair
 from repl.api.schema import ProblemStatus, VolumeStatus
 from repl.config.services import ServiceSettings
 from repl.config.settings import Config, VolumeSettings
@@ -215,6 +216,18 @@ class VolumeServices:
         moving = self._switch.run(command.to, command.drop_clients, command.operator)
         return await self._run(command.verb, moving) | await self._result()
 
+    async def make_secondary(self, follower: str) -> None:
+        """On the primary: exchange the secondary and the follower."""
+        await self._run(commands.Exchange.verb, self._switch.make_secondary(follower))
+
+    async def check(self) -> None:
+        """Raise Refused if this node could not take the volume and run its services."""
+        await self._switch.check()
+
+    async def forget_failures(self) -> None:
+        """Forget why the services have failed on this node."""
+        await self._run(commands.ServicesForget.verb, self._on_retry(RetryServices()))
+
     async def start(self) -> Message:
         self._require_services()
         await self._run(commands.ServicesStart.verb, self._retry_on_both())
@@ -323,7 +336,7 @@ class VolumeServices:
         peer = next((each["name"] for each in status["peers"]), self._peer)
         has_moved, self._peer = peer != self._peer, peer
         self._calls.peer = self._switch.peer = peer
-        if has_moved or not _is_connected(status):
+        if has_moved or not self._is_paired(status):
             self._theirs = self._sent = None
         self._tenure.follow(status)
         self._on_change()
@@ -342,10 +355,14 @@ class VolumeServices:
 
     # The peer.
 
+    def _is_paired(self, status: VolumeStatus) -> bool:
+        """Return whether notices reach the peer. A primary ignores those of its follower."""
+        return _is_connected(status) and not is_outside_pair(status, self._site.node)
+
     def _on_change(self) -> None:
         self._worker.set_ailments(reports.ailments_of(self._runner, self._site))
         has_news = self._runner.services or self._moves_mounts
-        if has_news and _is_connected(self._worker.last_volume()):
+        if has_news and self._is_paired(self._worker.last_volume()):
             pause_s = REPORT_PAUSE_S if self._runner.services else PLAIN_REPORT_PAUSE_S
             pause_s = ASK_PAUSE_S if self._theirs is None else pause_s
             is_due = time.monotonic() - self._sent_s > pause_s

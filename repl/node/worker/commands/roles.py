@@ -6,11 +6,20 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from repl.api.commands import Continue, Demote, FailoverPause, FailoverResume, JsonObject, Promote
+from repl.api.commands import (
+    Continue,
+    Demote,
+    Exchange,
+    FailoverPause,
+    FailoverResume,
+    JsonObject,
+    Promote,
+)
 from repl.api.status import is_holder_client
 from repl.api.usage import dropping
 from repl.core import actions, queries
 from repl.core.membership.promotion import PromoteRequest
+from repl.core.model.verdict import Verdict, granted
 from repl.messages.errors import Refused
 from repl.node.worker.commands.call import (
     TRANSIENT_CODES,
@@ -26,6 +35,8 @@ HANDSHAKE_MARGIN_S: Final = 1.5
 #: The cap on a promotion's wait for peers to connect. With a longer wait, the command could run
 #: after its caller has timed out.
 REVALIDATION_S_MAX: Final = 20.0
+#: The cap on an exchange's wait for all three replicas to be in sync.
+REJOIN_S_MAX: Final = 30.0
 
 
 @handles(Promote)
@@ -121,6 +132,22 @@ def _held(call: Call, problem: str, why: str) -> Refused:
         f"stop them, and run the command again   {dropping(f'replctl demote {call.served.name}')}",
         code="DEMOTE_CLIENTS",
     )
+
+
+@handles(Exchange)
+async def exchange(call: Call, command: Exchange) -> JsonObject:
+    volume = call.volume
+
+    async def attempt() -> Verdict:
+        # An attempt that was refused may still have swapped the two. Another would undo that.
+        if volume.is_primary and command.node in volume.peer_names:
+            return granted()
+        return await call.ask(actions.Exchange())
+
+    # After a change of the primary, the follower has this long to join again.
+    timeout_s = volume.timeouts.reconnect_grace_s + volume.timeouts.peer_timeout_s
+    verdict = await retry(attempt, timeout_s=min(timeout_s, REJOIN_S_MAX))
+    return require_granted(f"Cannot make {command.node} the secondary of {volume.name}", verdict)
 
 
 @handles(Continue)
