@@ -32,6 +32,7 @@ PARAMETERS: Final = (
     *("backup.store", "backup.every", "backup.rate_limit", "backup.keep.PERIOD"),
     "backup.read_back_percent",
     "resync_priority",
+    "replicas",
 )
 #: The one parameter that is no setting: `replctl create --allow-degraded`.
 ALLOW_DEGRADED: Final = "allow_degraded"
@@ -114,6 +115,8 @@ def settings_of(parameters: Mapping[str, str]) -> list[str]:
     own = {key: value for key, value in own.items() if key.lower() != "fstype"}
     if own.pop(ALLOW_DEGRADED, "false") not in ("true", "false"):
         raise invalid(f'The parameter {ALLOW_DEGRADED} is "true" or "false".')
+    if "replicas" in own and replicas_of(own) is None:
+        raise invalid('The parameter replicas is "2" or "3".')
     for key, value in own.items():
         if not _PARAMETER.fullmatch(key):
             known = ", ".join([ALLOW_DEGRADED, *PARAMETERS])
@@ -122,6 +125,11 @@ def settings_of(parameters: Mapping[str, str]) -> list[str]:
         if not value or not value.isprintable():
             raise invalid(f"The parameter {key} needs a value of one line.")
     return [f"{key}={value}" for key, value in sorted(own.items())]
+
+
+def replicas_of(parameters: Mapping[str, str]) -> int | None:
+    """Return the number of replicas that a StorageClass asks for; None without a valid one."""
+    return {"2": 2, "3": 3}.get(parameters.get("replicas", ""))
 
 
 def pvc_of(request: Message, filesystem: str) -> str:

@@ -63,13 +63,24 @@ class Cluster:
         """Return the volume's snapshots by name."""
         return {each["name"]: each for each in self.client.run(SnapshotList(), name)["snapshots"]}
 
+    def default_replicas(self) -> int:
+        """Return how many replicas a volume gets whose StorageClass does not say."""
+        return int(self.client.run(ClusterList()).get("default_replicas", 2))
+
     def own_node(self) -> str:
         """Return the name of the daemon's node."""
         return str(self.client.run(ClusterList())["node"])
 
 
+def replica_count(volume: Listed) -> int:
+    """Return how many replicas a volume is to have."""
+    replicas = volume.get("replicas")
+    return int(replicas["wanted"]) if replicas else 2
+
+
 def condition_of(volume: Listed) -> Fields:
     """Return a volume's health as a VolumeCondition."""
     if volume["level"] == "ok":
-        return {"abnormal": False, "message": volume["why"] or "both replicas are in sync"}
+        which = "all three" if replica_count(volume) == 3 else "both"
+        return {"abnormal": False, "message": volume["why"] or f"{which} replicas are in sync"}
     return {"abnormal": True, "message": f"{volume['level']}: {volume['why']}"}

@@ -60,7 +60,10 @@ class Publishing:
 
     def _bring_primary(self, volume: Listed, node: str) -> None:
         """Make the pod's node the primary, if it can be. The pod works without that too."""
-        if node in volume["nodes"] and node != volume["primary"] and volume["in_sync"]:
+        in_sync = volume["nodes"] if volume["in_sync"] else []
+        if replicas := volume.get("replicas"):
+            in_sync = replicas["in_sync"]
+        if node in in_sync and node != volume["primary"]:
             try:
                 self._run(Switch(to=node), volume["name"])
             except ReplError as error:

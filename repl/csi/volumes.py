@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
@@ -13,9 +12,9 @@ from grpc import StatusCode
 from repl.api.cluster_commands import ClusterCreate, ClusterDelete
 from repl.api.commands import Grow, SnapshotCreate, SnapshotDelete
 from repl.cluster.catalogue import keys
-from repl.csi import arguments
+from repl.csi import arguments, capacity
 from repl.csi.calls import PENDING, CallFailed, Turns, failure_of, invalid, unless
-from repl.csi.cluster import ANYWHERE, NODE_KEY, Cluster, Listed, condition_of
+from repl.csi.cluster import ANYWHERE, NODE_KEY, Cluster, Listed, condition_of, replica_count
 from repl.csi.protocol import Fields, Message
 from repl.csi.snapshots import CLONE_PREFIX, is_ordered
 from repl.messages.errors import ReplError
@@ -90,13 +89,15 @@ class Volumes:
         has_started = needed == 1 and volume["primary"]
         if has_started or all(nodes[each]["up"] for each in volume["nodes"]):
             return False
-        zones = {
-            each["zone"] or f"@{each['name']}"
+        able = [
+            each
             for each in nodes.values()
             if each["up"] and each["state"] == "active"
             if each["name"] in volume["nodes"] or each["room_bytes"] >= volume["size_bytes"]
-        }
-        if len(zones) < needed:
+        ]
+        if len({capacity.zone_of(each) for each in able}) < needed:
+            return False
+        if needed > 1 and len(able) < replica_count(volume):
             return False
         self._run(ClusterDelete(name=name, id=volume["id"], wait_s=5))
         return True
@@ -226,7 +227,7 @@ class Volumes:
         return arguments.page_of({name: _entry(each) for name, each in volumes.items()}, request)
 
     def get_capacity(self, request: Message) -> Fields:
-        """Each byte needs room in two zones. The answer is the same for every node.
+        """Each byte needs free space on two or three nodes. The answer is the same for every node.
 
         The scheduler keeps new claims from the nodes without capacity, and says only that they lack
         room. So a node that is away counts, and no parameter is checked: CreateVolume names those.
@@ -237,17 +238,11 @@ class Volumes:
         node = request.accessible_topology.segments.get(NODE_KEY)
         if arguments.why_unsupported(capabilities) or (node and node not in nodes):
             return {"maximum_volume_size": {}}
-        totals: Counter[str] = Counter()
-        largest: Counter[str] = Counter()
-        for each in nodes.values():
-            if each["state"] in ("active", "drained"):
-                zone = each["zone"] or f"@{each['name']}"
-                totals[zone] += each["room_bytes"]
-                largest[zone] = max(largest[zone], each["room_bytes"])
-        total_bytes, most_bytes = totals.total(), max(totals.values(), default=0)
+        usable = [each for each in nodes.values() if each["state"] in ("active", "drained")]
+        replicas = arguments.replicas_of(request.parameters) or self._cluster.default_replicas()
         return {
-            "available_capacity": min(total_bytes // 2, total_bytes - most_bytes),
-            "maximum_volume_size": {"value": sorted([0, 0, *largest.values()])[-2]},
+            "available_capacity": capacity.total_bytes(usable, replicas),
+            "maximum_volume_size": {"value": capacity.largest_volume_bytes(usable, replicas)},
         }
 
 
@@ -305,7 +300,10 @@ def _require_same(
 
 
 def _has_settings(volume: Listed, settings: list[str]) -> bool:
-    return bool(keys.edited(volume["name"], volume["settings"], settings) == volume["settings"])
+    name, count = volume["name"], replica_count(volume)
+    if keys.replicas_in(name, settings, count) not in (None, count):
+        return False
+    return bool(keys.edited(name, volume["settings"], settings) == volume["settings"])
 
 
 def _described(volume: Listed) -> Fields:

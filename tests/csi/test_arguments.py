@@ -77,7 +77,8 @@ def test_capabilities_decide_the_filesystem(capabilities, expected):
         {"cache\nstart": "device"},
         *({"cache": f"direct{end}start=device"} for end in "\n\r\x0b\x1c\x85\u2028"),
         {"cache": ""},
-        {"replicas": "3"},
+        {"mirrors": "3"},
+        *({"replicas": count} for count in ("1", "4", "three", " 3")),
     ],
 )
 def test_no_parameter_is_unknown_or_names_a_program(parameters):
@@ -102,11 +103,13 @@ def test_every_parameter_is_a_setting_of_a_volume():
         "7",
         "10",
         "redundancy",
+        "3",
     ]
     names = [each.replace("PERIOD", "daily") for each in arguments.PARAMETERS]
     parameters = dict(zip(names, values, strict=True)) | {"csi.storage.k8s.io/pvc/name": "a"}
     settings = keys.edited("r0", {}, arguments.settings_of(parameters))
     keys.check(VolumeEntry(1, "r0", MIB, (), settings), [])
+    assert keys.replicas_in("r0", arguments.settings_of(parameters), 2) == 3
     assert settings["backup"]["keep"] == {"daily": 7} and settings["cache"] == "writeback"
 
 

@@ -35,13 +35,15 @@ class Daemon:
             "settings": {},
         }
         self.stale = ""
+        self.default_replicas = 2
         self.refusal = None
         self.deleted_ids = []
 
     def run(self, command):
         if isinstance(command, ClusterList):
             nodes = list(self.nodes.values())
-            return {"nodes": nodes, "volumes": [self.volume], "stale": self.stale}
+            listing = {"nodes": nodes, "volumes": [self.volume], "stale": self.stale}
+            return listing | {"default_replicas": self.default_replicas}
         if isinstance(command, ClusterDelete):
             self.deleted_ids.append(command.id)
             return {}
@@ -109,3 +111,50 @@ def test_no_other_volume_is_placed_again(daemon, change):
     change(daemon)
     daemon.create_volume()
     assert daemon.deleted_ids == []
+
+
+def give_three_replicas(daemon):
+    daemon.storage_class["parameters"] = {"replicas": "3"}
+    daemon.volume.update(nodes=list(daemon.nodes), replicas={"wanted": 3})
+
+
+def test_three_replicas_are_placed_again_only_if_three_nodes_can_take_them(daemon):
+    give_three_replicas(daemon)
+    daemon.nodes["beta"]["up"] = False
+    daemon.create_volume()
+    assert daemon.deleted_ids == []
+    daemon.nodes["delta"] = daemon.nodes["gamma"] | {"name": "delta"}
+    daemon.create_volume()
+    assert daemon.deleted_ids == ["1"]
+
+
+@pytest.mark.parametrize(("asked", "status"), [("3", "OK"), ("2", "ALREADY_EXISTS")])
+def test_a_repeated_request_must_ask_for_the_same_number_of_replicas(daemon, asked, status):
+    give_three_replicas(daemon)
+    daemon.volume["is_creating"] = False
+    daemon.storage_class["parameters"] = {"replicas": asked}
+    assert daemon.create_volume() == status
+
+
+@pytest.mark.parametrize(
+    ("parameters", "default", "free", "zones", "total", "largest"),
+    [
+        ({}, 2, (90, 60, 30), "abc", 90, 60),
+        ({}, 3, (90, 60, 30), "abc", 30, 30),
+        ({"replicas": "2"}, 3, (90, 60, 30), "aab", 30, 30),
+        ({"replicas": "3"}, 2, (60, 60, 60, 60), "abcd", 80, 60),
+        ({"replicas": "3"}, 2, (900, 60, 60, 60), "abcd", 90, 60),
+        ({"replicas": "3"}, 2, (60, 60, 60, 10), "aaab", 10, 10),
+        ({"replicas": "3"}, 2, (60, 60, 60), "aaa", 0, 0),
+        ({"replicas": "3"}, 2, (60, 60), "ab", 0, 0),
+    ],
+)
+def test_capacity_counts_every_replica(daemon, parameters, default, free, zones, total, largest):
+    daemon.default_replicas = default
+    daemon.nodes = {
+        index: {"name": str(index), "state": "active", "zone": zone, "room_bytes": free_bytes}
+        for index, (free_bytes, zone) in enumerate(zip(free, zones, strict=True))
+    }
+    request = protocol.classes_of("GetCapacity")[0](parameters=parameters)
+    found = Volumes(Cluster(daemon), Turns()).get_capacity(request)
+    assert found == {"available_capacity": total, "maximum_volume_size": {"value": largest}}

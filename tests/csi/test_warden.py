@@ -84,6 +84,45 @@ def test_which_drains_a_volume_holds_up(volume, waiting):
     assert "".join(each for each in "abc" if rules.drains(current, {each}, set())[1]) == waiting
 
 
+def three_replicas(in_sync, **fields):
+    """Return what the drains depend on, for a volume on a, b and c whose primary is a."""
+    volume = {
+        "name": "r0",
+        "id": "1",
+        "nodes": list("abc"),
+        "primary": "a",
+        "is_creating": False,
+        "level": "ok" if len(in_sync) == 3 else "degraded",
+        "in_sync": len(in_sync) == 3,
+        "is_redundant": len(in_sync) > 1,
+        "replicas": {"wanted": 3, "in_sync": list(in_sync)},
+    }
+    return objects.current_replicas({"volumes": [volume | fields]})
+
+
+@pytest.mark.parametrize("first", "abc")
+def test_only_one_node_of_three_replicas_goes_at_a_time(first):
+    current = three_replicas("abc")
+    assert rules.drains(current, {first}, set()) == ({first}, {})
+    leaving, waiting = rules.drains(current, set("abc"), {first})
+    assert (leaving, set(waiting)) == ({first}, set("abc") - {first})
+
+
+@pytest.mark.parametrize(
+    ("in_sync", "fields", "waiting"),
+    [
+        ("ab", {}, "ab"),
+        ("a", {}, "a"),
+        ("", {}, "a"),
+        ("", {"primary": None}, "abc"),
+        ("abc", {"is_redundant": False}, "abc"),
+    ],
+)
+def test_no_current_replica_goes_while_one_of_three_is_missing(in_sync, fields, waiting):
+    current = three_replicas(in_sync, **fields)
+    assert "".join(each for each in "abc" if rules.drains(current, {each}, set())[1]) == waiting
+
+
 @pytest.mark.parametrize(
     ("owner", "wish", "other", "may_move"),
     [

@@ -57,8 +57,11 @@ def run_round(api: Api, budget: Object, listing: Listed, members: list[Object]) 
         if objects.is_ready(guarded[host]):
             with contextlib.suppress(Overtaken):
                 api.call("POST", GUARDS, _guard_for(host, template))
+    with_three = {each["name"] for each in listing["volumes"] if each.get("replicas")}
     for name, volume in waiting.items():
         text = f"It may have the only current replica of {volume}. See replctl list."
+        if volume in with_three:
+            text = f"Without it, {volume} may not keep two current replicas. See replctl list."
         if others := sorted(leaving - {name}):
             text += f" Until they are uncordoned, these nodes do not count: {', '.join(others)}."
         api.post_event("Node", by_name[name], "DrainWaits", text)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Mapping
 from typing import Final
 
@@ -103,6 +104,17 @@ def _why_kept(about: Object) -> str:
     return ""
 
 
+def _needed_of_three(volume: Listed) -> list[set[str]]:
+    """Return the sets for a volume with three replicas. Only one of its nodes goes at a time."""
+    in_sync = set(volume["replicas"]["in_sync"])
+    if volume["is_redundant"] and len(in_sync) >= 3:
+        return [set(pair) for pair in itertools.combinations(sorted(volume["nodes"]), 2)]
+    if volume["primary"] and not volume["in_sync"]:
+        # One replica is missing already.
+        return [{node} for node in in_sync | {volume["primary"]}]
+    return [{node} for node in volume["nodes"]]
+
+
 def current_replicas(listing: Listed) -> list[tuple[str, set[str]]]:
     """Return volumes, each with nodes of which one must stay."""
     found = []
@@ -110,7 +122,9 @@ def current_replicas(listing: Listed) -> list[tuple[str, set[str]]]:
         name, nodes = volume["name"], set(volume["nodes"])
         if volume["is_creating"] or not (volume["id"] or len(nodes) > 1):
             continue
-        if volume.get("is_redundant", volume["level"] == "ok"):  # release 0.3 lacks the field
+        if volume.get("replicas"):
+            found += [(name, each) for each in _needed_of_three(volume)]
+        elif volume.get("is_redundant", volume["level"] == "ok"):  # release 0.3 lacks the field
             found.append((name, nodes))
         elif volume["primary"] and not volume["in_sync"]:
             found.append((name, {volume["primary"]}))
