@@ -76,6 +76,11 @@ def cluster() -> None:
     multiple=True,
     help="What fails together with that node, such as a rack. May be repeated.",
 )
+@click.option(
+    "--three-nodes",
+    is_flag=True,
+    help="Make the third machine a data node too, so that a volume can have three replicas.",
+)
 @_hosts
 @pass_session
 def init(
@@ -86,13 +91,14 @@ def init(
     mounts: tuple[str, ...],
     lease: str | None,
     zones: tuple[str, ...],
+    three_nodes: bool,
     hosts: tuple[str, ...],
 ) -> None:
     """Write a bundle for each machine into DIR, with its configuration and certificates.
 
-    The first two machines hold the data. A third one is the witness, which only votes. Without it,
-    an operator decides on a failover. DIR also gets the CA keys, so keep it safe. With a witness,
-    `cluster add` adds further nodes.
+    The first two machines hold the data. A third one is the witness, which only votes unless you
+    give --three-nodes. Without it, an operator decides on a failover. DIR also gets the CA keys, so
+    keep it safe. With a witness, `cluster add` adds further nodes.
     """
     from repl.cluster.setup import directory
     from repl.cluster.setup.description import Cluster, InitialVolume, Machine, first_roles, new_id
@@ -110,9 +116,12 @@ def init(
         addresses, zone_of = _addresses(machines), _pairs(zones, "NODE=ZONE")
         if unknown := zone_of.keys() - addresses.keys():
             raise ValueError(f"--zone names {min(unknown)!r}, which is no machine")
+        if three_nodes and len(addresses) != 3:
+            raise ValueError(f"--three-nodes needs three machines, not {len(addresses)}")
         first = []
         for index, (name, address) in enumerate(addresses.items()):
             roles = first_roles(index, len(addresses))
+            roles["is_node"] |= three_nodes
             roles["zone"] = zone_of.get(name, "")
             first.append(Machine(name, address, new_id(), **roles))
         described = Cluster(
@@ -136,6 +145,10 @@ def init(
     session.say(f"Keep {folder} safe: it holds the CA keys, which  replctl cluster replace  needs.")
     if not described.has_voters:
         session.say("There is no witness, so an operator decides on a failover.")
+    if three_nodes:
+        session.say("For a volume with three replicas:  replctl create VOL 10GiB replicas=3")
+    if three_nodes and volumes:
+        session.say("The volumes of --volume have two replicas, on the first two machines.")
 
 
 @cluster.command()

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from repl.cluster.setup import files
+from repl.cluster.setup import files, membership
 from repl.config import disk_marks
 from repl.config.settings import load_config
 from tests.cluster.setup.conftest import MACHINES
@@ -35,6 +35,38 @@ def test_a_further_node_is_only_a_client_of_the_voters(folder, tmp_path, root):
     assert done("join", folder / "alpha.tgz", "--root", tmp_path / "alpha")["written"] == []
     done("add", "gamma=10.0.0.4", "--dir", folder)
     assert done("join", folder / "gamma.tgz", "--root", root)["written"] == []
+
+
+def test_init_can_make_the_third_machine_a_node_that_votes(tmp_path, root):
+    folder = tmp_path / "three"
+    done("init", folder, *MACHINES, "--three-nodes", "--zone", "witness=c", "--volume", "r0=1GiB")
+    third = joined(folder, "witness", root)
+    assert third.cluster.zone == "c" and not third.volumes
+    assert disk_marks.check(str(root), "witness", str(root / "srv/repl"))[0] == disk_marks.OK
+    assert files.VOTER_SCRIPT in contents(root)
+    alpha = joined(folder, "alpha", tmp_path / "alpha")
+    assert third.failover.arbiter_id == alpha.failover.arbiter_id
+
+
+def test_three_nodes_need_three_machines(tmp_path):
+    assert refusal("init", tmp_path / "two", *MACHINES[:2], "--three-nodes") == "USAGE"
+    assert not (tmp_path / "two").exists()
+
+
+def test_a_new_cluster_gets_five_voters_before_any_machine_joins(tmp_path, monkeypatch):
+    async def no_voter_answers(*_arguments):
+        return []
+
+    monkeypatch.setattr(membership, "_members_or_none", no_voter_answers)
+    folder = tmp_path / "five"
+    done("init", folder, *MACHINES, "--three-nodes")
+    done("add", "gamma=10.0.0.4", "--dir", folder)
+    done("add", "delta=10.0.0.5", "--dir", folder)
+    done("rebuild", "--voter", "gamma", "--voter", "delta", "--dir", folder)
+    for name in ("alpha", "witness", "delta"):
+        (tmp_path / name).mkdir()
+        assert len(joined(folder, name, tmp_path / name).failover.endpoints) == 5
+        assert files.VOTER_SCRIPT in contents(tmp_path / name)
 
 
 def test_the_witness_becomes_a_node_and_keeps_its_voter(folder, root):
