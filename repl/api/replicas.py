@@ -18,6 +18,12 @@ def other_replicas(volume: VolumeStatus) -> list[PeerStatus]:
     return [*volume["peers"], third] if third else list(volume["peers"])
 
 
+def is_follower(volume: VolumeStatus) -> bool:
+    """Return whether this node's replica is the follower, or was that last."""
+    replicas = volume.get("replicas")
+    return replicas is not None and replicas["is_follower"]
+
+
 def is_outside_pair(volume: VolumeStatus, node: str) -> bool:
     """Return whether the volume has three replicas, and that node's is known to be no member.
 

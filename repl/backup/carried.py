@@ -25,14 +25,19 @@ _AFTER_DATA: Final = ("snapshots", "snapshot_size")
 
 
 def of_volume(client: Client, volume: str) -> dict[str, Any]:
-    """Return `settings` and `pvc` of the volume's manifest. A daemon of 0.3 tells nothing."""
+    """Return `settings`, `pvc` and `replicas` of the manifest. A daemon of 0.3 tells nothing."""
     try:
         table = client.run(BackupTable(), volume)
     except ReplError as error:
         if error.code in ("USAGE", "DAEMON_TOO_OLD"):
             return {}
         raise
-    return {"settings": without_secrets(table["settings"]), "pvc": table.get("pvc", "")}
+    replicas = client.volume(volume).get("replicas")
+    return {
+        "settings": without_secrets(table["settings"]),
+        "pvc": table.get("pvc", ""),
+        "replicas": replicas["wanted"] if replicas else 2,
+    }
 
 
 def without_secrets(table: dict[str, Any]) -> dict[str, Any]:

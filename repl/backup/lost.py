@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from repl.api.client import Client
 from repl.api.commands import LostShow, StoreList
+from repl.api.replicas import other_replicas
 from repl.api.status import read_volume
 from repl.messages.errors import ReplError
 
@@ -161,11 +162,11 @@ def has_lost_data(client: Client, volume: str) -> bool:
 
 
 def dependent_peers(client: Client, volume: str) -> list[str]:
-    """Return the peers that have damage which only this replica can heal. Raises ReplError."""
+    """Return the nodes with damage that only this replica can heal. Raises ReplError."""
     status = read_volume(client.volume(volume))
     if not (found := status.get("verify")):
         return []
-    peers = [each["name"] for each in status["peers"]]
+    peers = [each["name"] for each in other_replicas(status)]
     return [
         node
         for node, damage in found["damage"].items()

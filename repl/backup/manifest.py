@@ -82,6 +82,8 @@ class Manifest:
     settings: dict[str, Any] = dataclasses.field(default_factory=dict, repr=False)
     #: The volume's PersistentVolumeClaim, or "".
     pvc: str = ""
+    #: How many replicas the volume was to have. Up to release 0.4, that is not recorded.
+    replicas: int = 2
 
     def page(self, number: int) -> bytes:
         """Return the name of a page. Behind the image's end there are zeroes."""

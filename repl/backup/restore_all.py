@@ -37,6 +37,8 @@ from repl.messages.errors import NoSuchThing, Refused, ReplError, UsageError
 #: Who may connect. It applies before the data is there.
 _GUARD: Final = "clients"
 _UNDO_STEM: Final = "before-restore-"
+#: The `feature_level` in the listing from which a node takes the setting `replicas`.
+_THREE_REPLICAS_LEVEL: Final = 2
 #: The codes with which a cluster refuses a new volume's settings.
 _SETTINGS_CODES: Final = ("USAGE", "SETTING_REFUSED", "VOLUME_EXISTS")
 
@@ -84,7 +86,7 @@ class ClusterRestore:
         self._announce = announce
         self.settings = SettingsRestore(client, observer)
         try:
-            self._node: str = orders.request(client, commands.ClusterList())["node"]
+            listing = orders.request(client, commands.ClusterList())
         except ReplError as error:
             if error.code == "NO_CATALOGUE":
                 error.next_step = (
@@ -92,6 +94,12 @@ class ClusterRestore:
                     f"{store.backend.words} VOL@latest --volume VOL"
                 )
             raise
+        self._node: str = listing["node"]
+        #: Whether this node's daemon knows the setting `replicas`.
+        self._takes_replicas = any(
+            each["name"] == self._node and each.get("feature_level", 0) >= _THREE_REPLICAS_LEVEL
+            for each in listing["nodes"]
+        )
         #: The volumes that this run has found restored with a replica here.
         self._movable: list[str] = []
         self.inventory = Inventory(store)
@@ -210,6 +218,9 @@ class ClusterRestore:
                 for key, value in settings.items()
                 if key != "prefer" or value in nodes
             ]
+            if self._takes_replicas:
+                # A third replica comes last, so that it takes no space from another volume's data.
+                words.append("replicas=2")
             self._order(
                 commands.ClusterCreate,
                 name,

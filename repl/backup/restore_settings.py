@@ -52,6 +52,7 @@ class SettingsRestore:
         self._client = client
         self._observer = observer
         self._offers: list[_Offer] = []
+        self._lacking_third: list[VolumeRestore] = []
 
     def settle(self, volume: VolumeRestore, entry: Entry) -> None:
         """Set the plain keys that a volume with its data lacks, and keep the others for `offer`."""
@@ -61,6 +62,8 @@ class SettingsRestore:
         if not backup.position:
             volume.notes.append("its backup is of release 0.3, and carries no settings.")
         volume.has_pvc = bool(entry.get("pvc")) or self._give_pvc(volume, backup.pvc)
+        if backup.replicas > len(entry["nodes"]):
+            self._lacking_third.append(volume)
         lacking = {k: v for k, v in backup.settings.items() if k not in entry["settings"]}
         for key, value in carried.plain(lacking).items():
             if key == "prefer" and value not in entry["nodes"]:
@@ -112,6 +115,13 @@ class SettingsRestore:
             self._offer_services(each, claims, running, is_wanted)
             for group in each.groups:
                 self._offer_group(each.volume, group, is_wanted)
+
+    def add_third_replicas(self) -> None:
+        """Give a third replica to each volume whose backup had one, or say why that is refused."""
+        words = ["replicas=3"]
+        for volume in self._lacking_third:
+            if error := self._refusal(volume.name, words):
+                _fail(volume, words, _refused(volume, "its third replica", words, error))
 
     def _services_by_volume(self) -> dict[str, list[Any]]:
         listed = orders.request(self._client, commands.ClusterList())["volumes"]

@@ -24,6 +24,7 @@ from repl.api.commands import (
 )
 from repl.api.declaration import Command
 from repl.api.jobs import ForecastExpiry, MakeBackup
+from repl.api.replicas import is_follower
 from repl.api.schema import BackupRunStatus, conform
 from repl.api.status import is_in_sync, read_volume
 from repl.attach.daemon_volumes import DaemonVolumes
@@ -70,6 +71,8 @@ def back_up(
     store = access.open()
     found = client.volume_here(volume) if here else client.volume(volume)
     maker = found.get("answered_by")
+    if not here and is_follower(read_volume(found)):
+        maker = found["replicas"]["members"][0]  # this node's daemon passes the request on
     if overrule:
         activations.overrule(store, line_of(client, volume)["root"])
     with observer.running(volume) as progress:
@@ -257,6 +260,10 @@ class Run:
         if (line := found.get("line")) and line["parent"]:
             tags = {each.line for each in self.store.index(self.volume)}
             wanted = wanted if self.store.tag(line["id"]) in tags else "primary"
+        if (replicas := found.get("replicas")) and replicas["is_follower"]:
+            # The primary gets the request, so its peer is meant.
+            secondaries = [each for each in replicas["members"][1:] if each in replicas["in_sync"]]
+            return secondaries[0] if secondaries and wanted == "secondary" else ""
         has_primary = "primary" in (found["role"], *(peer["role"] for peer in found["peers"]))
         peers = found["peers"] if has_primary and is_in_sync(found) else []
         return peers[0]["name"] if peers and peers[0]["role"] == wanted else ""

@@ -10,9 +10,11 @@ from typing import Any, Final
 
 from repl.api.client import Client
 from repl.api.commands import SnapshotCreate, SnapshotDelete, SnapshotList, VerifyShow
+from repl.api.replicas import is_follower
 from repl.api.schema import DifferenceStatus, LineStatus, VerifyStatus, conform
 from repl.api.snapshots import doubt_of
 from repl.api.standby import RESTORED_STEM, snapshot_name
+from repl.api.status import read_volume
 from repl.attach.client.connect import NoConnection
 from repl.attach.client.export_image import ExportImage
 from repl.attach.client.extents import changed_extents, data_extents
@@ -144,7 +146,15 @@ def snapshot_of(
     `carried` has further fields of the manifest.
     First delete the snapshots of killed backups. Those of running ones are in use, and stay.
     """
-    if client.volume(volume).get("standby"):
+    status = client.volume(volume)
+    if is_follower(read_volume(status)):
+        raise Refused(
+            f"{volume} is not backed up on this node.",
+            "its replica is the follower, which cannot know whether it still gets every write",
+            f"repeat the command without --here, once a node serves it:  replctl list {volume}",
+            code="BACKUP_ON_FOLLOWER",
+        )
+    if status.get("standby"):
         raise Refused(
             f"{volume} is not backed up.",
             "it is a standby, so its backup would pass for a newer one of its source",

@@ -42,6 +42,7 @@ def restore_all(session: Session, store: Store, ids: tuple[str, ...], enable: bo
         finally:
             show_lost(session, volume.name, volume.lost)
     run.settings.offer(volumes, partial(_agrees, session, enable))
+    run.settings.add_third_replicas()
     deleted = _tell_deleted(session, store, volumes, run.inventory.census.deleted)
     warnings = [f"{each.why}, so a volume may be lacking" for each in run.inventory.nameless]
     warnings += config_warnings(store)

@@ -140,6 +140,10 @@ CODES = {
         error="The backup is larger than the volume.",
         remedy="Run `replctl volume grow VOL SIZE`, or name a larger volume.",
     ),
+    "BACKUP_ON_FOLLOWER": Code(
+        error="Of three replicas, only the primary and the secondary make backups.",
+        remedy="Run the command without `--here`, while a node serves the volume.",
+    ),
     "IS_STANDBY": Code(
         error="The volume is a standby, which only takes the backups that it follows.",
         remedy="Run `replctl backup activate VOL` first, or use another volume.",

@@ -1,7 +1,8 @@
 """One volume's backups: its schedule, and the backups that one node runs for the other.
 
 One node leads the schedule, by its own clock. Once in each period, and at least daily, it has a
-child take a turn in the store (`repl.backup.schedule`).
+child take a turn in the store (`repl.backup.schedule`). Of three replicas, only the two members
+take part.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from repl.api.jobs import (
     ForecastExpiry,
     MakeBackup,
 )
+from repl.api.replicas import is_follower
 from repl.api.schema import BackupStatus, ProblemStatus, VolumeStatus, conform
 from repl.api.status import is_connected, is_in_sync, is_resuming
 from repl.config.backups import S3_URL, BackupSettings, StoreSettings
@@ -155,7 +157,11 @@ class Backups:
         }
 
     def status(self) -> BackupStatus | None:
-        return self.tracker.status()
+        """Return `backup` of the volume's status. A follower hears of no backup, so it has none."""
+        return None if self._is_follower() else self.tracker.status()
+
+    def _is_follower(self) -> bool:
+        return is_follower(self._subject().worker.last_volume())
 
     def _schedule(self) -> BackupSettings | None:
         """Return the volume's schedule of backups, or None.
@@ -289,7 +295,8 @@ class Backups:
 
     async def _exchange_reports(self, at_once: bool) -> None:
         subject, report = self._subject(), self._report()
-        if not any(map(is_connected, subject.worker.last_volume()["peers"])):
+        has_peer = any(map(is_connected, subject.worker.last_volume()["peers"]))
+        if not has_peer or self._is_follower():
             self.tracker.theirs, self._sent_s = SILENCE, -math.inf
             return
         has_topic = _gist(report) != _gist(SILENCE) or _gist(self.tracker.theirs) != _gist(SILENCE)
@@ -546,7 +553,7 @@ def leads(node: str, volume: VolumeStatus, peer_has_schedule: bool) -> bool:
     if volume["role"] == "primary":
         return volume["serving"]
     is_fresh = volume["generation"]["counter"] == 0
-    if is_fresh or not is_in_sync(volume) or is_resuming(volume):
+    if is_fresh or is_follower(volume) or not is_in_sync(volume) or is_resuming(volume):
         return False
     is_first = all(peer["role"] != "primary" and node < peer["name"] for peer in volume["peers"])
     return is_first or not peer_has_schedule

@@ -18,8 +18,10 @@ from repl.api.commands import (
     JsonObject,
     StoreList,
 )
+from repl.api.replicas import is_follower
 from repl.cluster.catalogue.keys import PLACED_KEYS
 from repl.messages.errors import NoSuchThing, UsageError
+from repl.node.supervisor.commands import primary
 from repl.node.supervisor.commands.call import Call, handles
 from repl.system.typed_json import JsonReader
 
@@ -38,6 +40,8 @@ async def list_fates(call: Call, _command: FateList) -> JsonObject:
 @handles(BackupOnPeer)
 async def ask_peer(call: Call, command: BackupOnPeer) -> JsonObject:
     call.require_up(command)
+    if is_follower(call.worker.last_volume()) and (node := await primary.primary_elsewhere(call)):
+        return await primary.pass_on(call, node, command)
     return await call.volumes[call.name].backups.ask_peer(command)
 
 
