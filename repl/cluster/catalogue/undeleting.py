@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from repl.cluster.catalogue import kept_copies, keys, orders, placement
+from repl.cluster.catalogue import kept_copies, keys, orders, placement, replica_count
 from repl.cluster.catalogue.entries import (
     NodeState,
     PlacedReplica,
@@ -339,8 +339,10 @@ def revive(
     )
     if (old := view.catalogue.volumes.get(kept.entry_id)) is not None:
         volume = replace(volume, pvc=old.pvc)  # it may have changed since a retirement
-    second, room_notes = _second_replica(view, volume, kept, random_id)
-    volume = replace(volume, replicas=(first, second))
+    volume, room_notes = _with_further_replica(view, volume, kept, random_id)
+    if old is not None and old.wanted_replicas == 3:
+        volume, third_notes = _with_third_replica(view, volume, kept, random_id)
+        room_notes += third_notes
     settings, notes = _usable_settings(view, volume, kept)
     if not choice.is_current and (store := kept.settings.get("backup", {}).get("store")):
         notes.append(f"A backup may be newer than this copy:  replctl backup list {store}")
@@ -359,19 +361,41 @@ def _spared_notes(view: ClusterView, choice: Choice) -> list[str]:
     return notes
 
 
-def _second_replica(
+def _with_third_replica(
+    view: ClusterView, pair: VolumeEntry, kept: Kept, random_id: RandomId
+) -> tuple[VolumeEntry, list[str]]:
+    """Return an undeleted volume with its third replica, or with a note on why it has only two."""
+    try:
+        replica_count.require_upgraded(view, pair.name)
+        # A former replica may be from a time when the volume was a pair.
+        replica_count.require_compatible(replace(pair, settings=kept.settings))
+        return _with_further_replica(view, pair, kept, random_id)
+    except Refused as refusal:
+        why = "; ".join(refusal.why.splitlines())
+        advice = f"To add the third later:  replctl set {pair.name} replicas=3"
+        return pair, [f"It has two replicas, not three: {why}. {advice}"]
+
+
+def _with_further_replica(
     view: ClusterView, volume: VolumeEntry, kept: Kept, random_id: RandomId
-) -> tuple[PlacedReplica, list[str]]:
-    """Return the second replica of an undeleted volume, and notes for the operator.
+) -> tuple[VolumeEntry, list[str]]:
+    """Return an undeleted volume with one more replica, and notes for the operator.
 
     Prefer a former node, which is set up for the services, and its former device.
     The data comes back even if no node is fit for it, and a note then says so.
     """
-    name, first, old = volume.name, volume.nodes[0], view.catalogue.volumes.get(kept.entry_id)
+    name = volume.name
+    old = view.catalogue.volumes.get(kept.entry_id)
+
+    def with_replica(node: str, device: str) -> VolumeEntry:
+        replica = placement.new_replica(view, name, node, device, random_id)
+        return replace(volume, replicas=(*volume.replicas, replica))
+
     others = [
         node
         for node in view.catalogue.nodes
-        if node != first and node in view.reports and view.state_of(node) is not NodeState.REMOVED
+        if node not in volume.nodes and node in view.reports
+        if view.state_of(node) is not NodeState.REMOVED
     ]
     former = [node for node in (old.nodes if old else ()) if node in others]
     used = {(each.node, each.backing) for e in view.catalogue.live for each in e.named_replicas}
@@ -384,14 +408,15 @@ def _second_replica(
             DiscardCause.DELETED,
         ) and node in former
         if is_twin and each.is_device and (node, each.backing) not in used:
-            return placement.new_replica(view, name, node, each.backing, random_id), []
-    able = placement.candidates(view, volume, first)
+            return with_replica(node, each.backing), []
+    able = placement.candidates_beside(view, volume, volume.nodes)
+    which = "second" if len(volume.replicas) == 1 else "third"
     for node in (*(each for each in former if each in able), *able, *former, *others):
-        why = placement.obstacle(view, volume, node, first)
-        note = f"Its second replica goes to {node}, although {why}. To change that:  replctl move "
+        why = placement.obstacle(view, volume, node, placement.beside_of(view, volume.nodes))
+        note = f"Its {which} replica goes to {node}, although {why}. To change that:  replctl move "
         notes = [f"{note}{name} --from {node}"] if why else []
-        return placement.new_replica(view, name, node, "", random_id), notes
-    raise placement.no_place(view, volume, first)
+        return with_replica(node, ""), notes
+    raise placement.no_place_beside(view, volume, volume.nodes)
 
 
 def _usable_settings(
