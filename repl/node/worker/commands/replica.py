@@ -12,6 +12,7 @@ from repl.api.commands import (
     SplitBrainShow,
     Status,
 )
+from repl.api.status import is_connected
 from repl.core import actions, queries
 from repl.core.model.verdict import refused
 from repl.disk.replica.backing import write_out
@@ -65,7 +66,10 @@ async def adopt(call: Call, command: Adopt) -> JsonObject:
         primary = ": it is primary" if verdict.code == "ADOPT_PRIMARY" else ""
         if not (command.lose_data and verdict.code == "ADOPT_LAST_COPY"):
             require_granted(f"Cannot discard the replica of {call.here}{primary}", verdict)
-        await hand_over_to_peer(call, by)
+        if command.lose_data and _awaits_third_node(call):
+            in_contact = False  # the peer must not take this for a choice of its own replica
+        else:
+            await hand_over_to_peer(call, by)
         served.reopen(discard=True, in_contact=in_contact)
     if not discard:
         require_granted(f"Cannot adopt {call.here}", await call.ask(actions.Adopt()))
@@ -73,6 +77,16 @@ async def adopt(call: Call, command: Adopt) -> JsonObject:
     if not is_new_file:  # that overrules nothing, so it needs no warning
         served.emit(code, f"{operator(by)} {did} the replica on {served.node}", by=by)
     return {"warnings": [text for _, text in served.require_open().files.warnings]}
+
+
+def _awaits_third_node(call: Call) -> bool:
+    """Return whether the volume has three replicas, and this node's peer is not its primary.
+
+    After a split-brain, that peer is on the losing side too. Only the third node may fill this one.
+    """
+    volume = call.served.status()
+    has_primary = any(is_connected(each) and each["role"] == "primary" for each in volume["peers"])
+    return bool(volume.get("replicas")) and not has_primary
 
 
 async def hand_over_to_peer(call: Call, by: str) -> None:
