@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from repl.cluster.catalogue import last_of_three
 from repl.cluster.catalogue.entries import NodeState, Trouble, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, ReplicaReport
 from repl.cluster.catalogue.wastebasket import HealthProof, file_suffix
@@ -33,7 +34,7 @@ class Answer:
     is_frozen: bool = False
     #: It has stored a generation without its peer.
     is_degraded: bool = False
-    #: Since it last had a peer in sync, it has served on an operator's word, or cannot deny that.
+    #: Since all its replicas were last in sync, it has served on an operator's word, or may have.
     is_forced: bool = True
 
 
@@ -60,10 +61,14 @@ def source_of(answers: Answers) -> str:
     return nodes[0]
 
 
-def serves_alone(answers: Answers) -> bool:
-    """Return whether an undamaged replica serves, and has durably continued without its peer."""
+def serves_without(answers: Answers, node: str) -> bool:
+    """Return whether an undamaged replica serves, and has durably continued without `node`."""
     answer = answers.get(source_of(answers))
-    return answer is not None and answer.is_degraded
+    if answer is None or answer.report is None:
+        return False
+    if answer.report.members:
+        return node not in answer.report.named
+    return answer.is_degraded and answer.report.peer == node
 
 
 def may_rejoin(volume: VolumeEntry, node: str, others: Answers) -> bool:
@@ -78,7 +83,7 @@ def may_rejoin(volume: VolumeEntry, node: str, others: Answers) -> bool:
     if answer is None or answer.report is None or answer.is_forced or answer.report.has_diverged:
         return False
     is_same = volume.volume_id in (0, answer.report.volume_id)
-    return is_same and answer.is_degraded and answer.report.peer == node
+    return is_same and serves_without(others, node)
 
 
 def proof_of(
@@ -105,12 +110,32 @@ def final_generation(answers: Answers) -> int:
     nodes, reports = serving(answers), reports_in(answers)
     if not nodes and len(reports) == len(answers) and all(r.is_in_sync for r in reports.values()):
         nodes = list(reports)[:1]
+    elif not nodes:
+        nodes = _idle_members(answers)[:1]
     answer = answers[nodes[0]] if len(nodes) == 1 else None
     if answer is None or answer.report is None or not answer.generations:
         return 0
     # A member that does not answer may have taken over.
     is_certain = answer.report.is_in_sync or answer.is_degraded or None not in answers.values()
     return answer.generations[0] if is_certain else 0
+
+
+def _idle_members(answers: Answers) -> list[str]:
+    """Return the two members of three replicas if they are in sync, and no node has anything newer.
+
+    Without a primary the follower is not connected, so only its lineage can tell that.
+    """
+    found = {node: each for node, each in answers.items() if each and each.report}
+    reports = reports_in(answers)
+    members = [node for node, each in reports.items() if each.is_in_sync and node in each.members]
+    if len(members) != 2 or len(found) != len(answers):
+        return []
+    known = found[members[0]].generations
+    has_newest = all(
+        each.is_blank or (each.generations and each.generations[0] in known)
+        for each in found.values()
+    )
+    return members if has_newest else []
 
 
 def is_unwritten(volume: VolumeEntry, answers: Answers) -> bool:
@@ -218,6 +243,35 @@ def require_not_succeeded(volume: VolumeEntry, node: str, others: Answers) -> No
             f"see which node to promote:  replctl list {name}",
             code="OTHER_REPLICA_HAS_DATA",
         )
+
+
+def require_newest(volume: VolumeEntry, node: str, own: Answer | None, others: Answers) -> None:
+    """Refuse a forced promotion of one of three replicas, if another that answers is newer.
+
+    Only a primary connects to the third node, so the worker cannot see this.
+    """
+    if not volume.has_three or own is None or own.report is None or not own.generations:
+        return
+    for other, answer in others.items():
+        if answer is not None and _is_newer(other, answer, node, own):
+            raise Refused(
+                f"Cannot promote {volume.name} on {node}.",
+                f"{other} answers, and has a later generation, so it may have later writes",
+                f"see which node to promote:  replctl list {volume.name}",
+                code="OTHER_REPLICA_HAS_DATA",
+            )
+
+
+def _is_newer(other: str, theirs: Answer, node: str, own: Answer) -> bool:
+    assert own.report is not None
+    if theirs.report is None or not theirs.report.is_whole or theirs.report.is_unusable:
+        return False
+    if not theirs.generations or theirs.generations[0] in own.generations:
+        return False
+    if own.report.is_serving:  # its report has no generation
+        return own.generations[0] in theirs.generations
+    # The same rule as in the advice, so that the advised command is never refused.
+    return last_of_three.best_of({node: own.report, other: theirs.report}) == other
 
 
 def unchecked(volume: VolumeEntry, others: Answers, *, has_etcd: bool) -> list[str]:

@@ -88,8 +88,9 @@ class MoveReplica:
     is_in_place: bool
 
     @property
-    def staying(self) -> str:
-        return next(node for node in self.volume.nodes if node != self.leaving)
+    def staying(self) -> tuple[str, ...]:
+        """The one or two nodes that keep their replicas."""
+        return self.volume.nodes_without(self.leaving)
 
 
 @dataclass(frozen=True, slots=True)
@@ -391,11 +392,12 @@ def _is_built_in_place(view: ClusterView, volume: VolumeEntry, replica: PlacedRe
 def waits_for_snapshots(move: MoveReplica) -> bool:
     """Return whether the old replica stays until the new one has every snapshot.
 
-    That holds for a move to another node, unless the primary replaces a peer that is not in sync.
+    That holds for a pair's move to another node, unless the primary replaces a peer that is not in
+    sync. Of three replicas, the leaving one is dropped before the new one is filled.
     """
-    if move.is_in_place:
+    if move.is_in_place or move.volume.has_three:
         return False
-    staying = move.volume.replica_on(move.staying)
+    staying = move.volume.replica_on(move.staying[0])
     assert staying is not None
     report = move.view.report_of(move.volume.name, staying)
     return report is None or report.is_in_sync or not report.is_serving
@@ -407,20 +409,21 @@ def _is_suspect(snapshot: Snapshot) -> bool:
 
 def _only_copies(move: MoveReplica, seen: Seen) -> Iterator[Snapshot]:
     """Yield the snapshots of which the leaving node has the only copy, or the only good one."""
-    listing = seen.listings.get(move.staying)
-    theirs = {each["id"]: each for each in _held_on(move.staying, seen)}
-    deleted = set(listing.get("deleted", ())) if listing else set()
     for each in _held_on(move.leaving, seen):
-        if each["kind"] == _FOR_BACKUP or each["id"] in deleted:
-            continue
-        if listing is None:  # the leaving node has heard this from its peer, if it is connected
-            is_only = move.staying not in each["nodes"]
-        elif (other := theirs.get(each["id"])) is None:
-            is_only = True
-        else:
-            is_only = _is_suspect(other) and not _is_suspect(each)
-        if is_only:
+        is_accounted_for = any(_accounts_for(node, each, seen) for node in move.staying)
+        if each["kind"] != _FOR_BACKUP and not is_accounted_for:
             yield each
+
+
+def _accounts_for(node: str, snapshot: Snapshot, seen: Seen) -> bool:
+    """Return whether a node has as good a copy of another's snapshot, or has deleted it."""
+    listing = seen.listings.get(node)
+    if listing is None:  # the other node has heard this from that one, if they are connected
+        return node in snapshot["nodes"]
+    if snapshot["id"] in listing.get("deleted", ()):
+        return True
+    copies = [each for each in _held_on(node, seen) if each["id"] == snapshot["id"]]
+    return any(_is_suspect(snapshot) or not _is_suspect(each) for each in copies)
 
 
 def _of_move(move: MoveReplica, seen: Seen) -> Preview:
@@ -431,7 +434,7 @@ def _of_move(move: MoveReplica, seen: Seen) -> Preview:
     only = list(_only_copies(move, seen))
     if waits_for_snapshots(move):
         notes = [
-            f"The move waits until {move.staying} has a copy of {name}@{each['name']}."
+            f"The move waits until {move.staying[0]} has a copy of {name}@{each['name']}."
             for each in only
         ]
         return Preview(replicas=replicas, notes=tuple(notes))
@@ -472,8 +475,8 @@ def require_relocatable(view: ClusterView, volume: VolumeEntry, seen: Seen) -> N
     name = volume.name
     move = MoveReplica(view, volume, volume.relocation.leaving, is_in_place=True)
     what = f"{name} stays on its disk on {move.leaving}."
-    # If the leaving node has no snapshot, it does not matter which ones its peer has.
-    needed = [move.leaving, move.staying] if _held_on(move.leaving, seen) else [move.leaving]
+    # If the leaving node has no snapshot, it does not matter which ones the others have.
+    needed = [move.leaving, *move.staying] if _held_on(move.leaving, seen) else [move.leaving]
     for node in needed:
         if seen.listings.get(node) is None:
             why = f"{node} does not list its snapshots"
@@ -483,7 +486,8 @@ def require_relocatable(view: ClusterView, volume: VolumeEntry, seen: Seen) -> N
         if each.id not in volume.expendable_snapshots:
             disk = shlex.quote(volume.relocation.newcomer.folder)
             advice = (
-                f"the move goes on once {move.staying} has fetched it:  replctl status {name}   "
+                f"the move goes on once {' or '.join(move.staying)} has fetched it:  "
+                f"replctl status {name}   "
                 f"Or lose it:  replctl move {name} --from {move.leaving} --to {move.leaving} "
                 f"--disk {disk} --confirm {name}"
             )

@@ -189,8 +189,15 @@ def _describe_replica(replica: LostReplica) -> str:
 def _describe_snapshot(snapshot: LostSnapshot) -> str:
     rest = "no other copy is known"
     if snapshot.remains_on:
-        rest = f"{' and '.join(snapshot.remains_on)} keeps a copy"
-    return f"{snapshot.volume}@{snapshot.name} on {' and '.join(snapshot.nodes)}: {rest}"
+        verb = "keeps" if len(snapshot.remains_on) == 1 else "keep"
+        rest = f"{_listed(snapshot.remains_on)} {verb} a copy"
+    return f"{snapshot.volume}@{snapshot.name} on {_listed(snapshot.nodes)}: {rest}"
+
+
+def _listed(nodes: Sequence[str]) -> str:
+    if len(nodes) < 3:
+        return " and ".join(nodes)
+    return f"{', '.join(nodes[:-1])} and {nodes[-1]}"
 
 
 def _describe_backup(backup: LostBackup) -> str:

@@ -14,16 +14,13 @@ import time
 from dataclasses import dataclass
 from typing import Any, Final
 
-from repl.cluster.catalogue import rebuilding, restoring, survivors
+from repl.cluster.catalogue import last_of_three, rebuilding, restoring, survivors
 from repl.cluster.catalogue.entries import NodeState, Trouble, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView
-from repl.cluster.catalogue.survivors import Condition, Survivor
+from repl.cluster.catalogue.survivors import NEEDS_LOSE_DATA, NEEDS_PEER_DEAD, Condition, Survivor
 from repl.cluster.catalogue.wastebasket import Kept, Worth
 from repl.messages.errors import Refused
 
-#: The refusals of a promotion that `--peer-dead` lifts, and those that need `--lose-data`.
-_NEEDS_PEER_DEAD: Final = ("PROMOTE_NO_EVIDENCE", "PROMOTE_RELEASED")
-_NEEDS_LOSE_DATA: Final = ("PROMOTE_OUTDATED", "PROMOTE_CACHE_LOST")
 #: The errors of a backing that `adopt --discard` replaces.
 _DISCARDABLE: Final = ("BACKING_FOREIGN", "BACKING_SIZE", "METADATA_CORRUPT")
 
@@ -91,7 +88,7 @@ def advise(view: ClusterView, volume: VolumeEntry) -> Advice | None:
         return None
     if volume.revival is not None and view.is_up(volume.revival.node):
         return None
-    if view.primaries_of(volume) or _is_up_to_the_pair(found):
+    if view.primaries_of(volume) or _is_up_to_the_pair(volume, found):
         return None
     left = [each for each in found if not each.condition.is_gone]
     why = _why(found)
@@ -100,6 +97,8 @@ def advise(view: ClusterView, volume: VolumeEntry) -> Advice | None:
     if idle := _having(left, Condition.STOPPED, Condition.RETURNED):
         return Advice(State.REPLICA, why, tuple(_start(volume, each) for each in idle))
     if whole := _having(left, Condition.WHOLE):
+        if volume.has_three:
+            return _promote_one_of_three(view, volume, found, why)
         return _promote(view, volume, whole[0], found, why)
     if nameless := _having(left, Condition.NO_METADATA):
         return Advice(State.REPLICA, why, _adopt(view, volume, nameless, found))
@@ -125,12 +124,16 @@ def _having(found: list[Survivor], *conditions: Condition) -> list[Survivor]:
     return [each for each in found if each.condition in conditions]
 
 
-def _is_up_to_the_pair(found: list[Survivor]) -> bool:
+def _is_up_to_the_pair(volume: VolumeEntry, found: list[Survivor]) -> bool:
     """Return whether no replica is better than the other, or one is about to serve."""
     reports = [each.report for each in found]
     if any(each.is_switching or each.is_peer_primary for each in reports):
         return True
     whole = [each.report for each in _having(found, Condition.WHOLE)]
+    if volume.has_three:
+        # A split-brain with a node that is down is none that two nodes could resolve.
+        are_paired = sum(each.is_in_sync and not each.is_follower for each in whole) > 1
+        return are_paired or sum(each.has_diverged for each in whole) > 1
     is_in_sync = sum(each.is_in_sync for each in whole) > 1
     return is_in_sync or (len(whole) > 1 and any(each.has_diverged for each in whole))
 
@@ -185,6 +188,51 @@ def _promote(
     return Advice(State.REPLICA, why, (*steps, *other_copies))
 
 
+def _promote_one_of_three(
+    view: ClusterView, volume: VolumeEntry, found: list[Survivor], why: str
+) -> Advice:
+    name = volume.name
+    whole = {each.node: each for each in _having(found, Condition.WHOLE)}
+    best = whole[last_of_three.best_of({node: each.report for node, each in whole.items()})]
+    if best.report.is_promotable:
+        return Advice(State.REPLICA, why, (Step("", f"replctl promote {name}", best.node),))
+    others = [each for each in found if each is not best]
+    lacking = [each for each in others if each.node not in whole]
+    awaited = [
+        each
+        for each in lacking
+        if not each.condition.is_gone and each.condition is not Condition.HALF_COPIED
+    ]
+    other_copies = _other_copies(view, volume)
+    staleness = last_of_three.why_stale(view, best, others)
+    option = last_of_three.option_to_force(best, others, is_stale=bool(staleness))
+    if not option:
+        # The replica's own step names its peer, but cannot tell what has become of the third.
+        returns = [_bring_back(each) for each in awaited if each.node != best.report.peer]
+        why = f"no node serves it: {best.report.sentence}".rstrip(": ")
+        steps = [*returns, _own_step(best), *other_copies]
+        return Advice(State.REPLICA, why, tuple(steps), "" if returns else best.node)
+    if best.report.is_follower:
+        why += f"; {best.node} is the follower, which only an operator can promote"
+    if staleness:
+        why += f"; {staleness}, so it may lack writes"
+    words = _giving_up_for_three(awaited, lacking or others)
+    steps = [*map(_bring_back, awaited), Step(words, f"replctl promote {name} {option}", best.node)]
+    steps += [_adopt_step(view, volume, e, found) for e in _having(awaited, Condition.NO_METADATA)]
+    return Advice(State.REPLICA, why, (*steps, *other_copies))
+
+
+def _giving_up_for_three(awaited: list[Survivor], lacking: list[Survivor]) -> str:
+    """Return the words before a command that passes over the `lacking` replicas."""
+    if not awaited:
+        return _giving_up([], lacking)
+    words = "if that is not possible, "
+    if down := [each.node for each in _having(awaited, Condition.NODE_DOWN)]:
+        # Two nodes that are only cut off may be serving.
+        words += f"power off {' and '.join(down)}, and "
+    return f"{words}give up any writes that only {_names(lacking)} has"
+
+
 def _stranded(view: ClusterView, volume: VolumeEntry) -> Trouble | None:
     """Return the advice for a move whose primary is down, unless an operator has given that up."""
     if volume.move is None or view.state_of(volume.staying) is NodeState.REMOVED:
@@ -195,14 +243,14 @@ def _stranded(view: ClusterView, volume: VolumeEntry) -> Trouble | None:
 def _option_to_force(best: Survivor, others: list[Survivor]) -> str:
     """Return the option that `promote` needs; "" if the replica's own advice is the better one."""
     report = best.report
-    if report.promotion not in (*_NEEDS_PEER_DEAD, *_NEEDS_LOSE_DATA):
+    if report.promotion not in (*NEEDS_PEER_DEAD, *NEEDS_LOSE_DATA):
         return ""
     peers = [each.condition for each in others if each.node == report.peer]
     if Condition.WHOLE in peers or Condition.OPENING in peers:
         return ""  # their handshake may settle it without a loss
     # `--peer-dead` is refused for a peer that connects, as a blank or a half-copied one does.
     is_peer_alive = Condition.BLANK in peers or Condition.HALF_COPIED in peers
-    if report.promotion in _NEEDS_LOSE_DATA or report.has_diverged or is_peer_alive:
+    if report.promotion in NEEDS_LOSE_DATA or report.has_diverged or is_peer_alive:
         return f"--lose-data {report.name}"
     if Condition.NODE_DOWN in peers:
         return ""  # the replica knows what keeps it from taking over by itself

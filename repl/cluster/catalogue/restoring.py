@@ -53,14 +53,16 @@ def begin(
     )
     if can_continue(view, volume):
         return replace(volume, creation=creation)
-    first = _replica_on(view, volume, node, random_id)
-    second = _replica_on(view, volume, _second_node(view, volume, node), random_id)
-    former = [Retired(each) for each in volume.placed if each.id not in (first.id, second.id)]
-    nodes = (first.node, second.node)
+    nodes = [node]
+    while len(nodes) < volume.wanted_replicas:
+        nodes.append(_further_node(view, volume, nodes))
+    replicas = tuple(_replica_on(view, volume, each, random_id) for each in nodes)
+    reused = {each.id for each in replicas}
+    former = [Retired(each) for each in volume.placed if each.id not in reused]
     settings = {k: v for k, v in volume.settings.items() if k != "prefer" or v in nodes}
     return replace(
         volume,
-        replicas=(first, second),
+        replicas=replicas,
         # No replica of the lost data can join the new id, and its backups begin a new fork.
         volume_id=random_id(),
         creation=creation,
@@ -70,6 +72,8 @@ def begin(
         move=None,
         relocation=None,
         revival=None,
+        is_shrinking=False,
+        excluded="",
         setbacks=(),
     )
 
@@ -154,11 +158,12 @@ def _by_preference(view: ClusterView, volume: VolumeEntry, beside: str) -> list[
     return list(dict.fromkeys([*own, *others]))
 
 
-def _second_node(view: ClusterView, volume: VolumeEntry, first: str) -> str:
-    """Return the second replica's node. If none is fit, the primary rebuilds that one later."""
-    if able := _by_preference(view, volume, first):
-        return able[0]
-    former = [node for node in volume.nodes if node != first]
+def _further_node(view: ClusterView, volume: VolumeEntry, chosen: list[str]) -> str:
+    """Return the next replica's node. If none is fit, the primary rebuilds that one later."""
+    for node in _by_preference(view, volume, placement.beside_of(view, chosen)):
+        if node not in chosen:
+            return node
+    former = [node for node in volume.nodes if node not in chosen]
     return min(former, key=lambda node: view.state_of(node) is NodeState.REMOVED)
 
 

@@ -37,7 +37,7 @@ async def relocate(
     others = [each for each in entry.nodes if each != node]
     what, advice = f"{name} stays on its disk on {node}.", f"replctl status {name}"
     if not live.source_of(await inquiry.answers(entry, others)):
-        why = f"{others[0]} does not serve it from an undamaged replica"
+        why = f"{' or '.join(others)} does not serve it from an undamaged replica"
         raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
     # A stopped replica lists nothing, so this list also serves the check after the stop.
     is_usable = await _is_usable(entry, node, inquiry)
@@ -49,9 +49,9 @@ async def relocate(
         await volumes[name].lifecycle.stop(BY, drop_clients=False)
     try:
         until_s = time.monotonic() + ALONE_TIMEOUT_S
-        while not live.serves_alone(await inquiry.answers(entry, others)):
+        while not live.serves_without(await inquiry.answers(entry, others), node):
             if time.monotonic() > until_s:
-                why = f"{others[0]} has not continued without it"
+                why = f"{' or '.join(others)} has not continued without it"
                 raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
             await asyncio.sleep(POLL_PAUSE_S)
         if is_usable:  # the primary may have dropped a snapshot meanwhile
@@ -74,8 +74,8 @@ async def _require_second_copies(
 ) -> None:
     assert entry.relocation is not None
     node = entry.relocation.leaving
-    other = next(each for each in entry.nodes if each != node)
-    seen = Seen({node: own, other: await inquiry.snapshots(entry, other)})
+    theirs = {other: await inquiry.snapshots(entry, other) for other in entry.nodes_without(node)}
+    seen = Seen({node: own, **theirs})
     consequences.require_relocatable(reconciler.copy.view(), entry, seen)
 
 

@@ -36,6 +36,14 @@ async def _ask_others(call: Call) -> tuple[ClusterView, VolumeEntry, Answers, li
     return view, entry, others, live.unchecked(entry, others, has_etcd=has_etcd)
 
 
+async def _require_newest(call: Call, entry: VolumeEntry, others: Answers) -> None:
+    assert call.member is not None
+    if entry.has_three:
+        node = call.member.node
+        own = await call.member.inquiry.answers(entry, [node])
+        live.require_newest(entry, node, own[node], others)
+
+
 @handles(Adopt)
 async def adopt(call: Call, command: Adopt) -> JsonObject:
     own = call.worker.last_volume()
@@ -67,4 +75,5 @@ async def promote(call: Call, command: Promote) -> JsonObject:
         live.require_no_primary(entry, call.config.node.name, apart)
         if not command.lose_data:
             live.require_not_succeeded(entry, call.config.node.name, others)
+            await _require_newest(call, entry, others)
     return await call.forward(command) | {"warnings": warnings}
