@@ -46,7 +46,7 @@ def adoption_asks_no_node(_world):
     """A newcomer advises and takes an adoption, and then ends the move."""
     yield reporting, "with_advice", lambda status, **_options: status
     yield answers, "require_discardable", lambda *_arguments: None
-    yield rebuilding, "_has_not_joined", lambda *_arguments: False
+    yield rebuilding, "has_not_joined", lambda *_arguments: False
     yield rebuilding, "_has_rival", lambda *_arguments: False
     require_adoptable = answers.require_adoptable
 
@@ -87,12 +87,12 @@ def proof_is_from_the_retirement(world):
 
 def only_a_failed_disk_is_lost(_world):
     """A replica whose node is up is never rebuilt, although it cannot be opened."""
-    is_lost = rebuilding._is_lost
+    is_lost = rebuilding.is_lost
 
     def if_down(view, volume, replica, primary):
         return not view.is_up(replica.node) and is_lost(view, volume, replica, primary)
 
-    yield rebuilding, "_is_lost", if_down
+    yield rebuilding, "is_lost", if_down
 
 
 def switch_is_repeated_on_a_timer(_world):
@@ -151,7 +151,7 @@ def one_replica_admits_at_once(_world):
 
 def second_waits_for_its_node(_world):
     """No other node takes the place of a second replica that never had data."""
-    yield rebuilding, "_find_second", lambda *_arguments: None
+    yield rebuilding, "find_second", lambda *_arguments: None
 
 
 def copies_are_ranked_by_their_label(_world):

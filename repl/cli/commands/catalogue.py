@@ -118,7 +118,8 @@ def _lines(values: tuple[str, ...] | list[str]) -> str:
 
 def where(entry: Reply) -> str:
     primary = f", and {entry['primary']} is primary" if entry["primary"] else ""
-    return f"on {' and '.join(entry['nodes'])}{primary}"
+    *first, last = entry["nodes"]
+    return f"on {', '.join(first)} and {last}{primary}"
 
 
 @click.command()
@@ -138,7 +139,9 @@ def where(entry: Reply) -> str:
     help="Mount it on DIR wherever it is primary. DIR is created.",
 )
 @click.option("--mkfs", type=click.Choice(sorted(MAKERS)), help="Make this filesystem on it.")
-@click.option("--nodes", metavar="NODE,NODE", help="By default the two with the most room.")
+@click.option(
+    "--nodes", metavar="NODE,NODE[,NODE]", help="By default those with the most free space."
+)
 @click.option(
     "--backing",
     metavar="NODE=DEVICE",
@@ -148,7 +151,7 @@ def where(entry: Reply) -> str:
 @click.option(
     "--allow-degraded",
     is_flag=True,
-    help="If the second node is down or drained, start on one replica.",
+    help="If a node that it needs is down or drained, start without that replica.",
 )
 @waiting_options(None, f"{TIMEOUT_S:g} s, and no limit with --from")
 @pass_session
@@ -166,8 +169,9 @@ def create(
     allow_degraded: bool,
     **waiting: Any,
 ) -> None:
-    """Create VOL on two nodes of the cluster. It takes the settings of `replctl set`.
+    """Create VOL on two nodes of the cluster, or with replicas=3 on three.
 
+    It takes the settings of `replctl set`. Without replicas=, [cluster] replicas counts.
     If a node cannot make its replica, nothing is left of the volume.
     """
     if only_copy and source:
@@ -221,7 +225,7 @@ def _copy(session: Session, name: str, source: str, snapshot_id: str) -> None:
 )
 @click.option("--confirm", metavar="VOL", help="Go on although snapshots are dropped.")
 @previews.DRY_RUN
-@waiting_options(TIMEOUT_S)
+@waiting_options(None, f"{TIMEOUT_S:g} s, and no limit with replicas=")
 @pass_session
 def set_(
     session: Session,
@@ -239,6 +243,9 @@ def set_(
     removes a key. For example: start+=unit:postgresql snapshots.hourly=24 resync_rate_limit=100M
 
     A service that is added and does not start is taken out again.
+
+    replicas=3 adds a third replica, and waits until it is in sync. replicas=2 puts one into its
+    node's wastebasket: a dead one if there is one, and usually the follower. Each undoes the other.
     """
     arguments: dict[str, Any] = {"name": name, "settings": _lines(settings)}
     if claim is not None:
@@ -252,6 +259,8 @@ def set_(
         command = f"replctl set {name} {shlex.join(settings)} --confirm {name}"
         confirm_by_name(name, confirm, command, lambda: f"Snapshots of {name} may be dropped.")
         arguments["confirm"] = True
+    is_copying = any(each.startswith("replicas=") for each in settings)
+    waiting["timeout"] = waiting["timeout"] or (None if is_copying else TIMEOUT_S)
     reply = order(session, commands.ClusterSet, name, **waiting, **arguments)
     has = "its new" if reply["changed"] else "these"
     finish(session, reply, f"{name} has {has} settings {where(reply['entry'])}.")
@@ -291,7 +300,10 @@ def move(
     wastebasket. If that node is primary, the volume first switches to the other one. The move goes
     on after Ctrl-C.
 
-    With --disk, the two nodes may be the same. VOL then has one replica until the new one is built.
+    Of three replicas, the old one first becomes the follower, and then stops getting writes. VOL
+    runs on the two others until the new one has joined.
+
+    With --disk, the two nodes may be the same. VOL then lacks a replica until the new one is built.
     If the old replica has the only copy of a snapshot, the command asks first.
     """
     if cancel == bool(leaving) or (cancel and (to or backing or disk)):
@@ -364,7 +376,10 @@ def drain(
     dry_run: bool,
     **waiting: Any,
 ) -> None:
-    """Move the primaries of NODE away, as for a reboot. It gets no new replica until `resume`."""
+    """Move the primaries of NODE away, as for a reboot. It gets no new replica until `resume`.
+
+    Of a volume with three replicas, NODE becomes the follower, so two copies remain when it stops.
+    """
     if dry_run:
         preview(session, commands.NodeDrain, node=name, replicas=replicas)
         return
@@ -427,7 +442,7 @@ def mark(session: Session, name: str, path: str) -> None:
 @click.option(
     "--in-place",
     is_flag=True,
-    help="Build them on the other disks of NODE. Each volume has one replica meanwhile.",
+    help="Build them on the other disks of NODE. Each volume lacks a replica meanwhile.",
 )
 @_confirm_option("NODE")
 @previews.DRY_RUN

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
-from repl.cluster.catalogue import leftovers, rebuilding
+from repl.cluster.catalogue import leftovers, rebuilding, third_replica
 from repl.cluster.catalogue.entries import Move, NodeState, PlacedReplica, Trouble, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, KeptReport, ReplicaReport
 from repl.cluster.catalogue.wastebasket import Worth, is_purged
@@ -209,11 +209,56 @@ def of_move(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
     """Yield what is left until a move has ended, and both replicas report that they have the data.
 
     The end of a move within a node is not in the entry: the copy begins after the entry changes.
+    Of three replicas, only the newest must be in sync with the primary. The third may be lost too.
     """
     yield from _of_ending(view, volume)
-    if volume.move is None and volume.relocation is None:
-        for replica in volume.replicas:
-            yield from _of_filling(view, volume, replica)
+    if volume.move is not None or volume.relocation is not None:
+        return
+    if volume.has_three:
+        yield from _of_joining(view, volume, volume.replicas[-1])
+        return
+    for replica in volume.replicas:
+        yield from _of_filling(view, volume, replica)
+
+
+def _of_joining(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica) -> Iterator[Lag]:
+    """With three replicas: yield what is left until one has the data, and is in sync."""
+    lags = list(_of_filling(view, volume, replica))
+    if not all(each.is_unconfirmed for each in lags):
+        yield from lags
+        return
+    yield from _of_sync(view, volume, [replica.node])
+    report = view.report_of(volume.name, replica)
+    if report is not None and report.fetched_bytes:
+        yield Lag(replica.node, f"it copies the snapshots of {volume.name}")
+
+
+def of_replica_count(view: ClusterView, volume: VolumeEntry, count: int) -> Iterator[Lag]:
+    """Yield what is left until a volume has this many replicas, and each is in sync."""
+    name = volume.name
+    if volume.wanted_replicas != count:
+        why = f"another request has given {name} {volume.wanted_replicas} replicas meanwhile"
+        yield _stuck(volume.nodes[0], why, f"replctl list {name}")
+    elif volume.is_shrinking:
+        yield _of_shrinking(view, volume)
+    elif volume.move is not None or volume.relocation is not None:
+        yield from _of_ending(view, volume)
+    else:
+        yield from _of_ending(view, volume)
+        of_replica = _of_joining if volume.has_three else _of_filling
+        lags = (lag for replica in volume.replicas for lag in of_replica(view, volume, replica))
+        yield from dict.fromkeys(lags)
+
+
+def _of_shrinking(view: ClusterView, volume: VolumeEntry) -> Lag:
+    if (found := _primary_of(view, volume)) is None:
+        return _unserved(view, volume)
+    primary, report = found
+    node = third_replica.surplus(view, volume, report)
+    work = f"it takes the replica on {node} out of {volume.name}"
+    if not third_replica.may_leave(volume, node, report):
+        work += ", once the two others are in sync"
+    return _held_up(primary, report, work)
 
 
 def require_moved(volume: VolumeEntry, leaving: str, to: str, disk: str, device: str) -> None:
@@ -267,7 +312,8 @@ def _has_data(view: ClusterView, node: str, report: ReplicaReport) -> bool:
 def _of_ending(view: ClusterView, volume: VolumeEntry) -> Iterator[Lag]:
     """Yield what is left until the entry has no move, and the retired replica is put away."""
     if volume.move is not None:
-        yield _of_running_move(view, volume, volume.move)
+        of_running = _of_move_among_three if volume.has_three else _of_running_move
+        yield of_running(view, volume, volume.move)
         return
     if volume.relocation is not None:
         yield _of_relocation(view, volume, volume.relocation)
@@ -336,12 +382,32 @@ def _of_running_move(view: ClusterView, volume: VolumeEntry, move: Move) -> Lag:
     )
 
 
+def _of_move_among_three(view: ClusterView, volume: VolumeEntry, move: Move) -> Lag:
+    name, to = volume.name, move.newcomer.node
+    if (found := _primary_of(view, volume)) is None:
+        return _unserved(view, volume)
+    primary, report = found
+    if move.is_cancelled:
+        return _held_up(primary, report, f"it ends the move of {name}")
+    if not view.is_up(to):
+        return _down(to, "gets its replica")
+    newcomer = view.report_of(name, move.newcomer)
+    # Without an order for this newcomer, the primary tries another one.
+    if move.is_ordered and newcomer is not None and newcomer.trouble:
+        return _held_up(to, newcomer, "")
+    if move.leaving in report.members:
+        return _held_up(primary, report, f"it makes {move.leaving} the follower of {name} first")
+    return _held_up(primary, report, f"it copies {name} to {to}")
+
+
 def _unserved(view: ClusterView, volume: VolumeEntry) -> Lag:
     """Return the lag of a move whose volume has no primary.
 
     A switch or a failover takes a while. Only then does the lack of a primary end a wait.
     """
     name, why = volume.name, f"no node serves {volume.name}, so it cannot move"
+    if volume.has_three and not (volume.move or volume.relocation):
+        why = f"no node serves {name}"
     reports = filter(None, (view.report_of(name, each) for each in volume.replicas))
     if all(each.is_blocked for each in reports):
         return _stuck(volume.nodes[0], why, f"replctl list {name}")
@@ -397,6 +463,10 @@ def _of_takeovers(view: ClusterView, node: str) -> Iterator[Lag]:
 
 def _of_handover(view: ClusterView, node: str, report: ReplicaReport) -> Iterator[Lag]:
     name, peer = report.name, report.peer
+    volume = view.catalogue.named(name) if report.replica_id else None
+    if volume is not None and volume.has_three and volume.replica_on(node):
+        yield from _of_stepping_aside(view, volume, node, report)
+        return
     theirs = view.reports[peer].replicas.get(name) if view.is_up(peer) else None
     stays = f"it stays the primary of {name}, because {peer}"
     if report.is_switching or (report.is_peer_primary and theirs and not theirs.is_serving):
@@ -412,6 +482,38 @@ def _of_handover(view: ClusterView, node: str, report: ReplicaReport) -> Iterato
     else:
         rest = "" if report.is_in_sync else ", once that is in sync"
         yield _held_up(node, report, f"it hands {name} to {peer}{rest}")
+
+
+def _of_stepping_aside(
+    view: ClusterView, volume: VolumeEntry, node: str, own: ReplicaReport
+) -> Iterator[Lag]:
+    """With three replicas: yield a lag until the two other nodes are a pair in sync."""
+    name = volume.name
+    if own.is_stopped or own.is_unusable:
+        return  # the node's stop takes no copy away
+    if (found := _primary_of(view, volume)) is None:
+        yield _unserved(view, volume)
+        return
+    primary, report = found
+    others = [each for each in volume.nodes_without(node) if each != volume.excluded]
+    if volume.move is not None and volume.excluded not in ("", node):
+        others.append(volume.move.newcomer.node)
+    drained = [each for each in others if view.state_of(each) is not NodeState.ACTIVE]
+    behind = [each for each in others if each not in report.in_sync]
+    if node not in report.members and len(report.members) == 2 and report.is_in_sync:
+        members = (each for each in volume.placed if each.node in report.members)
+        pair = {each.node: view.report_of(name, each) for each in members}
+        yield from _of_sync(view, volume, report.members)
+        yield from _of_readiness(pair)
+    elif behind:
+        # That replica may be about to return from a reboot, and a plain drain has a time limit.
+        why = f"{name} would have one copy without it, because {behind[0]} is not in sync"
+        yield Lag(node, why, Trouble("NODE_LAGS", why, f"replctl list {name}"), report.percent)
+    elif drained and not (report.is_switching or volume.move or volume.is_shrinking):
+        why = f"{name} needs it for its two copies, because {drained[0]} is drained too"
+        yield _stuck(node, why, f"replctl node resume {drained[0]}")
+    else:
+        yield _held_up(primary, report, f"it makes {node} the follower of {name}")
 
 
 def of_disk(view: ClusterView, node: str, path: str) -> Iterator[Lag]:
@@ -460,7 +562,8 @@ def _of_emptying(view: ClusterView, node: str, path: str = "") -> Iterator[Lag]:
             yield from (each for each in _of_readiness(reports) if each.trouble is None)
             replica = volume.replica_on(node)
             if replica is not None and _may_be_successor(view, replica, path):
-                yield from _of_filling(view, volume, replica)
+                of_replica = _of_joining if volume.has_three else _of_filling
+                yield from of_replica(view, volume, replica)
 
 
 def _may_be_successor(view: ClusterView, replica: PlacedReplica, path: str) -> bool:

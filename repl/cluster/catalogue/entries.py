@@ -240,6 +240,8 @@ class VolumeEntry:
     pvc: str = ""
     #: The entry's counter at the last change of `pvc`.
     pvc_counter: int = 0
+    #: Its last replica was added to a pair, and has not been in sync yet. Only for display.
+    is_growing: bool = False
     #: One of its three replicas is to go. The primary chooses which.
     is_shrinking: bool = False
     #: With three replicas, in a move or a shrink: the node that the others no longer replicate

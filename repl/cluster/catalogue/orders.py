@@ -23,7 +23,7 @@ from repl.cluster.catalogue.entries import (
     VolumeEntry,
 )
 from repl.cluster.catalogue.placement import RandomId
-from repl.cluster.catalogue.reports import ClusterView
+from repl.cluster.catalogue.reports import ClusterView, ReplicaReport
 from repl.cluster.catalogue.wastebasket import order_for
 from repl.messages import pvc, units
 from repl.messages.errors import NoSuchThing, Refused, UsageError
@@ -248,6 +248,22 @@ def change(view: ClusterView, volume: VolumeEntry, changes: Sequence[str]) -> Vo
     return replace(changed, trial=Trial(tuple(former)) if is_tried else None, rejection=None)
 
 
+def change_with_replicas(
+    view: ClusterView,
+    volume: VolumeEntry,
+    changes: Sequence[str],
+    default_replicas: int,
+    random_id: RandomId,
+) -> VolumeEntry:
+    """Like `change`, and also take a new number of replicas from the changes."""
+    count = keys.replicas_in(volume.name, changes, default_replicas)
+    if count == 2:
+        volume = replica_count.changed(view, volume, count, random_id)
+    volume = change(view, volume, changes)
+    # The third node must accept the settings as they are after the same request.
+    return replica_count.changed(view, volume, count, random_id) if count == 3 else volume
+
+
 def with_pvc(volume: VolumeEntry, text: str) -> VolumeEntry:
     """Record the volume's PersistentVolumeClaim, or with "" that it has none."""
     new = pvc.completed(text, volume.pvc, volume.filesystem)
@@ -344,15 +360,9 @@ def move(
         raise NoSuchThing(what, why, "replctl list", code="NO_SUCH_PEER")
     if volume.creation is not None or volume.revival is not None:
         raise Refused(what, "it is being created", "replctl list", code="VOLUME_BUSY")
-    staying = next(each for each in volume.replicas if each.node != leaving)
+    staying = volume.nodes_without(leaving)
     replica = next(each for each in volume.replicas if each.node == leaving)
-    if (report := view.report_of(name, staying)) is None or report.is_unusable:
-        why = f"the replica that would stay, on {staying.node}, is down or has failed"
-        advice = f"replace that one:  replctl move {name} --from {staying.node}"
-        if (own := view.report_of(name, replica)) is None or own.is_unusable:
-            why += f", like the one on {leaving}"
-            advice = f"replctl list {name}"
-        raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
+    report = _require_source(view, volume, replica)
     if (trouble := rebuilding.left_alone(view, volume, replica, report)) is not None:
         raise Refused(what, trouble.why, trouble.next, code=trouble.code)
     if (refusal := placement.stranded_by(view, volume, leaving)) is not None:
@@ -360,19 +370,48 @@ def move(
     if disk:
         placement.require_room_on(view, volume, to, disk)
     if disk and to == leaving:
-        if not (view.is_up(to) and view.reports[to].disks) or to in volume.named_nodes[2:]:
+        has_former = any(each.replica.node == to for each in volume.retired)
+        if not (view.is_up(to) and view.reports[to].disks) or has_former:
             why = f"{to} is down, or still has a former replica"
             raise Refused(what, why, "replctl list", code="NO_PLACE")
     elif to:
-        placement.require_able(view, volume, to, staying.node, is_device=bool(device))
-    elif not (to := next(iter(placement.candidates(view, volume, staying.node)), "")):
-        raise placement.no_place(view, volume, staying.node)
+        beside = placement.beside_of(view, staying)
+        placement.require_able(view, volume, to, beside, is_device=bool(device))
+    elif not (to := next(iter(placement.candidates_beside(view, volume, staying)), "")):
+        raise placement.no_place_beside(view, volume, staying)
     old, newcomer = view.report_of(name, replica), _replica(view, name, to, device, random_id, disk)
-    is_lost = not report.is_in_sync and (old is None or old.is_unusable)
+    is_in_sync = leaving in report.in_sync if volume.has_three else report.is_in_sync
+    is_lost = not is_in_sync and (old is None or old.is_unusable)
+    if volume.is_shrinking and not is_lost:
+        advice = f"wait, or take that back:  replctl set {name} replicas=3"
+        raise Refused(what, "it is changing to two replicas", advice, code="VOLUME_BUSY")
     ordered = Move(leaving, newcomer, is_lost, is_ordered=True)
     if to == leaving:
-        return replace(volume, relocation=ordered, setbacks=())
-    return replace(volume, move=ordered, setbacks=())
+        return replace(volume, relocation=ordered, excluded="", setbacks=())
+    return replace(volume, move=ordered, excluded="", setbacks=())
+
+
+def _require_source(
+    view: ClusterView, volume: VolumeEntry, leaving: PlacedReplica
+) -> ReplicaReport:
+    """Return the report of the staying replica that would fill the newcomer. Raises Refused.
+
+    A usable replica does not move while another is lost. Of three, each of two lost ones may.
+    """
+    name = volume.name
+    reports = {each.node: view.report_of(name, each) for each in volume.replicas}
+    usable = {node: each for node, each in reports.items() if each and not each.is_unusable}
+    staying = volume.nodes_without(leaving.node)
+    sources = [usable[node] for node in staying if node in usable]
+    lost = [node for node in staying if node not in usable]
+    if sources and not (lost and leaving.node in usable):
+        return max(sources, key=lambda each: each.is_serving)
+    why = f"the replica that would stay, on {lost[0]}, is down or has failed"
+    advice = f"replace that one:  replctl move {name} --from {lost[0]}"
+    if leaving.node not in usable:
+        why += f", like the one on {leaving.node}"
+        advice = f"replctl list {name}"
+    raise Refused(f"Cannot move {name} from {leaving.node}.", why, advice, code="PEER_NOT_IN_SYNC")
 
 
 def cancel_move(volume: VolumeEntry) -> VolumeEntry:

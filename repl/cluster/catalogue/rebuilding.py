@@ -1,12 +1,14 @@
 """What a serving primary changes in its volume's entry: moves, replacements and facts.
 
 Only a serving primary decides. It has every acknowledged write, whereas a dead node may hold the
-only current replica of a volume that no node serves.
+only current replica of a volume that no node serves. `decide` is for a pair. `third_replica` has
+its counterpart for three replicas, and shares the other public functions.
 """
 
 from __future__ import annotations
 
 import shlex
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -58,6 +60,8 @@ class Primary:
     move: Stall = field(default_factory=Stall)
     #: An operator has paused its resyncs.
     is_resync_paused: bool = False
+    #: With three replicas: what `peer` is for a pair, by node.
+    absences: Mapping[str, Stall] = field(default_factory=dict)
 
 
 def decide(
@@ -65,11 +69,38 @@ def decide(
 ) -> VolumeEntry | Trouble | None:
     """Return the next entry, or what holds a move or a rebuild up, or None if nothing is due."""
     report = primary.report
+    if not may_decide(view, volume, primary):
+        return None
+    if (updated := with_facts(volume, primary)) is not None:
+        return updated
+    if volume.move is not None:
+        return _go_on(view, volume, volume.move, primary)
+    other = next(each for each in volume.replicas if each.node != primary.node)
+    if volume.relocation is not None:
+        return _watch_relocation(view, volume, volume.relocation, primary)
+    if volume.lacks_second and not (view.is_up(other.node) or view.is_unwanted(other)):
+        return find_second(view, volume, other, primary, random_id)
+    if is_lost(view, volume, other, primary):
+        return replace_lost(view, volume, other, primary, random_id)
+    if report.is_in_sync and any(each.is_replacement for each in volume.setbacks):
+        return replace(volume, setbacks=tuple(s for s in volume.setbacks if not s.is_replacement))
+    leaving = [each.node for each in volume.replicas if view.is_unwanted(each)]
+    if leaving and report.is_in_sync:
+        return begin_move(view, volume, leaving[0], random_id, is_replacement=False)
+    return awaits_peer(view, volume, other, primary) if leaving else None
+
+
+def may_decide(view: ClusterView, volume: VolumeEntry, primary: Primary) -> bool:
+    """Return whether the node is known to be this volume's primary, and runs this very entry."""
+    report = primary.report
     assert report.is_serving, "only a serving primary changes an entry"
     if volume.is_deleted or volume.creation is not None or report.counter != volume.counter:
-        return None  # what the worker reports may concern an earlier move
-    if volume.volume_id not in (0, report.volume_id) or _has_rival(view, volume, primary):
-        return None  # it is not known to be the volume's primary
+        return False  # what the worker reports may concern an earlier move
+    return volume.volume_id in (0, report.volume_id) and not _has_rival(view, volume, primary)
+
+
+def with_facts(volume: VolumeEntry, primary: Primary) -> VolumeEntry | None:
+    """Return the entry with one more fact that the primary has learnt, or None without any."""
     if volume.revival is not None:
         return replace(volume, revival=None)
     if volume.lacks_second and not primary.is_solitary:
@@ -79,35 +110,27 @@ def decide(
         return replace(former, trial=None, rejection=primary.trial)
     if volume.trial is not None and primary.trial:
         return replace(volume, trial=None)
-    if report.size_bytes > volume.size_bytes:
-        return replace(volume, size_bytes=report.size_bytes)
-    if volume.has_three:
-        return None
-    if volume.move is not None:
-        return _go_on(view, volume, volume.move, primary)
-    other = next(each for each in volume.replicas if each.node != primary.node)
-    if volume.relocation is not None:
-        return _watch_relocation(view, volume, volume.relocation, primary)
-    if volume.lacks_second and not (view.is_up(other.node) or view.is_unwanted(other)):
-        return _find_second(view, volume, other, primary, random_id)
-    if _is_lost(view, volume, other, primary):
-        return _replace(view, volume, other, primary, random_id)
-    if report.is_in_sync and any(each.is_replacement for each in volume.setbacks):
-        return replace(volume, setbacks=tuple(s for s in volume.setbacks if not s.is_replacement))
-    leaving = [each.node for each in volume.replicas if view.is_unwanted(each)]
-    if leaving and report.is_in_sync:
-        return _begin(view, volume, leaving[0], random_id, is_replacement=False)
-    return _awaits_peer(view, volume, other, primary) if leaving else None
+    if primary.report.size_bytes > volume.size_bytes:
+        return replace(volume, size_bytes=primary.report.size_bytes)
+    return None
 
 
 def _has_rival(view: ClusterView, volume: VolumeEntry, primary: Primary) -> bool:
-    rivals = set(view.primaries_of(volume)) - {primary.node}
+    rivals = set(view.primaries_of(volume)) - {primary.node, *primary.report.in_sync}
     return bool(rivals - {primary.report.peer} if primary.report.is_in_sync else rivals)
 
 
-def _has_not_joined(view: ClusterView, move: Move, primary: Primary) -> bool:
+def has_not_joined(view: ClusterView, move: Move, primary: Primary) -> bool:
     """Return whether a serving newcomer has its data from an adoption, and not from the move."""
     return primary.is_solitary and view.state_of(move.leaving) is not NodeState.REMOVED
+
+
+def adopted_data_trouble(move: Move) -> Trouble:
+    """Return why a newcomer that `has_not_joined` ends no move."""
+    leaving = move.leaving
+    why = f"{move.newcomer.node} serves adopted data, so the replica on {leaving} is not retired"
+    advice = f"if {leaving} is gone for good:  replctl node remove {leaving}"
+    return Trouble("HEALING_WAITS", why, advice)
 
 
 def _go_on(
@@ -116,46 +139,53 @@ def _go_on(
     node, report = primary.node, primary.report
     leaving, staying = volume.replica_on(move.leaving), volume.replica_on(volume.staying)
     assert leaving is not None and staying is not None
-    if node == move.newcomer.node and _has_not_joined(view, move, primary):
-        why = f"{node} serves adopted data, so the replica on {leaving.node} is not retired"
-        advice = f"if {leaving.node} is gone for good:  replctl node remove {leaving.node}"
-        return Trouble("HEALING_WAITS", why, advice)
+    if node == move.newcomer.node and has_not_joined(view, move, primary):
+        return adopted_data_trouble(move)
     if node == move.newcomer.node or (node == staying.node and report.move == "done"):
         replicas = tuple(move.newcomer if each is leaving else each for each in volume.replicas)
-        return _retire(replace(volume, replicas=replicas, setbacks=()), leaving, primary)
+        return retire(replace(volume, replicas=replicas, setbacks=()), leaving, primary)
     if node == leaving.node:
         return _hand_over(view, volume, move, staying, primary)
     if move.is_cancelled:
-        return _retire(volume, move.newcomer, primary) if report.move == "cancelled" else None
+        return retire(volume, move.newcomer, primary) if report.move == "cancelled" else None
     is_wanted = move.is_ordered or view.is_unwanted(leaving)
     is_back = move.is_replacement and report.is_in_sync and not is_wanted
     if is_back or view.is_unwanted(move.newcomer):
         return replace(volume, move=replace(move, is_cancelled=True))
-    if why := _why_given_up(view, volume, move, primary):
+    if why := why_given_up(view, volume, move, primary):
         return set_back(volume, why)
-    if not move.is_replacement and _is_lost(view, volume, leaving, primary):
+    if not move.is_replacement and is_lost(view, volume, leaving, primary):
         return replace(volume, move=replace(move, is_replacement=True))
-    if not move.is_replacement and (trouble := _awaits_peer(view, volume, leaving, primary)):
+    if not move.is_replacement and (trouble := awaits_peer(view, volume, leaving, primary)):
         return trouble
-    return _blocked(volume, move, primary)
+    return why_blocked(volume, move, primary)
 
 
 def _watch_relocation(
     view: ClusterView, volume: VolumeEntry, relocation: Move, primary: Primary
 ) -> VolumeEntry | Trouble | None:
     """Call off a relocation that has lost its purpose or its place. Its own node carries it out."""
-    node, (old,) = relocation.leaving, [r for r in volume.replicas if r.node == relocation.leaving]
-    disk = view.disk_at(node, relocation.newcomer.folder)
-    has_place = disk is not None and view.is_up(node) and view.takes_replicas(node, disk)
-    is_needed = relocation.is_replacement and node != primary.node and not primary.report.is_in_sync
-    if not has_place or not (relocation.is_ordered or is_needed or view.is_unwanted(old)):
+    node = relocation.leaving
+    is_broken = relocation.is_replacement and node != primary.node and not primary.report.is_in_sync
+    if not is_relocation_due(view, volume, relocation, is_broken=is_broken):
         return replace(volume, relocation=None)
     if node != primary.node:
         return None
-    other = next(each for each in volume.replicas if each is not old)
-    if _is_lost(view, volume, other, primary):
+    other = next(each for each in volume.replicas if each.node != node)
+    if is_lost(view, volume, other, primary):
         return replace(volume, relocation=None)
-    return _awaits_peer(view, volume, other, primary)
+    return awaits_peer(view, volume, other, primary)
+
+
+def is_relocation_due(
+    view: ClusterView, volume: VolumeEntry, relocation: Move, *, is_broken: bool
+) -> bool:
+    """Return whether a relocation still has its place and a purpose."""
+    node = relocation.leaving
+    old = next(each for each in volume.replicas if each.node == node)
+    disk = view.disk_at(node, relocation.newcomer.folder)
+    has_place = disk is not None and view.is_up(node) and view.takes_replicas(node, disk)
+    return has_place and (relocation.is_ordered or is_broken or view.is_unwanted(old))
 
 
 def relocated(view: ClusterView, ordered: VolumeEntry) -> VolumeEntry | None:
@@ -165,6 +195,8 @@ def relocated(view: ClusterView, ordered: VolumeEntry) -> VolumeEntry | None:
         return None
     old = next(each for each in volume.replicas if each.node == relocation.leaving)
     replicas = tuple(relocation.newcomer if each is old else each for each in volume.replicas)
+    if volume.has_three:  # the newest of three comes last
+        replicas = tuple(sorted(replicas, key=lambda each: each is relocation.newcomer))
     # It counts as an attempt until the new replica is in sync.
     tried = [
         Setback(
@@ -187,11 +219,11 @@ def _hand_over(
         # The staying node has this very entry, and its worker says that the newcomer never joins.
         theirs = view.report_of(volume.name, staying)
         is_over = theirs and (theirs.counter, theirs.move) == (volume.counter, "cancelled")
-        return _retire(volume, move.newcomer, primary) if move.is_cancelled and is_over else None
+        return retire(volume, move.newcomer, primary) if move.is_cancelled and is_over else None
     # The staying node cannot report an outcome. The newcomer is kept if it has its own writes.
-    if primary.is_degraded and (move.is_cancelled or _is_lost(view, volume, staying, primary)):
-        return _retire(volume, move.newcomer, primary)
-    return _awaits_peer(view, volume, staying, primary)
+    if primary.is_degraded and (move.is_cancelled or is_lost(view, volume, staying, primary)):
+        return retire(volume, move.newcomer, primary)
+    return awaits_peer(view, volume, staying, primary)
 
 
 def set_back(volume: VolumeEntry, why: str) -> VolumeEntry:
@@ -204,7 +236,7 @@ def set_back(volume: VolumeEntry, why: str) -> VolumeEntry:
     return replace(volume, move=cancelled, relocation=None, setbacks=setbacks)
 
 
-def _why_given_up(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary) -> str:
+def why_given_up(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primary) -> str:
     """Return why another newcomer should be tried; "" while this one may still join."""
     report, node = view.report_of(volume.name, move.newcomer), move.newcomer.node
     if report is not None and report.trouble and report.trouble.is_final:
@@ -226,7 +258,8 @@ def _patience_s(primary: Primary) -> float:
     return BLOCKED_S if primary.report.move_why else BLOCKED_UNEXPLAINED_S
 
 
-def _blocked(volume: VolumeEntry, move: Move, primary: Primary) -> Trouble | None:
+def why_blocked(volume: VolumeEntry, move: Move, primary: Primary) -> Trouble | None:
+    """Return the trouble of a move that has made no progress for too long."""
     name, why = volume.name, primary.report.move_why or "it makes no progress"
     cancel = f"end the move:  replctl move {name} --cancel"
     advice = f"remove that cause, and the move goes on; or {cancel}"
@@ -237,7 +270,8 @@ def _blocked(volume: VolumeEntry, move: Move, primary: Primary) -> Trouble | Non
     return Trouble("MOVE_BLOCKED", f"{name} does not move to {move.newcomer.node}: {why}", advice)
 
 
-def _retire(volume: VolumeEntry, replica: PlacedReplica, primary: Primary) -> VolumeEntry:
+def retire(volume: VolumeEntry, replica: PlacedReplica, primary: Primary) -> VolumeEntry:
+    """Return the entry without its move, and with the replica on its way to the wastebasket."""
     assert replica.node != primary.node, "the serving replica is never retired"
     settings = {k: v for k, v in volume.settings.items() if (k, v) != ("prefer", replica.node)}
     # A member may have the only good copy of what is damaged here. A newcomer has it from here.
@@ -264,7 +298,7 @@ def left_alone(
     return Trouble("HEALING_WAITS", f"an operator has disconnected {name}", advice)
 
 
-def _is_lost(
+def is_lost(
     view: ClusterView, volume: VolumeEntry, replica: PlacedReplica, primary: Primary
 ) -> bool:
     """Return whether the peer's replica should be rebuilt elsewhere."""
@@ -288,7 +322,7 @@ def _is_to_leave(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica)
     return is_ordered or view.is_unwanted(replica)
 
 
-def _awaits_peer(
+def awaits_peer(
     view: ClusterView, volume: VolumeEntry, peer: PlacedReplica, primary: Primary
 ) -> Trouble | None:
     """Return what keeps the peer from being in sync, unless it is or catches up."""
@@ -310,7 +344,7 @@ def _awaits_peer(
     return Trouble("MOVE_BLOCKED", why, advice)
 
 
-def _find_second(
+def find_second(
     view: ClusterView,
     volume: VolumeEntry,
     blank: PlacedReplica,
@@ -322,21 +356,22 @@ def _find_second(
     A blank replica has no data, so its node is not given time to return.
     """
     waits = f"{volume.name} was created on one replica, and waits for {blank.node}"
-    if not placement.candidates(view, volume, primary.node):
+    if not placement.candidates_beside(view, volume, volume.nodes_without(blank.node)):
         advice = f"bring back {blank.node}, or add a node:  replctl cluster add NODE=IP --dir DIR"
         return Trouble("HEALING_WAITS", waits, advice)
     if primary.report.is_failover_paused:
         return Trouble("HEALING_WAITS", f"{waits}: failover is paused", "replctl failover resume")
-    return _begin(view, volume, blank.node, random_id, is_replacement=True)
+    return begin_move(view, volume, blank.node, random_id, is_replacement=True)
 
 
-def _replace(
+def replace_lost(
     view: ClusterView,
     volume: VolumeEntry,
     lost: PlacedReplica,
     primary: Primary,
     random_id: RandomId,
 ) -> VolumeEntry | Trouble | None:
+    """Begin to rebuild a lost replica, or return why that waits."""
     is_ordered = view.is_unwanted(lost)
     waits = f"the replica of {volume.name} on {lost.node} is not replaced"
     if primary.report.is_failover_paused and not is_ordered:
@@ -347,10 +382,10 @@ def _replace(
         why = f"{waits}: {len(down)} of {len(nodes)} nodes are down, so the network may be at fault"
         advice = f"if {lost.node} is gone for good:  replctl node remove {lost.node}"
         return Trouble("HEALING_WAITS", why, advice)
-    return _begin(view, volume, lost.node, random_id, is_replacement=True)
+    return begin_move(view, volume, lost.node, random_id, is_replacement=True)
 
 
-def _begin(
+def begin_move(
     view: ClusterView,
     volume: VolumeEntry,
     leaving: str,
@@ -358,12 +393,13 @@ def _begin(
     *,
     is_replacement: bool,
 ) -> VolumeEntry | Trouble | None:
-    staying = next(node for node in volume.nodes if node != leaving)
+    """Begin to give a replica a new place. Return None if it must wait for other moves."""
+    staying = volume.nodes_without(leaving)
     if (trouble := _attempts_ended(volume, leaving, is_replacement)) is not None:
         return trouble
     if not is_replacement and (error := placement.stranded_by(view, volume, leaving)):
         return _trouble_of(error)
-    able = placement.candidates(view, volume, staying)
+    able = placement.candidates_beside(view, volume, staying)
     old = next(each for each in volume.replicas if each.node == leaving)
     disk, drain = placement.disk_in_place(view, volume, old), view.drain_of(leaving, old.folder)
     is_broken = is_replacement and (r := view.report_of(volume.name, old)) and r.is_unusable
@@ -373,18 +409,24 @@ def _begin(
         newcomer = placement.new_replica(view, volume.name, leaving, "", random_id, disk)
         return replace(volume, relocation=Move(leaving, newcomer, is_replacement))
     if not able:
-        trouble = _trouble_of(placement.no_place(view, volume, staying))
+        trouble = _trouble_of(placement.no_place_beside(view, volume, staying))
         if disk and drain is not None:
+            rest = "two replicas" if volume.has_three else "one replica"
             advice = (
-                "add a node; or build it on another disk of this one, and run on one replica "
+                f"add a node; or build it on another disk of this one, and run on {rest} "
                 f"meanwhile:  replctl disk drain {leaving} {shlex.quote(drain.path)} --in-place"
             )
             return replace(trouble, next=advice)
+        if volume.has_three:
+            fewer = f"Or keep only two replicas:  replctl set {volume.name} replicas=2"
+            return replace(trouble, next=f"{trouble.next}   {fewer}")
         return trouble
     moving = [each for each in view.catalogue.volumes.values() if each.move and not each.is_deleted]
     # A move that waits for a dead node or an operator must not keep other volumes waiting.
-    moving = [each for each in moving if view.is_up(each.staying) and not view.is_blocked(each)]
-    if sum(each.staying == staying for each in moving) >= MOVES_PER_NODE_MAX:
+    moving = [each for each in moving if not view.is_blocked(each)]
+    moving = [each for each in moving if view.is_up(_sender_of(view, each))]
+    senders = [_sender_of(view, each) for each in moving]
+    if senders.count(_sender_of(view, volume, leaving)) >= MOVES_PER_NODE_MAX:
         return None
     receiving = [each.move.newcomer.node for each in moving if each.move]
     for node in able:
@@ -392,6 +434,13 @@ def _begin(
             newcomer = placement.new_replica(view, volume.name, node, "", random_id)
             return replace(volume, move=Move(leaving, newcomer, is_replacement))
     return None
+
+
+def _sender_of(view: ClusterView, volume: VolumeEntry, leaving: str = "") -> str:
+    """Return the node that fills the newcomer: of the running move, or of one from `leaving`."""
+    staying = volume.nodes_without(volume.move.leaving if volume.move else leaving)
+    serving = view.primaries_of(volume) if volume.has_three else []
+    return next((node for node in serving if node in staying), staying[0])
 
 
 def _trouble_of(error: ReplError) -> Trouble:
@@ -431,6 +480,8 @@ def _attempts_ended(volume: VolumeEntry, leaving: str, is_replacement: bool) -> 
 
 def stranded(view: ClusterView, volume: VolumeEntry) -> Trouble | None:
     """Return which node to promote, if the primary has died in a move and none has taken over."""
+    if volume.has_three:
+        return None  # its members are never swapped, so the usual advice holds
     if (move := volume.move) is None or view.is_up(volume.staying) or view.primaries_of(volume):
         return None
     name, dead, to = volume.name, volume.staying, move.newcomer.node
@@ -452,7 +503,7 @@ def stranded(view: ClusterView, volume: VolumeEntry) -> Trouble | None:
 
 
 def should_give_way(view: ClusterView, volume: VolumeEntry | None, node: str, peer: str) -> bool:
-    """Return whether a primary should switch to its peer. `volume` is None for one of the files."""
+    """Return whether a pair's primary should switch. `volume` is None for one of the files."""
     if volume is not None and volume.creation is not None:
         return False
     if volume is not None and volume.move is not None and not volume.move.is_cancelled:

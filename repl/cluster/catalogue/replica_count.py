@@ -58,7 +58,7 @@ def changed(view: ClusterView, volume: VolumeEntry, count: int, random_id: Rando
         return volume
     _require_idle(volume, count)
     if count == 2:
-        return replace(volume, is_shrinking=True)
+        return replace(volume, is_shrinking=True, is_growing=False)
     if volume.is_shrinking:
         # In a move, `excluded` belongs to that.
         return replace(volume, is_shrinking=False, excluded=volume.excluded if volume.move else "")
@@ -81,5 +81,5 @@ def _with_third(view: ClusterView, volume: VolumeEntry, random_id: RandomId) -> 
     require_upgraded(view, volume.name)
     for node in placement.candidates_beside(view, volume, volume.nodes):
         third = placement.new_replica(view, volume.name, node, "", random_id)
-        return replace(volume, replicas=(*volume.replicas, third), setbacks=())
+        return replace(volume, replicas=(*volume.replicas, third), is_growing=True, setbacks=())
     raise placement.no_place_beside(view, volume, volume.nodes)

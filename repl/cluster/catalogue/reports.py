@@ -217,7 +217,12 @@ class NodeReport:
 def primaries_among(reports: Mapping[str, ReplicaReport | None]) -> list[str]:
     """Return the nodes that serve. A report is outdated if it is in sync with a serving peer."""
     found = {node: each for node, each in reports.items() if each and each.is_serving}
-    current = [node for node, each in found.items() if not (each.is_in_sync and each.peer in found)]
+
+    def is_outdated(node: str, report: ReplicaReport) -> bool:
+        partners = {report.peer, *report.in_sync} - {node}
+        return report.is_in_sync and not partners.isdisjoint(found)
+
+    current = [node for node, each in found.items() if not is_outdated(node, each)]
     return current or list(found)[:1]
 
 

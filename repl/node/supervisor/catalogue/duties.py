@@ -24,6 +24,7 @@ from repl.api.jobs import (
     RemoveTable,
     UnmountVolume,
 )
+from repl.api.replicas import is_outside_pair
 from repl.api.schema import VolumeStatus
 from repl.api.standby import COPY_SNAPSHOT
 from repl.api.status import (
@@ -37,6 +38,7 @@ from repl.api.status import (
 from repl.attach.registry import Folder
 from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue.entries import Trouble, VolumeEntry
+from repl.cluster.catalogue.handovers import Exchange, Handover
 from repl.cluster.catalogue.homing import Homing, Sight, may_take
 from repl.cluster.catalogue.reports import ClusterView
 from repl.messages.errors import Refused, ReplError
@@ -54,7 +56,7 @@ from repl.node.tasks import Tasks
 
 #: A node hands over at most so many volumes at a time.
 SWITCHES_MAX: Final = 4
-SWITCHES: Final = ("hand over", "return")
+SWITCHES: Final = ("hand over", "exchange", "return")
 RETRY_PAUSE_S: Final = 5.0
 END_PAUSE_S: Final = 0.05
 #: A device counts as blank if it begins with so many zeroes. Every signature lies within them.
@@ -114,17 +116,22 @@ class Duties:
         self.troubles.pop(name, None)
         self._retry_s.pop(name, None)
 
-    def look_after(self, entry: VolumeEntry | None, status: VolumeStatus, gives_way: bool) -> None:
+    def look_after(
+        self, entry: VolumeEntry | None, status: VolumeStatus, handover: Handover | None
+    ) -> None:
         """Begin the duty that is due for a volume, if any. `entry` is None for one of the files."""
         name, reconciler = status["name"], self._reconciler
         if name in self.failed_switches:
-            if gives_way and all(peer["role"] != "primary" for peer in status["peers"]):
+            if handover and all(peer["role"] != "primary" for peer in status["peers"]):
                 return None
             self.try_again(name)
         replica = None if entry is None else reconciler.replica_of(entry)
         if entry is not None and replica is not None:
             # A replica that is whole and catches up is not given up before it is in sync.
-            is_ready = is_in_sync(status) or not any(map(is_connected, status["peers"]))
+            # Of three, it first becomes the follower.
+            is_spare = not entry.has_three or is_outside_pair(status, self._node)
+            is_apart = not any(map(is_connected, status["peers"]))
+            is_ready = (is_in_sync(status) and is_spare) or is_apart
             if status["role"] != "primary" and is_ready and self.relocate_if_due(entry):
                 return None
             is_new = reconciler.may_create(entry)
@@ -148,7 +155,7 @@ class Duties:
                 if not entry.creation.source or entry.replicas[0] == replica:
                     return self._begin(name, "create", lambda: self._finish_creation(entry), True)
                 if is_in_sync(status):  # only the first replica's node has the snapshot to copy
-                    return self._begin(name, "switch", lambda: self._switch(name))
+                    return self._begin(name, "switch", lambda: self._switch(name, entry.nodes[0]))
             is_revived = entry.revival is not None and entry.revival.node == self._node
             if (is_revived or is_alone or (is_first and is_in_sync(status))) and _is_promotable(
                 status
@@ -156,12 +163,18 @@ class Duties:
                 return self._begin(name, "promote", lambda: self._promote(name))
             if replica.is_imported and name in self._reloader.file_volumes:
                 return self._begin(name, "import", lambda: self._leave_files(name), True)
-        if gives_way and is_in_charge(status) and is_in_sync(status):
+        if handover and is_in_charge(status) and is_in_sync(status):
             if self._may_switch():
-                self._begin(name, "hand over", lambda: self._switch(name))
+                self._hand_over(name, handover)
         elif name not in self.running:
             self.troubles.pop(name, None)
         return None
+
+    def _hand_over(self, name: str, handover: Handover) -> None:
+        if isinstance(handover, Exchange):
+            self._begin(name, "exchange", partial(self._make_follower, name, handover.secondary))
+        else:
+            self._begin(name, "hand over", partial(self._switch, name, handover.to))
 
     def _may_switch(self) -> bool:
         return sum(verb in SWITCHES for verb in self.running.values()) < SWITCHES_MAX
@@ -179,20 +192,22 @@ class Duties:
             by, worker.promoted_by = worker.promoted_by, ""
         if (holder := status.get("holder")) and holder["node"] != self._node:
             is_chosen = bool(by) and not by.startswith(BY)
-            is_ready = _is_sound(status) and may_take(view, entry, holder["node"])
+            replicas = status.get("replicas")
+            has_data = not replicas or holder["node"] in replicas["in_sync"]
+            is_ready = _is_sound(status) and has_data and may_take(view, entry, holder["node"])
             generation = status["generation"]["counter"]
             sight = Sight(holder["node"], generation, is_primary, is_chosen, is_ready)
         if not homing.observe(now_s, sight) or name in self.running:
             return
         verify = unfinished_verify(status)
         is_busy = self._volumes.snapshots.is_taking or (verify and verify["state"] == "running")
-        if self._reconciler.copy.is_fresh and self._may_switch() and not is_busy:
+        if sight and self._reconciler.copy.is_fresh and self._may_switch() and not is_busy:
             homing.on_attempt(now_s)
-            self._begin(name, "return", lambda: self._return(name))
+            self._begin(name, "return", partial(self._return, name, sight.holder))
 
-    async def _return(self, name: str) -> None:
+    async def _return(self, name: str, holder: str) -> None:
         with contextlib.suppress(ReplError):  # the volume works where it is, so this is no trouble
-            await self._switch(name)
+            await self._switch(name, holder)
 
     def relocate_if_due(self, entry: VolumeEntry) -> bool:
         """Begin to give up this node's replica for a new one, if the entry says so."""
@@ -235,9 +250,11 @@ class Duties:
         with contextlib.suppress(Refused):  # the failover engine may have been faster
             await self._run(commands.Promote(by=BY), name)
 
-    async def _switch(self, name: str) -> None:
-        peer = self._volumes.workers[name].last_volume()["peers"][0]["name"]
-        await self._run(commands.Switch(to=peer, by=BY), name)
+    async def _switch(self, name: str, to: str) -> None:
+        await self._run(commands.Switch(to=to, by=BY), name)
+
+    async def _make_follower(self, name: str, node: str) -> None:
+        await self._run(commands.MakeFollower(node=node, by=BY), name)
 
     async def _adopt(self, entry: VolumeEntry, is_first: bool) -> None:
         device = self._reconciler.replica_of(entry).backing

@@ -19,7 +19,14 @@ from typing import Final
 from repl.api.schema import MemberStatus, VolumeStatus, VoterStatus
 from repl.api.status import problem_code
 from repl.cluster.catalogue import answers as live
-from repl.cluster.catalogue import degraded, forgetting, rebuilding, recovery
+from repl.cluster.catalogue import (
+    degraded,
+    forgetting,
+    handovers,
+    rebuilding,
+    recovery,
+    third_replica,
+)
 from repl.cluster.catalogue.entries import NodeEntry, Trouble, VolumeEntry
 from repl.cluster.catalogue.rebuilding import Primary
 from repl.cluster.catalogue.reports import (
@@ -416,8 +423,7 @@ class Member:
             replicas[name] = report = self._report_of(status, entry)
             if entry is not None and reconciler.is_doomed(entry):
                 continue
-            gives_way = rebuilding.should_give_way(view, entry, self.node, report.peer)
-            self._duties.look_after(entry, status, gives_way and bool(report.peer))
+            self._duties.look_after(entry, status, handovers.due(view, entry, self.node, report))
             if entry is not None:
                 self._watches[name].observe(view, entry, status, report)
                 self._duties.return_if_due(view, entry, status, self._watches[name].homing)
@@ -523,6 +529,7 @@ class Member:
             trial=trial,
             move=self._watches[name].move,
             is_resync_paused=bool(throttle and throttle["paused"]),
+            absences=self._watches[name].absences,
         )
 
     # etcd.
@@ -633,6 +640,7 @@ class Member:
             not report.is_in_sync
             or bool(entry.move or entry.relocation or entry.trial or entry.revival)
             or entry.lacks_second
+            or third_replica.has_work(entry, report)
             or any(each.is_replacement for each in entry.setbacks)
             or report.size_bytes > entry.size_bytes
             or any(view.is_unwanted(each) for each in entry.replicas)
@@ -646,7 +654,8 @@ class Member:
         entry = self._entry_of(view, name)
         if entry is None or primary is None or not primary.report.is_serving:
             return None
-        decided = rebuilding.decide(view, entry, primary, random_id)
+        decide = third_replica.decide if entry.has_three else rebuilding.decide
+        decided = decide(view, entry, primary, random_id)
         self._rebuild_troubles.pop(name, None)
         if not isinstance(decided, Trouble):
             return decided

@@ -243,7 +243,9 @@ def _is_left_behind(status: VolumeStatus) -> bool:
 
 def _unarmed_why(status: VolumeStatus) -> str:
     whys = {each["code"]: each["why"] for each in failover_blockers(status)}
-    if not is_in_sync(status) or "PAUSED" in whys:
+    replicas = status.get("replicas")
+    is_follower = bool(replicas and replicas["is_follower"])  # it is never armed
+    if not is_in_sync(status) or "PAUSED" in whys or is_follower:
         return ""
     return whys.get("NOT_ARMED") or whys.get("RECORD_MISSING", "")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
+from repl.api.replicas import other_replicas
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.api.status import is_connected, is_in_sync
 from repl.cluster.catalogue.entries import PlacedReplica, VolumeEntry
@@ -24,6 +25,8 @@ class Watch:
 
     def __init__(self) -> None:
         self.peer, self.move = Stall(), Stall()
+        #: With three replicas: what `peer` is for a pair, by replica.
+        self._absences: dict[PlacedReplica, Stall] = {}
         self.homing = Homing()
         self._replicas: tuple[PlacedReplica, ...] = ()
         self._newcomer_id = 0
@@ -47,19 +50,49 @@ class Watch:
         ):
             self.peer, self._replicas = Stall(), entry.replicas
         self.peer.observe(now_s, -peer["out_of_sync_bytes"] if _follows(peer) else None)
+        self._observe_absences(view, entry, status, report)
 
         newcomer_id = entry.move.newcomer.id if entry.move and report.is_serving else 0
         if newcomer_id != self._newcomer_id:
             self.move, self._newcomer_id, self._changed_s = Stall(), newcomer_id, now_s
         if entry.move is not None:
             move, newcomer = status.get("move"), reports[entry.move.newcomer.node]
-            works = (move and move.get("progress"), peer["resync"])
+            resyncs = [each["resync"] for each in other_replicas(status)]
+            works = (move and move.get("progress"), *resyncs)
             figures = sum(each["done_bytes"] for each in works if each and each["remaining_bytes"])
             figures += newcomer.fetched_bytes if newcomer else 0
             services = status.get("services")  # a move waits for their start, which has a timeout
             if figures != self._figures or (services and services["state"] == "starting"):
                 self._figures, self._changed_s = figures, now_s
             self.move.observe(now_s, figures if now_s - self._changed_s < MOVING_S else None)
+
+    @property
+    def absences(self) -> dict[str, Stall]:
+        return {replica.node: stall for replica, stall in self._absences.items()}
+
+    def _observe_absences(
+        self, view: ClusterView, entry: VolumeEntry, status: VolumeStatus, report: ReplicaReport
+    ) -> None:
+        before = self._absences
+        self._absences = {}
+        if not (entry.has_three and report.is_serving):
+            return
+        links = {each["name"]: each for each in other_replicas(status)}
+        is_rebuild = entry.move is not None and entry.move.is_replacement
+        for replica in entry.replicas:
+            node = replica.node
+            link = links.get(node)
+            theirs = view.report_of(entry.name, replica)
+            is_disconnected = link is not None and link.get("enabled") is False
+            is_held_back = theirs is not None and (theirs.is_held_back or is_disconnected)
+            is_sent_away = node == entry.excluded and not is_rebuild
+            if node in report.in_sync or is_sent_away:
+                continue
+            # The time for which an operator keeps a replica away does not add up.
+            stall = None if is_held_back or report.has_diverged else before.get(replica)
+            result = -link["out_of_sync_bytes"] if link and _follows(link) else None
+            self._absences[replica] = stall or Stall()
+            self._absences[replica].observe(time.monotonic(), result)
 
     def has_lasted(self, hindrance: str) -> bool:
         """Note what holds the volume up now, or "". Return whether waiting has not removed that."""

@@ -79,6 +79,7 @@ async def read_cluster(member: Member) -> JsonObject:
 
 @handles(commands.ClusterCreate)
 async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
+    _require_catalogue_for_three(call, command.name, command.settings.splitlines())
     member = ordering.member_of(call, f"replctl volume create {command.name} --size SIZE")
     snapshot = await _snapshot(member, command) if command.source else None
 
@@ -104,6 +105,21 @@ async def create(call: Call, command: commands.ClusterCreate) -> JsonObject:
         await _undo_creation(member, view.catalogue.current(entry), lags[0])
     view = member.copy.view()
     return ordering.result(view, entry, lags, is_changed, _notes_on_degraded_start(view, entry))
+
+
+def _require_catalogue_for_three(call: Call, name: str, changes: list[str]) -> None:
+    """Refuse three replicas on a node without a catalogue, where the usual advice makes a pair."""
+    if call.member is not None or keys.replicas_in(name, changes, 2) != 3:
+        return
+    engine = call.config.failover.engine
+    why = (
+        f"only the cluster's catalogue places a third replica, and {call.config.node.name} has none"
+    )
+    advice = "add a [cluster] table on each node, and restart repld; or keep two replicas"
+    if engine != "etcd":
+        why = f'three replicas need etcd to decide who serves, but [failover] engine is "{engine}"'
+        advice = "keep two replicas; or set up a cluster with etcd:  replctl cluster init --help"
+    raise Refused(f"{name} cannot have three replicas.", why, advice, code="NO_CATALOGUE")
 
 
 def _default_replicas(call: Call) -> int:
@@ -222,11 +238,15 @@ async def _undo_creation(member: Member, entry: VolumeEntry, lag: Lag) -> None:
 
 @handles(commands.ClusterSet)
 async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
+    changes = command.settings.splitlines()
+    _require_catalogue_for_three(call, command.name, changes)
     member = ordering.member_of(call, "edit the volume's table, then  replctl config reload")
-    changes, old = command.settings.splitlines(), await ordering.target_of(member, command)
+    old = await ordering.target_of(member, command)
+    default_replicas = _default_replicas(call)
+    count = keys.replicas_in(old.name, changes, default_replicas)
 
     def edited(view: ClusterView, volume: VolumeEntry) -> VolumeEntry:
-        changed = orders.change(view, volume, changes)
+        changed = orders.change_with_replicas(view, volume, changes, default_replicas, random_id)
         return changed if command.pvc is None else orders.with_pvc(changed, command.pvc)
 
     if command.dry_run:
@@ -235,7 +255,7 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
         expiry.require_grace(view, old, new, backups)
         return (await previews.of_settings(member, ChangeSettings(old, new, backups))).as_result()
     seen = Seen()
-    new = old if command.only_wait else orders.change(member.copy.view(), old, changes)
+    new = old if command.only_wait else edited(member.copy.view(), old)
     if consequences.may_drop_snapshots(old, new) and not command.confirm:
         seen = await survey(member.inquiry, old, with_snapshots=True)
     backups = await forecast(member.inquiry, member.copy.view(), old, new)
@@ -253,7 +273,9 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
     notes = [] if command.only_wait else keys.idle_removals(old, changes)
     notes += expiry.notes(old.name, backups)
     notes += keys.notes_on_old_nodes(member.copy.view(), entry)
-    return await _settle(member, command, entry, is_changed, notes, changes)
+    if count is not None and not command.only_wait:
+        await ordering.try_again(member, [entry.name])
+    return await _settle(member, command, entry, is_changed, notes, changes, count)
 
 
 async def _settle(
@@ -263,11 +285,20 @@ async def _settle(
     is_changed: bool,
     notes: list[str],
     changes: list[str],
+    replicas: int | None = None,
 ) -> JsonObject:
-    """Wait until both nodes run with an entry. Raises Refused if its services were taken out."""
+    """Wait until all its nodes run with an entry. Raises Refused if its services were taken out.
+
+    replicas: the number of replicas that the request has asked for, if any.
+    """
 
     def lags_of(view: ClusterView) -> list[Lag]:
         current = view.catalogue.current(entry)
+        # This comes first, because the replica that goes may be on a dead node.
+        if replicas is not None and not current.is_deleted:
+            lags = list(effects.of_replica_count(view, current, replicas))
+            if lags:
+                return lags
         counter = current.counter if current.rejection else entry.counter
         return list(effects.of_settings(view, current, counter))
 

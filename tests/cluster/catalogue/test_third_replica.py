@@ -1,0 +1,340 @@
+"""Moves, rebuilds, drains and the change to two replicas, for a volume with three."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from repl.cluster.catalogue import effects, handovers, keys, orders, third_replica
+from repl.cluster.catalogue.entries import NodeState, Trouble, VolumeEntry
+from repl.cluster.catalogue.handovers import Exchange, Switch
+from repl.cluster.catalogue.rebuilding import Primary
+from repl.cluster.catalogue.stalls import Stall
+from repl.messages.errors import Refused
+from tests.cluster.catalogue.three import Cluster
+
+REPLACE_AFTER_S = 1800
+
+
+def decide(cluster):
+    """Let the primary decide once. A new entry is written, and its nodes have not taken it yet."""
+    (node,) = cluster.view.primaries_of(cluster.volume)
+    report = cluster.replica(node)
+    away_s = {n: max(cluster.silent_s[n], 1.0) for n in cluster.volume.nodes}
+    absences = {n: Stall(s, s) for n, s in away_s.items() if n not in report.in_sync}
+    primary = Primary(node, report, (1,), Stall(), False, REPLACE_AFTER_S, absences=absences)
+    decided = third_replica.decide(cluster.view, cluster.volume, primary, cluster.random_id)
+    if isinstance(decided, VolumeEntry):
+        cluster.write(decided)
+    return decided
+
+
+def step(cluster, named, third=""):
+    """Let the nodes report these roles, and the primary decide. Return the entry."""
+    cluster.run(named, third)
+    decide(cluster)
+    return cluster.volume
+
+
+def handover(cluster):
+    (node,) = cluster.view.primaries_of(cluster.volume)
+    return handovers.due(cluster.view, cluster.volume, node, cluster.replica(node))
+
+
+def set_replicas(cluster, count):
+    changes = [f"replicas={count}"]
+    view, volume = cluster.view, cluster.volume
+    cluster.write(orders.change_with_replicas(view, volume, changes, 2, cluster.random_id))
+
+
+def move(cluster, leaving, to=""):
+    cluster.write(orders.move(cluster.view, cluster.volume, leaving, to, "", cluster.random_id))
+
+
+def set_state(cluster, node, state):
+    cluster.write(orders.set_state(cluster.view, node, state))
+    cluster.change_report(node, counter=cluster.catalogue.nodes[node].counter)
+
+
+def others_on(cluster, node):
+    return "".join(keys.settings_on(node, cluster.volume, may_create=False).others)
+
+
+def retired(cluster):
+    return "".join(each.replica.node for each in cluster.volume.retired)
+
+
+def moving(leaving="c"):
+    """Return a cluster in which d is being filled in place of `leaving`."""
+    cluster = Cluster().create("abc")
+    move(cluster, leaving, "d")
+    assert step(cluster, "abc".replace(leaving, "") + leaving).excluded == leaving
+    return cluster
+
+
+# The number of replicas.
+
+
+def test_a_third_replica_is_added_in_a_further_zone():
+    cluster = Cluster("abcd", zones="xyxz").create("ab")
+    set_replicas(cluster, 3)
+    assert cluster.volume.nodes == ("a", "b", "d")
+
+
+def test_a_growth_is_done_when_the_third_is_in_sync():
+    cluster = Cluster().create("ab")
+    set_replicas(cluster, 3)
+    assert step(cluster, "ab", third="c").is_growing
+    assert list(effects.of_replica_count(cluster.view, cluster.volume, 3))
+    assert not step(cluster, "abc").is_growing
+    assert not list(effects.of_replica_count(cluster.view, cluster.volume, 3))
+
+
+def test_a_setting_can_be_removed_in_the_request_that_adds_the_third():
+    cluster = Cluster().create("ab", "export=any")
+    changes = ["replicas=3", "export="]
+    view, volume = cluster.view, cluster.volume
+    assert orders.change_with_replicas(view, volume, changes, 2, cluster.random_id).has_three
+
+
+def test_a_shrink_retires_the_follower_once_the_primary_has_dropped_it():
+    cluster = Cluster().create("abc")
+    set_replicas(cluster, 2)
+    assert step(cluster, "bca").excluded == "a"
+    assert [others_on(cluster, node) for node in "abc"] == ["bc", "c", "b"]
+    assert step(cluster, "bca").has_three
+    assert step(cluster, "bc", third="a").has_three
+    assert step(cluster, "bc").nodes == ("b", "c")
+    assert retired(cluster) == "a"
+
+
+def test_a_shrink_removes_the_dead_replica():
+    cluster = Cluster().create("abc")
+    cluster.kill("a")
+    set_replicas(cluster, 2)
+    step(cluster, "bc", third="a")
+    assert step(cluster, "bc").nodes == ("b", "c")
+
+
+def test_a_shrink_takes_the_follower_back_if_the_secondary_dies_meanwhile():
+    cluster = Cluster().create("abc")
+    set_replicas(cluster, 2)
+    step(cluster, "abc")
+    cluster.kill("b")
+    assert step(cluster, "a").excluded == ""
+    assert step(cluster, "ac").excluded == "b"
+
+
+def test_a_shrink_says_why_it_waits_while_only_one_replica_is_in_sync():
+    cluster = Cluster("abc").create("abc")
+    cluster.kill("b")
+    cluster.kill("c")
+    set_replicas(cluster, 2)
+    cluster.run("a")
+    assert "until two are in sync" in decide(cluster).why
+
+
+def test_a_shrink_keeps_two_zones():
+    cluster = Cluster("abc", zones="xxy").create("abc")
+    set_replicas(cluster, 2)
+    assert step(cluster, "abc").excluded == ""
+    assert handover(cluster) == Exchange("b")
+    assert step(cluster, "acb").excluded == "b"
+
+
+def test_a_shrink_removes_a_damaged_replica_before_a_sound_one():
+    cluster = Cluster().create("abc")
+    set_replicas(cluster, 2)
+    cluster.run("abc")
+    cluster.change_replica("b", has_damage=True)
+    assert third_replica.surplus(cluster.view, cluster.volume) == "b"
+
+
+def test_three_replicas_take_a_shrink_back():
+    cluster = Cluster().create("abc")
+    before = cluster.volume
+    set_replicas(cluster, 2)
+    step(cluster, "abc")
+    set_replicas(cluster, 3)
+    assert replace(cluster.volume, counter=before.counter) == before
+    assert next(effects.of_replica_count(cluster.view, cluster.volume, 2)).trouble.is_final
+
+
+def test_the_number_of_replicas_does_not_change_during_a_move():
+    with pytest.raises(Refused, match="now") as raised:
+        set_replicas(moving(), 2)
+    assert raised.value.code == "VOLUME_BUSY"
+
+
+# Moves.
+
+
+def test_a_leaving_primary_switches_and_is_exchanged_before_it_is_excluded():
+    cluster = Cluster().create("abc")
+    move(cluster, "a", "d")
+    assert step(cluster, "abc").excluded == ""
+    assert handover(cluster) == Switch("b")
+    assert step(cluster, "bac").excluded == ""
+    assert handover(cluster) == Exchange("a")
+    assert [others_on(cluster, node) for node in "abcd"] == ["bc", "ac", "ab", "bc"]
+    assert step(cluster, "bca").excluded == "a"
+    assert [others_on(cluster, node) for node in "abcd"] == ["bc", "cd", "bd", "bc"]
+
+
+def test_a_move_ends_only_when_the_newcomer_is_in_sync():
+    cluster = moving()
+    assert step(cluster, "ab", third="d").move
+    assert step(cluster, "abd").nodes == ("a", "b", "d")
+    assert retired(cluster) == "c"
+
+
+def test_a_replica_is_not_excluded_for_a_newcomer_that_does_not_run():
+    cluster = Cluster().create("abc")
+    move(cluster, "c", "d")
+    cluster.run("abc")
+    cluster.change_replica("d", trouble=Trouble("BACKING_UNKNOWN", "it is not adopted yet"))
+    assert decide(cluster) is None
+
+
+def test_an_excluded_replica_that_has_become_a_member_is_taken_back():
+    assert step(moving(), "ac").excluded == ""
+
+
+def test_a_report_of_an_earlier_entry_ends_no_move():
+    cluster = moving()
+    cluster.run("abd")
+    cluster.change_replica("a", counter=cluster.volume.counter - 1)
+    assert decide(cluster) is None
+
+
+def test_the_only_undamaged_replica_does_not_move():
+    cluster = Cluster().create("abc")
+    move(cluster, "c", "d")
+    cluster.run("abc")
+    for node in "ab":
+        cluster.change_replica(node, has_damage=True)
+    assert "only good copy" in decide(cluster).why
+
+
+def test_a_cancelled_move_takes_the_old_replica_back_and_retires_the_newcomer():
+    cluster = moving()
+    cluster.write(orders.cancel_move(cluster.volume))
+    assert step(cluster, "ab", third="d").excluded == ""
+    assert step(cluster, "ab", third="d").move
+    assert step(cluster, "ab", third="c").nodes == ("a", "b", "c")
+    assert retired(cluster) == "d"
+
+
+def test_a_cancellation_comes_too_late_for_a_newcomer_that_has_joined():
+    cluster = moving()
+    cluster.write(orders.cancel_move(cluster.volume))
+    assert step(cluster, "ad").nodes == ("a", "b", "d")
+
+
+def test_a_sound_replica_does_not_move_while_another_is_down():
+    cluster = Cluster().create("abc")
+    cluster.kill("c")
+    with pytest.raises(Refused) as raised:
+        move(cluster, "b")
+    assert raised.value.next_step.endswith("--from c")
+
+
+def test_no_newcomer_is_a_node_of_an_older_release():
+    cluster = Cluster().create("abc")
+    cluster.change_report("d", feature_level=0)
+    with pytest.raises(Refused) as raised:
+        move(cluster, "c")
+    assert "d: its release knows no volumes with three replicas" in raised.value.why
+
+
+def test_a_move_is_not_done_while_its_newcomer_is_down():
+    cluster = moving()
+    step(cluster, "abd")
+    cluster.write(replace(cluster.volume, retired=()))
+    cluster.run("abd")
+    assert not list(effects.of_move(cluster.view, cluster.volume))
+    cluster.kill("d")
+    assert list(effects.of_move(cluster.view, cluster.volume))
+
+
+# Rebuilding.
+
+
+def test_a_dead_replica_is_rebuilt_on_a_spare():
+    cluster = Cluster().create("abc")
+    cluster.kill("a")
+    assert step(cluster, "bc", third="a").move.is_replacement
+    assert step(cluster, "bc", third="a").excluded == "a"
+    assert step(cluster, "bcd").nodes == ("b", "c", "d")
+
+
+def test_a_replica_that_the_generation_still_lists_is_not_rebuilt():
+    cluster = Cluster().create("abc")
+    cluster.kill("b")
+    cluster.change_replica("a", in_sync=("a", "c"))
+    assert decide(cluster) is None
+
+
+def test_each_of_two_dead_replicas_can_be_rebuilt_on_request():
+    cluster = Cluster("abcde").create("abc")
+    cluster.kill("b")
+    cluster.kill("c")
+    cluster.run("a")
+    move(cluster, "c", "d")
+    step(cluster, "a", third="c")
+    assert step(cluster, "ad", third="b").nodes == ("a", "b", "d")
+    cluster.run("ad", third="b")
+    assert not list(effects.of_move(cluster.view, cluster.volume))
+
+
+def test_without_a_spare_the_advice_names_two_replicas():
+    cluster = Cluster("abc").create("abc")
+    cluster.kill("c")
+    cluster.run("ab", third="c")
+    assert decide(cluster).next.endswith("replctl set db replicas=2")
+
+
+def test_an_evacuation_moves_the_replica():
+    cluster = Cluster().create("abc")
+    set_state(cluster, "b", NodeState.EVACUATED)
+    assert step(cluster, "abc").move.leaving == "b"
+
+
+# Drains.
+
+
+@pytest.mark.parametrize(
+    ("named", "due"), [("abc", Switch("b")), ("bac", Exchange("a")), ("bca", None)]
+)
+def test_a_drain_is_done_only_when_its_node_is_the_follower(named, due):
+    cluster = Cluster().create("abc")
+    set_state(cluster, "a", NodeState.DRAINED)
+    cluster.run(named)
+    assert handover(cluster) == due
+    assert bool(list(effects.of_node(cluster.view, "a"))) == bool(due)
+
+
+def test_a_drain_does_not_succeed_on_a_report_that_is_not_confirmed():
+    cluster = Cluster().create("abc")
+    set_state(cluster, "c", NodeState.DRAINED)
+    cluster.unconfirmed = frozenset("b")
+    assert [lag.node for lag in effects.of_node(cluster.view, "c")] == ["b"]
+
+
+def test_a_drain_waits_while_it_would_leave_one_copy():
+    cluster = Cluster().create("abc")
+    cluster.kill("c")
+    set_state(cluster, "b", NodeState.DRAINED)
+    cluster.run("ab", third="c")
+    (lag,) = effects.of_node(cluster.view, "b")
+    assert "one copy" in lag.why
+
+
+def test_a_second_drain_names_the_node_to_resume():
+    cluster = Cluster().create("abc")
+    for node in "bc":
+        set_state(cluster, node, NodeState.DRAINED)
+    assert handover(cluster) is None
+    (lag,) = effects.of_node(cluster.view, "b")
+    assert lag.trouble.next == "replctl node resume c"
