@@ -262,6 +262,21 @@ class PeerStatus(TypedDict):
     encrypted: NotRequired[Annotated[bool, "True if every connection to it uses TLS."]]
 
 
+class ReplicasStatus(TypedDict):
+    """The replicas of a volume that has three, as this node knows them."""
+
+    wanted: Annotated[int, "How many the volume is to have: 3, or 2 while it shrinks."]
+    members: Annotated[list[str], "The nodes of the in-sync pair, the primary first."]
+    follower: Annotated[str, "The node of the third replica while writes wait for it, or empty."]
+    in_sync: Annotated[
+        list[str], "The nodes that have every write. Any other node repeats the primary's report."
+    ]
+    is_follower: Annotated[bool, "True if this replica is the follower, or was that last."]
+    third: Annotated[
+        PeerStatus | None, "The node that is not the peer. Only a primary stays connected to it."
+    ]
+
+
 class ExportStatus(TypedDict):
     """A volume's NBD export on this node."""
 
@@ -704,6 +719,7 @@ class VolumeStatus(TypedDict):
     ]
     is_solitary: NotRequired[Annotated[bool, "True if no other node has ever had its data."]]
     move: NotRequired[Annotated[MoveStatus | None, "Set on the node whose replica stays."]]
+    replicas: NotRequired[Annotated[ReplicasStatus | None, "Null without a third replica."]]
     frozen: NotRequired[Annotated[bool, "True while client requests wait."]]
     disk_full: NotRequired[Annotated[str, "Why writes find no free space; empty if they do."]]
     resume_pending: NotRequired[

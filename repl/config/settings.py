@@ -377,6 +377,17 @@ class VolumeSettings:
     is_replacement: bool = False
     #: The move is to end without the newcomer, unless that has joined already.
     is_move_cancelled: bool = False
+    #: With three replicas: the other nodes that are to hold one. Only the worker knows which of
+    #: them is its peer. While the volume shrinks to two replicas, this is the one that stays.
+    others: tuple[str, ...] = ()
+    #: With three replicas: further nodes that may still be this replica's peer or its follower.
+    formers: tuple[str, ...] = ()
+
+    @property
+    def linked_nodes(self) -> tuple[str, ...]:
+        """Every node that may connect to this replica."""
+        names = (*self.peers, self.newcomer, *self.others, *self.formers)
+        return tuple(dict.fromkeys(name for name in names if name))
 
 
 @dataclass(frozen=True, slots=True)

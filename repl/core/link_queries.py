@@ -29,6 +29,14 @@ def receiver_of_writes(parts: Parts) -> str:
     return ""
 
 
+def follower_of_writes(parts: Parts) -> str:
+    """Return the third node if client writes wait for it or are about to; otherwise ""."""
+    third = parts.state.third
+    if third is None or not parts.state.is_primary:
+        return ""
+    return third.name if third.is_named or third.phase is Phase.JOINING else ""
+
+
 def may_outrun_receiver(parts: Parts) -> bool:
     """Return whether writes would be answered now without the peer, as the target of a resync.
 

@@ -74,8 +74,16 @@ def refusal_code(parts: Parts, peer: str) -> str:
 def wanted_peers(parts: Parts) -> list[str]:
     """Return the nodes that are to be connected now: the peer, and perhaps the guest."""
     state = parts.state
-    is_wanted = state.guest is not None and (parts.moves.wants_guest or parts.third.is_wanted)
+    is_wanted = state.guest is not None and (parts.moves.wants_guest or state.may_serve_third)
     return [each.name for each in state.peers_and_guest() if is_wanted or not each.is_guest]
+
+
+def accepted_peers(parts: Parts) -> list[str]:
+    """Return the nodes whose connections are taken. The third node may have become primary."""
+    state = parts.state
+    if state.third is None:
+        return wanted_peers(parts)
+    return [each.name for each in state.others()]
 
 
 def settled_peer(parts: Parts) -> str:

@@ -124,7 +124,7 @@ def _unblock_takeover(volume: VolumeState, failover: Failover) -> list[Reason]:
 
 def _of_the_pair(parts: Parts, cut_by: str, link: LinkAdvice) -> list[Reason]:
     volume = parts.state
-    if not volume.is_primary and identity.removed_members(volume):
+    if not volume.is_primary and identity.unconfigured_members(volume):
         refusal = judge(volume, PromoteRequest()).verdict
         if not refusal.ok:
             return [refusal.cause]

@@ -84,14 +84,39 @@ def volume_status(parts: Parts, cut_by: str = "", link: LinkAdvice | None = None
         "takeover": _takeover(volume),
         "removed_members": [
             {"name": known.name, "contact_lost_time_s": known.contact_lost_s or None}
-            for known in identity.removed_members(volume)
+            for known in identity.unconfigured_members(volume)
         ],
         "peers": [_peer_status(parts.sessions[name]) for name in volume.peers],
     }
     for feature in parts.features:
         status |= feature.status_fields()
     status["move"] = move_status(parts)
+    status["replicas"] = _replicas(parts)
     return status
+
+
+def _replicas(parts: Parts) -> dict[str, Any] | None:
+    """Return the `replicas` object, or None for a pair."""
+    volume, third = parts.state, parts.state.third
+    if not volume.placement.others:
+        return None
+    record = volume.record
+    members: list[int] = []
+    follower = 0
+    if record.lineage:
+        generation = record.generation
+        members = sorted(generation.members, key=lambda each: each != generation.primary)
+        follower = generation.follower
+    primary = next((each for each in volume.peers.values() if each.status.role == "primary"), None)
+    is_told = primary is not None and not volume.is_primary
+    return {
+        "wanted": len(volume.placement.others) + 1,
+        "members": [volume.name_of(each) for each in members],
+        "follower": volume.name_of(follower) if follower else "",
+        "in_sync": list(primary.status.in_sync) if primary and is_told else volume.nodes_in_sync(),
+        "is_follower": record.is_follower,
+        "third": None if third is None else _peer_status(parts.sessions[third.name]),
+    }
 
 
 def _is_frozen(parts: Parts) -> bool:
@@ -210,7 +235,7 @@ def replication_state(peer: Peer) -> ReplicationState:
 
 def out_of_sync(volume: VolumeState, peer_name: str) -> Bitmap:
     """Return the blocks known to be out of sync with `peer`. Do not modify the bitmap."""
-    peer = volume.peers[peer_name]
+    peer = next(each for each in volume.others() if each.name == peer_name)
     return volume.maps.remaining if peer.phase is Phase.TARGET else volume.maps.dirty[peer_name]
 
 

@@ -521,7 +521,10 @@ class Volume:
 
     def peer_up(self, peer: str) -> None:
         """Report a new connection. The data path must hold nothing from an earlier one."""
-        if not any(feature.refuse_connection(peer) for feature in self.parts.features):
+        if peer not in self._sessions:
+            reason = "it no longer holds a replica of this volume"
+            self.state.outbox.drop.append((peer, reason, Ending.CHOSEN))
+        elif not any(feature.refuse_connection(peer) for feature in self.parts.features):
             self._sessions[peer].up()
 
     def peer_unheard(self, peer: str) -> None:
@@ -653,14 +656,20 @@ class Volume:
 
     @property
     def peer_names(self) -> tuple[str, ...]:
-        """The peer, if there is one. A move changes it."""
+        """The peer, if there is one. A move changes it, and so does a third replica."""
         return tuple(self.state.peers)
 
     @property
     def guest_name(self) -> str:
-        """The third node of a move, or "". Its connection must never hold clients back."""
+        """The newcomer of a move or the third replica's node, or ""."""
         guest = self.state.guest
         return "" if guest is None else guest.name
+
+    @property
+    def has_follower(self) -> bool:
+        """Whether clients wait for the guest. No other guest's connection may hold them back."""
+        third = self.state.third
+        return third is not None and third.is_named
 
     @property
     def record(self) -> VolumeRecord:

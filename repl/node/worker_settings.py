@@ -121,6 +121,9 @@ class WorkerSettings:
     #: The supervisor's run id, and the host of `[node] listen`. See `repl.link.origin`.
     run_id: int = 0
     listen_peer_host: str = ""
+    #: See `VolumeSettings`. With three replicas, `peer` is only the first of `others`.
+    others: tuple[WorkerPeer, ...] = ()
+    formers: tuple[WorkerPeer, ...] = ()
 
     @property
     def listen(self) -> Address | None:
@@ -137,24 +140,33 @@ class WorkerSettings:
         if self.peer is not None and self.newcomer is not None:
             names = self.peer.name, self.newcomer.name
             move = Move(*names, volume.is_replacement, volume.is_move_cancelled)
-        return Placement(volume.may_create, volume.volume_id, move, self.is_switching)
+        others = tuple(each.name for each in self.others)
+        return Placement(volume.may_create, volume.volume_id, move, self.is_switching, others)
+
+    @property
+    def _linked(self) -> dict[str, WorkerPeer]:
+        nodes = (self.peer, self.newcomer, *self.others, *self.formers)
+        return {each.name: each for each in nodes if each is not None}
 
     @property
     def linked_names(self) -> tuple[str, ...]:
-        """The peer, and a newcomer."""
-        return tuple(each.name for each in (self.peer, self.newcomer) if each is not None)
+        """Every node to which the worker has a link."""
+        return tuple(self._linked)
 
     def towards(self, name: str) -> WorkerSettings:
-        """Return the settings for a link to the peer or the newcomer, which is their `peer`."""
-        if self.newcomer is None or self.newcomer.name != name:
+        """Return the settings for the link to one of `linked_names`, which is their `peer`."""
+        other = self._linked.get(name)
+        if other is None or other == self.peer:
             return self
-        return dataclasses.replace(self, peer=self.newcomer, newcomer=None)
+        return dataclasses.replace(self, peer=other, newcomer=None)
 
     @classmethod
     def of(cls, config: Config, volume: VolumeSettings) -> WorkerSettings:
         """Return the settings for the first worker of `volume`."""
         peer = WorkerPeer.of(config, volume.peers[0]) if volume.peers else None
         newcomer = WorkerPeer.of(config, volume.newcomer) if peer and volume.newcomer else None
+        # A node that was removed from the cluster has no address any more.
+        formers = [name for name in volume.formers if name in config.peers]
         return cls(
             node=config.node.name,
             volume=WorkerVolume(
@@ -184,6 +196,8 @@ class WorkerSettings:
             run_dir=os.path.dirname(config.node.control),
             peer=peer,
             newcomer=newcomer,
+            others=tuple(WorkerPeer.of(config, name) for name in volume.others),
+            formers=tuple(WorkerPeer.of(config, name) for name in formers),
             tls=config.tls,
             listen_peer_port=None if config.node.listen is None else config.node.listen.port,
             listen_peer_host="" if config.node.listen is None else config.node.listen.host,
@@ -211,6 +225,8 @@ class WorkerSettings:
             "volume": self.volume.to_json(),
             "peer": None if self.peer is None else self.peer.to_json(),
             "newcomer": None if self.newcomer is None else self.newcomer.to_json(),
+            "others": [each.to_json() for each in self.others],
+            "formers": [each.to_json() for each in self.formers],
         }
 
     @classmethod
@@ -223,6 +239,8 @@ class WorkerSettings:
             volume=_build(WorkerVolume, message["volume"]),
             peer=None if peer is None else WorkerPeer.from_json(peer),
             newcomer=None if newcomer is None else WorkerPeer.from_json(newcomer),
+            others=tuple(map(WorkerPeer.from_json, message.get("others", ()))),
+            formers=tuple(map(WorkerPeer.from_json, message.get("formers", ()))),
             tls=None if tls is None else _build(TlsFiles, tls),
             timeouts=_build(TimeoutSettings, message.get("timeouts", {})),
             nbd_limits=_build(Limits, message.get("nbd_limits", {})),

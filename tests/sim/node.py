@@ -237,9 +237,10 @@ class Node:
     ) -> Volume:
         """Make the core of a process that starts with this metadata."""
         world, record = self.world, loaded.record
-        if world.mover is not None:
-            record = configure_peers(record, loaded.maps, self.linked_names, PEERS_MAX)
-            for name in set(loaded.maps.dirty).difference(self.linked_names):
+        if world.mover is not None or world.trio is not None:
+            names = self.placement.linked_in(record) or self.linked_names
+            record = configure_peers(record, loaded.maps, names, PEERS_MAX)
+            for name in set(loaded.maps.dirty).difference(names):
                 del loaded.maps.dirty[name]
         return Volume(
             VOLUME,
@@ -455,8 +456,8 @@ class Node:
 
         def close() -> None:
             self.client_port.abandon()
-            for name in self.linked_names:
-                self.core.drop_peer(name, "this node is stopping")
+            for peer in self.core.state.peers_and_guest():
+                self.core.drop_peer(peer.name, "this node is stopping")
             self._on_closed = closed
             self.core.close()
 

@@ -39,6 +39,8 @@ class Following(Feature):
         #: The replica for which clients wait after it was left out, and since when they do.
         self._awaited: Peer | None = None
         self._awaited_since_s = -math.inf
+        #: The nodes in sync, as the others were last told them.
+        self._told_in_sync: list[str] = []
         self._exchange = Procedure()
         self._retired: Awaited[None] | None = None
 
@@ -59,6 +61,14 @@ class Following(Feature):
                     each.note_needed()
         if volume.record.generation.follower and self._is_follower_lost():
             self._generations.drop_follower()
+
+    def tick(self) -> None:
+        volume = self._volume
+        in_sync = volume.nodes_in_sync() if volume.placement.others else []
+        if in_sync != self._told_in_sync:
+            self._told_in_sync = in_sync
+            volume.outbox.changed = True
+            volume.send_status()
 
     def on_record_stored(self, old: VolumeRecord, new: VolumeRecord) -> None:
         if self._volume.is_primary and self._volume.third is not None:

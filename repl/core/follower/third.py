@@ -16,7 +16,7 @@ from repl.core.handshake.decision import (
     Decision,
 )
 from repl.core.handshake.hello import Hello
-from repl.core.membership import peer_names
+from repl.core.membership import identity, peer_names
 from repl.core.membership.generations import Generations
 from repl.core.membership.roles import Roles
 from repl.core.model.lineage import FORCED_ORIGINS
@@ -68,36 +68,48 @@ class Third(Feature):
         volume.change_record(volume.record.with_peer_name(peer_name))
 
     def on_placed(self) -> None:
-        """Give the volume the third node that its placement names, and remove any other.
+        """Give the volume the nodes that its placement names, as far as that is safe now.
 
-        A follower that is removed stays in the generation until `Following` has dropped it.
+        A follower that is removed stays until `Following` has dropped it. A member stays until a
+        switch, an exchange or its loss has ended that role.
         """
-        volume, third = self._volume, self._volume.third
-        others = volume.placement.others
+        volume, others = self._volume, self._volume.placement.others
+        if self._may_replace_peer():
+            self.change_peer()
+        third = volume.third
+        if third is not None and third.name not in others and not volume.needs_third:
+            self._remove(third)
         wanted = next((name for name in others if name not in volume.peers), "")
-        if third is not None and third.name != wanted and not third.is_named:
-            third.drop("it no longer holds a replica of this volume")
-            volume.set_base(third.name, 0)
-            volume.remove_guest()
-            self._wiring.on_guest_changed()
         if wanted and volume.guest is None:
             record = peer_names.with_newcomer(volume.record, wanted, self._peer.name)
             volume.change_record(record.with_peer_name(self._peer.name))
             volume.add_guest(wanted, is_third=True)
             self._wiring.on_guest_changed()
 
-    @property
-    def is_wanted(self) -> bool:
-        """Whether this node is to connect to the third node now.
-
-        A primary without its lease may have been replaced. It must not draw the third node away
-        from its successor.
-        """
-        volume, third = self._volume, self._volume.third
-        if third is None or third.name not in volume.placement.others:
+    def _may_replace_peer(self) -> bool:
+        """Return whether the peer is to give up its replica, and nothing depends on it any more."""
+        volume, third, others = self._volume, self._volume.third, self._volume.placement.others
+        if third is None or third.name not in others or self._peer.name in others:
             return False
-        is_serving = volume.is_primary and not volume.is_changing_role
-        return is_serving and not (volume.lease.is_lacking or volume.unconfirmed_peers)
+        if volume.is_changing_generation or volume.is_changing_role or volume.failed:
+            return False
+        peer, record = self._peer, volume.record
+        if volume.is_primary:
+            is_left_behind = not peer.is_member and not identity.possibly_newer(record)
+            return is_left_behind and not volume.unconfirmed_peers
+        # This replica cannot take over, so it only has to find the primary.
+        is_passive = record.fresh or record.is_follower or record.inconsistent or record.outdated
+        away_s = volume.now - peer.absence.since_s
+        return is_passive and not peer.connected and away_s >= volume.timeouts.peer_timeout_s
+
+    def _remove(self, third: Peer) -> None:
+        volume = self._volume
+        third.drop("it no longer holds a replica of this volume")
+        volume.set_base(third.name, 0)
+        volume.remove_guest()
+        # A move changes the peer without this name, so it must not outlast the third node.
+        volume.change_record(volume.record.with_peer_name(""))
+        self._wiring.on_guest_changed()
 
     # The one-source rule.
 
@@ -134,7 +146,7 @@ class Third(Feature):
             may_lead = theirs.is_primary or _was_forced_since(volume.record, theirs)
             return None if may_lead and is_free else peer.reason("third-is-no-source")
         if decision.action in _LEADING:
-            return None if self.is_wanted else volume.reason("serves-no-third")
+            return None if volume.may_serve_third else volume.reason("serves-no-third")
         return decision.cause
 
     def on_handshake_recorded(self, peer: Peer, theirs: Hello) -> None:
@@ -182,9 +194,10 @@ class Third(Feature):
             third.drop("the generation has changed: the handshake begins anew")
 
     def tick(self) -> None:
-        """Remove a former follower that the placement no longer names. Retry a resume."""
-        self.on_placed()
+        """Make the changes of the placement that had to wait. Retry a resume."""
         volume = self._volume
+        if volume.third is not None:
+            self.on_placed()
         if volume.resume_pending and volume.third is not None and self._peer.is_established:
             self._roles.try_resume(self._peer)
 

@@ -80,6 +80,12 @@ def removed_members(volume: VolumeState) -> list[PeerRecord]:
     ]
 
 
+def unconfigured_members(volume: VolumeState) -> list[PeerRecord]:
+    """Return `removed_members` without the third node, which is no peer but has a link."""
+    third = "" if volume.third is None else volume.third.name
+    return [known for known in removed_members(volume) if known.name != third]
+
+
 def has_newer_generation(peer: Peer) -> bool:
     """Whether the handshake in progress shows that the peer has a generation that we lack.
 

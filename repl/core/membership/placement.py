@@ -16,8 +16,10 @@ def place(volume: VolumeState, generations: Generations, placement: Placement, p
     running volume, so settings that would do that leave the move as it is.
     """
     before, record = volume.placement, volume.record
-    if not _keeps_peer(volume, placement, peer):
-        placement = replace(placement, move=before.move, others=before.others)
+    if _is_still_shrinking(volume, placement, peer):
+        placement = replace(placement, move=None, others=(peer,))
+    elif not _keeps_peer(volume, placement, peer):
+        placement = replace(placement, move=before.move)
     volume.placement = placement
     if placement == before:
         return
@@ -34,9 +36,16 @@ def place(volume: VolumeState, generations: Generations, placement: Placement, p
     create_if_alone(volume, generations)
 
 
+def _is_still_shrinking(volume: VolumeState, placement: Placement, peer: str) -> bool:
+    """Return whether the settings are those of a pair, and this replica has yet to get there."""
+    if placement.others or not peer or volume.third is None:
+        return False
+    return peer not in volume.peers or volume.needs_third
+
+
 def _keeps_peer(volume: VolumeState, placement: Placement, peer: str) -> bool:
     if placement.others:
-        return any(name in volume.peers for name in placement.others)
+        return True
     move = placement.move
     wanted = peer if move is None else move.peer_in(volume.record)
     return not wanted or wanted in volume.peers

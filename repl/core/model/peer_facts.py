@@ -36,6 +36,8 @@ class ReportedStatus(NamedTuple):
     #: What limits the resync of which the peer is the source, and that resync's priority.
     resync_limited_by: str = ""
     resync_priority: str = ""
+    #: With three replicas: the nodes that the peer sees in sync.
+    in_sync: tuple[str, ...] = ()
 
     def updated(self, fields: Fields) -> ReportedStatus:
         """Return the status after another STATUS frame. Raises `PeerError`."""
@@ -47,7 +49,13 @@ class ReportedStatus(NamedTuple):
             fields.flag("rests") if fields.has("rests") else self.offers_rest,
             _text_or(fields, "resync_limited_by", self.resync_limited_by),
             _text_or(fields, "resync_priority", self.resync_priority),
+            _names(fields, "in_sync"),
         )
+
+
+def _names(fields: Fields, name: str) -> tuple[str, ...]:
+    text = fields.text(name, 200) if fields.has(name) else ""
+    return tuple(text.split(",")) if text else ()
 
 
 def _text_or(fields: Fields, name: str, former: str) -> str:

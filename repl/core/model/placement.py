@@ -46,20 +46,32 @@ class Placement:
     move: Move | None = None
     #: This node is taking the volume in a switch, whose way back needs the leaving node.
     is_switching: bool = False
-    #: With three replicas: the two other nodes. The first is the peer of a replica that is new.
+    #: With three replicas: the two other nodes that are to hold one, or the one that stays while
+    #: the volume shrinks. The first is the peer of a replica that is new.
     others: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        assert len(self.others) in (0, 2) and not (self.others and self.move), self
+        assert len(self.others) <= 2 and not (self.others and self.move), self
+
+    def linked_in(self, record: VolumeRecord) -> tuple[str, ...]:
+        """With three replicas, return the peer with which a replica starts, and the third node.
+
+        The settings may lag behind the record or be ahead of it. So a stored peer stays, and so
+        does the follower of a primary that may resume. `Third` replaces them when that is safe.
+        """
+        if not self.others:
+            return ()
+        peer = record.peer_name or _last_member(self.others, record) or self.others[0]
+        follower = record.generation.follower if record.is_primary and record.lineage else 0
+        followers = [known.name for known in record.peers if follower and known.node_id == follower]
+        thirds = [name for name in (*followers, *self.others) if name != peer]
+        return (peer, *thirds[:1])
 
     def guest_in(self, record: VolumeRecord) -> str:
         """Return the node that is linked to this one without being its peer, or ""."""
         if self.move is not None:
             return self.move.guest_in(record)
-        if not self.others:
-            return ""
-        first, second = self.others
-        return first if _peer_among(self.others, record) == second else second
+        return "".join(self.linked_in(record)[1:])
 
     def first_line(self, generation_id: int) -> Line:
         """Return the fork of the backups that a first generation with this id begins.
@@ -76,13 +88,11 @@ class Placement:
         return bool(self.volume_id and volume_id) and volume_id != self.volume_id
 
 
-def _peer_among(others: tuple[str, ...], record: VolumeRecord) -> str:
-    """Return the stored peer. Without one, prefer the node that was a member last."""
-    if record.peer_name in others:
-        return record.peer_name
+def _last_member(others: tuple[str, ...], record: VolumeRecord) -> str:
+    """Return the one of these nodes that was a member last, or ""."""
     names = {known.node_id: known.name for known in record.peers if known.name in others}
     for generation in record.lineage:
         for node_id in generation.members:
             if node_id in names:
                 return names[node_id]
-    return others[0]
+    return ""

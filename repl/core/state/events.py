@@ -34,17 +34,20 @@ def stored(volume: VolumeState, old: VolumeRecord, new: VolumeRecord) -> None:
 
 
 def _set_changed(volume: VolumeState, before: Generation | None, new: VolumeRecord) -> None:
-    names = {known.node_id: known.name for known in new.peers} | {new.node_id: volume.node}
-
     def named(members: set[int]) -> list[str]:
-        return sorted(names.get(member, "a former replica") for member in members)
+        return sorted(volume.name_of(member) or "a former replica" for member in members)
 
     now = new.generation
     was = set(before.members) if before is not None else set()
     joined, left = named(set(now.members) - was), named(was - set(now.members))
     members = named(set(now.members))
     told = None
-    if left or (joined and before is not None):
+    if now.follower:
+        follower = "".join(named({now.follower}))
+        told = volume.reason("set-with-follower", members=members, follower=follower)
+    elif before is not None and before.follower and len(members) > 1:
+        told = volume.reason("set-without-follower", members=members)
+    elif left or (joined and before is not None):
         told = volume.reason(
             "set-grew" if joined else "set-shrank", members=members, joined=joined, left=left
         )

@@ -473,9 +473,48 @@ class VolumeState:
             return self.members()
         return [each for each in self.others() if each.is_named]
 
+    @property
+    def needs_third(self) -> bool:
+        """Whether the third node must stay whatever the settings say: writes may wait for it."""
+        third = self.third
+        if third is None:
+            return False
+        if self.is_changing_generation or self.is_changing_role:
+            return True
+        return third.is_named and (self.is_primary or self.record.is_primary)
+
+    @property
+    def may_serve_third(self) -> bool:
+        """Whether this node may be a source for the third node now (the one-source rule).
+
+        A primary without its lease may have been replaced. It must not draw the third node away
+        from its successor.
+        """
+        if self.third is None or self.third.name not in self.placement.others:
+            return False
+        is_serving = self.is_primary and not self.is_changing_role
+        return is_serving and not (self.lease.is_lacking or self.unconfirmed_peers)
+
     def established_members(self) -> list[Peer]:
         """Return the members that are connected and in sync."""
         return [peer for peer in self.members() if peer.is_established]
+
+    def name_of(self, node_id: int) -> str:
+        """Return the node that has this replica, or "" if that is not known."""
+        record = self.record
+        if node_id == record.node_id:
+            return self.node
+        known = next((each.name for each in record.peers if each.node_id == node_id), "")
+        if known or self.third is None or not record.lineage:
+            return known
+        # The secondary and the follower learn each other's ids only from the first LEVEL.
+        named = record.generation.named
+        return self.third.name if node_id in named and self.third.node_id not in named else ""
+
+    def nodes_in_sync(self) -> list[str]:
+        """Return the nodes that this one sees in sync. A primary counts itself even when alone."""
+        others = [each.name for each in self.named() if each.is_established and not each.is_leaving]
+        return [self.node, *others] if others or self.is_primary else []
 
     def send_status(self) -> None:
         """Send this node's role, disk state and resync settings to all connected peers."""
@@ -894,6 +933,8 @@ class Peer:
         volume = self.volume
         body = {"role": volume.role_text, "disk_state": volume.disk_state_text}
         more = room_to_json(volume.undo_room) | more
+        if volume.placement.others:
+            body["in_sync"] = ",".join(volume.nodes_in_sync())
         self.send_control(Type.STATUS, body | throttle.settings_to_json(volume.throttle.own) | more)
 
     def send_numbered(

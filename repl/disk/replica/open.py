@@ -28,6 +28,7 @@ from repl.core.membership.peer_names import configure_peers
 from repl.core.model.bitmap import Bitmap
 from repl.core.model.outbox import Commit, MapName, MapPage
 from repl.core.model.pins import PinTable, Trust
+from repl.core.model.placement import Placement
 from repl.core.model.record import Bitmaps, PeerRecord, VolumeRecord, block_shift_for
 from repl.disk.replica import errors, rot
 from repl.disk.replica.backing import Backing
@@ -171,6 +172,7 @@ class _Request:
     backing_path: str
     peer_names: tuple[str, ...]
     random_id: RandomId
+    placement: Placement = field(default_factory=Placement)
 
     @property
     def metadata_path(self) -> str:
@@ -184,14 +186,18 @@ def open_replica(
     backing_path: str,
     peer_names: tuple[str, ...],
     random_id: RandomId,
+    *,
+    placement: Placement | None = None,
 ) -> ReplicaFiles:
     """Open the volume, or create it if neither its metadata nor its backing exists.
 
     `size_bytes` is the configured size, or 0. It applies only to a volume without metadata.
+    With three replicas, `placement` and the record decide which nodes get a dirty bitmap.
     `random_id` must return random numbers from 1 to 2**63-1. Raises Refused, PermissionRefused and
     ReplError with the codes BACKING_*, METADATA_* and PERMISSION.
     """
     request = _Request(state_dir, name, size_bytes, backing_path, tuple(peer_names), random_id)
+    request = replace(request, placement=placement or Placement())
     _check_peer_count(name, request.peer_names)
     with _explained(request), contextlib.ExitStack() as undo:
         metafile.make_volumes_dir(state_dir)
@@ -225,6 +231,7 @@ def adopt_replica(
     random_id: RandomId,
     *,
     discard: bool,
+    placement: Placement | None = None,
 ) -> ReplicaFiles:
     """Give an existing backing new metadata and open it, for `replctl volume adopt`.
 
@@ -238,6 +245,7 @@ def adopt_replica(
     The volume must not be open. Raises like `open_replica`, and Refused (ADOPT_*).
     """
     request = _Request(state_dir, name, size_bytes, backing_path, tuple(peer_names), random_id)
+    request = replace(request, placement=placement or Placement())
     _check_peer_count(name, request.peer_names)
     with _explained(request), contextlib.ExitStack() as undo:
         metafile.make_volumes_dir(state_dir)
@@ -401,7 +409,8 @@ def _open_with(
         loaded.metadata.set_stamp(replace(found, tag=found.tag or recorded.tag))
     warnings = _risks(request) + size_warnings
     sampler, trust, damaged = _check_content(request, loaded, backing, found, warnings)
-    record = configure_peers(loaded.record, loaded.maps, request.peer_names, PEER_SLOTS)
+    names = request.placement.linked_in(loaded.record) or request.peer_names
+    record = configure_peers(loaded.record, loaded.maps, names, PEER_SLOTS)
     folder, trusted = folder_of(request.state_dir, name), not record.everything_suspect
     area = UndoArea(folder, backing, record.node_id, trusted=trusted)
     if trust is Trust.REFUTED:

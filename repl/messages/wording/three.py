@@ -15,6 +15,9 @@ TEMPLATES = {
     "[failover] settings than {node}",
     "fix-NOT_A_SOURCE": "→ the primary connects to {node} by itself; see which node that is: "
     + STATUS,
+    # Changes of the in-sync set.
+    "set-with-follower": "every write is on {members: and }, and on the follower {follower}",
+    "set-without-follower": "new writes are on {members: and }, without a follower",
     # Promotion.
     "is-follower": "{node} is the follower of {volume}, and cannot know whether the other two have "
     "continued without it. → bring one of them back; or if both are down, and neither served "

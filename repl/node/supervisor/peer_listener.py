@@ -104,9 +104,9 @@ class PeerListener:
             self.recognition.on_connected(peer, fields["incoming_from"])
 
     def with_strangers(self, volume: VolumeStatus) -> VolumeStatus:
-        """Return `volume` with the machines that have lately posed as its peer or its newcomer."""
+        """Return `volume` with the machines that have lately posed as another of its nodes."""
         settings = self._config.volumes.get(volume["name"])
-        names = () if settings is None else (*settings.peers, settings.newcomer)
+        names = () if settings is None else settings.linked_nodes
         return volume | {"strangers": self.strangers.of_nodes(names)}
 
     def with_mismatch(self, volume: VolumeStatus) -> VolumeStatus:
@@ -359,7 +359,7 @@ class PeerListener:
         if asked.volume in volumes:
             volume = volumes[asked.volume]
             # A retired replica dials until its node removes it.
-            is_retired = volume.entry_id and asked.sender not in (*volume.peers, volume.newcomer)
+            is_retired = volume.entry_id and asked.sender not in volume.linked_nodes
             return [] if is_retired else [asked.volume]
         return [name for name, volume in volumes.items() if asked.sender in volume.peers]
 
@@ -372,7 +372,7 @@ class PeerListener:
         if asked.volume not in config.volumes or asked.volume not in self._workers:
             return "unknown-volume", f"{me} has no volume {asked.volume}."
         volume = config.volumes[asked.volume]
-        if asked.sender not in (*volume.peers, volume.newcomer):
+        if asked.sender not in volume.linked_nodes:
             return "unknown-sender", (
                 f"{asked.sender} is not a peer of the volume {asked.volume} on {me}."
             )

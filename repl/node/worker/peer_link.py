@@ -62,6 +62,7 @@ class PeerLink:
             settings.timeouts.peer_timeout_s, timeouts_of(settings).meeting_s
         )
         self._engine: DataPath | None = None
+        self._dials = False
         #: The connection and its socket, until its end has been recorded.
         self._current: tuple[PeerConnection, socket.socket | TlsSocket] | None = None
         #: Whether the peer has sent its HELLO on it.
@@ -72,10 +73,14 @@ class PeerLink:
         #: The remote address of the last connection; empty if this node has dialled it.
         self.incoming_from = ""
 
-    def use(self, engine: DataPath | None) -> None:
+    def use(self, engine: DataPath | None, *, dials: bool = True) -> None:
         """Connect `engine` from now on. With None, neither dial nor accept a connection."""
         self._engine = engine
-        self._connector.allow(accepts=engine is not None, dials=engine is not None)
+        dials = dials and engine is not None
+        if dials and not self._dials:
+            self._connector.hurry()  # clients may wait for this connection after a takeover
+        self._dials = dials
+        self._connector.allow(accepts=engine is not None, dials=dials)
 
     def reconfigure(self, settings: WorkerSettings) -> None:
         """Use new settings for the connections to come. The current one stays."""
@@ -225,6 +230,21 @@ class PeerLink:
         next_step = check if is_plain else status["next"]
         peer["link_problem"] = {"code": cause.code, "why": cause.why, "next": next_step}
         return status
+
+    def describe_third(self, third: PeerStatus, cut_by: str) -> None:
+        """Add the link's state to the status of the third node. Only a dialled link has trouble."""
+        third["encrypted"] = self._settings.tls is not None
+        third["link_problem"] = None
+        cause = self._cause(third) if self._dials else None
+        if third["connection_state"] == "disconnected":
+            third["last_failure"] = "" if cause is None else cause.why
+            third["enabled"] = not cut_by
+        if cause is not None:
+            third["link_problem"] = {
+                "code": cause.code,
+                "why": cause.why,
+                "next": self._check(cause),
+            }
 
     def why_apart(self) -> str:
         """Return why there is no connection; "" if that is not known."""

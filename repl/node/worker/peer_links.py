@@ -1,4 +1,4 @@
-"""A volume's replication links: one to its peer, and in a move one to the third node."""
+"""A volume's replication links: to its peer, and to a newcomer or the third replica."""
 
 from __future__ import annotations
 
@@ -32,8 +32,14 @@ class PeerLinks:
         self._on_event = on_event
         self._engine: DataPath | None = None
         self._links: dict[str, PeerLink] = {}
-        self._wanted: list[str] = []
+        #: The nodes that are dialled, and those whose connections are taken.
+        self._wanted: tuple[list[str], list[str]] = ([], [])
         self.reconfigure(settings)
+
+    @property
+    def names(self) -> list[str]:
+        """The nodes that have a link."""
+        return list(self._links)
 
     def use(self, engine: DataPath | None) -> None:
         """Connect `engine` from now on. With None, neither dial nor accept a connection."""
@@ -41,10 +47,16 @@ class PeerLinks:
         self._follow_core()
 
     def _follow_core(self) -> None:
-        engine = self._engine
-        self._wanted = [] if engine is None else engine.volume.query(queries.wanted_peers)
+        self._wanted = self._wanted_by_core()
+        dialled, accepted = self._wanted
         for name, link in self._links.items():
-            link.use(engine if name in self._wanted else None)
+            link.use(self._engine if name in accepted else None, dials=name in dialled)
+
+    def _wanted_by_core(self) -> tuple[list[str], list[str]]:
+        if self._engine is None:
+            return [], []
+        core = self._engine.volume
+        return core.query(queries.wanted_peers), core.query(queries.accepted_peers)
 
     def reconfigure(self, settings: WorkerSettings, keep: tuple[str, ...] = ()) -> None:
         """Take new settings. The links to the nodes in `keep` stay, even if those lack them."""
@@ -70,12 +82,13 @@ class PeerLinks:
             sock.close()
 
     def on_volume_changed(self) -> None:
-        """Note the progress of the handshakes, and of a move."""
+        """Note the progress of the handshakes, and which nodes the core wants."""
         for link in self._links.values():
             link.on_volume_changed()
-        engine = self._engine
-        is_moving = engine is not None and len(self._links) > 1
-        if is_moving and engine and engine.volume.query(queries.wanted_peers) != self._wanted:
+        self._watch_core()
+
+    def _watch_core(self) -> None:
+        if len(self._links) > 1 and self._wanted_by_core() != self._wanted:
             self._loop.call_soon(self._follow_core)  # a new connection must not begin in a turn
 
     def on_note(self, note: Note) -> None:
@@ -93,6 +106,7 @@ class PeerLinks:
     def poll(self) -> None:
         for link in self._links.values():
             link.poll()
+        self._watch_core()
 
     def status(self, engine: DataPath, cut_by: str) -> VolumeStatus:
         """Return the core's status of the volume, with the cause of any trouble with a link."""
@@ -102,10 +116,13 @@ class PeerLinks:
             # The core's status lacks the fields that only the worker knows. The caller adds them.
             return cast(VolumeStatus, core.status(cut_by, advice))
 
-        if not core.peer_names:
-            return of_core(LinkAdvice())
-        status = self._links[core.peer_names[0]].status(of_core, cut_by)
-        if (to_guest := self._links.get(core.guest_name)) is not None:
+        # A peer that was removed from the cluster while this node was down has no link.
+        to_peer = self._links.get("".join(core.peer_names))
+        status = of_core(LinkAdvice()) if to_peer is None else to_peer.status(of_core, cut_by)
+        to_guest, replicas = self._links.get(core.guest_name), status["replicas"]
+        if to_guest is not None and replicas is not None and replicas["third"] is not None:
+            to_guest.describe_third(replicas["third"], cut_by)
+        elif to_guest is not None:
             why = f"{cut_by} disconnected the volume" if cut_by else to_guest.why_apart()
             status["move"] = cast(MoveStatus, core.query(queries.move, why))
         return status

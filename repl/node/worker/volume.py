@@ -129,12 +129,14 @@ class ServedVolume:
         self._serve(files)
 
     def _files_by(self, opener: Callable[..., ReplicaFiles]) -> ReplicaFiles:
-        volume, peers = self.settings.volume, self.settings.linked_names
+        volume, placement = self.settings.volume, self.settings.placement
+        peers = placement.others or self.settings.linked_names
         state_dir = self.settings.state_dir
         spare = SpareRoom(self.settings.run_dir, self.name)
         if not os.path.lexists(volume.backing):
             for folder in (state_dir, os.path.dirname(volume.backing)):
                 spare.claim(folder, NEW_REPLICA_BYTES)
+        opener = partial(opener, placement=placement)
         files = opener(state_dir, self.name, volume.size_bytes, volume.backing, peers, random_id)
         files.backing.spare = spare
         try:
@@ -155,7 +157,8 @@ class ServedVolume:
             self._reserve_space(files)
         # Only configured peers are replicated to. Former peers keep their entries in the volume
         # record.
-        for name in set(files.maps.dirty) - set(self.settings.linked_names):
+        linked = self.settings.placement.linked_in(files.record) or self.settings.linked_names
+        for name in set(files.maps.dirty) - set(linked):
             del files.maps.dirty[name]
         core = Volume(
             self.name,
@@ -307,7 +310,7 @@ class ServedVolume:
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(left, HANDOVER_TIMEOUT_S)
         engine.abandon_clients()
-        for name in self.settings.linked_names:
+        for name in self._links.names:
             engine.drop_peer(name, "this node is stopping")
         closed: asyncio.Future[None] = self._loop.create_future()
         engine.last_commit(lambda: resolve(closed, None))
@@ -482,7 +485,7 @@ class ServedVolume:
             self.forwarding.enable_link(enabled)
         self._update_link()
         if not enabled:
-            for name in self.settings.linked_names:
+            for name in self._links.names:
                 engine.drop_peer(name, "an operator disconnected it")
 
     def reopen(self, *, discard: bool, in_contact: bool) -> None:

@@ -14,7 +14,7 @@ def _bug(name: str, case: str, edit: Edit, *also: Edit, rules: frozenset[Rule] =
 
 _FOLLOWER_MAY_BE_PROMOTED = Edit("_follower_refusal", "not volume.record.is_follower", "True")
 _ANY_NODE_SERVES_ITS_GUEST = Edit(
-    "Third.is_wanted", "return is_serving and", "return not is_serving or"
+    "VolumeState.may_serve_third", "return is_serving and", "return not is_serving or"
 )
 _ANY_NODE_MAY_LEAD = Edit("Third._objection", "may_lead and is_free", "is_free")
 _SPLIT = frozenset({Rule.CONVERGENCE, Rule.KEPT})

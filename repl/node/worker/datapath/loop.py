@@ -630,6 +630,9 @@ class DataPath:
             self._on_closed()
         if box.changed and self._was_resting and not self.volume.is_resting:
             self._tick_after(0.0)
+        for name, _reason, _ending in box.drop:
+            if name == self.volume.guest_name:
+                self.latency.on_connected()  # it may have been the peer until now
         if box.changed or box.answers or box.drop:
             self._pacer.expire_credit()
             self._on_change()
@@ -638,7 +641,8 @@ class DataPath:
         for name, jobs in jobs_by_peer.items():
             if (peer := self._peers.get(name)) is not None:
                 is_guest = name == self.volume.guest_name
-                send_frames(peer, jobs, self._resync_reader, is_guest)
+                copies = is_guest and not self.volume.has_follower
+                send_frames(peer, jobs, self._resync_reader, copies)
                 if not is_guest:
                     self.latency.on_sent(jobs, self.volume.now)
 

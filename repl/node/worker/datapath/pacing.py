@@ -57,6 +57,7 @@ class Pacer:
         #: By peer. No entry is empty.
         self._copies: dict[str, deque[CopyJob]] = {}
         #: As of the last `_measure`: the peer that gets client writes, or "", and its window.
+        #: With a follower, it is the one of the two whose link takes less.
         self._receiver = ""
         self._window_bytes = UNLIMITED_BYTES
         #: The payload of the writes that the core has accepted, and not sent yet.
@@ -167,6 +168,9 @@ class Pacer:
         self._receiver = self._volume.query(link_queries.receiver_of_writes)
         if self._is_hung_target(self._receiver):
             self._receiver = ""
+        follower: str = self._volume.query(link_queries.follower_of_writes)
+        if follower and self._free_bytes(follower) < self._free_bytes(self._receiver):
+            self._receiver = follower
         if not self._receiver:
             self._window_bytes = UNLIMITED_BYTES
             self._unsent_bytes = 0
@@ -175,8 +179,11 @@ class Pacer:
         peer = self._peers.get(self._receiver)
         self._window_bytes = ABSENT_WINDOW_BYTES if peer is None else peer.window_bytes
         self._unsent_bytes = self._volume.query(link_queries.unsent_write_bytes)
-        free_bytes = ABSENT_WINDOW_BYTES if peer is None else peer.free_bytes
-        self._load.credit_bytes = free_bytes - self._unsent_bytes
+        self._load.credit_bytes = self._free_bytes(self._receiver) - self._unsent_bytes
+
+    def _free_bytes(self, name: str) -> int:
+        peer = self._peers.get(name)
+        return ABSENT_WINDOW_BYTES if peer is None else peer.free_bytes
 
     def _is_hung_target(self, name: str) -> bool:
         """Return whether a peer that is no member has stopped taking data.
