@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from repl.cluster.catalogue import last_of_three
+from repl.cluster.catalogue import last_of_three, third_replica
 from repl.cluster.catalogue.entries import NodeState, Trouble, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, ReplicaReport
 from repl.cluster.catalogue.wastebasket import HealthProof, file_suffix
@@ -69,6 +69,12 @@ def serves_without(answers: Answers, node: str) -> bool:
     if answer.report.members:
         return node not in answer.report.named
     return answer.is_degraded and answer.report.peer == node
+
+
+def stays_redundant(volume: VolumeEntry, node: str, others: Answers) -> bool:
+    """Return whether the primary has both of three replicas in sync that are not on `node`."""
+    report = reports_in(others).get(source_of(others))
+    return report is not None and third_replica.may_leave(volume, node, report)
 
 
 def may_rejoin(volume: VolumeEntry, node: str, others: Answers) -> bool:

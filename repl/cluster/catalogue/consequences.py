@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, assert_never
 
-from repl.cluster.catalogue import expiry, keys, placement
+from repl.cluster.catalogue import expiry, keys, placement, third_replica
 from repl.cluster.catalogue.answers import Answers, reports_in
 from repl.cluster.catalogue.entries import PlacedReplica, VolumeEntry
 from repl.cluster.catalogue.preview import (
@@ -75,11 +75,13 @@ class ChangeSettings:
     new: VolumeEntry
     #: What the store has said, if the change weakens the backups' `keep`.
     backups: expiry.Forecast | None = None
+    #: The replica that leaves, if the volume goes from three replicas to two.
+    shrink: MoveReplica | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class MoveReplica:
-    """Take a volume's replica from the node `leaving`, by a move or a drain."""
+    """Take a volume's replica from the node `leaving`, by a move, a drain or `replicas=2`."""
 
     view: ClusterView
     volume: VolumeEntry
@@ -159,7 +161,9 @@ def of(request: Request, seen: Seen) -> Preview:
             return _of_erasure(request) + _of_answers(request.name, seen)
         case ChangeSettings():
             backups = expiry.preview(request.old, request.new, request.backups)
-            return _of_settings(request, seen) + backups + _of_answers(request.old.name, seen)
+            shrink = _of_move(request.shrink, seen) if request.shrink else Preview()
+            lost = _of_settings(request, seen) + backups + shrink
+            return lost + _of_answers(request.old.name, seen)
         case MoveReplica():
             return _of_move(request, seen) + _of_answers(request.volume.name, seen)
         case CancelMove():
@@ -365,6 +369,17 @@ def move_in(view: ClusterView, volume: VolumeEntry) -> MoveReplica | CancelMove 
     return MoveReplica(view, volume, move.leaving, is_in_place=volume.relocation is not None)
 
 
+def shrink_in(view: ClusterView, volume: VolumeEntry) -> MoveReplica | None:
+    """Return the removal that an entry's change to two replicas means; None without that change.
+
+    The primary chooses the replica. While no node serves, assume the last one.
+    """
+    if not volume.is_shrinking:
+        return None
+    leaving = third_replica.surplus(view, volume) or volume.nodes[-1]
+    return MoveReplica(view, volume, leaving, is_in_place=False)
+
+
 def moves_from(view: ClusterView, node: str, path: str = "") -> list[MoveReplica | CancelMove]:
     """Return the moves that empty a node, or its disk at `path`. `view` must have the drain."""
     moves: list[MoveReplica | CancelMove] = []
@@ -439,7 +454,10 @@ def _of_move(move: MoveReplica, seen: Seen) -> Preview:
         ]
         return Preview(replicas=replicas, notes=tuple(notes))
     lost = [LostSnapshot(name, each["name"], each["id"], (move.leaving,)) for each in only]
-    return Preview(replicas=replicas, snapshots=tuple(lost))
+    notes = []
+    if move.volume.is_shrinking and not move.volume.excluded:
+        notes.append(f"The primary of {name} removes another replica if one fails meanwhile.")
+    return Preview(replicas=replicas, snapshots=tuple(lost), notes=tuple(notes))
 
 
 def _of_cancellation(request: CancelMove) -> Preview:
@@ -452,7 +470,7 @@ def _of_cancellation(request: CancelMove) -> Preview:
 
 
 def require_second_copies(preview: Preview, subject: str) -> None:
-    """Raise NotConfirmed if a move or a drain would remove the only copy of a snapshot.
+    """Raise NotConfirmed if a move, a drain or a shrink would remove the only copy of a snapshot.
 
     subject: the volume or the node whose name confirms the command.
     """

@@ -43,6 +43,7 @@ async def relocate(
     is_usable = await _is_usable(entry, node, inquiry)
     own = await inquiry.snapshots(entry, node) if is_usable else None
     if is_usable:
+        await _require_redundancy(entry, node, inquiry)
         await _require_second_copies(entry, own, reconciler, inquiry)
     is_started = reconciler.is_running(name) and volumes[name].worker.why_stopped is None
     if is_started:
@@ -54,7 +55,8 @@ async def relocate(
                 why = f"{' or '.join(others)} has not continued without it"
                 raise Refused(what, why, advice, code="PEER_NOT_IN_SYNC")
             await asyncio.sleep(POLL_PAUSE_S)
-        if is_usable:  # the primary may have dropped a snapshot meanwhile
+        if is_usable:  # the primary may have dropped a replica or a snapshot meanwhile
+            await _require_redundancy(entry, node, inquiry)
             await _require_second_copies(entry, own, reconciler, inquiry)
         await reconciler.copy.change(lambda view: _relocated(view, entry))
     except ReplError:
@@ -67,6 +69,17 @@ async def _is_usable(entry: VolumeEntry, node: str, inquiry: Inquiry) -> bool:
     """Return False for a broken replica. Its snapshots cannot be read, and must not delay this."""
     answer = (await inquiry.answers(entry, [node]))[node]
     return answer is None or (answer.report is not None and not answer.report.is_unusable)
+
+
+async def _require_redundancy(entry: VolumeEntry, node: str, inquiry: Inquiry) -> None:
+    """Refuse to give up one of three replicas unless the two others are in sync."""
+    others = entry.nodes_without(node)
+    if not entry.has_three:
+        return
+    if not live.stays_redundant(entry, node, await inquiry.answers(entry, others)):
+        what = f"{entry.name} stays on its disk on {node}."
+        why = f"the replicas on {' and '.join(others)} are not both in sync"
+        raise Refused(what, why, f"replctl status {entry.name}", code="PEER_NOT_IN_SYNC")
 
 
 async def _require_second_copies(

@@ -253,11 +253,14 @@ async def set_keys(call: Call, command: commands.ClusterSet) -> JsonObject:
         view, new = await previews.rehearse(member, _on_current(old, edited))
         backups = await forecast(member.inquiry, view, old, new)
         expiry.require_grace(view, old, new, backups)
-        return (await previews.of_settings(member, ChangeSettings(old, new, backups))).as_result()
+        preview = await previews.of_settings(member, view, ChangeSettings(old, new, backups))
+        return preview.as_result()
     seen = Seen()
     new = old if command.only_wait else edited(member.copy.view(), old)
     if consequences.may_drop_snapshots(old, new) and not command.confirm:
         seen = await survey(member.inquiry, old, with_snapshots=True)
+    if not command.confirm:
+        await previews.require_harmless_shrink(member, old, new)
     backups = await forecast(member.inquiry, member.copy.view(), old, new)
 
     def decide(view: ClusterView, volume: VolumeEntry) -> VolumeEntry:

@@ -54,11 +54,20 @@ async def rehearse(
     return decided[0]
 
 
-async def of_settings(member: Member, change: ChangeSettings) -> Preview:
+async def of_settings(member: Member, view: ClusterView, change: ChangeSettings) -> Preview:
     """Return what a change of a volume's settings would destroy."""
     may_drop = consequences.may_drop_snapshots(change.old, change.new)
-    seen = await survey(member.inquiry, change.old, with_snapshots=may_drop)
-    return consequences.of(change, seen)
+    shrink = consequences.shrink_in(view, change.new)
+    seen = await survey(member.inquiry, change.old, with_snapshots=may_drop or shrink is not None)
+    return consequences.of(replace(change, shrink=shrink), seen)
+
+
+async def require_harmless_shrink(member: Member, old: VolumeEntry, new: VolumeEntry) -> None:
+    """Raise NotConfirmed if a new request for two replicas removes the only copy of a snapshot."""
+    if not old.is_shrinking:
+        view = member.copy.view()
+        preview = await _only_copies(member, view, [consequences.shrink_in(view, new)])
+        consequences.require_second_copies(preview, new.name)
 
 
 async def of_deletion(member: Member, request: Delete) -> Preview:
