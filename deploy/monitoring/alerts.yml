@@ -1,6 +1,6 @@
 # Prometheus alert rules for repld. docs/operations/monitoring.md explains how to load them.
-# They expect a scrape job named "repl". With several pairs, give each pair's targets its own value
-# of the label `cluster`. Any other label may differ between the two nodes.
+# They expect a scrape job named "repl". With several clusters, give each one's targets its own value
+# of the label `cluster`. Any other label may differ between the nodes.
 groups:
   - name: repl-service
     rules:
@@ -29,7 +29,7 @@ groups:
 
       # These two fire for every finding that has no alert of its own.
       - alert: ReplVolumeDegraded
-        expr: repl_volume_finding{level="degraded",cause!~"stopped|peer-away|peer-behind|local-replica|services|no-failover|space-low|damaged|replicas-differ|snapshots|backup"}
+        expr: repl_volume_finding{level="degraded",cause!~"stopped|one-copy|two-of-three|peer-away|peer-behind|local-replica|services|no-failover|space-low|damaged|replicas-differ|snapshots|backup"}
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -77,13 +77,31 @@ groups:
 
   - name: repl-redundancy
     rules:
+      # The third of three replicas can be out of sync while the other two keep the volume redundant.
       - alert: ReplRedundancyLost
-        expr: repl_peer_in_sync == 0 unless repl_peer_split_brain == 1
+        expr: repl_peer_in_sync == 0 unless repl_peer_split_brain == 1 unless on (job, cluster, volume) (repl_volume_replicas_in_sync >= 2 and repl_volume_replicas_wanted == 3)
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.volume }} on {{ $labels.instance }} is not in sync with {{ $labels.peer }}"
           next: "replctl status {{ $labels.volume }}"
+
+      # These two take the highest count, because a former primary that is cut off counts only itself.
+      - alert: ReplReplicaMissing
+        expr: max by (job, cluster, volume) (repl_volume_replicas_in_sync and repl_volume_replicas_wanted == 3) == 2
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.volume }} has two of three replicas in sync, and is still redundant"
+          next: "replctl list {{ $labels.volume }}"
+
+      - alert: ReplOneCopyLeft
+        expr: max by (job, cluster, volume) (repl_volume_replicas_in_sync and repl_volume_replicas_wanted == 3) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.volume }} has only one of three replicas in sync"
+          next: "replctl list {{ $labels.volume }}"
 
       - alert: ReplResyncStalled
         expr: repl_peer_resync_stalled == 1

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from repl.api import disk_view, health
+from repl.api import copies, disk_view, health
 from repl.api.explanations import ANY_VOLUME, for_any_volume
 from repl.api.finding import Finding, Level
 from repl.api.remarks import ago, listed
@@ -71,6 +71,7 @@ def sentence(cluster: ClusterStatus) -> str:
     volumes = f"{_counted(total, 'volume')} healthy." if total else "There is no volume yet."
     if needy:
         volumes = f"{needy} of {total} volumes {'needs' if needy == 1 else 'need'} attention."
+        volumes += _of_three_replicas(cluster)
     findings = health.of_cluster(cluster)
     for cause, words in (
         ("voter-down", "A voter is down"),
@@ -81,6 +82,23 @@ def sentence(cluster: ClusterStatus) -> str:
         if names := [each.subject for each in findings if each.cause == cause]:
             nodes += f" {words}: {listed(names, _NAMES_MAX)}."
     return f"{nodes} {volumes}"
+
+
+def _of_three_replicas(cluster: ClusterStatus) -> str:
+    """Name the volumes that have one of three replicas left, and then those that have two."""
+    text = ""
+    for count, words in ((1, "One copy left"), (2, "Two of three replicas, still redundant")):
+        if names := [each["name"] for each in cluster["volumes"] if _remaining(each) == count]:
+            text += f" {words}: {listed(names, _NAMES_MAX)}."
+    return text
+
+
+def _remaining(volume: ListedVolume) -> int:
+    """Return how many replicas are in sync, if some of three are not. Otherwise return 0."""
+    replicas = volume.get("replicas")
+    if not replicas or volume["is_creating"] or len(replicas["in_sync"]) >= replicas["wanted"]:
+        return 0
+    return len(replicas["in_sync"])
 
 
 def _counted(count: int, noun: str) -> str:
@@ -132,12 +150,16 @@ def volume_row(cluster: ClusterStatus, volume: ListedVolume) -> tuple[str, ...]:
     """Return the cells under `VOLUME_HEADS`."""
     size = units.format_size(volume["size_bytes"]) if volume["size_bytes"] else "-"
     nodes = ", ".join(volume["nodes"])
+    replicas = volume.get("replicas")
     if cluster["stale"]:  # a volume would look critical only because its nodes are not heard
         primary = cluster["node"] if volume["primary"] == cluster["node"] else "-"
         return volume["name"], UNKNOWN, size, primary, nodes, "-"
-    states = ["in sync" if volume["in_sync"] else "not in sync"]
-    if volume["is_creating"]:
-        states = ["being created"]
+    states = [_sync_state(volume)]
+    if replicas:
+        shown = {replicas["follower"]: f"{replicas['follower']} (follower)"}
+        nodes = ", ".join(shown.get(each, each) for each in volume["nodes"])
+    if replicas and replicas["change"] and not volume["move"]:
+        states.append(copies.describe_change(replicas["change"]))
     if move := volume["move"]:
         verb = "rebuilding" if move["is_replacement"] else "moving"
         states.append(f"{verb} from {move['leaving']} to {move['to']}")
@@ -145,6 +167,15 @@ def volume_row(cluster: ClusterStatus, volume: ListedVolume) -> tuple[str, ...]:
     states += [describe_hold(volume["holder"])] if volume["holder"] else []
     states += ["in the files"] if volume["id"] is None else []
     return volume["name"], volume["level"], size, volume["primary"] or "-", nodes, ", ".join(states)
+
+
+def _sync_state(volume: ListedVolume) -> str:
+    if volume["is_creating"]:
+        return "being created"
+    if volume["in_sync"]:
+        return "in sync"
+    words = {1: "one copy left", 2: "2 of 3 in sync, still redundant"}
+    return words.get(_remaining(volume), "not in sync")
 
 
 def kept_row(kept: ListedKept) -> tuple[str, ...]:

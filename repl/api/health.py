@@ -22,6 +22,7 @@ from repl.api.features import (
     services,
     serving,
     snapshots,
+    three,
 )
 from repl.api.finding import (
     CRITICAL,
@@ -37,7 +38,17 @@ from repl.api.finding import (
 from repl.api.schema import ClusterStatus, NodeStatus, VolumeStatus
 from repl.api.status import is_stopped, voter_name
 
-_FEATURES: Final = (serving, replication, disks, failover, services, integrity, snapshots, backups)
+_FEATURES: Final = (
+    serving,
+    replication,
+    three,
+    disks,
+    failover,
+    services,
+    integrity,
+    snapshots,
+    backups,
+)
 _RULES: Final = [rule for feature in _FEATURES for rule in feature.RULES]
 
 #: After another refused reload, the daemon would still start with its files.

@@ -66,6 +66,10 @@ def unanswered_volume(last: VolumeStatus, problem: ReplError) -> VolumeStatus:
             "peer_clients": 0,
         }
         last = last | {"forwarding": forwarding}
+    if (replicas := last.get("replicas")) is not None:
+        third = replicas["third"]
+        third = third and third | _disconnected(third["name"], third["out_of_sync_bytes"])
+        last = last | {"replicas": replicas | {"in_sync": [], "third": third}}
     return last | {
         "serving": False,
         "frozen": False,

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
+from repl.api import copies
 from repl.api.finding import Finding
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.api.status import is_connected, is_resuming
@@ -36,7 +37,7 @@ class Statement(NamedTuple):
 
 def remarks(volume: VolumeStatus, finding: Finding, now_s: float | None) -> Iterator[Statement]:
     """Yield the remarks about a volume and its peers. `finding` is the volume's verdict."""
-    for peer in volume["peers"]:
+    for peer in copies.links(volume):
         if not is_connected(peer):
             yield from _contact(peer, now_s)
         elif peer["resync"] is not None:
@@ -44,6 +45,9 @@ def remarks(volume: VolumeStatus, finding: Finding, now_s: float | None) -> Iter
         # The volume's `why` tells of a slow peer, unless something worse has happened.
         if (slow := describe_slow(peer)) and finding.cause not in ("peer-slow", "peer-behind"):
             yield Statement("Note", f"{slow}.")
+    if copies.of_volume(volume) is copies.Copies.UNKNOWN:
+        what = "This node cannot tell whether the other two replicas are in sync"
+        yield Statement("Note", f"{what}:  replctl list {volume['name']}")
     yield from _throttling(volume, now_s)
     yield from _closed_clients(volume, now_s)
     if (disk := volume.get("disk_io")) and disk["fallback"]:
@@ -126,7 +130,7 @@ def _throttling(volume: VolumeStatus, now_s: float | None) -> Iterator[Statement
         at = f" at {since}" if (since := moment(throttle["since_s"], now_s)) else ""
         what, until = f"Resyncs of {name} are paused here{by}", f"replctl resync {name} resume"
         yield Statement("Note", f"{what}{at}, until:  {until}", what, throttle["since_s"] or 0.0)
-    elif limit and any(peer["resync"] for peer in volume["peers"]):
+    elif limit and any(peer["resync"] for peer in copies.links(volume)):
         yield Statement("Note", f"Resyncs are limited here to {units.format_rate(limit)}.")
 
 

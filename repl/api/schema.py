@@ -277,6 +277,14 @@ class ReplicasStatus(TypedDict):
     ]
 
 
+class ReplicaChange(TypedDict):
+    """A change of a volume's nodes to three, from three, or of one of three."""
+
+    kind: Annotated[Word, "`growing`, `shrinking` or `replacing`."]
+    leaving: Annotated[str, "The node that gives up its replica; empty for none, or until chosen."]
+    to: Annotated[str, "The node that gets a replica; empty for none."]
+
+
 class ExportStatus(TypedDict):
     """A volume's NBD export on this node."""
 
@@ -789,6 +797,9 @@ class VolumeStatus(TypedDict):
     in_catalogue: NotRequired[Annotated[bool, "True if the catalogue defines it, not a file."]]
     entry_id: NotRequired[Annotated[str, "Its `id` in the catalogue; empty for one of the files."]]
     is_creating: NotRequired[Annotated[bool, "True while its creation keeps clients away."]]
+    replica_change: NotRequired[
+        Annotated[ReplicaChange, "Only while one of three replicas is added, removed or replaced."]
+    ]
     recovery: NotRequired[Annotated[RecoveryStatus, "Only while it needs a recovery."]]
     answered_by: NotRequired[
         Annotated[str, "Only from a node without a replica: the node whose status this is."]
@@ -954,6 +965,17 @@ class ListedMove(TypedDict):
     is_replacement: Annotated[bool, "True if the old replica is dead or has failed."]
 
 
+class ListedReplicas(TypedDict):
+    """The replicas of a volume that has three."""
+
+    wanted: Annotated[int, "How many it is to have: 3, or 2 while it shrinks."]
+    in_sync: Annotated[
+        list[str], "The nodes that the primary reports in sync; empty without a current report."
+    ]
+    follower: Annotated[str, "The node of the third replica while writes wait for it, or empty."]
+    change: Annotated[ReplicaChange | None, "Null unless a replica is added, removed or replaced."]
+
+
 class ListedPvc(TypedDict):
     """The PersistentVolumeClaim for which a volume was made."""
 
@@ -975,8 +997,11 @@ class ListedVolume(TypedDict):
     nodes: Annotated[list[str], "The nodes of its replicas."]
     primary: Annotated[str | None, "The node that serves it."]
     holder: Annotated[str | None, "The node that has it attached."]
-    is_redundant: NotRequired[Annotated[bool, "Both nodes report it in sync and undamaged."]]
-    in_sync: Annotated[bool, "True while both replicas have every write."]
+    is_redundant: NotRequired[
+        Annotated[bool, "The primary and the secondary report it in sync and undamaged."]
+    ]
+    in_sync: Annotated[bool, "True while all its replicas have every write."]
+    replicas: NotRequired[Annotated[ListedReplicas | None, "Null without a third replica."]]
     level: Annotated[Word, "`ok`, `degraded` or `critical`."]
     why: Annotated[str, "Why it needs attention; empty if it does not."]
     next: Annotated[str, "What to run or do next, if that is known."]

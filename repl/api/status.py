@@ -52,8 +52,21 @@ def is_split_brain(peer: PeerStatus) -> bool:
 
 
 def is_in_sync(volume: VolumeStatus) -> bool:
-    """Return whether this replica and every peer's hold the same writes."""
+    """Return whether this replica and its peer's hold the same writes. A third does not count."""
     return volume["disk_state"] == "up-to-date" and all(map(is_peer_in_sync, volume["peers"]))
+
+
+def is_split_from_third(volume: VolumeStatus) -> bool:
+    """Return whether this replica is in a split-brain with the third of three.
+
+    This node keeps the result of its last handshake with that node. It no longer counts once
+    another primary reports that node in sync.
+    """
+    replicas = volume.get("replicas")
+    if not replicas or replicas["third"] is None:
+        return False
+    third = replicas["third"]
+    return is_split_brain(third) and third["name"] not in replicas["in_sync"]
 
 
 def has_diverged(volume: VolumeStatus) -> bool:
@@ -61,7 +74,7 @@ def has_diverged(volume: VolumeStatus) -> bool:
 
     Each node then calls its own replica up-to-date. That must not suggest which one to keep.
     """
-    return any(map(is_split_brain, volume["peers"]))
+    return any(map(is_split_brain, volume["peers"])) or is_split_from_third(volume)
 
 
 def problem_code(volume: VolumeStatus) -> str:

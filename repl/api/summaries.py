@@ -15,6 +15,7 @@ from repl.api.features import (
     services,
     serving,
     snapshots,
+    three,
 )
 from repl.api.schema import VolumeStatus
 
@@ -24,6 +25,7 @@ Line = tuple[str, str]
 def lines(volume: VolumeStatus) -> list[Line]:
     """Return one line for each thing that the volume has, such as a device or services."""
     texts = {
+        "Change": three.change_line(volume),
         "Device": serving.device_line(volume),
         "Holder": serving.holder_line(volume),
         "Growing": disks.growth_line(volume),

@@ -13,6 +13,7 @@ from prometheus_client import generate_latest
 from repl.api.finding import CAUSES
 from repl.cli.main import cli
 from repl.node.http.metrics import VolumeCollector
+from tests.api import three
 from tests.node.http import healthy
 from tests.node.http.healthy import DAY_S
 from tests.support.daemon import ROOT
@@ -33,6 +34,13 @@ BLOCKER = [{"code": "ANY"}]
 
 def finding(cause, code=""):
     return {"level": "degraded", "cause": cause, "code": code}
+
+
+def of_three(volume, *causes):
+    """Return the changes that make the volume one with three replicas, in this state."""
+    keys = ("role", "peers", "replicas", "failover")
+    changes = {(*VOLUME, key): volume[key] for key in keys}
+    return changes | {(*VOLUME, "findings"): [finding(cause) for cause in causes]}
 
 
 #: What is wrong → the alerts that fire, and the changes to the status. A function takes the minute.
@@ -64,6 +72,25 @@ TROUBLES = {
     "peer lost": (
         ("ReplRedundancyLost",),
         {(*PEER, "connection_state"): "connecting", (*VOLUME, "failover", "blockers"): BLOCKER},
+    ),
+    "three replicas": ((), of_three(three.primary())),
+    "their secondary": ((), of_three(three.secondary())),
+    "their follower": ((), of_three(three.follower())),
+    "two of three": (
+        ("ReplReplicaMissing",),
+        of_three(three.primary(third=three.away("gamma")), "two-of-three"),
+    ),
+    "two of three, on the third": (
+        ("ReplReplicaMissing",),
+        of_three(three.joining(["alpha", "beta"]), "two-of-three"),
+    ),
+    "one of three": (
+        ("ReplOneCopyLeft", "ReplRedundancyLost"),
+        of_three(three.primary(three.away("beta"), three.away("gamma")), "one-copy", "peer-away"),
+    ),
+    "split from the third": (
+        ("ReplSplitBrain", "ReplReplicaMissing"),
+        of_three(three.primary(third=three.away("gamma", split_brain=True))),
     ),
     "short resync": ((), {(*PEER, "in_sync"): lambda minute: minute < MINUTES - 3}),
     "stalled": (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from repl.api import copies
 from repl.api.finding import CRITICAL, DEGRADED, Finding, Findings, from_problem, from_worker
 from repl.api.schema import VolumeStatus
 from repl.api.status import primary_services
@@ -14,7 +15,7 @@ _STOPS_SERVICE = frozenset({"DISK_STUCK", "DISK_ERRORS", "DISK_FULL", "SUPERVISO
 
 
 def _fitness(volume: VolumeStatus) -> Findings:
-    roles = {peer["name"]: peer["role"] for peer in volume["peers"]}
+    roles = {peer["name"]: peer["role"] for peer in copies.links(volume)}
     for ailment in volume["fitness"]["ailments"] if "fitness" in volume else ():
         code, why = ailment["code"], ailment["why"]
         is_on_primary = roles.get(ailment.get("node", ""), volume["role"]) == "primary"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
+from repl.api import copies
 from repl.api.features.integrity import describe_differences
 from repl.api.finding import CRITICAL, DEGRADED, Finding, Findings, from_worker
 from repl.api.schema import VolumeStatus
@@ -35,13 +36,18 @@ def _failover(volume: VolumeStatus) -> Findings:
         what, why = explained("stranded", reasons)
         told = from_worker(volume, CRITICAL, "stranded", what)
         yield told if volume["problem"] else replace(told, why=why)
-    if volume["peers"] and blockers:
+    if volume["peers"] and blockers and takes_part(volume):
         what, why = explained("no-failover", [blockers[0]["why"]])
         step = volume["next"] or blockers[0]["next"]
         yield Finding(DEGRADED, "no-failover", what, step, why, blockers[0]["code"])
 
 
 RULES: Final = (_failover,)
+
+
+def takes_part(volume: VolumeStatus) -> bool:
+    """Return False on a third replica. Its blockers say nothing of the other two's failover."""
+    return not (copies.is_follower(volume) or copies.is_joining(volume))
 
 
 def line(volume: VolumeStatus, verdict: Finding) -> str:
@@ -55,6 +61,8 @@ def line(volume: VolumeStatus, verdict: Finding) -> str:
             else ""
         )
     engine, blockers = found["engine"], found["blockers"]
+    if not takes_part(volume):
+        return f"{engine}, between the primary and the secondary; this node does not take over"
     if not blockers:
         return f"{engine}, ready{_doubt(volume)}"
     first = blockers[0]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from repl.api import copies
+from repl.api.copies import Copies
 from repl.api.features.serving import absent_worker
 from repl.api.finding import CRITICAL, DEGRADED, NOTE, Finding, Findings, from_problem, from_worker
 from repl.api.remarks import describe_slow
@@ -35,22 +37,25 @@ def _replicas(volume: VolumeStatus) -> Findings:
     elif disk in _UNUSABLE and _has_no_usable_peer(volume):
         what = f"the local replica is {disk}, and no usable replica is connected"
         yield from_worker(volume, CRITICAL, "no-replica", what)
-    if peers and disk != "up-to-date":
+    is_catching_up = copies.is_joining(volume) and disk != "failed"
+    if peers and disk != "up-to-date" and not is_catching_up:
         yield from_worker(volume, DEGRADED, "local-replica", f"the local replica is {disk}")
     if not peers and disk in _UNUSABLE:
         yield from_worker(volume, DEGRADED, "local-replica", f"its only replica is {disk}")
 
 
 def _peers(volume: VolumeStatus) -> Findings:
-    for peer in volume["peers"]:
+    for peer in copies.links(volume):
         if is_split_brain(peer):
             what = f"split-brain with {peer['name']}: the replicas have diverged"
             if peer["connection_state"] != "split-brain":
                 what += f"; {peer['name']} is not connected now"
             yield from_worker(volume, CRITICAL, "split-brain", what)
         if not is_peer_in_sync(peer):
-            cause = "peer-behind" if is_connected(peer) else "peer-away"
-            yield from_worker(volume, DEGRADED, cause, _describe_peer(peer))
+            # These two causes mean that no second copy is known. Others tell of a third replica.
+            if peer in volume["peers"] and not copies.is_joining(volume):
+                cause = "peer-behind" if is_connected(peer) else "peer-away"
+                yield from_worker(volume, DEGRADED, cause, _describe_peer(peer))
         elif problem := peer.get("link_problem"):  # otherwise it is in the volume's `why`
             yield from_problem(NOTE, "link", problem)
         if slow := describe_slow(peer):
@@ -101,8 +106,10 @@ def _describe_peer(peer: PeerStatus) -> str:
 
 
 def has_lost_redundancy(volume: VolumeStatus) -> bool:
-    """Return whether a volume that is at work, and should have two replicas, lacks one."""
+    """Return whether a volume that is at work, and should have several replicas, has only one."""
     is_at_work = not (absent_worker(volume) or is_stopped(volume) or _awaits_peer(volume))
+    if (state := copies.of_volume(volume)) is not None:
+        return is_at_work and state is Copies.ONE
     return is_at_work and bool(volume["peers"]) and not is_in_sync(volume)
 
 
@@ -110,6 +117,8 @@ def redundancy(volume: VolumeStatus) -> str:
     """Return how many replicas are known to be up-to-date now: "2 of 2 replicas up-to-date"."""
     if has_diverged(volume):
         return "the replicas have diverged"
+    if (state := copies.of_volume(volume)) is not None:
+        return _redundancy_of_three(volume, state)
     linked = [peer for peer in volume["peers"] if is_connected(peer)]
     good = (volume["disk_state"] == "up-to-date") + sum(
         peer["disk_state"] == "up-to-date" for peer in linked
@@ -118,6 +127,15 @@ def redundancy(volume: VolumeStatus) -> str:
     if not good:
         return "redundancy unknown"
     return f"{good} of {total} {'replica' if total == 1 else 'replicas'} up-to-date"
+
+
+def _redundancy_of_three(volume: VolumeStatus, state: Copies) -> str:
+    if state is Copies.UNKNOWN:
+        return "redundancy unknown"
+    count = copies.count_in_sync(volume) or 0
+    total = max(count, copies.wanted(volume))
+    ending = {Copies.TWO_OF_THREE: ", still redundant", Copies.ONE: ", one copy left"}
+    return f"{count} of {total} replicas up-to-date{ending.get(state, '')}"
 
 
 def peer_state(peer: PeerStatus) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from repl.api import copies
 from repl.api.remarks import moment
 from repl.api.schema import NodeStatus, VolumeStatus
 from repl.api.summaries import Line
@@ -30,7 +31,7 @@ def of_volume(volume: VolumeStatus) -> Iterator[Line]:
     if not volume.get("forwarding"):  # Otherwise the summary lists them, with their routes.
         yield "Clients", _clients(volume)
     yield "Lineage", _generation(volume)
-    for peer in volume["peers"]:
+    for peer in copies.links(volume):
         if (handshake := peer.get("last_handshake")) and handshake["sentence"]:
             yield "", f"last handshake with {peer['name']}: {handshake['sentence']}"
     if pid := volume["worker_pid"]:

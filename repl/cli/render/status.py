@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TextIO
 
-from repl.api import explanations, headline, health, progress, summaries
+from repl.api import copies, explanations, headline, health, progress, summaries
 from repl.api.features import replication, serving
 from repl.api.finding import Finding, Level
 from repl.api.schema import PeerStatus, VolumeStatus
@@ -51,7 +51,8 @@ def render_status(
     _add_headline(page, node["node"], node["uptime_s"], headline.judge_node(node))
     names = [
         node["node"],
-        *(peer["name"] for volume in node["volumes"] for peer in volume["peers"]),
+        *(peer["name"] for volume in node["volumes"] for peer in copies.links(volume)),
+        *map(copies.unlinked, node["volumes"]),
     ]
     cells = max([_LABEL_CELLS, *(n for n in map(len, names) if n <= _LABEL_CELLS_MAX)])
     if verbose:
@@ -69,7 +70,7 @@ def render_status(
         _add_title(page, volume)
         _add_lines(page, cells, _replicas(node["node"], volume))
         _add_lines(page, cells, _progress(volume, page.is_unicode))
-        _add_lines(page, cells, [("Link", replication.link_line(peer)) for peer in volume["peers"]])
+        _add_lines(page, cells, _links(volume))
         _add_lines(page, cells, summaries.lines(volume))
         if verbose:
             _add_lines(page, cells, details.of_volume(volume))
@@ -117,10 +118,23 @@ def _add_lines(page: Page, cells: int, lines: Iterable[Line]) -> None:
 def _replicas(node: str, volume: VolumeStatus) -> Iterable[Line]:
     """Yield the role, the disk state and the activity of this node, then of each peer."""
     disk = "diverged" if has_diverged(volume) else volume["disk_state"]
-    yield node, f"{volume['role']:9}  {disk:12}  {serving.state(volume)}"
-    for peer in volume["peers"]:
+    yield node, _columns(copies.own_role(volume), disk, serving.state(volume))
+    for peer in copies.links(volume):
         disk = "diverged" if is_split_brain(peer) else peer["disk_state"]
-        yield peer["name"], f"{peer['role']:9}  {disk:12}  {_peer_state(volume, peer)}"
+        yield peer["name"], _columns(copies.role_of(volume, peer), disk, _peer_state(volume, peer))
+    if third := copies.unlinked(volume):
+        yield third, _columns(*copies.describe_unlinked(volume))
+
+
+def _columns(role: str, disk: str, activity: str) -> str:
+    return f"{role:9}  {disk:12}  {activity}"
+
+
+def _links(volume: VolumeStatus) -> Iterable[Line]:
+    """Yield the state of each connection. With three replicas, it says which node it leads to."""
+    for peer in copies.links(volume):
+        state = replication.link_line(peer)
+        yield "Link", f"to {peer['name']}: {state}" if volume.get("replicas") else state
 
 
 def _peer_state(volume: VolumeStatus, peer: PeerStatus) -> str:
@@ -134,7 +148,7 @@ def _peer_state(volume: VolumeStatus, peer: PeerStatus) -> str:
 
 
 def _progress(volume: VolumeStatus, is_unicode: bool) -> Iterable[Line]:
-    for peer in volume["peers"]:
+    for peer in copies.links(volume):
         if resync := peer["resync"]:
             way = {"sync-source": f"to {peer['name']}", "sync-target": f"from {peer['name']}"}
             drawn = bar(progress.percent(resync), is_unicode)

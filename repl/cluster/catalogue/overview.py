@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from repl.cluster.catalogue import forgetting, recovery, survivors
+from repl.cluster.catalogue import forgetting, recovery, redundancy, survivors
 from repl.cluster.catalogue.entries import NodeState, VolumeEntry
 from repl.cluster.catalogue.reports import ClusterView, ReplicaReport, primaries_among
 from repl.messages import pvc
@@ -15,7 +15,7 @@ _LEVELS: Final = ("critical", "degraded", "ok")
 def of_cluster(view: ClusterView) -> dict[str, Any]:
     """Return `nodes`, `volumes`, `deleted` and `strays`. Volumes that need attention come first."""
     volumes = [of_volume(view, entry) for entry in view.catalogue.live] + _of_files(view)
-    volumes.sort(key=lambda each: (_LEVELS.index(each["level"]), not each["why"], each["name"]))
+    volumes.sort(key=_urgency)
     named = {node for volume in volumes for node in volume["nodes"]}
     shown = [n for n in view.catalogue.nodes if view.state_of(n) != NodeState.REMOVED or n in named]
     nodes = [of_node(view, node, volumes) for node in sorted(shown)]
@@ -26,6 +26,13 @@ def of_cluster(view: ClusterView) -> dict[str, Any]:
         "deleted": _of_wastebaskets(view),
         "strays": list(map(_of_stray, strays)),
     }
+
+
+def _urgency(volume: dict[str, Any]) -> tuple[int, bool, bool, str]:
+    """Rank by level. Within one, a volume that has two of three replicas can wait the longest."""
+    has_two_of_three = bool(volume["replicas"]) and len(volume["replicas"]["in_sync"]) == 2
+    can_wait = has_two_of_three and volume["level"] != "ok"
+    return _LEVELS.index(volume["level"]), can_wait, not volume["why"], volume["name"]
 
 
 def _of_stray(entry: VolumeEntry) -> dict[str, Any]:
@@ -110,10 +117,19 @@ def _of_disks(view: ClusterView, node: str) -> list[dict[str, Any]]:
 
 def of_volume(view: ClusterView, entry: VolumeEntry) -> dict[str, Any]:
     """Return one element of `volumes`."""
-    reports = {each.node: view.report_of(entry.name, each) for each in entry.replicas}
     primaries = view.primaries_of(entry)
+    in_use = redundancy.replicas_in_use(entry, primaries)
+    reports = {each.node: view.report_of(entry.name, each) for each in in_use}
     found = _summary(view, entry.name, reports, primaries)
-    others = [*entry.placed[2:], *(each.replica for each in entry.retired)]
+    if entry.has_three:
+        found |= redundancy.summary(view, entry, reports, found["primary"])
+        if found["level"] == "ok" and not found["in_sync"]:
+            found |= {
+                "level": "degraded",
+                "why": "its nodes have not reported all replicas in sync yet",
+                "next": f"on {found['primary']}:  replctl status {entry.name}",
+            }
+    others = [*entry.placed[len(entry.replicas) :], *(each.replica for each in entry.retired)]
     troubles = [r.trouble for each in others if (r := view.report_of(entry.name, each))]
     kept = [
         (node, each)
@@ -238,6 +254,7 @@ def _summary(
             each.is_in_sync and not each.has_damage and view.is_confirmed(node)
             for node, each in known.items()
         ),
+        "replicas": None,
         "level": level,
         "why": trouble.why if trouble else why,
         "next": trouble.next if trouble else step,

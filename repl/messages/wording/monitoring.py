@@ -1,4 +1,4 @@
-"""The hook, the log, the watchdog, the web page and `replctl report`."""
+"""The hook, events on redundancy, the log, the watchdog, the web page and `replctl report`."""
 
 from repl.messages.wording import Code
 
@@ -12,6 +12,19 @@ CODES = {
         event=("warning", "Too many events wait for the hook, so it misses some."),
         remedy="Make the `[hook]` command quicker, or select fewer events with `severity` and "
         "`events`. `replctl events` still lists every event.",
+    ),
+    "REPLICA_MISSING": Code(
+        event=("warning", "One of three replicas has been out of sync for 10 s. Two are in sync."),
+        remedy="`replctl list VOL` names the replica that is missing, and the next step. A node "
+        "that returns is resynced by itself.",
+    ),
+    "ONE_COPY_LEFT": Code(
+        event=("error", "For 10 s, only one of three replicas has been in sync."),
+        remedy="Bring one of the other two nodes back, and do not stop the primary. `replctl list "
+        "VOL` gives the next step.",
+    ),
+    "REPLICAS_IN_SYNC": Code(
+        event=("info", "All replicas are in sync again, after one of three was missing.")
     ),
     "LOG_LINES_LOST": Code(
         event=("warning", "The log takes no more lines, so the daemon drops them."),

@@ -27,8 +27,10 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
+from repl.api import copies
 from repl.api.activity import Kind
 from repl.api.blockers import blockers_of
+from repl.api.features.failover import takes_part
 from repl.api.schema import (
     BackupStatus,
     CertificateStatus,
@@ -190,7 +192,8 @@ def _damage_of_replicas(status: NodeStatus) -> Iterator[tuple[Labels, DamageStat
     for volume in status["volumes"]:
         if "verify" in volume:
             known = volume["verify"].get("damage", {}) if volume["verify"] else {}
-            for node in (status["node"], *(peer["name"] for peer in volume["peers"])):
+            others = [peer["name"] for peer in copies.links(volume)]
+            for node in filter(None, (status["node"], *others, copies.unlinked(volume))):
                 yield (volume["name"], node), known.get(node) or _UNDAMAGED
 
 
@@ -203,6 +206,12 @@ _PEER: Scope[PeerStatus] = Scope(
     ("volume", "peer"),
     lambda s: [((v["name"], p["name"]), p) for v in s["volumes"] for p in v["peers"]],
 )
+_LINK: Scope[PeerStatus] = Scope(
+    ("volume", "peer"),
+    lambda s: [((v["name"], p["name"]), p) for v in s["volumes"] for p in copies.links(v)],
+)
+# The status of a volume that is not open does not tell two replicas from three.
+_OPEN_VOLUME: Scope[VolumeStatus] = _of_volumes(lambda v: v if "replicas" in v else None)
 _FAILOVER: Scope[FailoverStatus] = _of_volumes(lambda volume: volume.get("failover"))
 _FORWARDING: Scope[ForwardingStatus] = _of_volumes(lambda volume: volume.get("forwarding"))
 _LATENCY: Scope[LatencyStatus] = _of_volumes(lambda volume: volume.get("latency"))
@@ -316,6 +325,22 @@ METRICS: Final = (
         lambda volume: _one_of(DISK_STATES, volume["disk_state"]),
         by="disk_state",
     ),
+    _OPEN_VOLUME.metric(
+        "repl_volume_replicas_wanted",
+        "The number of replicas that the volume is to have. Absent while it is not open.",
+        copies.wanted,
+    ),
+    _OPEN_VOLUME.metric(
+        "repl_volume_replicas_in_sync",
+        "The number of replicas that have every write. Absent on a node that cannot know it, such "
+        "as a disconnected secondary.",
+        copies.count_in_sync,
+    ),
+    _OPEN_VOLUME.metric(
+        "repl_volume_follower",
+        "1 while this replica is the follower of three, or last was. Its role is `secondary`.",
+        copies.is_follower,
+    ),
     _VOLUME.metric(
         "repl_volume_size_bytes", "Size of the volume.", lambda volume: volume["size_bytes"]
     ),
@@ -379,7 +404,7 @@ METRICS: Final = (
     ),
     _DAMAGE.metric(
         "repl_damage_bytes",
-        "Bytes that are damaged now on the node `replica`. Both nodes report both replicas.",
+        "Bytes that are damaged now on the node `replica`. Each node reports all replicas.",
         lambda damage: damage["damaged_bytes"],
     ),
     _DAMAGE.metric(
@@ -631,8 +656,9 @@ METRICS: Final = (
     ),
     _VOLUME.metric(
         "repl_failover_ready",
-        "1 while an automatic failover would work. Always 0 without an engine.",
-        lambda volume: not blockers_of(volume, ""),
+        "1 while an automatic failover would work. Always 0 without an engine. Absent on the "
+        "third of three replicas.",
+        lambda volume: not blockers_of(volume, "") if takes_part(volume) else None,
     ),
     _FAILOVER.metric(
         "repl_failover_armed",
@@ -684,9 +710,10 @@ METRICS: Final = (
         "Starts of the volume's worker process.",
         lambda volume: volume.get("worker_starts_total", 0),
     ),
-    _PEER.metric(
+    _LINK.metric(
         "repl_peer_connection_state",
-        "State of the connection to the peer.",
+        "State of the connection to the peer. The primary of three replicas has this and the other "
+        "`repl_peer` metrics for both other nodes, except `repl_peer_in_sync`.",
         lambda peer: _one_of(CONNECTION_STATES, peer["connection_state"]),
         by="connection_state",
     ),
@@ -695,48 +722,48 @@ METRICS: Final = (
         "1 while the peer is connected, and both replicas have every write.",
         lambda peer: peer["connection_state"] == "connected" and peer.get("in_sync", False),
     ),
-    _PEER.metric(
+    _LINK.metric(
         "repl_peer_split_brain",
         "1 while a split-brain is unresolved, even if the peer is not connected.",
         lambda peer: peer.get("split_brain", False),
     ),
-    _PEER.metric(
+    _LINK.metric(
         "repl_peer_link_problem",
         "1 for the cause while the link is down or keeps dropping; else 0, with the code `none`.",
         lambda peer: {found["code"]: 1} if (found := peer.get("link_problem")) else {"none": 0},
         by="code",
     ),
-    _PEER.metric(
+    _LINK.metric(
         "repl_peer_out_of_sync_bytes",
         "Bytes that are out of sync with the peer, as far as this node knows.",
         lambda peer: peer["out_of_sync_bytes"],
     ),
-    _PEER.metric(
+    _LINK.metric(
         "repl_peer_slow_seconds",
         "How long a request to a slow peer has been outstanding; 0 if the peer is not slow.",
         lambda peer: peer.get("slow_s") or 0,
     ),
-    _PEER.metric(
+    _LINK.metric(
         "repl_peer_broken_connections_total",
         "Connections that ended because the peer's data was corrupt or violated the protocol.",
         lambda peer: peer.get("broken_connections_total", 0),
     ),
-    _PEER.metric(
+    _LINK.metric(
         "repl_peer_round_trip_seconds",
         "How long the last ping took.",
         lambda peer: peer.get("round_trip_s"),
     ),
-    _PEER.metric(
+    _LINK.metric(
         "repl_peer_resync_remaining_bytes",
         "Bytes that the running resync has yet to process; 0 without one.",
         lambda peer: resync["remaining_bytes"] if (resync := peer.get("resync")) else 0,
     ),
-    _PEER.metric(
+    _LINK.metric(
         "repl_peer_resync_stalled",
         "1 while a resync makes no progress; status gives the reason.",
         lambda peer: bool(resync["stalled"]) if (resync := peer.get("resync")) else 0,
     ),
-    _PEER.metric(
+    _LINK.metric(
         "repl_peer_resync_sent_bytes_total",
         "Bytes of resync data and digests sent to the peer.",
         lambda peer: peer.get("resync_sent_bytes_total", 0),

@@ -25,6 +25,7 @@ from repl.node.supervisor.backups.backups import SCHEDULED_MAX, Backups
 from repl.node.supervisor.backups.standbys import Standbys
 from repl.node.supervisor.launcher import Launcher
 from repl.node.supervisor.lifecycle import Lifecycle, is_opening
+from repl.node.supervisor.monitoring.redundancy import RedundancyEvents
 from repl.node.supervisor.pacemaker.link import PacemakerLink
 from repl.node.supervisor.peer_calls import PeerHandlers
 from repl.node.supervisor.sentinels import Sentinels
@@ -198,6 +199,7 @@ class SupervisedVolumes:
         handlers = self._peer_handlers(name, backups)
         services = VolumeServices(config, settings, worker, emit, handlers)
         lifecycle = Lifecycle(config, worker, services, emit, partial(self._before_start, name))
+        worker.watchers.append(RedundancyEvents(worker.last_volume, emit).on_status)
         self.workers[name] = worker
         self._volumes[name] = SupervisedVolume(settings, worker, lifecycle, backups)
         return self[name]

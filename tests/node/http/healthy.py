@@ -54,6 +54,7 @@ def volume(minute):
     peer = recorded.peer(in_sync=True, split_brain=False, round_trip_s=0.001)
     return recorded.volume(
         peers=[peer],
+        replicas=None,
         health={"level": "ok"},
         worker_starts_total=1,
         nbd=dataclasses.asdict(nbd) | {"over_limit": 0, "bytes_held": 0},

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from repl.api import explanations, headline, health, progress, summaries
+from repl.api import copies, explanations, headline, health, progress, summaries
 from repl.api.commands import JsonObject
 from repl.api.features import replication, serving
 from repl.api.finding import Level
@@ -51,7 +51,7 @@ def view_of(node: NodeStatus, events: Sequence[JsonObject]) -> JsonObject:
             lines.insert(0, ("Volume", worst))
         advice = [*advice, *lines] if worst in explained.shared else [*lines, *advice]
     peer_names = dict.fromkeys(
-        peer["name"] for volume in node["volumes"] for peer in volume["peers"]
+        peer["name"] for volume in node["volumes"] for peer in copies.links(volume)
     )
     return {
         "node": node["node"],
@@ -61,7 +61,7 @@ def view_of(node: NodeStatus, events: Sequence[JsonObject]) -> JsonObject:
         "uptime": units.describe_duration(node["uptime_s"]),
         "verdict": {"level": verdict.level.name.lower(), "sentence": verdict.sentence},
         "advice": [*advice, *explanations.of_node(node)],
-        "here": _machine(node["node"], [volume["role"] for volume in volumes]),
+        "here": _machine(node["node"], [copies.own_role(volume) for volume in volumes]),
         "links": [_link(name, volumes) for name in peer_names],
         "witness": _witness(volumes, node.get("voters", [])),
         "volumes": [
@@ -88,7 +88,12 @@ def _machine(name: str, roles: list[str]) -> JsonObject:
 
 def _link(name: str, volumes: Sequence[VolumeStatus]) -> JsonObject:
     """Describe a peer, and the connections of all volumes to it as one link."""
-    peers = [peer for volume in volumes for peer in volume["peers"] if peer["name"] == name]
+    peers = [
+        peer | {"role": copies.role_of(volume, peer)}
+        for volume in volumes
+        for peer in copies.links(volume)
+        if peer["name"] == name
+    ]
     up = [peer for peer in peers if is_connected(peer)]
     answering = [peer for peer in peers if peer in up or peer["connection_state"] == "split-brain"]
     if any(is_split_brain(peer) for peer in peers):
@@ -147,10 +152,12 @@ def _voter(voter: VoterStatus) -> JsonObject:
 def _volume(node: str, volume: VolumeStatus, explanation: list[Line]) -> JsonObject:
     level = health.judge_volume(volume).level
     size = units.format_size(volume["size_bytes"]) if volume["size_bytes"] else "size unknown"
-    own = _replica(node, volume["role"], volume["disk_state"], serving.state(volume))
+    own = _replica(node, copies.own_role(volume), volume["disk_state"], serving.state(volume))
     if has_diverged(volume):
         own |= _DIVERGED
-    others = [_peer_replica(volume, peer) for peer in volume["peers"]]
+    others = [_peer_replica(volume, peer) for peer in copies.links(volume)]
+    if third := copies.unlinked(volume):
+        others.append(_replica(third, *copies.describe_unlinked(volume)))
     return {
         "name": volume["name"],
         "summary": f"{size} · {replication.redundancy(volume)}",
@@ -181,16 +188,15 @@ def _peer_replica(volume: VolumeStatus, peer: PeerStatus) -> JsonObject:
     if is_split_brain(peer):
         return _replica(peer["name"], peer["role"], UNKNOWN, "") | _DIVERGED
     if is_connected(peer):
-        return _replica(
-            peer["name"], peer["role"], peer["disk_state"], replication.peer_state(peer)
-        )
+        role = copies.role_of(volume, peer)
+        return _replica(peer["name"], role, peer["disk_state"], replication.peer_state(peer))
     behind_bytes = replication.out_of_sync_bytes(volume, peer)
     detail = f"{units.format_size(behind_bytes)} out of sync" if behind_bytes else "not connected"
     return _replica(peer["name"], UNKNOWN, UNKNOWN, detail)
 
 
 def _progress(volume: VolumeStatus) -> Iterator[JsonObject]:
-    for peer in volume["peers"]:
+    for peer in copies.links(volume):
         if resync := peer["resync"]:
             way = {"sync-source": "to", "sync-target": "from"}.get(
                 peer["replication_state"], "with"

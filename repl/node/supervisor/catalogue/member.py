@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from repl.api.schema import MemberStatus, VolumeStatus, VoterStatus
+from repl.api.schema import MemberStatus, ReplicaChange, VolumeStatus, VoterStatus, conform
 from repl.api.status import problem_code
 from repl.cluster.catalogue import answers as live
 from repl.cluster.catalogue import (
@@ -25,6 +25,7 @@ from repl.cluster.catalogue import (
     handovers,
     rebuilding,
     recovery,
+    redundancy,
     third_replica,
 )
 from repl.cluster.catalogue.entries import NodeEntry, Trouble, VolumeEntry
@@ -256,6 +257,8 @@ class Member:
         name = status["name"]
         move = entry.move if (entry := self._reconciler.held.get(name)) else None
         successor = move.newcomer.node if move and move.leaving == self.node else ""
+        if entry is not None and (change := redundancy.change_of(entry)):
+            status = status | {"replica_change": conform(ReplicaChange, change)}
         return reporting.with_advice(
             status, node=self.node, is_newcomer=self.is_newcomer(name), successor=successor
         )
