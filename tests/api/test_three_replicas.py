@@ -194,6 +194,29 @@ def test_refusal_by_the_third_node_is_named_with_the_workers_step():
     assert found.next_step == "free some space"
 
 
+@pytest.mark.parametrize(
+    ("code", "step"),
+    [("LINK_PORT_CLOSED", "start repld on gamma; if it runs, check"), ("LINK_CORRUPT", "check")],
+)
+def test_cause_of_a_broken_link_to_the_third_node_is_explained(code, step):
+    problem = {"code": code, "why": "it is so", "next": "check"}
+    found = verdict(three.primary(third=away("gamma", link_problem=problem)))
+    assert "it is so" in found.why
+    assert found.next_step.startswith(step)
+    assert found.next_step.endswith("replctl move db --from gamma")
+
+
+def test_paused_resync_of_the_third_node_is_not_waited_for():
+    found = verdict(three.primary(third=target("gamma", replication_state="paused")))
+    assert found.next_step.endswith("replctl resync db resume")
+
+
+def test_follower_without_a_primary_is_critical():
+    stranded = three.cut_off() | {"failover": three.BARRED | {"stranded": True}}
+    found = verdict(stranded)
+    assert found.level is Level.CRITICAL and found.sentence.endswith("it is the follower")
+
+
 def test_slow_follower_is_a_finding_of_the_primary():
     assert causes(three.primary(third=connected("gamma", slow_s=2.0))) == ["peer-slow"]
 

@@ -33,6 +33,8 @@ def _failover(volume: VolumeStatus) -> Findings:
     blockers = failover_blockers(volume)
     if (failover := volume.get("failover")) and failover["stranded"]:
         reasons = [each["why"] for each in blockers if each["code"] != "PEER_NOT_IN_SYNC"]
+        if copies.is_follower(volume):
+            reasons = ["it is the follower"]
         what, why = explained("stranded", reasons)
         told = from_worker(volume, CRITICAL, "stranded", what)
         yield told if volume["problem"] else replace(told, why=why)

@@ -89,6 +89,8 @@ def _describe_loss(volume: VolumeStatus) -> str:
     if (found := volume.get("verify")) is None or not found["lost_bytes"]:
         return ""
     where = "both replicas" if volume["peers"] else "its only replica"
+    if volume.get("replicas"):
+        where = "every replica"
     return f"{units.format_size(found['lost_bytes'])} is lost: it is damaged on {where}"
 
 

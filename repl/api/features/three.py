@@ -12,6 +12,7 @@ from repl.api.finding import DEGRADED, Findings, from_worker
 from repl.api.remarks import listed
 from repl.api.schema import PeerStatus, VolumeStatus
 from repl.api.status import is_connected, is_in_sync, is_peer_in_sync, is_split_brain
+from repl.messages.wording.link import KINDS
 
 
 def _redundancy(volume: VolumeStatus) -> Findings:
@@ -19,7 +20,9 @@ def _redundancy(volume: VolumeStatus) -> Findings:
     if state is not Copies.ONE and state is not Copies.TWO_OF_THREE:
         return
     finding = from_worker(volume, DEGRADED, state.value, describe(volume))
-    yield replace(finding, next_step=finding.next_step or _next_step(volume))
+    # The worker explains only what concerns its peer.
+    why = finding.why or _why(volume)
+    yield replace(finding, why=why, next_step=finding.next_step or _next_step(volume))
 
 
 RULES: Final = (_redundancy,)
@@ -77,6 +80,19 @@ def _describe_absence(peer: PeerStatus) -> str:
     return f"{name} is joining" if is_peer_in_sync(peer) else f"{name} is not in sync"
 
 
+def _why(volume: VolumeStatus) -> str:
+    """Return what the missing replicas do, and what a primary knows of their links."""
+    parts = list(_absences(volume))
+    for peer in _missing(volume) if volume["role"] == "primary" else ():
+        if problem := peer.get("link_problem"):
+            parts.append(problem["why"])
+        elif refusal := peer.get("refusal"):
+            parts.append(refusal)
+        elif peer["connection_state"] == "refused" and (handshake := peer.get("last_handshake")):
+            parts.append(handshake["sentence"])
+    return "; ".join(parts)
+
+
 def _next_step(volume: VolumeStatus) -> str:
     """Return the step for a missing replica, where the worker has given none."""
     name = volume["name"]
@@ -87,12 +103,26 @@ def _next_step(volume: VolumeStatus) -> str:
         return f"see the cause on {primary}:  replctl status {name}"
     for peer in _missing(volume):
         if not is_connected(peer):
-            node = peer["name"]
-            return (
-                f"check that repld runs on {node}, and there:  replctl status {name}   "
-                f"If {node} is lost for good:  replctl move {name} --from {node}"
-            )
-    return f"wait for the resync:  replctl wait {name} --for in-sync"
+            return _reconnect(name, peer)
+        if peer["replication_state"] == "paused":
+            return f"on the node that has paused it:  replctl resync {name} resume"
+        if peer["resync"] and peer["resync"]["stalled"]:
+            return f"check the disks and the link; on {peer['name']}:  replctl status {name}"
+    return f"nothing to do; to wait:  replctl wait {name} --for in-sync"
+
+
+def _reconnect(name: str, peer: PeerStatus) -> str:
+    """Return the steps that bring back a node that is not connected, or replace its replica."""
+    node = peer["name"]
+    problem = peer.get("link_problem")
+    step = (problem and problem["next"]) or f"see on {node}:  replctl status {name}"
+    kind = KINDS.get(problem["code"]) if problem else None
+    if peer["connection_state"] == "refused":
+        handshake = peer.get("last_handshake")
+        step = handshake["next"] if handshake and handshake["next"] and not problem else step
+    elif kind is None or kind.may_be_down:
+        step = f"start repld on {node}; if it runs, {step}"
+    return f"{step}; to build that replica on a spare node now:  replctl move {name} --from {node}"
 
 
 def change_line(volume: VolumeStatus) -> str:

@@ -474,9 +474,6 @@ class Supervisor:
                 peer | {"encrypted": self._config.tls is not None} for peer in volume["peers"]
             ],
         }
-        if (replicas := volume.get("replicas")) and (third := replicas["third"]):
-            third = third | {"encrypted": self._config.tls is not None}
-            volume["replicas"] = replicas | {"third": third}
         if (arbiter := self._volumes.arbiter) and (failover := volume.get("failover")):
             found: list[ProblemStatus] = [
                 {"node": node, "code": each.code, "why": each.why, "next": each.next_step}
