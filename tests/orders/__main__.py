@@ -12,16 +12,17 @@ from collections import Counter
 
 from tests.orders.bad_day import BadDay
 from tests.orders.mutants import MUTANTS
+from tests.orders.three_world import ThreeWorld
 from tests.orders.world import World, simulate
 
-KINDS = {"storm": World, "bad-day": BadDay}
+KINDS = {"storm": World, "bad-day": BadDay, "three": ThreeWorld}
 
 
 def main():
     mutants = {each.__name__: each for each in MUTANTS}
     parser = argparse.ArgumentParser(prog="python -m tests.orders")
     parser.add_argument("--seeds", metavar="FIRST[..LAST]", help="by default new ones, for ever")
-    parser.add_argument("--kind", choices=KINDS, help="by default each seed plays both")
+    parser.add_argument("--kind", choices=KINDS, help="by default each seed plays all")
     parser.add_argument("--mutant", choices=mutants)
     parser.add_argument("--trace", action="store_true", help="print what has happened")
     options, seen = parser.parse_args(), Counter()

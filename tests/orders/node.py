@@ -16,7 +16,6 @@ from repl.node.supervisor.catalogue.inquiry import Inquiry
 from repl.node.supervisor.catalogue.member import Member
 from repl.node.supervisor.commands.call import Call
 from repl.node.supervisor.reload.reloader import Reloader
-from tests.orders.replica import Replica
 from tests.orders.runtime import ORDER, Process, require_alive, step_done
 
 CONFIGURATION = """
@@ -132,13 +131,14 @@ class Node:
     def declare(self, config):
         for each in config.volumes.values():
             self.world.checks.on_start(self, each)
-        self.workers |= {name: Replica(self, each) for name, each in config.volumes.items()}
+        make = self.world.replica_class
+        self.workers |= {name: make(self, each) for name, each in config.volumes.items()}
 
     async def add(self, config, name, _by, is_new):
         require_alive()
         self.world.checks.on_start(self, config.volumes[name])
         removed_volumes.free_name(self.state_dir, config.volumes[name], is_new)
-        self.workers[name] = Replica(self, config.volumes[name])
+        self.workers[name] = self.world.replica_class(self, config.volumes[name])
         step_done()
 
     def reconfigure(self, config, *, only_changed):
@@ -180,6 +180,8 @@ class Node:
             self._worker(name)
         if isinstance(command, api.Switch):
             return await self.workers[name].switch()
+        if isinstance(command, api.MakeFollower):
+            return await self.workers[name].make_follower(command.node)
         if isinstance(command, api.ServicesStop | api.ServicesStart):
             services = self.workers[name].services
             if isinstance(command, api.ServicesStop):

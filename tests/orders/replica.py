@@ -215,15 +215,16 @@ class Replica:
         line = self.record.generation.line
         return line.forked(generation_id) if origin in lineage.FORCED_ORIGINS else line
 
-    def _new_generation(self, *others, origin=Origin.PROMOTED):
+    def _new_generation(self, *others, origin=Origin.PROMOTED, follower=None):
         me, record = self.record.node_id, self.record
         members = tuple(sorted([me, *(each.record.node_id for each in others)]))
         counter = record.generation.counter + 1 if record.lineage else 1
         new = Generation(counter, random_id(), me, members, False, origin, 0)
-        new = replace(new, line=self._line_of(new.id, origin))
+        follower_id = follower.record.node_id if follower else 0
+        new = replace(new, line=self._line_of(new.id, origin), follower=follower_id)
         volume_id = record.volume_id or self.settings.volume_id or random_id()
         entries = lineage.extend(record.lineage, new, ())
-        for each in (self, *others):
+        for each in filter(None, (self, *others, follower)):
             each._commit(each.record.join(volume_id, entries, released=False))
             each.file.is_whole = True
         for each in others:

@@ -20,7 +20,7 @@ async def unfinished(world):
         return "redundant", "etcd does not answer"
     catalogue = node.member.copy.catalogue
     for shown in listing["volumes"]:
-        if found := _judge(world, catalogue, catalogue.volumes[int(shown["id"], 16)], shown):
+        if found := world.judge(catalogue, catalogue.volumes[int(shown["id"], 16)], shown):
             return found
     if world.forgets and (left := _needless_tombstones(world, listing)):
         return "bounded", f"the tombstone {left[0]} stays"
@@ -50,22 +50,26 @@ def _needless_tombstones(world, listing):
     return sorted(found - needed)
 
 
-def _judge(world, catalogue, entry, shown):
+def judge(world, catalogue, entry, shown):
     replicas = [each for each in world.replicas() if each.settings.entry_id == entry.id]
     primary = next((each for each in replicas if each.can_acknowledge), None)
     if primary is not None and primary.link is not None:
         return None
-    if primary is not None and _can_be_rebuilt(world, catalogue, entry, primary):
+    if primary is not None and can_be_rebuilt(world, catalogue, entry, primary.peer_name):
         return "redundant", f"{primary} stays alone beside a spare: {shown['why']}"
+    return why_unexplained(world, entry, primary, shown)
+
+
+def why_unexplained(world, entry, primary, shown):
+    """Judge the listing of a volume that lacks a replica."""
     is_on_purpose = primary is None or not world.replace_after_s
     if shown["level"] == "ok" or not shown["why"] or not (shown["next"] or is_on_purpose):
         return "explained", f"{entry.name} is not redundant, and is listed as {shown}"
     return None
 
 
-def _can_be_rebuilt(world, catalogue, entry, primary):
+def can_be_rebuilt(world, catalogue, entry, peer):
     """Judge by the machines themselves, and by what an operator has ordered."""
-    peer = primary.peer_name
     is_ordered = catalogue.nodes[peer].state in (NodeState.EVACUATED, NodeState.REMOVED)
     setbacks = [each for each in entry.setbacks if each.leaving == peer]
     is_given_up = len(setbacks) >= SETBACKS_MAX or not all(each.why for each in setbacks)

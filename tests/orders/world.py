@@ -21,6 +21,7 @@ from tests.orders.actors import Faults, Operator
 from tests.orders.checks import Checks, File, Write
 from tests.orders.etcd import MemoryEtcd
 from tests.orders.node import Node
+from tests.orders.replica import Replica
 
 TICK_S = 0.5
 STORM_S = 240
@@ -30,9 +31,16 @@ NODES = ("n1", "n2", "n3", "n4", "n5")
 
 
 class World:
+    replica_class = Replica
+    checks_class = Checks
+    operator_class = Operator
+    faults_class = Faults
+    #: Added to the seed, so that another kind of world has a random stream of its own.
+    stream = 0
+
     def __init__(self, seed, folder, loop):
         self.seed, self.folder, self._loop = seed, folder, loop
-        self.dice = dice = random.Random(seed)
+        self.dice = dice = random.Random(seed + self.stream)
         self.trace, self.seen = [], Counter()
         self.failure = None
         self.keep_s = dice.choice([0, 0, 20, 86400, 86400])
@@ -47,7 +55,7 @@ class World:
         self.grants = {}
         #: The volumes that have existed when a fault destroyed files.
         self.wiped_since = set()
-        self.checks = Checks(self)
+        self.checks = self.checks_class(self)
         self.etcd = MemoryEtcd(dice, self.checks.on_entries)
         self.nodes = {}
         self._written = 0
@@ -105,8 +113,8 @@ class World:
 
     async def run(self):
         self.boot_nodes(self.dice.randint(4, 5))
-        self.operator = operator = Operator(self)
-        self.faults = faults = Faults(self, operator.react)
+        self.operator = operator = self.operator_class(self)
+        self.faults = faults = self.faults_class(self, operator.react)
         order_rate, fault_rate = self.dice.choice([0.08, 0.2]), self.dice.choice([0.012, 0.03])
         await asyncio.sleep(3)
         operator.start()
@@ -131,6 +139,10 @@ class World:
             for _tick in range(10):
                 self.tick()
                 await asyncio.sleep(TICK_S)
+
+    def judge(self, catalogue, entry, shown):
+        """Return (rule, why) unless a volume is as it must be once the faults have ended."""
+        return rest.judge(self, catalogue, entry, shown)
 
     async def end(self):
         for node in self.nodes.values():

@@ -508,7 +508,9 @@ def _of_stepping_aside(
     elif behind:
         # That replica may be about to return from a reboot, and a plain drain has a time limit.
         why = f"{name} would have one copy without it, because {behind[0]} is not in sync"
-        yield Lag(node, why, Trouble("NODE_LAGS", why, f"replctl list {name}"), report.percent)
+        lag = Lag(node, why, Trouble("NODE_LAGS", why, f"replctl list {name}"), report.percent)
+        theirs = view.reports[behind[0]].replicas.get(name) if view.is_up(behind[0]) else None
+        yield _ended(lag, theirs)
     elif drained and not (report.is_switching or volume.move or volume.is_shrinking):
         why = f"{name} needs it for its two copies, because {drained[0]} is drained too"
         yield _stuck(node, why, f"replctl node resume {drained[0]}")

@@ -1,0 +1,71 @@
+"""A storm in which most volumes have three replicas, and the operator changes that number."""
+
+from repl.api import cluster_commands as orders
+from tests.orders import three_checks
+from tests.orders.actors import Faults, Operator
+from tests.orders.three_replica import ThreeReplica
+from tests.orders.world import World
+
+
+class ThreeOperator(Operator):
+    def __init__(self, world):
+        super().__init__(world)
+        self._kinds += [self._count, self._count, self._move, self._move, self._drain_for_a_reboot]
+
+    async def _order(self, kind, **arguments):
+        is_open = kind is orders.ClusterCreate and "replicas=" not in arguments["settings"]
+        if is_open:
+            count = self._dice.choice([2, 3, 3, 3])
+            arguments["settings"] = f"{arguments['settings']}\nreplicas={count}".lstrip()
+        if kind is orders.ClusterMove and self._dice.random() < 0.4:
+            self._world.faults.strike_change()
+        return await super()._order(kind, **arguments)
+
+    async def _count(self, name):
+        if self._dice.random() < 0.4:
+            self._world.faults.strike_change()
+        count = self._dice.choice([2, 3, 3])
+        await self._order(orders.ClusterSet, name=name, settings=f"replicas={count}")
+
+    async def _drain_for_a_reboot(self, _name):
+        node = self._dice.choice(sorted(self._world.nodes))
+        await self._order(orders.NodeDrain, node=node, waits_s=40)
+        await self._order(orders.NodeResume, node=node)
+
+
+class ThreeFaults(Faults):
+    def strike_change(self, tries=100):
+        """Kill a member as soon as a primary has been told to drop its follower, or just before."""
+        is_early = self._dice.random() < 0.02
+        for each in self._world.replicas():
+            if each.follower and each.link:
+                if is_early or each.named_follower not in each.settings.others:
+                    victim = self._dice.choice([each, each.link, each.link])
+                    self._crash(victim.node, "dies amid a change")
+                    return
+        if tries and not self._world.is_calm:
+            self._later(lambda: self.strike_change(tries - 1), 0.2)
+
+    def _cut_off(self, node):
+        self._world.was_cut_off = True
+        super()._cut_off(node)
+
+
+class ThreeWorld(World):
+    replica_class = ThreeReplica
+    checks_class = three_checks.ThreeChecks
+    operator_class = ThreeOperator
+    faults_class = ThreeFaults
+    stream = 3 << 40
+
+    def __init__(self, seed, folder, loop):
+        super().__init__(seed, folder, loop)
+        #: By node id: the node on which that replica has run.
+        self.names = {}
+        #: A node without etcd counts as down, so its drain promises only another primary.
+        self.was_cut_off = False
+
+    def judge(self, catalogue, entry, shown):
+        if entry.has_three:
+            return three_checks.judge(self, catalogue, entry, shown)
+        return super().judge(catalogue, entry, shown)
