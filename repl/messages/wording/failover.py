@@ -136,6 +136,11 @@ CODES = {
         'manage this node, set `engine = "pacemaker"` and restart repld.',
     ),
     "NO_PEER": Code(blocker="The volume has no peer.", remedy=TEMPLATES["no-peer"]),
+    "FOLLOWER_UNREACHABLE": Code(
+        blocker="With three replicas: the secondary cannot reach the follower. It would take over, "
+        "but then serve on one replica. The nodes test that link every 30 s.",
+        remedy="Let each two of the three nodes reach each other's replication port.",
+    ),
     "PEER_WITHOUT_ARBITER": Code(
         blocker="The peer has no engine, other voters or another prefix.",
         remedy="Give both nodes the same `engine`, `endpoints` and `prefix`.",

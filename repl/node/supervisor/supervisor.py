@@ -242,6 +242,7 @@ class Supervisor:
         self._volumes.holder_freezes.open()
         if isinstance(self._volumes.arbiter, EtcdArbiter):
             self._volumes.sentinels.open()
+            self._volumes.follower_links.open()
         self._watchdog.open()
         self._stack.push_async_callback(self.reloader.close)
         self.reloader.open()
@@ -479,6 +480,7 @@ class Supervisor:
                 {"node": node, "code": each.code, "why": each.why, "next": each.next_step}
                 for each in arbiter.blockers(name)
             ]
+            found += self._volumes.follower_links.blockers(volume)
             volume["failover"] = failover | {"blockers": [*failover["blockers"], *found]}
         volume = self._volumes[name].lifecycle.services.with_services(volume)
         volume = self._volumes.standbys.with_problem(self._peer_listener.with_mismatch(volume))

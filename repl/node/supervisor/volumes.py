@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from repl.api.declaration import Command
-from repl.api.schema import AttachmentStatus
+from repl.api.schema import AttachmentStatus, VolumeStatus
 from repl.api.usage import in_use, local_use
 from repl.config.settings import Config, VolumeSettings
 from repl.messages.errors import ReplError
@@ -23,6 +23,7 @@ from repl.node.supervisor.arbiter import EtcdArbiter
 from repl.node.supervisor.attachment_status import attachment_of
 from repl.node.supervisor.backups.backups import SCHEDULED_MAX, Backups
 from repl.node.supervisor.backups.standbys import Standbys
+from repl.node.supervisor.follower_links import FollowerLinks
 from repl.node.supervisor.launcher import Launcher
 from repl.node.supervisor.lifecycle import Lifecycle, is_opening
 from repl.node.supervisor.monitoring.redundancy import RedundancyEvents
@@ -78,6 +79,7 @@ class SupervisedVolumes:
         self.snapshots = NodeSnapshots(self._volumes, self._subject_of, run_on)
         self.holder_freezes = HolderFreezes(self._run, self.emit)
         self.sentinels = Sentinels(self.workers, self._run_on_peer)
+        self.follower_links = FollowerLinks(self._node, self._with_three_replicas, run_on)
         self._backup_turns = asyncio.Semaphore(SCHEDULED_MAX)
         self.standbys = Standbys(Path(config.node.control), self.workers, self.emit)
         for name in config.volumes:
@@ -93,6 +95,9 @@ class SupervisedVolumes:
         volume = self[name]
         settings = self._config.volumes.get(name, volume.settings)
         return Subject(settings, volume.worker, volume.lifecycle.services)
+
+    def _with_three_replicas(self) -> list[VolumeStatus]:
+        return [volume.worker.last_volume() for volume in self if volume.settings.others]
 
     async def _run_on_peer(self, name: str, command: Command) -> Message:
         volume = self._volumes.get(name)
@@ -127,6 +132,7 @@ class SupervisedVolumes:
         await self.snapshots.close()
         await self.holder_freezes.close()
         await self.sentinels.close()
+        await self.follower_links.close()
         await self.standbys.close()
         await asyncio.gather(*(stop(volume.lifecycle.services) for volume in self))
 
