@@ -336,7 +336,8 @@ class VolumeSettings:
     prefer: str = setting(
         kinds.NAME,
         "With a failover engine: the node to promote when both are in sync and neither is "
-        "primary. A running primary is never moved back to it.",
+        "primary. A running primary is never moved back to it. With three replicas, the key has no "
+        "effect on that choice while its node is the follower.",
         default="",
         default_text="the last primary",
     )

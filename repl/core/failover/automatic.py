@@ -161,5 +161,7 @@ class AutomaticFailover(Failover):
             return VACANCY_S if is_fit else LONG_VACANCY_S
         last_primary = volume.record.generation.primary
         names = {peer.node_id: peer.name for peer in rivals} | {volume.record.node_id: volume.node}
-        chosen = self.policy.prefer or names.get(last_primary) or min(names.values())
+        # With three replicas, `prefer` may name the follower, which is never promoted this way.
+        preferred = self.policy.prefer if self.policy.prefer in names.values() else ""
+        chosen = preferred or names.get(last_primary) or min(names.values())
         return VACANCY_S if chosen == volume.node else LONG_VACANCY_S
