@@ -13,12 +13,14 @@ import re
 import socket
 import time
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, cast
 from urllib.parse import quote, urlencode
 
 from repl import __version__
 from repl.api.commands import no_replica_here
 from repl.api.declaration import Command
+from repl.api.replicas import other_replicas
+from repl.api.schema import VolumeStatus
 from repl.messages import errors
 
 READ_TIMEOUT_S = 10.0
@@ -48,7 +50,8 @@ def holder_socket_path(control_path: str) -> str:
 def require_here(volume: dict[str, Any]) -> dict[str, Any]:
     """Return a volume's status, unless it is another node's. Raises Refused."""
     if node := volume.get("answered_by"):
-        raise no_replica_here(volume["name"], [node, *(each["name"] for each in volume["peers"])])
+        others = other_replicas(cast(VolumeStatus, volume))
+        raise no_replica_here(volume["name"], [node, *(each["name"] for each in others)])
     return volume
 
 

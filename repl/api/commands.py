@@ -87,6 +87,19 @@ class Continue(Command, verb="continue", timeout_s=30, needs_caller=True, is_loc
     """Permit a frozen primary to continue without its peer."""
 
 
+class FailoverShow(
+    Command,
+    verb="failover-show",
+    route="GET /v1/volumes/NAME/failover",
+    result="node volume",
+    runs_in=SUPERVISOR,
+):
+    """Return the volume's status on `node`. With three replicas, that is the primary if possible.
+
+    A follower's own blockers do not tell whether the other two nodes would fail over.
+    """
+
+
 class FailoverPause(Command, verb="failover-pause", timeout_s=15):
     """Pause automatic failover, on both nodes."""
 

@@ -1055,6 +1055,7 @@ class ClusterStatus(TypedDict):
     deleted: NotRequired[Annotated[list[ListedKept], "What the nodes' wastebaskets hold."]]
     strays: NotRequired[Annotated[list[ListedStray], "The stray entries, by name."]]
     voters: NotRequired[Annotated[list[VoterStatus], "The voters, as `node` sees them."]]
+    default_replicas: NotRequired[Annotated[int, "The `[cluster] replicas` of `node`."]]
 
 
 class HoldStatus(TypedDict):

@@ -9,6 +9,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from repl.api.client import Client
+from repl.api.replicas import other_replicas
 from repl.config.constants import CONTROL_DEFAULT, NAME_PATTERN
 from repl.messages.errors import ReplError
 
@@ -29,7 +30,8 @@ def live_names(noun: str, context: click.Context, start: str) -> list[Completion
                 names.extend(volume["name"] for volume in volumes)
             else:
                 names.append(status["node"])
-                names.extend(peer["name"] for volume in volumes for peer in volume["peers"])
+                for volume in volumes:
+                    names.extend(peer["name"] for peer in other_replicas(volume))
 
     asking = threading.Thread(target=ask, daemon=True)
     asking.start()

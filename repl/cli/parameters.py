@@ -46,6 +46,28 @@ class Name(click.ParamType[str]):
         return live_names(self.name, ctx, incomplete)
 
 
+class Names(Name):
+    """Like `Name`, for one name or several that are joined by commas."""
+
+    def convert(self, value: Any, param: Any, ctx: Any) -> str:
+        """Return the names without repetitions. Raises UsageError."""
+        names = dict.fromkeys(str(value).split(","))
+        for each in names:
+            super().convert(each, param, ctx)
+        return ",".join(names)
+
+    def shell_complete(
+        self, ctx: click.Context, param: click.Parameter, incomplete: str
+    ) -> list[Any]:
+        """Complete the name after the last comma."""
+        earlier, comma, last = incomplete.rpartition(",")
+        items = super().shell_complete(ctx, param, last)
+        items = [each for each in items if each.value not in earlier.split(",")]
+        for each in items:
+            each.value = earlier + comma + each.value
+        return items
+
+
 class Parsed(click.ParamType[T]):
     """A click type whose values come from `parse`. Its ValueError is a usage error."""
 
@@ -83,6 +105,7 @@ def _directory(path: str) -> str:
 
 VOLUME = Name("volume")
 NODE = Name("node")
+NODES = Names("node")
 DIRECTORY = Parsed("directory", _directory)
 PATH = click.Path(readable=False, path_type=Path)
 

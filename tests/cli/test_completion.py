@@ -6,6 +6,7 @@ import pytest
 
 from repl.cli import completion
 from repl.cli.main import main
+from tests.api import three
 from tests.cli import recorded
 
 
@@ -31,12 +32,19 @@ def offered(monkeypatch, capfd):
         ("promote ", ["db", "r0", "r1"]),
         ("metadata dump r", ["r0", "r1"]),
         ("promote r0 --peer-dead ", ["alpha", "beta"]),
+        ("promote r0 --peer-dead alpha,", ["alpha,beta"]),
     ],
 )
 def test_verbs_volumes_and_nodes_are_offered(daemon, offered, monkeypatch, words, names):
     monkeypatch.setattr(completion, "WAIT_S", 60)
     daemon.serve_status(recorded.status(*map(recorded.volume, ("r1", "r0", "db", "r $(x)"))))
     assert offered(f"replctl --socket {daemon.socket_path} {words}") == names
+
+
+def test_the_third_node_is_offered(daemon, offered, monkeypatch):
+    monkeypatch.setattr(completion, "WAIT_S", 60)
+    daemon.serve_status(recorded.status(three.primary()))
+    assert offered(f"replctl --socket {daemon.socket_path} switch db --to g") == ["gamma"]
 
 
 @pytest.mark.parametrize("is_listening", [False, True], ids=["down", "hung"])

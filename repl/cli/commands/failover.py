@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any, cast
 
 import click
 
 from repl.api.blockers import blockers_of
 from repl.api.cluster_commands import ClusterList
-from repl.api.commands import FailoverPause, FailoverResume
+from repl.api.commands import FailoverPause, FailoverResume, FailoverShow
 from repl.api.explanations import for_any_volume
+from repl.api.features.failover import takes_part
 from repl.api.finding import Level
 from repl.api.schema import VolumeStatus
 from repl.cli import parameters
@@ -35,7 +37,7 @@ def status(session: Session, volume: str | None) -> int:
     The exit status is 0 if a failover would work, and 10 otherwise.
     """
     node, volumes = _volumes(session, volume)
-    reports = [_report(each, node) for each in volumes]
+    reports = [_report(*_as_a_member_sees_it(session, each, node)) for each in volumes]
     is_ready = bool(reports) and all(report["ready"] for report in reports)
     session.object({"node": node, "ready": is_ready, "volumes": reports})
     told: dict[tuple[str, ...], str] = {}
@@ -73,6 +75,17 @@ def _volumes(session: Session, name: str | None) -> tuple[str, list[VolumeStatus
             session.client.volume(name)
         ]
     return str(reply.get("node")), cast(list[VolumeStatus], volumes)
+
+
+def _as_a_member_sees_it(
+    session: Session, volume: VolumeStatus, node: str
+) -> tuple[VolumeStatus, str]:
+    """Return the status that decides a failover, and its node. A follower asks its primary."""
+    if volume.get("replicas") and not takes_part(volume):
+        with contextlib.suppress(ReplError):  # the follower's own blockers then stand
+            reply = session.client.run(FailoverShow(), volume["name"])
+            return reply["volume"], str(reply["node"])
+    return volume, node
 
 
 def _without_volumes(session: Session) -> str:

@@ -56,7 +56,7 @@ def resync(
     differ. On a terminal it asks first. To compare without overwriting, use `replctl verify`.
 
     A pause or a limit lasts until it is changed or repld exits. After a restart the configured
-    limit applies again.
+    limit applies again. With three replicas, give it on the primary or on the resync's target.
     """
     if full or source is not None or confirm is not None:
         _compare(session, volume, action, full, source, confirm)
@@ -143,10 +143,12 @@ def _stake(session: Session, volume: VolumeStatus, source: str) -> str:
         if volume["why"]:
             lines.append(f"Why   {one_line(volume['why'])}")
     else:
+        usable = f"only {source} has a usable replica"
+        if volume.get("replicas"):
+            usable = "this node has no usable replica"
         lines = [
             f"Every block of {name} on this node that differs from {source}'s is overwritten,",
-            f"also if {source}'s is the damaged one. Until the end, only {source} has a usable "
-            "replica.",
+            f"also if {source}'s is the damaged one. Until the end, {usable}.",
             f"To see first what differs, and keep both replicas:  replctl verify {name}",
         ]
     node = session.client.status()["node"]

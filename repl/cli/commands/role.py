@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from repl.api.commands import Continue, Demote, Promote
+from repl.api.replicas import other_replicas
 from repl.api.schema import PeerStatus, VolumeStatus, conform
 from repl.api.status import failover_blockers, is_worker_silent, read_volume
 from repl.api.usage import dropping
@@ -30,8 +31,9 @@ POLL_PAUSE_S = 0.1
 @click.option(
     "--peer-dead",
     metavar="NODE",
-    type=parameters.NODE,
-    help="Confirm that NODE is down and acknowledged no write after contact was lost.",
+    type=parameters.NODES,
+    help="Confirm that NODE is down and acknowledged no write after contact was lost. With three "
+    "replicas, name both other nodes, joined by a comma.",
 )
 @click.option(
     "--lose-data",
@@ -207,15 +209,16 @@ def _held_by_device(session: Session, volume: str, refusal: Refused) -> Refused 
     )
 
 
-def peer_dead_statement(session: Session, volume: str, peer_name: str) -> str:
+def peer_dead_statement(session: Session, volume: str, given: str) -> str:
     """Return the statement that `--peer-dead` confirms. Raises NoSuchThing for an unknown node."""
     found = _known_volume(session, volume)
     removed = [conform(PeerStatus, member) for member in found.get("removed_members", ())]
-    peers = {peer["name"]: peer for peer in (*found["peers"], *removed)}
-    if peer_name not in peers:
+    peers = {peer["name"]: peer for peer in (*other_replicas(found), *removed)}
+    names = given.split(",")
+    if unknown := [name for name in names if name not in peers]:
         known = ", ".join(peers) or "none"
         raise NoSuchThing(
-            f"{volume} has no peer {peer_name}.",
+            f"{volume} has no peer {unknown[0]}.",
             f"its peers: {known}",
             f"replctl status {volume}",
             code="NO_SUCH_PEER",
@@ -223,13 +226,15 @@ def peer_dead_statement(session: Session, volume: str, peer_name: str) -> str:
     # A peer that holds a promotion grant can be promoted without options, and would serve old data.
     released = found.get("released") or is_worker_silent(found)
     lasting = ", and will not be promoted until the nodes have reconnected"
-    statement = (
-        f"You confirm: {peer_name} is down and acknowledged no write after contact was lost"
-        f"{_time_of(peers[peer_name])}{lasting if released else ''}."
+    statement = "\n".join(
+        f"You confirm: {name} is down and acknowledged no write after contact was lost"
+        f"{_time_of(peers[name])}{lasting if released else ''}."
+        for name in names
     )
     if (failover := found.get("failover")) is None:
         return statement
     engine = one_line(failover["engine"])
+    peer_name = " or ".join(names)
     if {blocker["code"] for blocker in failover["blockers"]} & {"PEER_HAS_CLAIM", "RECORD_FOREIGN"}:
         warning = f"But {engine} says that {peer_name} may have continued without this node."
     elif engine == "pacemaker":
@@ -282,7 +287,7 @@ def _stake(session: Session, volume: str) -> str:
 def _differences(volume: VolumeStatus) -> str:
     parts = [
         f"{units.format_size(peer['out_of_sync_bytes'])} differ from {one_line(peer['name'])}"
-        for peer in volume["peers"]
+        for peer in other_replicas(volume)
         if peer["out_of_sync_bytes"]
     ]
     return f" and {', '.join(parts)}" if parts else ""

@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from repl.api.commands import SplitBrainResolve, SplitBrainShow
+from repl.api.splitbrain import no_pair_to_resolve
 from repl.cli import parameters
 from repl.cli.commands.undo import Outlook, undo_outlook
 from repl.cli.confirm import confirm_by_name
@@ -73,6 +74,8 @@ def resolve(session: Session, volume: str, keep: str, confirm: str | None) -> No
     """Keep one replica of VOL and overwrite the blocks that differ on the other."""
     found = session.client.run(SplitBrainShow(), volume)
     _check(volume, keep, found)
+    if _text(found, "third") and (keep == found["third"] or found.get("split_brain") is not True):
+        raise no_pair_to_resolve(volume, _text(found, "node"), _text(found, "peer"), keep)
     if confirm is None and found.get("split_brain") is not True:
         # Do not prompt for an impossible action. With --confirm, the daemon refuses it.
         raise Refused(
@@ -93,7 +96,7 @@ def resolve(session: Session, volume: str, keep: str, confirm: str | None) -> No
 
 def _check(volume: str, keep: str, found: dict[str, Any]) -> None:
     """Refuse a node that has no replica, before prompting for confirmation."""
-    nodes = [name for name in (_text(found, "node"), _text(found, "peer")) if name]
+    nodes = [name for name in (_text(found, key) for key in ("node", "peer", "third")) if name]
     if keep not in nodes:
         raise NoSuchThing(
             f"{volume} has no replica on {keep}.",

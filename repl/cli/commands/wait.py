@@ -12,11 +12,12 @@ from dataclasses import dataclass
 
 import click
 
-from repl.api import health, progress
+from repl.api import copies, health, progress
 from repl.api.client import NODES_AWAY, READ_TIMEOUT_S, require_here
 from repl.api.features.services import trouble
+from repl.api.replicas import are_all_in_sync
 from repl.api.schema import VolumeStatus
-from repl.api.status import is_connected, is_in_sync, is_resuming, read_volume
+from repl.api.status import is_connected, is_resuming, read_volume
 from repl.cli import parameters
 from repl.cli.output import Session, pass_session
 from repl.cli.progress_line import ProgressLine
@@ -58,7 +59,8 @@ def wait(session: Session, name: str, state: str, timeout_s: float | None, plain
     """Wait until VOL is in a state.
 
     "services" means that all its services run on this node. Exit status 6 if that takes longer
-    than --timeout. A node without a replica can wait for "connected" and "in-sync".
+    than --timeout. A node without a replica can wait for "connected" and "in-sync". With three
+    replicas, "in-sync" means all three.
     """
     started_s = time.monotonic()
     with ProgressLine(plain) as line:
@@ -141,8 +143,8 @@ def judge(volume: VolumeStatus, state: str) -> Outcome:
             code="NO_SUCH_PEER",
         )
     if state == "connected":
-        return Outcome(all(map(is_connected, volume["peers"])), why, next_step)
-    return Outcome(is_in_sync(volume), why, next_step)
+        return Outcome(all(map(is_connected, copies.links(volume))), why, next_step)
+    return Outcome(are_all_in_sync(volume), why, next_step)
 
 
 def _judge_services(volume: VolumeStatus) -> Outcome:
@@ -161,7 +163,7 @@ def _judge_services(volume: VolumeStatus) -> Outcome:
 
 
 def _show_resync(line: ProgressLine, volume: VolumeStatus) -> None:
-    for peer in volume["peers"]:
+    for peer in copies.links(volume):
         if resync := peer["resync"]:
             text = progress.line(resync, progress.of_resync(peer, resync))
             line.show(volume["name"], text, progress.percent(resync))

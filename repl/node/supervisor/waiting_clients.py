@@ -141,6 +141,12 @@ def _not_forwarded(volume: VolumeStatus, primary: str) -> tuple[str, str]:
 def _not_served(volume: VolumeStatus, primary: str | None) -> tuple[str, str]:
     """Return why the volume is not served here, and what to run."""
     name, promotable = volume["name"], volume.get("promotable")
+    replicas = volume.get("replicas")
+    if replicas and replicas["is_follower"] and primary is not None:
+        # After a demotion the secondary would take over, and only a switch promotes a follower.
+        here = replicas["follower"] or "NODE"
+        step = f"use {name} on {primary}; or:  replctl switch {name} --to {here}"
+        return f"{primary} is primary", step
     if primary in [peer["name"] for peer in volume["peers"]]:
         return f"{primary} is primary", (
             f"use {name} on {primary}; or run  replctl demote {name}  there, then here:  "

@@ -43,8 +43,9 @@ def _check_name(call: Call, node: str, names: Names) -> None:
     settings = call.config.volumes[call.name]
     kind, known = "peer", [*settings.peers]
     volume = call.worker.last_volume()
-    if settings.newcomer or volume.get("replicas"):  # only the worker knows which node is its peer
-        known = [peer["name"] for peer in other_replicas(volume)]
+    if settings.newcomer or settings.others:  # only the worker knows which node is its peer
+        linked = [peer["name"] for peer in other_replicas(volume)]
+        known = list(dict.fromkeys([*linked, *settings.others]))
     if names is Names.NODE:
         kind, known = "node", [call.config.node.name, *known]
     removed = volume.get("removed_members", ()) if names is Names.MEMBER else ()

@@ -66,7 +66,8 @@ def _on_current(
 
 @handles(commands.ClusterList)
 async def list_cluster(call: Call, _command: commands.ClusterList) -> JsonObject:
-    return await read_cluster(ordering.member_of(call, "replctl status"))
+    cluster = await read_cluster(ordering.member_of(call, "replctl status"))
+    return cluster | {"default_replicas": _default_replicas(call)}
 
 
 async def read_cluster(member: Member) -> JsonObject:

@@ -19,6 +19,7 @@ from repl.node.supervisor.relay import timeout_of
 _FOR_THE_PRIMARY: Final = (
     commands.FailoverPause,
     commands.FailoverResume,
+    commands.FailoverShow,
     commands.Grow,
     commands.GrowStop,
     commands.MakeFollower,

@@ -5,6 +5,8 @@ from __future__ import annotations
 from repl.api import commands
 from repl.api.commands import JsonObject
 from repl.api.declaration import Command
+from repl.api.replicas import third_of
+from repl.messages.errors import UsageError
 from repl.node.supervisor import file_work
 from repl.node.supervisor.commands.call import Call, handles
 
@@ -26,8 +28,18 @@ async def keep_throttle(call: Call, command: Command) -> JsonObject:
 
 @handles(commands.Connect)
 @handles(commands.Disconnect)
-async def keep_disconnect(call: Call, command: Command) -> JsonObject:
+async def keep_disconnect(
+    call: Call, command: commands.Connect | commands.Disconnect
+) -> JsonObject:
     worker = call.worker
+    if command.peer is not None and third_of(worker.last_volume()) is not None:
+        # The command would also affect the link to the node that it does not name.
+        whole = f"replctl {command.verb} {call.name}"
+        raise UsageError(
+            f"Cannot {command.verb} only the link to {command.peer}.",
+            f"{call.name} has three replicas, and a node {command.verb}s both its links together",
+            f"for both links of {command.peer}, run there:  {whole}",
+        )
     result = await call.forward(command)
     worker.remember_disconnect(result["volume"]["cut_by"])
     return result

@@ -12,6 +12,8 @@ from repl.api.commands import (
     SplitBrainShow,
     Status,
 )
+from repl.api.replicas import third_of
+from repl.api.splitbrain import no_pair_to_resolve
 from repl.api.status import is_connected
 from repl.core import actions, queries
 from repl.core.model.verdict import refused
@@ -36,13 +38,18 @@ async def dump_metadata(call: Call, _command: MetadataDump) -> JsonObject:
 
 @handles(SplitBrainShow)
 async def show_split_brain(call: Call, _command: SplitBrainShow) -> JsonObject:
-    return call.volume.query(queries.split_brain, call.served.cut_by)
+    found = call.volume.query(queries.split_brain, call.served.cut_by)
+    if third := third_of(call.served.status()):
+        found["third"] = third["name"]
+    return found
 
 
 @handles(SplitBrainResolve)
 async def resolve(call: Call, command: SplitBrainResolve) -> JsonObject:
     served, keep, by = call.served, command.keep, command.by
     verdict = await retry(lambda: call.ask(actions.Resolve(keep, served.cut_by)), call.is_wanted)
+    if verdict.code in ("NOT_SPLIT", "NO_SUCH_PEER") and third_of(served.status()):
+        raise no_pair_to_resolve(served.name, served.node, call.volume.peer_names[0], keep)
     result = require_granted(f"Cannot resolve the split-brain of {served.name}", verdict)
     text = f"{operator(by)} chose to keep the replica on {keep}"
     served.emit("RESOLVE_ORDERED", text, keep=keep, by=by)

@@ -1,14 +1,19 @@
-"""The command that tests the link from this node to another."""
+"""The queries that tell whether a volume with three replicas would fail over."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from repl.api.commands import JsonObject, Ping
+from repl.api.commands import FailoverShow, JsonObject, Ping
 from repl.messages.errors import ReplError
 from repl.node.supervisor.commands.call import Call, handles
 
 PING_TIMEOUT_S: Final = 5.0
+
+
+@handles(FailoverShow)
+async def show(call: Call, _command: FailoverShow) -> JsonObject:
+    return {"node": call.config.node.name, "volume": await call.status_of(call.name)}
 
 
 @handles(Ping)
