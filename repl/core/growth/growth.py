@@ -484,9 +484,9 @@ class Growth(Feature):
         """Apply the served-size rule. Call it when a stored size or the in-sync set has changed."""
         volume = self._volume
         if self.state.served_bytes < volume.size_bytes and self._smaller_peer() is None:
-            is_everywhere = all(
-                self.state.size_of(peer) >= volume.size_bytes for peer in volume.named()
-            )
+            # Only the primary learns the size of the third replica.
+            known = volume.named() if volume.commits.stored.is_primary else volume.members()
+            is_everywhere = all(self.state.size_of(peer) >= volume.size_bytes for peer in known)
             assert is_everywhere, "served-size rule: a member is smaller"
             self.state.served_bytes, volume.outbox.changed = volume.size_bytes, True
             volume.emit("VOLUME_GROWN", size_bytes=volume.size_bytes)
