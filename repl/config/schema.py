@@ -76,18 +76,20 @@ class Table:
 
     settings: Callable[..., Any]
     keys: Sequence[Key]
+    #: By a key that belongs elsewhere: what to say in place of "unknown key".
+    misplaced: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
     form = "a table"
 
     @classmethod
-    def of(cls, settings: type[Any]) -> Table:
+    def of(cls, settings: type[Any], misplaced: Mapping[str, str] | None = None) -> Table:
         """Return the table whose keys are declared on the fields of `settings`."""
         keys = [
             replace(key, name=key.name or field.name, field=field.name, default=field.default)
             for field in dataclasses.fields(settings)
             for key in field.metadata.get("keys", ())
         ]
-        return cls(settings, keys)
+        return cls(settings, keys, misplaced or {})
 
     @property
     def placeholder(self) -> Any:
@@ -108,7 +110,9 @@ class Table:
                 here.report(f"required; add  {key.example}")
         known = [key.name for key in self.keys]
         for name in table:
-            if name not in known:
+            if name in self.misplaced:
+                place.below(name).report(self.misplaced[name])
+            elif name not in known:
                 place.below(name).report(f"unknown key{did_you_mean(name, known)}")
         return self.settings(**values, **other_fields)
 

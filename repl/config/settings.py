@@ -39,6 +39,11 @@ from repl.system.tls.files import TlsFiles, problem_of
 
 PEERS_PER_VOLUME_MAX = 1
 
+_THREE_NEED_THE_CATALOGUE = (
+    "only a volume in the catalogue can have three replicas. That needs [cluster] and "
+    'engine = "etcd", and then:  replctl import VOL && replctl set VOL replicas=3'
+)
+
 
 @dataclass(frozen=True, slots=True)
 class NodeSettings:
@@ -451,7 +456,7 @@ class Config:
         "Another node, under its own `[node] name`. It needs either `address` or `addresses`.",
     )
     volumes: dict[str, VolumeSettings] = setting(
-        NamedTables(Table.of(VolumeSettings), kinds.NAME),
+        NamedTables(Table.of(VolumeSettings, {"replicas": _THREE_NEED_THE_CATALOGUE}), kinds.NAME),
         "A volume. Its name is also the name of its NBD export.",
     )
     stores: dict[str, StoreSettings] = setting(
@@ -607,7 +612,7 @@ def _check_volumes(config: Config, contents: FileContents) -> None:
             contents.report(
                 path,
                 f"names {len(volume.peers)} peers; this release supports at most "
-                f"{PEERS_PER_VOLUME_MAX} peer per volume",
+                f"{PEERS_PER_VOLUME_MAX} peer per volume in the files; {_THREE_NEED_THE_CATALOGUE}",
             )
         for peer in volume.peers:
             if peer not in config.peers:

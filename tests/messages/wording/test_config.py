@@ -65,6 +65,7 @@ MISTAKES = [
     (VOLUME, VOLUME + VOLUME.replace("s.r0", "s.r1"), "is the backing of volume r0 too; each"),
     ('["beta"]', '["gamma"]', "names 'gamma', but there is no [peers.gamma] table"),
     ('["beta"]', '["beta", "gamma"]', "names 2 peers; this release supports at most 1 peer"),
+    ('["beta"]', '["beta"]\nreplicas = 3', "only a volume in the catalogue can have three"),
     (*option('alone = "perhaps"'), "must be 'continue' or 'ask', not 'perhaps'"),
     (*option("resync_rate_limit = 5"), "must be text in quotes, not 5"),
     (*option('resync_rate_limit = "5"'), "'5' has no unit; "),
