@@ -153,7 +153,7 @@ def where(entry: Reply) -> str:
     is_flag=True,
     help="If a node that it needs is down or drained, start without that replica.",
 )
-@waiting_options(None, f"{TIMEOUT_S:g} s, and no limit with --from")
+@waiting_options(None, f"{TIMEOUT_S:g} s, and no limit with --from or replicas=3")
 @pass_session
 def create(
     session: Session,
@@ -181,7 +181,8 @@ def create(
     if not (has_size or source):
         raise UsageError(f"{name} needs a size.", "", f"replctl create {name} 10GiB")
     size_bytes = _SIZE.convert(words[0], None, click.get_current_context()) if has_size else 0
-    waiting["timeout"] = waiting["timeout"] or (None if source else TIMEOUT_S)
+    is_copying = bool(source) or "replicas=3" in words
+    waiting["timeout"] = waiting["timeout"] or (None if is_copying else TIMEOUT_S)
     mounts = [f"start+=mount:{mount}"] if mount else []
     later = {"allow_degraded": True} if allow_degraded else {}  # an older daemon does not know it
     reply = order(

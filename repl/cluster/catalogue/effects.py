@@ -229,7 +229,7 @@ def _of_joining(view: ClusterView, volume: VolumeEntry, replica: PlacedReplica) 
         return
     yield from _of_sync(view, volume, [replica.node])
     report = view.report_of(volume.name, replica)
-    if report is not None and report.fetched_bytes:
+    if report is not None and report.awaits_snapshots:
         yield Lag(replica.node, f"it copies the snapshots of {volume.name}")
 
 

@@ -107,6 +107,8 @@ class ReplicaReport:
     is_follower: bool = False
     #: The node that its worker links to besides `peer`, or "".
     third: str = ""
+    #: It lacks snapshots that its peer has, and has not given up copying them.
+    awaits_snapshots: bool = False
 
     @property
     def named(self) -> tuple[str, ...]:

@@ -26,8 +26,10 @@ def decide(
 ) -> Decision:
     """Like `rebuilding.decide`, for a volume with three replicas."""
     report = primary.report
-    if not (rebuilding.may_decide(view, volume, primary) and primary.node in report.members):
+    if not rebuilding.may_decide(view, volume, primary):
         return None
+    if primary.node not in report.members or not all(report.members):
+        return None  # its worker does not know of three replicas yet, or of a member's name
     if (updated := rebuilding.with_facts(volume, primary)) is not None:
         return updated
     if volume.is_growing and volume.nodes[-1] in report.in_sync:
@@ -114,6 +116,12 @@ def may_leave(volume: VolumeEntry, node: str, report: ReplicaReport) -> bool:
     return all(each in report.in_sync for each in volume.nodes_without(node))
 
 
+def is_copying_snapshots(view: ClusterView, volume: VolumeEntry, leaving: str) -> bool:
+    """Return whether a replica that stays has yet to get snapshots, which `leaving` may hold."""
+    reports = (view.report_of(volume.name, each) for each in _besides(volume, leaving))
+    return any(each is not None and each.awaits_snapshots for each in reports)
+
+
 def is_released(node: str, report: ReplicaReport) -> bool:
     """Return whether the primary has continued without a node, and no longer connects to it."""
     return node not in report.named and node != report.third
@@ -189,6 +197,8 @@ def _exclude(view: ClusterView, volume: VolumeEntry, move: Move, primary: Primar
         return _awaits_staying(view, volume, leaving.node, primary)
     if trouble := why_needed(view, volume, leaving.node, primary):
         return trouble
+    if not is_dead and is_copying_snapshots(view, volume, leaving.node):
+        return None
     newcomer = view.report_of(volume.name, move.newcomer)
     is_ready = newcomer is not None and newcomer.counter > 0 and newcomer.trouble is None
     if leaving.node in report.members or not is_ready:
@@ -290,7 +300,7 @@ def _shrink(view: ClusterView, volume: VolumeEntry, primary: Primary) -> Decisio
     if not is_spare:
         return None  # an exchange is due
     if not volume.excluded:
-        return replace(volume, excluded=node)
+        return None if is_copying_snapshots(view, volume, node) else replace(volume, excluded=node)
     if not is_released(node, report):
         return None
     replicas = tuple(_besides(volume, node))

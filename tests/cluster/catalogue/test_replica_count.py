@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
+from repl.api.cluster_commands import ClusterCreate, ClusterSet
 from repl.cluster.catalogue import effects, encoding, keys, orders, replica_count
 from repl.cluster.catalogue.entries import NodeState
 from repl.messages.errors import Refused, UsageError
 from repl.node.supervisor.catalogue import stored
+from repl.node.supervisor.commands import catalogue as handlers
 from tests.cluster.catalogue.three import GIB, Cluster
 
 UNFIT_SETTINGS = ["export=any", "serve_after_outage_s=600"]
@@ -125,6 +129,17 @@ def test_a_setting_that_needs_a_pair_is_refused_in_each_order(setting):
         refusal(lambda: with_count(pair, 3)),
     ]
     assert {each.code for each in errors} == {"SETTING_REFUSED"}
+
+
+@pytest.mark.parametrize("engine", ["manual", "pacemaker", "etcd"])
+def test_a_node_without_a_catalogue_refuses_three_replicas_with_the_reason(engine):
+    failover = SimpleNamespace(engine=engine)
+    config = SimpleNamespace(failover=failover, node=SimpleNamespace(name="a"))
+    call = SimpleNamespace(member=None, config=config)
+    for handler, kind in ((handlers.create, ClusterCreate), (handlers.set_keys, ClusterSet)):
+        with pytest.raises(Refused, match="cannot have three replicas") as raised:
+            asyncio.run(handler(call, kind(name="db", settings="replicas=3")))
+        assert ("catalogue" if engine == "etcd" else engine) in raised.value.why
 
 
 def test_only_an_entry_with_three_replicas_has_the_newer_format():

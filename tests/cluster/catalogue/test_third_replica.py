@@ -217,6 +217,15 @@ def test_the_only_undamaged_replica_does_not_move():
     assert "only good copy" in decide(cluster).why
 
 
+@pytest.mark.parametrize("leaving", "ac")
+def test_no_replica_leaves_while_another_copies_snapshots(leaving):
+    cluster = Cluster().create("abc")
+    move(cluster, leaving, "d")
+    cluster.run("abc")
+    cluster.change_replica("b", awaits_snapshots=True)
+    assert (decide(cluster), handover(cluster)) == (None, None)
+
+
 def test_a_cancelled_move_takes_the_old_replica_back_and_retires_the_newcomer():
     cluster = moving()
     cluster.write(orders.cancel_move(cluster.volume))

@@ -168,7 +168,15 @@ def of_status(status: VolumeStatus, node: str, entry: VolumeEntry | None) -> Rep
         in_sync=tuple(replicas["in_sync"]) if replicas else (),
         is_follower=bool(replicas and replicas["is_follower"]),
         third=third["name"] if third else "",
+        awaits_snapshots=bool(replicas) and _awaits_snapshots(status, node),
     )
+
+
+def _awaits_snapshots(status: VolumeStatus, node: str) -> bool:
+    snapshots = status.get("snapshots")
+    if not snapshots or not snapshots["lacking_here"]:
+        return False
+    return all(each["node"] != node for each in snapshots.get("missing", ()))
 
 
 def answer_of(status: VolumeStatus, node: str, volume: VolumeEntry) -> Answer:
