@@ -1,0 +1,215 @@
+"""Real daemons create, grow, shrink, move, rebuild and drain a volume with three replicas."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+
+import pytest
+
+from tests.e2e.snapshots import steps
+from tests.support.attached import own_mounts
+from tests.support.daemon import MIB, wait_for
+from tests.support.ledger import Ledger
+from tests.support.ledger_client import RestingClient
+from tests.support.listing import (
+    DEADLINE_S,
+    ctl,
+    error_of,
+    kept_by,
+    listed,
+    wait_all_up,
+    wait_listed,
+)
+from tests.support.nodes import Nodes
+from tests.support.small_disk import loop_device_on
+from tests.support.three_replicas import (
+    assert_backings_equal,
+    backings_of,
+    create_three,
+    judge_three,
+    running_nodes,
+    wait_serving,
+    wait_three,
+)
+
+pytestmark = pytest.mark.slow
+
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+FIRST_THREE = "--nodes=alpha,beta,gamma"
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    """Four nodes. delta creates three replicas by default, and gamma has a second disk."""
+    mounts = own_mounts() if os.geteuid() == 0 else contextlib.nullcontext()
+    with mounts, Nodes.make(4, lease_s=2.0) as made:
+        made["delta"].cluster = ("replicas = 3",)
+        made["gamma"].more_disks = (made["gamma"].folder / "second",)
+        for node in made:
+            node.write_config()
+        yield made
+
+
+@pytest.fixture
+def nodes(cluster):
+    """The shared cluster, with all nodes up and without volumes."""
+    cluster.start()
+    wait_all_up(cluster.all)
+    yield cluster
+    cluster.start()
+    for name in listed(cluster["alpha"]):
+        wait_serving(cluster, name)
+        ctl(cluster["alpha"], "delete", name, "--purge", "--confirm", name)
+
+
+@contextlib.contextmanager
+def in_use(primary):
+    """Yield the ledger of a client that writes to db meanwhile, and must notice nothing."""
+    ledger = Ledger(4 * MIB // 4096, seed=1)
+    with RestingClient(ledger, primary.uri("db"), depth=4) as client:
+        client.wait_acknowledged(50)
+        yield ledger
+        client.wait_acknowledged(50)
+    assert not (client.error_replies or client.connection_losses)
+
+
+def in_sync_on(nodes, name="db"):
+    return set(wait_serving(nodes, name).volume(name)["replicas"]["in_sync"])
+
+
+def test_a_creation_returns_with_three_replicas_in_sync_and_so_does_a_copy(nodes):
+    ctl(nodes["delta"], "create", "db", "4MiB", FIRST_THREE)
+    assert in_sync_on(nodes) == {"alpha", "beta", "gamma"}
+    content = steps.write(nodes["alpha"], (0, MIB), volume="db")
+    ctl(nodes["alpha"], "snapshot", "create", "db", "first")
+    entry = ctl(nodes["beta"], "create", "copy", "--from=db@first", "replicas=3")["entry"]
+    assert in_sync_on(nodes, "copy") == set(entry["nodes"])
+    assert len(entry["nodes"]) == 3
+    assert all(path.read_bytes() == content for path in backings_of(nodes, "copy").values())
+
+
+def test_the_third_replica_of_a_large_new_volume_stays_sparse(nodes):
+    create_three(nodes, "db", size="2GiB")
+    assert max(path.stat().st_blocks for path in backings_of(nodes, "db").values()) * 512 < MIB
+
+
+@as_root
+def test_a_new_filesystem_is_on_all_three_replicas_of_which_one_is_a_device(nodes, tmp_path):
+    (tmp_path / "device").write_bytes(bytes(16 * MIB))
+    with loop_device_on(tmp_path / "device") as device:
+        arguments = ["--mkfs=ext4", FIRST_THREE, f"--backing=gamma={device}"]
+        create_three(nodes, "db", *arguments, size="16MiB")
+        assert len({path.read_bytes() for path in backings_of(nodes, "db").values()}) == 1
+        check = ["/sbin/e2fsck", "-fn", str(backings_of(nodes, "db")["beta"])]
+        subprocess.run(check, check=True, capture_output=True)
+        ctl(nodes["alpha"], "delete", "db", "--purge", "--confirm", "db")
+
+
+@as_root
+def test_nothing_is_left_of_a_creation_whose_third_device_holds_data(nodes, tmp_path):
+    with contextlib.ExitStack() as stack:
+        backings = []
+        for name, head in (("alpha", b""), ("beta", b""), ("gamma", b"data")):
+            (tmp_path / name).write_bytes(head.ljust(4 * MIB, b"\0"))
+            device = stack.enter_context(loop_device_on(tmp_path / name))
+            backings.append(f"--backing={name}={device}")
+        request = ["create", "db", "4MiB", "replicas=3", FIRST_THREE, *backings]
+        assert error_of(nodes["alpha"], *request)["code"] == "BACKING_UNKNOWN"
+        assert not listed(nodes["alpha"])
+        assert (tmp_path / "gamma").read_bytes().startswith(b"data")
+
+
+def test_a_volume_in_use_goes_from_two_replicas_to_three_and_back_twice(nodes):
+    alpha = nodes["alpha"]
+    ctl(alpha, "create", "db", "4MiB", "--nodes=alpha,beta")
+    with in_use(alpha) as ledger:
+        third = ctl(alpha, "set", "db", "replicas=3")["entry"]["nodes"][2]
+        assert in_sync_on(nodes) == {"alpha", "beta", third}
+        assert ctl(alpha, "set", "db", "replicas=2")["entry"]["nodes"] == ["alpha", "beta"]
+        assert [each["node"] for each in kept_by(alpha, "db")] == [third]
+        assert not alpha.volume("db").get("replicas")
+        ctl(alpha, "set", "db", "replicas=3")
+    judge_three(nodes, "db", ledger)
+
+
+def test_two_replicas_are_the_two_that_live(nodes):
+    primary, secondary, follower = create_three(nodes, "db", FIRST_THREE)
+    steps.write(primary, (0, MIB), volume="db")
+    secondary.kill()
+    entry = ctl(primary, "set", "db", "replicas=2")["entry"]
+    assert set(entry["nodes"]) == {primary.name, follower.name}
+    steps.write(primary, (0, MIB), volume="db")
+    assert_backings_equal(nodes, "db", count=2)
+
+
+def test_a_secondary_moves_while_the_volume_is_in_use(nodes):
+    primary, secondary, follower = create_three(nodes, "db", FIRST_THREE)
+    with in_use(primary) as ledger:
+        ctl(primary, "move", "db", "--from", secondary.name, "--to", "delta")
+        assert in_sync_on(nodes) == {primary.name, follower.name, "delta"}
+    judge_three(nodes, "db", ledger)
+    assert [each["node"] for each in kept_by(primary, "db")] == [secondary.name]
+
+
+def test_an_evacuation_moves_the_primary_with_its_snapshot(nodes):
+    primary, secondary, _follower = create_three(nodes, "db", FIRST_THREE)
+    content = steps.write(primary, (0, MIB), volume="db")
+    ctl(primary, "snapshot", "create", "db", "first")
+    ctl(secondary, "node", "drain", primary.name, "--replicas")
+    ctl(secondary, "node", "resume", primary.name)
+    assert primary not in judge_three(nodes, "db")
+    ctl(secondary, "switch", "db", "--to", "delta")
+    assert steps.read(nodes["delta"], "db@first") == content
+
+
+def test_a_cancelled_move_takes_the_old_replica_back(nodes):
+    primary, _secondary, follower = create_three(nodes, "db", FIRST_THREE)
+    steps.write(primary, (0, 4 * MIB), volume="db")
+    ctl(primary, "set", "db", "resync_rate_limit=64KiB/s")
+    ctl(primary, "move", "db", "--from", follower.name, "--to", "delta", "--background")
+    primary.wait_volume(lambda v: (v["replicas"]["third"] or {}).get("name") == "delta", "", "db")
+    steps.write(primary, (0, 4096), volume="db")
+    ctl(primary, "move", "db", "--cancel")
+    ctl(primary, "set", "db", "resync_rate_limit=")
+    assert follower in judge_three(nodes, "db")
+
+
+def test_a_member_moves_to_another_disk_of_its_node(nodes):
+    gamma = nodes["gamma"]
+    primary, *_others = create_three(nodes, "db", "--nodes=alpha,gamma,beta")
+    disks = {gamma.backings, *gamma.more_disks} - {backings_of(nodes, "db")["gamma"].parent}
+    (disk,) = disks
+    with in_use(primary) as ledger:
+        ctl(primary, "move", "db", "--from=gamma", "--to=gamma", f"--disk={disk}")
+        assert "gamma" in in_sync_on(nodes)
+    assert backings_of(nodes, "db")["gamma"].parent == disk
+    judge_three(nodes, "db", ledger)
+
+
+@pytest.mark.parametrize("role", ["primary", "secondary", "follower"])
+def test_a_drained_node_stops_and_leaves_a_pair_in_sync(nodes, role):
+    roles = create_three(nodes, "db", FIRST_THREE)
+    drained = getattr(roles, role)
+    staying = {each.name for each in roles if each is not drained}
+    ctl(nodes["delta"], "node", "drain", drained.name)
+    assert set(wait_serving(nodes, "db").volume("db")["replicas"]["members"]) == staying
+    drained.kill()
+    steps.write(wait_serving(nodes, "db"), (0, MIB), volume="db")
+    assert in_sync_on(nodes) == staying
+    drained.start()
+    ctl(nodes["delta"], "node", "resume", drained.name)
+    judge_three(nodes, "db")
+
+
+def test_the_replica_of_a_dead_primary_is_rebuilt_on_a_spare():
+    with running_nodes(4, cluster=("replace_after = 1",), lease_s=2.0) as nodes:
+        dead, secondary, _follower = create_three(nodes, "db", FIRST_THREE)
+        content = steps.write(dead, (0, MIB), volume="db")
+        dead.kill()
+        wait_listed(secondary, "db", lambda each: "delta" in each["nodes"], DEADLINE_S)
+        assert steps.read(wait_three(nodes, "db").primary, "db") == content
+        dead.start()
+        wait_for(lambda: kept_by(dead, "db"), DEADLINE_S, "the old replica is in the wastebasket")
+        assert dead not in judge_three(nodes, "db")
