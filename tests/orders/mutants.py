@@ -11,13 +11,15 @@ from repl.cluster.catalogue import (
     degraded,
     effects,
     forgetting,
+    handovers,
     kept_copies,
     keys,
     orders,
     rebuilding,
     recovery,
+    third_replica,
 )
-from repl.cluster.catalogue.entries import Catalogue, Trouble
+from repl.cluster.catalogue.entries import Catalogue, Trouble, VolumeEntry
 from repl.cluster.catalogue.wastebasket import HealthProof, Worth
 from repl.core.model.lineage import FIRST_LINE
 from repl.core.model.placement import Placement
@@ -189,6 +191,73 @@ def silence_ends_a_move(_world):
     yield effects, "_of_filling", if_up
 
 
+def member_leaves_like_a_follower(_world):
+    """A secondary is excluded and retired without an exchange."""
+    decide = third_replica.decide
+
+    def without_secondary(view, volume, primary, random_id):
+        report = replace(primary.report, members=primary.report.members[:1])
+        return decide(view, volume, replace(primary, report=report), random_id)
+
+    yield third_replica, "decide", without_secondary
+
+
+def shrink_counts_no_copies(_world):
+    """A change to two replicas goes on although one of those that stay is no longer in sync."""
+    yield third_replica, "may_leave", lambda *_arguments: True
+
+
+def exclusion_is_final(_world):
+    """An excluded replica that has become a member again is not taken back."""
+    decide = third_replica.decide
+
+    def never_back(view, volume, primary, random_id):
+        decided = decide(view, volume, primary, random_id)
+        is_back = isinstance(decided, VolumeEntry) and decided == replace(volume, excluded="")
+        return None if is_back else decided
+
+    yield third_replica, "decide", never_back
+
+
+def drain_only_switches(_world):
+    """A drained node stays the secondary of three replicas, as it does in a pair."""
+    due = handovers.due
+
+    def no_exchange(view, volume, node, report):
+        found = due(view, volume, node, report)
+        is_needed = volume and (volume.move or volume.relocation or volume.is_shrinking)
+        return found if is_needed or isinstance(found, handovers.Switch) else None
+
+    def as_in_a_pair(_view, _volume, node, own):
+        return [effects.Lag(node, "it serves")] if own.is_serving else []
+
+    yield handovers, "due", no_exchange
+    yield effects, "_of_stepping_aside", as_in_a_pair
+
+
+def pair_in_sync_is_success(_world):
+    """A request for three replicas does not wait for the third."""
+    yield effects, "_of_joining", lambda *_arguments: ()
+
+
+def third_is_never_rebuilt(_world):
+    """A volume that still has two of its three replicas counts as whole."""
+    yield (
+        third_replica,
+        "has_work",
+        lambda volume, _report: volume.is_growing or volume.is_shrinking,
+    )
+
+
+#: Those that are hunted among volumes with three replicas.
+OF_THREE_REPLICAS = {
+    member_leaves_like_a_follower: {"member"},
+    shrink_counts_no_copies: {"two-copies"},
+    exclusion_is_final: {"redundant", "wait-ends", "explained"},
+    drain_only_switches: {"drained"},
+    pair_in_sync_is_success: {"success"},
+    third_is_never_rebuilt: {"redundant"},
+}
 #: Those that are hunted on bad days.
 OF_BAD_DAYS = {
     copies_are_ranked_by_their_label: {"newest"},
@@ -199,6 +268,7 @@ OF_BAD_DAYS = {
 }
 MUTANTS = {
     **OF_BAD_DAYS,
+    **OF_THREE_REPLICAS,
     undo_trusts_the_flag: {"ordered"},
     adoption_asks_no_node: {"one-primary", "current", "kept"},
     tombstone_comes_first: {"in-use"},

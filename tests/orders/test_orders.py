@@ -4,7 +4,8 @@ import pytest
 
 from tests.orders.bad_day import BadDay
 from tests.orders.checks import Violation
-from tests.orders.mutants import MUTANTS, OF_BAD_DAYS
+from tests.orders.mutants import MUTANTS, OF_BAD_DAYS, OF_THREE_REPLICAS
+from tests.orders.three_world import ThreeWorld
 from tests.orders.world import World, simulate
 
 #: Where the hunt for each mutant begins. It goes on from there if the code has changed.
@@ -64,6 +65,12 @@ def test_the_advice_leads_to_the_newest_data_that_is_left(seed):
     assert_passes(seed, BadDay)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(1, 21))
+def test_no_request_takes_a_needed_copy_from_three_replicas(seed):
+    assert_passes(seed, ThreeWorld)
+
+
 def test_a_seed_repeats_its_run():
     assert simulate(7).trace == simulate(7).trace != []
 
@@ -76,5 +83,6 @@ def test_a_fix_that_is_taken_out_is_noticed(mutant):
     stride = STRIDES.get(mutant.__name__, 1)
     seeds = range(first, first + HUNTED_MAX * stride, stride)
     kind = BadDay if mutant in OF_BAD_DAYS else World
+    kind = ThreeWorld if mutant in OF_THREE_REPLICAS else kind
     failures = (simulate(seed, mutant, kind).failure for seed in seeds)
     assert any(isinstance(each, Violation) and each.rule in MUTANTS[mutant] for each in failures)

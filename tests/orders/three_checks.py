@@ -31,7 +31,7 @@ class ThreeChecks(Checks):
     def observe(self):
         super().observe()
         now_s = time.monotonic()
-        for volume in self._newest.values():
+        for volume in (each for each in self._newest.values() if not each.is_deleted):
             replicas = {node: self._replica(volume, node) for node in self._world.nodes}
             primaries = [each for each in replicas.values() if each and each.is_primary]
             in_sync = {each.node.name for primary in primaries for each in primary.in_sync}

@@ -78,7 +78,9 @@ class ThreeReplica(Replica):
         other = self.world.nodes[name].workers.get(self.name)
         if other is None or other.record is None or not other.settings.others:
             return super()._reach(name)
-        return other if self.node.name in (*other.settings.others, *other.settings.formers) else None
+        return (
+            other if self.node.name in (*other.settings.others, *other.settings.formers) else None
+        )
 
     # Replication.
 

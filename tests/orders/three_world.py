@@ -38,11 +38,11 @@ class ThreeFaults(Faults):
         """Kill a member as soon as a primary has been told to drop its follower, or just before."""
         is_early = self._dice.random() < 0.02
         for each in self._world.replicas():
-            if each.follower and each.link:
-                if is_early or each.named_follower not in each.settings.others:
-                    victim = self._dice.choice([each, each.link, each.link])
-                    self._crash(victim.node, "dies amid a change")
-                    return
+            is_due = is_early or each.named_follower not in each.settings.others
+            if each.follower and each.link and is_due:
+                victim = self._dice.choice([each, each.link, each.link])
+                self._crash(victim.node, "dies amid a change")
+                return
         if tries and not self._world.is_calm:
             self._later(lambda: self.strike_change(tries - 1), 0.2)
 
