@@ -184,7 +184,7 @@ class FullResync:
     def _check_hello(self, theirs: Hello) -> None:
         """Check the first hello after the disconnect for a generation that excludes this node."""
         record = self._volume.record
-        alone = bool(theirs.lineage) and record.node_id not in theirs.lineage[0].members
+        alone = bool(theirs.lineage) and record.node_id not in theirs.lineage[0].named
         behind = alone and lineage.relate(record.lineage, theirs.lineage) is Relation.ANCESTOR
         if behind and not theirs.inconsistent:
             self._invalidate()

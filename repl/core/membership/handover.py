@@ -42,6 +42,9 @@ class Handover:
         leaves = peer.on_this_connection(lambda: self._leaves(peer, outdated, compares))
         if peer.is_guest:
             peer.drop("the follower leaves")  # it has no vote, so its word grants nothing
+            if compares and peer.is_follower:
+                # It reconnects at once, and invalidates its replica only if it has been dropped.
+                self._generations.drop_follower()
         elif self._volume.role_task is Task.PROMOTING:
             # Defer until our promotion ends. A grant taken now would be consumed by the promotion,
             # and a sync done now would miss the writes that this node then acknowledges as primary.
